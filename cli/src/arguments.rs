@@ -1,8 +1,10 @@
 //! The command line. Owns: the commands that exist only outside the shell, and the text around the help.
 
-use crate::options::Options;
-use crate::{command, completions, dev, help, prefix_flag, server, shell};
+use crate::support::options::Options;
+use crate::support::{completions, help, prefix_flag};
+use crate::{command, shell};
 use clap::{CommandFactory as _, FromArgMatches as _};
+use rangedb_cli_server::{dev, server};
 use std::ffi::OsString;
 
 const HELP: &str = "\
@@ -62,7 +64,7 @@ pub fn parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::options::{DEFAULT_ENDPOINT, DEFAULT_TIMEOUT};
+    use crate::support::options::{DEFAULT_ENDPOINT, DEFAULT_TIMEOUT};
     use clap::Parser as _;
     use std::path::Path;
     use std::time::Duration;

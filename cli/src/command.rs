@@ -1,12 +1,13 @@
 //! The commands that run on the command line and in the shell alike. Owns: their list, and their cancellation. The
 //! arguments of a command are beside its code.
 
-use crate::exit::{Exit, Failure};
-use crate::options::Options;
-use crate::{
-    admin, auth, batch, bench, cert, data, export, health, help, import, increment, login, migrate,
-    query, txn, watch,
-};
+use crate::admin::tools::{auth, cert, health, login, migrate};
+use crate::data::{batch, increment, keys, query, txn, watch};
+use crate::support::exit::{Exit, Failure};
+use crate::support::help;
+use crate::support::options::Options;
+use crate::transfer::{export, import};
+use crate::{admin, bench};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _, FromArgMatches as _, Subcommand as _};
 use std::ffi::OsString;
@@ -14,17 +15,17 @@ use std::ffi::OsString;
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Write a key
-    Put(data::PutArguments),
+    Put(keys::PutArguments),
     /// Read a key
-    Get(data::GetArguments),
+    Get(keys::GetArguments),
     /// Delete a key, or all keys of a range or with a prefix
     #[command(visible_alias = "del")]
-    Delete(data::DeleteArguments),
+    Delete(keys::DeleteArguments),
     /// Add to the number in a key, and print the sum
     #[command(name = "incr", alias = "increment")]
     Increment(increment::IncrementArguments),
     /// Read the keys of a range in order
-    Range(data::RangeArguments),
+    Range(keys::RangeArguments),
     /// Filter, sort and aggregate JSON values with SQL
     Query(query::QueryArguments),
     /// Print the changes of keys as they are committed
@@ -122,11 +123,11 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
 
 async fn dispatch(command: Command, options: &Options) -> Result<(), Failure> {
     match command {
-        Command::Put(arguments) => data::put(arguments, options).await,
-        Command::Get(arguments) => data::get(arguments, options).await,
-        Command::Delete(arguments) => data::delete(arguments, options).await,
+        Command::Put(arguments) => keys::put(arguments, options).await,
+        Command::Get(arguments) => keys::get(arguments, options).await,
+        Command::Delete(arguments) => keys::delete(arguments, options).await,
         Command::Increment(arguments) => increment::run(arguments, options).await,
-        Command::Range(arguments) => data::range(arguments, options).await,
+        Command::Range(arguments) => keys::range(arguments, options).await,
         Command::Query(arguments) => query::run(arguments, options).await,
         Command::Watch(arguments) => watch::run(arguments, options).await,
         Command::Batch(arguments) => batch::run(arguments, options).await,
@@ -147,7 +148,7 @@ async fn dispatch(command: Command, options: &Options) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::OutputFormat;
+    use crate::support::output::OutputFormat;
     use std::time::Duration;
 
     #[test]

@@ -6,47 +6,18 @@
 
 mod admin;
 mod arguments;
-mod auth;
-mod batch;
 mod bench;
-mod cert;
-mod clock;
 mod command;
-mod completions;
-mod confirm;
-mod connect;
-mod data;
-mod dev;
-pub mod exit;
-mod export;
-mod files;
-pub mod formats;
-mod health;
-mod help;
-mod import;
-mod increment;
-mod login;
-mod login_file;
-mod migrate;
-mod moment;
-mod options;
-mod output;
-mod password;
-mod prefix_flag;
-mod progress;
-mod query;
-mod server;
+pub mod data;
 mod shell;
-mod signals;
-mod txn;
-mod user_file;
-mod watch;
+pub mod support;
+pub mod transfer;
 
 pub use arguments::{Arguments, parse};
 
 use arguments::TopCommand;
 use clap::CommandFactory as _;
-use exit::Failure;
+use support::exit::Failure;
 
 /// Runs one command.
 ///

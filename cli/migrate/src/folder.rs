@@ -80,7 +80,7 @@ impl DataFolder {
 /// True if a data folder has old records, or its conversion is unfinished.
 pub(crate) fn is_old(path: &Path) -> bool {
     is_half_migrated(path)
-        || rangedb_placement::old_format::needs_migration(path)
+        || rangedb_placement::process::old_format::needs_migration(path)
         || rangedb_engine::has_old_format(&path.join(crate::node::ENGINE_DIR))
 }
 

@@ -3,8 +3,8 @@
 use super::nodes::NodeJson;
 use super::placement::MemberJson;
 use super::{Admin, read};
-use crate::exit::Failure;
-use crate::output;
+use crate::support::exit::Failure;
+use crate::support::output;
 use rangedb_proto::v1::{ClusterStatusRequest, ClusterStatusResponse};
 use serde::Serialize;
 

@@ -1,8 +1,8 @@
 //! `admin config`. Owns: reading and changing runtime settings.
 
 use super::{Admin, read, written};
-use crate::exit::Failure;
-use crate::output;
+use crate::support::exit::Failure;
+use crate::support::output;
 use rangedb_proto::v1::{ConfigEntry, GetConfigRequest, ListConfigRequest, SetConfigRequest};
 use serde::Serialize;
 

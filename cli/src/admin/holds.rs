@@ -1,10 +1,10 @@
 //! `admin holds`. Owns: listing and changing version holds.
 
 use super::{Admin, read, written};
-use crate::exit::Failure;
-use crate::moment::{Moment, version_of};
-use crate::options::timeout;
-use crate::output;
+use crate::support::exit::Failure;
+use crate::support::moment::{Moment, version_of};
+use crate::support::options::timeout;
+use crate::support::output;
 use rangedb_proto::v1::{HoldVersionRequest, ListHoldsRequest, ReleaseVersionRequest, VersionHold};
 use serde::Serialize;
 use std::time::Duration;
@@ -62,7 +62,8 @@ impl HoldJson {
     }
 
     fn row(&self) -> Vec<String> {
-        let (id, expires) = (self.hold_id.to_string(), crate::clock::date(self.expires_ms / 1_000));
+        let (id, expires) =
+            (self.hold_id.to_string(), crate::support::clock::date(self.expires_ms / 1_000));
         vec![id, self.version.clone(), expires, self.purpose.clone()]
     }
 }

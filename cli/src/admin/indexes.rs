@@ -1,10 +1,12 @@
 //! `admin indexes`. Owns: creating, listing and dropping secondary indexes, and waiting for their builds.
 
-use super::{Admin, read, wait, written};
-use crate::confirm::{self, Confirmation};
-use crate::exit::{Exit, Failure};
-use crate::output::{self, escape, text_or_base64};
-use crate::progress::Progress;
+use super::shared::wait;
+use super::{Admin, read, written};
+use crate::support::confirm::Confirmation;
+use crate::support::exit::{Exit, Failure};
+use crate::support::output::{escape, text_or_base64};
+use crate::support::progress::Progress;
+use crate::support::{confirm, output};
 use indicatif::HumanCount;
 use rangedb_proto::v1::{CreateIndexRequest, DropIndexRequest, IndexStatus, ListIndexesRequest};
 use serde::Serialize;

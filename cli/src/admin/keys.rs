@@ -2,9 +2,9 @@
 //! while a process has not answered.
 
 use super::{Collector, Scope, require_gateway};
-use crate::exit::Failure;
-use crate::options::Options;
-use crate::{output, progress};
+use crate::support::exit::Failure;
+use crate::support::options::Options;
+use crate::support::{output, progress};
 use rangedb_diagnosis::{ServerKind, SurveyedProcess};
 use rangedb_service::encryption::EncryptionStatus;
 use serde::Serialize;

@@ -1,10 +1,11 @@
 //! `admin keyspaces`. Owns: listing and changing the rules of key spaces.
 
 use super::{Admin, read, written};
-use crate::confirm::{self, Confirmation};
-use crate::exit::Failure;
-use crate::options::timeout;
-use crate::output::{self, escape, text_or_base64};
+use crate::support::confirm::Confirmation;
+use crate::support::exit::Failure;
+use crate::support::options::timeout;
+use crate::support::output::{escape, text_or_base64};
+use crate::support::{confirm, output};
 use rangedb_client::RangeQuery;
 use rangedb_proto::v1::{
     Eviction, Keyspace, KeyspaceStatus, ListKeyspacesRequest, RemoveKeyspaceRequest,

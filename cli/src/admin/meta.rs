@@ -1,8 +1,9 @@
 //! `admin meta`. Owns: reading the system's metadata.
 
 use super::{Admin, read};
-use crate::exit::{Effect, Failure};
-use crate::output::{self, Output, OutputFormat, escape, text_or_base64};
+use crate::support::exit::{Effect, Failure};
+use crate::support::output;
+use crate::support::output::{Output, OutputFormat, escape, text_or_base64};
 use rangedb_proto::v1::{GetMetaRequest, ListMetaRequest, MetaEntry, MetaEvent, WatchMetaRequest};
 use serde::Serialize;
 
@@ -114,7 +115,7 @@ pub async fn watch(prefix: String, from_revision: u64, mut admin: Admin) -> Resu
         }
         output.flush()?;
     }
-    Err(Failure::new(crate::exit::Exit::Unavailable, "the gateway ended the watch"))
+    Err(Failure::new(crate::support::exit::Exit::Unavailable, "the gateway ended the watch"))
 }
 
 fn text(json: &EventJson, event: &MetaEvent) -> String {

@@ -1,10 +1,11 @@
 //! `admin nodes`. Owns: listing, draining and removing storage nodes.
 
-use super::plans::{ExecutionArgs, print_node};
-use super::wait::{self, NODE_LIMIT};
+use super::shared::plans::{ExecutionArgs, print_node};
+use super::shared::wait;
+use super::shared::wait::NODE_LIMIT;
 use super::{Admin, read, written};
-use crate::exit::Failure;
-use crate::output;
+use crate::support::exit::Failure;
+use crate::support::output;
 use rangedb_proto::v1::{
     DrainNodeRequest, ListNodesRequest, NodePlan, NodeStatus, RemoveNodeRequest, UndrainNodeRequest,
 };

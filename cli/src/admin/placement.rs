@@ -1,10 +1,10 @@
 //! `admin placement`. Owns: listing and changing the members of the placement group.
 
-use super::plans::{ExecutionArgs, print_servers};
-use super::{Admin, read, wait, written};
-use crate::exit::Failure;
-use crate::output;
-use crate::progress;
+use super::shared::plans::{ExecutionArgs, print_servers};
+use super::shared::wait;
+use super::{Admin, read, written};
+use crate::support::exit::Failure;
+use crate::support::{output, progress};
 use rangedb_proto::v1::{
     AddPlacementRequest, GrowPlacementRequest, ListPlacementRequest, ListPlacementResponse,
     PlacementMember, RemovePlacementRequest,

@@ -1,11 +1,9 @@
 //! `admin reclaim`. Owns: the output of the result.
 
 use super::{Admin, read};
-use crate::confirm::{self, Confirmation};
-use crate::connect;
-use crate::exit::Failure;
-use crate::output;
-use crate::progress;
+use crate::support::confirm::Confirmation;
+use crate::support::exit::Failure;
+use crate::support::{confirm, connect, output, progress};
 use rangedb_proto::v1::{ReclaimRequest, ReclaimResponse};
 use serde::Serialize;
 use std::time::Duration;

@@ -2,11 +2,10 @@
 
 use super::diagnosis::{Collector, Scope, require_gateway};
 use super::{Admin, read, written};
-use crate::exit::{Exit, Failure};
-use crate::moment;
-use crate::options::Options;
-use crate::output;
-use crate::progress::Progress;
+use crate::support::exit::{Exit, Failure};
+use crate::support::options::Options;
+use crate::support::progress::Progress;
+use crate::support::{moment, output};
 use rangedb_diagnosis::rolling::{self, ProcessName, RollingAction, RollingGoal, RollingStep};
 use rangedb_proto::v1::{FinaliseUpgradeRequest, GetUpgradeRequest, ProcessStatus, UpgradeStatus};
 use serde::Serialize;

@@ -5,10 +5,10 @@ use super::keys::Values;
 use super::measured::Measured;
 use super::report::Results;
 use super::workload::{Done, Operation};
-use crate::exit::Failure;
-use crate::options::Options;
-use crate::progress;
-use crate::user_file::blocking;
+use crate::support::exit::Failure;
+use crate::support::options::Options;
+use crate::support::progress;
+use crate::support::user_file::blocking;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use std::fs::File;
@@ -48,7 +48,7 @@ pub async fn run(arguments: FsyncArguments, options: &Options) -> Result<(), Fai
     });
     let message = format!("appending and syncing for {:.0} s", seconds.as_secs_f64());
     let results = Results::new(&progress::during(&message, measuring).await?, seconds);
-    crate::output::print(options.output, &results, Results::table)
+    crate::support::output::print(options.output, &results, Results::table)
 }
 
 fn measure(arguments: &FsyncArguments, stop: &CancellationToken) -> io::Result<Measured> {

@@ -7,7 +7,7 @@
 use super::measured::{Measured, Recorder};
 use super::workload::{Caller, Workload};
 use super::{LoadArguments, cpu, open_loop};
-use crate::exit::{Exit, Failure};
+use crate::support::exit::{Exit, Failure};
 use indicatif::ProgressBar;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
@@ -44,7 +44,7 @@ pub(super) async fn run(
     let workload = Arc::new(workload);
     if workload.mixture.reads() && !arguments.no_fill {
         let message = format!("writing {} keys", arguments.keys);
-        crate::progress::during(&message, write_keys(&workload)).await?;
+        crate::support::progress::during(&message, write_keys(&workload)).await?;
     }
     let start = Instant::now() + arguments.warmup;
     let end = start + arguments.seconds;

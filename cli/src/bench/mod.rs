@@ -16,9 +16,9 @@ mod workload;
 
 pub use counted::{CountedArguments, run as run_counted};
 
-use crate::connect;
-use crate::exit::{Exit, Failure};
-use crate::options::Options;
+use crate::support::connect;
+use crate::support::exit::{Exit, Failure};
+use crate::support::options::Options;
 use keys::{Distribution, Keys, Values};
 use rangedb_service::{Bytes as Size, Period};
 use rangedb_types::limits::VALUE_BYTES_MAX;
@@ -291,7 +291,7 @@ pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Fai
     };
     let measured = load::run(workload, &arguments).await?;
     let report = Report::new(mixture, &measured, &arguments, &endpoints);
-    crate::output::print(options.output, &report, Report::text)?;
+    crate::support::output::print(options.output, &report, Report::text)?;
     let Some(why) = measured.first_error.as_ref().map(|error| &error.message) else {
         return Ok(());
     };

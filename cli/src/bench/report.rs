@@ -4,7 +4,7 @@ use super::keys::Distribution;
 use super::measured::{Measured, micros};
 use super::workload::{Mixture, Operation};
 use super::{LoadArguments, TargetSystem};
-use crate::output::duration_text;
+use crate::support::output::duration_text;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::time::Duration;
@@ -147,7 +147,7 @@ impl Results {
             "operations/s         {:.0}\nerrors               {}\n{}",
             self.ops_per_second,
             self.errors,
-            crate::output::table(&head, rows)
+            crate::support::output::table(&head, rows)
         )
     }
 }
@@ -218,7 +218,7 @@ mod tests {
     use crate::bench::workload::Done;
     use crate::bench::{BenchArguments, BenchCommand};
     use crate::command::{Command, parse_line};
-    use crate::options::Options;
+    use crate::support::options::Options;
 
     #[test]
     fn the_json_fields_of_the_report_are_stable() {

@@ -3,9 +3,9 @@
 
 use super::grammar::is_operation;
 use super::words::{Quoting, Word};
-use crate::batch::{Write, Writes};
-use crate::data::Encoding;
-use crate::exit::Failure;
+use crate::data::batch::{Write, Writes};
+use crate::data::keys::Encoding;
+use crate::support::exit::Failure;
 use std::time::Duration;
 
 pub const UNCLOSED: &str = "a quote must be closed, at the end of a word";

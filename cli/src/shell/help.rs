@@ -3,7 +3,7 @@
 use super::arranged::subcommand;
 use super::grammar::{Grammar, begins_query};
 use super::words;
-use crate::exit::Failure;
+use crate::support::exit::Failure;
 use rangedb_types::text::excerpt;
 
 const OVERVIEW: &str = r#"Keys

@@ -3,8 +3,8 @@
 //! Owns: its place, and which lines it keeps. Invariants: only its owner can read it; it gets no line that looks as if
 //! it had a secret. Lines that are no statement, such as a password typed at the wrong prompt, are not offered to it.
 
-use crate::files::{self, Access};
-use crate::user_file;
+use crate::support::files::Access;
+use crate::support::{files, user_file};
 use rangedb_auth::API_KEY_PREFIX;
 use rangedb_types::text::is_control;
 use std::fs::{DirBuilder, File, Permissions};

@@ -1,6 +1,6 @@
 //! Ctrl-C. Owns: the signal while the shell runs; it never ends the process.
 
-use crate::exit::Failure;
+use crate::support::exit::Failure;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;

@@ -21,9 +21,9 @@ mod terminal;
 mod transactions;
 mod words;
 
-use crate::exit::Failure;
-use crate::options::Options;
-use crate::user_file;
+use crate::support::exit::Failure;
+use crate::support::options::Options;
+use crate::support::user_file;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 

@@ -5,7 +5,7 @@
 //! nor the value of one, and neither begins nor ends the value of `PUT`.
 
 use super::words::{self, Word};
-use crate::exit::Failure;
+use crate::support::exit::Failure;
 use rangedb_types::limits::{BATCH_WRITES_MAX, VALUE_BYTES_MAX};
 
 /// These words are always kept.

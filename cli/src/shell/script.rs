@@ -8,9 +8,9 @@ use super::interpreter::{Interpreter, Outcome, interrupted};
 use super::interrupt::Interrupt;
 use super::script_lines::ScriptLines;
 use crate::command::Command;
-use crate::exit::{Exit, Failure};
-use crate::options::Options;
-use crate::output::duration_text;
+use crate::support::exit::{Exit, Failure};
+use crate::support::options::Options;
+use crate::support::output::duration_text;
 use std::path::PathBuf;
 
 /// `None` is stdin.

@@ -4,8 +4,8 @@
 //! soon as it is complete, so a program can write a line and wait for its output. That is why the reader of imports,
 //! which looks ahead, is not used.
 
-use crate::exit::Failure;
-use crate::user_file;
+use crate::support::exit::Failure;
+use crate::support::user_file;
 use rangedb_service::grpc::text_file;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};

@@ -4,11 +4,11 @@
 //! Invariants: servers that share a process count once; a figure that is not known is named, not shown as zero.
 
 use crate::admin::{Collector, Scope, require_gateway};
-use crate::connect;
-use crate::exit::{Exit, Failure};
-use crate::options::Options;
-use crate::output::{self, duration_text};
-use crate::progress::Progress;
+use crate::support::exit::{Exit, Failure};
+use crate::support::options::Options;
+use crate::support::output::duration_text;
+use crate::support::progress::Progress;
+use crate::support::{connect, output};
 use indicatif::HumanBytes;
 use rangedb_client::RangeQuery;
 use rangedb_diagnosis::{ServerKind, Survey, SurveyedProcess};

@@ -1,13 +1,13 @@
 //! The open transactions of a shell, and the current one among them.
 //!
-//! Owns: their names and lifetimes. Must not know: their steps, which belong to [`crate::txn`]. Invariant: after a
+//! Owns: their names and lifetimes. Must not know: their steps, which belong to [`crate::data::txn`]. Invariant: after a
 //! commit with an unknown outcome, also an interrupted one, the transaction stays open and unchanged, so that the
 //! commit can be repeated.
 
-use crate::exit::{Exit, Failure};
-use crate::options::Options;
-use crate::output;
-use crate::txn::{BeginArguments, OpenTransaction, may_repeat_commit};
+use crate::data::txn::{BeginArguments, OpenTransaction, may_repeat_commit};
+use crate::support::exit::{Exit, Failure};
+use crate::support::options::Options;
+use crate::support::output;
 use rangedb_client::{Client, Error, Version};
 use rangedb_types::limits::{BATCH_BYTES_MAX, BATCH_WRITES_MAX};
 use rangedb_types::text::excerpt;

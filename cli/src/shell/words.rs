@@ -6,8 +6,8 @@
 //! Only a quote at the start of a word, or after `--option=`, has a meaning, so `it's` and `C:\dir` need no quoting.
 //! A JSON object or array is one word, with its blanks and quotes.
 
-use crate::output::escape;
-use crate::prefix_flag;
+use crate::support::output::escape;
+use crate::support::prefix_flag;
 use rangedb_types::text::is_control;
 use serde::de::IgnoredAny;
 use std::ffi::OsString;

@@ -2,7 +2,7 @@
 //! file.
 
 use super::{ERROR_BYTES_MAX, Subject, stretched};
-use rangedb_cli::formats::{Format, ReadOptions, Record, WriteError, Writer, read};
+use rangedb_cli_formats::{Format, ReadOptions, Record, WriteError, Writer, read};
 use std::io::{self, Cursor, Read};
 
 pub const SUBJECT: Subject = Subject {

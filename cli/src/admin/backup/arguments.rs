@@ -1,10 +1,10 @@
 //! The arguments of `admin backup` and `admin rewind`. Owns: the text of locations and keys.
 
-use crate::confirm::Confirmation;
-use crate::exit::Failure;
-use crate::moment::Moment;
-use crate::options::timeout;
-use crate::user_file;
+use crate::support::confirm::Confirmation;
+use crate::support::exit::Failure;
+use crate::support::moment::Moment;
+use crate::support::options::timeout;
+use crate::support::user_file;
 use rangedb_proto::v1::BackupLocation;
 use rangedb_service::Bytes;
 use rangedb_service::grpc::text_file;

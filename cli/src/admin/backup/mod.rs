@@ -7,14 +7,15 @@ mod rewind_plan;
 
 pub use arguments::{Command, RewindArguments};
 
-use crate::confirm::{self, FIGURES_TIMEOUT};
-use crate::connect::{self, read, written};
-use crate::exit::{Exit, Failure};
-use crate::files::{self, Access};
-use crate::moment::{time_of, version_of};
-use crate::options::Options;
-use crate::output::{self, milliseconds};
-use crate::progress::{Progress, during};
+use crate::support::confirm::FIGURES_TIMEOUT;
+use crate::support::connect::{read, written};
+use crate::support::exit::{Exit, Failure};
+use crate::support::files::Access;
+use crate::support::moment::{time_of, version_of};
+use crate::support::options::Options;
+use crate::support::output::milliseconds;
+use crate::support::progress::{Progress, during};
+use crate::support::{confirm, connect, files, output};
 use arguments::RestoreArguments;
 use rangedb_backup::{Archive, Catalog, EncryptionKey, MetadataFile, Store, read_metadata};
 use rangedb_client::{Client, FailoverChannel, Version};

@@ -1,7 +1,8 @@
 //! Jobs and backups as text and as JSON.
 
-use crate::clock::date;
-use crate::output::{self, escape};
+use crate::support::clock::date;
+use crate::support::output;
+use crate::support::output::escape;
 use indicatif::HumanBytes;
 use rangedb_proto::v1::{BackupJob, BackupStatus, StoredBackup};
 use rangedb_types::Timestamp;

@@ -1,12 +1,12 @@
 //! What a rewind would change, for `admin rewind --dry-run` and for its question. Owns: the comparison of two versions,
 //! and its output. Invariant: it only reads, and counts the keys that the first pass of the gateway's job would write.
 
-use crate::confirm::keys;
-use crate::connect;
-use crate::exit::Failure;
-use crate::moment::{self, time_of};
-use crate::output::{escape, text_or_base64};
-use crate::progress::Progress;
+use crate::support::confirm::keys;
+use crate::support::exit::Failure;
+use crate::support::moment::time_of;
+use crate::support::output::{escape, text_or_base64};
+use crate::support::progress::Progress;
+use crate::support::{connect, moment};
 use futures::TryStreamExt as _;
 use rangedb_client::{Client, Entry, RangeQuery, Version};
 use rangedb_proto::v1::admin_client::AdminClient;

@@ -1,9 +1,10 @@
 //! Takes a survey: asks the gateways, and through one of them placement and every other process. What that gateway does
 //! not reach is asked through others.
 
-use crate::connect::{self, RESPONSE_BYTES_MAX, read};
-use crate::exit::{ENDPOINTS_HINT, Exit, Failure};
-use crate::options::Options;
+use crate::support::connect;
+use crate::support::connect::{RESPONSE_BYTES_MAX, read};
+use crate::support::exit::{ENDPOINTS_HINT, Exit, Failure};
+use crate::support::options::Options;
 use futures::future::{join_all, select_ok};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_client::{AuthenticatedChannel, Credentials};

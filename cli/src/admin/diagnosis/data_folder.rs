@@ -3,7 +3,7 @@
 //! Owns: the list of files that have no keys and no secrets. Must not know: the formats of the stores. Invariants: the
 //! folder is neither locked nor changed; the data keys only decrypt the log; of all other files only name, size and time are read.
 
-use crate::clock;
+use crate::support::clock;
 use rangedb_service::data_dir::IDENTITY_FILE;
 use rangedb_service::encryption::{EncryptionSettings, KEYS_FILE, SuppliedKeys};
 use rangedb_service::recent_log;

@@ -1,10 +1,9 @@
 //! `admin doctor`. Owns: its output and exit code. Must not know: the rules.
 
 use super::collector::{Collector, Scope, require_gateway};
-use crate::exit::Failure;
-use crate::options::Options;
-use crate::output;
-use crate::progress;
+use crate::support::exit::Failure;
+use crate::support::options::Options;
+use crate::support::{output, progress};
 use rangedb_diagnosis::{Diagnosis, Severity, Survey, diagnose};
 use serde::Serialize;
 

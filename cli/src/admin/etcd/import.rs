@@ -7,10 +7,10 @@
 use super::source::{self, Source, UNBOUNDED};
 use super::target::{Changed, Target, Writes};
 use super::{Admin, Retention, read};
-use crate::confirm;
-use crate::exit::Failure;
-use crate::output::{self, escape};
-use crate::progress::Progress;
+use crate::support::exit::Failure;
+use crate::support::output::escape;
+use crate::support::progress::Progress;
+use crate::support::{confirm, output};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_etcd::wire::event::EventType;

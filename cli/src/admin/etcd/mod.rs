@@ -5,10 +5,11 @@ mod source;
 mod target;
 
 use super::{Admin, read, written};
-use crate::confirm::{self, Confirmation};
-use crate::exit::Failure;
-use crate::options::timeout;
-use crate::output::{self, escape, text_or_base64};
+use crate::support::confirm::Confirmation;
+use crate::support::exit::Failure;
+use crate::support::options::timeout;
+use crate::support::output::{escape, text_or_base64};
+use crate::support::{confirm, output};
 use bytes::Bytes;
 use rangedb_client::RangeQuery;
 use rangedb_etcd::Keys;

@@ -1,9 +1,9 @@
 //! The etcd from which an import reads. Owns: the connection, the login, and the errors of its calls. Invariant: it is
 //! only read.
 
-use crate::connect::cause;
-use crate::exit::{Exit, Failure};
-use crate::{password, user_file};
+use crate::support::connect::cause;
+use crate::support::exit::{Exit, Failure};
+use crate::support::{password, user_file};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;

@@ -3,8 +3,8 @@
 //! Invariant: every write is a transaction that checks and replaces that record. So an import that another one has taken
 //! over, or whose store was created, writes nothing more.
 
-use crate::exit::Failure;
-use crate::output::escape;
+use crate::support::exit::Failure;
+use crate::support::output::escape;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use rangedb_client::{Client, Conditional, Operations, RangeQuery};

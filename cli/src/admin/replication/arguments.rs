@@ -1,6 +1,6 @@
 //! The arguments of `admin replication`.
 
-use crate::confirm::Confirmation;
+use crate::support::confirm::Confirmation;
 use rangedb_service::Period;
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -2,11 +2,10 @@
 //! named for the link, and only if the link has no API key; the API key of this command never goes to the other cluster.
 
 use super::arguments::SwitchArguments;
-use crate::connect;
-use crate::exit::Failure;
-use crate::login_file;
-use crate::options::Options;
-use crate::user_file::shown;
+use crate::support::exit::Failure;
+use crate::support::options::Options;
+use crate::support::user_file::shown;
+use crate::support::{connect, login_file};
 use rangedb_client::{Client, Credentials};
 use rangedb_proto::v1::LinkCredentials;
 use rangedb_service::grpc::text_file;
@@ -107,7 +106,7 @@ fn missing_key(flag: &str) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::Exit;
+    use crate::support::exit::Exit;
 
     #[test]
     fn a_key_file_is_read_as_editors_save_it() {

@@ -9,12 +9,13 @@ mod verify;
 
 pub use arguments::Command;
 
-use crate::confirm::{self, Confirmation, FIGURES_TIMEOUT};
-use crate::connect::{self, read, written};
-use crate::exit::{Exit, Failure};
-use crate::options::Options;
-use crate::output::{self, milliseconds};
-use crate::progress::{Progress, during};
+use crate::support::confirm::{Confirmation, FIGURES_TIMEOUT};
+use crate::support::connect::{read, written};
+use crate::support::exit::{Exit, Failure};
+use crate::support::options::Options;
+use crate::support::output::milliseconds;
+use crate::support::progress::{Progress, during};
+use crate::support::{confirm, connect, output};
 use arguments::CreateArguments;
 use rangedb_client::FailoverChannel;
 use rangedb_proto::v1::replication_client::ReplicationClient;

@@ -1,8 +1,9 @@
 //! Links and exports as text and as JSON.
 
-use crate::confirm::{self, under};
-use crate::moment::time_of;
-use crate::output::{self, duration_text, escape};
+use crate::support::confirm::under;
+use crate::support::moment::time_of;
+use crate::support::output::{duration_text, escape};
+use crate::support::{confirm, output};
 use indicatif::HumanBytes;
 use rangedb_client::Version;
 use rangedb_proto::v1::replication_link::State;

@@ -7,12 +7,10 @@
 use super::arguments::SwitchArguments;
 use super::report::{ExportJson, LinkJson, SwitchJson, state_name};
 use super::{CHANGE_TIMEOUT, POLL_PAUSE, Rpc, credentials, find_link};
-use crate::connect;
-use crate::exit::{Effect, Exit, Failure};
-use crate::moment;
-use crate::options::Options;
-use crate::output;
-use crate::progress::Progress;
+use crate::support::exit::{Effect, Exit, Failure};
+use crate::support::options::Options;
+use crate::support::progress::Progress;
+use crate::support::{connect, moment, output};
 use rangedb_client::Client;
 use rangedb_proto::v1::replication_link::State;
 use rangedb_proto::v1::{

@@ -1,12 +1,12 @@
 //! `admin replication verify`: asks for one part of the comparison after the other, and prints the result.
 
 use super::{Rpc, request};
-use crate::confirm;
-use crate::connect::read;
-use crate::exit::{Exit, Failure};
-use crate::options::Options;
-use crate::output::{self, escape, text_or_base64};
-use crate::progress::Progress;
+use crate::support::connect::read;
+use crate::support::exit::{Exit, Failure};
+use crate::support::options::Options;
+use crate::support::output::{escape, text_or_base64};
+use crate::support::progress::Progress;
+use crate::support::{confirm, output};
 use rangedb_proto::v1::key_difference::Kind;
 use rangedb_proto::v1::{KeyDifference, VerifyLinkRequest, VerifyLinkResponse};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;

@@ -1,9 +1,9 @@
 //! `admin servers list`. Owns: its output. Must not know: how parts are grouped into servers.
 
 use crate::admin::{Collector, Scope, require_gateway};
-use crate::exit::Failure;
-use crate::options::Options;
-use crate::{output, progress};
+use crate::support::exit::Failure;
+use crate::support::options::Options;
+use crate::support::{output, progress};
 use rangedb_diagnosis::{ServerKind, Survey, SurveyedServer};
 use rangedb_proto::v1::NodeStatus;
 use serde::Serialize;

@@ -3,8 +3,8 @@
 mod list;
 mod remove;
 
-use crate::exit::Failure;
-use crate::options::Options;
+use crate::support::exit::Failure;
+use crate::support::options::Options;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {

@@ -1,8 +1,9 @@
 //! `admin servers remove`. Owns: its arguments and output. Must not know: the steps, which placement decides and makes.
 
-use crate::admin::plans::{ExecutionArgs, print_servers};
-use crate::admin::{Admin, wait, written};
-use crate::exit::Failure;
+use crate::admin::shared::plans::{ExecutionArgs, print_servers};
+use crate::admin::shared::wait;
+use crate::admin::{Admin, written};
+use crate::support::exit::Failure;
 use rangedb_proto::v1::{ListPlacementResponse, RemoveServerRequest};
 
 #[derive(Debug, clap::Args)]

@@ -1,8 +1,8 @@
 //! A gRPC service that does nothing, and its clients. Its rate is the ceiling for every service on the same transport.
 
 use super::{Answer, OperationError};
-use crate::connect::request;
-use crate::exit::Failure;
+use crate::support::connect::request;
+use crate::support::exit::Failure;
 use futures::channel::{mpsc, oneshot};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;

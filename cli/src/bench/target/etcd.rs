@@ -1,7 +1,7 @@
 //! etcd with one gRPC call for each request. Its revisions serve as versions.
 
 use super::{Answer, Found, Scanned, WatchedVersions};
-use crate::connect::{RESPONSE_BYTES_MAX, request};
+use crate::support::connect::{RESPONSE_BYTES_MAX, request};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_client::AuthenticatedChannel;

@@ -8,8 +8,8 @@ mod etcd;
 mod stream;
 mod unary;
 
-use crate::connect;
-use crate::exit::{Exit, Failure};
+use crate::support::connect;
+use crate::support::exit::{Exit, Failure};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use rangedb_client::{AuthenticatedChannel, Client, Credentials};

@@ -1,7 +1,7 @@
 //! RangeDB with the Rust client: its Pipeline, and its transactions.
 
 use super::{Answer, Found, OperationError};
-use crate::exit::Failure;
+use crate::support::exit::Failure;
 use bytes::Bytes;
 use rangedb_client::{
     Client, Condition, Credentials, Error, IncrementOptions, Options, Pipeline, TransactionOptions,

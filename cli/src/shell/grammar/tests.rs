@@ -1,7 +1,7 @@
 use super::*;
-use crate::exit::Exit;
-use crate::output::{OutputFormat, escape};
 use crate::shell::words;
+use crate::support::exit::Exit;
+use crate::support::output::{OutputFormat, escape};
 
 fn arguments(grammar: &Grammar, line: &str) -> String {
     let arguments = Arranged::new(&grammar.root, line, &words::split(line)).arguments();

@@ -1,0 +1,271 @@
+//! The file formats of `import` and `export`: bytes in, records out, and the reverse.
+//!
+//! Owns: the choice of the format, and the limits of a record. Must not know: files, clusters. Invariants: the form of a
+//! file is decided before its first record is returned; a record is complete, or refused with the number of its line;
+//! memory depends on the longest record, not on the file; messages quote input only through `excerpt`.
+
+mod columns;
+mod deb822;
+mod header;
+mod input;
+mod json;
+mod layout;
+mod lines;
+mod object;
+mod options;
+mod rows;
+mod stores;
+mod table;
+#[cfg(test)]
+mod tests;
+mod tsv;
+mod write;
+
+pub use input::Charset;
+pub(crate) use json::Objects;
+pub(crate) use lines::Lines;
+pub(crate) use object::Object;
+pub use options::{Compression, Format, ReadOptions};
+pub use write::{WriteError, Writer};
+
+use bytes::Bytes;
+use rangedb_types::limits;
+use std::io::{self, ErrorKind, Read};
+use std::time::Duration;
+
+/// The form of a file is detected from this many bytes.
+const SAMPLE_BYTES: usize = 1 << 20;
+/// Maximum length of a line, row or object: a value of the maximum size as JSON, with all its bytes escaped.
+const RECORD_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of cells in a row, and of members in an object. Spreadsheets have the same limit.
+const COLUMNS_MAX: usize = 16_384;
+
+/// A key and its value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    pub key: Bytes,
+    pub value: Bytes,
+    /// The key expires this long after it was imported.
+    pub ttl: Option<Duration>,
+}
+
+impl Record {
+    /// The memory that it takes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.key.len() + self.value.len()
+    }
+}
+
+/// Why a file cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// The file as a whole is ambiguous or of an unknown kind, or the options do not fit it.
+    #[error("{0}")]
+    Form(String),
+    #[error("line {line}: {why}")]
+    Bad { line: u64, why: String },
+    #[error("line {line}: cannot read: {source}")]
+    Io { line: u64, source: io::Error },
+}
+
+impl ReadError {
+    fn bad(line: u64, why: impl Into<String>) -> Self {
+        Self::Bad { line, why: why.into() }
+    }
+
+    /// Decoders report damaged input as errors of reading.
+    fn of_io(line: u64, source: io::Error) -> Self {
+        match source.kind() {
+            ErrorKind::InvalidData => Self::bad(line, source.to_string()),
+            _ => Self::Io { line, source },
+        }
+    }
+}
+
+/// Detects the form of `input` as far as `options` leave it open, and returns its records.
+///
+/// ```
+/// use rangedb_cli_formats::{ReadOptions, read};
+///
+/// let mut records = read(&b"Value;Key\r\nAda;user/1\r\n"[..], &ReadOptions::default()).unwrap();
+/// assert_eq!(records.next().unwrap().unwrap().key, "user/1");
+/// ```
+///
+/// # Errors
+/// The form is unknown or ambiguous, or the first record is invalid.
+pub fn read(
+    input: impl Read + Send + 'static,
+    options: &ReadOptions,
+) -> Result<Records, ReadError> {
+    let (mut lines, mut layers) = Lines::open(input, options.encoding)?;
+    if options.is_literal_tsv() && lines.keep_returns_between_feeds()? {
+        layers.remove(0);
+    }
+    lines.skip(options.skip_lines.unwrap_or(0))?;
+    let format = choose_format(&mut lines, options)?;
+    options.check(format)?;
+    let parser = match format {
+        Some(Format::Deb822) if options.row_as_json => Parser::Deb822AsJson(lines),
+        Some(Format::Deb822) => Parser::Deb822(lines),
+        Some(Format::Tsv) if options.is_literal_tsv() => Parser::Tsv(lines),
+        None | Some(Format::Tsv | Format::Csv) => {
+            Parser::Table(Box::new(table::Table::open(lines, format, options)?))
+        }
+        Some(json) => Parser::Json(Box::new(stores::JsonRecords::new(lines, json, options))),
+    };
+    let mut records =
+        Records { parser, layers, first: None, ended: false, notes: Notes::default() };
+    // The first object of a JSON file shows which program wrote it.
+    records.first = records.next().transpose()?;
+    Ok(records)
+}
+
+/// The format by the options, the name and the content. `None` is a table of an unknown kind.
+fn choose_format(lines: &mut Lines, options: &ReadOptions) -> Result<Option<Format>, ReadError> {
+    if options.format.is_some() {
+        return Ok(options.format);
+    }
+    let named = options.name.as_deref().and_then(Format::of_path);
+    let text = lines.peek(SAMPLE_BYTES)?.trim_ascii_start();
+    let first_line = text.split(|byte| b"\r\n".contains(byte)).next().unwrap_or_default();
+    let has_tab = first_line.trim_ascii_start().contains(&b'\t');
+    if first_line.starts_with(b"```") && !has_tab {
+        let why = "the file begins with a Markdown code fence (```); remove both fences";
+        return Err(ReadError::Form(why.to_owned()));
+    }
+    let is_table = matches!(named, None | Some(Format::Csv | Format::Tsv));
+    if !is_table || has_tab || options.describes_table() {
+        return Ok(named);
+    }
+    let second = text.get(1..).unwrap_or_default().trim_ascii_start().first();
+    Ok(match (text.first(), second) {
+        (Some(b'{'), Some(b'"' | b'}')) | (Some(b'['), Some(b'{' | b']')) => Some(Format::Json),
+        _ if named.is_none() && text.starts_with(b"Package: ") => Some(Format::Deb822),
+        _ => named,
+    })
+}
+
+enum Parser {
+    Deb822(Lines),
+    Deb822AsJson(Lines),
+    Json(Box<stores::JsonRecords>),
+    Table(Box<table::Table>),
+    Tsv(Lines),
+}
+
+/// The records of a file, in order. They end after the first error.
+pub struct Records {
+    parser: Parser,
+    /// The compression, encoding and line ends, if they are worth mentioning.
+    layers: Vec<String>,
+    first: Option<Record>,
+    ended: bool,
+    notes: Notes,
+}
+
+impl Records {
+    /// The form in which the file is read, for people.
+    #[must_use]
+    pub fn form(&self) -> String {
+        let format = match &self.parser {
+            Parser::Deb822(_) => "a Debian package index".to_owned(),
+            Parser::Deb822AsJson(_) => "a Debian package index with JSON values".to_owned(),
+            Parser::Json(json) => json.form(),
+            Parser::Table(table) => table.form(),
+            Parser::Tsv(_) => "literal TSV".to_owned(),
+        };
+        [&[format][..], &self.layers[..]].concat().join(", ")
+    }
+
+    /// What may be wrong with the [form](Self::form).
+    #[must_use]
+    pub fn doubts(&self) -> &[String] {
+        match &self.parser {
+            Parser::Table(table) => table.doubts(),
+            _ => &[],
+        }
+    }
+
+    /// What the records so far have lost or kept that the user may not expect.
+    #[must_use]
+    pub fn notes(&self) -> Vec<String> {
+        let note = |(text, first, count): &(&str, u64, u64)| match count {
+            1 => format!("line {first}: {text}"),
+            _ => format!("line {first} and {} more: {text}", count - 1),
+        };
+        self.notes.0.iter().map(note).collect()
+    }
+
+    fn parse(&mut self) -> Result<Option<Record>, ReadError> {
+        let parsed = match &mut self.parser {
+            Parser::Deb822(lines) => deb822::next(lines)?,
+            Parser::Deb822AsJson(lines) => deb822::next_as_json(lines)?,
+            Parser::Json(json) => json.next_record(&mut self.notes)?,
+            Parser::Table(table) => table.next_record(&mut self.notes)?,
+            Parser::Tsv(lines) => tsv::next(lines)?,
+        };
+        let Some((line, record)) = parsed else { return Ok(None) };
+        // Checked here, so that the error contains the line number.
+        limits::check_key(&record.key)
+            .and_then(|()| limits::check_value(&record.value))
+            .map_err(|error| ReadError::bad(line, error.to_string()))?;
+        Ok(Some(record))
+    }
+}
+
+impl Iterator for Records {
+    type Item = Result<Record, ReadError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if let Some(first) = self.first.take() {
+            return Some(Ok(first));
+        }
+        if self.ended {
+            return None;
+        }
+        let next = self.parse().transpose();
+        self.ended = !matches!(next, Some(Ok(_)));
+        next
+    }
+}
+
+/// The next record of a parser with the number of its first line, or `None` at the end of the file.
+type Parsed = Result<Option<(u64, Record)>, ReadError>;
+
+/// Each text with the first line that it applies to, and the number of times.
+#[derive(Default)]
+struct Notes(Vec<(&'static str, u64, u64)>);
+
+impl Notes {
+    fn add(&mut self, line: u64, text: &'static str) {
+        match self.0.iter_mut().find(|note| note.0 == text) {
+            Some(note) => note.2 += 1,
+            None => self.0.push((text, line, 1)),
+        }
+    }
+}
+
+/// The beginning of a user's bytes, safe to print on a terminal. Letters of all scripts stay readable.
+pub(crate) fn excerpt(bytes: &[u8]) -> String {
+    rangedb_types::text::excerpt_with(bytes, printable)
+}
+
+/// Escapes as `range` does, and also every other character that is invisible or changes the direction of text.
+pub(crate) fn printable(bytes: &[u8]) -> String {
+    // Without an early exit, the compiler checks many bytes at once.
+    let is_escaped = |byte: &u8| !(b' '..=b'~').contains(byte) || *byte == b'\\';
+    if bytes.iter().filter(|byte| is_escaped(byte)).count() == 0 {
+        return std::str::from_utf8(bytes).expect("the bytes are ASCII").to_owned();
+    }
+    let mut text = String::with_capacity(bytes.len());
+    for character in rangedb_cli::support::output::escape(bytes).chars() {
+        // After a letter, so that combining marks count as printable.
+        let is_plain = || format!("a{character}").escape_debug().count() == 2;
+        if character.is_ascii() || is_plain() {
+            text.push(character);
+        } else {
+            text.extend(character.to_string().bytes().map(|byte| format!("\\x{byte:02x}")));
+        }
+    }
+    text
+}

@@ -1,0 +1,91 @@
+//! Parses `KEY<tab>VALUE` lines with backslash escapes, the output format of `range`. Owns: the escapes. Invariant:
+//! unknown escapes are refused.
+
+use super::{Lines, Parsed, ReadError, Record};
+use bytes::Bytes;
+
+const RETURNS_END_LINES: &str = " (the file has no line feeds, so carriage returns end its lines; write \\r for one in a value)";
+
+/// Reads a line. Skips those that are empty or have only spaces.
+pub fn next(lines: &mut Lines) -> Parsed {
+    let mut buffer = Vec::new();
+    loop {
+        let line = lines.line();
+        if !lines.next_line(&mut buffer)? {
+            return Ok(None);
+        }
+        if buffer.iter().any(|&byte| byte != b' ') {
+            let hint = if lines.ends_with_return() { RETURNS_END_LINES } else { "" };
+            let record = parse(&buffer).map_err(|why| ReadError::bad(line, why + hint))?;
+            return Ok(Some((line, record)));
+        }
+    }
+}
+
+fn parse(line: &[u8]) -> Result<Record, String> {
+    let tab = line
+        .iter()
+        .position(|&byte| byte == b'\t')
+        .ok_or("there is no tab between key and value")?;
+    let (key, value) = (&line[..tab], &line[tab + 1..]);
+    if value.contains(&b'\t') {
+        return Err("there is more than one tab; write \\t for a tab in a value".to_owned());
+    }
+    Ok(Record { key: unescape(key)?, value: unescape(value)?, ttl: None })
+}
+
+pub fn unescape(text: &[u8]) -> Result<Bytes, String> {
+    if !text.contains(&b'\\') {
+        return Ok(Bytes::copy_from_slice(text));
+    }
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.iter().copied();
+    while let Some(byte) = rest.next() {
+        if byte != b'\\' {
+            bytes.push(byte);
+            continue;
+        }
+        bytes.push(match rest.next() {
+            Some(b'\\') => b'\\',
+            Some(b't') => b'\t',
+            Some(b'n') => b'\n',
+            Some(b'r') => b'\r',
+            Some(b'x') => {
+                let digits = [rest.next(), rest.next()].map(|digit| digit.and_then(hex));
+                match digits {
+                    [Some(high), Some(low)] => high << 4 | low,
+                    _ => return Err("\\x needs two hexadecimal digits".to_owned()),
+                }
+            }
+            _ => return Err("invalid escape; use \\\\, \\t, \\n, \\r or \\xHH".to_owned()),
+        });
+    }
+    Ok(bytes.into())
+}
+
+fn hex(digit: u8) -> Option<u8> {
+    char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rangedb_cli::support::output::escape;
+
+    #[test]
+    fn the_output_of_range_can_be_imported() {
+        let all: Vec<u8> = (0..=255).collect();
+        for bytes in [&all[..], b"plain", b"", "é\u{1f600}".as_bytes(), b"a\\tb\t\r\n"] {
+            let line = format!("k\t{}", escape(bytes));
+            assert!(!line.contains('\n'));
+            assert_eq!(&parse(line.as_bytes()).unwrap().value[..], bytes);
+        }
+    }
+
+    #[test]
+    fn invalid_records_are_refused() {
+        for line in ["key", "a\tb\tc", "a\tb\\", "a\tb\\q", "a\tb\\x1", "a\tb\\xzz"] {
+            assert!(parse(line.as_bytes()).is_err(), "{line}");
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Writes records in a format.
+//!
+//! Owns: the text of each format. Must not know: files, compression. Invariants: `read` returns exactly the records that
+//! were written, and a record for which that cannot hold is refused; no cell of CSV begins like a formula.
+
+use super::columns::MARKS;
+use super::object::{TTL_NAMES, json_object, json_string};
+use super::{Format, Record, deb822, excerpt, printable};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use rangedb_cli::support::output::milliseconds;
+use rangedb_json::RecordJson;
+use rangedb_types::text::printable_json;
+use std::io::{self, Write};
+
+/// The first characters with which spreadsheets take a cell for a formula, also in their full-width forms.
+const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+/// Ends output that is not whole. It is invalid in every format: it has an open quote, no tab and no colon.
+const INCOMPLETE: &[u8] = b"\n\"this export is incomplete\n";
+/// Enough for the names and quotes of most records in JSON.
+const JSON_FRAME_BYTES: usize = 64;
+
+/// Why a record was not written.
+#[derive(Debug, thiserror::Error)]
+pub enum WriteError {
+    /// The format cannot express the record.
+    #[error("cannot export the key `{key}`: {why}")]
+    Unfit { key: String, why: &'static str },
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// Where the text goes. The writer of CSV owns its output.
+enum Sink<W: Write> {
+    Plain(W),
+    Csv(Box<csv::Writer<W>>),
+}
+
+pub struct Writer<W: Write> {
+    sink: Sink<W>,
+    format: Format,
+    records: u64,
+}
+
+impl<W: Write> Writer<W> {
+    /// Writes what precedes the records.
+    ///
+    /// # Errors
+    /// Those of `output`.
+    pub fn new(mut output: W, format: Format) -> io::Result<Self> {
+        match format {
+            Format::JsonArray | Format::Consul => output.write_all(b"[")?,
+            Format::Etcd => output.write_all(b"{\"header\":{},\"kvs\":[")?,
+            Format::Csv => writeln!(output, "key,value,{},{MARKS}", TTL_NAMES[0])?,
+            Format::Json | Format::Tsv | Format::Deb822 => {}
+        }
+        let sink = match format {
+            Format::Csv => Sink::Csv(Box::new(csv::Writer::from_writer(output))),
+            _ => Sink::Plain(output),
+        };
+        Ok(Self { sink, format, records: 0 })
+    }
+
+    /// Writes a record.
+    ///
+    /// # Errors
+    /// The format cannot express it, or the output fails.
+    pub fn write(&mut self, record: &Record) -> Result<(), WriteError> {
+        match &mut self.sink {
+            Sink::Csv(csv) => csv.write_record(csv_row(record)).map_err(|error| {
+                let kind = match error.kind() {
+                    csv::ErrorKind::Io(error) => error.kind(),
+                    _ => io::ErrorKind::Other,
+                };
+                io::Error::new(kind, error)
+            })?,
+            Sink::Plain(output) => {
+                let text = text_of(record, self.format, self.records == 0);
+                let unfit = |why| WriteError::Unfit { key: excerpt(&record.key), why };
+                output.write_all(&text.map_err(unfit)?)?;
+            }
+        }
+        self.records += 1;
+        Ok(())
+    }
+
+    /// Writes what follows the records, and returns the output.
+    ///
+    /// # Errors
+    /// Those of the output.
+    pub fn finish(self) -> io::Result<W> {
+        let end = match self.format {
+            Format::JsonArray | Format::Consul => "\n]\n".to_owned(),
+            Format::Etcd => format!("\n],\"count\":{}}}\n", self.records),
+            Format::Json | Format::Tsv | Format::Csv | Format::Deb822 => String::new(),
+        };
+        self.end_with(end.as_bytes())
+    }
+
+    /// Writes a line that no reader accepts, for output that cannot be taken back.
+    ///
+    /// # Errors
+    /// Those of the output.
+    pub fn abandon(self) -> io::Result<W> {
+        self.end_with(INCOMPLETE)
+    }
+
+    fn end_with(self, end: &[u8]) -> io::Result<W> {
+        let mut output = match self.sink {
+            Sink::Plain(output) => output,
+            Sink::Csv(csv) => csv.into_inner().map_err(csv::IntoInnerError::into_error)?,
+        };
+        output.write_all(end)?;
+        Ok(output)
+    }
+}
+
+/// A record in any format but CSV, with what separates it from the others.
+fn text_of(record: &Record, format: Format, is_first: bool) -> Result<Vec<u8>, &'static str> {
+    if record.ttl.is_some() && !matches!(format, Format::Json | Format::JsonArray) {
+        return Err(
+            "it expires, and the format has no time to live; use JSON or CSV, or --drop-ttl",
+        );
+    }
+    let base64 = |bytes: &[u8]| json_string(&BASE64.encode(bytes));
+    let mut text = Vec::with_capacity(record.key.len() + record.value.len() + JSON_FRAME_BYTES);
+    match format {
+        Format::Json | Format::Tsv | Format::Deb822 => {}
+        _ if is_first => text.push(b'\n'),
+        _ => text.extend(b",\n"),
+    }
+    match format {
+        Format::Tsv => push_tsv_line(&mut text, record, is_first),
+        Format::Deb822 => return paragraph(record),
+        Format::Etcd => {
+            let members = [("key", base64(&record.key)), ("value", base64(&record.value))];
+            text.extend(json_object(members.into_iter()));
+        }
+        Format::Consul => {
+            let key = std::str::from_utf8(&record.key);
+            let key = key.map_err(|_| "the keys of Consul are UTF-8; use JSON or CSV")?;
+            let (flags, value) = (b"0".to_vec(), base64(&record.value));
+            let members = [("key", json_string(key)), ("flags", flags), ("value", value)];
+            text.extend(json_object(members.into_iter()));
+        }
+        Format::Json | Format::JsonArray | Format::Csv => {
+            let json = RecordJson::new(&record.key, &record.value, record.ttl);
+            serde_json::to_writer(&mut text, &json).expect("every record has a form in JSON");
+            text.extend((format == Format::Json).then_some(b'\n'));
+        }
+    }
+    if format == Format::Tsv || (text.is_ascii() && !text.contains(&0x7f)) {
+        return Ok(text);
+    }
+    Ok(printable_json(&String::from_utf8_lossy(&text)).into_owned().into_bytes())
+}
+
+/// A line as `range` prints it, with more escapes where detection would take it for something else than a record.
+fn push_tsv_line(text: &mut Vec<u8>, record: &Record, is_first: bool) {
+    let (mut key, value) = (printable(&record.key), printable(&record.value));
+    let may_be_title = is_first && value.trim().is_empty();
+    if key.trim().is_empty() || may_be_title {
+        key = key.replace(' ', "\\x20");
+    }
+    let name = key.trim().trim_matches('"').trim().to_lowercase();
+    let is_name = super::Object::RECORD_FIELDS.contains(&name.as_str());
+    let is_title = key.starts_with("# ") || (may_be_title && key.starts_with(char::is_uppercase));
+    if let Some(first) = key.chars().next().filter(char::is_ascii)
+        && first != '\\'
+        && (is_name || first == '"' || (is_first && (is_title || name == "sep=")))
+    {
+        key.replace_range(..1, &format!("\\x{:02x}", u32::from(first)));
+    }
+    for part in [key.as_str(), "\t", value.as_str(), "\n"] {
+        text.extend_from_slice(part.as_bytes());
+    }
+}
+
+fn paragraph(record: &Record) -> Result<Vec<u8>, &'static str> {
+    let is_line = |line: &[u8]| {
+        line.ends_with(b"\n") && !line.contains(&b'\r') && !line.trim_ascii().is_empty()
+    };
+    let is_paragraph = record.value.first().is_some_and(u8::is_ascii_alphabetic)
+        && record.value.split_inclusive(|&byte| byte == b'\n').all(is_line);
+    if !is_paragraph || deb822::key_of(&record.value).is_none_or(|key| key != record.key) {
+        return Err("its value is not the paragraph of this package; use JSON or CSV");
+    }
+    Ok([&record.value[..], b"\n"].concat())
+}
+
+fn csv_row(record: &Record) -> [String; 4] {
+    let mut marks = Vec::new();
+    let mut cell = |name: &str, bytes: &[u8]| {
+        let is_plain = |text: &&str| {
+            let is_hidden =
+                |it: char| it == '\u{feff}' || (it.is_control() && !"\t\r\n".contains(it));
+            // A spreadsheet with another separator would begin cells here, without the apostrophe.
+            let mut inner_cells = text.trim_start().split([';', '\t']).skip(1);
+            let has_formula = inner_cells.any(|it| it.trim_start().starts_with(FORMULA_STARTS));
+            // A row of spaces would be skipped.
+            let is_skipped = name != "value" && text.trim().is_empty();
+            !(text.contains(is_hidden) || has_formula || is_skipped)
+        };
+        let mut text = match std::str::from_utf8(bytes).ok().filter(is_plain) {
+            Some(text) => text.to_owned(),
+            None => {
+                marks.push(format!("{name}:base64"));
+                BASE64.encode(bytes)
+            }
+        };
+        if text.starts_with(['\t', '\r', '\n']) || text.trim_start().starts_with(FORMULA_STARTS) {
+            marks.push(format!("{name}:apostrophe"));
+            text.insert(0, '\'');
+        }
+        text
+    };
+    let (key, value) = (cell("key", &record.key), cell("value", &record.value));
+    let ttl = record.ttl.map(|ttl| milliseconds(ttl).to_string());
+    [key, value, ttl.unwrap_or_default(), marks.join(" ")]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_formula_behind_the_separator_of_another_language_is_encoded() {
+        let marks = |value: &'static str| {
+            let [.., marks] = csv_row(&Record { key: "k".into(), value: value.into(), ttl: None });
+            marks
+        };
+        assert_eq!(["a;=1+1", "a\t @b"].map(marks), ["value:base64"; 2]);
+        assert_eq!(["a;b=1", "\t=1"].map(marks), ["", "value:apostrophe"]);
+    }
+}

@@ -1,0 +1,164 @@
+//! `dev`: a complete database in one process, for development.
+//!
+//! Owns: the flags, and the addresses and folders of the components. Must not know: their internals. Invariants: only
+//! one process at a time uses the data folder; after a restart the cluster has the same identity and addresses.
+
+mod data_folder;
+mod settings;
+
+use crate::server::{Composition, GatewayArguments, MemoryShares, Parts, SharedEngine};
+use data_folder::{Addresses, DataFolder};
+use rangedb_cli::support::exit::Failure;
+use rangedb_cli::support::options::Options;
+use rangedb_placement::Deployment;
+use rangedb_service::CommonArgs;
+use rangedb_service::encryption::EncryptionArgs;
+use rangedb_service::server::{self, Running};
+use serde::Serialize;
+use settings::Settings;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Maximum duration of the shutdown. Components that still run are then aborted, which loses no acknowledged data.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(9);
+
+#[derive(Debug, clap::Args, Serialize)]
+#[command(
+    after_help = "SIGTERM or Ctrl-C stops the database within 10 s, a second signal immediately. All settings \
+                        of the components can be set in the --config file, under `placement`, `storage_node` and \
+                        `gateway`, or in environment variables such as RANGEDB_GATEWAY__REQUEST_TIMEOUT."
+)]
+pub struct DevArguments {
+    #[command(flatten)]
+    #[serde(flatten)]
+    common: CommonArgs,
+
+    /// Data folder [default: data]
+    #[arg(long, value_name = "FOLDER")]
+    data_dir: Option<PathBuf>,
+
+    /// Storage engine; a data folder keeps its first one [default: rocksdb]
+    #[arg(long, value_name = "ENGINE")]
+    engine: Option<SharedEngine>,
+
+    /// Number of storage nodes [default: as many as the data folder has, initially 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
+    nodes: Option<u32>,
+
+    /// Address for gRPC [default: 127.0.0.1:8081]
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: Option<String>,
+
+    /// HTTP address for REST, metrics and health [default: 127.0.0.1:8080]
+    #[arg(long, value_name = "HOST:PORT")]
+    http_listen: Option<String>,
+
+    /// Permit addresses that other machines can reach, although the database has no TLS and no users
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    insecure: bool,
+
+    #[command(flatten)]
+    encryption: EncryptionArgs,
+
+    #[command(flatten)]
+    storage_node: rangedb_storage_node::SyncArgs,
+
+    #[command(flatten)]
+    gateway: GatewayArguments,
+}
+
+/// Serves until a signal arrives.
+///
+/// # Errors
+/// Why the database could not start or had to stop.
+pub fn run(arguments: &DevArguments, options: &Options) -> Result<(), Failure> {
+    if options.certs_dir().is_some() {
+        let message = "`dev` has no TLS and no users; leave out --certs-dir and RANGEDB_CERTS_DIR";
+        return Err(Failure::usage(message));
+    }
+    let mut settings: Settings =
+        rangedb_service::settings::load(arguments.common.config.as_deref(), arguments)
+            .map_err(|error| Failure::usage(error.to_string()))?;
+    if let Some(engine) = settings.engine {
+        engine.apply(&mut settings.placement, &mut settings.storage_node);
+    }
+    let parts = [&mut settings.placement.encryption, &mut settings.storage_node.encryption];
+    crate::server::share_encryption(&settings.encryption, &settings.data_dir, parts)?;
+    Ok(server::run(settings, start)?)
+}
+
+struct DevProcess {
+    parts: Parts,
+    /// Locked until the end. Two processes with one folder would overwrite each other's addresses.
+    _folder: DataFolder,
+}
+
+impl Running for DevProcess {
+    async fn failure(&self) -> String {
+        self.parts.serve().await
+    }
+
+    fn needs_restart(&self) -> bool {
+        self.parts.needs_restart()
+    }
+
+    async fn stop(self) -> Result<(), impl std::error::Error> {
+        tokio::time::timeout(SHUTDOWN_TIMEOUT, self.parts.stop()).await
+    }
+}
+
+async fn start(settings: Settings) -> Result<DevProcess, Failure> {
+    #[cfg(feature = "rocksdb")]
+    rangedb_cli::admin::tools::migrate::check_not_needed(&settings.data_dir)?;
+    let mut folder = DataFolder::open(&settings.data_dir)?;
+    let addresses = folder.addresses(settings.nodes)?;
+    let parts = Parts::start(compose(&settings, &addresses)?).await?;
+    Ok(DevProcess { parts, _folder: folder })
+}
+
+fn compose(settings: &Settings, ports: &Addresses) -> Result<Composition, Failure> {
+    let loopback = |port: u16| format!("127.0.0.1:{port}");
+    let member = loopback(ports.placement.grpc);
+    let placement = rangedb_placement::Settings {
+        id: 1,
+        data_dir: settings.data_dir.join("placement"),
+        listen: member.clone(),
+        http_listen: loopback(ports.placement.http),
+        peers: vec![format!("1={member}")],
+        advertise: None,
+        deployment: Deployment::Dev,
+        ..settings.placement.clone()
+    };
+    let nodes = (1..).zip(&ports.nodes).map(|(number, ports)| rangedb_storage_node::Settings {
+        data_dir: settings.data_dir.join(format!("node-{number}")),
+        listen: loopback(ports.grpc),
+        http_listen: loopback(ports.http),
+        placement: vec![member.clone()],
+        advertise: None,
+        is_dev: true,
+        ..settings.storage_node.clone()
+    });
+    let gateway = rangedb_gateway::Settings {
+        listen: settings.listen.clone(),
+        http_listen: settings.http_listen.clone(),
+        insecure: settings.insecure,
+        placement: vec![member.clone()],
+        advertise: None,
+        // A development database has no load balancer that must be drained.
+        drain_delay: settings.gateway.drain_delay.or(Some(Duration::ZERO.into())),
+        etcd_create_store: settings.gateway.etcd_create_store.or(Some(true)),
+        ..settings.gateway.clone()
+    };
+    Ok(Composition {
+        placement: Some((placement, None)),
+        nodes: nodes.map(|node| (node, None)).collect(),
+        gateway: (gateway, None),
+        direct: rangedb_service::server::DirectCalls::at(
+            ports.nodes.iter().chain([&ports.placement]).map(|it| loopback(it.grpc)),
+        ),
+        memory: MemoryShares::of(settings.memory_limit, ports.nodes.len())?,
+        cluster_id: None,
+        conditions: Vec::new(),
+    })
+}

@@ -1,0 +1,5 @@
+//! The servers in one process.
+
+pub mod dev;
+pub mod parts;
+pub mod server;

@@ -1,0 +1,183 @@
+//! A placement member, storage nodes and a gateway in one process, for `server` and `dev`.
+//!
+//! Owns: their composition, and the line that reports that they are ready. Must not know: the command line, or how
+//! their addresses were chosen. Invariant: they stop in reverse order, so that none waits for a stopped one.
+
+pub mod memory_shares;
+pub mod settings;
+
+use futures::future::{FutureExt as _, LocalBoxFuture, join_all, select_all};
+use memory_shares::MemoryShares;
+use rangedb_cli::support::exit::Failure;
+use rangedb_service::data_dir::{DataDirError, StorageFormat};
+use rangedb_service::server::{DirectCalls, Ports, Running, SharedProcess};
+use rangedb_service::{Bytes, Health};
+use rangedb_types::ClusterId;
+use std::fs::File;
+use std::io::Write as _;
+use std::os::fd::AsFd as _;
+use std::time::Duration;
+
+/// Interval between the checks of readiness during the start.
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// A start that takes longer is logged.
+const SLOW_START: Duration = Duration::from_secs(10);
+
+/// The settings of a part, and its ports if the process has opened them.
+pub type Part<S> = (S, Option<Ports>);
+
+/// What to start.
+pub struct Composition {
+    /// `server` runs its member by itself, because that may come and go.
+    pub placement: Option<Part<rangedb_placement::Settings>>,
+    pub nodes: Vec<Part<rangedb_storage_node::Settings>>,
+    pub gateway: Part<rangedb_gateway::Settings>,
+    /// At the advertised addresses of the member and the nodes.
+    pub direct: DirectCalls,
+    pub memory: MemoryShares,
+    pub cluster_id: Option<ClusterId>,
+    /// What must be ready besides the parts.
+    pub conditions: Vec<Health>,
+}
+
+/// The running parts.
+#[derive(Default)]
+pub struct Parts {
+    placement: Option<rangedb_placement::Server>,
+    nodes: Vec<rangedb_storage_node::Server>,
+    gateway: Option<rangedb_gateway::Server>,
+    /// The readiness that the gateway reports with its own: the conditions, and the parts without an HTTP port.
+    others: Vec<Health>,
+}
+
+impl Parts {
+    /// # Errors
+    /// A part cannot start. The ones started before are stopped.
+    pub async fn start(composition: Composition) -> Result<Self, Failure> {
+        let mut parts = Self::default();
+        match parts.start_in_order(composition).await {
+            Ok(()) => Ok(parts),
+            Err(failure) => {
+                parts.stop().await;
+                Err(failure)
+            }
+        }
+    }
+
+    async fn start_in_order(&mut self, composition: Composition) -> Result<(), Failure> {
+        let Composition { placement, nodes, gateway, direct, memory, cluster_id, conditions } =
+            composition;
+        nodes.iter().try_for_each(|(settings, _)| check_engine(settings))?;
+        let process = |ports| {
+            let (usage, direct) = (Some(memory.usage.clone()), direct.clone());
+            SharedProcess { ports, usage, direct, cluster_id, others: Vec::new() }
+        };
+        if let Some((mut settings, ports)) = placement {
+            settings.memory_limit = settings.memory_limit.or(memory.placement);
+            let shares_ports = ports.is_some();
+            let started = rangedb_placement::start_within(settings, process(ports)).await;
+            let member = started.map_err(|error| failed_to_start("placement", &error))?;
+            self.others.extend(shares_ports.then(|| member.health()));
+            self.placement = Some(member);
+        }
+        for (index, (mut settings, ports)) in nodes.into_iter().enumerate() {
+            settings.memory_limit = settings.memory_limit.or(memory.node);
+            settings.process_memory_limit = Some(Bytes(memory.usage.limit().bytes()));
+            let shares_ports = ports.is_some();
+            let started = rangedb_storage_node::start_within(settings, process(ports)).await;
+            let node = started.map_err(|error| failed_to_start(&node_name(index), &error))?;
+            self.others.extend(shares_ports.then(|| node.health()));
+            self.nodes.push(node);
+        }
+        self.others.extend(conditions);
+        let (mut settings, ports) = gateway;
+        settings.memory_limit = settings.memory_limit.or(memory.gateway);
+        let process = SharedProcess { others: self.others.clone(), ..process(ports) };
+        let started = rangedb_gateway::start_within(settings, process).await;
+        self.gateway = Some(started.map_err(|error| failed_to_start("gateway", &error))?);
+        Ok(())
+    }
+
+    /// Prints a line on stdout once the process is ready. Resolves with the reason when a part must stop.
+    pub async fn serve(&self) -> String {
+        let mut endings: Vec<LocalBoxFuture<'_, String>> = Vec::new();
+        endings.extend(self.placement.iter().map(|it| failure("placement".to_owned(), it)));
+        endings.extend(self.nodes.iter().enumerate().map(|(at, it)| failure(node_name(at), it)));
+        if let Some(gateway) = &self.gateway {
+            endings.push(failure("the gateway".to_owned(), gateway));
+            endings.push(self.announce(gateway).then(|()| std::future::pending()).boxed_local());
+        }
+        select_all(endings).await.0
+    }
+
+    async fn announce(&self, gateway: &rangedb_gateway::Server) {
+        let mut log_at = tokio::time::Instant::now() + SLOW_START;
+        let not_ready =
+            || self.others.iter().find_map(Health::reason).or(gateway.not_ready_reason());
+        while let Some(reason) = not_ready() {
+            if log_at <= tokio::time::Instant::now() {
+                log_at += SLOW_START;
+                tracing::info!(reason, "the database is not ready yet");
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+        let (grpc, http) = (gateway.grpc_address(), gateway.http_address());
+        let etcd = gateway.etcd_address().map(|it| format!(" etcd={it}")).unwrap_or_default();
+        let line = format!("ready grpc={grpc} http={http}{etcd}\n");
+        // The write may block for ever, so it holds neither this task nor the lock of stdout, which the exit needs.
+        let write = move || {
+            let mut stdout = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+            stdout.write_all(line.as_bytes())
+        };
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+            tracing::info!(%error, "the database is ready, but stdout is closed");
+        }
+    }
+
+    pub fn needs_restart(&self) -> bool {
+        self.nodes.iter().any(Running::needs_restart)
+    }
+
+    pub fn is_removed(&self) -> bool {
+        self.nodes.iter().any(Running::is_removed)
+    }
+
+    /// Stops the gateway, then the storage nodes, then placement.
+    pub async fn stop(self) {
+        join_all(self.gateway.map(|gateway| stop_part("gateway", gateway))).await;
+        join_all(self.nodes.into_iter().map(|node| stop_part("storage node", node))).await;
+        join_all(self.placement.map(|member| stop_part("placement", member))).await;
+    }
+}
+
+/// Refuses the folder of another engine before any part starts. Placement cannot tell `memory` from `btree`.
+pub fn check_engine(node: &rangedb_storage_node::Settings) -> Result<(), Failure> {
+    let storage = StorageFormat { engine: node.engine.clone(), ..StorageFormat::default() };
+    match storage.check_folder(&node.data_dir, "storage-node") {
+        Err(error @ DataDirError::OtherEngine { .. }) => Err(Failure::other(error.to_string())),
+        _ => Ok(()),
+    }
+}
+
+/// Only `dev` has more than one.
+fn node_name(index: usize) -> String {
+    if index == 0 {
+        "storage node".to_owned()
+    } else {
+        format!("storage node in node-{}", index + 1)
+    }
+}
+
+fn failure(name: String, part: &impl Running) -> LocalBoxFuture<'_, String> {
+    async move { format!("{name} stopped: {}", part.failure().await) }.boxed_local()
+}
+
+pub async fn stop_part(name: &str, part: impl Running) {
+    if let Err(error) = part.stop().await {
+        tracing::warn!(part = name, %error, "unclean shutdown");
+    }
+}
+
+pub fn failed_to_start(part: &str, error: &dyn std::error::Error) -> Failure {
+    Failure::other(format!("{part}: {}", rangedb_service::error_chain(error)))
+}

@@ -1,0 +1,134 @@
+//! The data folder of `server`: one folder for each part that has data, and the server's place in its cluster.
+//!
+//! Owns: the lock, and `server.json`. Must not know: what the parts store.
+
+use super::role::Membership;
+use rangedb_cli::support::exit::Failure;
+use rangedb_service::atomic_file::replace_json;
+use rangedb_service::data_dir::IDENTITY_FILE;
+use std::fs::{File, TryLockError};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+pub const PLACEMENT_DIR: &str = "placement";
+pub const NODE_DIR: &str = "storage-node";
+/// The folder of the last member that this server had before its present one.
+const FORMER_PLACEMENT_DIR: &str = "placement-removed";
+const MEMBERSHIP_FILE: &str = "server.json";
+/// The file that marks a data folder, for each program.
+const MARKS: [(&str, &str); 3] = [
+    ("server.lock", "`rangedb-cli server`"),
+    ("dev.lock", "`rangedb-cli dev`"),
+    (IDENTITY_FILE, "a separate storage node or placement member"),
+];
+
+/// A data folder that this process has locked.
+pub struct ServerFolder {
+    pub path: PathBuf,
+    _lock: File,
+}
+
+impl ServerFolder {
+    /// # Errors
+    /// As for [`lock`].
+    pub fn open(path: PathBuf) -> Result<Self, Failure> {
+        let folder = Self { _lock: lock(&path, MARKS[0].0)?, path };
+        super::recovered::complete(&folder)?;
+        Ok(folder)
+    }
+
+    pub fn has_member_data(&self) -> bool {
+        self.path.join(PLACEMENT_DIR).join(IDENTITY_FILE).exists()
+    }
+
+    /// The member whose data the folder has, whether it still has a seat or not.
+    pub fn member_id(&self) -> Option<u64> {
+        let identity = std::fs::read(self.path.join(PLACEMENT_DIR).join(IDENTITY_FILE)).ok()?;
+        serde_json::from_slice::<serde_json::Value>(&identity).ok()?.get("node_id")?.as_u64()
+    }
+
+    /// Makes room for a new member.
+    ///
+    /// # Errors
+    /// The folder cannot be renamed.
+    pub fn set_member_data_aside(&self) -> Result<(), Failure> {
+        let (from, to) = (self.path.join(PLACEMENT_DIR), self.path.join(FORMER_PLACEMENT_DIR));
+        if !self.has_member_data() {
+            return Ok(());
+        }
+        let cleared = if to.exists() { std::fs::remove_dir_all(&to) } else { Ok(()) };
+        cleared.and_then(|()| std::fs::rename(&from, &to)).map_err(|error| {
+            Failure::other(format!("cannot rename {} to {}: {error}", from.display(), to.display()))
+        })
+    }
+
+    /// The newest generation of placement that the storage node has seen.
+    pub fn placement_generation(&self) -> u64 {
+        rangedb_storage_node::background::recovery::generation::load(&self.path.join(NODE_DIR))
+    }
+
+    /// `None` until the server belongs to a cluster.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn membership(&self) -> Result<Option<Membership>, Failure> {
+        let path = self.path.join(MEMBERSHIP_FILE);
+        let read = || -> std::io::Result<_> { Ok(serde_json::from_slice(&std::fs::read(&path)?)?) };
+        match read() {
+            Ok(membership) => Ok(Some(membership)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(Failure::other(format!(
+                "cannot read {}: {error}; delete this file and start with --join while the cluster runs",
+                path.display()
+            ))),
+        }
+    }
+
+    /// # Errors
+    /// The file cannot be written.
+    pub fn store(&self, membership: &Membership) -> Result<(), Failure> {
+        replace_json(&self.path, MEMBERSHIP_FILE, membership).map_err(|error| {
+            Failure::other(format!(
+                "cannot write {MEMBERSHIP_FILE} in {}: {error}",
+                self.path.display()
+            ))
+        })
+    }
+}
+
+/// True if a server with this folder has belonged to a cluster.
+pub fn has_cluster(path: &Path) -> bool {
+    path.join(MEMBERSHIP_FILE).exists()
+}
+
+/// Creates a data folder if necessary, and locks the file of this name in it.
+///
+/// # Errors
+/// The folder cannot be written, another process uses it, or it is that of another program.
+pub fn lock(path: &Path, name: &str) -> Result<File, Failure> {
+    let refused = |why: &str| {
+        Failure::other(format!(
+            "the data folder {} {why} choose another folder with --data-dir",
+            path.display()
+        ))
+    };
+    let is_other = |mark: &str| mark != name && path.join(mark).exists();
+    if let Some((_, owner)) =
+        MARKS.iter().find(|(mark, _)| is_other(mark) && !path.join(name).exists())
+    {
+        return Err(refused(&format!("belongs to {owner};")));
+    }
+    let unusable = |error: std::io::Error| {
+        Failure::other(format!(
+            "cannot use the data folder {}: {error}; choose another one with --data-dir",
+            path.display()
+        ))
+    };
+    std::fs::create_dir_all(path).map_err(unusable)?;
+    let file = File::create(path.join(name)).map_err(unusable)?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(refused("is in use by another process; stop it or")),
+        Err(TryLockError::Error(error)) => Err(unusable(error)),
+    }
+}

@@ -1,0 +1,92 @@
+//! The three ports of `server`. Owns: their defaults, and which part gets which. Invariant: all are open before
+//! anything is written or sent, so a wrong address leaves no trace.
+
+use super::settings::Settings;
+use rangedb_cli::support::exit::Failure;
+use rangedb_host::net::Listener;
+use rangedb_service::grpc::{ProcessKind, Security};
+use rangedb_service::net::{BindError, bind_for};
+use rangedb_service::security;
+use rangedb_service::server::{GrpcPort, Ports, PortsError, SharedPort};
+use std::net::SocketAddr;
+
+const HTTP_DEFAULT: &str = "127.0.0.1:8080";
+const HTTP_ANY_PORT: &str = "127.0.0.1:0";
+
+/// The open ports.
+pub struct Listeners {
+    pub peer: Listener,
+    /// The client address and the HTTP address.
+    pub gateway: Ports,
+    /// The same socket as the gateway's, for health checks until the gateway runs.
+    pub early_http: Listener,
+    pub internal: InternalPorts,
+}
+
+/// The ports as the placement member and the storage node see them.
+pub struct InternalPorts {
+    pub shared: SharedPort,
+    pub security: Security,
+    peer_address: SocketAddr,
+    http_address: SocketAddr,
+}
+
+impl InternalPorts {
+    /// # Errors
+    /// The certificate is not for this kind.
+    pub fn of(&self, kind: ProcessKind) -> Result<Ports, Failure> {
+        if self.security.is_enabled() && !self.security.kinds().contains(kind) {
+            return Err(Failure::other(format!(
+                "the certificate of this server is not for a {kind}; create one with `rangedb-cli cert create-node HOST`, without --kind"
+            )));
+        }
+        Ok(Ports {
+            grpc: GrpcPort::Shared(self.shared.clone()),
+            grpc_address: self.peer_address,
+            http: None,
+            http_address: self.http_address,
+            security: self.security.clone(),
+        })
+    }
+}
+
+impl Listeners {
+    /// # Errors
+    /// One line that names the flag to change.
+    pub fn open(settings: &Settings) -> Result<Self, PortsError> {
+        let peer = match &settings.peer_listen {
+            Some(address) => bind_for(address, "--peer-listen")?,
+            None => bind_for(settings.peer_address(), "--peer-address")?,
+        };
+        let client = bind_for(&settings.client_address, "--client-address")?;
+        let http = bind_http(settings.http_listen.as_deref())?;
+        let addresses = [peer.local_addr()?, client.local_addr()?, http.local_addr()?];
+        let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
+        let mut all = addresses.to_vec();
+        if let Some(address) = &settings.gateway.etcd_listen {
+            // Only a trial: the gateway opens this port itself.
+            all.push(bind_for(address, "--etcd-listen")?.local_addr()?);
+        }
+        let security = security::open(certs_dir, insecure, ProcessKind::Gateway, &all)?;
+        let [peer_address, grpc_address, http_address] = addresses;
+        let early_http = http.try_clone()?;
+        let (grpc, http) = (GrpcPort::Own(client), Some(http));
+        let gateway = Ports { grpc, grpc_address, http, http_address, security: security.clone() };
+        let internal =
+            InternalPorts { shared: SharedPort::default(), security, peer_address, http_address };
+        Ok(Self { peer, gateway, early_http, internal })
+    }
+}
+
+/// Only the default gives way, so that several servers fit on one machine.
+fn bind_http(given: Option<&str>) -> Result<Listener, PortsError> {
+    match bind_for(given.unwrap_or(HTTP_DEFAULT), "--http-listen") {
+        Err(BindError::InUse { .. }) if given.is_none() => {
+            let listener = bind_for(HTTP_ANY_PORT, "--http-listen")?;
+            let http = listener.local_addr()?;
+            tracing::info!(%http, "{HTTP_DEFAULT} is in use, so HTTP takes a free port; --http-listen sets one");
+            Ok(listener)
+        }
+        bound => Ok(bound?),
+    }
+}

@@ -1,0 +1,221 @@
+//! `admin ranges split|merge|move|transfer-leader|scatter`. Owns: the arguments of range jobs, and the conditions for
+//! their completion.
+
+use super::split_keys;
+use crate::admin::shared::plans::{ExecutionArgs, print_range, print_ranges};
+use crate::admin::shared::wait;
+use crate::admin::shared::wait::RANGE_LIMIT;
+use crate::admin::{Admin, written};
+use crate::support::exit::{Exit, Failure};
+use crate::support::progress::Progress;
+use bytes::Bytes;
+use rangedb_proto::v1::split_range_request::At;
+use rangedb_proto::v1::{
+    MergeRangeRequest, MoveReplicaRequest, RangePlan, RangeStatus, ScatterRangesRequest, SplitBy,
+    SplitRangeRequest, TransferLeaderRequest,
+};
+use std::path::PathBuf;
+
+#[derive(Debug, clap::Subcommand)]
+pub enum JobCommand {
+    /// Split a range in two, or ranges at many keys
+    Split {
+        /// Range to split [default: the one that contains the key of --at]
+        #[arg(value_name = "ID", required_unless_present_any = ["at", "from_file"])]
+        range_id: Option<u64>,
+        /// First key of the right range. May be repeated; the command then always waits
+        #[arg(long, value_name = "KEY", conflicts_with = "by")]
+        at: Vec<String>,
+        /// Split at every key in this file, one a line, and wait for that; - means stdin
+        #[arg(long, value_name = "FILE", conflicts_with = "by")]
+        from_file: Option<PathBuf>,
+        /// Let the leader choose the key, so that both halves have equal size or equal load
+        #[arg(long, value_enum, default_value_t = SplitMethod::Size)]
+        by: SplitMethod,
+        #[command(flatten)]
+        execution: ExecutionArgs,
+    },
+    /// Merge a range with its right neighbour
+    Merge {
+        /// The left range, as `admin ranges list` shows it
+        #[arg(value_name = "ID")]
+        range_id: u64,
+        #[command(flatten)]
+        execution: ExecutionArgs,
+    },
+    /// Move a replica of a range to another node
+    Move {
+        #[arg(value_name = "ID")]
+        range_id: u64,
+        #[arg(long, value_name = "NODE")]
+        from: u64,
+        #[arg(long, value_name = "NODE")]
+        to: u64,
+        #[command(flatten)]
+        execution: ExecutionArgs,
+    },
+    /// Transfer the leadership of a range to another node
+    TransferLeader {
+        #[arg(value_name = "ID")]
+        range_id: u64,
+        #[arg(long, value_name = "NODE")]
+        to: u64,
+        #[command(flatten)]
+        execution: ExecutionArgs,
+    },
+    /// Distribute the replicas and leaders of all ranges between two keys evenly over the nodes
+    Scatter {
+        /// First key [default: unbounded]
+        #[arg(default_value = "")]
+        start: String,
+        /// Key after the last one (exclusive end) [default: unbounded]
+        #[arg(default_value = "")]
+        end: String,
+        #[command(flatten)]
+        execution: ExecutionArgs,
+    },
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum SplitMethod {
+    Size,
+    Load,
+}
+
+/// Runs a range job.
+pub async fn run(command: JobCommand, admin: Admin) -> Result<(), Failure> {
+    match command {
+        JobCommand::Split { range_id, mut at, from_file, by, execution } => {
+            range_id.map_or(Ok(()), check_range_id)?;
+            if at.len() > 1 || from_file.is_some() {
+                return split_keys::run(range_id, at, from_file, execution, admin).await;
+            }
+            let at = match (at.pop(), by) {
+                (Some(key), _) => At::AtKey(key.into_bytes().into()),
+                (None, SplitMethod::Size) => At::By(SplitBy::Size.into()),
+                (None, SplitMethod::Load) => At::By(SplitBy::Load.into()),
+            };
+            split(range_id, at, execution, admin).await
+        }
+        JobCommand::Merge { range_id, execution } => merge(range_id, execution, admin).await,
+        JobCommand::Move { range_id, from, to, execution } => {
+            move_replica(range_id, from, to, execution, admin).await
+        }
+        JobCommand::TransferLeader { range_id, to, execution } => {
+            transfer(range_id, to, execution, admin).await
+        }
+        JobCommand::Scatter { start, end, execution } => {
+            scatter(start, end, execution, admin).await
+        }
+    }
+}
+
+async fn split(
+    range_id: Option<u64>,
+    at: At,
+    execution: ExecutionArgs,
+    mut admin: Admin,
+) -> Result<(), Failure> {
+    // Without an id the server uses the range that contains the key.
+    let range_id = range_id.unwrap_or_default();
+    let request =
+        SplitRangeRequest { range_id, key: Bytes::new(), at: Some(at), dry_run: execution.dry_run };
+    let request = admin.request(request);
+    let plan = written(admin.client.split_range(request).await)?;
+    let version = plan.version;
+    finish(&plan, execution, admin, |range| range.version > version).await
+}
+
+async fn merge(range_id: u64, execution: ExecutionArgs, mut admin: Admin) -> Result<(), Failure> {
+    check_range_id(range_id)?;
+    let request = MergeRangeRequest { range_id, right_range_id: 0, dry_run: execution.dry_run };
+    let request = admin.request(request);
+    let plan = written(admin.client.merge_range(request).await)?;
+    let version = plan.version;
+    finish(&plan, execution, admin, |range| range.version > version).await
+}
+
+async fn move_replica(
+    range_id: u64,
+    from: u64,
+    to: u64,
+    execution: ExecutionArgs,
+    mut admin: Admin,
+) -> Result<(), Failure> {
+    check_range_id(range_id)?;
+    let dry_run = execution.dry_run;
+    let request = MoveReplicaRequest { range_id, from_node_id: from, to_node_id: to, dry_run };
+    let request = admin.request(request);
+    let plan = written(admin.client.move_replica(request).await)?;
+    let on = |range: &RangeStatus, node_id| {
+        range.replicas.iter().any(|replica| replica.node_id == node_id)
+    };
+    finish(&plan, execution, admin, |range| on(range, to) && !on(range, from)).await
+}
+
+async fn transfer(
+    range_id: u64,
+    to: u64,
+    execution: ExecutionArgs,
+    mut admin: Admin,
+) -> Result<(), Failure> {
+    check_range_id(range_id)?;
+    let request = TransferLeaderRequest { range_id, to_node_id: to, dry_run: execution.dry_run };
+    let request = admin.request(request);
+    let plan = written(admin.client.transfer_leader(request).await)?;
+    finish(&plan, execution, admin, |range| range.leader_node_id == to).await
+}
+
+async fn scatter(
+    start: String,
+    end: String,
+    execution: ExecutionArgs,
+    mut admin: Admin,
+) -> Result<(), Failure> {
+    let (start, end) = (start.into_bytes().into(), end.into_bytes().into());
+    let request = admin.request(ScatterRangesRequest { start, end, dry_run: execution.dry_run });
+    let plans = written(admin.client.scatter_ranges(request).await)?.plans;
+    let mut failures = Vec::new();
+    if execution.wait {
+        let deadline = admin.wait_until(RANGE_LIMIT);
+        let mut progress = Progress::spinner("scattering ranges");
+        for (done, plan) in plans.iter().enumerate() {
+            progress.set_count(done, plans.len());
+            // A new placement leader does not know earlier jobs. One that is missing has ended.
+            match wait::for_range(&mut admin, plan.range_id, deadline, &mut progress, |_| true)
+                .await
+            {
+                Err(failure) if failure.exit == Exit::NotMet => failures.push(failure.message),
+                other => other?,
+            }
+        }
+    }
+    print_ranges(admin.output, &plans, execution)?;
+    if let Some(first) = failures.first() {
+        let (count, total) = (failures.len(), plans.len());
+        return Err(Failure::not_met(format!("{count} of {total} jobs failed; {first}")));
+    }
+    Ok(())
+}
+
+/// With id 0 the server would select the range by key.
+fn check_range_id(range_id: u64) -> Result<(), Failure> {
+    if range_id == 0 {
+        return Err(Failure::usage("0 is not a valid range id; `admin ranges list` shows the ids"));
+    }
+    Ok(())
+}
+
+async fn finish(
+    plan: &RangePlan,
+    execution: ExecutionArgs,
+    mut admin: Admin,
+    reached: impl Fn(&RangeStatus) -> bool,
+) -> Result<(), Failure> {
+    if execution.wait && !plan.steps.is_empty() {
+        let deadline = admin.wait_until(RANGE_LIMIT);
+        let mut progress = Progress::spinner(&format!("waiting for range {}", plan.range_id));
+        wait::for_range(&mut admin, plan.range_id, deadline, &mut progress, reached).await?;
+    }
+    print_range(admin.output, plan, execution)
+}

@@ -1,0 +1,60 @@
+//! Grants as text and JSON. Owns: their output. Must not know: which grants are valid.
+
+use crate::support::output::{escape, text_or_base64};
+use bytes::Bytes;
+use rangedb_auth::Grant;
+use rangedb_proto::v1;
+use serde::Serialize;
+
+/// A grant as JSON. The prefix is like a key: text, or base64 if it is not valid UTF-8.
+#[derive(Clone, Debug, Serialize)]
+pub struct GrantJson {
+    action: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prefix: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prefix_base64: Option<String>,
+    #[serde(skip)]
+    text: String,
+}
+
+impl GrantJson {
+    pub fn new(grant: &v1::Grant) -> Self {
+        let (prefix, prefix_base64) = text_or_base64(&grant.prefix);
+        let text = format!("{}:{}", grant.action, escape(&grant.prefix));
+        Self { action: grant.action.clone(), prefix, prefix_base64, text }
+    }
+
+    /// `ACTION:PREFIX`, as in the arguments.
+    pub fn text(&self) -> String {
+        self.text.clone()
+    }
+}
+
+/// All grants on one line.
+pub fn joined(grants: &[GrantJson]) -> String {
+    grants.iter().map(GrantJson::text).collect::<Vec<_>>().join(", ")
+}
+
+/// The message for a grant of the arguments.
+pub fn to_wire(grant: Grant) -> v1::Grant {
+    v1::Grant { action: grant.action.to_string(), prefix: Bytes::from(grant.prefix) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grants_have_the_same_text_in_arguments_and_output() {
+        for text in ["write:/orders/", "read:", "admin:é"] {
+            let grant = GrantJson::new(&to_wire(text.parse().unwrap()));
+            assert_eq!(grant.text(), text);
+        }
+        let binary = GrantJson::new(&v1::Grant { action: "read".into(), prefix: "\u{1}".into() });
+        assert_eq!(
+            serde_json::to_string(&binary).unwrap(),
+            r#"{"action":"read","prefix":"\u0001"}"#
+        );
+    }
+}

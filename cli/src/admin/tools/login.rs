@@ -1,0 +1,80 @@
+//! `login` and `logout`. Must not know: other credentials, and how tokens are stored.
+
+use crate::support::clock::{date, unix_now};
+use crate::support::exit::{Effect, Exit, Failure};
+use crate::support::login_file::{Login, LoginFile};
+use crate::support::options::Options;
+use crate::support::{connect, password};
+use rangedb_proto::v1::auth_client::AuthClient;
+use rangedb_proto::v1::{LoginRequest, LoginResponse, RevokeTokensRequest};
+use tonic::Code;
+
+/// The longest time that gateways permit.
+const LIFETIME_SECONDS: u32 = 12 * 3600;
+
+#[derive(Debug, clap::Args)]
+pub struct LoginArguments {
+    /// Name of the user
+    #[arg(long, value_name = "NAME")]
+    user: String,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct LogoutArguments {
+    /// Also invalidate all other tokens of the user, on all machines
+    #[arg(long)]
+    everywhere: bool,
+}
+
+/// Runs `login`.
+///
+/// # Errors
+/// The password is wrong, or no gateway responds.
+pub async fn login(arguments: LoginArguments, options: &Options) -> Result<(), Failure> {
+    let username = arguments.user;
+    let credentials = connect::certificates(options)?;
+    if !credentials.security().is_enabled() {
+        let message = "a login needs TLS: set --certs-dir or RANGEDB_CERTS_DIR";
+        return Err(Failure::usage(message));
+    }
+    let mut file = LoginFile::open()?;
+    let mut client = AuthClient::new(connect::lazy_as(options, &credentials)?.channel());
+    let password = password::read(&username).await?;
+    let (user, lifetime_seconds) = (username.clone(), LIFETIME_SECONDS);
+    let request = LoginRequest { username, password, lifetime_seconds };
+    let request = connect::request(request, options.timeout());
+    let issued = client.login(request).await.map_err(|status| match status.code() {
+        // The usual message would recommend to log in.
+        Code::Unauthenticated => Failure::new(Exit::Refused, status.message()),
+        _ => Failure::of_status(&status, Effect::Read),
+    })?;
+    let LoginResponse { token, expires_at } = issued.into_inner();
+    let login = Login { user, token, expires_at };
+    file.logins.extend(options.gateways().into_iter().map(|gateway| (gateway, login.clone())));
+    file.logins.retain(|_, login| login.expires_at > unix_now());
+    file.save()?;
+    eprintln!("rangedb-cli: {} is logged in until {}", login.user, date(expires_at));
+    Ok(())
+}
+
+/// Runs `logout`.
+///
+/// # Errors
+/// There is no login, or the tokens could not be invalidated.
+pub async fn logout(arguments: LogoutArguments, options: &Options) -> Result<(), Failure> {
+    let (mut file, gateways) = (LoginFile::open()?, options.gateways());
+    let Some(login) = file.find(&gateways).cloned() else {
+        return Err(Failure::not_met("nobody is logged in at these gateways"));
+    };
+    if arguments.everywhere {
+        // Also if the environment has other credentials.
+        file.token(&gateways, unix_now())?;
+        let credentials = connect::certificates(options)?.with_api_key(&login.token)?;
+        let mut client = AuthClient::new(connect::lazy_as(options, &credentials)?.channel());
+        let request = RevokeTokensRequest { username: login.user.clone() };
+        let request = connect::request(request, options.timeout());
+        connect::written(client.revoke_tokens(request).await)?;
+    }
+    file.logins.retain(|_, other| *other != login);
+    file.save()
+}

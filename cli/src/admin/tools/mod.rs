@@ -1,0 +1,7 @@
+//! DESCRIBE THIS ROOM.
+
+pub mod auth;
+pub mod cert;
+pub mod health;
+pub mod login;
+pub mod migrate;

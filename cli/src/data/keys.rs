@@ -1,0 +1,509 @@
+//! `put`, `get`, `delete` and `range`.
+//!
+//! Owns: their arguments and output. Must not know: retries and failover, which belong to the SDK.
+
+use crate::support::confirm::Confirmation;
+use crate::support::connect::client;
+use crate::support::exit::{Exit, Failure};
+use crate::support::moment::{Moment, version_of};
+use crate::support::options::{Options, timeout, ttl};
+use crate::support::output::{CountJson, EntryJson, Output, OutputFormat, VersionJson, escape};
+use crate::support::progress::Progress;
+use crate::support::{confirm, connect, output, progress};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use futures::StreamExt as _;
+use rangedb_client::{Client, Condition, Consistency, Entry, Error, Pipeline, RangeQuery, Version};
+use rangedb_proto::v1::ClusterStatusRequest;
+use rangedb_proto::v1::admin_client::AdminClient;
+use rangedb_types::key::prefix_end;
+use rangedb_types::text::excerpt;
+use std::ffi::OsString;
+use std::io::{IsTerminal as _, Read as _};
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Number of entries after which a range read flushes its output.
+const ENTRIES_PER_FLUSH: usize = 1024;
+/// Time after which a bulk write that is always refused for overload fails.
+const REFUSED_MAX: Duration = Duration::from_secs(300);
+
+#[derive(Debug, clap::Args)]
+pub struct PutArguments {
+    #[arg(value_name = "KEY", allow_negative_numbers = true)]
+    key: OsString,
+    #[arg(
+        value_name = "VALUE",
+        allow_negative_numbers = true,
+        required_unless_present_any = ["value_file", "keep_value"],
+        conflicts_with_all = ["value_file", "keep_value"]
+    )]
+    value: Option<OsString>,
+    /// Read the value from this file, without changes; - means stdin
+    #[arg(long, value_name = "FILE")]
+    value_file: Option<PathBuf>,
+    /// Let the key expire after this time, for example 30s
+    #[arg(long, value_name = "TIME", value_parser = ttl)]
+    ttl: Option<Duration>,
+    /// Only change the time to live, and keep the present value
+    #[arg(long, requires = "ttl", conflicts_with_all = ["value_file", "if_absent"])]
+    keep_value: bool,
+    /// Write only if the key does not exist
+    #[arg(long, conflicts_with = "if_version")]
+    if_absent: bool,
+    /// Write only if the key has this version
+    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
+    if_version: Option<u64>,
+    #[command(flatten)]
+    encoding: Encoding,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct GetArguments {
+    /// With --prefix, the command is `range --prefix KEY`
+    #[arg(value_name = "KEY", allow_negative_numbers = true)]
+    key: OsString,
+    /// Read the value of this moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse)]
+    at: Option<Moment>,
+    /// Print exactly the bytes of the value: no line feed, no escapes, no JSON
+    #[arg(long)]
+    raw: bool,
+    #[command(flatten)]
+    freshness: Freshness,
+    #[command(flatten)]
+    encoding: Encoding,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct DeleteArguments {
+    #[arg(
+        value_name = "KEY",
+        allow_negative_numbers = true,
+        required_unless_present_any = ["range", "prefix"],
+        conflicts_with_all = ["range", "prefix"]
+    )]
+    key: Option<OsString>,
+    /// Delete all keys from START (inclusive) to END (exclusive); an empty END means unbounded
+    #[arg(long, num_args = 2, value_names = ["START", "END"])]
+    range: Vec<OsString>,
+    /// Delete all keys with this prefix
+    #[arg(long, value_name = "PREFIX", allow_negative_numbers = true, conflicts_with = "range")]
+    prefix: Option<OsString>,
+    /// Delete only if the key has this version
+    #[arg(
+        long,
+        value_name = "VERSION",
+        conflicts_with_all = ["range", "prefix"],
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
+    if_version: Option<u64>,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    encoding: Encoding,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct RangeArguments {
+    #[command(flatten)]
+    span: Span,
+    /// Maximum number of entries
+    #[arg(
+        long,
+        value_name = "N",
+        allow_negative_numbers = true,
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
+    limit: Option<u32>,
+    /// Read in descending order
+    #[arg(long)]
+    reverse: bool,
+    /// Omit the values
+    #[arg(long)]
+    keys_only: bool,
+    /// Print only the number of keys
+    #[arg(long, conflicts_with_all = ["limit", "reverse", "keys_only"])]
+    count: bool,
+    /// Read the keys of this moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse)]
+    at: Option<Moment>,
+    #[command(flatten)]
+    freshness: Freshness,
+    #[command(flatten)]
+    encoding: Encoding,
+}
+
+/// The keys of a range read.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Span {
+    /// First key; for the keys that begin with a text, use --prefix [default: unbounded]
+    #[arg(allow_negative_numbers = true, conflicts_with = "prefix")]
+    start: Option<OsString>,
+    /// Key after the last one (exclusive end); empty means unbounded [default: unbounded]
+    #[arg(allow_negative_numbers = true)]
+    end: Option<OsString>,
+    /// Read all keys with this prefix, instead of START and END
+    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true)]
+    prefix: Option<OsString>,
+}
+
+/// What a terminal shows after a range read.
+pub(crate) struct Hint(Option<String>);
+
+impl Hint {
+    pub(crate) fn print(self) {
+        if let Some(text) = self.0.filter(|_| std::io::stderr().is_terminal()) {
+            eprintln!("hint: {text}");
+        }
+    }
+}
+
+impl Span {
+    /// START alone is easily taken for a prefix.
+    pub(crate) fn hint(&self) -> Hint {
+        let start = self.start.as_ref().filter(|start| self.end.is_none() && !start.is_empty());
+        Hint(start.map(|start| {
+            let start = excerpt(start.as_encoded_bytes());
+            format!("without END, the range goes from `{start}` to the last key of all; --prefix reads only the keys that begin with it")
+        }))
+    }
+
+    pub(crate) fn query(self, encoding: Encoding) -> Result<RangeQuery, Failure> {
+        let bytes = |text: Option<OsString>| encoding.bytes(text.unwrap_or_default());
+        Ok(match self.prefix {
+            Some(prefix) => RangeQuery::prefix(encoding.bytes(prefix)?),
+            None => RangeQuery::between(bytes(self.start)?, bytes(self.end)?),
+        })
+    }
+}
+
+/// The consistency of a read.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct Freshness {
+    /// Permit data of this age, from any replica
+    #[arg(long, value_name = "TIME", value_parser = timeout, conflicts_with_all = ["at", "follower"])]
+    max_age: Option<Duration>,
+    /// Read the latest data, but prefer a follower to the leader
+    #[arg(long, conflicts_with = "at")]
+    follower: bool,
+}
+
+impl Freshness {
+    pub(crate) const fn consistency(self) -> Consistency {
+        match self.max_age {
+            Some(age) => Consistency::Stale(age),
+            None if self.follower => Consistency::Follower,
+            None => Consistency::Linearizable,
+        }
+    }
+}
+
+/// The encoding of keys and values on the command line.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct Encoding {
+    /// Keys and values in the arguments are base64
+    #[arg(long)]
+    base64: bool,
+}
+
+impl Encoding {
+    pub(crate) fn bytes(self, text: OsString) -> Result<Bytes, Failure> {
+        let bytes = text.into_vec();
+        if !self.base64 {
+            return Ok(bytes.into());
+        }
+        BASE64
+            .decode(bytes)
+            .map(Bytes::from)
+            .map_err(|error| Failure::usage(format!("an argument is not valid base64: {error}")))
+    }
+}
+
+/// A client with an open pipeline.
+pub struct Database {
+    client: Client,
+    pipeline: Pipeline,
+}
+
+impl Database {
+    /// Connects to the first gateway that responds.
+    ///
+    /// # Errors
+    /// `Unavailable` if none responds.
+    pub async fn open(options: &Options) -> Result<Self, Failure> {
+        let client = client(options).await?;
+        Ok(Self { pipeline: client.pipeline(), client })
+    }
+
+    #[must_use]
+    pub const fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Writes a key through the pipeline. Waits while the cluster refuses writes because there are too many.
+    ///
+    /// # Errors
+    /// Those of the client.
+    pub async fn put_pipelined(
+        &self,
+        key: Bytes,
+        value: Bytes,
+        ttl: Option<Duration>,
+    ) -> Result<(), Failure> {
+        let end = Instant::now() + REFUSED_MAX;
+        loop {
+            let (key, value) = (key.clone(), value.clone());
+            let written = match ttl {
+                Some(ttl) => self.pipeline.put_with_ttl(key, value, ttl).await,
+                None => self.pipeline.put(key, value).await,
+            };
+            match written {
+                Ok(_) => return Ok(()),
+                Err(Error::Overloaded { .. } | Error::QuotaExceeded { .. })
+                    if Instant::now() < end => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// The id of the cluster; `None` if it is not told, as to everybody but administrators.
+    pub async fn cluster_id(&self) -> Option<String> {
+        let request = connect::request(ClusterStatusRequest {}, self.client.options().timeout);
+        let mut admin = AdminClient::new(self.client.channel());
+        let id = admin.cluster_status(request).await.ok()?.into_inner().cluster_id;
+        (!id.is_empty()).then_some(id)
+    }
+
+    /// Reads several keys. Values are in the order of the keys.
+    ///
+    /// # Errors
+    /// Those of the client.
+    pub async fn get_many(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>, Failure> {
+        let values = self.client.batch_get(keys).await?;
+        Ok(values.into_iter().map(|value| value.map(|value| value.value)).collect())
+    }
+}
+
+pub async fn put(arguments: PutArguments, options: &Options) -> Result<(), Failure> {
+    let key = arguments.encoding.bytes(arguments.key)?;
+    let condition = match (arguments.if_absent, arguments.if_version) {
+        (true, _) => Some(Condition::Absent),
+        (false, version) => version.map(|version| Condition::VersionIs(Version(version))),
+    };
+    if arguments.keep_value {
+        let ttl = arguments.ttl.ok_or_else(|| Failure::usage("--keep-value needs --ttl"))?;
+        return set_ttl(key, ttl, condition, options).await;
+    }
+    let value = match (arguments.value, arguments.value_file) {
+        (Some(value), _) => arguments.encoding.bytes(value)?,
+        (None, Some(path)) => read_value(path).await?,
+        (None, None) => return Err(Failure::usage("give a value or --value-file")),
+    };
+    let client = client(options).await?;
+    let version = match (arguments.ttl, condition) {
+        (None, None) => client.put(key, value).await?,
+        (None, Some(condition)) => client.put_if(key, value, condition).await?,
+        (Some(ttl), None) => client.put_with_ttl(key, value, ttl).await?,
+        (Some(ttl), Some(condition)) => client.put_with_ttl_if(key, value, ttl, condition).await?,
+    };
+    print_version(options, version)
+}
+
+async fn set_ttl(
+    key: Bytes,
+    ttl: Duration,
+    condition: Option<Condition>,
+    options: &Options,
+) -> Result<(), Failure> {
+    let client = client(options).await?;
+    let set = match condition {
+        Some(condition) => client.set_ttl_if(key, ttl, condition).await,
+        None => client.set_ttl(key, ttl).await,
+    };
+    match set {
+        Err(Error::ConditionFailed { current: None }) => Err(missing_key()),
+        set => print_version(options, set?),
+    }
+}
+
+async fn read_value(path: PathBuf) -> Result<Bytes, Failure> {
+    // One byte more than permitted, so that the server refuses a value that is too large.
+    let limit = rangedb_types::limits::VALUE_BYTES_MAX as u64 + 1;
+    let read = move || {
+        let mut value = Vec::new();
+        if path.as_os_str() == "-" {
+            std::io::stdin().lock().take(limit).read_to_end(&mut value)?;
+        } else {
+            std::fs::File::open(&path)?.take(limit).read_to_end(&mut value)?;
+        }
+        Ok(Bytes::from(value))
+    };
+    tokio::task::spawn_blocking(read)
+        .await
+        .map_err(|error| Failure::other(error.to_string()))?
+        .map_err(|error: std::io::Error| Failure::usage(format!("cannot read the value: {error}")))
+}
+
+pub async fn get(arguments: GetArguments, options: &Options) -> Result<(), Failure> {
+    let key = arguments.encoding.bytes(arguments.key)?;
+    let client = client(options).await?;
+    let found = match version_of(arguments.at, &client).await? {
+        Some(version) => client.get_at(key.clone(), version).await?,
+        None => client.get_with(key.clone(), arguments.freshness.consistency()).await?,
+    };
+    let Some(found) = found else {
+        return Err(missing_key());
+    };
+    let mut output = Output::default();
+    // The next prompt of the shell needs a terminal that no stored bytes have changed.
+    let is_raw = arguments.raw && !(options.session.is_some() && std::io::stdout().is_terminal());
+    match options.output {
+        _ if is_raw => output.raw(&found.value)?,
+        OutputFormat::Json => {
+            let json = EntryJson::new(&key, Some(&found.value), found.version.0);
+            output.json(&json.expires_in(found.expires_in))?;
+        }
+        OutputFormat::Table => output.value(&found.value)?,
+    }
+    output.flush()
+}
+
+pub async fn delete(arguments: DeleteArguments, options: &Options) -> Result<(), Failure> {
+    let Some(key) = arguments.key else { return delete_many(arguments, options).await };
+    let key = arguments.encoding.bytes(key)?;
+    let client = client(options).await?;
+    let version = match arguments.if_version {
+        None => client.delete(key).await?,
+        Some(version) => client.delete_if(key, Condition::VersionIs(Version(version))).await?,
+    };
+    print_version(options, version)
+}
+
+async fn delete_many(arguments: DeleteArguments, options: &Options) -> Result<(), Failure> {
+    let bytes = |text| arguments.encoding.bytes(text);
+    let (start, end, place) = match (arguments.prefix, <[_; 2]>::try_from(arguments.range)) {
+        // In a script, this is usually a variable that is not set.
+        (Some(prefix), _) if prefix.is_empty() => {
+            return Err(Failure::usage("the prefix is empty; `--range '' ''` deletes all keys"));
+        }
+        (Some(prefix), _) => {
+            let prefix = bytes(prefix)?;
+            (prefix.clone(), Bytes::from(prefix_end(&prefix)), confirm::under(&prefix))
+        }
+        (None, Ok([start, end])) => {
+            let (start, end) = (bytes(start)?, bytes(end)?);
+            let place = confirm::between(&start, &end);
+            (start, end, place)
+        }
+        (None, Err(_)) => return Err(Failure::usage("give a key, --prefix, or one --range")),
+    };
+    let client = client(options).await?;
+    let query = RangeQuery::between(start.clone(), end.clone());
+    if arguments.confirmation.is_needed(options)
+        && let Some(keys) = confirm::counted_keys(&client, query).await
+    {
+        confirm::ask(options, &format!("Delete {keys} {place}?")).await?;
+    }
+    let version = progress::during("deleting keys", client.delete_range(start, end)).await?;
+    print_version(options, version)
+}
+
+pub async fn range(arguments: RangeArguments, options: &Options) -> Result<(), Failure> {
+    let hint = arguments.span.hint();
+    let result = print_range(arguments, options).await;
+    // Last, so that it does not scroll away; also after `head` has closed the pipe.
+    if result.as_ref().err().is_none_or(|failure| failure.exit == Exit::Done) {
+        hint.print();
+    }
+    result
+}
+
+async fn print_range(arguments: RangeArguments, options: &Options) -> Result<(), Failure> {
+    let query = arguments.span.query(arguments.encoding)?;
+    let mut query = query.consistency(arguments.freshness.consistency());
+    if let Some(limit) = arguments.limit {
+        query = query.limit(limit);
+    }
+    if arguments.reverse {
+        query = query.reverse();
+    }
+    if arguments.keys_only {
+        query = query.keys_only();
+    }
+    let client = client(options).await?;
+    if let Some(version) = version_of(arguments.at, &client).await? {
+        query = query.at(version);
+    }
+    if arguments.count {
+        let count = progress::during("counting keys", client.count(query)).await?;
+        let json = CountJson { count, version: None };
+        return output::print(options.output, &json, |json| json.count.to_string());
+    }
+    // A terminal shows the entries themselves, and so may the program behind a pipe.
+    let progress = output::is_file().then(|| Progress::spinner("reading keys"));
+    let entries = client.range(query).await?;
+    let mut chunks = entries.ready_chunks(ENTRIES_PER_FLUSH);
+    let (mut output, mut count) = (Output::default(), 0);
+    while let Some(chunk) = chunks.next().await {
+        count += chunk.len() as u64;
+        if let Some(progress) = &progress {
+            progress.set(&format!("read {}", confirm::keys(count)));
+        }
+        for entry in chunk {
+            write_entry(&mut output, options.output, &entry?, arguments.keys_only)?;
+        }
+        output.flush()?;
+    }
+    Ok(())
+}
+
+/// Writes one entry of a range as a line.
+pub(crate) fn write_entry(
+    output: &mut Output,
+    format: OutputFormat,
+    entry: &Entry,
+    keys_only: bool,
+) -> Result<(), Failure> {
+    let value = (!keys_only).then_some(&entry.value[..]);
+    match (format, value) {
+        (OutputFormat::Json, value) => {
+            let json = EntryJson::new(&entry.key, value, entry.version.0);
+            output.json(&json.expires_in(entry.expires_in))
+        }
+        (OutputFormat::Table, None) => output.line(escape(&entry.key).as_bytes()),
+        (OutputFormat::Table, Some(value)) => {
+            let line = format!("{}\t{}", escape(&entry.key), escape(value));
+            output.line(line.as_bytes())
+        }
+    }
+}
+
+pub(crate) fn missing_key() -> Failure {
+    Failure::not_met("the key does not exist")
+}
+
+pub(crate) fn print_version(options: &Options, version: Version) -> Result<(), Failure> {
+    let label = if options.is_interactive() { "OK, version " } else { "" };
+    output::print(options.output, &VersionJson::new(version.0), |json| {
+        format!("{label}{}", json.version)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_may_be_any_bytes() {
+        let plain = Encoding { base64: false };
+        let raw = OsString::from_vec(vec![0xff, b'/']);
+        assert_eq!(&plain.bytes(raw).unwrap()[..], b"\xff/");
+        let base64 = Encoding { base64: true };
+        assert_eq!(&base64.bytes("/w==".into()).unwrap()[..], b"\xff");
+        assert_eq!(base64.bytes("!".into()).unwrap_err().exit, Exit::Usage);
+    }
+}

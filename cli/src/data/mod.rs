@@ -1,0 +1,8 @@
+//! DESCRIBE THIS ROOM.
+
+pub mod batch;
+pub mod increment;
+pub mod keys;
+pub mod query;
+pub mod txn;
+pub mod watch;

@@ -1,0 +1,169 @@
+//! The reads and writes of a transaction, for `txn` and for the shell.
+//!
+//! Owns: their arguments and output. Must not know: where the transaction is kept.
+
+use super::open::OpenTransaction;
+use crate::data::keys::{Encoding, Hint, Span, missing_key, write_entry};
+use crate::support::exit::Failure;
+use crate::support::options::{Options, ttl};
+use crate::support::output;
+use crate::support::output::{CountJson, EntryJson, Output, OutputFormat};
+use bytes::Bytes;
+use rangedb_client::Entry;
+use std::ffi::OsString;
+use std::time::Duration;
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Step {
+    /// Write a key at commit
+    Put {
+        #[arg(value_name = "KEY", allow_negative_numbers = true)]
+        key: OsString,
+        #[arg(value_name = "VALUE", allow_negative_numbers = true)]
+        value: OsString,
+        /// Let the key expire this long after the commit, for example 30s
+        #[arg(long, value_name = "TIME", value_parser = ttl)]
+        ttl: Option<Duration>,
+        #[command(flatten)]
+        args: TransactionArgs,
+    },
+    /// Read a key in the transaction
+    Get {
+        /// With --prefix, the command is `txn range --prefix KEY`
+        #[arg(value_name = "KEY", allow_negative_numbers = true)]
+        key: OsString,
+        #[command(flatten)]
+        args: TransactionArgs,
+    },
+    /// Delete a key at commit
+    #[command(visible_alias = "del")]
+    Delete {
+        #[arg(value_name = "KEY", allow_negative_numbers = true)]
+        key: OsString,
+        #[command(flatten)]
+        args: TransactionArgs,
+    },
+    /// Read the keys of a range in the transaction
+    Range {
+        #[command(flatten)]
+        span: Span,
+        /// Maximum number of entries
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+        limit: Option<u32>,
+        /// Read in descending order
+        #[arg(long)]
+        reverse: bool,
+        /// Omit the values
+        #[arg(long)]
+        keys_only: bool,
+        /// Print only the number of keys
+        #[arg(long, conflicts_with_all = ["limit", "reverse", "keys_only"])]
+        count: bool,
+        #[command(flatten)]
+        args: TransactionArgs,
+    },
+}
+
+/// The transaction to use, and the encoding of the arguments.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct TransactionArgs {
+    /// Transaction id [default: the last one begun in this shell on this cluster]
+    #[arg(long, value_name = "ID")]
+    pub id: Option<u64>,
+    #[command(flatten)]
+    encoding: Encoding,
+}
+
+/// What a step has read.
+pub enum StepResult {
+    Written,
+    Value { key: Bytes, value: Bytes },
+    Entries { entries: Vec<Entry>, keys_only: bool, hint: Hint },
+    Count(u64, Hint),
+}
+
+impl Step {
+    /// The transaction that `--id` names.
+    pub const fn id(&self) -> Option<u64> {
+        match self {
+            Self::Put { args, .. }
+            | Self::Get { args, .. }
+            | Self::Delete { args, .. }
+            | Self::Range { args, .. } => args.id,
+        }
+    }
+
+    /// The size of the arguments of a write; `None` for a read.
+    pub fn written_bytes(&self) -> Option<usize> {
+        match self {
+            Self::Put { key, value, .. } => Some(key.len() + value.len()),
+            Self::Delete { key, .. } => Some(key.len()),
+            Self::Get { .. } | Self::Range { .. } => None,
+        }
+    }
+
+    /// # Errors
+    /// Those of the client, and [`missing_key`]. Also then a pessimistic transaction may have locked the key.
+    pub async fn run(self, transaction: &OpenTransaction) -> Result<StepResult, Failure> {
+        Ok(match self {
+            Self::Put { key, value, ttl, args } => {
+                let (key, value) = (args.encoding.bytes(key)?, args.encoding.bytes(value)?);
+                transaction.write(key, Some(value), ttl).await?;
+                StepResult::Written
+            }
+            Self::Delete { key, args } => {
+                transaction.write(args.encoding.bytes(key)?, None, None).await?;
+                StepResult::Written
+            }
+            Self::Get { key, args } => {
+                let key = args.encoding.bytes(key)?;
+                let value = transaction.get(key.clone()).await?.ok_or_else(missing_key)?;
+                StepResult::Value { key, value }
+            }
+            Self::Range { span, limit, reverse, keys_only, count, args } => {
+                let hint = span.hint();
+                let mut query = span.query(args.encoding)?.limit(limit.unwrap_or(0));
+                if reverse {
+                    query = query.reverse();
+                }
+                if keys_only || count {
+                    query = query.keys_only();
+                }
+                let entries = transaction.range(query).await?;
+                if count {
+                    StepResult::Count(entries.len() as u64, hint)
+                } else {
+                    StepResult::Entries { entries, keys_only, hint }
+                }
+            }
+        })
+    }
+}
+
+impl StepResult {
+    /// # Errors
+    /// Stdout cannot be written.
+    pub fn print(self, options: &Options) -> Result<(), Failure> {
+        let mut output = Output::default();
+        match (self, options.output) {
+            (Self::Written, _) => {}
+            (Self::Value { key, value }, OutputFormat::Json) => {
+                output.json(&EntryJson::new(&key, Some(&value), 0))?;
+            }
+            (Self::Value { value, .. }, OutputFormat::Table) => output.value(&value)?,
+            (Self::Entries { entries, keys_only, hint }, format) => {
+                for entry in &entries {
+                    write_entry(&mut output, format, entry, keys_only)?;
+                }
+                output.flush()?;
+                hint.print();
+            }
+            (Self::Count(count, hint), format) => {
+                let json = CountJson { count, version: None };
+                output::print(format, &json, |json| json.count.to_string())?;
+                hint.print();
+            }
+        }
+        output.flush()
+    }
+}

@@ -1,0 +1,331 @@
+//! Stores open transactions between invocations of this program, each in a file.
+//!
+//! Owns: the location of the files, and the choice of the default transaction. Must not know: the content of tokens.
+//! Invariants: only their owner can read the files; the default is never a transaction of another cluster or of another
+//! shell.
+
+use super::open::IsolationLevel;
+use super::shell;
+use crate::support::exit::Failure;
+use crate::support::output::milliseconds;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use rangedb_client::{SavedLocks, SavedTransaction, Version};
+use serde::{Deserialize, Serialize};
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Files that have not changed for this long are deleted. Transactions last at most ten minutes.
+const KEPT: Duration = Duration::from_secs(3600);
+
+/// The open transactions of this user on one cluster.
+pub struct Store {
+    /// The folder for all clusters.
+    all: PathBuf,
+    folder: PathBuf,
+    shell: String,
+}
+
+/// The file of a transaction. Bytes are base64.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct FileJson {
+    token: String,
+    isolation: IsolationLevel,
+    writes: Vec<(String, Option<String>)>,
+    /// Keys with their times to live in milliseconds.
+    #[serde(default)]
+    ttls: Vec<(String, u64)>,
+    keys_read: Vec<String>,
+    spans_read: Vec<(String, String)>,
+    locks: Option<LocksJson>,
+}
+
+/// The locks of a pessimistic transaction.
+#[derive(Serialize, Deserialize)]
+struct LocksJson {
+    has_snapshot: bool,
+    primary_key: Option<String>,
+    unfinished: Option<String>,
+    wait_ms: u64,
+}
+
+impl Store {
+    /// Opens the folder for the transactions of a cluster.
+    ///
+    /// # Errors
+    /// There is no folder to store them in.
+    pub fn open(cluster_id: &str) -> Result<Self, Failure> {
+        let words = "no folder to store the transaction in; set HOME or XDG_STATE_HOME";
+        let state =
+            crate::support::user_file::state_folder().ok_or_else(|| Failure::usage(words))?;
+        let plain = |character: char| character.is_ascii_alphanumeric() || character == '-';
+        if cluster_id.is_empty() || !cluster_id.chars().all(plain) {
+            return Err(Failure::other("the response contains no valid cluster id; try again"));
+        }
+        Ok(Self::at(state.join("transactions"), cluster_id, shell::session()))
+    }
+
+    fn at(all: PathBuf, cluster_id: &str, shell: String) -> Self {
+        Self { folder: all.join(cluster_id), all, shell }
+    }
+
+    /// Stores a new transaction.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn begin(&self, saved: &SavedTransaction) -> Result<(), Failure> {
+        let entries = std::fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        for entry in entries {
+            let modified = entry.metadata().and_then(|data| data.modified()).ok();
+            if modified.and_then(|at| at.elapsed().ok()).is_some_and(|age| age > KEPT) {
+                // If this fails, the next invocation tries again.
+                let _ = std::fs::remove_file(entry.path());
+            }
+        }
+        self.write(&self.folder.join(format!("{}.{}.json", saved.id.0, self.shell)), saved)
+    }
+
+    /// Updates the file of a transaction.
+    ///
+    /// # Errors
+    /// The file does not exist or cannot be written.
+    pub fn store(&self, saved: &SavedTransaction) -> Result<(), Failure> {
+        self.write(&self.path_of(saved.id)?, saved)
+    }
+
+    fn write(&self, path: &Path, saved: &SavedTransaction) -> Result<(), Failure> {
+        let file = FileJson::new(saved);
+        let write = || -> std::io::Result<()> {
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
+            let temporary = path.with_extension("new");
+            let mut options = std::fs::OpenOptions::new();
+            let mut opened =
+                options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+            opened.write_all(&serde_json::to_vec(&file)?)?;
+            opened.sync_all()?;
+            std::fs::rename(&temporary, path)
+        };
+        write().map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
+    }
+
+    /// Reads the transaction with this id, or the last one that was begun in this shell.
+    ///
+    /// # Errors
+    /// The transaction does not exist, or its file is damaged.
+    pub fn load(&self, id: Option<u64>) -> Result<SavedTransaction, Failure> {
+        let id = match id {
+            Some(id) => Version(id),
+            None => self.last()?,
+        };
+        let path = self.path_of(id)?;
+        let text = std::fs::read(&path)
+            .map_err(|error| Failure::other(format!("cannot read {}: {error}", path.display())))?;
+        let file = serde_json::from_slice::<FileJson>(&text).ok();
+        file.and_then(|file| file.saved(id)).ok_or_else(|| {
+            let path = path.display();
+            Failure::other(format!("{path} is damaged; delete it and begin a new transaction"))
+        })
+    }
+
+    /// Deletes the file of a transaction.
+    ///
+    /// # Errors
+    /// The file cannot be deleted.
+    pub fn remove(&self, id: Version) -> Result<(), Failure> {
+        let path = self.path_of(id)?;
+        std::fs::remove_file(&path)
+            .map_err(|error| Failure::other(format!("cannot remove {}: {error}", path.display())))
+    }
+
+    fn path_of(&self, id: Version) -> Result<PathBuf, Failure> {
+        let find = |folder: &Path| files(folder).find(|file| file.id == id.0);
+        if let Some(file) = find(&self.folder) {
+            return Ok(file.path);
+        }
+        let mut clusters = std::fs::read_dir(&self.all).into_iter().flatten().flatten();
+        Err(Failure::usage(if clusters.any(|folder| find(&folder.path()).is_some()) {
+            format!(
+                "transaction {id} belongs to another cluster; set the gateways of that cluster with --endpoints"
+            )
+        } else {
+            format!("transaction {id} does not exist or has ended; start one with `txn begin`")
+        }))
+    }
+
+    /// The last transaction begun in this shell. Ids increase.
+    fn last(&self) -> Result<Version, Failure> {
+        let own = files(&self.folder).filter(|file| file.shell == self.shell);
+        if let Some(id) = own.map(|file| file.id).max() {
+            return Ok(Version(id));
+        }
+        let mut elsewhere: Vec<_> = files(&self.folder).map(|file| file.id).collect();
+        elsewhere.sort_unstable();
+        Err(Failure::usage(match elsewhere.last() {
+            None => "no transaction is open on this cluster; start one with `txn begin`".to_owned(),
+            Some(id) => format!(
+                "no transaction is open in this shell; start one with `txn begin`, or use one of another shell with \
+                 --id {id}"
+            ),
+        }))
+    }
+}
+
+struct File {
+    id: u64,
+    shell: String,
+    path: PathBuf,
+}
+
+/// The files of all transactions on one cluster.
+fn files(folder: &Path) -> impl Iterator<Item = File> {
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.filter_map(|entry| {
+        let path = entry.path();
+        let (id, shell) = path.file_name()?.to_str()?.strip_suffix(".json")?.split_once('.')?;
+        Some(File { id: id.parse().ok()?, shell: shell.to_owned(), path })
+    })
+}
+
+fn text(bytes: &Bytes) -> String {
+    BASE64.encode(bytes)
+}
+
+fn bytes(text: impl AsRef<str>) -> Option<Bytes> {
+    BASE64.decode(text.as_ref()).map(Bytes::from).ok()
+}
+
+/// `None` if the text is present but invalid.
+fn optional_bytes(text: Option<&String>) -> Option<Option<Bytes>> {
+    text.map_or(Some(None), |text| bytes(text).map(Some))
+}
+
+impl FileJson {
+    fn new(saved: &SavedTransaction) -> Self {
+        Self {
+            token: text(&saved.token),
+            isolation: saved.isolation.into(),
+            writes: saved.writes.iter().map(|(k, v)| (text(k), v.as_ref().map(text))).collect(),
+            ttls: saved.ttls.iter().map(|(key, ttl)| (text(key), milliseconds(*ttl))).collect(),
+            keys_read: saved.keys_read.iter().map(text).collect(),
+            spans_read: saved.spans_read.iter().map(|(a, b)| (text(a), text(b))).collect(),
+            locks: saved.locks.as_ref().map(|locks| LocksJson {
+                has_snapshot: locks.has_snapshot,
+                primary_key: locks.primary_key.as_ref().map(text),
+                unfinished: locks.unfinished.as_ref().map(text),
+                wait_ms: milliseconds(locks.wait),
+            }),
+        }
+    }
+
+    /// `None` if the file is damaged.
+    fn saved(&self, id: Version) -> Option<SavedTransaction> {
+        let writes = self.writes.iter();
+        let writes =
+            writes.map(|(key, value)| Some((bytes(key)?, optional_bytes(value.as_ref())?)));
+        let ttls = self.ttls.iter();
+        let ttls = ttls.map(|(key, ttl)| Some((bytes(key)?, Duration::from_millis(*ttl))));
+        let spans = self.spans_read.iter().map(|(start, end)| Some((bytes(start)?, bytes(end)?)));
+        let locks = match &self.locks {
+            Some(locks) => Some(SavedLocks {
+                has_snapshot: locks.has_snapshot,
+                primary_key: optional_bytes(locks.primary_key.as_ref())?,
+                unfinished: optional_bytes(locks.unfinished.as_ref())?,
+                wait: Duration::from_millis(locks.wait_ms),
+            }),
+            None => None,
+        };
+        Some(SavedTransaction {
+            token: bytes(&self.token)?,
+            id,
+            isolation: self.isolation.into(),
+            writes: writes.collect::<Option<_>>()?,
+            ttls: ttls.collect::<Option<_>>()?,
+            checks: Vec::new(),
+            keys_read: self.keys_read.iter().map(bytes).collect::<Option<_>>()?,
+            spans_read: spans.collect::<Option<_>>()?,
+            locks,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rangedb_client::Isolation;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    fn saved(id: u64) -> SavedTransaction {
+        SavedTransaction {
+            token: Bytes::from_static(b"\x01token"),
+            id: Version(id),
+            isolation: Isolation::Serializable,
+            writes: vec![("k".into(), Some("v".into())), ("l".into(), None)],
+            ttls: vec![("k".into(), Duration::from_secs(30))],
+            checks: Vec::new(),
+            keys_read: vec![Bytes::from_static(b"\xff")],
+            spans_read: vec![("a".into(), Bytes::new())],
+            locks: (id == 7).then(|| SavedLocks {
+                has_snapshot: true,
+                primary_key: Some(Bytes::from_static(b"k")),
+                unfinished: Some(Bytes::from_static(b"\xfe")),
+                wait: Duration::from_secs(9),
+            }),
+        }
+    }
+
+    #[test]
+    fn transactions_are_kept_between_calls() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::at(folder.path().join("rangedb"), "c", "1-1".to_owned());
+        assert!(store.load(None).unwrap_err().message.contains("txn begin"));
+        store.begin(&saved(5)).unwrap();
+        store.begin(&saved(7)).unwrap();
+        assert_eq!(store.load(None).unwrap(), saved(7), "the one begun last");
+        assert_eq!(store.load(Some(5)).unwrap(), saved(5));
+        let changed = SavedTransaction { writes: Vec::new(), ..saved(5) };
+        store.store(&changed).unwrap();
+        assert_eq!(store.load(Some(5)).unwrap(), changed);
+        store.remove(Version(7)).unwrap();
+        assert_eq!(store.load(None).unwrap().id, Version(5));
+        assert!(store.load(Some(7)).unwrap_err().message.contains("txn begin"));
+    }
+
+    #[test]
+    fn the_default_transaction_belongs_to_this_cluster_and_shell() {
+        let folder = tempfile::tempdir().unwrap();
+        let open = |cluster, shell: &str| {
+            Store::at(folder.path().join("transactions"), cluster, shell.to_owned())
+        };
+        let (own, other_shell) = (open("ours", "1-1"), open("ours", "2-1"));
+        let other_cluster = open("theirs", "1-1");
+        own.begin(&saved(5)).unwrap();
+        other_shell.begin(&saved(6)).unwrap();
+        assert_eq!(own.load(None).unwrap().id, Version(5));
+        assert_eq!(other_shell.load(None).unwrap().id, Version(6));
+        let none = other_cluster.load(None).unwrap_err().message;
+        assert!(none.contains("on this cluster"), "{none}");
+        let foreign = other_cluster.load(Some(5)).unwrap_err().message;
+        assert!(foreign.contains("another cluster"), "{foreign}");
+        // Every shell can use the transaction by its id, but it stays assigned to the shell that began it.
+        other_shell.store(&other_shell.load(Some(5)).unwrap()).unwrap();
+        assert_eq!(own.load(None).unwrap().id, Version(5));
+        assert_eq!(other_shell.load(None).unwrap().id, Version(6));
+        own.remove(Version(5)).unwrap();
+        let none = own.load(None).unwrap_err().message;
+        assert!(none.contains("this shell") && none.contains("--id 6"), "{none}");
+    }
+
+    #[test]
+    fn only_the_owner_can_read_transaction_files() {
+        let folder = tempfile::tempdir().unwrap();
+        let store = Store::at(folder.path().join("transactions"), "c", "1-1".to_owned());
+        store.begin(&saved(5)).unwrap();
+        let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        assert_eq!((mode(&store.all), mode(&store.folder)), (0o700, 0o700));
+        assert_eq!(mode(&store.path_of(Version(5)).unwrap()), 0o600);
+    }
+}

@@ -1,0 +1,80 @@
+//! Files with secrets and certificates. Owns: their permissions, and replacing them atomically. Must not know: their
+//! content.
+
+use crate::support::exit::Failure;
+use crate::support::user_file::{check_file_name, is_descriptor, is_standard_stream, shown};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::Path;
+
+/// Who may read a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// Only the user who runs the command.
+    Owner,
+    /// All users of the machine.
+    Everyone,
+}
+
+impl Access {
+    const fn mode(self) -> u32 {
+        match self {
+            Self::Owner => 0o600,
+            Self::Everyone => 0o644,
+        }
+    }
+}
+
+/// Writes a file, or replaces it. Creates its folder if necessary. A pipe or device is written to. A link to a file is
+/// replaced itself, because that file may be an older backup or the key of another server.
+///
+/// # Errors
+/// The file cannot be written. An existing one is then unchanged.
+pub fn write(path: &Path, content: &[u8], access: Access) -> Result<(), Failure> {
+    replace(path, content, access)
+        .map_err(|error| Failure::other(format!("cannot write {}: {error}", shown(path))))
+}
+
+fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
+    let is_stream = path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir());
+    if is_stream || (is_descriptor(path) && !is_standard_stream(path) && path.is_symlink()) {
+        return std::fs::OpenOptions::new().append(true).open(path)?.write_all(content);
+    }
+    check_file_name(path)?;
+    if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
+        std::fs::DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
+    }
+    let mut name = path.file_name().unwrap_or_default().to_owned();
+    name.push(".new");
+    let temporary = path.with_file_name(name);
+    // A file that an interrupted command left could have other permissions.
+    match std::fs::remove_file(&temporary) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let mut options = std::fs::OpenOptions::new();
+    let mut file = options.write(true).create_new(true).mode(access.mode()).open(&temporary)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    std::fs::rename(&temporary, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    #[test]
+    fn secrets_are_readable_by_their_owner_only() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("new/secret.key");
+        std::fs::create_dir(folder.path().join("new")).unwrap();
+        std::fs::write(folder.path().join("new/secret.key.new"), "left behind").unwrap();
+        for content in [&b"one"[..], b"two"] {
+            write(&path, content, Access::Owner).unwrap();
+            assert_eq!(std::fs::read(&path).unwrap(), content);
+            assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        }
+        assert_eq!(std::fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);
+    }
+}

@@ -1,0 +1,105 @@
+//! Reads passwords. Owns: where they come from. Must not know: what they are for. Invariant: a password is never an
+//! argument, because all users of the machine can see those.
+
+use crate::support::exit::Failure;
+use crate::support::signals;
+use rangedb_auth::PASSWORD_BYTES_MAX;
+use rangedb_service::grpc::text_file;
+use std::io::{self, BufRead, IsTerminal as _, Read as _};
+
+/// Reads the password of an existing user: the first line of stdin, or from the terminal.
+///
+/// # Errors
+/// There is no password.
+pub async fn read(user: &str) -> Result<String, Failure> {
+    let prompt = format!("Password of {user}: ");
+    blocking(move || read_once(&prompt)).await
+}
+
+/// Reads a new password. A terminal asks twice.
+///
+/// # Errors
+/// There is no password, or the two differ.
+pub async fn read_new(user: &str) -> Result<String, Failure> {
+    let (prompt, again) = (format!("New password of {user}: "), "The same again: ");
+    blocking(move || {
+        let password = read_once(&prompt)?;
+        if io::stdin().is_terminal() && read_once(again)? != password {
+            return Err(Failure::usage("the two passwords differ"));
+        }
+        Ok(password)
+    })
+    .await
+}
+
+async fn blocking(
+    read: impl FnOnce() -> Result<String, Failure> + Send + 'static,
+) -> Result<String, Failure> {
+    if io::stdin().is_terminal() {
+        signals::restore_terminal_at_end()?;
+    }
+    tokio::task::spawn_blocking(read).await.map_err(|error| Failure::other(error.to_string()))?
+}
+
+fn read_once(prompt: &str) -> Result<String, Failure> {
+    let read = if io::stdin().is_terminal() {
+        rpassword::prompt_password(prompt)
+    } else {
+        first_line(io::stdin().lock())
+    };
+    match read {
+        Ok(password) if password.is_empty() => {
+            Err(Failure::usage("no password was given on the terminal or on stdin"))
+        }
+        Ok(password) => Ok(password),
+        Err(error) => Err(Failure::usage(format!("cannot read the password: {error}"))),
+    }
+}
+
+/// Reads no further than the end of the line, because the input may stay open. A line that is cut is still too long in
+/// every encoding, so that the server refuses it.
+fn first_line(input: impl BufRead) -> io::Result<String> {
+    let mut line = Vec::new();
+    for byte in input.take(4 * (PASSWORD_BYTES_MAX as u64 + 2)).bytes() {
+        line.push(byte?);
+        // In UTF-16, the byte of a line end is also a part of other characters.
+        let is_utf16 =
+            matches!(line[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..]);
+        let may_end = if is_utf16 {
+            matches!(line[..], [.., b'\n', 0] | [.., 0, b'\n'])
+        } else {
+            line.ends_with(b"\n")
+        };
+        if may_end && (!is_utf16 || text_file::decode(&line).is_ok_and(|it| it.ends_with('\n'))) {
+            break;
+        }
+    }
+    let text = text_file::decode(&line)?;
+    Ok(text.lines().next().unwrap_or_default().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_is_the_first_line() {
+        for (input, password) in [("a b\nc\n", "a b"), ("a \r\n", "a "), ("a", "a"), ("", "")] {
+            assert_eq!(first_line(input.as_bytes()).unwrap(), password);
+        }
+        let long = "x".repeat(9 * PASSWORD_BYTES_MAX);
+        let length = first_line(long.as_bytes()).unwrap().len();
+        assert!(length > PASSWORD_BYTES_MAX && length < long.len());
+    }
+
+    #[test]
+    fn a_password_is_the_same_in_every_encoding() {
+        // U+010A contains the byte of a line end.
+        let text = "\u{feff}Zoë \u{10a}\r\nnext";
+        let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [text.as_bytes(), &little, &big] {
+            assert_eq!(first_line(bytes).unwrap(), "Zoë \u{10a}");
+        }
+    }
+}

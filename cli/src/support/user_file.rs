@@ -1,0 +1,179 @@
+//! Files that the user names. Owns: the forms of their names, and the folder for the state of commands. Must not know:
+//! their content.
+
+use crate::support::exit::Failure;
+use clap::builder::{OsStringValueParser, PathBufValueParser, TypedValueParser as _};
+use clap::{Arg, Command};
+use rangedb_cli_formats::{ReadError, printable};
+use std::any::TypeId;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Component, Path, PathBuf};
+
+/// As in Linux.
+const LINKS_MAX: usize = 40;
+
+/// True for `-`, which means stdin or stdout.
+#[must_use]
+pub fn is_standard_stream(path: &Path) -> bool {
+    path.as_os_str() == "-"
+}
+
+/// Lets all commands take their paths in the forms of [`meant`].
+#[must_use]
+pub fn with_path_parsers(command: Command) -> Command {
+    let parse = |argument: Arg| {
+        if argument.get_value_parser().type_id() == TypeId::of::<PathBuf>() {
+            argument.value_parser(PathBufValueParser::new().try_map(|path| meant(&path)))
+        } else if argument.get_id().as_str().ends_with("certs_dir") {
+            // Not a `PathBuf`, because it may be empty.
+            let path = OsStringValueParser::new().try_map(|text| meant(Path::new(&text)));
+            argument.value_parser(path.map(PathBuf::into_os_string))
+        } else {
+            argument
+        }
+    };
+    command.mut_args(parse).mut_subcommands(with_path_parsers)
+}
+
+/// The path that the user means by `file:///PATH`, or by `~/PATH`, which stays as it is in quotes, after `=` and in our
+/// own shell. `%` is no escape, because scripts write `file://$PWD`. A folder that is named `~` or `file:` is meant itself.
+///
+/// # Errors
+/// It is a URL of something else.
+pub fn meant(path: &Path) -> Result<PathBuf, String> {
+    let mut text = path.as_os_str().as_bytes();
+    // A folder cannot be created under a name that ends with `/.`.
+    while let Some(shorter) = [&b"/."[..], b"/./"].iter().find_map(|end| text.strip_suffix(*end)) {
+        text = &text[..=shorter.len()];
+    }
+    let path_of = |bytes: &[u8]| PathBuf::from(OsStr::from_bytes(bytes));
+    let (first, rest) = text.split_at(text.iter().position(|it| *it == b'/').unwrap_or(text.len()));
+    let is_scheme = |name: &[u8]| !name.is_empty() && name.iter().all(u8::is_ascii_alphanumeric);
+    match (first.to_ascii_lowercase().as_slice(), rest.strip_prefix(b"//")) {
+        _ if path_of(first).exists() => Ok(path_of(text)),
+        (b"~", _) => Ok(variable("HOME").map_or_else(
+            || path_of(text),
+            |home| path_of(&[home.as_os_str().as_bytes(), rest].concat()),
+        )),
+        (b"file:", None) if !rest.is_empty() => Ok(path_of(rest)),
+        (b"file:", Some(local)) => match local.strip_prefix(b"localhost").unwrap_or(local) {
+            absolute @ [b'/', ..] => Ok(path_of(absolute)),
+            _ if path_of(local).starts_with(".") || path_of(local).starts_with("..") => {
+                Ok(path_of(local))
+            }
+            _ => Err("`file://` must be followed by a path that begins with / or ./".to_owned()),
+        },
+        ([scheme @ .., b':'], Some(_)) if is_scheme(scheme) => {
+            Err("this is a URL, but a file or folder is needed".to_owned())
+        }
+        _ => Ok(path_of(text)),
+    }
+}
+
+/// The absolute path without `..`, which leads where it does on this machine. Other symbolic links stay, and the
+/// folders need not exist.
+///
+/// # Errors
+/// The working directory is gone, or a link before `..` leads nowhere.
+pub fn without_parents(path: &Path) -> io::Result<PathBuf> {
+    let mut direct = PathBuf::new();
+    for part in std::path::absolute(path)?.components() {
+        if part != Component::ParentDir {
+            direct.push(part);
+            continue;
+        }
+        if direct.is_symlink() {
+            direct = direct.canonicalize()?;
+        }
+        direct.pop();
+    }
+    Ok(direct)
+}
+
+/// The file that a write to this path creates or replaces: not a symbolic link, but what it names.
+///
+/// # Errors
+/// The path is that of a folder, or its links form a loop.
+pub fn written_file(path: &Path) -> io::Result<PathBuf> {
+    // The system refuses to follow a link that another user has put into a folder like `/tmp`.
+    path.try_exists()?;
+    let mut path = std::path::absolute(path)?;
+    for _ in 0..LINKS_MAX {
+        check_file_name(&path)?;
+        let Ok(target) = path.read_link() else { return Ok(path) };
+        path.pop();
+        path.push(target);
+    }
+    Err(io::Error::other("there are too many symbolic links"))
+}
+
+/// # Errors
+/// The path is that of a folder.
+pub fn check_file_name(path: &Path) -> io::Result<()> {
+    if path.is_dir() || path.as_os_str().as_bytes().ends_with(b"/") {
+        return Err(io::Error::other("this names a folder; add the name of a file"));
+    }
+    Ok(())
+}
+
+/// A path for a message.
+#[must_use]
+pub fn shown(path: &Path) -> String {
+    printable(path.as_os_str().as_bytes())
+}
+
+/// Opens a file, a pipe or stdin. It blocks until a named pipe has a writer.
+///
+/// # Errors
+/// `Usage` if it cannot be read.
+pub fn open(path: &Path) -> Result<Box<dyn Read + Send>, Failure> {
+    if is_standard_stream(path) {
+        return Ok(Box::new(std::io::stdin()));
+    }
+    let refused = |why: &str| Failure::usage(format!("cannot read {}: {why}", shown(path)));
+    let file = File::open(path).map_err(|error| refused(&error.to_string()))?;
+    if file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
+        return Err(refused("it is a directory"));
+    }
+    Ok(Box::new(file))
+}
+
+/// True for names like `/dev/stdin` and `/dev/fd/3`, which mean another file in each process.
+#[must_use]
+pub fn is_descriptor(path: &Path) -> bool {
+    let folders = ["/dev/fd", "/proc", "/dev/stdin", "/dev/stdout", "/dev/stderr"];
+    is_standard_stream(path) || folders.iter().any(|folder| path.starts_with(folder))
+}
+
+/// The folder in which commands keep state between runs; `None` if the user has none.
+#[must_use]
+pub fn state_folder() -> Option<PathBuf> {
+    let all = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
+    Some(all?.join("rangedb"))
+}
+
+fn variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from)
+}
+
+/// Runs work on files outside the threads of the runtime.
+///
+/// # Errors
+/// Those of `work`.
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| Failure::other(error.to_string()))?
+}
+
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Form(_) | ReadError::Bad { .. } => Self::usage(error.to_string()),
+            ReadError::Io { .. } => Self::other(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! `import`: writes all records of a file, or verifies that they are stored.
+//!
+//! Owns: its arguments, messages and progress bar. Must not know: file formats (`formats`), the order of writes
+//! (`write`). Invariant: records are skipped only if this cluster has acknowledged them.
+
+mod preview;
+mod resume;
+mod source;
+mod verify;
+mod window;
+mod write;
+
+use crate::data::keys::Database;
+use crate::support::exit::Failure;
+use crate::support::options::Options;
+use crate::support::output::{Output, OutputFormat};
+use crate::support::user_file;
+use crate::support::user_file::{blocking, shown};
+use indicatif::{ProgressBar, ProgressStyle};
+use preview::Preview;
+use rangedb_cli_formats::{ReadOptions, excerpt};
+use resume::{Digest, StateFile};
+use serde::Serialize;
+use source::{Skipped, Source};
+use std::path::PathBuf;
+use std::time::Instant;
+use window::{WINDOW_BYTES_MAX, WINDOW_BYTES_MIN, Windows};
+
+const IN_FLIGHT_MAX: i64 = 4096;
+
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "An interrupted import continues where it stopped if it is started again. The file \
+                        FILE.import-state (or --resume-file) stores the progress \
+                        until the import is complete."
+)]
+pub struct ImportArguments {
+    /// File or pipe to import, also compressed with gzip or zstd; - means stdin
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+
+    #[command(flatten)]
+    read: ReadOptions,
+
+    /// Write nothing; check the whole file and show its first records. Needs no cluster
+    #[arg(long, conflicts_with = "verify")]
+    dry_run: bool,
+
+    /// Write nothing; compare the stored values with the file
+    #[arg(long, conflicts_with_all = ["resume_file", "in_flight"])]
+    verify: bool,
+
+    /// File that stores the progress, for resuming the import
+    #[arg(long, value_name = "FILE")]
+    resume_file: Option<PathBuf>,
+
+    /// Write the records one by one, N at a time, instead of in sorted runs. Slower, but other writes wait less
+    #[arg(
+        long,
+        value_name = "N",
+        value_parser = clap::value_parser!(u32).range(1..=IN_FLIGHT_MAX)
+    )]
+    in_flight: Option<u32>,
+}
+
+#[derive(Debug, Serialize)]
+struct ImportedJson {
+    /// Number of acknowledged records, including those of earlier runs.
+    records: u64,
+    /// Number of records that earlier runs had imported.
+    resumed_at: u64,
+    seconds: f64,
+}
+
+/// Runs `import`.
+///
+/// # Errors
+/// The file contains an invalid record or cannot be read, or a write failed. The state file contains the progress.
+pub async fn run(arguments: ImportArguments, options: &Options) -> Result<(), Failure> {
+    let is_partial = arguments.file.extension().is_some_and(|it| it == "partial");
+    if is_partial && arguments.read.format.is_none() {
+        let why =
+            "a file that ends with .partial is not complete; --format imports it all the same";
+        return Err(Failure::usage(why));
+    }
+    let metadata = arguments.file.metadata().ok().filter(std::fs::Metadata::is_file);
+    let bar = progress_bar(metadata.map(|metadata| metadata.len()));
+    let result = match Source::open(&arguments.file, &arguments.read, &bar).await {
+        Ok(source) if arguments.dry_run => dry_run(source, options, &bar).await,
+        Ok(source) if arguments.verify => verify(source, options, &bar).await,
+        Ok(source) => write(source, &arguments, options, &bar).await,
+        Err(failure) => Err(failure),
+    };
+    bar.finish_and_clear();
+    result
+}
+
+async fn dry_run(source: Source, options: &Options, bar: &ProgressBar) -> Result<(), Failure> {
+    let (preview, failure) = Preview::of(source).await;
+    bar.finish_and_clear();
+    let mut output = Output::default();
+    match options.output {
+        OutputFormat::Json => output.json(&preview)?,
+        OutputFormat::Table => preview.lines().try_for_each(|line| output.line(line.as_bytes()))?,
+    }
+    output.flush()?;
+    failure.map_or(Ok(()), Err)?;
+    let Preview { records, bytes, .. } = preview;
+    eprintln!("rangedb-cli: {records} records with {bytes} bytes would be imported");
+    Ok(())
+}
+
+async fn state_file(
+    arguments: &ImportArguments,
+    database: &Database,
+) -> Result<Option<StateFile>, Failure> {
+    let (file, named) = (arguments.file.clone(), arguments.resume_file.clone());
+    let choose = move || match named {
+        Some(named) => StateFile::at(&named, &file).map(Some),
+        None => Ok(StateFile::default_for(&file, user_file::state_folder())),
+    };
+    let Some(mut state) = blocking(choose).await? else { return Ok(None) };
+    state.cluster = database.cluster_id().await;
+    Ok(Some(state))
+}
+
+/// Skips the records that an earlier run has imported. Returns their number and their digest.
+async fn resume(
+    source: Source,
+    state: Option<&StateFile>,
+    database: &Database,
+) -> Result<(Source, u64, Digest), Failure> {
+    let (Some(state), Some(done)) = (state, state.map_or(Ok(None), StateFile::load)?) else {
+        return Ok((source, 0, Digest::default()));
+    };
+    let (records, is_same_cluster) =
+        (done.records, done.cluster.is_some() && done.cluster == state.cluster);
+    let (source, skipped) = source.skip(done).await?;
+    let Skipped { digest, samples } = skipped.ok_or_else(|| {
+        state.refusal("belongs to another file, or the records that were imported have changed")
+    })?;
+    // Without both ids, only the data can show that this is the cluster of the earlier run. Some of the keys may have
+    // expired or changed since.
+    let (sampled, mut different) = (samples.len(), 0);
+    for (key, value) in samples.into_iter().filter(|_| !is_same_cluster) {
+        let stored = database.get_many(vec![key.clone()]).await?.pop().flatten();
+        different += usize::from(stored.is_none_or(|stored| Digest::of(&stored) != value));
+        if 2 * different > sampled {
+            let key = excerpt(&key);
+            let why =
+                format!("may belong to another cluster: `{key}` is not stored as in the file");
+            return Err(state.refusal(&why));
+        }
+    }
+    Ok((source, records, digest))
+}
+
+async fn write(
+    source: Source,
+    arguments: &ImportArguments,
+    options: &Options,
+    bar: &ProgressBar,
+) -> Result<(), Failure> {
+    let started = Instant::now();
+    let database = Database::open(options).await?;
+    let state = state_file(arguments, &database).await?;
+    let (source, resumed_at, digest) = resume(source, state.as_ref(), &database).await?;
+    if resumed_at > 0 {
+        bar.suspend(|| eprintln!("rangedb-cli: resuming after record {resumed_at}"));
+    }
+    let in_flight = arguments.in_flight.map(|count| count as usize);
+    let window_bytes = if in_flight.is_some() { WINDOW_BYTES_MIN } else { WINDOW_BYTES_MAX };
+    let windows = Windows::new(source.read(), resumed_at, digest, window_bytes);
+    let (mut records, write) =
+        (resumed_at, |window| write::write_window(&database, window, in_flight));
+    let result = write::write_all(windows, &mut records, state.as_ref(), write).await;
+    bar.finish_and_clear();
+    if let Err(failure) = result {
+        let kept = match &state {
+            Some(state) => {
+                format!("; run the command again to resume ({})", shown(state.path()))
+            }
+            None => "; use --resume-file to make imports resumable".to_owned(),
+        };
+        let message = format!("{failure}; the first {records} records were imported{kept}");
+        return Err(Failure::new(failure.exit, message));
+    }
+    if let Some(state) = &state {
+        state.remove()?;
+    }
+    let seconds = started.elapsed().as_secs_f64();
+    if options.output == OutputFormat::Json {
+        let mut output = Output::default();
+        output.json(&ImportedJson { records, resumed_at, seconds })?;
+        output.flush()?;
+    }
+    let rate = (records - resumed_at) as f64 / seconds.max(1e-9);
+    eprintln!("rangedb-cli: {records} records imported ({seconds:.1} s, {rate:.0} a second)");
+    Ok(())
+}
+
+async fn verify(source: Source, options: &Options, bar: &ProgressBar) -> Result<(), Failure> {
+    let started = Instant::now();
+    let database = Database::open(options).await?;
+    let read = |keys| database.get_many(keys);
+    let comparison = verify::compare(source.read(), read).await?;
+    bar.finish_and_clear();
+    if options.output == OutputFormat::Json {
+        let mut output = Output::default();
+        output.json(&comparison)?;
+        output.flush()?;
+    }
+    let verify::Comparison { records, bytes, missing, different, examples } = &comparison;
+    if missing + different > 0 {
+        return Err(Failure::not_met(format!(
+            "of {records} records, {missing} are missing and {different} are different, for example {}",
+            examples.join(" ")
+        )));
+    }
+    let seconds = started.elapsed().as_secs_f64();
+    eprintln!("rangedb-cli: verified {records} records with {bytes} bytes ({seconds:.1} s)");
+    Ok(())
+}
+
+/// A progress bar on stderr, hidden if that is not a terminal.
+fn progress_bar(bytes: Option<u64>) -> ProgressBar {
+    let (bar, template) = match bytes {
+        Some(bytes) => {
+            (ProgressBar::new(bytes), "{bar:40} {binary_bytes} of {binary_total_bytes}, {eta} left")
+        }
+        None => (ProgressBar::no_length(), "{spinner} {binary_bytes} {binary_bytes_per_sec}"),
+    };
+    let style = ProgressStyle::with_template(template).expect("the template is a constant");
+    bar.with_style(style)
+}

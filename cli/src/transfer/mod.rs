@@ -1,0 +1,4 @@
+//! DESCRIBE THIS ROOM.
+
+pub mod export;
+pub mod import;
