@@ -1,17 +1,19 @@
 //! The storage node: executes reads, writes and transactions on the replicas that `rangedb-multiraft` hosts.
 
+pub mod api;
 pub mod background;
+pub mod control;
 pub mod execution;
-pub mod keyspaces;
+pub mod health;
 pub mod memory;
-pub mod server;
-pub mod service;
+pub mod process;
 pub mod settings;
+pub mod space;
 mod sync_mode;
 #[cfg(test)]
 mod testing;
 
-pub use server::{
+pub use process::{
     OpenLog, Server, ShutdownError, StartError, start, start_at, start_with, start_within,
 };
 pub use settings::Settings;

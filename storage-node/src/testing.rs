@@ -1,14 +1,14 @@
 //! A storage node for unit tests: one range on a real engine. Its consensus is a queue that the test holds and
 //! releases, and its timestamp oracle is a counter.
 
-use crate::background::deadlock::WaitForReporter;
+use crate::api::{Admission, RequestDispatcher};
+use crate::execution::deadlock::WaitForReporter;
 use crate::execution::read::{ReadPool, Reader};
 use crate::execution::txn::TransactionExecutor;
 use crate::execution::write::Writer;
 use crate::execution::{
     ExecutionState, ExecutionStates, LocalReplica, LocalReplicas, RequestError, TimestampSource,
 };
-use crate::service::{Admission, RequestDispatcher};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;

@@ -55,6 +55,12 @@ pub enum RequestError {
     /// Nothing was done: a write guard refused the write.
     #[error("{0}")]
     ReadOnly(String),
+    /// Nothing was done: the write guard of a job refused the write.
+    #[error(
+        "these keys are closed while job {job_id} restores or rewinds them; `admin backup status` shows its progress"
+    )]
+    #[strum(serialize = "read_only")]
+    Closed { job_id: u64 },
     #[error("no timestamp: {0}")]
     NoTimestamp(String),
     #[error("{0}")]

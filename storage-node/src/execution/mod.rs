@@ -11,7 +11,11 @@
 //! * `target`: the check that every request passes first;
 //! * [`read`], [`write`], [`txn`]: the requests themselves.
 
+pub mod closed_timestamps;
+pub mod deadlock;
 mod error;
+pub mod indexes;
+pub mod keyspaces;
 pub mod latch;
 pub mod read;
 mod replica;

@@ -7,7 +7,7 @@ use super::error::RequestError;
 use super::latch::Scope;
 use super::replica::{LocalReplica, LocalReplicas};
 use super::state::{ExecutionState, ExecutionStates, RangeMetadata};
-use crate::keyspaces::{KeyspaceAdmission, LedRange};
+use crate::execution::keyspaces::{KeyspaceAdmission, LedRange};
 use bytes::Bytes;
 use rangedb_multiraft::store::{Leadership, ProposeError, QuorumSpace};
 use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, Span};

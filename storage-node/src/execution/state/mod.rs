@@ -23,12 +23,13 @@ pub use waiting_prewrites::{WaitingPrewrite, WaitingPrewrites};
 pub use write_floor::WriteFloor;
 pub use write_guards::{WriteGuard, WriteGuards};
 
+use crate::execution::keyspaces::KeyspaceTable;
 use crate::execution::latch::{Latches, Scope};
-use crate::keyspaces::KeyspaceTable;
 use foldhash::{HashMap, HashSet};
 use parking_lot::{Mutex, RwLock};
 use rangedb_index::Indexes;
 use rangedb_mvcc::state::GcState;
+use rangedb_placement_client::GuardedJobs;
 use rangedb_types::{RangeId, ReplicaId, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -107,8 +108,12 @@ pub struct ExecutionStates {
 impl ExecutionStates {
     /// Those of a node that starts: it does not know its write guards.
     #[must_use]
-    pub fn starting(indexes: Arc<Indexes>) -> Self {
-        Self { indexes, write_guards: Arc::new(WriteGuards::unknown()), ..Self::default() }
+    pub fn starting(indexes: Arc<Indexes>, guarded_jobs: Arc<GuardedJobs>) -> Self {
+        Self {
+            indexes,
+            write_guards: Arc::new(WriteGuards::unknown(guarded_jobs)),
+            ..Self::default()
+        }
     }
 
     /// The state of this replica. A range that was removed from this node and came back has another replica, which

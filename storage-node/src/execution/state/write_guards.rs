@@ -1,17 +1,27 @@
-//! The spans in which replication between clusters restricts writes, as placement last sent them.
+//! The spans in which links, switches, restores and rewinds restrict writes, as placement last sent them.
 //!
 //! Invariant: a write is checked after it has fetched its timestamp. So every write that passes without a guard has a
-//! timestamp from before the node confirmed that guard, and a read at a later timestamp waits for it. A node that starts
-//! accepts no write until placement has sent the guards, so they need no file.
+//! timestamp from before the node confirmed that guard, and a read at a later timestamp waits for it. A node that
+//! starts accepts no write until placement has sent the guards, so they need no file.
+//!
+//! A restore or a rewind does not wait for a node that is down, although that node may only be paused or cut off.
+//! Therefore every batch of timestamps names the jobs that have guards, and a node that lacks one of them accepts no
+//! write. The guard of a job that is no longer named has ended, even if the list without it has not arrived yet.
 
 use crate::execution::error::RequestError;
 use parking_lot::RwLock;
+use rangedb_placement_client::GuardedJobs;
 use rangedb_types::Span;
 use rangedb_types::key::is_system_key;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const NOT_KNOWN: RequestError =
     RequestError::NotReady("the node is starting, and does not know yet which keys are read-only");
+const JOB_NOT_KNOWN: RequestError = RequestError::NotReady(
+    "the node does not know yet which keys a restore or a rewind has closed",
+);
 
 /// A span that applications may not write, or not delete as a span.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,19 +41,31 @@ pub struct WriteGuards {
     guards: RwLock<Option<Vec<WriteGuard>>>,
     /// True if they are known and there are none, so that writes usually take no lock.
     is_empty: AtomicBool,
+    /// The keys that only one job may write, by its id.
+    job_spans: RwLock<BTreeMap<u64, Vec<Span>>>,
+    guarded_jobs: Arc<GuardedJobs>,
 }
 
 impl Default for WriteGuards {
     fn default() -> Self {
-        Self { guards: RwLock::new(Some(Vec::new())), is_empty: AtomicBool::new(true) }
+        Self {
+            guards: RwLock::new(Some(Vec::new())),
+            is_empty: AtomicBool::new(true),
+            ..Self::unknown(Arc::default())
+        }
     }
 }
 
 impl WriteGuards {
     /// Refuses all writes until [`Self::replace`] or [`Self::mark_known`].
     #[must_use]
-    pub const fn unknown() -> Self {
-        Self { guards: RwLock::new(None), is_empty: AtomicBool::new(false) }
+    pub const fn unknown(guarded_jobs: Arc<GuardedJobs>) -> Self {
+        Self {
+            guards: RwLock::new(None),
+            is_empty: AtomicBool::new(false),
+            job_spans: RwLock::new(BTreeMap::new()),
+            guarded_jobs,
+        }
     }
 
     /// There are no guards, unless some were sent before.
@@ -58,13 +80,18 @@ impl WriteGuards {
         *guards = Some(new);
     }
 
+    pub fn replace_jobs(&self, spans: BTreeMap<u64, Vec<Span>>) {
+        *self.job_spans.write() = spans;
+    }
+
     /// True if every write passes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.is_empty.load(Ordering::SeqCst)
+        self.is_empty.load(Ordering::SeqCst) && self.guarded_jobs.is_empty()
     }
 
-    /// Checks a write or a lock of one key. `link_id` is the link that makes it.
+    /// Checks a write or a lock of one key. `link_id` is that of the link or the job that makes it. Fails with
+    /// `NotReady` while the guards are not known.
     ///
     /// # Errors
     /// `ReadOnly`; `NotReady` while the guards are not known.
@@ -72,7 +99,8 @@ impl WriteGuards {
         if self.is_empty() || is_system_key(key) {
             return Ok(());
         }
-        self.check(link_id, &|guard| !guard.is_two_way && guard.span.contains(key))
+        self.check(link_id, &|guard| !guard.is_two_way && guard.span.contains(key))?;
+        self.check_jobs(link_id, &|closed| closed.contains(key))
     }
 
     /// Checks the deletion of a span.
@@ -80,7 +108,22 @@ impl WriteGuards {
     /// # Errors
     /// As [`Self::check_key`].
     pub fn check_span(&self, span: &Span, link_id: Option<u64>) -> Result<(), RequestError> {
-        self.check(link_id, &|guard| guard.span.overlaps(span))
+        self.check(link_id, &|guard| guard.span.overlaps(span))?;
+        self.check_jobs(link_id, &|closed| closed.overlaps(span))
+    }
+
+    fn check_jobs(
+        &self,
+        own_id: Option<u64>,
+        applies: &dyn Fn(&Span) -> bool,
+    ) -> Result<(), RequestError> {
+        let (ids, spans) = (self.guarded_jobs.ids(), self.job_spans.read());
+        for job_id in ids.into_iter().filter(|id| Some(*id) != own_id) {
+            if spans.get(&job_id).ok_or(JOB_NOT_KNOWN)?.iter().any(applies) {
+                return Err(RequestError::Closed { job_id });
+            }
+        }
+        Ok(())
     }
 
     fn check(

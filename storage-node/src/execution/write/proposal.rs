@@ -44,7 +44,7 @@ pub(super) fn admit(
     Ok(Some(AdmittedWrite { command, in_flight }))
 }
 
-/// Refuses a write of keys that replication has made read-only.
+/// Refuses a write of keys that a write guard protects.
 pub(super) fn check_guards(write: &Write) -> Result<(), RequestError> {
     let guards = &write.target.state().write_guards;
     match &write.operation {

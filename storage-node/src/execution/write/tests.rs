@@ -545,7 +545,7 @@ async fn plain_writes_of_a_message_share_a_proposal_unless_they_have_the_same_ke
 
 #[tokio::test]
 async fn renewals_in_a_cache_wait_for_disk_space() {
-    use crate::keyspaces::{Eviction, KeyspaceRule};
+    use crate::execution::keyspaces::{Eviction, KeyspaceRule};
     let node = TestNode::start();
     node.put("cache/k", &"x".repeat(100)).await;
     let (prefix, eviction) = ("cache/".into(), Eviction::Lru);

@@ -157,8 +157,12 @@ impl Writer {
         latch: Latch,
         error: RequestError,
     ) -> Result<Timestamp, RequestError> {
-        let may_change =
-            matches!(error, RequestError::ConditionFailed { .. } | RequestError::ReadOnly(_));
+        let may_change = matches!(
+            error,
+            RequestError::ConditionFailed { .. }
+                | RequestError::ReadOnly(_)
+                | RequestError::Closed { .. }
+        );
         if !(may_change && write.identity.retry) {
             return Err(error);
         }

@@ -68,7 +68,11 @@ impl Incrementer {
         async move {
             match (place?.wait(deadline).await, retry) {
                 (
-                    Err(refusal @ (RequestError::IncrementRefused(_) | RequestError::ReadOnly(_))),
+                    Err(
+                        refusal @ (RequestError::IncrementRefused(_)
+                        | RequestError::ReadOnly(_)
+                        | RequestError::Closed { .. }),
+                    ),
                     Some((this, increment)),
                 ) => Box::pin(this.fence_and_refuse(increment, refusal)).await,
                 (result, _) => result,

@@ -97,11 +97,29 @@ async fn a_write_that_waits_for_its_latch_does_not_pass_a_new_guard() {
 
 #[test]
 fn a_node_that_starts_refuses_writes_until_it_knows_its_guards() {
-    let guards = WriteGuards::unknown();
+    let guards = WriteGuards::unknown(Arc::default());
     assert!(matches!(guards.check_key(b"k", None), Err(RequestError::NotReady(_))));
     guards.mark_known();
     assert_eq!(guards.check_key(b"k", None), Ok(()));
     guards.replace(guard(false));
     guards.mark_known();
     assert!(is_read_only(&guards.check_key(b"k", None)));
+}
+
+#[test]
+fn the_guard_of_a_job_holds_while_timestamps_name_it_even_if_the_node_has_missed_it() {
+    let named = Arc::new(rangedb_placement_client::GuardedJobs::default());
+    let guards = WriteGuards::unknown(Arc::clone(&named));
+    guards.mark_known();
+    named.replace(vec![9]);
+    assert!(matches!(guards.check_key(b"k", None), Err(RequestError::NotReady(_))));
+    guards.replace_jobs([(9, vec![span("k", "l")])].into());
+    let closed = Err(RequestError::Closed { job_id: 9 });
+    assert_eq!(guards.check_key(b"k", None), closed);
+    assert_eq!(guards.check_key(b"k", Some(8)), closed);
+    assert_eq!(guards.check_span(&span("a", ""), None), closed);
+    assert_eq!(guards.check_key(b"k", Some(9)), Ok(()));
+    assert_eq!(guards.check_key(b"l", None), Ok(()));
+    named.replace(Vec::new());
+    assert_eq!(guards.check_key(b"k", None), Ok(()));
 }

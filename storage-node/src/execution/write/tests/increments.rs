@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::execution::IncrementRefusal;
+use crate::execution::keyspaces::{Eviction, KeyspaceRule};
 use crate::execution::txn::TransactionStep;
-use crate::keyspaces::{Eviction, KeyspaceRule};
 use futures::future::join_all;
 use rangedb_mvcc::txn::{Transaction, WriteOp};
 use rangedb_proto::internal::v1::KeyspaceAllowance;

@@ -1,0 +1,429 @@
+//! Decodes data requests.
+
+use super::fields::{invalid, key, span};
+use super::metrics::Kind;
+use crate::execution::RequestError;
+use crate::execution::keyspaces::{KeyspaceAdmission, KeyspaceTable, LedRange};
+use crate::execution::read::{HistoryOptions, LogCursor, QueryOptions, ReadAt};
+use crate::execution::txn::{TransactionStep, span_of_keys};
+use crate::execution::write::{WriteIdentity, WriteOperation};
+use bytes::Bytes;
+use rangedb_mvcc::counter::NUMBER_BYTES_MAX;
+use rangedb_mvcc::history::Position;
+use rangedb_mvcc::txn::WriteOp;
+use rangedb_mvcc::{Condition, ScanOptions};
+use rangedb_proto::internal::v1 as wire;
+use rangedb_proto::internal::v1::data_request::Operation;
+use rangedb_proto::internal::v1::write_condition::Predicate;
+use rangedb_types::limits::PAGE_BYTES_MAX;
+use rangedb_types::{Epoch, RangeId, RequestId, Span, Timestamp};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The timeout of requests that name none.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// A tenth of a request's time, but at most this much, is reserved for sending the answer.
+const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(100);
+
+/// A valid data request.
+#[derive(Debug)]
+pub(super) struct DecodedRequest {
+    pub tag: u64,
+    pub range_id: RangeId,
+    pub epoch: Epoch,
+    pub deadline: Instant,
+    pub operation: DataOperation,
+    /// Of a read that any replica may answer: the index that must be applied; zero if the version must be closed
+    /// instead.
+    pub replica: Option<u64>,
+    /// Maximum bytes of values in the answer to a read.
+    pub answer_bytes_max: usize,
+}
+
+#[derive(Debug)]
+pub(super) enum DataOperation {
+    Get { keys: Vec<Bytes>, at: ReadAt },
+    Scan { span: Span, options: ScanOptions, at: ReadAt },
+    Write { operation: WriteOperation, identity: WriteIdentity },
+    Increment { key: Bytes, delta: i64, ttl_ms: u64, identity: WriteIdentity },
+    CommitStatus { key: Bytes, identity: WriteIdentity },
+    TransactionStep(TransactionStep),
+    CloseTimestamp { version: Timestamp },
+    CloseRanges { version: Timestamp, ranges: Vec<wire::node_close_ranges::Range> },
+    History { options: HistoryOptions, at: ReadAt },
+    Query { span: Span, options: Box<QueryOptions>, at: ReadAt },
+}
+
+impl DataOperation {
+    pub(super) const fn kind(&self) -> Kind {
+        match self {
+            Self::Get { .. } => Kind::Get,
+            Self::Scan { .. } => Kind::Scan,
+            Self::Write { operation: WriteOperation::Put { .. }, .. } => Kind::Put,
+            Self::Write { operation: WriteOperation::Delete { .. }, .. } => Kind::Delete,
+            Self::Write { operation: WriteOperation::DeleteRange { .. }, .. } => Kind::DeleteRange,
+            Self::Increment { .. } => Kind::Increment,
+            Self::CommitStatus { .. } => Kind::CommitStatus,
+            Self::TransactionStep(_) => Kind::TransactionStep,
+            Self::CloseTimestamp { .. } => Kind::CloseTimestamp,
+            Self::CloseRanges { .. } => Kind::CloseRanges,
+            Self::History { .. } => Kind::History,
+            Self::Query { .. } => Kind::Query,
+        }
+    }
+
+    /// True if it adds data to the range. Deletes, and steps that end transactions, do not.
+    pub(super) fn adds_data(&self) -> bool {
+        match self {
+            Self::Write { operation: WriteOperation::Put { .. }, .. } | Self::Increment { .. } => {
+                true
+            }
+            Self::TransactionStep(step) => step.adds_data(),
+            _ => false,
+        }
+    }
+
+    /// Applies the rules of key spaces to all puts: sets the default time to live, and reserves space for new data.
+    ///
+    /// # Errors
+    /// `KeyspaceFull` or `NotReady`.
+    pub(super) fn apply_keyspaces(
+        &mut self,
+        keyspaces: &KeyspaceTable,
+        range: LedRange,
+    ) -> Result<Option<Arc<KeyspaceAdmission>>, RequestError> {
+        let is_retry = matches!(
+            self,
+            Self::Write { identity, .. } | Self::Increment { identity, .. } if identity.retry
+        );
+        keyspaces.admit(range, is_retry, |data| match self {
+            Self::Write { operation: WriteOperation::Put { key, value, ttl_ms, .. }, .. } => {
+                match value {
+                    Some(value) => data.put(key, value, ttl_ms),
+                    None => data.renew(key, ttl_ms),
+                }
+            }
+            Self::Increment { key, ttl_ms, .. } => data.put(key, &[0; NUMBER_BYTES_MAX], ttl_ms),
+            Self::TransactionStep(
+                TransactionStep::Prewrite { writes, .. }
+                | TransactionStep::OnePhaseCommit { writes, .. }
+                | TransactionStep::Acquire { writes, .. },
+            ) => writes.iter_mut().for_each(|(key, write_op)| {
+                if let WriteOp::Put { value, ttl_ms } = write_op {
+                    data.put(key, value, ttl_ms);
+                }
+            }),
+            _ => {}
+        })
+    }
+
+    const fn is_read_at_version(&self) -> bool {
+        match self {
+            Self::Get { at, .. }
+            | Self::Scan { at, .. }
+            | Self::History { at, .. }
+            | Self::Query { at, .. } => !at.version.is_zero(),
+            _ => false,
+        }
+    }
+
+    /// The smallest span that contains all keys of the operation.
+    pub(super) fn span(&self) -> Span {
+        match self {
+            Self::Get { keys, .. } => span_of_keys(keys.iter()),
+            Self::Scan { span, .. }
+            | Self::Query { span, .. }
+            | Self::Write { operation: WriteOperation::DeleteRange { span }, .. } => span.clone(),
+            Self::Write {
+                operation: WriteOperation::Put { key, .. } | WriteOperation::Delete { key, .. },
+                ..
+            }
+            | Self::Increment { key, .. }
+            | Self::CommitStatus { key, .. } => Span::of_key(key),
+            Self::TransactionStep(step) => step.span(),
+            Self::CloseTimestamp { .. } | Self::CloseRanges { .. } => Span::all(),
+            Self::History { options, .. } => match options.spans.as_slice() {
+                [first, .., last] => Span { start: first.start.clone(), end: last.end.clone() },
+                [only] => only.clone(),
+                [] => Span::all(),
+            },
+        }
+    }
+}
+
+/// # Errors
+/// `Invalid` if a field is missing or invalid.
+pub(super) fn decode(
+    request: wire::DataRequest,
+    received_at: Instant,
+) -> Result<DecodedRequest, RequestError> {
+    let epoch = request.epoch.ok_or_else(|| invalid("the request has no epoch"))?;
+    let operation = request.operation.ok_or_else(|| invalid("the request has no operation"))?;
+    let operation = decode_operation(operation)?;
+    let replica = request.replica.map(|replica| replica.index);
+    if replica.is_some() && !operation.is_read_at_version() {
+        return Err(invalid("only reads at a version may be sent to any replica"));
+    }
+    Ok(DecodedRequest {
+        tag: request.tag,
+        range_id: RangeId(request.range_id),
+        epoch: epoch.into(),
+        deadline: received_at + timeout(request.timeout_ms),
+        operation,
+        replica,
+        answer_bytes_max: match request.answer_bytes_max {
+            0 => usize::MAX,
+            bytes => usize::try_from(bytes).unwrap_or(usize::MAX),
+        },
+    })
+}
+
+fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError> {
+    Ok(match operation {
+        Operation::Get(get) => decode_get(get)?,
+        Operation::Put(put) => DataOperation::Write {
+            identity: identity(put.identity)?,
+            operation: WriteOperation::Put {
+                key: key(put.key)?,
+                value: (!put.keep_value).then_some(put.value),
+                ttl_ms: put.ttl_ms,
+                condition: condition(put.condition),
+            },
+        },
+        Operation::Delete(delete) => DataOperation::Write {
+            operation: WriteOperation::Delete {
+                key: key(delete.key)?,
+                condition: condition(delete.condition),
+            },
+            identity: identity(delete.identity)?,
+        },
+        Operation::Increment(increment) => DataOperation::Increment {
+            key: key(increment.key)?,
+            delta: increment.delta,
+            ttl_ms: increment.ttl_ms,
+            identity: identity(increment.identity)?,
+        },
+        Operation::DeleteRange(delete) => DataOperation::Write {
+            operation: WriteOperation::DeleteRange { span: span(&delete.start, &delete.end)? },
+            identity: identity(delete.identity)?,
+        },
+        Operation::Scan(scan) => DataOperation::Scan {
+            span: span(&scan.start, &scan.end)?,
+            options: scan_options(&scan),
+            at: ReadAt {
+                background: scan.background,
+                ..read_at(scan.read_version, scan.bypass, scan.reader)
+            },
+        },
+        Operation::CommitStatus(status) => DataOperation::CommitStatus {
+            identity: WriteIdentity::first(
+                request_id(&status.request_id)?,
+                Timestamp(status.seen_version),
+            ),
+            key: status.key,
+        },
+        Operation::TransactionStep(step) => {
+            DataOperation::TransactionStep(super::steps::decode(step)?)
+        }
+        Operation::CloseTimestamp(close) => {
+            DataOperation::CloseTimestamp { version: Timestamp(close.version) }
+        }
+        Operation::CloseRanges(close) => {
+            DataOperation::CloseRanges { version: Timestamp(close.version), ranges: close.ranges }
+        }
+        Operation::History(history) => decode_history(history)?,
+        Operation::Query(query) => decode_query(query)?,
+    })
+}
+
+fn decode_get(get: wire::NodeGet) -> Result<DataOperation, RequestError> {
+    if get.keys.is_empty() {
+        return Err(invalid("the request has no keys"));
+    }
+    let at = read_at(get.read_version, get.bypass, get.reader);
+    Ok(DataOperation::Get { keys: get.keys, at: ReadAt { independent: get.independent, ..at } })
+}
+
+fn decode_history(history: wire::NodeHistory) -> Result<DataOperation, RequestError> {
+    if history.read_version == 0 {
+        return Err(invalid("a history needs a last version"));
+    }
+    let spans = history.spans.iter().map(|part| span(&part.start, &part.end));
+    let options = HistoryOptions {
+        spans: spans.collect::<Result<_, _>>()?,
+        position: Position {
+            after: Timestamp(history.after_version),
+            from_key: history.from_key.map(|key| key.to_vec()),
+        },
+        previous_values: history.previous_values,
+        bytes_max: usize::try_from(history.bytes_max).unwrap_or(usize::MAX).min(PAGE_BYTES_MAX),
+        log: (history.log_index != 0).then_some(LogCursor {
+            range_id: RangeId(history.log_range_id),
+            bounds_version: history.log_epoch_version,
+            index: history.log_index,
+        }),
+    };
+    let at = read_at(history.read_version, history.bypass, 0);
+    Ok(DataOperation::History { options, at })
+}
+
+fn decode_query(query: wire::NodeQuery) -> Result<DataOperation, RequestError> {
+    if query.read_version == 0 {
+        return Err(invalid("a query needs a version"));
+    }
+    let options = Box::new(QueryOptions {
+        sql: query.sql,
+        parameters: query.parameters,
+        no_index: query.no_index,
+        bytes_max: usize::try_from(query.bytes_max).unwrap_or(usize::MAX),
+        rows_max: query.rows_max,
+    });
+    let at = read_at(query.read_version, query.bypass, 0);
+    Ok(DataOperation::Query { span: span(&query.start, &query.end)?, options, at })
+}
+
+fn read_at(version: u64, bypass: Vec<wire::TransactionId>, reader: u64) -> ReadAt {
+    let bypass = bypass.into_iter().map(Into::into).collect();
+    ReadAt { version: Timestamp(version), bypass, reader: Timestamp(reader), ..ReadAt::default() }
+}
+
+fn timeout(timeout_ms: u32) -> Duration {
+    let timeout = match timeout_ms {
+        0 => TIMEOUT_DEFAULT,
+        timeout_ms => Duration::from_millis(timeout_ms.into()).min(TIMEOUT_MAX),
+    };
+    timeout - (timeout / 10).min(ANSWER_MARGIN_MAX)
+}
+
+fn condition(condition: Option<wire::WriteCondition>) -> Condition {
+    match condition.and_then(|condition| condition.predicate) {
+        Some(Predicate::VersionIs(version)) => Condition::VersionIs(Timestamp(version)),
+        Some(Predicate::Absent(true)) => Condition::Absent,
+        Some(Predicate::Absent(false)) | None => Condition::None,
+    }
+}
+
+fn request_id(bytes: &[u8]) -> Result<RequestId, RequestError> {
+    match RequestId::from_bytes(bytes) {
+        Ok(id) if !id.is_none() => Ok(id),
+        _ => Err(invalid("the request id must have 16 bytes and must not be zero")),
+    }
+}
+
+pub(super) fn identity(
+    identity: Option<wire::WriteIdentity>,
+) -> Result<WriteIdentity, RequestError> {
+    let identity = identity.ok_or_else(|| invalid("the write has no request id"))?;
+    Ok(WriteIdentity {
+        request_id: request_id(&identity.request_id)?,
+        seen_version: Timestamp(identity.seen_version),
+        retry: identity.retry,
+        search_kept_only: identity.search_kept_only,
+    })
+}
+
+fn scan_options(scan: &wire::NodeScan) -> ScanOptions {
+    let bytes_max = usize::try_from(scan.bytes_max).unwrap_or(usize::MAX);
+    ScanOptions {
+        limit: usize::try_from(scan.limit).unwrap_or(usize::MAX),
+        bytes_max: if bytes_max == 0 { PAGE_BYTES_MAX } else { bytes_max.min(PAGE_BYTES_MAX) },
+        reverse: scan.reverse,
+        keys_only: scan.keys_only,
+        count_only: scan.count_only,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::execution::keyspaces::{Eviction, KeyspaceRule};
+
+    fn request(operation: Option<Operation>) -> wire::DataRequest {
+        let epoch = Some(wire::Epoch { version: 1, conf_version: 1 });
+        wire::DataRequest { tag: 1, range_id: 1, epoch, operation, ..Default::default() }
+    }
+
+    fn refused(operation: Option<Operation>) -> bool {
+        matches!(decode(request(operation), Instant::now()), Err(RequestError::Invalid(_)))
+    }
+
+    #[test]
+    fn invalid_requests_are_refused() {
+        let identity = wire::WriteIdentity { request_id: vec![1; 16].into(), ..Default::default() };
+        let short = wire::WriteIdentity { request_id: vec![1; 15].into(), ..Default::default() };
+        let put = |key: &'static [u8], identity: Option<wire::WriteIdentity>| {
+            Some(Operation::Put(wire::NodePut {
+                key: Bytes::from_static(key),
+                identity,
+                ..Default::default()
+            }))
+        };
+        assert!(refused(None));
+        assert!(refused(Some(Operation::Get(wire::NodeGet::default()))));
+        assert!(refused(put(b"", Some(identity.clone()))));
+        assert!(refused(put(b"k", None)));
+        assert!(refused(put(b"k", Some(wire::WriteIdentity::default()))));
+        assert!(refused(put(b"k", Some(short))));
+        assert!(!refused(put(b"k", Some(identity))));
+        let scan = wire::NodeScan {
+            start: Bytes::from_static(b"b"),
+            end: Bytes::from_static(b"a"),
+            ..Default::default()
+        };
+        assert!(refused(Some(Operation::Scan(scan))));
+    }
+
+    #[test]
+    fn puts_get_the_default_time_to_live_and_are_refused_if_the_key_space_is_full() {
+        let table = KeyspaceTable::default();
+        let rule = KeyspaceRule {
+            prefix: b"c/".to_vec(),
+            bytes_max: 1 << 20,
+            eviction: Eviction::None,
+            ttl_default_ms: 500,
+        };
+        let granted = wire::KeyspaceAllowance { growth_bytes_max: 6, ..Default::default() };
+        table.update(1, vec![(rule, Some(granted))]);
+        let write = |key: &'static str, ttl_ms, retry| {
+            let (key, value) = (Bytes::from_static(key.as_bytes()), Some(Bytes::new()));
+            let operation = WriteOperation::Put { key, value, ttl_ms, condition: Condition::None };
+            let request_id = RequestId(1);
+            let identity =
+                WriteIdentity { retry, ..WriteIdentity::first(request_id, Timestamp(1)) };
+            DataOperation::Write { operation, identity }
+        };
+        let ttl_of = |key, ttl_ms, retry| -> Result<u64, RequestError> {
+            let mut put = write(key, ttl_ms, retry);
+            let range = LedRange { range_id: RangeId(1), version: 1, term: 1 };
+            if let Some(admission) = put.apply_keyspaces(&table, range)? {
+                admission.confirm(0)?;
+            }
+            let DataOperation::Write { operation: WriteOperation::Put { ttl_ms, .. }, .. } = put
+            else {
+                panic!("a put")
+            };
+            Ok(ttl_ms)
+        };
+        assert_eq!([ttl_of("c/1", 0, false), ttl_of("c/1", 7, false)], [Ok(500), Ok(7)]);
+        assert_eq!(ttl_of("d", 0, false), Ok(0), "it is in no key space");
+        for retry in [false, true] {
+            assert_eq!(ttl_of("c/1", 0, retry), Err(RequestError::KeyspaceFull));
+        }
+    }
+
+    #[test]
+    fn some_time_is_reserved_for_the_answer() {
+        assert_eq!(timeout(100), Duration::from_millis(90));
+        assert_eq!(timeout(5_000), Duration::from_millis(4_900));
+        assert_eq!(timeout(u32::MAX), TIMEOUT_MAX - ANSWER_MARGIN_MAX);
+    }
+
+    #[test]
+    fn the_span_of_a_get_contains_all_keys() {
+        let keys = [&b"m"[..], b"a", b"z"].map(Bytes::from_static).to_vec();
+        let span = DataOperation::Get { keys: keys.clone(), at: ReadAt::default() }.span();
+        assert!(keys.iter().all(|key| span.contains(key)) && !span.contains(b"zz"));
+    }
+}

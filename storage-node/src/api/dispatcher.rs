@@ -1,0 +1,487 @@
+//! Dispatches the requests of a data stream to the modules that execute them, and sends back their answers.
+
+use super::admission::Admission;
+use super::decode::{DataOperation, DecodedRequest, decode};
+use super::deferred::{RETRY_PAUSES_MS, SPLIT_RETRIES_MAX, is_transient};
+use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, channel};
+use super::metrics::Kind;
+use super::traced::{self, RequestSpan};
+use super::{encode, metrics, steps};
+use crate::api::cache_reads::CacheReads;
+use crate::execution::latch::Scope;
+use crate::execution::read::{FollowerRead, Get, QueryRead, Reader, Scan};
+use crate::execution::state::ExecutionStates;
+use crate::execution::txn::{TransactionExecutor, TransactionStep};
+use crate::execution::write::{
+    Batch, CommitStatusQuery, Increment, Incrementer, Write, WriteRequest, WriteResult, Writer,
+};
+use crate::execution::{LocalReplicas, RequestError, Target, resolve_target};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, Stream, StreamExt as _};
+use prost::Message as _;
+use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::{DataRequests, DataResponse, node_close_ranges};
+use rangedb_service::traces;
+use rangedb_types::{Epoch, RangeId, Span, Timestamp};
+use std::slice;
+use std::sync::Arc;
+use std::time::{Duration, Instant as StdInstant};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
+
+const NO_MEMORY: RequestError =
+    RequestError::Overloaded("the node has no memory for this write now");
+
+/// Dispatches data requests.
+pub struct RequestDispatcher {
+    replicas: Arc<dyn LocalReplicas>,
+    states: Arc<ExecutionStates>,
+    reader: Arc<Reader>,
+    writer: Arc<Writer>,
+    incrementer: Arc<Incrementer>,
+    executor: Arc<TransactionExecutor>,
+    /// Owns the streams and the tasks they have started.
+    tasks: TaskTracker,
+    /// Ends the streams. The tasks they have started are completed.
+    pub(super) stop: CancellationToken,
+    admission: Admission,
+}
+
+/// What all requests of one message share.
+#[derive(Clone)]
+struct Message {
+    answers: ResponseSender,
+    received_at: StdInstant,
+    /// Present if the message is one traced request.
+    span: Option<RequestSpan>,
+    /// Dropped with the last request of the message.
+    _in_flight: Arc<InFlightRequests>,
+}
+
+/// The result of a request, with its tag.
+type Tagged<T> = (u64, Result<T, RequestError>);
+
+/// The requests of one message, by the module that executes them.
+#[derive(Default)]
+struct RoutedRequests {
+    gets: Vec<Get>,
+    cache_reads: CacheReads,
+    /// With their tags and kinds.
+    writes: Vec<((u64, Kind), WriteRequest)>,
+    /// With their tags and deadlines.
+    steps: Vec<(u64, Target, TransactionStep, Instant)>,
+    /// With their tags.
+    increments: Vec<(u64, Increment)>,
+    answers: Vec<DataResponse>,
+    deferred: Vec<DecodedRequest>,
+    /// Ranges, with the version of their bounds, of which a part was not found on this node. Each search visits all
+    /// ranges, so it is not repeated for the other requests.
+    incomplete_ranges: Vec<(RangeId, u64)>,
+    /// The targets found so far. A message usually has requests for one or two ranges.
+    targets: Vec<((RangeId, u64), Target)>,
+}
+
+impl RequestDispatcher {
+    #[must_use]
+    pub fn new(
+        replicas: Arc<dyn LocalReplicas>,
+        states: Arc<ExecutionStates>,
+        reader: Arc<Reader>,
+        executor: Arc<TransactionExecutor>,
+        (tasks, stop): (TaskTracker, CancellationToken),
+        admission: Admission,
+    ) -> Arc<Self> {
+        let writer = Writer::new(Arc::clone(&reader));
+        let incrementer = Incrementer::new(Arc::clone(&writer), tasks.clone());
+        Arc::new(Self {
+            replicas,
+            states,
+            reader,
+            writer,
+            incrementer,
+            executor,
+            tasks,
+            stop,
+            admission,
+        })
+    }
+
+    /// Serves one stream in its own task.
+    pub fn serve<S>(this: &Arc<Self>, requests: S) -> ResponseStream
+    where
+        S: Stream<Item = Result<DataRequests, Status>> + Send + Unpin + 'static,
+    {
+        let (answers, stream) = channel(this.admission.clone());
+        this.tasks.spawn(Arc::clone(this).run(requests, answers));
+        stream
+    }
+
+    async fn run<S>(self: Arc<Self>, mut requests: S, answers: ResponseSender)
+    where
+        S: Stream<Item = Result<DataRequests, Status>> + Send + Unpin,
+    {
+        metrics::STREAMS.inc();
+        loop {
+            let next = async {
+                answers.wait_for_capacity().await;
+                requests.next().await
+            };
+            let message = tokio::select! {
+                biased;
+                () = self.stop.cancelled() => break,
+                () = answers.disconnected() => break,
+                message = next => message,
+            };
+            let log = |status: &Status| tracing::debug!(%status, "a data stream failed");
+            let Some(Ok(message)) = message.map(|it| it.inspect_err(log)) else { break };
+            traced::split(message, |part, span| self.dispatch(part, span, &answers));
+        }
+        metrics::STREAMS.dec();
+    }
+
+    /// Starts a task, in the trace of its request.
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(traces::follow(work));
+    }
+
+    fn dispatch(
+        self: &Arc<Self>,
+        requests: DataRequests,
+        span: Option<RequestSpan>,
+        answers: &ResponseSender,
+    ) {
+        let bytes = requests.encoded_len();
+        let (memory, refused) = self.admission.admit(&requests.requests, bytes);
+        let in_flight = answers.begin_requests(requests.requests.len(), bytes, memory);
+        let message = Message {
+            answers: answers.clone(),
+            received_at: StdInstant::now(),
+            span,
+            _in_flight: in_flight,
+        };
+        metrics::REQUESTS_PER_MESSAGE.observe(requests.requests.len() as f64);
+        let now = Instant::now();
+        let mut routed = RoutedRequests::default();
+        for (at, request) in requests.requests.into_iter().enumerate() {
+            let tag = request.tag;
+            let (kind, error) = match decode(request, now) {
+                Ok(request) if refused.binary_search(&at).is_err() => {
+                    self.route(request, 0, &message, &mut routed);
+                    continue;
+                }
+                Ok(request) => (request.operation.kind(), NO_MEMORY),
+                Err(error) => (Kind::Invalid, error),
+            };
+            routed.answers.push(message.answer(tag, kind, Err(error)));
+        }
+        let deferred = self.start(routed, &message);
+        if !deferred.is_empty() {
+            self.spawn(Arc::clone(self).retry_deferred(deferred, message));
+        }
+    }
+
+    /// Retries deferred requests after pauses, and answers with the error after the last one.
+    async fn retry_deferred(self: Arc<Self>, mut deferred: Vec<DecodedRequest>, message: Message) {
+        for (retries, pause) in (1..).zip(RETRY_PAUSES_MS.map(Duration::from_millis)) {
+            tokio::time::sleep(pause).await;
+            let (now, mut routed) = (Instant::now(), RoutedRequests::default());
+            for request in deferred {
+                let has_time = now + pause * 2 < request.deadline;
+                let retries = if has_time { retries } else { RETRY_PAUSES_MS.len() };
+                self.route(request, retries, &message, &mut routed);
+            }
+            deferred = self.start(routed, &message);
+            if deferred.is_empty() {
+                return;
+            }
+        }
+    }
+
+    /// Starts the routed requests, and returns the deferred ones.
+    fn start(&self, routed: RoutedRequests, message: &Message) -> Vec<DecodedRequest> {
+        if !routed.answers.is_empty() {
+            message.answers.send(routed.answers);
+        }
+        let steps = routed.steps.into_iter().map(|(tag, target, step, deadline)| {
+            let executor = Arc::clone(&self.executor);
+            async move { (tag, executor.execute(target, step, deadline).await) }
+        });
+        self.run_together(steps, Kind::TransactionStep, steps::encode_result, message);
+        if !routed.gets.is_empty() {
+            let (message, cache_reads) = (message.clone(), Arc::new(routed.cache_reads));
+            self.reader.get_batch(routed.gets, move |results| {
+                cache_reads.record(&results);
+                message.answer_all(results, Kind::Get, encode::values);
+            });
+        }
+        if !routed.writes.is_empty() {
+            let (batch, message) = (Batch::new(&self.writer, routed.writes), message.clone());
+            self.spawn(batch.run(move |results| message.answer_writes(results)));
+        }
+        let increments = routed.increments.into_iter().map(|(tag, increment)| {
+            increment.target.state().traffic.record_write(&increment.key, increment.key.len());
+            self.incrementer.submit(increment).map(move |result| (tag, result))
+        });
+        self.run_together(increments, Kind::Increment, encode::incremented, message);
+        routed.deferred
+    }
+
+    /// Executes requests concurrently, in one task. Those that end together, as with one Raft entry, are answered
+    /// together.
+    fn run_together<T: Send + 'static>(
+        &self,
+        requests: impl ExactSizeIterator<Item: Future<Output = Tagged<T>> + Send + 'static>,
+        kind: Kind,
+        encode: fn(T) -> Answer,
+        message: &Message,
+    ) {
+        let count @ 1.. = requests.len() else { return };
+        let mut ended = requests.collect::<FuturesUnordered<_>>().ready_chunks(count);
+        let message = message.clone();
+        self.spawn(async move {
+            while let Some(results) = ended.next().await {
+                message.answer_all(results, kind, encode);
+            }
+        });
+    }
+
+    /// Finds the target of a request after this many retries, and routes it.
+    fn route(
+        &self,
+        request: DecodedRequest,
+        retries: usize,
+        message: &Message,
+        routed: &mut RoutedRequests,
+    ) {
+        let (tag, kind) = (request.tag, request.operation.kind());
+        if let Some(index) = request.replica {
+            return self.read_any_replica(request, index, message);
+        }
+        if let DataOperation::CloseRanges { version, ranges } = &request.operation {
+            let (version, deadline) = (*version, request.deadline);
+            let ranges = ranges.iter().map(|range| self.led_range(range)).collect();
+            return self.read(tag, kind, message, move |reader| async move {
+                reader.close_ranges(ranges, version, deadline).await.map(encode::closed_ranges)
+            });
+        }
+        let range = (request.range_id, request.epoch.version);
+        if routed.incomplete_ranges.contains(&range) && retries < SPLIT_RETRIES_MAX {
+            return routed.deferred.push(request);
+        }
+        let result = match self.target(&request, routed) {
+            Ok(target) => self.check_and_route(request, target, message, routed),
+            Err(error) if is_transient(&error, retries) => {
+                if matches!(error, RequestError::EpochMismatch { .. }) {
+                    routed.incomplete_ranges.push(range);
+                }
+                return routed.deferred.push(request);
+            }
+            Err(error) => Err(error),
+        };
+        if let Err(error) = result {
+            routed.answers.push(message.answer(tag, kind, Err(error)));
+        }
+    }
+
+    /// Checks a request and routes it to the module that executes it.
+    // tidy: long because it is one table: the module of each operation.
+    fn check_and_route(
+        &self,
+        request: DecodedRequest,
+        mut target: Target,
+        message: &Message,
+        routed: &mut RoutedRequests,
+    ) -> Result<(), RequestError> {
+        let DecodedRequest { tag, mut operation, deadline, answer_bytes_max: bytes_max, .. } =
+            request;
+        let kind = operation.kind();
+        if operation.adds_data() {
+            target.check_disk_space()?;
+            target.keyspaces =
+                operation.apply_keyspaces(&self.states.keyspaces, target.led_range())?;
+        }
+        match operation {
+            DataOperation::Get { keys, at } => {
+                target.check_keys(&keys)?;
+                target.state().traffic.record_reads(&keys, at.independent);
+                let independent = at.independent;
+                let get = Get { tag, target, keys, independent, bytes_max, deadline };
+                if at.version.is_zero() {
+                    routed.cache_reads.add(&self.states.keyspaces, &get);
+                    routed.gets.push(get);
+                } else {
+                    let mut cache_reads = CacheReads::default();
+                    cache_reads.add(&self.states.keyspaces, &get);
+                    self.read(tag, kind, message, move |reader| async move {
+                        let results = [(tag, reader.get_at(get, at).await)];
+                        cache_reads.record(&results);
+                        let [(_, values)] = results;
+                        values.map(encode::values)
+                    });
+                }
+            }
+            DataOperation::Scan { span, options, at } => {
+                let inside = target.span().intersect(&span);
+                let span = inside.ok_or_else(|| target.epoch_mismatch(&span))?;
+                if !at.background {
+                    target.state().traffic.record_read(&span.start);
+                }
+                let scan = Scan { target, span, options, at, deadline };
+                self.read(tag, kind, message, move |reader| async move {
+                    let (page, version) = reader.scan(scan).await?;
+                    encode::page(page, version, bytes_max)
+                });
+            }
+            DataOperation::Query { span, options, at } => {
+                let inside = target.span().intersect(&span);
+                let span = inside.ok_or_else(|| target.epoch_mismatch(&span))?;
+                target.state().traffic.record_read(&span.start);
+                let indexes = Arc::clone(&self.states.indexes);
+                let read = QueryRead { span, options: *options, at, indexes };
+                self.read(tag, kind, message, move |reader| async move {
+                    reader.query(&target, read, deadline).await.map(encode::query_page)
+                });
+            }
+            DataOperation::Write { operation, identity } => {
+                match operation.scope() {
+                    Scope::Span(span) if !target.span().covers(&span) => {
+                        return Err(target.epoch_mismatch(&span));
+                    }
+                    scope => target.check_keys(scope.listed())?,
+                }
+                let (key, bytes) = operation.first_key_and_size();
+                target.state().traffic.record_write(&key, bytes);
+                let write = Write { target, operation, identity, deadline };
+                routed.writes.push(((tag, kind), WriteRequest::Write(write)));
+            }
+            DataOperation::Increment { key, delta, ttl_ms, identity } => {
+                target.check_keys(slice::from_ref(&key))?;
+                let increment = Increment { target, key, delta, ttl_ms, identity, deadline };
+                routed.increments.push((tag, increment));
+            }
+            DataOperation::CommitStatus { key, identity } => {
+                target.check_keys(slice::from_ref(&key))?;
+                let query = CommitStatusQuery { target, key, identity, deadline };
+                routed.writes.push(((tag, kind), WriteRequest::CommitStatus(query)));
+            }
+            DataOperation::History { options, at } => {
+                self.read(tag, kind, message, move |reader| async move {
+                    reader.history(&target, options, at, deadline).await.map(encode::history)
+                });
+            }
+            DataOperation::CloseTimestamp { version } => {
+                self.read(tag, kind, message, move |reader| async move {
+                    let closed = reader.close_timestamp(&target, version, deadline).await;
+                    closed.map(encode::closed_timestamp)
+                });
+            }
+            DataOperation::CloseRanges { .. } => unreachable!("it has no single target"),
+            DataOperation::TransactionStep(step) => {
+                let step = steps::restrict_to_range(step, target.span())
+                    .map_err(|outside| target.epoch_mismatch(&outside))?;
+                target.state().traffic.record_step(&step.span(), step.written_bytes());
+                routed.steps.push((tag, target, step, deadline));
+            }
+        }
+        Ok(())
+    }
+
+    fn target(
+        &self,
+        request: &DecodedRequest,
+        routed: &mut RoutedRequests,
+    ) -> Result<Target, RequestError> {
+        let (range_id, epoch) = (request.range_id, request.epoch);
+        let range = (range_id, epoch.version);
+        if let Some((_, target)) = routed.targets.iter().find(|(known, _)| *known == range) {
+            return Ok(target.clone());
+        }
+        let span = || request.operation.span();
+        let target = resolve_target(&self.replicas, &self.states, range_id, epoch, span)?;
+        routed.targets.push((range, target.clone()));
+        Ok(target)
+    }
+
+    /// The target of a range and the version behind which its changes are asked for, if this node leads it.
+    fn led_range(&self, range: &node_close_ranges::Range) -> Option<(Target, Timestamp)> {
+        let epoch = Epoch { version: range.epoch_version, ..Epoch::default() };
+        // The error is not sent, so it need not list the ranges.
+        let span = || Span::of_key(&[]);
+        let target =
+            resolve_target(&self.replicas, &self.states, RangeId(range.range_id), epoch, span);
+        Some((target.ok()?, Timestamp(range.after_version)))
+    }
+
+    /// Executes a read that any replica may answer.
+    fn read_any_replica(&self, request: DecodedRequest, index: u64, message: &Message) {
+        let DecodedRequest { tag, range_id, operation, deadline, .. } = request;
+        let (epoch, bytes_max) = (request.epoch, request.answer_bytes_max);
+        let (replica, epoch_version) = (self.replicas.replica(range_id), epoch.version);
+        let indexes = Arc::clone(&self.states.indexes);
+        self.read(tag, operation.kind(), message, move |reader| async move {
+            let replica = replica.ok_or(RequestError::RangeNotFound(range_id))?;
+            let read = |at| FollowerRead { replica, epoch_version, index, at, bytes_max, deadline };
+            match operation {
+                DataOperation::Get { keys, at } => {
+                    reader.get_from_follower(read(at), keys).await.map(encode::values)
+                }
+                DataOperation::Scan { span, options, at } => {
+                    let version = at.version;
+                    let page = reader.scan_from_follower(read(at), span, options).await?;
+                    encode::page(page, version, bytes_max)
+                }
+                DataOperation::History { options, at } => {
+                    reader.history_from_follower(read(at), options).await.map(encode::history)
+                }
+                DataOperation::Query { span, options, at } => {
+                    let query = QueryRead { span, options: *options, at: at.clone(), indexes };
+                    reader.query_from_follower(read(at), query).await.map(encode::query_page)
+                }
+                _ => Err(super::fields::invalid("only reads may be sent to any replica")),
+            }
+        });
+    }
+
+    /// Executes a read in a task of its own, and sends its answer.
+    fn read<F>(&self, tag: u64, kind: Kind, message: &Message, read: impl FnOnce(Arc<Reader>) -> F)
+    where
+        F: Future<Output = Result<Answer, RequestError>> + Send + 'static,
+    {
+        let (message, answer) = (message.clone(), read(Arc::clone(&self.reader)));
+        self.spawn(answer.map(move |it| message.answers.send(vec![message.answer(tag, kind, it)])));
+    }
+}
+
+impl Message {
+    fn answer_all<T>(&self, results: Vec<Tagged<T>>, kind: Kind, encode: fn(T) -> Answer) {
+        let answer = |(tag, result): Tagged<T>| self.answer(tag, kind, result.map(encode));
+        self.answers.send(results.into_iter().map(answer).collect());
+    }
+
+    fn answer_writes(&self, results: Vec<((u64, Kind), WriteResult)>) {
+        let answers = results.into_iter().map(|((tag, kind), result)| {
+            let answer = match kind {
+                Kind::CommitStatus => result.map(encode::status),
+                _ => result.map(encode::written),
+            };
+            self.answer(tag, kind, answer)
+        });
+        self.answers.send(answers.collect());
+    }
+
+    /// Counts an answer and encodes it.
+    fn answer(&self, tag: u64, kind: Kind, answer: Result<Answer, RequestError>) -> DataResponse {
+        if let Some(span) = &self.span {
+            span.end(kind, answer.as_ref().err());
+        }
+        let of_kind = &metrics::KINDS[kind as usize];
+        of_kind.seconds.observe(self.received_at.elapsed().as_secs_f64());
+        match &answer {
+            Ok(_) => of_kind.done.inc(),
+            Err(error) => metrics::REQUESTS.with_label_values(&[kind.label(), error.label()]).inc(),
+        }
+        DataResponse { tag, result: Some(answer.unwrap_or_else(encode::error)) }
+    }
+}

@@ -1,0 +1,231 @@
+//! Encodes the answers to requests.
+
+use crate::execution::read::QueryPage;
+use crate::execution::write::Incremented;
+use crate::execution::{IncrementRefusal, RequestError};
+use bytes::Bytes;
+use rangedb_index::Plan;
+use rangedb_mvcc::history::{Change, ChangeKind, HistoryPage};
+use rangedb_mvcc::record::LockRecord;
+use rangedb_mvcc::{Page, Value};
+use rangedb_proto::internal::v1 as wire;
+use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::node_change::Kind as ChangeKindWire;
+use rangedb_proto::internal::v1::node_error::increment_refused::Reason;
+use rangedb_proto::internal::v1::node_error::{self, Kind};
+use rangedb_types::Timestamp;
+
+pub(super) fn error(error: RequestError) -> Answer {
+    Answer::Error(node_error(error))
+}
+
+pub(super) fn values(values: Vec<Option<Value>>) -> Answer {
+    Answer::Get(wire::NodeGetResult { values: values.into_iter().map(value).collect() })
+}
+
+pub(super) fn value(value: Option<Value>) -> wire::NodeValue {
+    value.map_or_else(wire::NodeValue::default, |value| wire::NodeValue {
+        found: true,
+        value: value.bytes,
+        version: value.version.0,
+        expiry_version: value.expiry.unwrap_or_default().0,
+    })
+}
+
+pub(super) fn history((page, log_index): (HistoryPage, u64)) -> Answer {
+    let resume = page.resume.map(|position| wire::HistoryPosition {
+        after_version: position.after.0,
+        from_key: position.from_key.map(Into::into),
+    });
+    let changes = page.changes.into_iter().map(change).collect();
+    let searched_end = page.searched_end.map(Into::into);
+    Answer::History(wire::NodeHistoryResult { changes, resume, log_index, searched_end })
+}
+
+fn change(change: Change) -> wire::NodeChange {
+    let Change { key, version, kind, previous, origin } = change;
+    let previous = previous.map(|previous| value(Some(previous)));
+    let encoded = wire::NodeChange {
+        key,
+        version: version.0,
+        previous,
+        origin_version: origin.0,
+        ..wire::NodeChange::default()
+    };
+    match kind {
+        ChangeKind::Put { value, expiry } => wire::NodeChange {
+            value,
+            expiry_version: expiry.unwrap_or_default().0,
+            kind: ChangeKindWire::Put.into(),
+            ..encoded
+        },
+        ChangeKind::Delete => wire::NodeChange { kind: ChangeKindWire::Delete.into(), ..encoded },
+        ChangeKind::Expire => wire::NodeChange { kind: ChangeKindWire::Expire.into(), ..encoded },
+        ChangeKind::DeleteRange { end } => {
+            wire::NodeChange { end, kind: ChangeKindWire::DeleteRange.into(), ..encoded }
+        }
+    }
+}
+
+/// # Errors
+/// `AnswerTooLarge` for a page of one entry that does not fit.
+pub(super) fn page(
+    page: Page,
+    read_version: Timestamp,
+    bytes_max: usize,
+) -> Result<Answer, RequestError> {
+    let bytes: usize = page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum();
+    if bytes > bytes_max {
+        return Err(RequestError::AnswerTooLarge(bytes as u64));
+    }
+    let entries = page.entries.into_iter().map(|entry| wire::NodeEntry {
+        key: entry.key,
+        value: entry.value,
+        version: entry.version.0,
+        expiry_version: entry.expiry.unwrap_or_default().0,
+    });
+    Ok(Answer::Scan(wire::NodeScanResult {
+        entries: entries.collect(),
+        resume: page.resume,
+        read_version: read_version.0,
+        count: page.count as u64,
+    }))
+}
+
+pub(super) fn query_page(page: QueryPage) -> Answer {
+    let (index, candidates, reason) = match page.plan {
+        Plan::Scan { reason } => (String::new(), 0, reason),
+        Plan::Index { name, keys } => (name, keys.len() as u64, ""),
+    };
+    Answer::Query(wire::NodeQueryResult {
+        partial: page.partial.into(),
+        resume: page.resume.map(Into::into),
+        rows_examined: page.examined,
+        index,
+        candidates,
+        scan_reason: reason.to_owned(),
+        bytes_wanted: page.bytes_wanted as u64,
+    })
+}
+
+pub(super) fn written(version: Option<Timestamp>) -> Answer {
+    let version = version.expect("a committed write has a version");
+    Answer::Write(wire::NodeWriteResult { version: version.0 })
+}
+
+pub(super) fn incremented(Incremented { value, version }: Incremented) -> Answer {
+    Answer::Increment(wire::NodeIncrementResult { value, version: version.0 })
+}
+
+fn increment_refused(refusal: IncrementRefusal) -> Kind {
+    let reason = match refusal {
+        IncrementRefusal::NotANumber => Reason::NotANumber,
+        IncrementRefusal::Overflow { .. } => Reason::Overflow,
+        IncrementRefusal::LevelInactive => Reason::LevelInactive,
+    };
+    Kind::IncrementRefused(node_error::IncrementRefused { reason: reason.into() })
+}
+
+pub(super) fn status(version: Option<Timestamp>) -> Answer {
+    Answer::CommitStatus(wire::NodeCommitStatusResult {
+        committed: version.is_some(),
+        version: version.unwrap_or_default().0,
+    })
+}
+
+pub(super) fn closed_ranges(log_indexes: Vec<u64>) -> Answer {
+    Answer::CloseRanges(wire::NodeCloseRangesResult { log_indexes })
+}
+
+pub(super) fn closed_timestamp(index: u64) -> Answer {
+    Answer::CloseTimestamp(wire::NodeCloseTimestampResult { index })
+}
+
+pub(super) fn intent(key: Bytes, lock: &LockRecord) -> wire::Intent {
+    let secondaries = lock.secondaries.as_ref().map(|keys| wire::transaction_step::Keys {
+        keys: keys.iter().map(|key| Bytes::copy_from_slice(key)).collect(),
+    });
+    // The intent of a deletion is found by its span, whatever key it has blocked.
+    let (key, span_end) = match &lock.span {
+        Some(span) => {
+            (Bytes::copy_from_slice(&span.start), Some(Bytes::copy_from_slice(&span.end)))
+        }
+        None => (key, None),
+    };
+    wire::Intent {
+        key,
+        span_end,
+        id: Some(lock.id().into()),
+        primary: Bytes::copy_from_slice(&lock.primary),
+        min_commit_version: lock.min_commit_ts.0,
+        expires_at: lock.expires_at().0,
+        pessimistic: lock.pessimistic,
+        secondaries,
+    }
+}
+
+/// Encodes an error with the details that the gateway needs to continue.
+pub(super) fn node_error(error: RequestError) -> wire::NodeError {
+    let message = error.to_string();
+    let kind = match error {
+        RequestError::RangeNotFound(range_id) => {
+            Kind::RangeNotFound(wire::RangeNotFound { range_id: range_id.get() })
+        }
+        RequestError::EpochMismatch { ranges } => Kind::EpochMismatch(wire::EpochMismatch {
+            ranges: ranges.iter().map(Into::into).collect(),
+        }),
+        RequestError::NotLeader { leader, range } => Kind::NotLeader(wire::NotLeader {
+            range_id: range.range_id.get(),
+            leader: leader.as_ref().map(Into::into),
+            range: Some((&*range).into()),
+        }),
+        RequestError::NotReady(_) => Kind::NotReady(node_error::NotReady {}),
+        RequestError::Overloaded(_) => {
+            Kind::Overloaded(node_error::Overloaded { whole_node: false })
+        }
+        RequestError::NodeOverloaded(_) => {
+            Kind::Overloaded(node_error::Overloaded { whole_node: true })
+        }
+        RequestError::StorageFull => Kind::StorageFull(node_error::StorageFull {}),
+        RequestError::NoTimestamp(_) => Kind::NoTimestamp(node_error::NoTimestamp {}),
+        RequestError::Invalid(_) => Kind::Invalid(node_error::Invalid::default()),
+        RequestError::TooOld { oldest } => {
+            Kind::Invalid(node_error::Invalid { too_old: true, oldest_version: oldest.0 })
+        }
+        RequestError::KeyspaceFull => Kind::KeyspaceFull(node_error::KeyspaceFull {}),
+        RequestError::ReadOnly(_) => Kind::ReadOnly(node_error::ReadOnly { temporary: false }),
+        RequestError::Closed { .. } => Kind::ReadOnly(node_error::ReadOnly { temporary: true }),
+        RequestError::Fenced => Kind::Fenced(node_error::Fenced {}),
+        RequestError::ConditionFailed { current } => {
+            let current = current.map(|(bytes, version)| Value { bytes, version, expiry: None });
+            Kind::ConditionFailed(wire::NodeConditionFailed { current: Some(value(current)) })
+        }
+        RequestError::IncrementRefused(refusal) => increment_refused(refusal),
+        RequestError::OutcomeUnknown(_) => Kind::OutcomeUnknown(node_error::OutcomeUnknown {}),
+        RequestError::Corrupt(_) => Kind::Corrupt(node_error::Corrupt { is_local: false }),
+        RequestError::DamagedFile(_) => Kind::Corrupt(node_error::Corrupt { is_local: true }),
+        RequestError::KeyLocked { key, lock } => Kind::KeyLocked(intent(key, &lock)),
+        RequestError::WriteConflict { key, version } => {
+            Kind::WriteConflict(node_error::WriteConflict { key, version: version.0 })
+        }
+        RequestError::Deadlock { cycle } => {
+            Kind::Deadlock(node_error::Deadlock { cycle: cycle.iter().map(|id| id.0).collect() })
+        }
+        RequestError::Aborted => Kind::Aborted(node_error::Aborted {}),
+        RequestError::TransactionTooOld => {
+            Kind::TransactionTooOld(node_error::TransactionTooOld {})
+        }
+        RequestError::TooManyKeys => Kind::TooManyKeys(node_error::TooManyKeys {}),
+        RequestError::WritesMismatch => Kind::WritesMismatch(node_error::WritesMismatch {}),
+        RequestError::AnswerTooLarge(bytes) => {
+            Kind::AnswerTooLarge(node_error::AnswerTooLarge { bytes })
+        }
+        RequestError::Committed { version } => {
+            Kind::Committed(node_error::Committed { version: version.0 })
+        }
+        RequestError::CommitTooEarly { min_commit_ts } => {
+            Kind::CommitTooEarly(node_error::CommitTooEarly { min_commit_version: min_commit_ts.0 })
+        }
+    };
+    wire::NodeError { message, kind: Some(kind) }
+}

@@ -1,0 +1,350 @@
+//! Executes the commands of placement.
+
+use super::metrics;
+use super::report::ReplicaStatuses;
+use crate::control::recovery::RecoveryExecutor;
+use crate::control::split::{SplitAt, SplitCommand, Splitter};
+use crate::execution::keyspaces::{Eviction, KeyspaceRule, KeyspaceTable};
+use crate::execution::state::{ExecutionStates, WriteGuard, WriteGuards};
+use crate::settings::ClusterSettings;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use rangedb_index::{Index, IndexDefinition, Indexes};
+use rangedb_multiraft::merge::{MergeCommand, Merger};
+use rangedb_multiraft::store::{HaltedReplica, ReplicaChanges, ReplicaStatus, Store, StoreError};
+use rangedb_proto::convert::Malformed;
+use rangedb_proto::internal::v1 as wire;
+use rangedb_proto::internal::v1::node_command::Command;
+use rangedb_proto::internal::v1::node_report::Report;
+use rangedb_proto::internal::v1::replica_change::Kind;
+use rangedb_proto::v1 as public;
+use rangedb_replica::membership::ReplicaChangeKind;
+use rangedb_types::{DiskState, Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, Span};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+/// The replicas of this node, as placement manages them.
+pub trait ManagedReplicas: ReplicaStatuses + Send + Sync {
+    fn changed(&self) -> Arc<Notify>;
+    fn bootstrap(&self, range: RangeDescriptor) -> BoxFuture<'_, Result<(), StoreError>>;
+    fn change_replicas(
+        &self,
+        range_id: RangeId,
+        epoch: Epoch,
+        changes: Vec<(ReplicaChangeKind, Replica)>,
+        leave_joint: bool,
+    );
+    fn transfer_leader(&self, range_id: RangeId, epoch: Epoch, to: ReplicaId);
+    fn split(&self, command: SplitCommand);
+    fn merge(&self, command: MergeCommand);
+    fn recover(&self, round: wire::RecoveryRound) -> BoxFuture<'_, wire::NodeSurvey>;
+    fn abort_merge(&self, left: RangeId, version: u64);
+    /// Sets the size of a range, if it was unknown.
+    fn record_measured_size(&self, range_id: RangeId, bytes: u64);
+    /// Replicas that have stopped applying their logs.
+    fn halted(&self) -> Vec<HaltedReplica>;
+    /// What is or recently was damaged, as sentences.
+    fn damage(&self) -> Vec<String> {
+        Vec::new()
+    }
+}
+
+/// The store, with the parts that execute splits, merges and recoveries.
+pub struct ReplicaManager {
+    pub store: Store,
+    pub changes: ReplicaChanges,
+    pub states: Arc<ExecutionStates>,
+    pub splitter: Splitter,
+    pub recovery: RecoveryExecutor,
+    pub merger: Merger,
+    pub damage: watch::Receiver<Vec<String>>,
+}
+
+impl ReplicaStatuses for ReplicaManager {
+    fn replicas_count(&self) -> usize {
+        self.store.replicas_count()
+    }
+
+    fn range_ids_from(&self, first: RangeId, count_max: usize) -> Vec<RangeId> {
+        self.store.range_ids_from(first, count_max)
+    }
+
+    fn take_changed_ranges(&self) -> Vec<RangeId> {
+        self.changes.take()
+    }
+
+    fn used_ranges(&self) -> Vec<RangeId> {
+        self.states.recently_used()
+    }
+
+    fn status(&self, range_id: RangeId) -> Option<ReplicaStatus> {
+        self.store.replica(range_id).map(|replica| replica.status())
+    }
+
+    fn disk(&self) -> DiskState {
+        self.store.own_disk().state()
+    }
+
+    fn sync_interval(&self) -> Duration {
+        self.store.sync_interval().unwrap_or_default()
+    }
+
+    fn rejoining_count(&self) -> u64 {
+        self.store.rejoining_count()
+    }
+}
+
+impl ManagedReplicas for ReplicaManager {
+    fn changed(&self) -> Arc<Notify> {
+        self.store.changed()
+    }
+
+    fn bootstrap(&self, range: RangeDescriptor) -> BoxFuture<'_, Result<(), StoreError>> {
+        self.store.bootstrap(range).boxed()
+    }
+
+    fn split(&self, command: SplitCommand) {
+        self.splitter.start(command);
+    }
+
+    fn recover(&self, round: wire::RecoveryRound) -> BoxFuture<'_, wire::NodeSurvey> {
+        self.recovery.execute(round).boxed()
+    }
+
+    fn merge(&self, command: MergeCommand) {
+        self.merger.begin(command);
+    }
+
+    fn abort_merge(&self, left: RangeId, version: u64) {
+        self.merger.abort(left, version);
+    }
+
+    fn record_measured_size(&self, range_id: RangeId, bytes: u64) {
+        if let Some(handle) = self.store.replica(range_id) {
+            handle.record_measured_size(bytes);
+        }
+    }
+
+    fn halted(&self) -> Vec<HaltedReplica> {
+        self.store.halted()
+    }
+
+    fn damage(&self) -> Vec<String> {
+        self.damage.borrow().clone()
+    }
+
+    fn change_replicas(
+        &self,
+        range_id: RangeId,
+        epoch: Epoch,
+        changes: Vec<(ReplicaChangeKind, Replica)>,
+        leave_joint: bool,
+    ) {
+        self.store.change_replicas(range_id, epoch, changes, leave_joint);
+    }
+
+    fn transfer_leader(&self, range_id: RangeId, epoch: Epoch, to: ReplicaId) {
+        self.store.transfer_leader(range_id, epoch, to);
+    }
+}
+
+/// Executes commands.
+pub struct CommandHandler {
+    pub replicas: Arc<dyn ManagedReplicas>,
+    pub settings: watch::Sender<ClusterSettings>,
+    pub keyspaces: Arc<KeyspaceTable>,
+    pub indexes: Arc<Indexes>,
+    pub write_guards: Arc<WriteGuards>,
+    /// Called with the addresses of all nodes after every change.
+    pub addresses: Box<dyn Fn(HashMap<NodeId, String>) + Send + Sync>,
+}
+
+impl CommandHandler {
+    /// Executes a command. Returns a report that must be sent at once, if there is one.
+    pub(super) async fn execute(&self, command: wire::NodeCommand) -> Option<Report> {
+        let Some(command) = command.command else {
+            tracing::error!(
+                "ignored an unknown command of placement; install a newer RangeDB release on this node"
+            );
+            return None;
+        };
+        let result = match command {
+            Command::BootstrapRange(command) => self.bootstrap(command).await,
+            Command::ChangeReplicas(command) => self.change_replicas(command).map(|()| None),
+            Command::TransferLeader(command) => self.transfer_leader(command).map(|()| None),
+            Command::Config(config) => {
+                metrics::COMMANDS.with_label_values(&["config"]).inc();
+                self.indexes.define(config.indexes.into_iter().filter_map(index_of).collect());
+                self.settings.send_replace(Arc::new(config.settings.into_iter().collect()));
+                Ok(None)
+            }
+            Command::Nodes(nodes) => {
+                metrics::COMMANDS.with_label_values(&["nodes"]).inc();
+                let nodes = nodes.nodes.into_iter();
+                (self.addresses)(nodes.map(|node| (NodeId(node.node_id), node.address)).collect());
+                Ok(None)
+            }
+            Command::Recovery(round) => {
+                Ok(Some(Report::Survey(self.replicas.recover(round).await)))
+            }
+            Command::SplitRange(command) => self.split(command).map(|()| None),
+            Command::MergeRanges(command) => self.merge(command).map(|()| None),
+            Command::AbortMerge(command) => {
+                metrics::COMMANDS.with_label_values(&["abort_merge"]).inc();
+                self.replicas.abort_merge(RangeId(command.left_range_id), command.left_version);
+                Ok(None)
+            }
+            Command::Keyspaces(command) => self.update_keyspaces(command).map(|()| None),
+            Command::WriteGuards(command) => Ok(Some(self.enforce(command))),
+            // `Registered` is handled before the session starts, `Levels` by the heartbeat itself.
+            Command::Registered(_) | Command::Levels(_) => Ok(None),
+        };
+        result.unwrap_or_else(|error: Malformed| {
+            tracing::warn!(%error, "ignored a malformed command of placement");
+            None
+        })
+    }
+
+    fn enforce(&self, command: wire::WriteGuards) -> Report {
+        let guard = |guard: wire::WriteGuard| WriteGuard {
+            span: Span { start: guard.start.to_vec(), end: guard.end.to_vec() },
+            is_two_way: guard.two_way,
+            link_id: (guard.link_id != 0).then_some(guard.link_id),
+            name: guard.name,
+        };
+        let span = |part: &wire::job_guard::Part| Span {
+            start: part.start.to_vec(),
+            end: part.end.to_vec(),
+        };
+        let jobs =
+            command.jobs.iter().map(|job| (job.job_id, job.parts.iter().map(span).collect()));
+        self.write_guards.replace_jobs(jobs.collect());
+        self.write_guards.replace(command.guards.into_iter().map(guard).collect());
+        Report::EnforcedWriteGuards(wire::EnforcedWriteGuards { revision: command.revision })
+    }
+
+    fn update_keyspaces(&self, command: wire::Keyspaces) -> Result<(), Malformed> {
+        metrics::COMMANDS.with_label_values(&["keyspaces"]).inc();
+        let shares = command.keyspaces.into_iter().map(|share| {
+            let keyspace = share.keyspace.ok_or(Malformed("share without a key space"))?;
+            let eviction = match public::Eviction::try_from(keyspace.eviction) {
+                Ok(public::Eviction::None) => Eviction::None,
+                Ok(public::Eviction::Lru) => Eviction::Lru,
+                Ok(public::Eviction::Ttl) => Eviction::Ttl,
+                Err(_) => return Err(Malformed("unknown kind of eviction")),
+            };
+            let rule = KeyspaceRule {
+                prefix: keyspace.prefix.to_vec(),
+                bytes_max: keyspace.bytes_max,
+                eviction,
+                ttl_default_ms: keyspace.ttl_default_ms,
+            };
+            Ok((rule, share.allowance))
+        });
+        self.keyspaces.update(command.round, shares.collect::<Result<_, _>>()?);
+        Ok(())
+    }
+
+    async fn bootstrap(&self, command: wire::BootstrapRange) -> Result<Option<Report>, Malformed> {
+        metrics::COMMANDS.with_label_values(&["bootstrap"]).inc();
+        let range = command.range.as_ref().ok_or(Malformed("bootstrap without a range"))?;
+        let range = RangeDescriptor::try_from(range)?;
+        let range_id = range.range_id;
+        match self.replicas.bootstrap(range).await {
+            Ok(()) => {
+                let result = wire::BootstrapDone { range_id: range_id.get() };
+                Ok(Some(Report::BootstrapDone(result)))
+            }
+            // Placement repeats the command after the next start.
+            Err(StoreError::Stopping) => Ok(None),
+            Err(error) => {
+                tracing::warn!(%range_id, %error, "could not create the first range");
+                Ok(None)
+            }
+        }
+    }
+
+    fn change_replicas(&self, command: wire::ChangeReplicas) -> Result<(), Malformed> {
+        metrics::COMMANDS.with_label_values(&["change_replicas"]).inc();
+        let epoch = command.epoch.ok_or(Malformed("change of replicas without an epoch"))?;
+        let changes: Result<Vec<_>, Malformed> = command
+            .changes
+            .iter()
+            .map(|change| {
+                let kind = match Kind::try_from(change.kind) {
+                    Ok(Kind::AddLearner) => ReplicaChangeKind::AddLearner,
+                    Ok(Kind::Promote) => ReplicaChangeKind::Promote,
+                    Ok(Kind::Demote) => ReplicaChangeKind::Demote,
+                    Ok(Kind::Remove) => ReplicaChangeKind::Remove,
+                    Err(_) => return Err(Malformed("unknown change of a replica")),
+                };
+                let replica = change.replica.as_ref();
+                let replica = replica.ok_or(Malformed("change without a replica"))?;
+                Ok((kind, Replica::try_from(replica)?))
+            })
+            .collect();
+        let range_id = RangeId(command.range_id);
+        self.replicas.change_replicas(range_id, epoch.into(), changes?, command.leave_joint);
+        Ok(())
+    }
+
+    fn merge(&self, command: wire::MergeRanges) -> Result<(), Malformed> {
+        metrics::COMMANDS.with_label_values(&["merge"]).inc();
+        let epoch = |epoch: Option<wire::Epoch>| {
+            epoch.map(Epoch::from).ok_or(Malformed("merge without an epoch"))
+        };
+        self.replicas.merge(MergeCommand {
+            left: RangeId(command.left_range_id),
+            left_epoch: epoch(command.left_epoch)?,
+            right: RangeId(command.right_range_id),
+            right_epoch: epoch(command.right_epoch)?,
+        });
+        Ok(())
+    }
+
+    fn split(&self, command: wire::SplitRange) -> Result<(), Malformed> {
+        metrics::COMMANDS.with_label_values(&["split"]).inc();
+        let epoch = command.epoch.ok_or(Malformed("split without an epoch"))?;
+        let at = match command.at {
+            Some(wire::split_range::At::Key(key)) => {
+                let more = command.more_parts.iter().map(|part| part.key.to_vec());
+                SplitAt::Keys(std::iter::once(key.into()).chain(more).collect())
+            }
+            Some(wire::split_range::At::By(by)) => match wire::split_range::By::try_from(by) {
+                Ok(wire::split_range::By::Size) => SplitAt::Size,
+                Ok(wire::split_range::By::Load) => SplitAt::Load,
+                Err(_) => return Err(Malformed("unknown kind of split")),
+            },
+            None => return Err(Malformed("split without a key")),
+        };
+        let more = command.more_parts.into_iter().map(|it| (it.new_range_id, it.new_replica_ids));
+        let new_ids = std::iter::once((command.new_range_id, command.new_replica_ids)).chain(more);
+        let new_ids = new_ids.map(|(range_id, replica_ids)| {
+            (RangeId(range_id), replica_ids.into_iter().map(ReplicaId).collect())
+        });
+        self.replicas.split(SplitCommand {
+            range_id: RangeId(command.range_id),
+            epoch: epoch.into(),
+            at,
+            new_ids: new_ids.collect(),
+        });
+        Ok(())
+    }
+
+    fn transfer_leader(&self, command: wire::TransferLeader) -> Result<(), Malformed> {
+        metrics::COMMANDS.with_label_values(&["transfer_leader"]).inc();
+        let epoch = command.epoch.ok_or(Malformed("transfer without an epoch"))?;
+        let (range_id, to) = (RangeId(command.range_id), ReplicaId(command.to_replica_id));
+        self.replicas.transfer_leader(range_id, epoch.into(), to);
+        Ok(())
+    }
+}
+
+/// `None` if this release cannot build the index. Queries then scan.
+fn index_of(index: public::Index) -> Option<Index> {
+    let public::Index { name, prefix, fields, id } = index;
+    let index = Index::new(IndexDefinition { id, name, prefix: prefix.into(), fields });
+    index.inspect_err(|error| tracing::warn!(id, %error, "ignored a secondary index")).ok()
+}

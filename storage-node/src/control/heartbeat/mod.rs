@@ -1,0 +1,324 @@
+//! The connection to placement: registers the node, sends heartbeats, and executes the commands it receives.
+//!
+//! Owns: the stream, its renewal after an election, and the identity that placement assigned to the node. Must not
+//! know: Raft, requests.
+//!
+//! Invariants: the identity is on disk before it is used; heartbeats contain only what the store reports; stale
+//! commands are refused by the store; a permanent refusal (a wiped data folder, another cluster at every address) ends
+//! the process, and every other failure is retried.
+
+mod commands;
+mod hot_ranges;
+mod measure;
+pub mod metrics;
+mod report;
+mod session;
+
+pub use commands::{CommandHandler, ManagedReplicas, ReplicaManager};
+pub use measure::Meter;
+pub use report::ReplicaStatuses;
+pub use session::{NodeInfo, PlacementLink, PlacementLinkError};
+
+use crate::health::watchdog::Stall;
+use futures::FutureExt as _;
+use measure::Measurements;
+use rangedb_host::SystemRandom;
+use rangedb_multiraft::snapshot::SendAttempts;
+use rangedb_multiraft::transport::ReachabilityChecker;
+use rangedb_proto::internal::v1 as wire;
+use rangedb_proto::internal::v1::node_command::Command;
+use rangedb_proto::internal::v1::{NodeCommand, node_report::Report};
+use rangedb_types::Random as _;
+use report::HeartbeatBuilder;
+use session::PlacementSession;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinHandle};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+/// Placement suspects a node after a few missing heartbeats.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum pause between two heartbeats. Changes in between share one.
+const HEARTBEAT_GAP_MIN: Duration = Duration::from_millis(20);
+/// Sizes change slowly, and measuring them reads the metadata of every file.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
+/// The connection counts as broken if a report cannot be sent within this time.
+const SEND_LIMIT: Duration = Duration::from_secs(3);
+/// Maximum pause before the next attempt to open the stream.
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(300);
+
+/// What the node has observed about its peers.
+#[derive(Default)]
+pub struct PeerStatus {
+    pub reachability: Arc<ReachabilityChecker>,
+    pub snapshots: Arc<SendAttempts>,
+}
+
+/// Sends heartbeats to placement and executes its commands.
+pub struct Heartbeat {
+    link: PlacementLink,
+    commands: CommandHandler,
+    meter: Arc<Meter>,
+    peers: PeerStatus,
+    /// True while the node is registered with the leader of placement.
+    registered: watch::Sender<bool>,
+    stall: watch::Receiver<Option<Stall>>,
+    cancel: CancellationToken,
+}
+
+/// Why a session ended.
+enum SessionEnd {
+    Cancelled,
+    Broken(String),
+    Refused(PlacementLinkError),
+}
+
+impl Heartbeat {
+    #[must_use]
+    pub fn new(
+        link: PlacementLink,
+        commands: CommandHandler,
+        meter: Meter,
+        peers: PeerStatus,
+        registered: watch::Sender<bool>,
+        cancel: CancellationToken,
+    ) -> Self {
+        let (_, stall) = watch::channel(None);
+        Self { link, commands, meter: Arc::new(meter), peers, registered, stall, cancel }
+    }
+
+    /// Reports a stall as a slow disk, so that placement gives the node no leaderships.
+    #[must_use]
+    pub fn with_stall(self, stall: watch::Receiver<Option<Stall>>) -> Self {
+        Self { stall, ..self }
+    }
+
+    /// The token that ends [`Self::run`].
+    #[must_use]
+    pub const fn cancel(&self) -> &CancellationToken {
+        &self.cancel
+    }
+
+    /// Runs until it is cancelled.
+    ///
+    /// # Errors
+    /// Placement has refused this node permanently.
+    pub async fn run(self) -> Result<(), PlacementLinkError> {
+        let mut measurements = Measurements::default();
+        loop {
+            let opened = tokio::select! {
+                () = self.cancel.cancelled() => return Ok(()),
+                opened = self.link.open() => opened,
+            };
+            let end = match opened {
+                Ok(session) => {
+                    metrics::SESSIONS.inc();
+                    tracing::info!(placement = session.address(), "registered with placement");
+                    self.registered.send_replace(true);
+                    self.run_session(session, &mut measurements).await
+                }
+                Err(error) if error.is_final() => SessionEnd::Refused(error),
+                Err(error) => SessionEnd::Broken(error.to_string()),
+            };
+            self.commands.keyspaces.drop_allowances();
+            let was_registered = self.registered.send_replace(false);
+            match end {
+                SessionEnd::Cancelled => return Ok(()),
+                SessionEnd::Refused(error) => return Err(error),
+                SessionEnd::Broken(why) if was_registered => {
+                    tracing::info!(why, "lost the connection to placement")
+                }
+                SessionEnd::Broken(why) => tracing::debug!(why, "could not reach placement"),
+            }
+            pause_before_retry(&self.cancel).await;
+        }
+    }
+
+    async fn run_session(
+        &self,
+        mut session: PlacementSession,
+        measurements: &mut Measurements,
+    ) -> SessionEnd {
+        let mut builder = HeartbeatBuilder::default();
+        let mut heartbeats = interval(HEARTBEAT_INTERVAL);
+        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut measure_ticks = interval(MEASURE_INTERVAL);
+        measure_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut measuring: Option<JoinHandle<Measurements>> = None;
+        let changed = self.commands.replicas.changed();
+        // Enabled again before each heartbeat is built, so that no change is missed.
+        let change = changed.notified();
+        tokio::pin!(change);
+        let mut has_changed = false;
+        let mut last_heartbeat = Instant::now();
+        loop {
+            let is_due = tokio::select! {
+                biased;
+                () = self.cancel.cancelled() => return SessionEnd::Cancelled,
+                command = session.commands.message() => match command {
+                    Ok(Some(command)) => {
+                        if let Err(end) = self.handle_command(&session, command).await {
+                            return end;
+                        }
+                        false
+                    }
+                    Ok(None) => return SessionEnd::Broken("placement ended the stream".to_owned()),
+                    Err(status) => return self.session_failed(&session, &status),
+                },
+                result = join_measurement(&mut measuring), if measuring.is_some() => {
+                    measuring = None;
+                    match result {
+                        Ok(result) => {
+                            for (range_id, bytes) in &result.range_bytes {
+                                self.commands.replicas.record_measured_size(*range_id, *bytes);
+                            }
+                            builder.mark_loaded_ranges(measurements, &result);
+                            *measurements = result;
+                        }
+                        Err(error) => tracing::warn!(%error, "could not measure the node"),
+                    }
+                    false
+                }
+                _ = measure_ticks.tick(), if measuring.is_none() => {
+                    let meter = Arc::clone(&self.meter);
+                    let ranges = builder.ranges_to_measure(&*self.commands.replicas, measurements);
+                    measuring = Some(tokio::task::spawn_blocking(move || meter.measure(&ranges)));
+                    false
+                }
+                () = &mut change, if !has_changed => {
+                    change.set(changed.notified());
+                    change.as_mut().enable();
+                    has_changed = true;
+                    false
+                }
+                () = sleep_until(last_heartbeat + HEARTBEAT_GAP_MIN), if has_changed => true,
+                _ = heartbeats.tick() => true,
+            };
+            if is_due {
+                last_heartbeat = Instant::now();
+                if let Err(end) = self.send_heartbeat(&session, &mut builder, measurements).await {
+                    return end;
+                }
+                has_changed = builder.has_more();
+            }
+        }
+    }
+
+    /// Executes a command and sends its report, if there is one.
+    async fn handle_command(
+        &self,
+        session: &PlacementSession,
+        command: NodeCommand,
+    ) -> Result<(), SessionEnd> {
+        if let Some(Command::Nodes(nodes)) = &command.command {
+            self.link.client.set_members(&nodes.placement);
+        }
+        let report = match command.command {
+            Some(Command::Levels(levels)) => {
+                metrics::COMMANDS.with_label_values(&["levels"]).inc();
+                // Placement sends write guards before the levels, if the cluster can have any.
+                self.commands.write_guards.mark_known();
+                let persisted = self.link.persist_levels(levels.into()).await;
+                Some(persisted.map_err(|error| match error {
+                    error if error.is_final() => SessionEnd::Refused(error),
+                    error => SessionEnd::Broken(error.to_string()),
+                })?)
+            }
+            _ => self.commands.execute(command).await,
+        };
+        match report {
+            Some(report) => self.send(session, report).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn send(&self, session: &PlacementSession, report: Report) -> Result<(), SessionEnd> {
+        let report = self.link.report(report);
+        match timeout(SEND_LIMIT, session.reports.send(report)).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(_)) => Err(SessionEnd::Broken("the stream is closed".to_owned())),
+            Err(_) => Err(SessionEnd::Broken("placement does not read the reports".to_owned())),
+        }
+    }
+
+    async fn send_heartbeat(
+        &self,
+        session: &PlacementSession,
+        builder: &mut HeartbeatBuilder,
+        measurements: &Measurements,
+    ) -> Result<(), SessionEnd> {
+        let halted = self.commands.replicas.halted();
+        let storage = self.link.data_dir.storage();
+        let mut heartbeat = wire::Heartbeat {
+            engine: storage.engine,
+            encrypted: storage.is_encrypted,
+            halted: halted.into_iter().map(report::halted).collect(),
+            damage: self.commands.replicas.damage(),
+            peers: self.peers.reachability.last_results(),
+            snapshots: self.peers.snapshots.report(),
+            // Read first: the reports must not be older than the round.
+            keyspaces_round: self.commands.keyspaces.measured_round(),
+            keyspaces: report::keyspaces(&self.commands.keyspaces),
+            indexes: self.commands.indexes.progress().iter().map(report::index).collect(),
+            ..builder.build(&*self.commands.replicas, measurements)
+        };
+        let stalled = self.stall.borrow().map_or(0, |stall| stall.length.as_micros());
+        let stalled = u64::try_from(stalled).unwrap_or(u64::MAX);
+        heartbeat.disk_sync_micros = heartbeat.disk_sync_micros.max(stalled);
+        metrics::HEARTBEATS.inc();
+        self.send(session, Report::Heartbeat(heartbeat)).await
+    }
+
+    fn session_failed(&self, session: &PlacementSession, status: &Status) -> SessionEnd {
+        self.link.session_failed(session, status);
+        let error = PlacementLinkError::of_status(status);
+        if error.is_final() {
+            SessionEnd::Refused(error)
+        } else {
+            SessionEnd::Broken(error.to_string())
+        }
+    }
+}
+
+async fn join_measurement(
+    measuring: &mut Option<JoinHandle<Measurements>>,
+) -> Result<Measurements, JoinError> {
+    match measuring {
+        Some(task) => task.await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn pause_before_retry(cancel: &CancellationToken) {
+    let pause = SystemRandom.jitter(RETRY_PAUSE_MAX);
+    tokio::time::timeout(pause, cancel.cancelled()).map(|_| ()).await;
+}
+
+/// Registers for the first time, so that the node gets an id, and ends the stream again: there is no store yet to
+/// report about.
+///
+/// # Errors
+/// Placement has refused this node permanently.
+pub async fn register_first(
+    link: &PlacementLink,
+    cancel: &CancellationToken,
+) -> Result<(), PlacementLinkError> {
+    loop {
+        let opened = tokio::select! {
+            () = cancel.cancelled() => return Ok(()),
+            opened = link.open() => opened,
+        };
+        match opened {
+            Ok(_) => return Ok(()),
+            Err(error) if error.is_final() => return Err(error),
+            Err(error) => tracing::debug!(%error, "could not reach placement"),
+        }
+        pause_before_retry(cancel).await;
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,5 @@
+//! DESCRIBE THIS ROOM.
+
+pub mod heartbeat;
+pub mod recovery;
+pub mod split;

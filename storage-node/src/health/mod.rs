@@ -1,0 +1,5 @@
+//! DESCRIBE THIS ROOM.
+
+pub mod damage;
+pub mod metrics;
+pub mod watchdog;

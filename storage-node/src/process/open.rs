@@ -1,0 +1,145 @@
+//! Opens the data on disk, before any part of the node runs.
+
+use super::{OpenLog, StartError, unsynced};
+use crate::health::damage;
+use crate::settings::Settings;
+use crate::space::disk_monitor;
+use rangedb_engine::{Engine, EngineError, EngineKind, EngineSettings};
+use rangedb_index::{IndexedEngine, Indexes};
+use rangedb_multiraft::transport::known_addresses::{self, KnownAddresses};
+use rangedb_mvcc::MvccError;
+use rangedb_raft_log::{CachedLog, EncryptedLog, RaftLog};
+use rangedb_service::DataDir;
+use rangedb_service::data_dir::{DataDirError, IDENTITY_FILE, StorageFormat, is_half_migrated};
+use rangedb_service::disk::DiskGuard;
+use rangedb_service::encryption::SuppliedKeys;
+use rangedb_types::SupportedLevels;
+use std::path::Path;
+use std::sync::Arc;
+
+/// The kind of the data folder.
+pub(super) const KIND: &str = "storage-node";
+/// The folders inside the data folder.
+pub(super) const ENGINE_DIR: &str = "engine";
+pub(super) const LOG_DIR: &str = "raft-log";
+pub(super) const SNAPSHOT_DIR: &str = "snapshots";
+
+/// The opened data folder and stores.
+pub(super) struct Opened {
+    pub data_dir: Arc<DataDir>,
+    /// It maintains `indexes`.
+    pub engine: Arc<dyn Engine>,
+    pub indexes: Arc<Indexes>,
+    pub log: Arc<dyn RaftLog>,
+    pub disk: Arc<DiskGuard>,
+    /// The size of the engine's largest write buffer.
+    pub write_buffer_bytes: u64,
+    /// The last known addresses of other nodes and of placement.
+    pub addresses: KnownAddresses,
+}
+
+/// Opens the data folder, the engine and the Raft log.
+pub(super) async fn open(
+    settings: &Settings,
+    supported: SupportedLevels,
+    open_log: OpenLog,
+) -> Result<Opened, StartError> {
+    let settings = settings.clone();
+    let opening =
+        tokio::task::spawn_blocking(move || open_blocking(&settings, supported, open_log));
+    match opening.await {
+        Ok(opened) => opened,
+        Err(panic) => Err(StartError::Thread(std::io::Error::other(panic))),
+    }
+}
+
+fn open_blocking(
+    settings: &Settings,
+    supported: SupportedLevels,
+    open_log: OpenLog,
+) -> Result<Opened, StartError> {
+    let kind = settings.engine_kind()?;
+    let folder = &settings.data_dir;
+    let has_interval_sync = unsynced::boot_id_to_record(settings)?.is_some();
+    let is_encrypted = settings.encryption.is_on();
+    let storage = StorageFormat { engine: kind.to_string(), is_encrypted, has_interval_sync };
+    storage.check_folder(folder, KIND)?;
+    let keys = SuppliedKeys::read(&settings.encryption, folder).map_err(DataDirError::from)?;
+    if needs_migration(folder) {
+        return Err(DataDirError::NeedsMigration { path: folder.clone() }.into());
+    }
+    // Opening the stores writes to disk, so the reserve is released first.
+    if settings.data_dir.join(IDENTITY_FILE).exists() {
+        drop(disk_monitor::release_reserve(&settings.data_dir));
+    }
+    let data_dir = Arc::new(DataDir::open_for(folder, KIND, &storage, supported)?.unlock(keys)?);
+    let path = data_dir.private_dir(ENGINE_DIR)?;
+    // The engine is created before the node gets its id. A new one would answer that no key exists.
+    if kind != EngineKind::RocksDb && data_dir.node_id().is_some() && is_empty(&path) {
+        let source = EngineError::Corruption { detail: "the engine's file is missing".to_owned() };
+        return Err(StartError::Engine { path: path.display().to_string(), source });
+    }
+    let memory = settings.memory()?;
+    let keyring = data_dir.keyring().cloned();
+    let engine_settings = EngineSettings { keyring, ..settings.engine_settings(&memory) };
+    let (engine, indexes) = damage::open_engine(&data_dir.files(), kind, &path, &engine_settings)
+        .and_then(with_indexes)
+        .map_err(|source| StartError::Engine { path: path.display().to_string(), source })?;
+    let mut log = open_log(&data_dir.private_dir(LOG_DIR)?, &settings.raft_log)?;
+    if let Some(keyring) = engine_settings.keyring {
+        log = Arc::new(EncryptedLog::new(log, keyring));
+    }
+    let log = Arc::new(CachedLog::new(log, memory.log_cache));
+    data_dir.private_dir(SNAPSHOT_DIR)?;
+    // The stored addresses of a copied `dev` folder may be those of its running original.
+    let addresses = if settings.is_dev {
+        KnownAddresses::default()
+    } else {
+        known_addresses::load(data_dir.path())
+    };
+    let disk = Arc::new(disk_monitor::release_reserve(data_dir.path()));
+    let write_buffer_bytes = memory.write_buffer;
+    Ok(Opened { data_dir, engine, indexes, log, disk, write_buffer_bytes, addresses })
+}
+
+/// Loads the secondary indexes, before any version is written.
+fn with_indexes(engine: Arc<dyn Engine>) -> Result<(Arc<dyn Engine>, Arc<Indexes>), EngineError> {
+    let indexes = Arc::new(Indexes::load(&*engine.snapshot()).map_err(|error| match error {
+        MvccError::Engine(error) => error,
+        error => EngineError::Corruption { detail: error.to_string() },
+    })?);
+    Ok((Arc::new(IndexedEngine::new(engine, Arc::clone(&indexes))), indexes))
+}
+
+fn is_empty(folder: &Path) -> bool {
+    std::fs::read_dir(folder).is_ok_and(|mut files| files.next().is_none())
+}
+
+fn needs_migration(folder: &Path) -> bool {
+    #[cfg(feature = "rocksdb")]
+    if rangedb_engine::has_old_format(&folder.join(ENGINE_DIR)) {
+        return true;
+    }
+    is_half_migrated(folder)
+}
+
+impl Opened {
+    /// Syncs what was deferred. Call after the store has stopped.
+    pub(super) async fn sync_log(&self) {
+        let (data_dir, log) = (Arc::clone(&self.data_dir), Arc::clone(&self.log));
+        let syncing = tokio::task::spawn_blocking(move || unsynced::end(data_dir.path(), &*log));
+        if let Err(error) = syncing.await {
+            tracing::error!(%error, "syncing the raft log panicked");
+        }
+    }
+
+    /// Closes the engine. The other parts close when they are dropped.
+    pub(super) async fn close(self) {
+        let closing = tokio::task::spawn_blocking(move || self.engine.close());
+        match closing.await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::error!(%error, "could not close the engine"),
+            Err(error) => tracing::error!(%error, "closing the engine panicked"),
+        }
+    }
+}

@@ -1,0 +1,580 @@
+//! Starts and stops the parts of a node that has its id.
+
+use super::connections::{self, PeerConnections};
+use super::failure::failure_message;
+use super::open::{ENGINE_DIR, KIND, LOG_DIR, Opened, SNAPSHOT_DIR};
+use super::readiness::{self, LocalReplicaProgress};
+use super::{Context, StartError, folder_check, unsynced};
+use crate::api;
+use crate::api::{Admission, NodeService, RequestDispatcher, inspection};
+use crate::control::heartbeat;
+use crate::control::heartbeat::{
+    CommandHandler, Heartbeat, ManagedReplicas, Meter, PeerStatus, PlacementLinkError,
+    ReplicaManager,
+};
+use crate::control::recovery::{RecoveryExecutor, points};
+use crate::control::split::Splitter;
+use crate::execution::closed_timestamps::ClosedTimestampSender;
+use crate::execution::deadlock::{Detector, DetectorClient, WaitForReporter};
+use crate::execution::indexes::IndexUpkeep;
+use crate::execution::keyspaces::{CacheCollector, KnownRules};
+use crate::execution::read::{ReadPool, Reader};
+use crate::execution::state::ExecutionStates;
+use crate::execution::txn::{TransactionExecutor, WaitForEdges};
+use crate::execution::{LocalReplicas, TimestampSource, read, write};
+use crate::health::damage::DamageTasks;
+use crate::health::metrics;
+use crate::health::watchdog::{Stall, Watchdog};
+use crate::space::caches::KeyspaceManager;
+use crate::space::disk_monitor::DiskMonitor;
+use crate::space::expiry::ExpirySweeper;
+use crate::space::gc::{Abandoned, GarbageCollector, Reclaimer};
+use rangedb_engine::Engine;
+use rangedb_host::Tasks;
+use rangedb_multiraft::merge::Merger;
+use rangedb_multiraft::removals;
+use rangedb_multiraft::service::raft_transport_service;
+use rangedb_multiraft::snapshot::{self, SnapshotInbox};
+use rangedb_multiraft::store::{Store, StoreOptions};
+use rangedb_multiraft::transport::NodeIdentity;
+use rangedb_placement_client::TimestampClient;
+use rangedb_proto::internal::v1::node_server::NodeServer;
+use rangedb_proto::internal::v1::{DataRequests, DataResponses};
+use rangedb_service::grpc::{self, ProcessKind};
+use rangedb_service::inspection::Inspector;
+use rangedb_service::server::{DirectOffer, GrpcPort, Messages};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::{JoinError, JoinHandle};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
+use tonic::{Request, Status};
+
+/// Timeouts of the steps of a shutdown. Together they stay below ten seconds.
+const TRANSFER_LIMIT: Duration = Duration::from_millis(2500);
+const REQUESTS_LIMIT: Duration = Duration::from_millis(1500);
+const CONNECTIONS_LIMIT: Duration = Duration::from_secs(1);
+/// How often execution states are trimmed, and those of removed ranges dropped.
+const STATE_CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A running node.
+pub(super) struct RunningNode {
+    parts: SharedParts,
+    heartbeat: Option<JoinHandle<Result<(), PlacementLinkError>>>,
+    heartbeat_stop: CancellationToken,
+    grpc: Option<JoinHandle<()>>,
+    grpc_stop: CancellationToken,
+    direct: DirectOffer,
+    /// Cancelled when placement has refused the node as a removed one.
+    removed: CancellationToken,
+}
+
+/// What services and background tasks are built from.
+struct SharedParts {
+    opened: Opened,
+    connections: PeerConnections,
+    store: Store,
+    pool: Arc<ReadPool>,
+    query_pool: Arc<ReadPool>,
+    timestamps: Arc<TimestampClient>,
+    states: Arc<ExecutionStates>,
+    abandoned: Arc<Abandoned>,
+    /// Data requests, and the tasks they have started.
+    requests: Tasks,
+    background: Tasks,
+}
+
+/// Starts all parts. The data folder contains the node's id.
+pub(super) async fn start_parts(
+    context: &Context,
+    opened: Opened,
+    port: GrpcPort,
+) -> Result<RunningNode, StartError> {
+    heartbeat::metrics::register();
+    read::metrics::register();
+    api::metrics::register();
+    std::sync::LazyLock::force(&api::metrics::KINDS);
+    write::metrics::register();
+    let connections = connections::open(context, &opened)?;
+    heartbeat::metrics::NODE_ID.set(connections.identity.node_id.get().cast_signed());
+    let background = Tasks::default();
+    let query_pool = ReadPool::start_for_queries(context.settings.query_threads());
+    let store = start_store(context, &opened, &connections).await?;
+    let timestamps =
+        TimestampClient::start(Arc::clone(&context.placement), background.cancel.clone());
+    let parts = SharedParts {
+        store,
+        pool: Arc::new(
+            ReadPool::start(context.settings.read_threads()).map_err(StartError::Thread)?,
+        ),
+        query_pool: Arc::new(query_pool.map_err(StartError::Thread)?),
+        states: Arc::new(ExecutionStates::starting(
+            Arc::clone(&opened.indexes),
+            Arc::clone(&timestamps.guarded_jobs),
+        )),
+        timestamps,
+        abandoned: Arc::default(),
+        requests: Tasks::default(),
+        background,
+        opened,
+        connections,
+    };
+    let dispatcher = parts.start_execution(context)?;
+    let stalled = parts.start_monitors(context);
+    parts.start_upkeep(context);
+    let manager = parts.start_replica_manager(context);
+
+    let (reporter, health_service) = tonic_health::server::health_reporter();
+    readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
+    let [grpc_stop, heartbeat_stop] = std::array::from_fn(|_| CancellationToken::new());
+    let direct = offer_data(context, parts.connections.identity, &dispatcher);
+    let services = parts.services(context, dispatcher, &grpc_stop).add_service(health_service);
+    let (security, stop) = (context.security.clone(), grpc_stop.clone());
+    let grpc = Some(tokio::spawn(port.serve(ProcessKind::StorageNode, services, security, stop)));
+
+    let (registered, is_registered) = watch::channel(false);
+    let heartbeat = parts.heartbeat(context, manager, registered, heartbeat_stop.clone());
+    let heartbeat = heartbeat.with_stall(stalled.clone());
+    let heartbeat = folder_check::start(
+        context,
+        &parts.opened,
+        &parts.connections,
+        heartbeat,
+        &parts.background,
+    );
+    let heartbeat = Some(tokio::spawn(heartbeat));
+    context.health.set_not_ready("waiting for placement");
+    let progress = LocalReplicaProgress {
+        store: parts.store.clone(),
+        timestamps: Arc::clone(&parts.timestamps),
+        placement: Arc::clone(&context.placement),
+    };
+    let (health, stop) = (context.health.clone(), context.stop.clone());
+    parts
+        .background
+        .spawn(|_| readiness::watch(progress, is_registered, stalled, health, reporter, stop));
+    let removed = context.removed.clone();
+    Ok(RunningNode { parts, heartbeat, heartbeat_stop, grpc, grpc_stop, direct, removed })
+}
+
+impl SharedParts {
+    fn engine(&self) -> Arc<dyn Engine> {
+        Arc::clone(&self.opened.engine)
+    }
+
+    fn oracle(&self) -> Arc<dyn TimestampSource> {
+        Arc::<TimestampClient>::clone(&self.timestamps)
+    }
+
+    fn replicas(&self) -> Arc<dyn LocalReplicas> {
+        Arc::new(self.store.clone())
+    }
+
+    /// What executes requests, and the tasks that write through it.
+    fn start_execution(&self, context: &Context) -> Result<Arc<RequestDispatcher>, StartError> {
+        let Self { store, states, requests, background, connections, .. } = self;
+        let reader = Reader::new(
+            self.engine(),
+            Arc::clone(&self.pool),
+            Arc::clone(&self.query_pool),
+            self.oracle(),
+            requests.tracker.clone(),
+        );
+        let reporter = Arc::new(WaitForReporter::default());
+        let edges = Arc::clone(&reporter) as Arc<dyn WaitForEdges>;
+        let executor = TransactionExecutor::new(Arc::clone(&reader), edges);
+        let detector = DetectorClient {
+            identity: connections.identity,
+            replicas: self.replicas(),
+            placement: Arc::clone(&context.placement),
+            addresses: Arc::clone(&connections.addresses),
+            states: Arc::clone(states),
+        };
+        background.spawn(|stop| async move { reporter.run(detector, stop).await });
+        let sweeper = ExpirySweeper {
+            store: store.clone(),
+            engine: self.engine(),
+            replicas: self.replicas(),
+            states: Arc::clone(states),
+            executor: Arc::clone(&executor),
+            timestamps: self.oracle(),
+        };
+        background.spawn(|stop| sweeper.run(stop));
+        let keyspaces = KeyspaceManager {
+            store: store.clone(),
+            engine: self.engine(),
+            replicas: self.replicas(),
+            states: Arc::clone(states),
+            executor: Arc::clone(&executor),
+            timestamps: self.oracle(),
+            known_rules: KnownRules::load(self.opened.data_dir.files(), &states.keyspaces),
+        };
+        background.spawn(|stop| keyspaces.run(stop));
+        Ok(RequestDispatcher::new(
+            self.replicas(),
+            Arc::clone(states),
+            reader,
+            executor,
+            (requests.tracker.clone(), requests.cancel.clone()),
+            Admission::new(&context.settings.memory()?),
+        ))
+    }
+
+    /// The tasks that observe peers, disk and threads. Returns what the watchdog finds.
+    fn start_monitors(&self, context: &Context) -> watch::Receiver<Option<Stall>> {
+        let Self { opened, store, background, .. } = self;
+        let PeerConnections { identity, addresses, outbox, reachability, .. } = &self.connections;
+        background
+            .spawn(|stop| Arc::clone(reachability).run(*identity, Arc::clone(addresses), stop));
+        metrics::show_storage(&context.settings, store);
+        background.spawn(|stop| metrics::sample(store.clone(), self.engine(), stop));
+        let disk = DiskMonitor {
+            guard: Arc::clone(&opened.disk),
+            engine: self.engine(),
+            log: Arc::clone(&opened.log),
+            store: store.clone(),
+            outbox: Arc::clone(outbox),
+            folders: [ENGINE_DIR, LOG_DIR].map(|folder| opened.data_dir.join(folder)),
+            capacity_bytes: context.settings.disk_capacity.0,
+            write_buffer_bytes: opened.write_buffer_bytes,
+            full_checks: AtomicU32::new(0),
+        };
+        background.spawn(|stop| disk.run(stop));
+        let (stall, stalled) = watch::channel(None);
+        let watchdog = Watchdog {
+            store: store.clone(),
+            engine: self.engine(),
+            log: Arc::clone(&opened.log),
+            pool: Arc::clone(&self.pool),
+            outbox: Arc::clone(outbox),
+            stall,
+        };
+        background.spawn(|stop| watchdog.run(stop));
+        stalled
+    }
+
+    /// The tasks that close timestamps and remove what is no longer needed.
+    fn start_upkeep(&self, context: &Context) {
+        let Self { store, states, background, connections, .. } = self;
+        let (identity, addresses) = (connections.identity, Arc::clone(&connections.addresses));
+        let sender = ClosedTimestampSender::new(
+            store.clone(),
+            Arc::clone(states),
+            self.oracle(),
+            identity,
+            addresses,
+        );
+        background.spawn(|stop| sender.run(stop));
+        background.spawn(|stop| trim_states(Arc::clone(states), store.clone(), stop));
+        background
+            .spawn(|stop| removals::confirm(store.clone(), Arc::clone(&context.placement), stop));
+        let collector = GarbageCollector {
+            store: store.clone(),
+            engine: self.engine(),
+            states: Arc::clone(states),
+            placement: Arc::clone(&context.placement),
+            settings: context.cluster_settings.subscribe(),
+            timestamps: self.oracle(),
+            abandoned: Arc::clone(&self.abandoned),
+        };
+        let caches = CacheCollector::new(collector.clone(), &context.settings.raft_log);
+        background.spawn(|stop| caches.run(stop));
+        background.spawn(|stop| collector.run(stop));
+        let indexes = IndexUpkeep::new(store.clone(), self.engine(), Arc::clone(&states.indexes));
+        background.spawn(|stop| indexes.run(stop));
+        background.spawn(|stop| points::keep(store.clone(), self.opened.data_dir.files(), stop));
+        if let Some(keys) = self.opened.data_dir.keys() {
+            background.spawn(|stop| Arc::clone(keys).maintain(KIND, stop));
+        }
+    }
+
+    /// What executes the commands of placement.
+    fn start_replica_manager(&self, context: &Context) -> ReplicaManager {
+        let Self { opened, store, states, background, .. } = self;
+        let damage = DamageTasks {
+            store: store.clone(),
+            engine: self.engine(),
+            log: Arc::clone(&opened.log),
+            folder: opened.data_dir.files(),
+            identity: self.connections.identity,
+            addresses: Arc::clone(&self.connections.addresses),
+            comparison_interval: context.settings.comparison_interval.0,
+            restart: context.restart.clone(),
+        };
+        let merger = Merger::new(store.clone(), background.tracker.clone());
+        background.spawn(|stop| merger.clone().thaw_abandoned(stop));
+        ReplicaManager {
+            store: store.clone(),
+            changes: store.replica_changes(),
+            states: Arc::clone(states),
+            splitter: Splitter::new(
+                store.clone(),
+                self.engine(),
+                Arc::clone(states),
+                background.tracker.clone(),
+            ),
+            recovery: RecoveryExecutor::new(store, &opened.engine, states, &self.timestamps),
+            merger,
+            damage: damage.spawn(&background.tracker, &background.cancel),
+        }
+    }
+
+    /// The services for gateways and other nodes. `stop` ends the streams of Raft.
+    fn services(
+        &self,
+        context: &Context,
+        dispatcher: Arc<RequestDispatcher>,
+        stop: &CancellationToken,
+    ) -> Routes {
+        let Self { opened, store, background, .. } = self;
+        let identity = self.connections.identity;
+        let detector =
+            Detector::new(self.replicas(), background.tracker.clone(), background.cancel.clone());
+        let (states, abandoned) = (Arc::clone(&self.states), Arc::clone(&self.abandoned));
+        let reclaimer = Arc::new(Reclaimer { store: store.clone(), engine: self.engine(), states });
+        let node = NodeService {
+            dispatcher,
+            store: store.clone(),
+            detector,
+            abandoned,
+            reclaimer,
+            identity,
+        };
+        let node = NodeServer::new(node)
+            .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX);
+        let node = InterceptedService::new(node, admission(identity));
+        let (staged, settings) =
+            (opened.data_dir.join(SNAPSHOT_DIR), context.settings.snapshots.clone());
+        let inbox = SnapshotInbox::new(identity, staged, settings, Arc::new(store.clone()))
+            .supporting(opened.data_dir.levels().supported())
+            .with_keyring(opened.data_dir.keyring())
+            .with_disk(Arc::clone(store.own_disk()));
+        let check = Arc::clone(&context.folder_check);
+        let raft = raft_transport_service(
+            identity,
+            Arc::new(store.clone()),
+            Box::new(move |presentation| check.observe_streamed(presentation)),
+            Arc::new(inbox),
+            stop.clone(),
+        );
+        let (address, keys) = (context.info.address.clone(), opened.data_dir.keys().cloned());
+        let inspector =
+            Inspector::with_keys(address, &context.settings, context.health.clone(), keys);
+        let guarded = context.folder_check.guard(Routes::new(node).add_service(raft));
+        guarded
+            .add_service(context.folder_check.grpc_service())
+            .add_service(inspection::server(inspector, identity.destination()))
+    }
+
+    fn heartbeat(
+        &self,
+        context: &Context,
+        manager: ReplicaManager,
+        registered: watch::Sender<bool>,
+        stop: CancellationToken,
+    ) -> Heartbeat {
+        let Self { opened, states, connections, .. } = self;
+        let outbox = Arc::clone(&connections.outbox);
+        let commands = CommandHandler {
+            replicas: Arc::new(manager) as Arc<dyn ManagedReplicas>,
+            settings: context.cluster_settings.clone(),
+            keyspaces: Arc::clone(&states.keyspaces),
+            indexes: Arc::clone(&states.indexes),
+            write_guards: Arc::clone(&states.write_guards),
+            addresses: Box::new(move |addresses| outbox.set_addresses(addresses)),
+        };
+        let (folder, capacity) =
+            (opened.data_dir.path().to_owned(), context.settings.disk_capacity.0);
+        let meter = Meter::new(
+            self.engine(),
+            Arc::clone(&opened.log),
+            Arc::clone(states),
+            folder,
+            capacity,
+        );
+        let peers = PeerStatus {
+            reachability: Arc::clone(&connections.reachability),
+            snapshots: connections.snapshots.attempts(),
+        };
+        Heartbeat::new(context.link(opened), commands, meter, peers, registered, stop)
+    }
+}
+
+/// Refuses calls for another node or cluster. Raft streams are checked by their first message.
+fn admission(
+    identity: NodeIdentity,
+) -> impl FnMut(Request<()>) -> Result<Request<()>, Status> + Clone + Send + Sync + 'static {
+    move |call| identity.destination().admit(call.metadata()).map(|()| call)
+}
+
+/// Offers the data stream to a gateway in this process, behind the checks that a call over the network passes.
+fn offer_data(
+    context: &Context,
+    identity: NodeIdentity,
+    dispatcher: &Arc<RequestDispatcher>,
+) -> DirectOffer {
+    let (folder_check, dispatcher) = (Arc::clone(&context.folder_check), Arc::clone(dispatcher));
+    let direct = context.placement.direct_calls();
+    direct.offer(&context.info.address, move |call, requests: Messages<DataRequests>| {
+        let (folder_check, dispatcher) = (Arc::clone(&folder_check), Arc::clone(&dispatcher));
+        async move {
+            folder_check.check_call(&call).await?;
+            identity.destination().admit(&call)?;
+            let answers: Messages<DataResponses> =
+                Box::pin(RequestDispatcher::serve(&dispatcher, requests));
+            Ok(answers)
+        }
+    })
+}
+
+/// Completes interrupted installations of snapshots, then loads and starts every replica.
+async fn start_store(
+    context: &Context,
+    opened: &Opened,
+    connections: &PeerConnections,
+) -> Result<Store, StartError> {
+    let (engine, log) = (Arc::clone(&opened.engine), Arc::clone(&opened.log));
+    let (sender, snapshots) = (Arc::clone(&connections.outbox), Arc::clone(&connections.snapshots));
+    let staged = opened.data_dir.join(SNAPSHOT_DIR);
+    let path = opened.data_dir.path().display().to_string();
+    let settings = context.settings.store_settings(&context.settings.memory()?);
+    let node_id = connections.identity.node_id;
+    let levels = opened.data_dir.levels().clone();
+    let (clock, support) = (Arc::clone(&connections.clock), Arc::clone(&connections.support));
+    let node_settings = context.settings.clone();
+    let starting = tokio::task::spawn_blocking(move || {
+        let installed = snapshot::recover(&*engine, &staged)?;
+        unsynced::begin(&node_settings, &*engine, &*log)?;
+        let recovered: Vec<_> = installed.keys().copied().collect();
+        let store = Store::start(StoreOptions {
+            node_id,
+            engine: Arc::clone(&engine),
+            log,
+            sender,
+            snapshots,
+            clock,
+            support,
+            settings,
+            levels,
+            installed,
+        })
+        .map_err(|source| StartError::Store { path, source })?;
+        snapshot::finish_recovery(&*engine, recovered)?;
+        Ok(store)
+    });
+    let store: Result<Store, StartError> =
+        starting.await.map_err(|panic| StartError::Thread(std::io::Error::other(panic)))?;
+    store.inspect(|store| {
+        let mut rounds = store.rounds();
+        connections.outbox.start_rounds(move || rounds.begin());
+    })
+}
+
+async fn trim_states(states: Arc<ExecutionStates>, store: Store, stop: CancellationToken) {
+    let changes = store.replica_changes();
+    while timeout(STATE_CLEANUP_INTERVAL, stop.cancelled()).await.is_err() {
+        states.trim(changes.take(), |range_id| store.replica(range_id).is_some());
+    }
+}
+
+impl RunningNode {
+    pub(super) fn has_new_damaged_file(&self) -> bool {
+        self.parts.opened.engine.damage().has_new_file
+    }
+
+    /// Resolves with the reason of a failure that must end the process.
+    pub(super) async fn failed(&mut self) -> String {
+        let SharedParts { store, opened, .. } = &self.parts;
+        let reason = tokio::select! {
+            reason = store.failed() => {
+                return failure_message(&reason, store.has_panicked(), opened.data_dir.path());
+            }
+            ended = ended(&mut self.heartbeat) => match ended {
+                Ok(Err(error @ PlacementLinkError::Removed(_))) => {
+                    self.removed.cancel();
+                    error.to_string()
+                }
+                Ok(Err(error)) => error.to_string(),
+                Ok(Ok(())) => "the connection to placement stopped by itself".to_owned(),
+                Err(error) => format!("the connection to placement stopped: {error}"),
+            },
+            ended = ended(&mut self.grpc) => match ended {
+                Ok(()) => "the gRPC server stopped by itself".to_owned(),
+                Err(error) => format!("the gRPC server stopped: {error}"),
+            },
+        };
+        tracing::error!(reason, "the node must stop");
+        reason
+    }
+
+    /// Stops the parts in an order in which none misses another: leaderships are transferred, requests end, then the
+    /// store and its connections, and last the engine.
+    pub(super) async fn stop(self, is_store_working: bool) {
+        let SharedParts {
+            opened,
+            connections,
+            store,
+            pool,
+            query_pool,
+            timestamps,
+            requests,
+            background,
+            ..
+        } = self.parts;
+        if is_store_working {
+            store.drain_leaders(TRANSFER_LIMIT).await;
+        }
+        if timeout(REQUESTS_LIMIT, requests.stop()).await.is_err() {
+            tracing::info!("requests were still running at shutdown");
+        }
+        self.heartbeat_stop.cancel();
+        finish("the connection to placement", self.heartbeat).await;
+        store.stop().await;
+        opened.sync_log().await;
+        drop(self.direct);
+        self.grpc_stop.cancel();
+        finish("the gRPC server", self.grpc).await;
+        let closing = async {
+            connections.outbox.stop().await;
+            connections.snapshots.stop().await;
+            // The store has answered all remaining proposals.
+            requests.stop().await;
+        };
+        if timeout(CONNECTIONS_LIMIT, closing).await.is_err() {
+            tracing::info!("connections to other nodes were aborted at shutdown");
+        }
+        background.stop().await;
+        timestamps.stopped().await;
+        let stop_pools = move || [pool, query_pool].iter().for_each(|pool| pool.stop());
+        if let Err(error) = tokio::task::spawn_blocking(stop_pools).await {
+            tracing::error!(%error, "stopping the read pool panicked");
+        }
+        opened.close().await;
+    }
+}
+
+/// Waits for a task, and clears it so that it is not polled again.
+async fn ended<T>(task: &mut Option<JoinHandle<T>>) -> Result<T, JoinError> {
+    let ended = match task {
+        Some(running) => running.await,
+        None => std::future::pending().await,
+    };
+    *task = None;
+    ended
+}
+
+/// Waits for a cancelled task, and aborts it if it takes too long.
+async fn finish<T>(what: &str, task: Option<JoinHandle<T>>) {
+    let Some(mut task) = task else { return };
+    if timeout(CONNECTIONS_LIMIT, &mut task).await.is_err() {
+        tracing::info!(task = what, "a task was aborted at shutdown");
+        task.abort();
+        // What the task owns is dropped only when it has really ended.
+        let _ = task.await;
+    }
+}
