@@ -1,5 +1,6 @@
 //! The gateway's settings and their defaults.
 
+use rangedb_etcd::api::PortSettings;
 use rangedb_service::MemoryLimit;
 use rangedb_service::http::AllowedHosts;
 use rangedb_service::logging::LogSettings;
@@ -246,6 +247,25 @@ impl Settings {
         self.http_hosts()?;
         self.check_etcd()?;
         self.memory_limit().map(|_| ())
+    }
+
+    /// `None` without `etcd_listen`.
+    pub(crate) fn etcd_port(&self) -> Option<PortSettings> {
+        Some(PortSettings {
+            listen: self.etcd_listen.clone()?,
+            advertise: self.etcd_advertise.clone(),
+            prefix: self.etcd_store.clone().into(),
+            create_store: self.etcd_create_store == Some(true),
+            version: self.etcd_version.clone(),
+            limits: rangedb_etcd::Limits {
+                operations_max: self.etcd_txn_operations_max,
+                request_bytes_max: self.etcd_request_bytes_max.as_usize(),
+            },
+            gateway_advertise: self.advertise.clone(),
+            has_certificates: self.certs_dir.is_some(),
+            insecure: self.insecure,
+            request_timeout: self.request_timeout.get(),
+        })
     }
 
     fn check_etcd(&self) -> Result<(), InvalidSetting> {

@@ -1,6 +1,8 @@
 //! Why a call failed. Clients recognise an error by its code and its whole text, so both are etcd's where it has one.
 
 use crate::keys::LeaseId;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::calls::CallMemoryExhausted;
 use rangedb_types::Timestamp;
 use tonic::{Code, Status};
@@ -83,7 +85,6 @@ impl Error {
         Self::Other { code, message: format!("rangedb: {message}") }
     }
 
-    #[must_use]
     pub const fn code(&self) -> Code {
         match self {
             Self::EmptyKey
@@ -128,5 +129,39 @@ impl From<CallMemoryExhausted> for Error {
         }
         let advice = "by the gateway's memory_limit; ask for fewer keys at a time";
         Self::other(Code::ResourceExhausted, format_args!("{exhausted}, {advice}"))
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        let code = match failure {
+            Failure::NotAuthenticated { reason: Reason::Missing, .. } => return Self::UserEmpty,
+            Failure::NotAuthenticated { .. } => return Self::InvalidToken,
+            Failure::PermissionDenied { .. } => return Self::PermissionDenied,
+            Failure::QuotaExceeded { .. } | Failure::Overloaded | Failure::WatchTooSlow => {
+                return Self::TooManyRequests;
+            }
+            Failure::StorageFull { .. } | Failure::KeyspaceFull { .. } => return Self::NoSpace,
+            Failure::PlacementUnavailable { .. } => return Self::NoLeader,
+            Failure::VersionTooOld { oldest } => return Self::VersionTooOld { oldest },
+            Failure::RangeUnavailable { .. }
+            | Failure::OutcomeUnknown { .. }
+            | Failure::TransactionOutcomeUnknown { .. } => return Self::Timeout,
+            Failure::WriteConflict { .. }
+            | Failure::KeyLocked { .. }
+            | Failure::Aborted
+            | Failure::Deadlock { .. }
+            | Failure::TransactionTooOld
+            | Failure::SeveralRanges => return Self::Conflict,
+            Failure::Invalid { .. } | Failure::SystemKey(_) => Code::InvalidArgument,
+            Failure::NotFound(_) => Code::NotFound,
+            Failure::NotAvailable { .. } | Failure::ReadOnly { .. } => Code::FailedPrecondition,
+            Failure::ChangeRefused { code, .. } => code,
+            Failure::TooLarge { .. } => Code::ResourceExhausted,
+            Failure::PrefixClosed { .. } => Code::Unavailable,
+            Failure::Corrupt { .. } => Code::DataLoss,
+            _ => Code::Internal,
+        };
+        Self::other(code, failure)
     }
 }

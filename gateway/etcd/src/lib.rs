@@ -1,15 +1,19 @@
 //! etcd's v3 API on the transactions, versions and watches of RangeDB (`docs/etcd.md`).
 //!
-//! Owns: the messages, the records of a store, and the meaning of every call. Must not know: the gateway, which it
-//! reaches through [`Backend`] and [`Caller`]; connections. Invariant: every write is a transaction that commits
-//! at a revision of its own.
+//! * [`api`] is the port. It reaches the gateway's logins and admission through [`api::AccessControl`].
+//! * [`wire`] has the messages, and [`encoding`] their forms in gRPC and JSON.
+//! * `kv`, `lease`, `watch` and `concurrency` give the calls their meaning, as methods of [`Store`].
+//! * `keys`, `records` and `revision` define what a store keeps in native keys.
+//! * `backend` reads, commits and watches those keys through the gateway's core.
+//! * [`stores`] creates and removes stores.
 //!
-//! The calls are methods of [`Store`].
+//! Invariant: every write is a transaction that commits at a revision of its own.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 pub mod api;
 mod backend;
 mod call;
-pub mod cluster;
 mod concurrency;
 mod counts;
 pub mod encoding;

@@ -1,6 +1,6 @@
 //! One store, as a gateway serves it.
 //!
-//! Owns: what all services share: the backend, the numbering of revisions, headers, and the repetition of attempts
+//! It has what all services share: the backend, the numbering of revisions, headers, and the repetition of attempts
 //! after conflicts. The services add their calls to [`Store`] in their own modules.
 
 use crate::backend::{Backend, Record};
@@ -57,7 +57,6 @@ pub struct Store {
 
 impl Store {
     /// Reads nothing: the store need not exist yet. Until it does, calls fail with `NoStore`.
-    #[must_use]
     pub fn new(backend: Arc<dyn Backend>, prefix: Bytes, limits: Limits) -> Self {
         Self {
             backend,
@@ -72,7 +71,6 @@ impl Store {
         }
     }
 
-    #[must_use]
     pub const fn keys(&self) -> &Keys {
         &self.keys
     }
@@ -83,7 +81,6 @@ impl Store {
         self.member_id.store(member_id, Ordering::Relaxed);
     }
 
-    #[must_use]
     pub fn header(&self, revision: i64) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.cluster_id.load(Ordering::Relaxed),
@@ -94,9 +91,6 @@ impl Store {
     }
 
     /// Reads the latest metadata.
-    ///
-    /// # Errors
-    /// `NoStore`, and those of the read.
     pub async fn metadata(&self, call: &Call) -> Result<Metadata, Error> {
         let id = self.backend.store_id()?;
         let record = self.record(call, self.keys.metadata(), Timestamp::ZERO).await?;
@@ -106,9 +100,6 @@ impl Store {
     }
 
     /// Checks that the store serves, and returns its numbering of revisions. Only the first call reads it.
-    ///
-    /// # Errors
-    /// As [`Self::metadata`].
     pub async fn revisions(&self, call: &Call) -> Result<Revisions, Error> {
         let known = *self.revisions.read();
         let id = self.backend.store_id()?;
@@ -119,9 +110,6 @@ impl Store {
     }
 
     /// The revision of a new timestamp: acknowledged writes are at or below it, and later ones above.
-    ///
-    /// # Errors
-    /// `NoLeader`, and those of [`Self::revisions`].
     pub async fn present_revision(&self, call: &Call) -> Result<i64, Error> {
         let revisions = self.revisions(call).await?;
         Ok(revisions.revision(self.backend.timestamp(call).await?))

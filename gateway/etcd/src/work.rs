@@ -65,7 +65,7 @@ impl Default for Computations {
 
 impl Computations {
     /// Runs `work` of about so many steps. If they are many, another thread takes over the other tasks of this one.
-    /// Unlike with `spawn_blocking`, the work can borrow from its call, and cannot outlast the call's reservations.
+    /// Unlike with `blocking`, the work can borrow from its call, and cannot outlast the call's reservations.
     pub async fn run<T>(&self, steps: usize, work: impl FnOnce() -> T) -> T {
         if steps <= INLINE_STEPS_MAX {
             return work();
@@ -90,8 +90,9 @@ impl Computations {
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "the work borrows from its call")]
 fn run_in_place<T>(work: impl FnOnce() -> T) -> T {
-    // Only tests have a runtime that cannot hand its tasks over.
+    // Only tests and simulations have a runtime that cannot hand its tasks over.
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::CurrentThread => work(),
         _ => block_in_place(work),

@@ -1,8 +1,5 @@
 //! What every call passes before its service, over gRPC and HTTP: its caller is recognised, it gets a place and
 //! memory, and its trace begins.
-//!
-//! Owns: that order, which calls need no identity, and how many calls a caller may have open. Must not know:
-//! permissions, and what is called.
 
 use crate::auth::{AuditEvent, Auth, Caller, Outcome};
 use axum::body::{Body, to_bytes};
@@ -41,12 +38,9 @@ pub struct Interface {
     pub protocol: Protocol,
     /// Paths of calls that need no identity.
     pub open_paths: &'static [&'static str],
-    /// Converts the status of a refused call into its response.
-    pub refuse: fn(Status) -> Response,
 }
 
 impl Entrance {
-    #[must_use]
     pub fn new(auth: Arc<Auth>, limits: CallLimits) -> Self {
         let all = limits.memory.calls_max();
         let anonymous = all / ANONYMOUS_DIVISOR;
@@ -59,7 +53,6 @@ impl Entrance {
     }
 
     /// The same entrance, with its memory and its places, for a port whose client streams have these paths.
-    #[must_use]
     pub fn with_streams(&self, streams: &'static [&'static str]) -> Self {
         Self { limits: CallLimits { streams, ..self.limits.clone() }, ..self.clone() }
     }
@@ -68,31 +61,25 @@ impl Entrance {
     /// response is sent or dropped.
     pub async fn serve<F: Future<Output = Response>>(
         &self,
-        interface: &Interface,
+        interface: Interface,
         mut request: Request,
         held: impl Send + Unpin + 'static,
         service: impl FnOnce(Request) -> F,
-    ) -> Response {
+    ) -> Result<Response, Status> {
         let is_open = interface.open_paths.contains(&request.uri().path());
         let admitted = if is_open {
             Box::pin(self.admit_anonymous(&mut request)).await
         } else {
             self.admit_identified(&mut request)
         };
-        let (origin, place) = match admitted {
-            Ok(admitted) => admitted,
-            Err(failure) => return (interface.refuse)(failure.into()),
-        };
-        let call = match self.limits.begin(&mut request, interface.protocol) {
-            Ok(call) => call,
-            Err(refusal) => return (interface.refuse)(refusal),
-        };
+        let (origin, place) = admitted?;
+        let call = self.limits.begin(&mut request, interface.protocol)?;
         // Only known callers can have their calls traced.
         let mut response = CallAccount::default()
             .scope(origin.scope(traces::serve_call(request, !is_open, service)))
             .await;
         call.finish(&mut response, (place, held));
-        response
+        Ok(response)
     }
 
     /// Receives the whole request first: an outsider must not hold memory by a request that never ends.

@@ -1,20 +1,88 @@
-//! The permissions of a client of the etcd port: those of its roles for the native keys.
+//! Gives the etcd port (`gateway/etcd`) the admission and the logins of this gateway. Its clients have the permissions
+//! of their roles for the native keys.
 
-use crate::auth::Caller;
+use super::grpc::AuthService;
+use super::rest::{self, HttpCalls};
+use super::{Entrance, Interface};
+use crate::auth::{AuditEvent, Auth, Caller, Outcome};
+use axum::Router;
+use axum::extract::Request;
+use axum::http::{Extensions, HeaderMap};
+use axum::response::Response;
+use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use rangedb_auth::{Action, End};
-use rangedb_etcd::cluster::errors::to_error;
-use rangedb_etcd::encoding::Method;
-use rangedb_etcd::{Access, Call, Error, KeySpan};
+use rangedb_etcd::api::{AccessControl, Client, Handler, STREAMS};
+use rangedb_etcd::{Access, Error, KeySpan};
 use rangedb_gateway_core::errors::Failure;
+use rangedb_proto::v1::auth_server::Auth as _;
+use rangedb_proto::v1::{LoginRequest, LoginResponse};
+use rangedb_service::calls::Protocol;
 use std::sync::Arc;
-use tokio::time::Instant;
+use tonic::Status;
 
-/// The context of a call of a recognised client.
-#[must_use]
-pub fn new_call(caller: Caller, method: Method, deadline: Instant) -> Call {
-    let caller = EtcdCaller(RwLock::new(caller.of_etcd_port().in_call(method.audited_name())));
-    Call::new(Some(Arc::new(caller)), deadline)
+pub struct EtcdAccess {
+    entrance: Entrance,
+    auth: Arc<Auth>,
+    logins: Arc<AuthService>,
+    calls: HttpCalls,
+    cors_origins: Vec<String>,
+}
+
+impl EtcdAccess {
+    pub fn new(
+        auth: Arc<Auth>,
+        logins: Arc<AuthService>,
+        calls: HttpCalls,
+        cors_origins: Vec<String>,
+    ) -> Self {
+        Self { entrance: calls.entrance.with_streams(&STREAMS), auth, logins, calls, cors_origins }
+    }
+}
+
+impl AccessControl for EtcdAccess {
+    fn admit<'a>(
+        &'a self,
+        protocol: Protocol,
+        open_paths: &'static [&'static str],
+        request: Request,
+        handler: Handler<'a>,
+    ) -> BoxFuture<'a, Result<Response, Status>> {
+        Box::pin(self.entrance.serve(Interface { protocol, open_paths }, request, (), handler))
+    }
+
+    fn client(&self, request: &Extensions, call: &'static str) -> Option<Arc<dyn Client>> {
+        let caller = request.get::<Caller>()?.clone().of_etcd_port().in_call(call);
+        Some(Arc::new(EtcdCaller(RwLock::new(caller))))
+    }
+
+    fn requires_login(&self) -> bool {
+        self.auth.records.is_some()
+    }
+
+    fn log_in(
+        &self,
+        request: tonic::Request<LoginRequest>,
+    ) -> BoxFuture<'_, Result<tonic::Response<LoginResponse>, Status>> {
+        self.logins.login(request)
+    }
+
+    fn log_in_with_api_key(&self, name: &str, headers: &HeaderMap) -> Result<(), Failure> {
+        let (audit, call) = (&self.auth.audit, "Login");
+        let caller = Caller::recognise(&self.auth, headers, None).inspect_err(|failure| {
+            if matches!(failure, Failure::NotAuthenticated { .. }) {
+                let why = failure.to_string();
+                audit.record(AuditEvent::new(name, call, Outcome::LoginRefused, &why));
+            }
+        })?;
+        audit.record(caller.event(call, Outcome::LoggedIn, ""));
+        Ok(())
+    }
+
+    fn protect(&self, routes: Router, is_loopback: bool) -> Router {
+        let routes = rest::protect(routes, &self.calls, is_loopback);
+        rest::allow_origins(routes, self.cors_origins.clone())
+    }
 }
 
 const fn to_action(access: Access) -> Action {
@@ -29,13 +97,28 @@ struct EtcdCaller(RwLock<Caller>);
 impl EtcdCaller {
     fn refuse(&self, failure: Failure) -> Error {
         self.0.read().record_refusal(&failure);
-        to_error(failure)
+        Error::from(failure)
+    }
+}
+
+impl Client for EtcdCaller {
+    fn charge(&self, units: u32) -> Result<(), Failure> {
+        self.0.read().charge(units)
+    }
+
+    fn record_change(
+        &self,
+        call: &'static str,
+        target: String,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
+        let caller = self.0.read().clone();
+        Box::pin(async move { caller.record_change(call, &target).await })
     }
 }
 
 impl rangedb_etcd::Caller for EtcdCaller {
     fn renew(&self) -> Result<(), Error> {
-        self.0.write().renew().map_err(to_error)
+        self.0.write().renew().map_err(Error::from)
     }
 
     fn may(&self, access: Access, span: &KeySpan) -> Result<(), Error> {
@@ -56,6 +139,10 @@ impl rangedb_etcd::Caller for EtcdCaller {
     fn may_some(&self, access: Access, span: &KeySpan) -> Result<(), Error> {
         let (action, key) = (to_action(access), span.start.clone());
         let allowed = self.0.read().session().permissions().allows_some(action, &key, &span.end);
-        if allowed { Ok(()) } else { Err(self.refuse(Failure::PermissionDenied { action, key })) }
+        if allowed {
+            Ok(())
+        } else {
+            Err(self.refuse(Failure::PermissionDenied { action: action.name(), key }))
+        }
     }
 }

@@ -1,11 +1,9 @@
 //! Passes the encoded requests of a call to the store, and encodes its responses.
 //!
-//! Owns: what each call gets besides its meaning: deadline, rate limit, memory for decoding and encoding, metrics, and
-//! its end when the gateway stops. Must not know: the transport. The store checks permissions, because they depend on
-//! what it reads.
+//! Each call gets its deadline, rate limit, metrics and the memory for decoding and encoding here, and ends when the
+//! gateway stops. The store checks permissions, because they depend on what it reads.
 
-use super::Port;
-use crate::cluster::{new_call, to_error};
+use super::{Client, Port};
 use crate::encoding::{Chunks, Method, framed};
 use crate::{Access, Call, Error, StreamOptions, wire};
 use axum::http::Extensions;
@@ -13,13 +11,13 @@ use axum::http::request::Parts;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message;
-use rangedb_gateway::auth::Caller;
 use rangedb_gateway_core::admission::{deadline, request_units};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_service::calls::{
     CALL_BYTES, CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
     ResponseReservation,
 };
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -78,22 +76,22 @@ impl Port {
     }
 
     async fn answer(&self, exchange: &Exchange, requests: Chunks) -> Result<Answer, Error> {
-        let (method, store) = (exchange.method, &self.parts.store);
+        let (method, store) = (exchange.method, &self.store);
         let writes = method.writes();
-        let deadline =
-            deadline::for_call(&exchange.metadata, self.request_timeout).map_err(to_error)?;
+        let deadline = deadline::for_call(&exchange.metadata, self.settings.request_timeout)?;
         let (request, requests) = if method.streams_requests() {
             (Bytes::new(), Some(requests))
         } else {
             (only_request(requests).await?, None)
         };
-        let Some(caller) = exchange.extensions.get::<Caller>() else {
+        let Some(caller) = &self.parts.access.client(&exchange.extensions, method.audited_name())
+        else {
             return Box::pin(self.answer_anonymous(exchange, request)).await;
         };
         if method != Method::Txn {
-            caller.charge(request_units(1, request.len(), writes)).map_err(to_error)?;
+            caller.charge(request_units(1, request.len(), writes))?;
         }
-        let call = &new_call(caller.clone(), method, deadline);
+        let call = &Call::new(Some(caller.clone()), deadline);
         if method.streams_responses() {
             return self.begin_stream(exchange, (caller, call), request, requests);
         }
@@ -125,62 +123,31 @@ impl Port {
         call: &Call,
         request: Bytes,
     ) -> Result<Answer, Error> {
-        let (store, writes) = (&self.parts.store, method.writes());
+        let (store, writes) = (&self.store, method.writes());
+        macro_rules! answer {
+            ($response:expr) => {
+                self.encode(writes, $response, Some(call)).await
+            };
+        }
         match method {
-            Method::LeaseGrant => {
-                self.encode(writes, store.lease_grant(call, decode(request)?).await?, Some(call))
-                    .await
-            }
-            Method::LeaseRevoke => {
-                self.encode(writes, store.lease_revoke(call, decode(request)?).await?, Some(call))
-                    .await
-            }
+            Method::LeaseGrant => answer!(store.lease_grant(call, decode(request)?).await?),
+            Method::LeaseRevoke => answer!(store.lease_revoke(call, decode(request)?).await?),
             Method::LeaseTimeToLive => {
-                self.encode(
-                    writes,
-                    store.lease_time_to_live(call, decode(request)?).await?,
-                    Some(call),
-                )
-                .await
+                answer!(store.lease_time_to_live(call, decode(request)?).await?)
             }
-            Method::LeaseLeases => {
-                self.encode(writes, store.lease_leases(call, decode(request)?).await?, Some(call))
-                    .await
-            }
-            Method::Lock => {
-                self.encode(
-                    writes,
-                    self.until_stop(store.lock(call, decode(request)?)).await?,
-                    Some(call),
-                )
-                .await
-            }
-            Method::Unlock => {
-                self.encode(writes, store.unlock(call, decode(request)?).await?, Some(call)).await
-            }
+            Method::LeaseLeases => answer!(store.lease_leases(call, decode(request)?).await?),
+            Method::Lock => answer!(self.until_stop(store.lock(call, decode(request)?)).await?),
+            Method::Unlock => answer!(store.unlock(call, decode(request)?).await?),
             Method::Campaign => {
-                self.encode(
-                    writes,
-                    self.until_stop(store.campaign(call, decode(request)?)).await?,
-                    Some(call),
-                )
-                .await
+                answer!(self.until_stop(store.campaign(call, decode(request)?)).await?)
             }
-            Method::Proclaim => {
-                self.encode(writes, store.proclaim(call, decode(request)?).await?, Some(call)).await
-            }
-            Method::Leader => {
-                self.encode(writes, store.leader(call, decode(request)?).await?, Some(call)).await
-            }
-            Method::Resign => {
-                self.encode(writes, store.resign(call, decode(request)?).await?, Some(call)).await
-            }
-            Method::Status => self.encode(writes, self.status(call).await?, Some(call)).await,
-            Method::Alarm => self.encode(writes, self.alarm(decode(request)?)?, Some(call)).await,
-            Method::Defragment => {
-                self.encode(writes, wire::DefragmentResponse { header: None }, Some(call)).await
-            }
-            Method::AuthStatus => self.encode(writes, self.auth_status(), Some(call)).await,
+            Method::Proclaim => answer!(store.proclaim(call, decode(request)?).await?),
+            Method::Leader => answer!(store.leader(call, decode(request)?).await?),
+            Method::Resign => answer!(store.resign(call, decode(request)?).await?),
+            Method::Status => answer!(self.status(call).await?),
+            Method::Alarm => answer!(self.alarm(decode(request)?)?),
+            Method::Defragment => answer!(wire::DefragmentResponse { header: None }),
+            Method::AuthStatus => answer!(self.auth_status()),
             _ => Err(Error::other(Code::Internal, "the call has reached the wrong handler")),
         }
     }
@@ -188,19 +155,19 @@ impl Port {
     /// A compaction takes the history away from all users of the store, so it is audited like a change of the cluster.
     async fn compact(
         &self,
-        caller: &Caller,
+        caller: &Arc<dyn Client>,
         call: &Call,
         request: wire::CompactionRequest,
     ) -> Result<Answer, Error> {
-        let store = &self.parts.store;
+        let store = &self.store;
         call.may_some(Access::Write, &store.keys().all_keys())?;
         let target =
             format!("{} revision {}", store.keys().prefix().escape_ascii(), request.revision);
-        caller.record_change(Method::Compact.audited_name(), &target).await.map_err(to_error)?;
+        caller.record_change(Method::Compact.audited_name(), target).await?;
         self.encode(true, store.compact(call, request).await?, Some(call)).await
     }
 
-    /// The calls for which the entrance recognises no caller.
+    /// The calls that need no identity.
     async fn answer_anonymous(&self, exchange: &Exchange, request: Bytes) -> Result<Answer, Error> {
         let (method, writes) = (exchange.method, false);
         match method {
@@ -217,11 +184,11 @@ impl Port {
     fn begin_stream(
         &self,
         exchange: &Exchange,
-        (caller, call): (&Caller, &Call),
+        (caller, call): (&Arc<dyn Client>, &Call),
         request: Bytes,
         requests: Option<Chunks>,
     ) -> Result<Answer, Error> {
-        let (store, memory) = (&self.parts.store, ResponseReservation::of_stream());
+        let (store, memory) = (&self.store, ResponseReservation::of_stream());
         let options =
             StreamOptions { requires_leader: exchange.requires_leader(), memory: memory.clone() };
         let (failed, failure) = mpsc::channel(1);
@@ -241,17 +208,17 @@ impl Port {
             }
             (_, None) => encode_all(store.observe(call, decode(request)?, options)),
         };
-        Ok(Answer::Many(until_failure(frames, failure, self.stop.clone()), memory))
+        Ok(Answer::Many(until_failure(frames, failure, self.parts.calls.cancel.clone()), memory))
     }
 
     /// Charges the operations that can be executed, and reserves the memory of all. Also returns whether it may write.
     async fn decode_txn(
         &self,
-        caller: &Caller,
+        caller: &Arc<dyn Client>,
         request: Bytes,
     ) -> Result<(wire::TxnRequest, bool, CallReservation), Error> {
         let (bytes, mut memory) = (request.len(), CallReservation::default());
-        let (computations, steps) = (&self.parts.store.computations, bytes / REQUEST_STEP_BYTES);
+        let (computations, steps) = (&self.store.computations, bytes / REQUEST_STEP_BYTES);
         if bytes > UNCOUNTED_BYTES_MAX {
             let count = || self.schema.request(Method::Txn).count_nested(&request);
             let elements = computations.run(steps, count).await;
@@ -260,7 +227,7 @@ impl Port {
         let decode_and_charge = || {
             let txn: wire::TxnRequest = decode(request)?;
             let writes = may_write(&txn);
-            caller.charge(request_units(operations(&txn), bytes, writes)).map_err(to_error)?;
+            caller.charge(request_units(operations(&txn), bytes, writes))?;
             Ok((txn, writes, memory))
         };
         computations.run(steps, decode_and_charge).await
@@ -270,7 +237,7 @@ impl Port {
         &self,
         wait: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        self.stop.run_until_cancelled(wait).await.unwrap_or(Err(Error::Stopped))
+        self.parts.calls.cancel.run_until_cancelled(wait).await.unwrap_or(Err(Error::Stopped))
     }
 
     /// `call` has the memory of what the response contains.
@@ -291,8 +258,7 @@ impl Port {
         response: impl Message,
         call: Option<&Call>,
     ) -> Result<Answer, Error> {
-        let (computations, held) =
-            (&self.parts.store.computations, call.map_or(0, Call::held_bytes));
+        let (computations, held) = (&self.store.computations, call.map_or(0, Call::held_bytes));
         let steps = steps + (held / RESPONSE_STEP_BYTES) as usize;
         let length = computations.run(steps, || response.encoded_len()).await;
         let reserved = self.reserve_copy(writes, length, held).await?;
@@ -317,7 +283,7 @@ impl Port {
 
     /// Reserves memory besides `held`. `None` for an amount that every call may use.
     async fn reserve(&self, bytes: u64, held: u64) -> Result<Option<CallReservation>, Error> {
-        let (memory, mut reserved) = (&self.parts.memory, CallReservation::default());
+        let (memory, mut reserved) = (&self.parts.dispatcher.memory, CallReservation::default());
         if bytes <= CALL_BYTES {
             return Ok(None);
         }
@@ -367,7 +333,7 @@ fn encode_all<T: Message + 'static>(responses: BoxStream<'static, Result<T, Erro
 /// The requests of a stream from the client.
 struct StreamedRequests {
     requests: Chunks,
-    caller: Caller,
+    caller: Arc<dyn Client>,
     /// The cost of each request.
     units: u32,
     memory: Option<RequestReservation>,

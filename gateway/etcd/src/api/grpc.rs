@@ -1,4 +1,4 @@
-//! etcd's calls over gRPC. Owns: headers and trailers. Must not know: the messages.
+//! etcd's calls over gRPC: headers and trailers.
 
 use super::calls::{Answer, Exchange};
 use super::{Port, chunks_of};
@@ -9,10 +9,11 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::stream::{self, StreamExt as _};
 use http_body::Frame;
 use http_body_util::StreamBody;
-use rangedb_service::calls::ResponseReservation;
+use rangedb_service::calls::{Protocol, ResponseReservation};
 use std::convert::Infallible;
 use std::sync::Arc;
 use tonic::codegen::Service as _;
@@ -21,7 +22,7 @@ use tonic::{Code, Status};
 const HEALTH: &str = "/grpc.health.v1.Health/";
 
 /// Calls that need no identity. Clients ask for the members before they log in.
-pub static OPEN_PATHS: [&str; 4] = [
+static OPEN_PATHS: [&str; 4] = [
     "/etcdserverpb.Auth/Authenticate",
     "/etcdserverpb.Cluster/MemberList",
     "/grpc.health.v1.Health/Check",
@@ -32,8 +33,9 @@ pub static OPEN_PATHS: [&str; 4] = [
 pub static STREAMS: [&str; 2] = ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"];
 
 pub async fn serve(port: Arc<Port>, request: Request) -> Response {
-    let served = port.admit(&port.grpc, request, |request| call(&port, request)).await;
-    served.unwrap_or_else(refuse)
+    let protocol = Protocol::Grpc { message_bytes_max: port.message_bytes_max };
+    let handler = Box::new(|request| call(&port, request).boxed());
+    port.admit(protocol, &OPEN_PATHS, request, handler).await.unwrap_or_else(refuse)
 }
 
 async fn call(port: &Arc<Port>, request: Request) -> Response {

@@ -1,10 +1,9 @@
 //! etcd's routes over HTTP: `POST /v3/…` with JSON, the version, and health.
 //!
-//! Owns: statuses, and the forms of errors and streams. Must not know: the messages. The whole body is received before
-//! a call begins, so the requests of a stream are those in its body.
+//! The whole body is received before a call begins, so the requests of a stream are those in its body.
 
 use super::calls::{Answer, Exchange, REQUEST_STEP_BYTES};
-use super::{Port, chunks_of, refuse};
+use super::{Port, chunks_of};
 use crate::encoding::{Chunks, Method, PREFIX_BYTES, read_body, refusal};
 use crate::{Call, Error};
 use axum::body::Body;
@@ -12,9 +11,10 @@ use axum::extract::{Request, State};
 use axum::http::{Method as HttpMethod, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
-use rangedb_gateway::api::Interface;
 use rangedb_service::calls::{CallReservation, Protocol, ResponseReservation};
+use rangedb_types::invariant;
 use serde_json::json;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,16 +24,13 @@ use tonic::Code;
 /// Writing the JSON of so many bytes of a response counts as one step of a computation.
 const TEXT_STEP_BYTES: usize = 32;
 
-static JSON: Interface = Interface {
-    protocol: Protocol::Http,
-    open_paths: &[
-        "/v3/auth/authenticate",
-        "/v3/cluster/member/list",
-        "/v3beta/auth/authenticate",
-        "/v3beta/cluster/member/list",
-    ],
-    refuse,
-};
+/// Calls that need no identity.
+static OPEN_PATHS: [&str; 4] = [
+    "/v3/auth/authenticate",
+    "/v3/cluster/member/list",
+    "/v3beta/auth/authenticate",
+    "/v3beta/cluster/member/list",
+];
 
 pub async fn serve(State(port): State<Arc<Port>>, request: Request) -> Response {
     let path = request.uri().path();
@@ -46,20 +43,20 @@ pub async fn serve(State(port): State<Arc<Port>>, request: Request) -> Response 
         let allow = [(header::ALLOW, "POST")];
         return (StatusCode::METHOD_NOT_ALLOWED, allow, fail(&error)).into_response();
     }
-    let shared = &port;
-    let service = |request| async move {
-        call(shared, method, request).await.unwrap_or_else(|error| fail_call(method, &error))
+    let or_failure = move |answer: Result<Response, Error>| {
+        answer.unwrap_or_else(|error| fail_call(method, &error))
     };
-    port.admit(&JSON, request, service).await.unwrap_or_else(|error| fail_call(method, &error))
+    let handler = Box::new(|request| call(&port, method, request).map(or_failure).boxed());
+    or_failure(port.admit(Protocol::Http, &OPEN_PATHS, request, handler).await)
 }
 
 /// Like the health checks of the gateway, these need no identity and no memory.
 async fn serve_other(port: &Port, path: &str) -> Response {
     match path {
         "/version" => {
-            let (release, _) = port.version.rsplit_once('.').unwrap_or_default();
+            let (release, _) = port.settings.version.rsplit_once('.').unwrap_or_default();
             let versions =
-                json!({"etcdserver": port.version, "etcdcluster": format!("{release}.0")});
+                json!({"etcdserver": port.settings.version, "etcdcluster": format!("{release}.0")});
             respond(StatusCode::OK, versions.to_string())
         }
         "/health" | "/readyz" => {
@@ -81,8 +78,8 @@ async fn check_health(port: &Port) -> Result<(), String> {
     if let Some(reason) = port.parts.health.reason() {
         return Err(reason);
     }
-    let call = Call::new(None, Instant::now() + port.request_timeout);
-    port.parts.store.revisions(&call).await.map(drop).map_err(|error| error.to_string())
+    let call = Call::new(None, Instant::now() + port.settings.request_timeout);
+    port.store.revisions(&call).await.map(drop).map_err(|error| error.to_string())
 }
 
 async fn call(port: &Arc<Port>, method: Method, request: Request) -> Result<Response, Error> {
@@ -90,8 +87,7 @@ async fn call(port: &Arc<Port>, method: Method, request: Request) -> Result<Resp
     // base64 takes a third more.
     let body = read_body(chunks_of(body), port.message_bytes_max / 3 * 4).await?;
     let (shape, steps) = (port.schema.request(method), body.len() / REQUEST_STEP_BYTES);
-    let mut requests =
-        port.parts.store.computations.run(steps, move || shape.read_json(&body)).await?;
+    let mut requests = port.store.computations.run(steps, move || shape.read_json(&body)).await?;
     if requests.is_empty() && method != Method::LeaseKeepAlive {
         requests.push(Bytes::new());
     }
@@ -141,7 +137,7 @@ async fn to_text(
     let (shape, encoded) = (port.schema.response(method), &frame[PREFIX_BYTES..]);
     let (before, after) =
         if method.streams_responses() { ("{\"result\":", "}\n") } else { ("", "") };
-    let (computations, steps) = (&port.parts.store.computations, frame.len() / TEXT_STEP_BYTES);
+    let (computations, steps) = (&port.store.computations, frame.len() / TEXT_STEP_BYTES);
     let length =
         before.len() + computations.run(steps, || shape.json_bytes(encoded)).await + after.len();
     let reserved = port.reserve_copy(writes, length, memory.bytes()).await?;
@@ -149,6 +145,7 @@ async fn to_text(
     text.push_str(before);
     computations.run(steps, || shape.write_json(encoded, &mut text)).await;
     text.push_str(after);
+    invariant!(text.len() <= length, "a text fits into the memory that was reserved for it");
     if let Some(reserved) = reserved {
         *memory = reserved;
     }

@@ -1,16 +1,15 @@
-//! Opens and starts the etcd port of a gateway.
-//!
-//! Owns: its advertised URL, and the creation of a missing store. Must not know: how a call is served.
+//! Opens and starts the etcd port, and creates its store if that is missing.
 
-use crate::api::{EtcdParts, EtcdPort};
+use super::members::Members;
+use super::{EtcdParts, EtcdPort};
+use crate::backend::NativeBackend;
 use crate::stores::Stores;
 use crate::{Call, Limits, Store};
 use bytes::Bytes;
-use rangedb_gateway::api::rest::HttpCalls;
-use rangedb_gateway::settings::Settings;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::Tasks;
 use rangedb_host::net::Listener;
+use rangedb_proto::v1::EtcdGateway;
 use rangedb_service::grpc::{self, ProcessKind, Security};
 use rangedb_service::net::bind_for;
 use rangedb_service::server::PortsError;
@@ -25,82 +24,73 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(5);
 
+/// The gateway's settings that begin with `etcd_`, and those others that concern the port.
+#[derive(Clone, Debug, Default)]
+pub struct PortSettings {
+    pub listen: String,
+    pub advertise: Option<String>,
+    pub prefix: Bytes,
+    pub create_store: bool,
+    pub version: String,
+    pub limits: Limits,
+    pub gateway_advertise: Option<String>,
+    pub has_certificates: bool,
+    pub insecure: bool,
+    pub request_timeout: Duration,
+}
+
 /// The etcd port before it serves.
 pub struct EtcdListener {
     listener: Listener,
     pub address: SocketAddr,
     /// What clients are told to connect to.
     pub url: String,
-    pub prefix: Bytes,
-    pub limits: Limits,
+    pub settings: PortSettings,
     /// Not ready until a store that this gateway creates serves, or its creation is refused.
     pub creation: Health,
 }
 
 impl EtcdListener {
-    /// `None` without `etcd_listen`.
-    pub fn open(settings: &Settings) -> Result<Option<Self>, PortsError> {
-        let Some(listen) = &settings.etcd_listen else { return Ok(None) };
-        let listener = bind_for(listen, "--etcd-listen")?;
+    pub fn open(settings: PortSettings) -> Result<Self, PortsError> {
+        let listener = bind_for(&settings.listen, "--etcd-listen")?;
         let address = listener.local_addr()?;
-        if settings.certs_dir.is_none() {
+        if !settings.has_certificates {
             security::open(None, settings.insecure, ProcessKind::Gateway, &[address])?;
         }
         let creation = Health::new();
-        creation.set_ready(settings.etcd_create_store != Some(true));
-        Ok(Some(Self {
-            listener,
-            address,
-            url: advertised_url(settings, address),
-            prefix: Bytes::from(settings.etcd_store.clone()),
-            limits: Limits {
-                operations_max: settings.etcd_txn_operations_max,
-                request_bytes_max: settings.etcd_request_bytes_max.as_usize(),
-            },
-            creation,
-        }))
+        creation.set_ready(!settings.create_store);
+        Ok(Self { listener, address, url: advertised_url(&settings, address), settings, creation })
     }
 
-    /// Starts what a store needs beside its calls: the expiry of leases, and its creation.
-    pub fn start_tasks(&self, store: &Arc<Store>, stores: &Stores, tasks: &Tasks) {
-        let reaper = Arc::clone(store).reap_leases();
-        tasks.spawn(|stop| async move {
-            stop.run_until_cancelled(reaper).await;
-        });
-        if !self.creation.is_ready() {
-            let (prefix, health) = (self.prefix.clone(), self.creation.clone());
-            let creation = create_store(stores.clone(), Arc::clone(store), prefix, health);
-            tasks.spawn(|stop| async move {
-                stop.run_until_cancelled(creation).await;
-            });
+    /// Serves calls until `parts.calls` is cancelled and the open ones have ended. The expiry of leases and the creation
+    /// of the store run in `background`.
+    pub fn serve(self, parts: EtcdParts, security: Security, background: &Tasks) {
+        let Self { listener, address, url, settings, creation } = self;
+        let (dispatcher, prefix) = (&parts.dispatcher, &settings.prefix);
+        let backend = NativeBackend {
+            dispatcher: Arc::clone(dispatcher),
+            hub: Arc::clone(&parts.watches),
+            prefix: prefix.clone(),
+        };
+        let store = Arc::new(Store::new(Arc::new(backend), prefix.clone(), settings.limits));
+        background.run(Arc::clone(&store).reap_leases());
+        if settings.create_store {
+            let stores = Stores::new(Arc::clone(dispatcher));
+            background.run(create_store(stores, Arc::clone(&store), prefix.clone(), creation));
         }
-    }
-
-    /// The server counts as one of `calls`, and ends after `calls.stop` when its own have ended.
-    pub fn serve(
-        self,
-        parts: EtcdParts,
-        (settings, origins): (&Settings, Vec<String>),
-        calls: &HttpCalls,
-        security: Security,
-    ) {
-        let (address, url) = (self.address, self.url);
-        tracing::info!(%address, url, store = %settings.etcd_store, "etcd port listens");
-        let port = EtcdPort::new(parts, settings, calls, address.ip().is_loopback(), origins);
-        calls.open.spawn(grpc::serve_port(
-            Arc::new(port),
-            self.listener,
-            grpc::Port::Http,
-            security,
-            calls.stop.clone(),
-        ));
+        tracing::info!(%address, url, store = %String::from_utf8_lossy(prefix), "etcd port listens");
+        let own = EtcdGateway { address: parts.address.clone(), url };
+        let members = Members::new(Arc::clone(&dispatcher.cluster.placement), prefix.clone(), own);
+        let (calls, is_loopback) = (parts.calls.clone(), address.ip().is_loopback());
+        let port = Arc::new(EtcdPort::new(parts, settings, store, members, is_loopback));
+        calls.spawn(|stop| grpc::serve_port(port, listener, grpc::Port::Http, security, stop));
     }
 }
 
 /// Without `etcd_advertise`, a port on all addresses has the host of the gateway's own advertised address.
-fn advertised_url(settings: &Settings, listening: SocketAddr) -> String {
-    let scheme = if settings.certs_dir.is_some() { "https" } else { "http" };
-    if let Some(given) = &settings.etcd_advertise {
+fn advertised_url(settings: &PortSettings, listening: SocketAddr) -> String {
+    let scheme = if settings.has_certificates { "https" } else { "http" };
+    if let Some(given) = &settings.advertise {
         let given = given.trim_end_matches('/');
         return if given.contains("://") {
             given.to_owned()
@@ -109,9 +99,9 @@ fn advertised_url(settings: &Settings, listening: SocketAddr) -> String {
         };
     }
     let named = match listening.ip() {
-        ip if ip.is_unspecified() => settings.advertise.as_deref(),
+        ip if ip.is_unspecified() => settings.gateway_advertise.as_deref(),
         ip if ip.is_loopback() => None,
-        _ => settings.etcd_listen.as_deref(),
+        _ => Some(settings.listen.as_str()),
     };
     let host = named.and_then(|address| address.rsplit('/').next()?.rsplit_once(':'));
     let host = host.map(|(host, _)| host).filter(|host| {
@@ -164,19 +154,21 @@ async fn create_store(stores: Stores, store: Arc<Store>, prefix: Bytes, health: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn the_advertised_url_is_one_that_clients_can_reach() {
-        for (given, listening, url) in [
-            (json!({"etcd_listen": "localhost:0"}), "127.0.0.1:7", "http://127.0.0.1:7"),
-            (json!({"etcd_listen": "db1:7", "certs_dir": "c"}), "10.0.0.1:7", "https://db1:7"),
-            (json!({"advertise": "db1:8081"}), "0.0.0.0:7", "http://db1:7"),
-            (json!({"advertise": "http://[::2]:8081"}), "[::]:7", "http://[::2]:7"),
-            (json!({"etcd_advertise": "front:1"}), "0.0.0.0:7", "http://front:1"),
-            (json!({"etcd_advertise": "https://front:1/"}), "0.0.0.0:7", "https://front:1"),
+        let listen = |at: &str| PortSettings { listen: at.into(), ..Default::default() };
+        let gateway = |at: &str| PortSettings { gateway_advertise: Some(at.into()), ..listen("") };
+        let advertise = |at: &str| PortSettings { advertise: Some(at.into()), ..listen("") };
+        let secure = PortSettings { has_certificates: true, ..listen("db1:7") };
+        for (settings, listening, url) in [
+            (listen("localhost:0"), "127.0.0.1:7", "http://127.0.0.1:7"),
+            (secure, "10.0.0.1:7", "https://db1:7"),
+            (gateway("db1:8081"), "0.0.0.0:7", "http://db1:7"),
+            (gateway("http://[::2]:8081"), "[::]:7", "http://[::2]:7"),
+            (advertise("front:1"), "0.0.0.0:7", "http://front:1"),
+            (advertise("https://front:1/"), "0.0.0.0:7", "https://front:1"),
         ] {
-            let settings: Settings = serde_json::from_value(given).unwrap();
             assert_eq!(advertised_url(&settings, listening.parse().unwrap()), url);
         }
     }

@@ -1,4 +1,4 @@
-//! Authenticate and AuthStatus. Owns: how RangeDB's credentials fit into a name and a password.
+//! Authenticate and AuthStatus: how RangeDB's credentials fit into a name and a password.
 
 use super::calls::Exchange;
 use super::{Port, to_error, write_as_bearer};
@@ -6,10 +6,7 @@ use crate::Error;
 use crate::wire::{AuthStatusResponse, AuthenticateRequest, AuthenticateResponse};
 use axum::http::{HeaderMap, HeaderValue};
 use rangedb_auth::{ApiKey, TOKEN_LIFETIME_MAX};
-use rangedb_gateway::auth::{AuditEvent, Caller, Outcome};
-use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::LoginRequest;
-use rangedb_proto::v1::auth_server::Auth as _;
 
 impl Port {
     pub(super) async fn authenticate(
@@ -17,7 +14,7 @@ impl Port {
         exchange: &Exchange,
         request: AuthenticateRequest,
     ) -> Result<AuthenticateResponse, Error> {
-        if self.parts.auth.records.is_none() {
+        if !self.parts.access.requires_login() {
             return Err(Error::AuthenticationNotEnabled);
         }
         let AuthenticateRequest { name, password } = request;
@@ -29,13 +26,11 @@ impl Port {
             let login = LoginRequest { username: name, password, lifetime_seconds };
             let (metadata, extensions) = (exchange.metadata.clone(), exchange.extensions.clone());
             let login = tonic::Request::from_parts(metadata, extensions, login);
-            let response = self.parts.logins.login(login).await;
+            let response = self.parts.access.log_in(login).await;
             response.map(|response| response.into_inner().token).map_err(|it| to_error(&it))
         };
         match token {
-            Ok(token) => {
-                Ok(AuthenticateResponse { header: Some(self.parts.store.header(0)), token })
-            }
+            Ok(token) => Ok(AuthenticateResponse { header: Some(self.store.header(0)), token }),
             Err(Error::InvalidToken) => Err(Error::AuthenticationFailed),
             Err(error) => Err(error),
         }
@@ -46,23 +41,11 @@ impl Port {
         let mut headers = HeaderMap::new();
         headers.insert("token", HeaderValue::from_str(key).map_err(|_| Error::InvalidToken)?);
         write_as_bearer(&mut headers);
-        let (auth, call) = (&self.parts.auth, "Login");
-        match Caller::recognise(auth, &headers, None) {
-            Ok(caller) => {
-                auth.audit.record(caller.event(call, Outcome::LoggedIn, ""));
-                Ok(())
-            }
-            Err(failure @ Failure::NotAuthenticated { .. }) => {
-                let why = failure.to_string();
-                auth.audit.record(AuditEvent::new(name, call, Outcome::LoginRefused, &why));
-                Err(Error::InvalidToken)
-            }
-            Err(failure) => Err(crate::cluster::to_error(failure)),
-        }
+        self.parts.access.log_in_with_api_key(name, &headers).map_err(|it| to_error(&it.into()))
     }
 
     pub(super) fn auth_status(&self) -> AuthStatusResponse {
-        let (header, enabled) = (self.parts.store.header(0), self.parts.auth.records.is_some());
+        let (header, enabled) = (self.store.header(0), self.parts.access.requires_login());
         AuthStatusResponse { header: Some(header), enabled, auth_revision: 1 }
     }
 }

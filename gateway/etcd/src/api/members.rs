@@ -1,10 +1,9 @@
 //! The gateways of a store as the members of an etcd cluster: MemberList, Status and Alarm.
 //!
-//! Owns: the ids. Invariant: they are hashes, so that all gateways agree on them, also after a restart. Gateways
+//! Their ids are hashes, so that all gateways agree on them, also after a restart. Gateways
 //! that advertise the same URL are one member.
 
 use super::Port;
-use crate::cluster::to_error;
 use crate::wire::alarm_request::AlarmAction;
 use crate::wire::{AlarmRequest, AlarmResponse, Member, MemberListResponse, StatusResponse};
 use crate::{Call, Error, Store};
@@ -24,7 +23,6 @@ pub struct Members {
 }
 
 impl Members {
-    #[must_use]
     pub const fn new(placement: Arc<PlacementClient>, prefix: Bytes, own: EtcdGateway) -> Self {
         Self { placement, prefix, own, ids_set: Once::new() }
     }
@@ -67,25 +65,25 @@ fn hash(first: &[u8], second: &[u8]) -> u64 {
 
 impl Port {
     fn reported_store(&self) -> Result<Option<Arc<EtcdStore>>, Error> {
-        self.parts.auth.closed.store(&self.parts.members.prefix).map_err(to_error)
+        self.parts.dispatcher.cluster.closed.store(&self.members.prefix).map_err(Error::from)
     }
 
     pub(super) fn member_list(&self) -> Result<MemberListResponse, Error> {
-        let members = self.parts.members.list(self.reported_store()?.as_deref());
-        Ok(MemberListResponse { header: Some(self.parts.store.header(0)), members })
+        let members = self.members.list(self.reported_store()?.as_deref());
+        Ok(MemberListResponse { header: Some(self.store.header(0)), members })
     }
 
     pub(super) async fn status(&self, call: &Call) -> Result<StatusResponse, Error> {
-        let header = self.parts.store.header(self.parts.store.present_revision(call).await?);
+        let header = self.store.header(self.store.present_revision(call).await?);
         let store = self.reported_store()?.ok_or(Error::NoStore)?;
         // Never 0, as in etcd: tools divide by it.
         let size = i64::try_from(store.size_bytes.max(1)).unwrap_or(i64::MAX);
         Ok(StatusResponse {
             header: Some(header),
-            version: self.version.clone(),
+            version: self.settings.version.clone(),
             db_size: size,
             db_size_in_use: size,
-            leader: self.parts.members.list(Some(&store))[0].id,
+            leader: self.members.list(Some(&store))[0].id,
             raft_index: header.revision.unsigned_abs(),
             raft_applied_index: header.revision.unsigned_abs(),
             raft_term: header.raft_term,
@@ -99,6 +97,6 @@ impl Port {
             let advice = "a store has no alarms; `rangedb-cli admin doctor` reports problems";
             return Err(Error::other(Code::Unimplemented, advice));
         }
-        Ok(AlarmResponse { header: Some(self.parts.store.header(0)), alarms: Vec::new() })
+        Ok(AlarmResponse { header: Some(self.store.header(0)), alarms: Vec::new() })
     }
 }

@@ -1,17 +1,17 @@
-//! The port with etcd's v3 API, over gRPC and JSON (`docs/etcd.md`).
-//!
-//! Owns: which transport gets a request, and what both share: the [`Entrance`], credentials in etcd's form, and the
-//! limit of a message. Must not know: what the calls of a store do. Invariant: a call is admitted, limited, audited and
-//! counted by the same means as a native one.
+//! The port with etcd's v3 API. `listener` opens and starts it, `grpc` and `json` are its transports, and `calls`
+//! passes the requests of both to the store.
 
+mod access;
 mod calls;
 mod grpc;
 mod json;
-pub mod listener;
+mod listener;
 mod login;
 mod members;
 
-pub use members::Members;
+pub use access::{AccessControl, Client, Handler};
+pub use grpc::STREAMS;
+pub use listener::{EtcdListener, PortSettings};
 
 use crate::encoding::{Chunks, ROUTES, Schema};
 use crate::{Error, Store};
@@ -22,18 +22,15 @@ use axum::http::{HeaderMap, HeaderValue, Version, header};
 use axum::response::Response;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
-use rangedb_gateway::api::grpc::AuthService;
-use rangedb_gateway::api::rest::HttpCalls;
-use rangedb_gateway::api::{Entrance, Interface, rest};
-use rangedb_gateway::auth::Auth;
-use rangedb_gateway::settings::Settings;
-use rangedb_gateway_core::metrics::{CallSeries, Metrics};
+use members::Members;
+use rangedb_gateway_core::dispatch::Dispatcher;
+use rangedb_gateway_core::metrics::CallSeries;
+use rangedb_gateway_core::watch::Hub;
+use rangedb_host::Tasks;
 use rangedb_service::Health;
-use rangedb_service::calls::{CallMemory, Protocol};
+use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::PortService;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 use tonic::codegen::Service as _;
 use tonic::service::Routes;
 use tonic::{Code, Status};
@@ -43,18 +40,20 @@ const MESSAGE_EXTRA_BYTES: usize = 512 << 10;
 
 /// What the port uses of its gateway.
 pub struct EtcdParts {
-    pub store: Arc<Store>,
-    pub members: Members,
-    pub auth: Arc<Auth>,
-    pub logins: Arc<AuthService>,
-    pub memory: CallMemory,
+    pub access: Box<dyn AccessControl>,
+    pub dispatcher: Arc<Dispatcher>,
+    pub watches: Arc<Hub>,
+    /// The advertised address of the gateway, which is its name as a member.
+    pub address: String,
+    /// The port counts as one of these. Their cancellation ends streams, and calls that wait for a lock.
+    pub calls: Tasks,
     pub health: Health,
     /// The service of gRPC's health checks.
     pub grpc_health: Routes,
 }
 
 /// Both transports of the port.
-pub struct EtcdPort {
+struct EtcdPort {
     port: Arc<Port>,
     json: Router,
 }
@@ -62,43 +61,34 @@ pub struct EtcdPort {
 /// What the calls of both transports share.
 struct Port {
     parts: EtcdParts,
-    entrance: Entrance,
-    grpc: Interface,
+    settings: PortSettings,
+    store: Arc<Store>,
+    members: Members,
     schema: Schema,
     /// In the order of `ROUTES`.
     series: Vec<CallSeries>,
     message_bytes_max: usize,
-    request_timeout: Duration,
-    version: String,
-    /// Ends streams, and calls that wait for a lock.
-    stop: CancellationToken,
 }
 
 impl EtcdPort {
-    /// `is_loopback`: the port is on loopback only. `origins`: those of `cors_origins`.
-    #[must_use]
-    pub fn new(
+    fn new(
         parts: EtcdParts,
-        settings: &Settings,
-        calls: &HttpCalls,
+        settings: PortSettings,
+        store: Arc<Store>,
+        members: Members,
         is_loopback: bool,
-        origins: Vec<String>,
     ) -> Self {
-        let message_bytes_max = settings.etcd_request_bytes_max.as_usize() + MESSAGE_EXTRA_BYTES;
-        let (protocol, metrics) = (Protocol::Grpc { message_bytes_max }, Metrics::shared());
         let port = Arc::new(Port {
-            parts,
-            entrance: calls.entrance.with_streams(&grpc::STREAMS),
-            grpc: Interface { protocol, open_paths: &grpc::OPEN_PATHS, refuse },
             schema: Schema::default(),
-            series: ROUTES.iter().map(|route| metrics.series_of(route.label)).collect(),
-            message_bytes_max,
-            request_timeout: settings.request_timeout.get(),
-            version: settings.etcd_version.clone(),
-            stop: calls.stop.clone(),
+            series: ROUTES.iter().map(|route| CallSeries::of(route.label)).collect(),
+            message_bytes_max: settings.limits.request_bytes_max + MESSAGE_EXTRA_BYTES,
+            parts,
+            settings,
+            store,
+            members,
         });
         let json = Router::new().fallback(json::serve).with_state(Arc::clone(&port));
-        Self { port, json: rest::allow_origins(rest::protect(json, calls, is_loopback), origins) }
+        Self { json: port.parts.access.protect(json, is_loopback), port }
     }
 }
 
@@ -121,35 +111,23 @@ impl PortService for EtcdPort {
     }
 }
 
-/// In the extensions of the response to a call that the entrance has refused.
-#[derive(Clone)]
-struct Refused(Status);
-
-fn refuse(status: Status) -> Response {
-    let mut response = Response::default();
-    response.extensions_mut().insert(Refused(status));
-    response
-}
-
 impl Port {
-    /// Passes a request through the entrance to `service`.
-    async fn admit<F: Future<Output = Response>>(
-        &self,
-        interface: &Interface,
+    /// Passes a request through the gateway's admission, with credentials and refusals in etcd's form.
+    async fn admit<'a>(
+        &'a self,
+        protocol: Protocol,
+        open_paths: &'static [&'static str],
         mut request: Request,
-        service: impl FnOnce(Request) -> F,
+        handler: Handler<'a>,
     ) -> Result<Response, Error> {
-        self.parts.members.set_ids(&self.parts.store);
+        self.members.set_ids(&self.store);
         let has_token = write_as_bearer(request.headers_mut());
-        let mut response = self.entrance.serve(interface, request, (), service).await;
-        match response.extensions_mut().remove::<Refused>() {
-            None => Ok(response),
+        let served = self.parts.access.admit(protocol, open_paths, request, handler).await;
+        served.map_err(|status| match status.code() {
             // Clients log in after this error.
-            Some(Refused(status)) if status.code() == Code::Unauthenticated && !has_token => {
-                Err(Error::UserEmpty)
-            }
-            Some(Refused(status)) => Err(to_error(&status)),
-        }
+            Code::Unauthenticated if !has_token => Error::UserEmpty,
+            _ => to_error(&status),
+        })
     }
 }
 
@@ -165,7 +143,7 @@ fn write_as_bearer(headers: &mut HeaderMap) -> bool {
     true
 }
 
-/// Translates a refusal of the entrance, of the limits of a transfer, or of a login.
+/// Translates a refusal of the admission, of the limits of a transfer, or of a login.
 fn to_error(status: &Status) -> Error {
     match status.code() {
         Code::Unauthenticated => Error::InvalidToken,

@@ -1,14 +1,12 @@
-//! Follows the changes of a store's records with a native watch.
-//!
-//! Owns: beginning the watch again after an interruption, and joining its responses to whole versions. Must not know:
-//! what the records mean.
+//! Follows the changes of a store's records with a native watch. It begins the watch again after an interruption, and
+//! joins its responses to whole versions.
 
-use crate::cluster::to_error;
-use crate::{Change, ChangeBatch, ChangeKind, ChangeStream, Follow, Record};
+use super::{Change, ChangeBatch, ChangeKind, ChangeStream, Follow, Record};
+use crate::error::Error;
 use futures::stream::{StreamExt as _, try_unfold};
-use rangedb_gateway_core::backoff::Backoff;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::watch::{Hub, WatchOptions, Watcher, is_temporary};
+use rangedb_host::Backoff;
 use rangedb_proto::v1;
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
@@ -33,7 +31,7 @@ pub(super) fn follow(hub: &Arc<Hub>, follow: Follow) -> ChangeStream {
     };
     let follower = Follower { hub: Arc::clone(hub), options, wanted, watcher: None };
     let batches = try_unfold(follower, |mut follower| async move {
-        follower.next().await.map(|batch| Some((batch, follower))).map_err(to_error)
+        follower.next().await.map(|batch| Some((batch, follower))).map_err(Error::from)
     });
     batches.boxed()
 }

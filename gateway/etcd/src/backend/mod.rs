@@ -1,7 +1,10 @@
-//! What this crate needs of a gateway. All keys here are native keys.
+//! What the calls of a store need of the cluster. `native` provides it from the gateway's core, and tests have a fake.
+//! All keys here are native keys.
 
-pub mod changes;
-pub mod native;
+mod changes;
+mod native;
+
+pub(crate) use native::NativeBackend;
 
 use crate::call::Call;
 use crate::error::Error;
@@ -38,7 +41,6 @@ pub struct Scan {
 
 impl Scan {
     /// Reads all records of the span, in ascending order.
-    #[must_use]
     pub const fn all(span: KeySpan, version: Timestamp) -> Self {
         Self { span, version, limit: None, reverse: false, value_bytes_max: None }
     }
@@ -53,12 +55,10 @@ pub struct Write {
 }
 
 impl Write {
-    #[must_use]
     pub const fn put(key: Bytes, value: Bytes) -> Self {
         Self { key, value: Some(value) }
     }
 
-    #[must_use]
     pub const fn delete(key: Bytes) -> Self {
         Self { key, value: None }
     }
@@ -81,7 +81,6 @@ pub struct Commit {
 
 impl Commit {
     /// A first attempt without reads of other keys.
-    #[must_use]
     pub fn at(snapshot: Timestamp, writes: Vec<Write>) -> Self {
         Self { snapshot, writes, ..Self::default() }
     }
@@ -132,9 +131,7 @@ pub type ChangeStream = BoxStream<'static, Result<ChangeBatch, Error>>;
 /// memory of their results reserved in the call, and fail with `VersionTooOld` below the safe point.
 pub trait Backend: Send + Sync {
     /// A number that changes when the store is created again or restored. Cheap.
-    ///
-    /// # Errors
-    /// `NoStore`; others while the store is closed, or not known yet.
+    /// Fails while the store does not exist, is closed, or is not known yet.
     fn store_id(&self) -> Result<u64, Error>;
 
     /// A new timestamp of the oracle.

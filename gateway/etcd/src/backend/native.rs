@@ -1,10 +1,8 @@
 //! Timestamps, reads and commits for one store.
 
-use crate::cluster::errors::to_error;
 use crate::{Backend, Call, ChangeStream, Commit, Error, Follow, KeySpan, Record, Scan};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use rangedb_gateway::auth::Auth;
 use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation, ReadOptions};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{PageDeadline, RangeQuery, RangeReader, batch_get};
@@ -31,25 +29,13 @@ const PART_KEYS_MAX: usize = 4096;
 /// As in a native transaction.
 const WRITES_MAX: usize = 1_000_000;
 
-/// The gateway, as the calls of a store see it.
-pub struct GatewayBackend {
-    dispatcher: Arc<Dispatcher>,
-    auth: Arc<Auth>,
-    hub: Arc<Hub>,
-    prefix: Bytes,
+pub struct NativeBackend {
+    pub dispatcher: Arc<Dispatcher>,
+    pub hub: Arc<Hub>,
+    pub prefix: Bytes,
 }
 
-impl GatewayBackend {
-    #[must_use]
-    pub const fn new(
-        dispatcher: Arc<Dispatcher>,
-        auth: Arc<Auth>,
-        hub: Arc<Hub>,
-        prefix: Bytes,
-    ) -> Self {
-        Self { dispatcher, auth, hub, prefix }
-    }
-
+impl NativeBackend {
     async fn get_one(
         &self,
         call: &Call,
@@ -104,7 +90,7 @@ impl GatewayBackend {
         let expected_bytes = limit.unwrap_or(0).saturating_mul(EXPECTED_RECORD_BYTES);
         let mut reader = self.reader(call, query, version).with_first_page(expected_bytes);
         let mut records = Vec::new();
-        while let Some((page, reservation)) = reader.next_page().await.map_err(to_error)? {
+        while let Some((page, reservation)) = reader.next_page().await? {
             let first = records.len();
             records.extend(page.entries.into_iter().map(|it| record(it, value_bytes_max)));
             let size = |it: &Record| (it.key.len() + it.value.len()) as u64;
@@ -135,21 +121,21 @@ impl GatewayBackend {
         let version = committed.map_err(|failure| match failure {
             // The safe point has passed the snapshot.
             Failure::VersionTooOld { .. } => Error::Conflict,
-            failure => to_error(failure),
+            failure => Error::from(failure),
         })?;
         self.dispatcher.timestamps.observe(version);
         Ok(version)
     }
 }
 
-impl Backend for GatewayBackend {
+impl Backend for NativeBackend {
     fn store_id(&self) -> Result<u64, Error> {
-        let store = self.auth.closed.store(&self.prefix).map_err(to_error)?;
+        let store = self.dispatcher.cluster.closed.store(&self.prefix)?;
         store.map(|store| store.id).ok_or(Error::NoStore)
     }
 
     fn timestamp<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Timestamp, Error>> {
-        Box::pin(async move { self.dispatcher.timestamp(call.deadline).await.map_err(to_error) })
+        Box::pin(async move { self.dispatcher.timestamp(call.deadline).await.map_err(Error::from) })
     }
 
     fn newest_timestamp(&self) -> Timestamp {
@@ -167,7 +153,7 @@ impl Backend for GatewayBackend {
                 [key] => self.get_one(call, key, version).await,
                 keys => Box::pin(self.get_many(call, keys, version)).await,
             };
-            let values = values.map_err(to_error)?;
+            let values = values?;
             let records = keys.iter().zip(values).map(|(key, it)| {
                 let version = Timestamp(it.version);
                 it.found.then(|| Record { key: key.clone(), value: it.value, version })
@@ -188,7 +174,7 @@ impl Backend for GatewayBackend {
     ) -> BoxFuture<'a, Result<u64, Error>> {
         let query = RangeQuery { keys_only: true, count_only: true, ..query(span) };
         Box::pin(async move {
-            let page = self.reader(call, query, version).next_page().await.map_err(to_error)?;
+            let page = self.reader(call, query, version).next_page().await?;
             Ok(page.map_or(0, |(page, _)| page.count))
         })
     }
@@ -206,7 +192,7 @@ impl Backend for GatewayBackend {
     }
 
     fn placement_silence(&self) -> Duration {
-        self.auth.closed.list_age().unwrap_or(Duration::MAX)
+        self.dispatcher.cluster.contact_age()
     }
 
     fn memory(&self) -> &CallMemory {

@@ -15,9 +15,7 @@ pub const PREFIX_BYTES: usize = 5;
 pub type Chunks = BoxStream<'static, Result<Bytes, Error>>;
 
 /// A message with its prefix. `length` is its `encoded_len`.
-///
-/// # Errors
-/// The message is larger than clients can receive.
+/// Fails if the message is larger than clients can receive.
 pub fn framed(message: &impl Message, length: usize) -> Result<Bytes, Error> {
     let advice = "an answer has at most 2 GiB; ask for fewer keys at a time";
     let prefix =
@@ -30,7 +28,6 @@ pub fn framed(message: &impl Message, length: usize) -> Result<Bytes, Error> {
 }
 
 /// The messages in the body of a gRPC call.
-#[must_use]
 pub fn read_messages(body: Chunks, message_bytes_max: usize) -> Chunks {
     let reader = Reader { body, received: Bytes::new() };
     let next = move |mut reader: Reader| async move {
@@ -41,9 +38,6 @@ pub fn read_messages(body: Chunks, message_bytes_max: usize) -> Chunks {
 }
 
 /// A whole body.
-///
-/// # Errors
-/// It is longer than `bytes_max`, or was not received.
 pub async fn read_body(mut body: Chunks, bytes_max: usize) -> Result<Bytes, Error> {
     let mut all = BytesMut::new();
     while let Some(chunk) = body.try_next().await? {

@@ -22,9 +22,6 @@ const EXACT_FLOAT_MAX: f64 = (1_u64 << 53) as f64;
 
 impl Shape<'_> {
     /// Encodes the JSON objects that follow each other in `text`.
-    ///
-    /// # Errors
-    /// `InvalidArgument`, with the field and its position.
     pub fn read_json(self, text: &[u8]) -> Result<Vec<Bytes>, Error> {
         let invalid = |why: &dyn fmt::Display| {
             Error::other(Code::InvalidArgument, shortened(&why.to_string(), ERROR_BYTES_MAX))

@@ -86,13 +86,11 @@ pub static ROUTES: [Route; 24] = routes! {
 };
 
 impl Method {
-    #[must_use]
     pub fn of_grpc_path(path: &str) -> Option<Self> {
         ROUTES.iter().find(|route| route.grpc_path == path).map(|route| route.method)
     }
 
     /// Also accepts the paths of etcd 3.3, which many clients still use.
-    #[must_use]
     pub fn of_json_path(path: &str) -> Option<Self> {
         let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
         let path = path.strip_prefix("kv/").filter(|it| it.starts_with("lease/")).unwrap_or(path);
@@ -100,24 +98,20 @@ impl Method {
     }
 
     /// The name of the call in the audit log, such as `etcd.Put`.
-    #[must_use]
     pub fn audited_name(self) -> &'static str {
         ROUTES[self as usize].audited_name
     }
 
     /// True if the client may send any number of requests.
-    #[must_use]
     pub const fn streams_requests(self) -> bool {
         matches!(self, Self::Watch | Self::LeaseKeepAlive)
     }
 
-    #[must_use]
     pub const fn streams_responses(self) -> bool {
         self.streams_requests() || matches!(self, Self::Observe)
     }
 
     /// True if the call may change the store.
-    #[must_use]
     pub const fn writes(self) -> bool {
         matches!(
             self,
@@ -156,7 +150,6 @@ const ADVICE: [(&str, &str); 8] = [
 ];
 
 /// The answer to a call of etcd that is not offered. `None` if the path belongs to no such call.
-#[must_use]
 pub fn refusal(path: &str) -> Option<Error> {
     let json = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
     let services = ["auth/", "cluster/", "maintenance/"];

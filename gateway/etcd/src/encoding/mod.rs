@@ -1,7 +1,4 @@
-//! How calls and messages travel: the paths of the calls, gRPC's framing, and JSON.
-//!
-//! Owns: the translation between the bodies of HTTP and encoded messages. Must not know: connections, callers, and what
-//! a call does.
+//! Translates between the bodies of HTTP and encoded messages: the paths of the calls, gRPC's framing, and JSON.
 
 mod framing;
 mod from_json;

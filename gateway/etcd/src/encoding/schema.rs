@@ -124,12 +124,10 @@ impl Default for Schema {
 }
 
 impl Schema {
-    #[must_use]
     pub fn request(&self, method: Method) -> Shape<'_> {
         self.message(self.methods[method as usize].0)
     }
 
-    #[must_use]
     pub fn response(&self, method: Method) -> Shape<'_> {
         self.message(self.methods[method as usize].1)
     }
@@ -146,7 +144,6 @@ impl Schema {
 
 impl<'a> Shape<'a> {
     /// The number of messages within an encoded one. Each takes far more memory than its bytes once it is decoded.
-    #[must_use]
     pub fn count_nested(self, encoded: &[u8]) -> usize {
         self.count_to_depth(encoded, DEPTH_MAX)
     }

@@ -43,7 +43,6 @@ impl Shape<'_> {
     }
 
     /// The length of what [`Self::write_json`] appends.
-    #[must_use]
     pub fn json_bytes(self, encoded: &[u8]) -> usize {
         let mut length = 0;
         self.write(encoded, &mut Output::Length(&mut length));

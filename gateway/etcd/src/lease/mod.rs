@@ -21,7 +21,8 @@ use crate::wire::{
 };
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _};
-use rangedb_types::Timestamp;
+use rangedb_host::SystemRandom;
+use rangedb_types::{Random as _, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,8 +53,6 @@ impl Lease {
 }
 
 impl Store {
-    /// # Errors
-    /// `LeaseTtlTooLarge`, `LeaseExists`, `PermissionDenied`, and those of a commit.
     pub async fn lease_grant(
         &self,
         call: &Call,
@@ -64,7 +63,8 @@ impl Store {
         if request.ttl > TTL_SECONDS_MAX {
             return Err(Error::LeaseTtlTooLarge);
         }
-        let id = if request.id == 0 { rand::random_range(1..=i64::MAX) } else { request.id };
+        let random_id = || SystemRandom.below(i64::MAX.cast_unsigned()).cast_signed() + 1;
+        let id = if request.id == 0 { random_id() } else { request.id };
         let record = LeaseRecord { ttl_seconds: request.ttl.max(TTL_SECONDS_MIN), revoking: false };
         let granted = until_no_conflict(call, |conflicts| async move {
             match self.live_lease(call, LeaseId(id)).await? {
@@ -77,7 +77,6 @@ impl Store {
     }
 
     /// Renews leases, and answers in the order of the requests. A lease that does not exist gets a time to live of 0.
-    #[must_use]
     pub fn lease_keep_alive(
         self: &Arc<Self>,
         call: &Call,
@@ -107,10 +106,7 @@ impl Store {
     }
 
     /// A lease that does not exist has a time to live of -1.
-    ///
-    /// # Errors
-    /// `PermissionDenied` without a grant in the store, or if the keys are asked for and the caller may not read one of
-    /// them; those of a read.
+    /// The caller needs a grant in the store and, if it asks for the keys, the permission to read all of them.
     pub async fn lease_time_to_live(
         &self,
         call: &Call,
@@ -134,9 +130,7 @@ impl Store {
     }
 
     /// Lists the leases in the order in which they end.
-    ///
-    /// # Errors
-    /// `PermissionDenied` without a grant in the store; those of a read.
+    /// The caller needs a grant in the store.
     pub async fn lease_leases(
         &self,
         call: &Call,

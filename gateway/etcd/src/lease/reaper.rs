@@ -11,6 +11,8 @@ use crate::keys::{KeySpan, LeaseId};
 use crate::open_call::OpenCall;
 use crate::store::Store;
 use futures::StreamExt as _;
+use rangedb_host::SystemRandom;
+use rangedb_types::Random as _;
 use rangedb_types::Timestamp;
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -191,5 +193,5 @@ impl Reaper {
 }
 
 fn staggered_now() -> Instant {
-    Instant::now() + STAGGER_MAX.mul_f64(rand::random())
+    Instant::now() + SystemRandom.jitter(STAGGER_MAX)
 }

@@ -46,9 +46,7 @@ struct Part {
 }
 
 impl Store {
-    /// # Errors
-    /// `LeaseNotFound`; `PermissionDenied` if the caller may not write one of its keys; those of a commit. A revocation
-    /// that has begun goes on after `Timeout`.
+    /// The caller must be allowed to write all keys of the lease. A revocation that has begun goes on after `Timeout`.
     pub async fn lease_revoke(
         self: &Arc<Self>,
         call: &Call,

@@ -22,9 +22,6 @@ pub(super) async fn value(
 }
 
 /// The record at a version; `None` if the prefix had none.
-///
-/// # Errors
-/// Those of a read.
 pub async fn read(
     dispatcher: &Dispatcher,
     keys: &Keys,
@@ -50,19 +47,28 @@ pub(super) fn put(keys: &Keys, metadata: Metadata) -> Write {
 /// Compacts a store at the present, after its records were written by other means than the etcd API. The present
 /// revision becomes at least `revision_min`, which renumbers records without explicit revisions if it was lower. Does
 /// nothing if the prefix has no metadata record. Makes a single attempt.
-///
-/// # Errors
-/// Those of a transaction.
 pub async fn restart_history(
     dispatcher: &Arc<Dispatcher>,
     keys: &Keys,
     revision_min: i64,
     deadline: Instant,
 ) -> Result<(), Failure> {
+    if let Some((now, write)) = restarting_write(dispatcher, keys, revision_min, deadline).await? {
+        commit_aligned(dispatcher, now, vec![write], ReadSet::default(), 0, deadline).await?;
+    }
+    Ok(())
+}
+
+/// The snapshot and the write of [`restart_history`], which must commit at an aligned timestamp.
+pub async fn restarting_write(
+    dispatcher: &Dispatcher,
+    keys: &Keys,
+    revision_min: i64,
+    deadline: Instant,
+) -> Result<Option<(Timestamp, Write)>, Failure> {
     // Aligned, so that a read at its revision sees everything that was written before.
     let now = dispatcher.aligned_timestamp(deadline).await?;
-    let Some(old) = read(dispatcher, keys, now, deadline).await? else { return Ok(()) };
+    let Some(old) = read(dispatcher, keys, now, deadline).await? else { return Ok(None) };
     let new = beginning(old.revisions.revision(now).max(revision_min), now)?;
-    commit_aligned(dispatcher, now, vec![put(keys, new)], ReadSet::default(), 0, deadline).await?;
-    Ok(())
+    Ok(Some((now, put(keys, new))))
 }

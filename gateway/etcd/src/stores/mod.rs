@@ -1,22 +1,20 @@
 //! Creates and removes the stores of the etcd API (`docs/etcd.md`).
 //!
-//! Owns: the order of the changes in placement and among the keys. Must not know: the calls of that API. Invariants: a
-//! store serves only while placement lists it and it has its metadata record; a change that was interrupted is completed
-//! by repeating it; keys of native clients never become a part of a store.
+//! Invariants: a store serves only while placement lists it and it has its metadata record; a change that was
+//! interrupted is completed by repeating it; keys of native clients never become a part of a store.
 
 pub mod metadata;
 pub mod registry;
 
 use crate::{Keys, Metadata};
 use bytes::Bytes;
-use rangedb_gateway::auth::Auth;
-use rangedb_gateway_core::backoff::Backoff;
+use rangedb_gateway_core::cluster::Cluster;
 use rangedb_gateway_core::dispatch::{Dispatcher, ReadOptions, first_attempt};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{PageDeadline, RangeQuery, RangeReader};
 use rangedb_gateway_core::transaction::{ReadSet, Write, WriteOp, commit_aligned, delete_range};
+use rangedb_host::Backoff;
 use rangedb_host::SystemRandom;
-use rangedb_placement_client::PlacementClient;
 use rangedb_proto::v1::{CreateEtcdStoreRequest, EtcdStore};
 use rangedb_types::limits::check_key;
 use rangedb_types::{Random as _, Span, Timestamp};
@@ -52,9 +50,8 @@ struct Creation {
 /// Creates and removes stores.
 #[derive(Clone)]
 pub struct Stores {
-    placement: Arc<PlacementClient>,
     dispatcher: Arc<Dispatcher>,
-    auth: Arc<Auth>,
+    cluster: Arc<Cluster>,
 }
 
 const fn refused(message: String) -> Failure {
@@ -73,28 +70,18 @@ const fn is_race(failure: &Failure) -> bool {
 }
 
 impl Stores {
-    #[must_use]
-    pub const fn new(
-        placement: Arc<PlacementClient>,
-        dispatcher: Arc<Dispatcher>,
-        auth: Arc<Auth>,
-    ) -> Self {
-        Self { placement, dispatcher, auth }
+    pub fn new(dispatcher: Arc<Dispatcher>) -> Self {
+        Self { cluster: Arc::clone(&dispatcher.cluster), dispatcher }
     }
 
     /// Creates a store with the default retention, unless it exists.
-    ///
-    /// # Errors
-    /// As [`Self::create`].
     pub async fn create_if_missing(&self, prefix: Bytes, deadline: Instant) -> Result<(), Failure> {
         let request = CreateEtcdStoreRequest { prefix, ..Default::default() };
         self.create(request, deadline).await.map(drop)
     }
 
-    /// Creates a store, or changes the retention of one. Several gateways may do so at the same time.
-    ///
-    /// # Errors
-    /// `ChangeRefused` if the prefix has keys or placement refuses it; `PrefixClosed`; those of a transaction.
+    /// Creates a store, or changes the retention of one. Several gateways may do so at the same time. Fails with
+    /// `ChangeRefused` if the prefix has other keys, or placement refuses it.
     pub async fn create(
         &self,
         request: CreateEtcdStoreRequest,
@@ -111,7 +98,7 @@ impl Stores {
         loop {
             match self.try_create(&request, &mut creation, deadline).await {
                 Ok(store) => {
-                    self.auth.closed.wait_for_store(&request.prefix, true, deadline).await;
+                    self.cluster.closed.wait_for_store(&request.prefix, true, deadline).await;
                     return Ok(store);
                 }
                 Err(failure)
@@ -123,7 +110,7 @@ impl Stores {
                 Err(failure @ Failure::ChangeRefused { .. })
                     if creation.is_added && !was_listed =>
                 {
-                    registry::remove(&self.placement, request.prefix, deadline).await?;
+                    registry::remove(&self.cluster.placement, request.prefix, deadline).await?;
                     return Err(failure);
                 }
                 Err(failure) => return Err(failure),
@@ -139,7 +126,7 @@ impl Stores {
     ) -> Result<EtcdStore, Failure> {
         let CreateEtcdStoreRequest { prefix, retention_ms, imported_revision } = request.clone();
         // The keys of a running restore are not complete.
-        self.auth.closed.store(&prefix)?;
+        self.cluster.closed.store(&prefix)?;
         let (dispatcher, keys) = (&self.dispatcher, Keys::new(prefix.clone()));
         // Not aligned while the store may not exist: an older placement refuses such a request.
         let now = dispatcher.timestamp(deadline).await?;
@@ -147,7 +134,8 @@ impl Stores {
         check_contents(contents, request)?;
         creation.is_adopted |=
             contents == Contents::Store && !self.is_listed(&prefix, deadline).await?;
-        let store = registry::add(&self.placement, prefix.clone(), retention_ms, deadline).await?;
+        let store =
+            registry::add(&self.cluster.placement, prefix.clone(), retention_ms, deadline).await?;
         creation.is_added = true;
         if creation.is_adopted {
             metadata::restart_history(dispatcher, &keys, 1, deadline).await?;
@@ -167,7 +155,10 @@ impl Stores {
     }
 
     async fn is_listed(&self, prefix: &[u8], deadline: Instant) -> Result<bool, Failure> {
-        Ok(registry::list(&self.placement, deadline).await?.iter().any(|it| it.prefix == prefix))
+        Ok(registry::list(&self.cluster.placement, deadline)
+            .await?
+            .iter()
+            .any(|it| it.prefix == prefix))
     }
 
     async fn contents(
@@ -205,11 +196,8 @@ impl Stores {
     }
 
     /// Deletes the keys of a store, and removes it.
-    ///
-    /// # Errors
-    /// `NotFound`, `PrefixClosed`; those of a deletion.
     pub async fn remove(&self, prefix: &Bytes, deadline: Instant) -> Result<(), Failure> {
-        self.auth.closed.store(prefix)?;
+        self.cluster.closed.store(prefix)?;
         if !self.is_listed(prefix, deadline).await? {
             return Err(Failure::NotFound(format!(
                 "there is no etcd store `{}`; `admin etcd list` shows them",
@@ -218,8 +206,8 @@ impl Stores {
         }
         // First, so that the call can be repeated while any keys of the store are left.
         self.delete_keys(prefix, deadline).await?;
-        registry::remove(&self.placement, prefix.clone(), deadline).await?;
-        self.auth.closed.wait_for_store(prefix, false, deadline).await;
+        registry::remove(&self.cluster.placement, prefix.clone(), deadline).await?;
+        self.cluster.closed.wait_for_store(prefix, false, deadline).await;
         // Clients of the etcd API may have written until now.
         sleep(CLOSING_TIME).await;
         if self.is_listed(prefix, deadline).await? {

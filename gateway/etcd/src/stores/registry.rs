@@ -21,9 +21,6 @@ fn failure(error: PlacementError) -> Failure {
 }
 
 /// All stores that were added before this call, ordered by prefix.
-///
-/// # Errors
-/// `PlacementUnavailable`.
 pub async fn list(
     placement: &PlacementClient,
     deadline: Instant,
@@ -41,9 +38,6 @@ pub async fn list(
 }
 
 /// Adds a store, or changes its retention unless that is 0.
-///
-/// # Errors
-/// `ChangeRefused`, `PlacementUnavailable`.
 pub async fn add(
     placement: &PlacementClient,
     prefix: Bytes,
@@ -54,9 +48,6 @@ pub async fn add(
 }
 
 /// Gives a store another id, which ends its watches.
-///
-/// # Errors
-/// As [`add`].
 pub async fn renew_id(
     placement: &PlacementClient,
     prefix: Bytes,

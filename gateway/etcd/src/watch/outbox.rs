@@ -1,6 +1,4 @@
-//! The responses of one stream of watches.
-//!
-//! Owns: ids, headers, fragments and progress. Must not know: where events come from, or clocks.
+//! The responses of one stream of watches: their ids, headers, fragments and progress.
 //!
 //! An answer to RequestProgress speaks for all watches of the stream, so none may be behind its revision or ahead of it.
 //! Say the request gets revision 50 while watch A has reached 40 and B 45. If A then delivers events at 48 and 52, only
@@ -9,6 +7,7 @@
 use crate::wire::{Event, ResponseHeader, WatchResponse};
 use prost::Message as _;
 use rangedb_service::calls::CallReservation;
+use rangedb_types::invariant;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -160,7 +159,11 @@ impl Outbox {
         }
         match &mut self.barrier {
             Some(barrier) if !later.is_empty() => {
-                barrier.held.insert(id, Delivery { events: later, reached, memory });
+                let replaced = barrier.held.insert(id, Delivery { events: later, reached, memory });
+                invariant!(
+                    replaced.is_none(),
+                    "a watch gets no events while earlier ones are held"
+                );
             }
             _ => self.ready.push(id),
         }
@@ -287,6 +290,16 @@ mod tests {
         outbox.deliver(1, delivery(&[50], 51), now);
         assert_eq!(sent(&mut outbox), [(1, 50, 1), (NO_WATCH, 50, 0), (0, 53, 1)]);
         assert!(outbox.ready.contains(&0) && !outbox.needs_revision());
+    }
+
+    #[test]
+    #[should_panic(expected = "broken invariant")]
+    fn held_events_are_never_replaced() {
+        let now = Instant::now();
+        let mut outbox = two_watches(Options::default(), now);
+        outbox.begin_progress(50, now);
+        outbox.deliver(0, delivery(&[52], 52), now);
+        outbox.deliver(0, delivery(&[53], 53), now);
     }
 
     #[test]
