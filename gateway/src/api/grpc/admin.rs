@@ -1,10 +1,11 @@
-//! The public `Admin` service: forwards calls to placement.
+//! The public `Admin` service. Most calls are a line of `forward!`, and go to placement's leader; the gateway executes
+//! those that use storage nodes. Their permissions are in `auth/needs.rs`.
 //!
-//! Owns: finding placement's leader. Must not know: what the calls mean, except those that use
-//! storage nodes. Invariant: a call that changes something is executed at most once; if its answer is lost, the
-//! caller receives an unknown outcome.
+//! Invariant: a call that changes something is executed at most once; if its answer is lost, the caller receives an
+//! unknown outcome.
 
 use crate::auth::{Authorized, OpenCall, Protected, caller_of};
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_etcd::stores::Stores;
 use rangedb_gateway_core::admission::deadline;
@@ -15,28 +16,9 @@ use rangedb_placement_client::{
     AdminRpc, PlacementClient, PlacementError, admin_client, is_misdirected,
 };
 use rangedb_proto::v1::admin_server::Admin;
-use rangedb_proto::v1::{
-    AddPlacementRequest, ClusterStatusRequest, ClusterStatusResponse, ConfigEntry,
-    CreateEtcdStoreRequest, CreateIndexRequest, DrainNodeRequest, DropIndexRequest,
-    DropIndexResponse, EtcdStore, FinaliseUpgradeRequest, GetConfigRequest, GetMetaRequest,
-    GetRangeRequest, GetRangeResponse, GetRecoveryRequest, GetUpgradeRequest, GrowPlacementRequest,
-    HoldVersionRequest, IndexStatus, KeyspaceStatus, ListConfigRequest, ListConfigResponse,
-    ListEtcdStoresRequest, ListEtcdStoresResponse, ListHoldsRequest, ListHoldsResponse,
-    ListIndexesRequest, ListIndexesResponse, ListKeyspacesRequest, ListKeyspacesResponse,
-    ListMetaRequest, ListMetaResponse, ListNodesRequest, ListNodesResponse, ListPlacementRequest,
-    ListPlacementResponse, ListRangesRequest, ListRangesResponse, MergeRangeRequest, MetaEntry,
-    MetaEvent, MoveReplicaRequest, NodePlan, RangePlan, ReclaimRequest, ReclaimResponse,
-    RecoverRequest, RecoveryStatus, ReleaseVersionRequest, ReleaseVersionResponse,
-    RemoveEtcdStoreRequest, RemoveEtcdStoreResponse, RemoveKeyspaceRequest, RemoveKeyspaceResponse,
-    RemoveNodeRequest, RemovePlacementRequest, RemoveServerRequest, ScatterPlan,
-    ScatterRangesRequest, ServerPlan, SetConfigRequest, SetKeyspaceRequest, SetKeyspaceTierRequest,
-    SplitAtKeysRequest, SplitAtKeysResponse, SplitRangeRequest, TransferLeaderRequest,
-    UndrainNodeRequest, UpgradeStatus, VerifyRangeRequest, VerifyRangeResponse, VersionHold,
-    WatchMetaRequest,
-};
+use rangedb_proto::v1::*;
 use rangedb_types::RangeId;
 use std::fmt::Debug;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -61,7 +43,6 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    #[must_use]
     pub const fn new(
         placement: Arc<PlacementClient>,
         dispatcher: Arc<Dispatcher>,
@@ -133,35 +114,62 @@ fn unknown_change() -> Status {
     )
 }
 
-macro_rules! pass_on {
-    ($self:ident.$kind:ident($request:ident) => $method:ident) => {
-        $self.$kind($request, |mut rpc, message| async move { rpc.$method(message).await }).await
-    };
+/// Writes the methods that only forward their request by `read` or `change`. `async_trait` does not look into macros, so
+/// they have the signature that it would give them.
+macro_rules! forward {
+    ($($kind:ident $method:ident($request:ty) -> $response:ty;)+) => {$(
+        fn $method<'service: 'call, 'call>(
+            &'service self,
+            request: Request<$request>,
+        ) -> BoxFuture<'call, Result<Response<$response>, Status>> {
+            Box::pin(self.$kind(request, |mut rpc, it| async move { rpc.$method(it).await }))
+        }
+    )+};
 }
 
 #[tonic::async_trait]
 impl Admin for AdminService {
     type WatchMetaStream = BoxStream<'static, Result<MetaEvent, Status>>;
 
-    async fn cluster_status(
-        &self,
-        request: Request<ClusterStatusRequest>,
-    ) -> Result<Response<ClusterStatusResponse>, Status> {
-        pass_on!(self.read(request) => cluster_status)
-    }
-
-    async fn list_nodes(
-        &self,
-        request: Request<ListNodesRequest>,
-    ) -> Result<Response<ListNodesResponse>, Status> {
-        pass_on!(self.read(request) => list_nodes)
-    }
-
-    async fn list_ranges(
-        &self,
-        request: Request<ListRangesRequest>,
-    ) -> Result<Response<ListRangesResponse>, Status> {
-        pass_on!(self.read(request) => list_ranges)
+    forward! {
+        read cluster_status(ClusterStatusRequest) -> ClusterStatusResponse;
+        read list_nodes(ListNodesRequest) -> ListNodesResponse;
+        read list_ranges(ListRangesRequest) -> ListRangesResponse;
+        read get_range(GetRangeRequest) -> GetRangeResponse;
+        change split_range(SplitRangeRequest) -> RangePlan;
+        change split_at_keys(SplitAtKeysRequest) -> SplitAtKeysResponse;
+        change merge_range(MergeRangeRequest) -> RangePlan;
+        change move_replica(MoveReplicaRequest) -> RangePlan;
+        change transfer_leader(TransferLeaderRequest) -> RangePlan;
+        change scatter_ranges(ScatterRangesRequest) -> ScatterPlan;
+        change drain_node(DrainNodeRequest) -> NodePlan;
+        change undrain_node(UndrainNodeRequest) -> NodePlan;
+        change remove_node(RemoveNodeRequest) -> NodePlan;
+        change recover(RecoverRequest) -> RecoveryStatus;
+        read get_recovery(GetRecoveryRequest) -> RecoveryStatus;
+        read get_config(GetConfigRequest) -> ConfigEntry;
+        change set_config(SetConfigRequest) -> ConfigEntry;
+        read list_config(ListConfigRequest) -> ListConfigResponse;
+        change hold_version(HoldVersionRequest) -> VersionHold;
+        change release_version(ReleaseVersionRequest) -> ReleaseVersionResponse;
+        read list_holds(ListHoldsRequest) -> ListHoldsResponse;
+        change set_keyspace(SetKeyspaceRequest) -> KeyspaceStatus;
+        change set_keyspace_tier(SetKeyspaceTierRequest) -> KeyspaceStatus;
+        read list_keyspaces(ListKeyspacesRequest) -> ListKeyspacesResponse;
+        change remove_keyspace(RemoveKeyspaceRequest) -> RemoveKeyspaceResponse;
+        change create_index(CreateIndexRequest) -> IndexStatus;
+        read list_indexes(ListIndexesRequest) -> ListIndexesResponse;
+        change drop_index(DropIndexRequest) -> DropIndexResponse;
+        read list_etcd_stores(ListEtcdStoresRequest) -> ListEtcdStoresResponse;
+        read get_meta(GetMetaRequest) -> MetaEntry;
+        read list_meta(ListMetaRequest) -> ListMetaResponse;
+        read list_placement(ListPlacementRequest) -> ListPlacementResponse;
+        change add_placement(AddPlacementRequest) -> ListPlacementResponse;
+        change remove_placement(RemovePlacementRequest) -> ListPlacementResponse;
+        change grow_placement(GrowPlacementRequest) -> ServerPlan;
+        change remove_server(RemoveServerRequest) -> ServerPlan;
+        read get_upgrade(GetUpgradeRequest) -> UpgradeStatus;
+        change finalise_upgrade(FinaliseUpgradeRequest) -> UpgradeStatus;
     }
 
     async fn verify_range(
@@ -172,132 +180,6 @@ impl Admin for AdminService {
         let deadline = deadline::for_long_call(request.metadata(), VERIFY_TIMEOUT)?;
         let range = RangeId(request.into_inner().range_id);
         Ok(Response::new(verify_range(&self.dispatcher, range, deadline).await?))
-    }
-
-    async fn get_range(
-        &self,
-        request: Request<GetRangeRequest>,
-    ) -> Result<Response<GetRangeResponse>, Status> {
-        pass_on!(self.read(request) => get_range)
-    }
-
-    async fn split_range(
-        &self,
-        request: Request<SplitRangeRequest>,
-    ) -> Result<Response<RangePlan>, Status> {
-        pass_on!(self.change(request) => split_range)
-    }
-
-    async fn split_at_keys(
-        &self,
-        request: Request<SplitAtKeysRequest>,
-    ) -> Result<Response<SplitAtKeysResponse>, Status> {
-        pass_on!(self.change(request) => split_at_keys)
-    }
-
-    async fn merge_range(
-        &self,
-        request: Request<MergeRangeRequest>,
-    ) -> Result<Response<RangePlan>, Status> {
-        pass_on!(self.change(request) => merge_range)
-    }
-
-    async fn move_replica(
-        &self,
-        request: Request<MoveReplicaRequest>,
-    ) -> Result<Response<RangePlan>, Status> {
-        pass_on!(self.change(request) => move_replica)
-    }
-
-    async fn transfer_leader(
-        &self,
-        request: Request<TransferLeaderRequest>,
-    ) -> Result<Response<RangePlan>, Status> {
-        pass_on!(self.change(request) => transfer_leader)
-    }
-
-    async fn scatter_ranges(
-        &self,
-        request: Request<ScatterRangesRequest>,
-    ) -> Result<Response<ScatterPlan>, Status> {
-        pass_on!(self.change(request) => scatter_ranges)
-    }
-
-    async fn drain_node(
-        &self,
-        request: Request<DrainNodeRequest>,
-    ) -> Result<Response<NodePlan>, Status> {
-        pass_on!(self.change(request) => drain_node)
-    }
-
-    async fn undrain_node(
-        &self,
-        request: Request<UndrainNodeRequest>,
-    ) -> Result<Response<NodePlan>, Status> {
-        pass_on!(self.change(request) => undrain_node)
-    }
-
-    async fn remove_node(
-        &self,
-        request: Request<RemoveNodeRequest>,
-    ) -> Result<Response<NodePlan>, Status> {
-        pass_on!(self.change(request) => remove_node)
-    }
-
-    async fn recover(
-        &self,
-        request: Request<RecoverRequest>,
-    ) -> Result<Response<RecoveryStatus>, Status> {
-        pass_on!(self.change(request) => recover)
-    }
-
-    async fn get_recovery(
-        &self,
-        request: Request<GetRecoveryRequest>,
-    ) -> Result<Response<RecoveryStatus>, Status> {
-        pass_on!(self.read(request) => get_recovery)
-    }
-
-    async fn get_config(
-        &self,
-        request: Request<GetConfigRequest>,
-    ) -> Result<Response<ConfigEntry>, Status> {
-        pass_on!(self.read(request) => get_config)
-    }
-
-    async fn set_config(
-        &self,
-        request: Request<SetConfigRequest>,
-    ) -> Result<Response<ConfigEntry>, Status> {
-        pass_on!(self.change(request) => set_config)
-    }
-
-    async fn list_config(
-        &self,
-        request: Request<ListConfigRequest>,
-    ) -> Result<Response<ListConfigResponse>, Status> {
-        pass_on!(self.read(request) => list_config)
-    }
-
-    async fn hold_version(
-        &self,
-        request: Request<HoldVersionRequest>,
-    ) -> Result<Response<VersionHold>, Status> {
-        pass_on!(self.change(request) => hold_version)
-    }
-
-    async fn release_version(
-        &self,
-        request: Request<ReleaseVersionRequest>,
-    ) -> Result<Response<ReleaseVersionResponse>, Status> {
-        pass_on!(self.change(request) => release_version)
-    }
-
-    async fn list_holds(
-        &self,
-        request: Request<ListHoldsRequest>,
-    ) -> Result<Response<ListHoldsResponse>, Status> {
-        pass_on!(self.read(request) => list_holds)
     }
 
     async fn reclaim(
@@ -312,55 +194,6 @@ impl Admin for AdminService {
         Ok(Response::new(reclaimed?))
     }
 
-    async fn set_keyspace(
-        &self,
-        request: Request<SetKeyspaceRequest>,
-    ) -> Result<Response<KeyspaceStatus>, Status> {
-        pass_on!(self.change(request) => set_keyspace)
-    }
-
-    async fn set_keyspace_tier(
-        &self,
-        request: Request<SetKeyspaceTierRequest>,
-    ) -> Result<Response<KeyspaceStatus>, Status> {
-        pass_on!(self.change(request) => set_keyspace_tier)
-    }
-
-    async fn list_keyspaces(
-        &self,
-        request: Request<ListKeyspacesRequest>,
-    ) -> Result<Response<ListKeyspacesResponse>, Status> {
-        pass_on!(self.read(request) => list_keyspaces)
-    }
-
-    async fn remove_keyspace(
-        &self,
-        request: Request<RemoveKeyspaceRequest>,
-    ) -> Result<Response<RemoveKeyspaceResponse>, Status> {
-        pass_on!(self.change(request) => remove_keyspace)
-    }
-
-    async fn create_index(
-        &self,
-        request: Request<CreateIndexRequest>,
-    ) -> Result<Response<IndexStatus>, Status> {
-        pass_on!(self.change(request) => create_index)
-    }
-
-    async fn list_indexes(
-        &self,
-        request: Request<ListIndexesRequest>,
-    ) -> Result<Response<ListIndexesResponse>, Status> {
-        pass_on!(self.read(request) => list_indexes)
-    }
-
-    async fn drop_index(
-        &self,
-        request: Request<DropIndexRequest>,
-    ) -> Result<Response<DropIndexResponse>, Status> {
-        pass_on!(self.change(request) => drop_index)
-    }
-
     async fn create_etcd_store(
         &self,
         request: Request<CreateEtcdStoreRequest>,
@@ -370,13 +203,6 @@ impl Admin for AdminService {
         let (caller, request) = request.into_parts();
         caller.record_change("CreateEtcdStore", &format!("{request:?}")).await?;
         Ok(Response::new(self.stores.create(request, deadline).await?))
-    }
-
-    async fn list_etcd_stores(
-        &self,
-        request: Request<ListEtcdStoresRequest>,
-    ) -> Result<Response<ListEtcdStoresResponse>, Status> {
-        pass_on!(self.read(request) => list_etcd_stores)
     }
 
     async fn remove_etcd_store(
@@ -391,27 +217,13 @@ impl Admin for AdminService {
         Ok(Response::new(RemoveEtcdStoreResponse {}))
     }
 
-    async fn get_meta(
-        &self,
-        request: Request<GetMetaRequest>,
-    ) -> Result<Response<MetaEntry>, Status> {
-        pass_on!(self.read(request) => get_meta)
-    }
-
-    async fn list_meta(
-        &self,
-        request: Request<ListMetaRequest>,
-    ) -> Result<Response<ListMetaResponse>, Status> {
-        pass_on!(self.read(request) => list_meta)
-    }
-
     async fn watch_meta(
         &self,
         request: Request<WatchMetaRequest>,
     ) -> Result<Response<Self::WatchMetaStream>, Status> {
         let open = OpenCall::new(caller_of(&request, "WatchMeta")?, request.get_ref().clone());
-        let opened: Response<tonic::Streaming<MetaEvent>> =
-            pass_on!(self.read(request) => watch_meta)?;
+        let opened =
+            self.read(request, |mut rpc, it| async move { rpc.watch_meta(it).await }).await?;
         let events = stream::unfold(Some((opened.into_inner(), open)), |watch| async move {
             let (mut events, mut open) = watch?;
             let event = events.next().await?;
@@ -421,54 +233,5 @@ impl Admin for AdminService {
             }
         });
         Ok(Response::new(events.take_until(self.stop.clone().cancelled_owned()).boxed()))
-    }
-
-    async fn list_placement(
-        &self,
-        request: Request<ListPlacementRequest>,
-    ) -> Result<Response<ListPlacementResponse>, Status> {
-        pass_on!(self.read(request) => list_placement)
-    }
-
-    async fn add_placement(
-        &self,
-        request: Request<AddPlacementRequest>,
-    ) -> Result<Response<ListPlacementResponse>, Status> {
-        pass_on!(self.change(request) => add_placement)
-    }
-
-    async fn remove_placement(
-        &self,
-        request: Request<RemovePlacementRequest>,
-    ) -> Result<Response<ListPlacementResponse>, Status> {
-        pass_on!(self.change(request) => remove_placement)
-    }
-
-    async fn grow_placement(
-        &self,
-        request: Request<GrowPlacementRequest>,
-    ) -> Result<Response<ServerPlan>, Status> {
-        pass_on!(self.change(request) => grow_placement)
-    }
-
-    async fn remove_server(
-        &self,
-        request: Request<RemoveServerRequest>,
-    ) -> Result<Response<ServerPlan>, Status> {
-        pass_on!(self.change(request) => remove_server)
-    }
-
-    async fn get_upgrade(
-        &self,
-        request: Request<GetUpgradeRequest>,
-    ) -> Result<Response<UpgradeStatus>, Status> {
-        pass_on!(self.read(request) => get_upgrade)
-    }
-
-    async fn finalise_upgrade(
-        &self,
-        request: Request<FinaliseUpgradeRequest>,
-    ) -> Result<Response<UpgradeStatus>, Status> {
-        pass_on!(self.change(request) => finalise_upgrade)
     }
 }
