@@ -6,7 +6,6 @@ use rangedb_types::Timestamp;
 use serde_json::{Value, json};
 
 /// The newest job is the first.
-#[must_use]
 pub fn backups_json(status: &BackupStatus) -> Value {
     json!({
         "restorable_age_ms": (status.restorable_version != 0).then_some(status.restorable_age_ms),

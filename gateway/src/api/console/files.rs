@@ -1,7 +1,7 @@
 //! The files of the console, which are part of the program.
 //!
-//! Owns: their list and their headers. Invariant: they are the same for every cluster and caller, so they need no
-//! login, and a link on another site may lead to them.
+//! Invariant: they are the same for every cluster and caller, so they need no login, and a link on another site may
+//! lead to them.
 
 use axum::Router;
 use axum::http::{HeaderName, header};
@@ -49,7 +49,6 @@ const FILES: &[(&str, &str)] = embed![
 ];
 
 /// The address of the console, for people.
-#[must_use]
 pub fn url(mut http_address: SocketAddr, is_secure: bool) -> String {
     if http_address.ip().is_unspecified() {
         http_address.set_ip([127, 0, 0, 1].into());

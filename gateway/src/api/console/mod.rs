@@ -1,7 +1,6 @@
 //! The console: pages for a browser, and the documents about the cluster that they show (docs/console.md).
 //!
-//! Owns: the embedded `files`, the survey of the cluster, and its JSON. Must not know: who may see it; `api` checks
-//! that. Invariants: nothing here changes the cluster; without a request nothing runs and nothing is kept.
+//! Invariants: nothing here changes the cluster; without a request nothing runs and nothing is kept.
 
 mod backups;
 mod files;

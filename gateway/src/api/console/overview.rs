@@ -1,6 +1,4 @@
 //! The overview of a cluster as JSON: findings, servers, their parts with figures, and changes of ranges. Pure.
-//!
-//! Owns: which requests count as reads and writes. Must not know: rates; the pages compute them from two overviews.
 
 use rangedb_diagnosis::{
     ClusterFacts, ServerKind, Survey, SurveyedProcess, SurveyedServer, diagnose,
@@ -27,7 +25,6 @@ const WRITES: [&str; 8] = [
 const FAILURES: [&str; 6] =
     ["unavailable", "deadline_exceeded", "unknown", "resource_exhausted", "internal", "data_loss"];
 
-#[must_use]
 pub fn overview_json(survey: &Survey) -> Value {
     json!({
         "findings": diagnose(survey),

@@ -1,7 +1,7 @@
 //! The map of the ranges as JSON. Pure.
 //!
-//! Owns: the condition of a range, and how neighbours are combined. Invariants: the size of the document does not grow
-//! with the number of ranges; a group has the worst condition of its ranges, so that no fault is hidden.
+//! Invariants: the size of the document does not grow with the number of ranges; a group has the worst condition of its
+//! ranges, so that no fault is hidden.
 
 use rangedb_diagnosis::{ClusterFacts, has_majority};
 use rangedb_json::encode_base64;
@@ -48,7 +48,6 @@ struct RangeGroup {
 }
 
 /// The map of `count` ranges from the position `first` on. `lost`: the nodes that are down.
-#[must_use]
 pub fn range_map_json(
     cluster: &ClusterFacts,
     lost: &BTreeSet<u64>,

@@ -5,7 +5,6 @@ use rangedb_proto::v1::{ReplicationExport, ReplicationLink, ReplicationStatus};
 use serde_json::{Value, json};
 
 /// The warnings are left out, because the findings of the overview have them.
-#[must_use]
 pub fn replication_json(status: &ReplicationStatus) -> Value {
     json!({
         "links": status.links.iter().map(link_json).collect::<Value>(),
