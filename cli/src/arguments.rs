@@ -1,4 +1,4 @@
-//! The command line. Owns: the commands that exist only outside the shell, and the text around the help.
+//! The command line. It adds the commands that exist only outside the shell to those of `command`.
 
 use crate::support::options::Options;
 use crate::support::{completions, help, prefix_flag};
@@ -52,9 +52,6 @@ pub enum TopCommand {
 }
 
 /// Parses the command line, whose first word is the program.
-///
-/// # Errors
-/// What clap prints, with its exit code.
 pub fn parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
     let (root, (program, rest)) = (Arguments::command(), words.split_at(words.len().min(1)));
     let words = [program, &prefix_flag::respelled(&root, rest.to_vec())].concat();

@@ -1,5 +1,4 @@
-//! The commands that run on the command line and in the shell alike. Owns: their list, and their cancellation. The
-//! arguments of a command are beside its code.
+//! The commands that run on the command line and in the shell alike. The arguments of a command are beside its code.
 
 use crate::admin::tools::{auth, cert, health, login, migrate};
 use crate::data::{batch, increment, keys, query, txn, watch};
@@ -67,15 +66,11 @@ impl Command {
 }
 
 /// The root of the commands in a shell. It has only the global options.
-#[must_use]
 pub fn root() -> clap::Command {
     Options::augment_args(clap::Command::new("rangedb-cli")).subcommand_required(true)
 }
 
 /// Parses a command without the name of the program. The options that it does not give are those of `base`.
-///
-/// # Errors
-/// What clap prints, with its exit code.
 pub fn parse_line(words: &[OsString], base: &Options) -> Result<(Command, Options), clap::Error> {
     let words: Vec<OsString> = ["rangedb-cli".into()].into_iter().chain(words.to_vec()).collect();
     let matches = help::matches(Command::augment_subcommands(root()), &words)?;
@@ -83,9 +78,6 @@ pub fn parse_line(words: &[OsString], base: &Options) -> Result<(Command, Option
 }
 
 /// The options of `base`, overridden by those on a line.
-///
-/// # Errors
-/// The matches are not those of a command with [`Options`].
 pub fn options_of(matches: &ArgMatches, base: &Options) -> Result<Options, clap::Error> {
     let given = Options::from_arg_matches(matches)?;
     let is_given = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
@@ -103,9 +95,6 @@ pub fn options_of(matches: &ArgMatches, base: &Options) -> Result<Options, clap:
 }
 
 /// Runs a command until it ends, or until its session cancels it.
-///
-/// # Errors
-/// The error message and the exit code.
 pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
     // An export watches the token itself, because it has a partial file and a hold to remove.
     let session = options.session.as_ref().filter(|_| !matches!(command, Command::Export(_)));

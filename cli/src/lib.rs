@@ -1,33 +1,33 @@
 //! The command-line client, for administrators and scripts.
 //!
-//! Owns: arguments, output, exit codes, certificates, and the composition of a complete database in one process
-//! (`server`, `dev`). Must not know: the internals of servers; only these two and `migrate` are no clients.
 //! Invariants: stdout contains only data, all messages go to stderr; exit codes are those of [`exit::Exit`].
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 mod admin;
 mod arguments;
 mod bench;
 mod command;
-pub mod data;
+mod data;
 mod shell;
-pub mod support;
-pub mod transfer;
+mod support;
+mod transfer;
 
 pub use arguments::{Arguments, parse};
+pub use support::exit;
 
 use arguments::TopCommand;
 use clap::CommandFactory as _;
+use rangedb_cli_server::{dev, server};
+use support::completions;
 use support::exit::Failure;
 
 /// Runs one command.
-///
-/// # Errors
-/// The error message and the exit code.
 pub fn run(Arguments { options, command }: Arguments) -> Result<(), Failure> {
     match command {
         // Servers have a runtime of their own.
-        TopCommand::Server(server) => server::run(&server, &options),
-        TopCommand::Dev(dev) => dev::run(&dev, &options),
+        TopCommand::Server(server) => Ok(server::run(&server, options.certs_dir())?),
+        TopCommand::Dev(dev) => Ok(dev::run(&dev, options.certs_dir())?),
         TopCommand::Completions(shell) => completions::print(&shell, Arguments::command()),
         TopCommand::ManPages(pages) => completions::write_man_pages(&pages, Arguments::command()),
         TopCommand::Shell(arguments) => block_on(shell::run(arguments, &options)),

@@ -5,7 +5,7 @@ use crate::record::{self, Items};
 use anyhow::{Context as _, Result, ensure};
 use clap::{Arg, Command, CommandFactory as _};
 use rangedb_cli::Arguments;
-use rangedb_cli::support::exit::Exit;
+use rangedb_cli::exit::Exit;
 use rangedb_tests::child;
 
 const SERVERS: [&str; 3] = ["rangedb-gateway", "rangedb-placement", "rangedb-storage-node"];

@@ -1,7 +1,6 @@
 //! Which cells of a row make a record.
 //!
-//! Owns: the names in a header, the columns that the user selects, and the marks of exported CSV. Must not know: how
-//! rows are written. Invariant: an apostrophe is removed only where the column [`MARKS`] of the same row says so.
+//! Invariant: an apostrophe is removed only where the column [`MARKS`] of the same row says so.
 
 use super::object::{TTL_NAMES, decode_base64, json_object, json_string, ttl};
 use super::rows::{Cell, Row};

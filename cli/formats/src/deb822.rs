@@ -1,8 +1,8 @@
 //! Parses Debian package indexes (`apt-cache dumpavail`, `Packages`): paragraphs of `Field: value` lines, separated by
 //! empty lines.
 //!
-//! Owns: the key of a paragraph, `/packages/NAME/VERSION`. Invariant: the value consists of the bytes of the paragraph
-//! with a line feed for each line end, without the empty line after it, unless it is asked for as JSON.
+//! The key of a paragraph is `/packages/NAME/VERSION`. Invariant: the value consists of the bytes of the paragraph with
+//! a line feed for each line end, without the empty line after it, unless it is asked for as JSON.
 
 use super::lines::{NOT_UTF_8, too_long};
 use super::object::{json_object, json_string};

@@ -1,8 +1,8 @@
 //! Finds a header whose names are not known, because the columns are selected by their numbers.
 //!
-//! Owns: how names are told from data, by comparing a row with those below it. Must not know: dialects. Invariants: a
-//! row that is skipped is a comment, or lacks names that the table needs; a table is refused only if its first row can
-//! hardly be its only header, because `country,2025,2026` is one; every other doubt is a note.
+//! Names are told from data by comparing a row with those below it. Invariants: a row that is skipped is a comment, or
+//! lacks names that the table needs; a table is refused only if its first row can hardly be its only header, because
+//! `country,2025,2026` is one; every other doubt is a note.
 
 use super::columns::list;
 use super::rows::{Cell, Row};

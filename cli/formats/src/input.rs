@@ -1,7 +1,7 @@
 //! Turns the bytes of a user's file into UTF-8.
 //!
-//! Owns: decompression, byte order marks, encodings, and looking ahead in a pipe. Must not know: lines, formats.
-//! Invariant: bytes that an encoding does not define are an error, never replaced.
+//! Handles compression, byte order marks and encodings. Invariant: bytes that an encoding does not define are an error,
+//! never replaced.
 
 use super::ReadError;
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};

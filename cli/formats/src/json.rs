@@ -1,7 +1,6 @@
 //! Finds the objects of a JSON file without holding more than one of them.
 //!
-//! Owns: what lies between the objects: line ends, arrays, and the responses of etcd around their arrays `kvs`. Must not
-//! know: the fields of an object, whose syntax `serde_json` checks.
+//! They may be on lines, in an array, or in the array `kvs` of a response of etcd.
 
 use super::lines::too_long;
 use super::{Lines, Object, RECORD_BYTES_MAX, ReadError, excerpt};

@@ -1,8 +1,7 @@
 //! Detects the layout of a table from its first MiB.
 //!
-//! Owns: the rules for separators, titles, headers, quoting, padding and backslashes. Invariants: an option is never
-//! overruled; a sample with two plausible readings is refused with the option that decides; a single bad row does not
-//! change the layout, so it is reported when it is reached.
+//! Invariants: an option is never overruled; a sample with two plausible readings is refused with the option that
+//! decides; a single bad row does not change the layout, so it is reported when it is reached.
 
 use super::columns::{self, Columns};
 use super::header::Head;

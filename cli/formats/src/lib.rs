@@ -1,8 +1,10 @@
 //! The file formats of `import` and `export`: bytes in, records out, and the reverse.
 //!
-//! Owns: the choice of the format, and the limits of a record. Must not know: files, clusters. Invariants: the form of a
-//! file is decided before its first record is returned; a record is complete, or refused with the number of its line;
-//! memory depends on the longest record, not on the file; messages quote input only through `excerpt`.
+//! Invariants: the form of a file is decided before its first record is returned; a record is complete, or refused with
+//! the number of its line; memory depends on the longest record, not on the file; messages quote input only through
+//! `excerpt`.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 mod columns;
 mod deb822;
@@ -18,14 +20,16 @@ mod stores;
 mod table;
 #[cfg(test)]
 mod tests;
+mod text;
 mod tsv;
 mod write;
 
 pub use input::Charset;
-pub(crate) use json::Objects;
-pub(crate) use lines::Lines;
-pub(crate) use object::Object;
+pub use json::Objects;
+pub use lines::Lines;
+pub use object::Object;
 pub use options::{Compression, Format, ReadOptions};
+pub use text::{escape, escape_except, excerpt, printable};
 pub use write::{WriteError, Writer};
 
 use bytes::Bytes;
@@ -51,7 +55,7 @@ pub struct Record {
 
 impl Record {
     /// The memory that it takes.
-    pub(crate) fn memory_bytes(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.key.len() + self.value.len()
     }
 }
@@ -90,9 +94,6 @@ impl ReadError {
 /// let mut records = read(&b"Value;Key\r\nAda;user/1\r\n"[..], &ReadOptions::default()).unwrap();
 /// assert_eq!(records.next().unwrap().unwrap().key, "user/1");
 /// ```
-///
-/// # Errors
-/// The form is unknown or ambiguous, or the first record is invalid.
 pub fn read(
     input: impl Read + Send + 'static,
     options: &ReadOptions,
@@ -165,7 +166,6 @@ pub struct Records {
 
 impl Records {
     /// The form in which the file is read, for people.
-    #[must_use]
     pub fn form(&self) -> String {
         let format = match &self.parser {
             Parser::Deb822(_) => "a Debian package index".to_owned(),
@@ -178,7 +178,6 @@ impl Records {
     }
 
     /// What may be wrong with the [form](Self::form).
-    #[must_use]
     pub fn doubts(&self) -> &[String] {
         match &self.parser {
             Parser::Table(table) => table.doubts(),
@@ -187,7 +186,6 @@ impl Records {
     }
 
     /// What the records so far have lost or kept that the user may not expect.
-    #[must_use]
     pub fn notes(&self) -> Vec<String> {
         let note = |(text, first, count): &(&str, u64, u64)| match count {
             1 => format!("line {first}: {text}"),
@@ -243,29 +241,4 @@ impl Notes {
             None => self.0.push((text, line, 1)),
         }
     }
-}
-
-/// The beginning of a user's bytes, safe to print on a terminal. Letters of all scripts stay readable.
-pub(crate) fn excerpt(bytes: &[u8]) -> String {
-    rangedb_types::text::excerpt_with(bytes, printable)
-}
-
-/// Escapes as `range` does, and also every other character that is invisible or changes the direction of text.
-pub(crate) fn printable(bytes: &[u8]) -> String {
-    // Without an early exit, the compiler checks many bytes at once.
-    let is_escaped = |byte: &u8| !(b' '..=b'~').contains(byte) || *byte == b'\\';
-    if bytes.iter().filter(|byte| is_escaped(byte)).count() == 0 {
-        return std::str::from_utf8(bytes).expect("the bytes are ASCII").to_owned();
-    }
-    let mut text = String::with_capacity(bytes.len());
-    for character in rangedb_cli::support::output::escape(bytes).chars() {
-        // After a letter, so that combining marks count as printable.
-        let is_plain = || format!("a{character}").escape_debug().count() == 2;
-        if character.is_ascii() || is_plain() {
-            text.push(character);
-        } else {
-            text.extend(character.to_string().bytes().map(|byte| format!("\\x{byte:02x}")));
-        }
-    }
-    text
 }

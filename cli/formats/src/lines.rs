@@ -1,7 +1,7 @@
 //! Reads and counts the lines of a text.
 //!
-//! Owns: line ends. Must not know: formats. Invariants: a carriage return alone ends a line only in a file where most
-//! lines end so; no buffer grows beyond [`RECORD_BYTES_MAX`] by more than one read.
+//! Invariants: a carriage return alone ends a line only in a file where most lines end so; no buffer grows beyond
+//! [`RECORD_BYTES_MAX`] by more than one read.
 
 use super::input::{self, Charset, Input};
 use super::{RECORD_BYTES_MAX, ReadError, SAMPLE_BYTES};

@@ -1,7 +1,7 @@
 //! One JSON object of a user's file.
 //!
-//! Owns: the fields that `import` and `batch apply` share: bytes as text or base64, and the two names of a time to live.
-//! Invariants: names match in any letter case; `null` is the same as no field; numbers are never rounded.
+//! `import` and `batch apply` share its fields. Invariants: names match in any letter case; `null` is the same as no
+//! field; numbers are never rounded.
 
 use super::lines::NOT_UTF_8;
 use super::{COLUMNS_MAX, ReadError, excerpt};

@@ -1,4 +1,4 @@
-//! What the user says about a file. Owns: the names of formats, and the flags that override detection.
+//! What the user says about a file.
 
 use super::{Charset, ReadError};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -26,7 +26,6 @@ pub enum Format {
 
 impl Format {
     /// The format for the extension of a file name, before that of a compression.
-    #[must_use]
     pub fn of_path(path: &Path) -> Option<Self> {
         let is_compressed = Compression::of_path(path).is_some();
         let name = if is_compressed { Path::new(path.file_stem()?) } else { path };
@@ -50,7 +49,6 @@ pub enum Compression {
 
 impl Compression {
     /// The compression for the extension of a file name.
-    #[must_use]
     pub fn of_path(path: &Path) -> Option<Self> {
         match extension(path)?.as_str() {
             "gz" | "gzip" => Some(Self::Gzip),

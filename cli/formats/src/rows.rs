@@ -1,7 +1,7 @@
 //! Splits the lines of a table into cells.
 //!
-//! Owns: separators, quotes, and empty rows. Must not know: what the columns mean. The crate `csv` accepts any input: a
-//! quote that is not closed takes the rest of the file as one cell. So each row is delimited and checked here first.
+//! The crate `csv` accepts any input: a quote that is not closed takes the rest of the file as one cell. So each row is
+//! delimited and checked here first.
 
 use super::{COLUMNS_MAX, Lines, RECORD_BYTES_MAX, ReadError};
 use std::collections::VecDeque;

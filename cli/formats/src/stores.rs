@@ -1,7 +1,6 @@
 //! Makes records of JSON objects: those of RangeDB, of etcd, of Consul, and any with fields that the user names.
 //!
-//! Owns: telling these apart, and their fields. Invariant: the first object decides for the whole file, so no file is
-//! read partly as text and partly as base64.
+//! Invariant: the first object decides for the whole file, so no file is read partly as text and partly as base64.
 
 use super::json::compact;
 use super::{

@@ -1,7 +1,6 @@
 //! Reads the records of CSV, and of TSV that is not literal.
 //!
-//! Owns: applying a layout to each row. Must not know: how the layout was found. Invariant: a row that contradicts the
-//! layout is refused, never read in another way.
+//! Invariant: a row that contradicts the layout is refused, never read in another way.
 
 use super::layout::{self, AMBIGUOUS_BACKSLASH, Backslashes, Layout, separator_name};
 use super::lines::NOT_UTF_8;

@@ -1,5 +1,5 @@
-//! Parses `KEY<tab>VALUE` lines with backslash escapes, the output format of `range`. Owns: the escapes. Invariant:
-//! unknown escapes are refused.
+//! Parses `KEY<tab>VALUE` lines with backslash escapes, the output format of `range`. Invariant: unknown escapes are
+//! refused.
 
 use super::{Lines, Parsed, ReadError, Record};
 use bytes::Bytes;
@@ -70,7 +70,7 @@ fn hex(digit: u8) -> Option<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_cli::support::output::escape;
+    use crate::escape;
 
     #[test]
     fn the_output_of_range_can_be_imported() {

@@ -1,15 +1,15 @@
 //! Writes records in a format.
 //!
-//! Owns: the text of each format. Must not know: files, compression. Invariants: `read` returns exactly the records that
-//! were written, and a record for which that cannot hold is refused; no cell of CSV begins like a formula.
+//! Invariants: `read` returns exactly the records that were written, and a record for which that cannot hold is
+//! refused; no cell of CSV begins like a formula.
 
 use super::columns::MARKS;
 use super::object::{TTL_NAMES, json_object, json_string};
 use super::{Format, Record, deb822, excerpt, printable};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use rangedb_cli::support::output::milliseconds;
 use rangedb_json::RecordJson;
+use rangedb_json::milliseconds;
 use rangedb_types::text::printable_json;
 use std::io::{self, Write};
 
@@ -44,9 +44,6 @@ pub struct Writer<W: Write> {
 
 impl<W: Write> Writer<W> {
     /// Writes what precedes the records.
-    ///
-    /// # Errors
-    /// Those of `output`.
     pub fn new(mut output: W, format: Format) -> io::Result<Self> {
         match format {
             Format::JsonArray | Format::Consul => output.write_all(b"[")?,
@@ -62,9 +59,6 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes a record.
-    ///
-    /// # Errors
-    /// The format cannot express it, or the output fails.
     pub fn write(&mut self, record: &Record) -> Result<(), WriteError> {
         match &mut self.sink {
             Sink::Csv(csv) => csv.write_record(csv_row(record)).map_err(|error| {
@@ -85,9 +79,6 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes what follows the records, and returns the output.
-    ///
-    /// # Errors
-    /// Those of the output.
     pub fn finish(self) -> io::Result<W> {
         let end = match self.format {
             Format::JsonArray | Format::Consul => "\n]\n".to_owned(),
@@ -98,9 +89,6 @@ impl<W: Write> Writer<W> {
     }
 
     /// Writes a line that no reader accepts, for output that cannot be taken back.
-    ///
-    /// # Errors
-    /// Those of the output.
     pub fn abandon(self) -> io::Result<W> {
         self.end_with(INCOMPLETE)
     }

@@ -1,4 +1,4 @@
-//! Finds, locks and marks data folders. Must not know: their records.
+//! Finds, locks and marks data folders.
 
 use crate::MigrateError;
 use rangedb_service::atomic_file::replace_json;

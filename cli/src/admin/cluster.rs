@@ -1,4 +1,4 @@
-//! `admin cluster`. Owns: the overview of the cluster.
+//! `admin cluster`. Prints the overview of the cluster.
 
 use super::nodes::NodeJson;
 use super::placement::MemberJson;

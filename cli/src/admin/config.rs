@@ -1,4 +1,4 @@
-//! `admin config`. Owns: reading and changing runtime settings.
+//! `admin config`: reading and changing runtime settings.
 
 use super::{Admin, read, written};
 use crate::support::exit::Failure;

@@ -1,4 +1,4 @@
-//! `admin holds`. Owns: listing and changing version holds.
+//! `admin holds`: listing and changing version holds.
 
 use super::{Admin, read, written};
 use crate::support::exit::Failure;

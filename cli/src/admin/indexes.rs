@@ -1,4 +1,4 @@
-//! `admin indexes`. Owns: creating, listing and dropping secondary indexes, and waiting for their builds.
+//! `admin indexes`: creating, listing and dropping secondary indexes, and waiting for their builds.
 
 use super::shared::wait;
 use super::{Admin, read, written};

@@ -1,5 +1,5 @@
-//! `admin keys status`. Owns: when a master key may be removed, and the output. Invariant: a key is never called unused
-//! while a process has not answered.
+//! `admin keys status`. Decides when a master key may be removed. Invariant: a key is never called unused while a
+//! process has not answered.
 
 use super::{Collector, Scope, require_gateway};
 use crate::support::exit::Failure;

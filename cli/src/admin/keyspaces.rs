@@ -1,4 +1,4 @@
-//! `admin keyspaces`. Owns: listing and changing the rules of key spaces.
+//! `admin keyspaces`: listing and changing the rules of key spaces.
 
 use super::{Admin, read, written};
 use crate::support::confirm::Confirmation;

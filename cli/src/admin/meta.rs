@@ -1,9 +1,8 @@
-//! `admin meta`. Owns: reading the system's metadata.
+//! `admin meta`: reading the system's metadata.
 
 use super::{Admin, read};
 use crate::support::exit::{Effect, Failure};
-use crate::support::output;
-use crate::support::output::{Output, OutputFormat, escape, text_or_base64};
+use crate::support::output::{self, Output, OutputFormat, escape, text_or_base64};
 use rangedb_proto::v1::{GetMetaRequest, ListMetaRequest, MetaEntry, MetaEvent, WatchMetaRequest};
 use serde::Serialize;
 
@@ -98,9 +97,6 @@ async fn list(prefix: String, mut admin: Admin) -> Result<(), Failure> {
 }
 
 /// Prints the changes of all keys with a prefix until interrupted.
-///
-/// # Errors
-/// Those of the gateway, or it ended the watch.
 pub async fn watch(prefix: String, from_revision: u64, mut admin: Admin) -> Result<(), Failure> {
     // Without a deadline, because the watch ends only when it is interrupted.
     let request = WatchMetaRequest { prefix, from_revision };

@@ -1,5 +1,8 @@
-//! `admin`: commands for administrators. Owns: their arguments and output. Must not know: placement, to which the
-//! gateways forward the calls.
+//! `admin`: commands for administrators. `admin SUBJECT` is the module of that name; `doctor` and `debug` are in
+//! `diagnosis`, and `rewind` is in `backup`.
+//!
+//! A new command is a variant of `Command` in the module of its subject. A new subject is a module here, a variant of
+//! [`Subject`] and an arm in [`run`]; `holds` is a small example.
 
 mod backup;
 mod cluster;
@@ -18,14 +21,13 @@ mod reclaim;
 mod recover;
 mod replication;
 mod servers;
-pub mod shared;
+mod shared;
 pub mod tools;
 mod upgrade;
 
 pub use diagnosis::{Collector, Scope, require_gateway};
 
-use crate::support::connect;
-use crate::support::connect::{read, written};
+use crate::support::connect::{self, read, written};
 use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::output::OutputFormat;
@@ -103,12 +105,9 @@ enum Subject {
 }
 
 /// Runs an administration command.
-///
-/// # Errors
-/// The error message and the exit code.
 pub async fn run(arguments: AdminArguments, options: &Options) -> Result<(), Failure> {
     if let Subject::Recover(recover::Command::Server(arguments)) = &arguments.subject {
-        return recover_server::run(arguments, options).await;
+        return recover::server::run(arguments, options).await;
     }
     let surveys = matches!(
         arguments.subject,

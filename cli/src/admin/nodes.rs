@@ -1,8 +1,7 @@
-//! `admin nodes`. Owns: listing, draining and removing storage nodes.
+//! `admin nodes`: listing, draining and removing storage nodes.
 
 use super::shared::plans::{ExecutionArgs, print_node};
-use super::shared::wait;
-use super::shared::wait::NODE_LIMIT;
+use super::shared::wait::{self, NODE_LIMIT};
 use super::{Admin, read, written};
 use crate::support::exit::Failure;
 use crate::support::output;

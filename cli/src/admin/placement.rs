@@ -1,4 +1,4 @@
-//! `admin placement`. Owns: listing and changing the members of the placement group.
+//! `admin placement`: listing and changing the members of the placement group.
 
 use super::shared::plans::{ExecutionArgs, print_servers};
 use super::shared::wait;

@@ -1,4 +1,4 @@
-//! `admin reclaim`. Owns: the output of the result.
+//! `admin reclaim`. Removes old versions immediately.
 
 use super::{Admin, read};
 use crate::support::confirm::Confirmation;

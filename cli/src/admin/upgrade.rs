@@ -1,4 +1,4 @@
-//! `admin upgrade`. Owns: the upgrade status of all processes, and finalising an upgrade. See docs/upgrades.md.
+//! `admin upgrade`. Shows the releases of all processes, and finalises an upgrade. See docs/upgrades.md.
 
 use super::diagnosis::{Collector, Scope, require_gateway};
 use super::{Admin, read, written};
@@ -170,7 +170,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
 pub async fn check(arguments: &CheckArguments, options: &Options) -> Result<(), Failure> {
     let goal = match (&arguments.stop, arguments.since) {
         (Some(process), _) => RollingGoal::Stop(process.clone()),
-        (None, Some(since)) if since > SystemTime::now() => {
+        (None, Some(since)) if since > rangedb_host::wall_time() => {
             return Err(Failure::usage("--since is in the future; check its zone"));
         }
         (None, Some(since)) => RollingGoal::StartedSince(since),

@@ -1,7 +1,7 @@
 //! `BENCHMARK` of the shell: writes a number of keys, then reads each of them.
 //!
-//! Owns: its arguments and its report. Must not know: protocols. Invariant: a report means that every key was written
-//! and found; the client repeats what may be repeated, and any other failure ends the benchmark.
+//! Invariant: a report means that every key was written and found; the client repeats what may be repeated, and any
+//! other failure ends the benchmark.
 
 use super::keys::{Distribution, Keys, Values};
 use super::measured::{Measured, Recorder};
@@ -49,8 +49,6 @@ struct CountedJson<'a> {
     get: Results,
 }
 
-/// # Errors
-/// No gateway responds, or an operation has failed.
 pub async fn run(arguments: CountedArguments, options: &Options) -> Result<(), Failure> {
     let CountedArguments { keys, prefix, value_size, clients } = arguments;
     let workload = Arc::new(Workload {

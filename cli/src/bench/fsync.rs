@@ -8,13 +8,14 @@ use super::workload::{Done, Operation};
 use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::progress;
-use crate::support::user_file::blocking;
+use crate::support::user_file::try_blocking;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// At this size the file is emptied.
@@ -35,13 +36,11 @@ pub struct FsyncArguments {
     value_size: usize,
 }
 
-/// # Errors
-/// The folder cannot be written.
 pub async fn run(arguments: FsyncArguments, options: &Options) -> Result<(), Failure> {
     let (seconds, stop) = (arguments.seconds, CancellationToken::new());
     // Ends the thread if the command is cancelled.
     let _stop_on_drop = stop.clone().drop_guard();
-    let measuring = blocking(move || {
+    let measuring = try_blocking(move || {
         measure(&arguments, &stop).map_err(|error| {
             Failure::other(format!("cannot write to {}: {error}", arguments.dir.display()))
         })

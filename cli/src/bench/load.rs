@@ -1,8 +1,7 @@
 //! Runs a benchmark, by default with a closed loop.
 //!
-//! Owns: the clients, the measured time and the progress line. Must not know: protocols. Invariants: a client of a
-//! closed loop sends its next request after the response to the previous one; its operations count if they end within
-//! the measured time, or fail after it.
+//! Invariants: a client of a closed loop sends its next request after the response to the previous one; its operations
+//! count if they end within the measured time, or fail after it.
 
 use super::measured::{Measured, Recorder};
 use super::workload::{Caller, Workload};
@@ -32,9 +31,6 @@ pub struct Load {
 }
 
 /// Runs the benchmark.
-///
-/// # Errors
-/// The keys for a benchmark that reads could not be written.
 pub(super) async fn run(
     workload: Workload,
     arguments: &LoadArguments,

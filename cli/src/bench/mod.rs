@@ -1,7 +1,6 @@
 //! `bench`: a benchmark with a closed or an open loop.
 //!
-//! Owns: its arguments and its report. Must not know: protocols. Invariants: the warm-up is not measured; failed
-//! operations and wrong answers count as errors only.
+//! Invariants: the warm-up is not measured; failed operations and wrong answers count as errors only.
 
 mod counted;
 mod cpu;
@@ -245,9 +244,6 @@ fn value_size(text: &str) -> Result<usize, String> {
 }
 
 /// Runs a benchmark.
-///
-/// # Errors
-/// No server responds, or no operation succeeded.
 pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Failure> {
     let (mixture, arguments) = match arguments.command {
         BenchCommand::Put(load) => (Mixture::only("put", Operation::Put), load),

@@ -1,4 +1,4 @@
-//! The report of a benchmark. Owns: its format. Must not know: how the values were measured.
+//! The report of a benchmark.
 
 use super::keys::Distribution;
 use super::measured::{Measured, micros};

@@ -1,6 +1,4 @@
 //! `batch`: atomic writes of several keys.
-//!
-//! Owns: the arguments, and the file format of `batch apply`. Must not know: how writes are committed.
 
 use crate::data::keys::{Encoding, print_version};
 use crate::support::connect::client;
@@ -79,8 +77,7 @@ pub struct Writes {
 }
 
 impl Writes {
-    /// # Errors
-    /// The batch is too large, or writes a key twice.
+    /// Fails if the batch is too large, or writes a key twice.
     pub fn add(&mut self, write: Write) -> Result<(), Failure> {
         self.bytes += write.bytes();
         if self.bytes > BATCH_BYTES_MAX || self.writes.len() == BATCH_WRITES_MAX {
@@ -94,8 +91,6 @@ impl Writes {
         Ok(())
     }
 
-    /// # Errors
-    /// A key is written twice.
     pub fn finish(self) -> Result<Vec<Write>, Failure> {
         check_duplicates(&self.writes, "write")?;
         Ok(self.writes)
@@ -110,8 +105,6 @@ pub fn too_many() -> Failure {
 }
 
 impl BatchArguments {
-    /// # Errors
-    /// An argument or the file is invalid.
     pub async fn writes(self) -> Result<Vec<Write>, Failure> {
         let writes = match self.command {
             BatchCommand::Put { pairs, ttl, encoding } => puts(pairs, ttl, encoding)?,
@@ -120,7 +113,7 @@ impl BatchArguments {
                 .map(|key| Ok(Write { key: encoding.bytes(key)?, value: None, ttl: None }))
                 .collect::<Result<_, Failure>>()?,
             BatchCommand::Apply { file } => {
-                return user_file::blocking(move || parse(user_file::open(&file)?)).await;
+                return user_file::try_blocking(move || parse(user_file::open(&file)?)).await;
             }
         };
         check_duplicates(&writes, "argument")?;

@@ -1,4 +1,4 @@
-//! `incr`. Owns: its arguments and output. Must not know: retries, which belong to the SDK.
+//! `incr`. Adds to the number in a key.
 
 use crate::data::keys::Encoding;
 use crate::support::connect::client;
@@ -25,8 +25,6 @@ pub struct IncrementArguments {
     encoding: Encoding,
 }
 
-/// # Errors
-/// `NotMet` if the value is no number or the sum does not fit; those of any write.
 pub async fn run(arguments: IncrementArguments, options: &Options) -> Result<(), Failure> {
     let key = arguments.encoding.bytes(arguments.key)?;
     let plain = IncrementOptions::new();

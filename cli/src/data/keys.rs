@@ -1,6 +1,4 @@
 //! `put`, `get`, `delete` and `range`.
-//!
-//! Owns: their arguments and output. Must not know: retries and failover, which belong to the SDK.
 
 use crate::support::confirm::Confirmation;
 use crate::support::connect::client;
@@ -231,23 +229,16 @@ pub struct Database {
 
 impl Database {
     /// Connects to the first gateway that responds.
-    ///
-    /// # Errors
-    /// `Unavailable` if none responds.
     pub async fn open(options: &Options) -> Result<Self, Failure> {
         let client = client(options).await?;
         Ok(Self { pipeline: client.pipeline(), client })
     }
 
-    #[must_use]
     pub const fn client(&self) -> &Client {
         &self.client
     }
 
     /// Writes a key through the pipeline. Waits while the cluster refuses writes because there are too many.
-    ///
-    /// # Errors
-    /// Those of the client.
     pub async fn put_pipelined(
         &self,
         key: Bytes,
@@ -279,9 +270,6 @@ impl Database {
     }
 
     /// Reads several keys. Values are in the order of the keys.
-    ///
-    /// # Errors
-    /// Those of the client.
     pub async fn get_many(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Bytes>>, Failure> {
         let values = self.client.batch_get(keys).await?;
         Ok(values.into_iter().map(|value| value.map(|value| value.value)).collect())
@@ -342,9 +330,8 @@ async fn read_value(path: PathBuf) -> Result<Bytes, Failure> {
         }
         Ok(Bytes::from(value))
     };
-    tokio::task::spawn_blocking(read)
+    rangedb_host::blocking(read)
         .await
-        .map_err(|error| Failure::other(error.to_string()))?
         .map_err(|error: std::io::Error| Failure::usage(format!("cannot read the value: {error}")))
 }
 

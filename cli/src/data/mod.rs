@@ -1,4 +1,4 @@
-//! DESCRIBE THIS ROOM.
+//! The commands that read and write keys.
 
 pub mod batch;
 pub mod increment;

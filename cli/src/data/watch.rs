@@ -1,14 +1,11 @@
 //! `watch`: prints changes of keys as they are committed.
-//!
-//! Owns: its arguments and output. Must not know: how a watch continues after a failure, which belongs to the SDK.
 
 use crate::data::keys::Encoding;
 use crate::support::connect::client;
 use crate::support::exit::Failure;
 use crate::support::moment::{Moment, version_of};
 use crate::support::options::Options;
-use crate::support::output;
-use crate::support::output::{Output, OutputFormat, escape};
+use crate::support::output::{self, Output, OutputFormat, escape};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use rangedb_client::{Change, ChangeKind, Error, WatchQuery};
@@ -61,9 +58,6 @@ impl WatchArguments {
 }
 
 /// Prints changes until interrupted.
-///
-/// # Errors
-/// Those of the client: the watch cannot begin or continue.
 pub async fn run(arguments: WatchArguments, options: &Options) -> Result<(), Failure> {
     let limit = arguments.limit.map_or(usize::MAX, |limit| limit as usize);
     let (from, mut query) = (arguments.from, arguments.query()?);

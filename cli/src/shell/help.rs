@@ -1,4 +1,4 @@
-//! `HELP`. Owns: the overview, and what it adds to the help of the CLI's commands.
+//! `HELP`. Prints an overview, or the help of one command.
 
 use super::arranged::subcommand;
 use super::grammar::{Grammar, begins_query};

@@ -1,7 +1,7 @@
 //! The history file of the shell.
 //!
-//! Owns: its place, and which lines it keeps. Invariants: only its owner can read it; it gets no line that looks as if
-//! it had a secret. Lines that are no statement, such as a password typed at the wrong prompt, are not offered to it.
+//! Invariants: only its owner can read it; it gets no line that looks as if it had a secret. Lines that are no
+//! statement, such as a password typed at the wrong prompt, are not offered to it.
 
 use crate::support::files::Access;
 use crate::support::{files, user_file};

@@ -1,15 +1,13 @@
 //! Runs statements.
 //!
-//! Owns: the connection, the open transactions, and the timing. Must not know: where lines come from. Invariant: a
-//! statement ends soon after its token is cancelled, and the next one can run.
+//! Invariant: a statement ends soon after its token is cancelled, and the next one can run.
 
 use super::grammar::{Action, Builtin, Grammar, Statement};
 use super::transactions::Transactions;
 use super::{help, stats};
 use crate::bench;
 use crate::command::{self, Command};
-use crate::data::batch;
-use crate::data::batch::Write;
+use crate::data::batch::{self, Write};
 use crate::data::keys::{missing_key, print_version};
 use crate::support::exit::{Exit, Failure};
 use crate::support::options::{Options, Session};
@@ -17,7 +15,8 @@ use crate::support::output::OutputFormat;
 use crate::support::{connect, output};
 use rangedb_client::Client;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// How a statement has ended without a failure.

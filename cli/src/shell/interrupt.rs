@@ -1,4 +1,4 @@
-//! Ctrl-C. Owns: the signal while the shell runs; it never ends the process.
+//! Ctrl-C. While the shell runs, the signal cancels a statement and never ends the process.
 
 use crate::support::exit::Failure;
 use tokio::signal::unix::{SignalKind, signal};

@@ -1,8 +1,7 @@
 //! `shell`: commands from a terminal or a script, over one connection (docs/shell.md).
 //!
-//! A line passes [`words`], [`outline`], [`arranged`] and [`grammar`], which make a statement of it, and the [`interpreter`], which
-//! runs it. [`terminal`] and [`script`] supply the lines and report the outcomes. Must not know: what the commands of
-//! the CLI do.
+//! A line passes [`words`], [`outline`], [`arranged`] and [`grammar`], which make a statement of it, and the
+//! [`interpreter`], which runs it. [`terminal`] and [`script`] supply the lines and report the outcomes.
 
 mod arranged;
 mod batch_line;
@@ -41,9 +40,6 @@ pub struct ShellArguments {
 }
 
 /// Runs commands until the input ends.
-///
-/// # Errors
-/// The first failure of a script. On a terminal, only that it cannot be read.
 pub async fn run(arguments: ShellArguments, options: &Options) -> Result<(), Failure> {
     let path = arguments.script.filter(|path| !user_file::is_standard_stream(path));
     if path.is_none() && std::io::stdin().is_terminal() {

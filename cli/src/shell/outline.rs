@@ -23,8 +23,6 @@ pub struct Outline {
 }
 
 impl Outline {
-    /// # Errors
-    /// `Usage` if the line is too large for any command.
     pub fn of(line: &str) -> Result<Self, Failure> {
         let mut outline = Self { words: Vec::new(), omitted: 0 };
         let (mut kept_before, mut previous) = (FIRST_WORDS, None);

@@ -1,7 +1,7 @@
 //! Runs a script from a pipe or a file.
 //!
-//! Owns: when a script stops, and its exit code. Invariants: every message names its line; no line runs outside the
-//! transaction that it was written for, and no transaction is committed after one of its lines has failed.
+//! Invariants: every message names its line; no line runs outside the transaction that it was written for, and no
+//! transaction is committed after one of its lines has failed.
 
 use super::grammar::{Action, Builtin, Statement};
 use super::interpreter::{Interpreter, Outcome, interrupted};

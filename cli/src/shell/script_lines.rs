@@ -1,8 +1,7 @@
 //! Reads the lines of a script.
 //!
-//! Owns: encodings, line ends and limits. Must not know: what lines mean. Invariant: a line of UTF-8 is passed on as
-//! soon as it is complete, so a program can write a line and wait for its output. That is why the reader of imports,
-//! which looks ahead, is not used.
+//! Invariant: a line of UTF-8 is passed on as soon as it is complete, so a program can write a line and wait for its
+//! output. That is why the reader of imports, which looks ahead, is not used.
 
 use crate::support::exit::Failure;
 use crate::support::user_file;
@@ -36,7 +35,7 @@ impl ScriptLines {
         };
         let (sender, receiver) = mpsc::channel(1);
         // A blocked read cannot be cancelled, so the thread is not joined. It ends with the input or the receiver.
-        std::thread::Builder::new().name("script".to_owned()).spawn(move || {
+        rangedb_host::spawn_thread("script", move || {
             if let Err(failure) = read_lines(input, |line| sender.blocking_send(Ok(line)).is_ok()) {
                 // The script may have ended already.
                 let _ = sender.blocking_send(Err(failure));

@@ -1,7 +1,7 @@
 //! `STATS`: the size and the load of the cluster.
 //!
-//! Owns: the figures that it derives from two surveys, and their format. Must not know: how a survey is collected.
-//! Invariants: servers that share a process count once; a figure that is not known is named, not shown as zero.
+//! The figures are derived from two surveys. Invariants: servers that share a process count once; a figure that is not
+//! known is named, not shown as zero.
 
 use crate::admin::{Collector, Scope, require_gateway};
 use crate::support::exit::{Exit, Failure};

@@ -1,7 +1,6 @@
 //! The shell on a terminal.
 //!
-//! Owns: the line editor, the prompt, and the messages after a command. Invariant: no failure of a command ends the
-//! shell.
+//! Invariant: no failure of a command ends the shell.
 
 use super::completion::Completion;
 use super::history::{HistoryFile, LINES_MAX};
@@ -105,6 +104,7 @@ impl Terminal {
     }
 
     /// `None` at the end of the input.
+    #[expect(clippy::disallowed_methods, reason = "the editor cannot move to another thread")]
     fn read(&mut self) -> Result<Option<String>, Failure> {
         let Interpreter { grammar, transactions, .. } = &self.interpreter;
         let completion =

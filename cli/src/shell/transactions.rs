@@ -1,8 +1,7 @@
 //! The open transactions of a shell, and the current one among them.
 //!
-//! Owns: their names and lifetimes. Must not know: their steps, which belong to [`crate::data::txn`]. Invariant: after a
-//! commit with an unknown outcome, also an interrupted one, the transaction stays open and unchanged, so that the
-//! commit can be repeated.
+//! Invariant: after a commit with an unknown outcome, also an interrupted one, the transaction stays open and
+//! unchanged, so that the commit can be repeated.
 
 use crate::data::txn::{BeginArguments, OpenTransaction, may_repeat_commit};
 use crate::support::exit::{Exit, Failure};
@@ -12,7 +11,8 @@ use rangedb_client::{Client, Error, Version};
 use rangedb_types::limits::{BATCH_BYTES_MAX, BATCH_WRITES_MAX};
 use rangedb_types::text::excerpt;
 use serde::Serialize;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The name of a transaction that was begun without one.
 const DEFAULT_NAME: &str = "default";
@@ -91,9 +91,7 @@ impl Transactions {
     }
 
     /// Counts a write of the current transaction, which the client holds in memory until the commit.
-    ///
-    /// # Errors
-    /// `Usage` soon after the transaction has become too large for a commit.
+    /// Fails soon after the transaction has become too large for a commit.
     pub fn count_write(&mut self, bytes: usize) -> Result<(), Failure> {
         let at = self.position(None)?;
         let Named { transaction, unchecked, .. } = &mut self.open[at];

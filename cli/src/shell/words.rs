@@ -1,7 +1,6 @@
 //! Splits a line into words, and writes bytes as a word.
 //!
-//! Owns: quotes and escapes. Must not know: commands. Invariant: [`quoted`] and [`written`] return one word with the
-//! same bytes, and without control characters.
+//! Invariant: [`quoted`] and [`written`] return one word with the same bytes, and without control characters.
 //!
 //! Only a quote at the start of a word, or after `--option=`, has a meaning, so `it's` and `C:\dir` need no quoting.
 //! A JSON object or array is one word, with its blanks and quotes.

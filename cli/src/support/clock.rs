@@ -1,18 +1,16 @@
-//! Unix times in seconds. Owns: their text. Must not know: what happens at these times.
+//! Unix times in seconds.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 /// The year 10000, which the text cannot express.
 const END: u64 = 253_402_300_800;
 
 /// The current time.
-#[must_use]
 pub fn unix_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
+    rangedb_host::wall_time().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_secs())
 }
 
 /// The time as text, for example `2026-01-31T12:00:00Z`; `never` for 0.
-#[must_use]
 pub fn date(seconds: u64) -> String {
     if seconds == 0 || seconds >= END {
         return "never".to_owned();

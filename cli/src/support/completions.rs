@@ -1,5 +1,4 @@
-//! `completions` and `man-pages`. Owns: their arguments and output. Must not know: the commands, whose description is
-//! passed in.
+//! `completions` and `man-pages`.
 
 use crate::support::exit::Failure;
 use crate::support::output::Output;
@@ -42,9 +41,6 @@ pub struct ManPagesArguments {
 }
 
 /// Prints the script that completes the commands and flags of both names of the program.
-///
-/// # Errors
-/// Stdout cannot be written.
 pub fn print(arguments: &CompletionsArguments, root: Command) -> Result<(), Failure> {
     let mut root = root.name(SHORT_NAME).disable_help_subcommand(true);
     let mut script = |shell: Shell| {
@@ -99,9 +95,6 @@ fn omitted_for_fish(command: &Command, words: &[&str]) -> Vec<String> {
 }
 
 /// Writes a page for the program and one for each command.
-///
-/// # Errors
-/// The folder cannot be written.
 pub fn write_man_pages(arguments: &ManPagesArguments, root: Command) -> Result<(), Failure> {
     let folder = &arguments.folder;
     let mut root = root.disable_help_subcommand(true);

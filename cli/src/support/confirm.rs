@@ -1,5 +1,5 @@
-//! The question before a command destroys much data. Owns: when it is asked, and its answers. Invariant:
-//! [`Confirmation`] never asks a script, also if it runs on a terminal.
+//! The question before a command destroys much data. Invariant: [`Confirmation`] never asks a script, also if it runs
+//! on a terminal.
 
 use crate::support::exit::Failure;
 use crate::support::options::Options;
@@ -29,7 +29,6 @@ pub struct Confirmation {
 
 impl Confirmation {
     /// True if a user has typed the command on a terminal, without `--yes`.
-    #[must_use]
     pub fn is_needed(self, options: &Options) -> bool {
         let is_typed =
             options.is_interactive() || (options.session.is_none() && !is_part_of_script());
@@ -37,7 +36,6 @@ impl Confirmation {
     }
 }
 
-#[must_use]
 pub fn has_terminal() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
@@ -49,9 +47,7 @@ fn is_part_of_script() -> bool {
 }
 
 /// Asks on the terminal. The caller has checked [`Confirmation::is_needed`] or [`has_terminal`].
-///
-/// # Errors
-/// `NotMet` unless the answer is yes; also after Ctrl-C in the shell.
+/// Fails with `NotMet` unless the answer is yes.
 pub async fn ask(options: &Options, question: &str) -> Result<(), Failure> {
     eprint!("{question} [y/N] ");
     // Unlike a thread that reads, this takes no later input from the shell if the command is cancelled. Unchecked,
@@ -88,13 +84,11 @@ pub async fn counted_keys(client: &Client, query: RangeQuery) -> Option<String> 
 }
 
 /// `1 key` or `1,204 keys`.
-#[must_use]
 pub fn keys(count: u64) -> String {
     format!("{} {}", HumanCount(count), if count == 1 { "key" } else { "keys" })
 }
 
 /// Where the keys with this prefix are, for a question.
-#[must_use]
 pub fn under(prefix: &[u8]) -> String {
     if prefix.is_empty() {
         return "in the whole database".to_owned();
@@ -103,7 +97,6 @@ pub fn under(prefix: &[u8]) -> String {
 }
 
 /// Where the keys between these bounds are, for a question.
-#[must_use]
 pub fn between(start: &[u8], end: &[u8]) -> String {
     match (start.is_empty(), end.is_empty()) {
         (true, true) => under(b""),

@@ -1,7 +1,4 @@
 //! Connections to gateways, and the credentials for them.
-//!
-//! Owns: the order in which credentials are looked up, and the gateway with which administration begins. Must not know:
-//! what is called, and failover, which belongs to the SDK.
 
 use crate::support::exit::{Effect, Failure};
 use crate::support::login_file;
@@ -23,17 +20,11 @@ const PROBE_HEAD_START: Duration = Duration::from_millis(250);
 const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 
 /// Parses the address of a server.
-///
-/// # Errors
-/// `Usage` if the address is invalid.
 pub fn endpoint(address: &str) -> Result<Endpoint, Failure> {
     grpc::endpoint(address).map_err(|error| Failure::usage(format!("endpoint {error}")))
 }
 
 /// The certificates of `--certs-dir`, without an API key or token.
-///
-/// # Errors
-/// `Usage` if a certificate is missing or malformed.
 pub fn certificates(options: &Options) -> Result<Credentials, Failure> {
     match options.certs_dir() {
         Some(dir) => Ok(Credentials::default().with_certs_dir(dir)?),
@@ -42,9 +33,7 @@ pub fn certificates(options: &Options) -> Result<Credentials, Failure> {
 }
 
 /// The certificates, and the API key of the environment or the token of the last login.
-///
-/// # Errors
-/// `Usage` if something is malformed, `Refused` if the login has expired.
+/// Fails with `Refused` if the login has expired.
 pub fn credentials(options: &Options) -> Result<Credentials, Failure> {
     let credentials = certificates(options)?;
     // Gateways without TLS require no identity, and secrets are not sent to them.
@@ -62,9 +51,6 @@ pub fn credentials(options: &Options) -> Result<Credentials, Failure> {
 }
 
 /// The connection of the session, or else a new one to a gateway that serves keys.
-///
-/// # Errors
-/// `Unavailable` if no gateway responds; nothing was sent. Those of [`credentials`].
 pub async fn client(options: &Options) -> Result<Client, Failure> {
     if let Some(client) = session_client(options) {
         return Ok(client);
@@ -76,17 +62,11 @@ pub async fn client(options: &Options) -> Result<Client, Failure> {
 
 /// Like [`client`], but connects only for the first call, and to the gateways in their order. Administration must also
 /// work while no key can be read.
-///
-/// # Errors
-/// `Usage` if an address is invalid. Those of [`credentials`].
 pub fn lazy(options: &Options) -> Result<Client, Failure> {
     session_client(options).map_or_else(|| lazy_as(options, &credentials(options)?), Ok)
 }
 
 /// Like [`lazy`], with the given credentials.
-///
-/// # Errors
-/// `Usage` if an address is invalid.
 pub fn lazy_as(options: &Options, credentials: &Credentials) -> Result<Client, Failure> {
     let timeout = options.timeout();
     let in_order = rangedb_client::Options { timeout, prefer_first: true, ..Default::default() };
@@ -152,17 +132,11 @@ pub fn request<T>(message: T, timeout: Duration) -> Request<T> {
 }
 
 /// The response of a call that does not change anything.
-///
-/// # Errors
-/// The status of the call.
 pub fn read<T>(response: Result<Response<T>, Status>) -> Result<T, Failure> {
     response.map(Response::into_inner).map_err(|status| Failure::of_status(&status, Effect::Read))
 }
 
 /// The response of a call that changes something.
-///
-/// # Errors
-/// The status of the call.
 pub fn written<T>(response: Result<Response<T>, Status>) -> Result<T, Failure> {
     response.map(Response::into_inner).map_err(|status| Failure::of_status(&status, Effect::Write))
 }

@@ -1,8 +1,10 @@
 //! Exit codes.
 //!
-//! Owns: the exit codes, which scripts depend on, and the mapping of errors to them. Must not know: commands.
-//! Invariant: a write that may have been applied never ends with `Unavailable`.
+//! Scripts depend on them, and every error is mapped to one here. Invariant: a write that may have been applied never
+//! ends with `Unavailable`.
 
+use rangedb_cli_formats::ReadError;
+use rangedb_cli_server::ServerError;
 use rangedb_proto::error::detail_of;
 use rangedb_proto::v1::RetryAdvice;
 use rangedb_proto::v1::error_detail::Kind;
@@ -74,13 +76,11 @@ impl Failure {
     }
 
     /// Converts the error status of a call.
-    #[must_use]
     pub fn of_status(status: &Status, effect: Effect) -> Self {
         Self::new(exit_of(status, effect), describe(status))
     }
 
     /// Prints the message on stderr. Returns the exit code.
-    #[must_use]
     pub fn report(&self) -> u8 {
         if self.message.is_empty() {
             return self.exit as u8;
@@ -101,6 +101,26 @@ impl From<std::io::Error> for Failure {
         match error.kind() {
             std::io::ErrorKind::BrokenPipe => Self::new(Exit::Done, ""),
             _ => Self::other(error.to_string()),
+        }
+    }
+}
+
+impl From<ReadError> for Failure {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Form(_) | ReadError::Bad { .. } => Self::usage(error.to_string()),
+            ReadError::Io { .. } => Self::other(error.to_string()),
+        }
+    }
+}
+
+impl From<ServerError> for Failure {
+    fn from(error: ServerError) -> Self {
+        match error {
+            ServerError::Usage(message) => Self::usage(message),
+            ServerError::NotMet(message) => Self::not_met(message),
+            ServerError::Removed(message) => Self::new(Exit::Removed, message),
+            ServerError::Other(message) => Self::other(message),
         }
     }
 }
@@ -140,7 +160,6 @@ impl From<rangedb_client::Error> for Failure {
 }
 
 /// The exit code for an error status.
-#[must_use]
 pub fn exit_of(status: &Status, effect: Effect) -> Exit {
     let detail = detail_of(status);
     if let Some(exit) = detail.as_ref().and_then(|detail| {

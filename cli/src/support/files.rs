@@ -1,11 +1,11 @@
-//! Files with secrets and certificates. Owns: their permissions, and replacing them atomically. Must not know: their
-//! content.
+//! Writes small files atomically and with the right permissions: secrets, certificates, and the state of commands.
 
 use crate::support::exit::Failure;
 use crate::support::user_file::{check_file_name, is_descriptor, is_standard_stream, shown};
+use rangedb_service::atomic_file;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Who may read a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,15 +27,13 @@ impl Access {
 
 /// Writes a file, or replaces it. Creates its folder if necessary. A pipe or device is written to. A link to a file is
 /// replaced itself, because that file may be an older backup or the key of another server.
-///
-/// # Errors
-/// The file cannot be written. An existing one is then unchanged.
+/// After a failure an existing file is unchanged.
 pub fn write(path: &Path, content: &[u8], access: Access) -> Result<(), Failure> {
-    replace(path, content, access)
+    write_to(path, content, access)
         .map_err(|error| Failure::other(format!("cannot write {}: {error}", shown(path))))
 }
 
-fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
+fn write_to(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
     let is_stream = path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir());
     if is_stream || (is_descriptor(path) && !is_standard_stream(path) && path.is_symlink()) {
         return std::fs::OpenOptions::new().append(true).open(path)?.write_all(content);
@@ -44,19 +42,33 @@ fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
     if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
         std::fs::DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
     }
-    let mut name = path.file_name().unwrap_or_default().to_owned();
-    name.push(".new");
-    let temporary = path.with_file_name(name);
+    replace(path, content, access)
+}
+
+/// Creates the empty file that [`atomic_file::replace`] fills and renames, and so decides its permissions.
+pub fn create_temporary(path: &Path, access: Access) -> io::Result<PathBuf> {
+    let temporary = path.with_added_extension("next");
     // A file that an interrupted command left could have other permissions.
     match std::fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let mut options = std::fs::OpenOptions::new();
-    let mut file = options.write(true).create_new(true).mode(access.mode()).open(&temporary)?;
-    file.write_all(content)?;
-    file.sync_all()?;
-    std::fs::rename(&temporary, path)
+    std::fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(access.mode())
+        .open(&temporary)?;
+    Ok(temporary)
+}
+
+/// [`atomic_file::replace`] in a folder of the user.
+pub fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
+    let temporary = create_temporary(path, access)?;
+    match atomic_file::replace(path, content) {
+        // Only the sync of the folder has failed. Some network file systems and write-only folders do not permit it.
+        Err(_) if !temporary.exists() && path.is_file() => Ok(()),
+        replaced => replaced,
+    }
 }
 
 #[cfg(test)]
@@ -65,11 +77,21 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
+    fn certificates_are_readable_by_everyone_whom_the_umask_permits() {
+        let folder = tempfile::tempdir().unwrap();
+        let [plain, certificate] = ["plain", "ca.crt"].map(|name| folder.path().join(name));
+        std::fs::write(&plain, "").unwrap();
+        write(&certificate, b"public", Access::Everyone).unwrap();
+        let mode = |path: &Path| path.metadata().unwrap().permissions().mode();
+        assert_eq!(mode(&certificate) & 0o777, mode(&plain) & 0o644);
+    }
+
+    #[test]
     fn secrets_are_readable_by_their_owner_only() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("new/secret.key");
         std::fs::create_dir(folder.path().join("new")).unwrap();
-        std::fs::write(folder.path().join("new/secret.key.new"), "left behind").unwrap();
+        std::fs::write(folder.path().join("new/secret.key.next"), "left behind").unwrap();
         for content in [&b"one"[..], b"two"] {
             write(&path, content, Access::Owner).unwrap();
             assert_eq!(std::fs::read(&path).unwrap(), content);

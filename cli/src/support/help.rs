@@ -13,9 +13,6 @@ const HINT: &str =
 const PREFIX_TIP: &str = "this command takes no --prefix; `get`, `range`, `watch` and `export` do, and `delete` outside transactions";
 
 /// Matches a command line, whose first word is the program.
-///
-/// # Errors
-/// What clap prints, with its exit code.
 pub fn matches(root: Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {
     let root = &user_file::with_path_parsers(root);
     let parse = |words: &[OsString]| root.clone().try_get_matches_from(words);

@@ -1,10 +1,9 @@
-//! The file with the tokens of logins. Must not know: other credentials. Invariants: only its owner can read the file;
-//! a token is only used for the gateways that were named at the login.
+//! The file with the tokens of logins. Invariants: only its owner can read the file; a token is only used for the
+//! gateways that were named at the login.
 
 use crate::support::clock::unix_now;
 use crate::support::exit::{Exit, Failure};
-use crate::support::files;
-use crate::support::files::Access;
+use crate::support::files::{self, Access};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,9 +25,6 @@ pub struct LoginFile {
 
 impl LoginFile {
     /// Opens the file of the user who runs the command.
-    ///
-    /// # Errors
-    /// The user has no configuration folder, or the file is damaged.
     pub fn open() -> Result<Self, Failure> {
         let message = "no folder for the login; set HOME or XDG_CONFIG_HOME";
         Self::at(path().ok_or_else(|| Failure::usage(message))?)
@@ -52,9 +48,6 @@ impl LoginFile {
     }
 
     /// The token for these gateways.
-    ///
-    /// # Errors
-    /// It has expired.
     pub fn token(&self, gateways: &[String], now: u64) -> Result<Option<&str>, Failure> {
         match self.find(gateways) {
             Some(Login { user, expires_at, .. }) if *expires_at <= now => {
@@ -82,9 +75,6 @@ fn path() -> Option<PathBuf> {
 }
 
 /// The token of the last login at these gateways, if there is one.
-///
-/// # Errors
-/// The login has expired, or the file cannot be read.
 pub fn token(gateways: &[String]) -> Result<Option<String>, Failure> {
     // Services often have no such folder.
     let Some(path) = path() else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! DESCRIBE THIS ROOM.
+//! What all commands share: options, connections, output, exit codes, and the user's files and terminal.
 
 pub mod clock;
 pub mod completions;

@@ -1,5 +1,5 @@
-//! Moments in arguments: versions, times with their zone, and times ago. Owns: their text, and the version that they
-//! stand for. Invariant: a time without a zone is refused, because the user and the cluster may be in different ones.
+//! Moments in arguments: versions, times with their zone, and times ago. Invariant: a time without a zone is refused,
+//! because the user and the cluster may be in different ones.
 
 use crate::support::clock::date;
 use crate::support::exit::Failure;
@@ -23,9 +23,6 @@ pub enum Moment {
 
 impl Moment {
     /// Parses any moment. A time stands for the first version of its millisecond.
-    ///
-    /// # Errors
-    /// What to write instead.
     pub fn parse(text: &str) -> Result<Self, String> {
         if let Ok(version) = text.parse() {
             return if version == 0 { Err(forms()) } else { Ok(Self::At(Version(version))) };
@@ -40,9 +37,6 @@ impl Moment {
     }
 
     /// Like [`Self::parse`], but refuses a number that cannot be a version of any cluster.
-    ///
-    /// # Errors
-    /// What to write instead.
     pub fn parse_plausible(text: &str) -> Result<Self, String> {
         match Self::parse(text)? {
             Self::At(version) if version < VERSION_MIN => Err(forms()),
@@ -51,9 +45,6 @@ impl Moment {
     }
 
     /// The version of the moment. A time ago counts from the clock of the cluster, which may differ from the local one.
-    ///
-    /// # Errors
-    /// The cluster does not respond, or the moment is too long ago.
     pub async fn version(self, client: &Client) -> Result<Version, Failure> {
         match self {
             Self::At(version) => {
@@ -71,9 +62,6 @@ impl Moment {
 }
 
 /// The version of an optional moment.
-///
-/// # Errors
-/// Those of [`Moment::version`].
 pub async fn version_of(
     moment: Option<Moment>,
     client: &Client,
@@ -85,27 +73,20 @@ pub async fn version_of(
 }
 
 /// The present version of the cluster.
-///
-/// # Errors
-/// The cluster does not respond.
 pub async fn now(client: &Client) -> Result<Version, Failure> {
     // The id is a new timestamp. The cluster keeps nothing for a transaction that is not committed.
     Ok(client.begin(TransactionOptions::default()).await?.id())
 }
 
 /// The time of a version as text, for example `2026-01-31T12:00:00Z`.
-#[must_use]
 pub fn time_of(version: Version) -> String {
     date(version.physical_ms() / 1_000)
 }
 
 /// Parses a time with its zone, or a time ago by the local clock.
-///
-/// # Errors
-/// What to write instead.
 pub fn parse_time(text: &str) -> Result<SystemTime, String> {
     let time = match age(text) {
-        Some(age) => SystemTime::now().checked_sub(age),
+        Some(age) => rangedb_host::wall_time().checked_sub(age),
         None => calendar_time(text)?,
     };
     time.filter(|time| *time >= UNIX_EPOCH).ok_or_else(|| format!("write {TIME_FORMS}"))

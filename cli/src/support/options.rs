@@ -1,4 +1,4 @@
-//! The options that all commands share. Must not know: any command.
+//! The options that all commands share.
 
 use crate::support::output::OutputFormat;
 use rangedb_client::Client;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// The default gateway.
-pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:8081";
+pub const DEFAULT_ENDPOINT: &str = rangedb_cli_server::DEFAULT_CLIENT_ADDRESS;
 /// The default timeout of a call.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -66,19 +66,16 @@ pub struct Session {
 
 impl Options {
     /// True for a command that was typed into the shell.
-    #[must_use]
     pub fn is_interactive(&self) -> bool {
         self.session.as_ref().is_some_and(|session| session.is_interactive)
     }
 
     /// The addresses of the gateways.
-    #[must_use]
     pub fn gateways(&self) -> Vec<String> {
         self.endpoints_or(DEFAULT_ENDPOINT)
     }
 
     /// The addresses of the servers, with a default for other kinds of servers.
-    #[must_use]
     pub fn endpoints_or(&self, default: &str) -> Vec<String> {
         let given: Vec<String> = self
             .endpoints
@@ -90,13 +87,11 @@ impl Options {
     }
 
     /// The folder with certificates. An empty variable means that there is none.
-    #[must_use]
     pub fn certs_dir(&self) -> Option<&Path> {
         self.certs_dir.as_deref().filter(|dir| !dir.is_empty()).map(Path::new)
     }
 
     /// The timeout of a call.
-    #[must_use]
     pub fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(DEFAULT_TIMEOUT)
     }

@@ -1,11 +1,11 @@
 //! Output on stdout: text for people, JSON for scripts.
 //!
-//! Owns: the format of values. Must not know: their source. Invariants: messages never go to stdout; a reader that
-//! closes the pipe early is not an error; users' control characters are escaped, except in a value that is piped on or
-//! asked for as it is.
+//! Invariants: messages never go to stdout; a reader that closes the pipe early is not an error; users' control
+//! characters are escaped, except in a value that is piped on or asked for as it is.
 
 use crate::support::exit::Failure;
-use rangedb_types::text::{is_control, printable, printable_json, printable_lines};
+use rangedb_cli_formats::escape_except;
+use rangedb_types::text::{printable, printable_json, printable_lines};
 use serde::Serialize;
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
+pub use rangedb_cli_formats::escape;
 pub use rangedb_json::{CountJson, EntryJson, VersionJson, milliseconds, text_or_base64};
 
 /// The output format.
@@ -39,18 +40,12 @@ impl Default for Output {
 
 impl Output {
     /// Writes a JSON document on one line.
-    ///
-    /// # Errors
-    /// Stdout cannot be written.
     pub fn json(&mut self, value: &impl Serialize) -> Result<(), Failure> {
         let document = serde_json::to_string(value).map_err(io::Error::from)?;
         self.line(printable_json(&document).as_bytes())
     }
 
     /// Writes a stored value and a line feed: unchanged to a pipe or file, and without control characters to a terminal.
-    ///
-    /// # Errors
-    /// Stdout cannot be written.
     pub fn value(&mut self, value: &[u8]) -> Result<(), Failure> {
         if !self.stdout.get_ref().is_terminal() {
             return self.line(value);
@@ -59,9 +54,6 @@ impl Output {
     }
 
     /// Writes the bytes without changes, and a line feed.
-    ///
-    /// # Errors
-    /// Stdout cannot be written.
     pub fn line(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         self.stdout.write_all(bytes)?;
         self.stdout.write_all(b"\n")?;
@@ -69,24 +61,17 @@ impl Output {
     }
 
     /// Writes the bytes without changes, also to a terminal.
-    ///
-    /// # Errors
-    /// Stdout cannot be written.
     pub fn raw(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         Ok(self.stdout.write_all(bytes)?)
     }
 
     /// Flushes the buffer.
-    ///
-    /// # Errors
-    /// Stdout cannot be written.
     pub fn flush(&mut self) -> Result<(), Failure> {
         Ok(self.stdout.flush()?)
     }
 }
 
 /// True if stdout is a regular file.
-#[must_use]
 pub fn is_file() -> bool {
     let stdout = io::stdout().as_fd().try_clone_to_owned().map(File::from);
     stdout.and_then(|file| file.metadata()).is_ok_and(|metadata| metadata.is_file())
@@ -106,9 +91,6 @@ pub async fn closed() {
 }
 
 /// Writes one value, as JSON or as the text that `table` returns.
-///
-/// # Errors
-/// Stdout cannot be written.
 pub fn print<T: Serialize>(
     format: OutputFormat,
     value: &T,
@@ -123,7 +105,6 @@ pub fn print<T: Serialize>(
 }
 
 /// A duration with three or four digits.
-#[must_use]
 pub fn duration_text(duration: Duration) -> String {
     match duration.as_secs_f64() {
         seconds if seconds < 0.01 => format!("{:.2} ms", seconds * 1000.0),
@@ -133,7 +114,6 @@ pub fn duration_text(duration: Duration) -> String {
 }
 
 /// Formats aligned columns below a header line. Each row is one line.
-#[must_use]
 pub fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = comfy_table::Table::new();
     table.load_preset(comfy_table::presets::NOTHING).set_header(head.iter().copied());
@@ -143,46 +123,9 @@ pub fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Stri
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
-/// Escapes backslashes, control characters and invalid UTF-8, so that the result is one readable line. The import of
-/// TSV files reverses it.
-#[must_use]
-pub fn escape(bytes: &[u8]) -> String {
-    escape_except(bytes, &[])
-}
-
-fn escape_except(bytes: &[u8], kept: &[char]) -> String {
-    let mut line = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for character in chunk.valid().chars() {
-            match character {
-                plain if kept.contains(&plain) => line.push(plain),
-                '\\' => line.push_str("\\\\"),
-                '\t' => line.push_str("\\t"),
-                '\n' => line.push_str("\\n"),
-                '\r' => line.push_str("\\r"),
-                control if is_control(control) => {
-                    line.extend(control.to_string().bytes().map(|byte| format!("\\x{byte:02x}")));
-                }
-                plain => line.push(plain),
-            }
-        }
-        for byte in chunk.invalid() {
-            line.push_str(&format!("\\x{byte:02x}"));
-        }
-    }
-    line
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn lines_are_escaped() {
-        assert_eq!(escape("a\tb\\\né\x01".as_bytes()), "a\\tb\\\\\\né\\x01");
-        assert_eq!(escape(b"\xff\x80x"), "\\xff\\x80x");
-        assert_eq!(escape("\u{9b}\u{202e}".as_bytes()), "\\xc2\\x9b\\xe2\\x80\\xae");
-    }
 
     #[test]
     fn tables_have_no_trailing_blanks() {

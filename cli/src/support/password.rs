@@ -1,28 +1,22 @@
-//! Reads passwords. Owns: where they come from. Must not know: what they are for. Invariant: a password is never an
-//! argument, because all users of the machine can see those.
+//! Reads passwords. Invariant: a password is never an argument, because all users of the machine can see those.
 
 use crate::support::exit::Failure;
 use crate::support::signals;
+use crate::support::user_file::try_blocking;
 use rangedb_auth::PASSWORD_BYTES_MAX;
 use rangedb_service::grpc::text_file;
 use std::io::{self, BufRead, IsTerminal as _, Read as _};
 
 /// Reads the password of an existing user: the first line of stdin, or from the terminal.
-///
-/// # Errors
-/// There is no password.
 pub async fn read(user: &str) -> Result<String, Failure> {
     let prompt = format!("Password of {user}: ");
-    blocking(move || read_once(&prompt)).await
+    read_stdin(move || read_once(&prompt)).await
 }
 
 /// Reads a new password. A terminal asks twice.
-///
-/// # Errors
-/// There is no password, or the two differ.
 pub async fn read_new(user: &str) -> Result<String, Failure> {
     let (prompt, again) = (format!("New password of {user}: "), "The same again: ");
-    blocking(move || {
+    read_stdin(move || {
         let password = read_once(&prompt)?;
         if io::stdin().is_terminal() && read_once(again)? != password {
             return Err(Failure::usage("the two passwords differ"));
@@ -32,13 +26,13 @@ pub async fn read_new(user: &str) -> Result<String, Failure> {
     .await
 }
 
-async fn blocking(
+async fn read_stdin(
     read: impl FnOnce() -> Result<String, Failure> + Send + 'static,
 ) -> Result<String, Failure> {
     if io::stdin().is_terminal() {
         signals::restore_terminal_at_end()?;
     }
-    tokio::task::spawn_blocking(read).await.map_err(|error| Failure::other(error.to_string()))?
+    try_blocking(read).await
 }
 
 fn read_once(prompt: &str) -> Result<String, Failure> {

@@ -1,5 +1,5 @@
-//! The progress of long work, on stderr. Owns: when and how it is shown. Invariants: quick work shows nothing; the line
-//! is gone when its value is dropped, which must happen before the result is printed.
+//! The progress of long work, on stderr. Invariants: quick work shows nothing; the line is gone when its value is
+//! dropped, which must happen before the result is printed.
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use rangedb_types::text::printable;
@@ -21,7 +21,6 @@ pub struct Progress {
 }
 
 impl Progress {
-    #[must_use]
     pub fn spinner(message: &str) -> Self {
         let style = ProgressStyle::with_template("{spinner} {elapsed} {prefix}{wide_msg}");
         let bar = ProgressBar::hidden().with_style(style.expect("the template is a constant"));
@@ -82,6 +81,6 @@ fn start_drawing(bar: ProgressBar) -> Option<(mpsc::Sender<()>, JoinHandle<()>)>
             }
         }
     };
-    let thread = std::thread::Builder::new().name("progress".to_owned()).spawn(draw).ok()?;
+    let thread = rangedb_host::spawn_thread("progress", draw).ok()?;
     Some((stop, thread))
 }

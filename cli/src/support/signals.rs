@@ -1,7 +1,6 @@
 //! The signals that end a command.
 //!
-//! Owns: the mode of the terminal after them. Invariant: a signal that is ignored, as under `nohup`, or that has another
-//! handler, stays so.
+//! Invariant: a signal that is ignored, as under `nohup`, or that has another handler, stays so.
 
 use nix::fcntl::OFlag;
 use nix::sys::termios::{SetArg, Termios, tcgetattr, tcsetattr};
@@ -30,9 +29,6 @@ pub fn fatal() -> impl Iterator<Item = SignalKind> {
 
 /// From now on, a fatal signal first gives the terminal of stdin its present mode again. Call it before a library
 /// changes that mode.
-///
-/// # Errors
-/// Stdin is no terminal.
 pub fn restore_terminal_at_end() -> io::Result<()> {
     let mode = tcgetattr(io::stdin().as_raw_fd())?;
     for kind in fatal() {

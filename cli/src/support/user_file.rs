@@ -1,10 +1,10 @@
-//! Files that the user names. Owns: the forms of their names, and the folder for the state of commands. Must not know:
-//! their content.
+//! Files that the user names.
 
 use crate::support::exit::Failure;
 use clap::builder::{OsStringValueParser, PathBufValueParser, TypedValueParser as _};
 use clap::{Arg, Command};
-use rangedb_cli_formats::{ReadError, printable};
+use rangedb_cli_formats::printable;
+use rangedb_host::{blocking, catch_panic};
 use std::any::TypeId;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -16,13 +16,11 @@ use std::path::{Component, Path, PathBuf};
 const LINKS_MAX: usize = 40;
 
 /// True for `-`, which means stdin or stdout.
-#[must_use]
 pub fn is_standard_stream(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
 /// Lets all commands take their paths in the forms of [`meant`].
-#[must_use]
 pub fn with_path_parsers(command: Command) -> Command {
     let parse = |argument: Arg| {
         if argument.get_value_parser().type_id() == TypeId::of::<PathBuf>() {
@@ -40,9 +38,6 @@ pub fn with_path_parsers(command: Command) -> Command {
 
 /// The path that the user means by `file:///PATH`, or by `~/PATH`, which stays as it is in quotes, after `=` and in our
 /// own shell. `%` is no escape, because scripts write `file://$PWD`. A folder that is named `~` or `file:` is meant itself.
-///
-/// # Errors
-/// It is a URL of something else.
 pub fn meant(path: &Path) -> Result<PathBuf, String> {
     let mut text = path.as_os_str().as_bytes();
     // A folder cannot be created under a name that ends with `/.`.
@@ -75,9 +70,6 @@ pub fn meant(path: &Path) -> Result<PathBuf, String> {
 
 /// The absolute path without `..`, which leads where it does on this machine. Other symbolic links stay, and the
 /// folders need not exist.
-///
-/// # Errors
-/// The working directory is gone, or a link before `..` leads nowhere.
 pub fn without_parents(path: &Path) -> io::Result<PathBuf> {
     let mut direct = PathBuf::new();
     for part in std::path::absolute(path)?.components() {
@@ -94,9 +86,6 @@ pub fn without_parents(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// The file that a write to this path creates or replaces: not a symbolic link, but what it names.
-///
-/// # Errors
-/// The path is that of a folder, or its links form a loop.
 pub fn written_file(path: &Path) -> io::Result<PathBuf> {
     // The system refuses to follow a link that another user has put into a folder like `/tmp`.
     path.try_exists()?;
@@ -110,8 +99,7 @@ pub fn written_file(path: &Path) -> io::Result<PathBuf> {
     Err(io::Error::other("there are too many symbolic links"))
 }
 
-/// # Errors
-/// The path is that of a folder.
+/// Refuses the path of a folder.
 pub fn check_file_name(path: &Path) -> io::Result<()> {
     if path.is_dir() || path.as_os_str().as_bytes().ends_with(b"/") {
         return Err(io::Error::other("this names a folder; add the name of a file"));
@@ -120,15 +108,11 @@ pub fn check_file_name(path: &Path) -> io::Result<()> {
 }
 
 /// A path for a message.
-#[must_use]
 pub fn shown(path: &Path) -> String {
     printable(path.as_os_str().as_bytes())
 }
 
 /// Opens a file, a pipe or stdin. It blocks until a named pipe has a writer.
-///
-/// # Errors
-/// `Usage` if it cannot be read.
 pub fn open(path: &Path) -> Result<Box<dyn Read + Send>, Failure> {
     if is_standard_stream(path) {
         return Ok(Box::new(std::io::stdin()));
@@ -142,14 +126,12 @@ pub fn open(path: &Path) -> Result<Box<dyn Read + Send>, Failure> {
 }
 
 /// True for names like `/dev/stdin` and `/dev/fd/3`, which mean another file in each process.
-#[must_use]
 pub fn is_descriptor(path: &Path) -> bool {
     let folders = ["/dev/fd", "/proc", "/dev/stdin", "/dev/stdout", "/dev/stderr"];
     is_standard_stream(path) || folders.iter().any(|folder| path.starts_with(folder))
 }
 
 /// The folder in which commands keep state between runs; `None` if the user has none.
-#[must_use]
 pub fn state_folder() -> Option<PathBuf> {
     let all = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
     Some(all?.join("rangedb"))
@@ -159,21 +141,9 @@ fn variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
-/// Runs work on files outside the threads of the runtime.
-///
-/// # Errors
-/// Those of `work`.
+/// Runs blocking work on the user's input. A panic fails only the command, so a shell keeps its open transactions.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Failure::other(error.to_string()))?
-}
-
-impl From<ReadError> for Failure {
-    fn from(error: ReadError) -> Self {
-        match error {
-            ReadError::Form(_) | ReadError::Bad { .. } => Self::usage(error.to_string()),
-            ReadError::Io { .. } => Self::other(error.to_string()),
-        }
-    }
+    catch_panic(blocking(work)).await.map_err(|error| Failure::other(error.to_string()))?
 }

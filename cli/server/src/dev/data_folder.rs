@@ -1,15 +1,15 @@
 //! The data folder of `dev`.
 //!
-//! Owns: the lock of the folder, and the ports of internal components. Must not know: what the components store.
 //! Invariants: no port is assigned twice; the stored ports are those of the last start.
 
+use crate::error::ServerError;
 use crate::server::lock_folder;
-use rand::Rng as _;
-use rangedb_cli::support::exit::Failure;
+use rangedb_host::{SystemRandom, net};
+use rangedb_service::atomic_file::replace_json;
+use rangedb_types::Random as _;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::fs::File;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 /// These ports are below the kernel's range for outgoing connections, so they are most likely still free after a
@@ -43,23 +43,17 @@ pub struct DataFolder {
 
 impl DataFolder {
     /// Creates the folder if necessary, and locks it.
-    ///
-    /// # Errors
-    /// The folder cannot be written, or another process uses it.
-    pub fn open(path: &Path) -> Result<Self, Failure> {
+    pub fn open(path: &Path) -> Result<Self, ServerError> {
         Ok(Self { path: path.to_owned(), _lock: lock_folder(path, LOCK_FILE)? })
     }
 
     /// Selects the ports for this start and stores them. The previous ports are used again if they are free.
-    ///
-    /// # Errors
-    /// There are fewer nodes than the folder has data of, the stored ports cannot be read, or no port is free.
-    pub fn addresses(&mut self, nodes: Option<u32>) -> Result<Addresses, Failure> {
+    pub fn addresses(&mut self, nodes: Option<u32>) -> Result<Addresses, ServerError> {
         let before = self.load()?;
         let kept = before.as_ref().map_or(0, |before| before.nodes.len());
         let wanted = nodes.map_or(kept.max(1), |nodes| nodes as usize);
         if wanted < kept {
-            return Err(Failure::usage(format!(
+            return Err(ServerError::Usage(format!(
                 "the data folder {} has {kept} storage nodes; use --nodes {kept} or omit the option",
                 self.path.display()
             )));
@@ -77,7 +71,7 @@ impl DataFolder {
         Ok(addresses)
     }
 
-    fn load(&self) -> Result<Option<Addresses>, Failure> {
+    fn load(&self) -> Result<Option<Addresses>, ServerError> {
         let path = self.path.join(PORTS_FILE);
         let text = match std::fs::read(&path) {
             Ok(text) => text,
@@ -87,41 +81,37 @@ impl DataFolder {
         serde_json::from_slice(&text).map(Some).map_err(|error| damaged(&path, &error))
     }
 
-    fn save(&self, addresses: &Addresses) -> Result<(), Failure> {
+    fn save(&self, addresses: &Addresses) -> Result<(), ServerError> {
         let path = self.path.join(PORTS_FILE);
-        let new = self.path.join(format!("{PORTS_FILE}.new"));
-        let write = || {
-            let file = File::create(&new)?;
-            serde_json::to_writer_pretty(&file, addresses)?;
-            file.sync_all()?;
-            std::fs::rename(&new, &path)
-        };
-        write().map_err(|error: std::io::Error| {
-            Failure::other(format!("cannot write {}: {error}", path.display()))
+        replace_json(&self.path, PORTS_FILE, addresses).map_err(|error| {
+            ServerError::Other(format!("cannot write {}: {error}", path.display()))
         })
     }
 }
 
-fn damaged(path: &Path, error: &dyn std::error::Error) -> Failure {
+fn damaged(path: &Path, error: &dyn std::error::Error) -> ServerError {
     let path = path.display();
-    Failure::other(format!(
+    ServerError::Other(format!(
         "cannot read {path}: {error}; repair it or choose another folder with --data-dir"
     ))
 }
 
-fn choose(saved: Option<Ports>, taken: &mut HashSet<u16>) -> Result<Ports, Failure> {
+fn choose(saved: Option<Ports>, taken: &mut HashSet<u16>) -> Result<Ports, ServerError> {
     let saved = saved.map_or([None; 2], |ports| [Some(ports.grpc), Some(ports.http)]);
     let [grpc, http] = saved.map(|port| choose_port(port, taken));
     Ok(Ports { grpc: grpc?, http: http? })
 }
 
-fn choose_port(saved: Option<u16>, taken: &mut HashSet<u16>) -> Result<u16, Failure> {
-    let random = (0..PORT_ATTEMPTS_MAX).map(|_| rand::rng().random_range(PORTS));
+fn choose_port(saved: Option<u16>, taken: &mut HashSet<u16>) -> Result<u16, ServerError> {
+    let random =
+        (0..PORT_ATTEMPTS_MAX).map(|_| PORTS.start + SystemRandom.below(PORTS.len() as u64) as u16);
     let port = saved
         .into_iter()
         .chain(random)
-        .find(|port| !taken.contains(port) && TcpListener::bind(("127.0.0.1", *port)).is_ok())
-        .ok_or_else(|| Failure::other("no free port on 127.0.0.1 between 20000 and 30000"))?;
+        .find(|port| !taken.contains(port) && net::listen(&format!("127.0.0.1:{port}")).is_ok())
+        .ok_or_else(|| {
+            ServerError::Other("no free port on 127.0.0.1 between 20000 and 30000".to_owned())
+        })?;
     taken.insert(port);
     Ok(port)
 }
@@ -129,10 +119,10 @@ fn choose_port(saved: Option<u16>, taken: &mut HashSet<u16>) -> Result<u16, Fail
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_cli::support::exit::Exit;
+    use std::net::TcpListener;
 
-    #[test]
-    fn ports_are_reused_and_nodes_are_added() {
+    #[tokio::test]
+    async fn ports_are_reused_and_nodes_are_added() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("data");
         let first = DataFolder::open(&path).unwrap().addresses(None).unwrap();
@@ -142,14 +132,14 @@ mod tests {
         let more = folder.addresses(Some(3)).unwrap();
         assert_eq!((more.placement, more.nodes[0]), (first.placement, first.nodes[0]));
         assert_eq!(folder.addresses(None).unwrap().nodes.len(), 3);
-        assert_eq!(folder.addresses(Some(2)).unwrap_err().exit, Exit::Usage);
+        assert!(matches!(folder.addresses(Some(2)), Err(ServerError::Usage(_))));
         let ports = more.nodes.iter().chain([&more.placement]);
         let distinct: HashSet<_> = ports.flat_map(|ports| [ports.grpc, ports.http]).collect();
         assert_eq!(distinct.len(), 8);
     }
 
-    #[test]
-    fn a_port_that_is_taken_is_replaced() {
+    #[tokio::test]
+    async fn a_port_that_is_taken_is_replaced() {
         let parent = tempfile::tempdir().unwrap();
         let mut folder = DataFolder::open(parent.path()).unwrap();
         let first = folder.addresses(None).unwrap();
@@ -164,7 +154,7 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let _owner = DataFolder::open(parent.path()).unwrap();
         let Err(refused) = DataFolder::open(parent.path()) else { panic!("it is taken") };
-        assert!(refused.message.contains("--data-dir"), "{refused}");
+        assert!(refused.to_string().contains("--data-dir"), "{refused}");
         let file = parent.path().join("file");
         std::fs::write(&file, "").unwrap();
         assert!(DataFolder::open(&file).is_err());

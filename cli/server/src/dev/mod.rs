@@ -1,22 +1,23 @@
 //! `dev`: a complete database in one process, for development.
 //!
-//! Owns: the flags, and the addresses and folders of the components. Must not know: their internals. Invariants: only
-//! one process at a time uses the data folder; after a restart the cluster has the same identity and addresses.
+//! Invariants: only one process at a time uses the data folder; after a restart the cluster has the same identity and
+//! addresses.
 
 mod data_folder;
 mod settings;
 
-use crate::server::{Composition, GatewayArguments, MemoryShares, Parts, SharedEngine};
+use crate::error::ServerError;
+use crate::parts::memory_shares::MemoryShares;
+use crate::parts::settings::{GatewayArguments, SharedEngine, share_encryption};
+use crate::parts::{Composition, Parts};
 use data_folder::{Addresses, DataFolder};
-use rangedb_cli::support::exit::Failure;
-use rangedb_cli::support::options::Options;
 use rangedb_placement::Deployment;
 use rangedb_service::CommonArgs;
 use rangedb_service::encryption::EncryptionArgs;
 use rangedb_service::server::{self, Running};
 use serde::Serialize;
 use settings::Settings;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Maximum duration of the shutdown. Components that still run are then aborted, which loses no acknowledged data.
@@ -69,22 +70,19 @@ pub struct DevArguments {
 }
 
 /// Serves until a signal arrives.
-///
-/// # Errors
-/// Why the database could not start or had to stop.
-pub fn run(arguments: &DevArguments, options: &Options) -> Result<(), Failure> {
-    if options.certs_dir().is_some() {
+pub fn run(arguments: &DevArguments, certs_dir: Option<&Path>) -> Result<(), ServerError> {
+    if certs_dir.is_some() {
         let message = "`dev` has no TLS and no users; leave out --certs-dir and RANGEDB_CERTS_DIR";
-        return Err(Failure::usage(message));
+        return Err(ServerError::Usage(message.to_owned()));
     }
     let mut settings: Settings =
         rangedb_service::settings::load(arguments.common.config.as_deref(), arguments)
-            .map_err(|error| Failure::usage(error.to_string()))?;
+            .map_err(|error| ServerError::Usage(error.to_string()))?;
     if let Some(engine) = settings.engine {
         engine.apply(&mut settings.placement, &mut settings.storage_node);
     }
     let parts = [&mut settings.placement.encryption, &mut settings.storage_node.encryption];
-    crate::server::share_encryption(&settings.encryption, &settings.data_dir, parts)?;
+    share_encryption(&settings.encryption, &settings.data_dir, parts)?;
     Ok(server::run(settings, start)?)
 }
 
@@ -108,16 +106,21 @@ impl Running for DevProcess {
     }
 }
 
-async fn start(settings: Settings) -> Result<DevProcess, Failure> {
+async fn start(settings: Settings) -> Result<DevProcess, ServerError> {
     #[cfg(feature = "rocksdb")]
-    rangedb_cli::admin::tools::migrate::check_not_needed(&settings.data_dir)?;
+    if rangedb_migrate::needs_migration(&settings.data_dir) {
+        // The folder is refused as a whole, before any part changes a file.
+        let error =
+            rangedb_service::data_dir::DataDirError::NeedsMigration { path: settings.data_dir };
+        return Err(ServerError::Other(error.to_string()));
+    }
     let mut folder = DataFolder::open(&settings.data_dir)?;
     let addresses = folder.addresses(settings.nodes)?;
     let parts = Parts::start(compose(&settings, &addresses)?).await?;
     Ok(DevProcess { parts, _folder: folder })
 }
 
-fn compose(settings: &Settings, ports: &Addresses) -> Result<Composition, Failure> {
+fn compose(settings: &Settings, ports: &Addresses) -> Result<Composition, ServerError> {
     let loopback = |port: u16| format!("127.0.0.1:{port}");
     let member = loopback(ports.placement.grpc);
     let placement = rangedb_placement::Settings {

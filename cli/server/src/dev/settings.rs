@@ -1,5 +1,6 @@
-//! Settings of `dev`. Owns: the common settings. Those of the components are nested.
+//! Settings of `dev`. Those of the components are nested.
 
+use crate::parts::settings::SharedEngine;
 use rangedb_service::Bytes;
 use rangedb_service::encryption::EncryptionSettings;
 use rangedb_service::logging::LogSettings;
@@ -14,7 +15,7 @@ use std::path::PathBuf;
 pub struct Settings {
     pub data_dir: PathBuf,
     /// Overrides `placement.engine` and `storage_node.engine`.
-    pub engine: Option<crate::server::SharedEngine>,
+    pub engine: Option<SharedEngine>,
     pub nodes: Option<u32>,
     pub listen: String,
     pub http_listen: String,

@@ -1,9 +1,8 @@
 //! Divides the memory limit of a process among its components.
 //!
-//! Owns: the shares. Must not know: how components use their memory. Invariant: an explicit limit of a component takes
-//! precedence.
+//! Invariant: an explicit limit of a component takes precedence.
 
-use rangedb_cli::support::exit::Failure;
+use crate::error::ServerError;
 use rangedb_service::{Bytes, MemoryLimit, MemoryUsage};
 
 /// The default limit is the memory of the machine divided by this number.
@@ -26,11 +25,9 @@ pub struct MemoryShares {
 }
 
 impl MemoryShares {
-    /// # Errors
-    /// The limit is too small.
-    pub fn of(limit: Option<Bytes>, nodes: usize) -> Result<Self, Failure> {
+    pub fn of(limit: Option<Bytes>, nodes: usize) -> Result<Self, ServerError> {
         let limit = MemoryLimit::resolve(limit, MACHINE_PARTS)
-            .map_err(|error| Failure::usage(error.to_string()))?;
+            .map_err(|error| ServerError::Usage(error.to_string()))?;
         let share = |percentage| Some(Bytes(limit.percent(percentage).max(SHARE_MIN)));
         let rest = limit.percent(100 - PLACEMENT_SHARE - GATEWAY_SHARE);
         let node = rest / u64::try_from(nodes).unwrap_or(u64::MAX).max(1);

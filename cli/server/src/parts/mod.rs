@@ -1,14 +1,13 @@
 //! A placement member, storage nodes and a gateway in one process, for `server` and `dev`.
 //!
-//! Owns: their composition, and the line that reports that they are ready. Must not know: the command line, or how
-//! their addresses were chosen. Invariant: they stop in reverse order, so that none waits for a stopped one.
+//! Invariant: they stop in reverse order, so that none waits for a stopped one.
 
 pub mod memory_shares;
 pub mod settings;
 
+use crate::error::ServerError;
 use futures::future::{FutureExt as _, LocalBoxFuture, join_all, select_all};
 use memory_shares::MemoryShares;
-use rangedb_cli::support::exit::Failure;
 use rangedb_service::data_dir::{DataDirError, StorageFormat};
 use rangedb_service::server::{DirectCalls, Ports, Running, SharedProcess};
 use rangedb_service::{Bytes, Health};
@@ -51,9 +50,8 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// # Errors
-    /// A part cannot start. The ones started before are stopped.
-    pub async fn start(composition: Composition) -> Result<Self, Failure> {
+    /// If a part cannot start, those started before it are stopped.
+    pub async fn start(composition: Composition) -> Result<Self, ServerError> {
         let mut parts = Self::default();
         match parts.start_in_order(composition).await {
             Ok(()) => Ok(parts),
@@ -64,7 +62,7 @@ impl Parts {
         }
     }
 
-    async fn start_in_order(&mut self, composition: Composition) -> Result<(), Failure> {
+    async fn start_in_order(&mut self, composition: Composition) -> Result<(), ServerError> {
         let Composition { placement, nodes, gateway, direct, memory, cluster_id, conditions } =
             composition;
         nodes.iter().try_for_each(|(settings, _)| check_engine(settings))?;
@@ -129,7 +127,7 @@ impl Parts {
             let mut stdout = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
             stdout.write_all(line.as_bytes())
         };
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(write).await {
+        if let Err(error) = rangedb_host::blocking(write).await {
             tracing::info!(%error, "the database is ready, but stdout is closed");
         }
     }
@@ -151,10 +149,10 @@ impl Parts {
 }
 
 /// Refuses the folder of another engine before any part starts. Placement cannot tell `memory` from `btree`.
-pub fn check_engine(node: &rangedb_storage_node::Settings) -> Result<(), Failure> {
+pub fn check_engine(node: &rangedb_storage_node::Settings) -> Result<(), ServerError> {
     let storage = StorageFormat { engine: node.engine.clone(), ..StorageFormat::default() };
     match storage.check_folder(&node.data_dir, "storage-node") {
-        Err(error @ DataDirError::OtherEngine { .. }) => Err(Failure::other(error.to_string())),
+        Err(error @ DataDirError::OtherEngine { .. }) => Err(ServerError::Other(error.to_string())),
         _ => Ok(()),
     }
 }
@@ -178,6 +176,6 @@ pub async fn stop_part(name: &str, part: impl Running) {
     }
 }
 
-pub fn failed_to_start(part: &str, error: &dyn std::error::Error) -> Failure {
-    Failure::other(format!("{part}: {}", rangedb_service::error_chain(error)))
+pub fn failed_to_start(part: &str, error: &dyn std::error::Error) -> ServerError {
+    ServerError::Other(format!("{part}: {}", rangedb_service::error_chain(error)))
 }

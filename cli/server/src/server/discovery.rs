@@ -1,8 +1,8 @@
-//! Asks the other servers for placement's members, until the role of this one is known. Must not know: the rules.
+//! Asks the other servers for placement's members, until the role of this one is known.
 
 use super::role::{Applicant, MemberReply, NoRole, Role};
+use crate::error::ServerError;
 use futures::future::join_all;
-use rangedb_cli::support::exit::Failure;
 use rangedb_proto::internal::v1::placement_client::PlacementClient;
 use rangedb_proto::internal::v1::servers_client::ServersClient;
 use rangedb_proto::internal::v1::{HelloRequest, ServerAddresses};
@@ -30,15 +30,12 @@ struct NoReply {
 
 /// Waits without a limit: the other servers may be started at any time. `health` says what is missing.
 /// `generation` is the newest one of placement that the data folder knows.
-///
-/// # Errors
-/// One line that says what to change.
 pub async fn find_role(
     own: &Applicant<'_>,
     generation: u64,
     security: &Security,
     health: &Health,
-) -> Result<Role, Failure> {
+) -> Result<Role, ServerError> {
     let known = own.stored.iter().flat_map(|stored| stored.members.values());
     let addresses: BTreeSet<_> = known.chain(own.others).filter(|it| *it != own.address).collect();
     let mut logged = (String::new(), Instant::now());
@@ -75,11 +72,11 @@ pub async fn find_role(
         if let Some(wrong) = wrong.first().filter(|_| is_hopeless) {
             let flag = if own.founds { "--peers" } else { "--join" };
             let advice = "the --peer-address of servers that are placement members, not their --client-address";
-            return Err(Failure::usage(format!("{}; {flag} takes {advice}", wrong.reason)));
+            return Err(ServerError::Usage(format!("{}; {flag} takes {advice}", wrong.reason)));
         }
         let what = match (Applicant { starting: &starting, ..*own }).role(&replies) {
             Ok(role) => return Ok(role),
-            Err(NoRole::Refuse(line)) => return Err(Failure::other(line)),
+            Err(NoRole::Refuse(line)) => return Err(ServerError::Other(line)),
             Err(NoRole::Wait(what)) => format!("waiting for {what}"),
         };
         if what != logged.0 || logged.1.elapsed() >= LOG_INTERVAL {

@@ -1,9 +1,7 @@
 //! The data folder of `server`: one folder for each part that has data, and the server's place in its cluster.
-//!
-//! Owns: the lock, and `server.json`. Must not know: what the parts store.
 
 use super::role::Membership;
-use rangedb_cli::support::exit::Failure;
+use crate::error::ServerError;
 use rangedb_service::atomic_file::replace_json;
 use rangedb_service::data_dir::IDENTITY_FILE;
 use std::fs::{File, TryLockError};
@@ -29,9 +27,7 @@ pub struct ServerFolder {
 }
 
 impl ServerFolder {
-    /// # Errors
-    /// As for [`lock`].
-    pub fn open(path: PathBuf) -> Result<Self, Failure> {
+    pub fn open(path: PathBuf) -> Result<Self, ServerError> {
         let folder = Self { _lock: lock(&path, MARKS[0].0)?, path };
         super::recovered::complete(&folder)?;
         Ok(folder)
@@ -48,47 +44,43 @@ impl ServerFolder {
     }
 
     /// Makes room for a new member.
-    ///
-    /// # Errors
-    /// The folder cannot be renamed.
-    pub fn set_member_data_aside(&self) -> Result<(), Failure> {
+    pub fn set_member_data_aside(&self) -> Result<(), ServerError> {
         let (from, to) = (self.path.join(PLACEMENT_DIR), self.path.join(FORMER_PLACEMENT_DIR));
         if !self.has_member_data() {
             return Ok(());
         }
         let cleared = if to.exists() { std::fs::remove_dir_all(&to) } else { Ok(()) };
         cleared.and_then(|()| std::fs::rename(&from, &to)).map_err(|error| {
-            Failure::other(format!("cannot rename {} to {}: {error}", from.display(), to.display()))
+            ServerError::Other(format!(
+                "cannot rename {} to {}: {error}",
+                from.display(),
+                to.display()
+            ))
         })
     }
 
     /// The newest generation of placement that the storage node has seen.
     pub fn placement_generation(&self) -> u64 {
-        rangedb_storage_node::background::recovery::generation::load(&self.path.join(NODE_DIR))
+        rangedb_storage_node::control::recovery::generation::load(&self.path.join(NODE_DIR))
     }
 
     /// `None` until the server belongs to a cluster.
-    ///
-    /// # Errors
-    /// The file cannot be read.
-    pub fn membership(&self) -> Result<Option<Membership>, Failure> {
+    pub fn membership(&self) -> Result<Option<Membership>, ServerError> {
         let path = self.path.join(MEMBERSHIP_FILE);
         let read = || -> std::io::Result<_> { Ok(serde_json::from_slice(&std::fs::read(&path)?)?) };
         match read() {
             Ok(membership) => Ok(Some(membership)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(Failure::other(format!(
+            Err(error) => Err(ServerError::Other(format!(
                 "cannot read {}: {error}; delete this file and start with --join while the cluster runs",
                 path.display()
             ))),
         }
     }
 
-    /// # Errors
-    /// The file cannot be written.
-    pub fn store(&self, membership: &Membership) -> Result<(), Failure> {
+    pub fn store(&self, membership: &Membership) -> Result<(), ServerError> {
         replace_json(&self.path, MEMBERSHIP_FILE, membership).map_err(|error| {
-            Failure::other(format!(
+            ServerError::Other(format!(
                 "cannot write {MEMBERSHIP_FILE} in {}: {error}",
                 self.path.display()
             ))
@@ -102,12 +94,10 @@ pub fn has_cluster(path: &Path) -> bool {
 }
 
 /// Creates a data folder if necessary, and locks the file of this name in it.
-///
-/// # Errors
-/// The folder cannot be written, another process uses it, or it is that of another program.
-pub fn lock(path: &Path, name: &str) -> Result<File, Failure> {
+/// Refuses the folder of another program.
+pub fn lock(path: &Path, name: &str) -> Result<File, ServerError> {
     let refused = |why: &str| {
-        Failure::other(format!(
+        ServerError::Other(format!(
             "the data folder {} {why} choose another folder with --data-dir",
             path.display()
         ))
@@ -119,7 +109,7 @@ pub fn lock(path: &Path, name: &str) -> Result<File, Failure> {
         return Err(refused(&format!("belongs to {owner};")));
     }
     let unusable = |error: std::io::Error| {
-        Failure::other(format!(
+        ServerError::Other(format!(
             "cannot use the data folder {}: {error}; choose another one with --data-dir",
             path.display()
         ))

@@ -1,8 +1,8 @@
-//! The three ports of `server`. Owns: their defaults, and which part gets which. Invariant: all are open before
-//! anything is written or sent, so a wrong address leaves no trace.
+//! The three ports of `server`. Invariant: all are open before anything is written or sent, so a wrong address leaves
+//! no trace.
 
 use super::settings::Settings;
-use rangedb_cli::support::exit::Failure;
+use crate::error::ServerError;
 use rangedb_host::net::Listener;
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_service::net::{BindError, bind_for};
@@ -32,11 +32,10 @@ pub struct InternalPorts {
 }
 
 impl InternalPorts {
-    /// # Errors
-    /// The certificate is not for this kind.
-    pub fn of(&self, kind: ProcessKind) -> Result<Ports, Failure> {
+    /// Fails if the certificate is not for this kind of process.
+    pub fn of(&self, kind: ProcessKind) -> Result<Ports, ServerError> {
         if self.security.is_enabled() && !self.security.kinds().contains(kind) {
-            return Err(Failure::other(format!(
+            return Err(ServerError::Other(format!(
                 "the certificate of this server is not for a {kind}; create one with `rangedb-cli cert create-node HOST`, without --kind"
             )));
         }
@@ -51,8 +50,6 @@ impl InternalPorts {
 }
 
 impl Listeners {
-    /// # Errors
-    /// One line that names the flag to change.
     pub fn open(settings: &Settings) -> Result<Self, PortsError> {
         let peer = match &settings.peer_listen {
             Some(address) => bind_for(address, "--peer-listen")?,
@@ -78,7 +75,7 @@ impl Listeners {
     }
 }
 
-/// Only the default gives way, so that several servers fit on one machine.
+/// Takes a free port if the default address is in use, so that several servers fit on one machine.
 fn bind_http(given: Option<&str>) -> Result<Listener, PortsError> {
     match bind_for(given.unwrap_or(HTTP_DEFAULT), "--http-listen") {
         Err(BindError::InUse { .. }) if given.is_none() => {

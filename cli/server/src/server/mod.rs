@@ -1,10 +1,6 @@
 //! `server`: a placement member, a storage node and a gateway in one process (`docs/deploying.md`).
-//!
-//! Owns: the flags, how servers find each other, and the composition of the parts, which `dev` uses too. Must not know:
-//! the internals of the parts.
 
 mod discovery;
-mod encryption;
 mod folder;
 mod listeners;
 mod process;
@@ -13,22 +9,18 @@ mod role;
 mod seat;
 mod settings;
 
-pub use crate::parts::memory_shares::MemoryShares;
-pub use crate::parts::settings::SharedEngine;
-pub use crate::parts::{Composition, Parts};
-pub use encryption::share_encryption;
-pub use folder::lock as lock_folder;
+pub(crate) use folder::lock as lock_folder;
 pub use recovered::StoppedServer;
 
+use crate::error::ServerError;
+use crate::parts::settings::{GatewayArguments, SharedEngine, share_encryption};
 use process::ServerProcess;
-use rangedb_cli::support::exit::Failure;
-use rangedb_cli::support::options::Options;
 use rangedb_service::CommonArgs;
 use rangedb_service::encryption::EncryptionArgs;
-use rangedb_service::server::{self, RunError};
+use rangedb_service::server;
 use serde::Serialize;
 use settings::Settings;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const HELP: &str = "\
 A single node:
@@ -117,33 +109,14 @@ pub struct ServerArguments {
     common: CommonArgs,
 }
 
-// The flags that are settings under `gateway`.
-#[derive(Debug, clap::Args, Serialize)]
-pub struct GatewayArguments {
-    /// Let pages from these origins use REST, for example http://localhost:5173 [default: none]
-    #[arg(long, value_name = "ORIGIN,…", value_delimiter = ',')]
-    cors_origins: Vec<String>,
-
-    /// Let browsers use these host names without TLS [default: only localhost and IP addresses]
-    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
-    http_hosts: Vec<String>,
-
-    #[command(flatten)]
-    #[serde(flatten)]
-    etcd: rangedb_gateway::EtcdArgs,
-}
-
 /// Serves until a signal arrives.
-///
-/// # Errors
-/// Why the server could not start or had to stop.
-pub fn run(arguments: &ServerArguments, options: &Options) -> Result<(), Failure> {
+pub fn run(arguments: &ServerArguments, certs_dir: Option<&Path>) -> Result<(), ServerError> {
     let mut settings: Settings =
         rangedb_service::settings::load(arguments.common.config.as_deref(), arguments)
-            .map_err(|error| Failure::usage(error.to_string()))?;
+            .map_err(|error| ServerError::Usage(error.to_string()))?;
     // An empty variable means that there is none, as for the other commands.
     let configured = settings.certs_dir.take().filter(|it| !it.as_os_str().is_empty());
-    settings.certs_dir = options.certs_dir().map(PathBuf::from).or(configured);
+    settings.certs_dir = certs_dir.map(PathBuf::from).or(configured);
     if let Some(engine) = settings.engine {
         engine.apply(&mut settings.placement, &mut settings.storage_node);
     }
@@ -152,7 +125,7 @@ pub fn run(arguments: &ServerArguments, options: &Options) -> Result<(), Failure
         && settings.join.is_empty()
         && !folder::has_cluster(&settings.data_dir())
     {
-        return Err(Failure::usage(format!(
+        return Err(ServerError::Usage(format!(
             "the data folder {} belongs to no cluster; found one with --cluster-init, or join one with --join HOST:PORT,…",
             settings.data_dir().display()
         )));
@@ -161,17 +134,4 @@ pub fn run(arguments: &ServerArguments, options: &Options) -> Result<(), Failure
     let parts = [&mut settings.placement.encryption, &mut settings.storage_node.encryption];
     share_encryption(&settings.encryption, &data_dir, parts)?;
     Ok(server::run(settings, ServerProcess::start)?)
-}
-
-impl From<RunError<Self>> for Failure {
-    fn from(error: RunError<Self>) -> Self {
-        match error {
-            RunError::Start(failure) => failure,
-            RunError::Logging(error) => Self::usage(error.to_string()),
-            RunError::Removed(reason) => {
-                Self::new(rangedb_cli::support::exit::Exit::Removed, reason)
-            }
-            RunError::Runtime(_) | RunError::Failed(_) => Self::other(error.to_string()),
-        }
-    }
 }

@@ -1,7 +1,6 @@
 //! A running `server`: its parts, the peer port, and its way into a new quorum.
 //!
-//! Owns: the order of the start, and the settings that the parts get from the process. Must not know: how the role is
-//! decided. Invariant: a member's place is stored only after it belongs to its quorum.
+//! Invariant: a member's place is stored only after it belongs to its quorum.
 
 use super::discovery::find_role;
 use super::folder::{NODE_DIR, ServerFolder};
@@ -9,9 +8,9 @@ use super::listeners::{InternalPorts, Listeners};
 use super::role::{Applicant, Members, Membership, Role};
 use super::seat::Seat;
 use super::settings::Settings;
+use crate::error::ServerError;
 use crate::parts::memory_shares::MemoryShares;
 use crate::parts::{CHECK_INTERVAL, Composition, Parts, check_engine};
-use rangedb_cli::support::exit::Failure;
 use rangedb_host::Tasks;
 use rangedb_host::net::Listener;
 use rangedb_placement::Deployment;
@@ -45,14 +44,11 @@ pub struct ServerProcess {
 
 impl ServerProcess {
     /// Returns once the parts run, which may have to wait for other servers.
-    ///
-    /// # Errors
-    /// One line that says what to change.
-    pub async fn start(settings: Settings) -> Result<Self, Failure> {
+    pub async fn start(settings: Settings) -> Result<Self, ServerError> {
         let memory = MemoryShares::of(settings.memory_limit, 1)?;
         let Listeners { peer, gateway, early_http, internal } =
-            Listeners::open(&settings).map_err(|error| Failure::other(error_chain(&error)))?;
-        let folder = ServerFolder::open(settings.data_dir())?;
+            Listeners::open(&settings).map_err(|error| ServerError::Other(error_chain(&error)))?;
+        let folder = Arc::new(ServerFolder::open(settings.data_dir())?);
         let (peer_port, security) = (Tasks::default(), internal.security.clone());
         let (shared, stop) = (Arc::new(internal.shared.clone()), peer_port.cancel.clone());
         peer_port.tracker.spawn(serve_port(shared, peer, Port::Internal, security, stop));
@@ -119,7 +115,7 @@ impl ServerProcess {
             members.iter().any(|(id, at)| expected.get(id).is_some_and(|it| it != at));
         let wanted = if members.len() >= FIRST_VOTERS { FIRST_VOTERS } else { 1 };
         let membership = Membership { cluster_id, member_id: Some(*member_id), members };
-        tokio::task::block_in_place(|| seat.folder.store(&membership)).map_err(|it| it.message)?;
+        seat.store(membership.clone()).await.map_err(|error| error.to_string())?;
         if is_outdated {
             self.has_outdated_members.set(true);
             return Err("--peers of the founder has changed since this server started".to_owned());
@@ -171,7 +167,7 @@ async fn settle_role(
     folder: &ServerFolder,
     ports: &InternalPorts,
     http_port: Listener,
-) -> Result<Role, Failure> {
+) -> Result<Role, ServerError> {
     let (stored, others) = (folder.membership()?, settings.others());
     let shown = folder.path.display().to_string();
     let own = Applicant {
@@ -193,7 +189,7 @@ async fn settle_role(
     let role = find_role(&own, folder.placement_generation(), &ports.security, &health).await?;
     match &role {
         Role::Settled(membership) => {
-            // Only the first time is it needed, so a full disk does not prevent a restart.
+            // Only the first write must succeed, so that a full disk does not prevent a restart.
             if stored.as_ref() != Some(membership) {
                 folder.store(membership).or_else(|why| stored.as_ref().map(drop).ok_or(why))?;
             }
@@ -224,7 +220,7 @@ fn compose(
     role: &Role,
     (internal, gateway_ports): (&InternalPorts, Ports),
     memory: MemoryShares,
-) -> Result<Composition, Failure> {
+) -> Result<Composition, ServerError> {
     let (_, members, cluster_id) = place_of(role);
     let (address, certs_dir) = (settings.peer_address().to_owned(), &settings.certs_dir);
     let node = rangedb_storage_node::Settings {
@@ -269,7 +265,7 @@ const fn place_of(role: &Role) -> (Option<u64>, &Members, Option<rangedb_types::
 }
 
 /// Starts the member that the role has, if any.
-async fn start_own_member(seat: &mut Seat, role: &Role) -> Result<(), Failure> {
+async fn start_own_member(seat: &mut Seat, role: &Role) -> Result<(), ServerError> {
     let (Some(id), members, cluster_id) = place_of(role) else { return Ok(()) };
     let peers = if matches!(role, Role::Settled(_)) { &Members::new() } else { members };
     let deployment =

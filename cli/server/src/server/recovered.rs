@@ -1,14 +1,14 @@
 //! Puts the placement member that `admin recover server` has created into a server's data folder.
 //!
-//! Owns: the file `recovered.json`, and the names of the folders. Must not know: the state of the member. Invariant:
-//! the server is unchanged until that file exists. From then on, whoever locks the folder completes the exchange.
+//! The file `recovered.json` records the exchange. Invariant: the server is unchanged until that file exists. From then
+//! on, whoever locks the folder completes the exchange.
 
 use super::folder::{NODE_DIR, PLACEMENT_DIR, ServerFolder, has_cluster};
 use super::role::Membership;
-use rangedb_cli::support::exit::Failure;
+use crate::error::ServerError;
 use rangedb_service::atomic_file::replace_json;
 use rangedb_service::data_dir::{DataDir, FORMAT_VERSION, IDENTITY_FILE};
-use rangedb_storage_node::background::recovery::generation;
+use rangedb_storage_node::control::recovery::generation;
 use rangedb_types::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -32,12 +32,11 @@ pub struct StoppedServer {
 }
 
 impl StoppedServer {
-    /// # Errors
-    /// It is no folder of a server, belongs to another user, or is in use.
-    pub fn open(path: &Path) -> Result<Self, Failure> {
+    /// Refuses a folder that is not a server's, belongs to another user, or is in use.
+    pub fn open(path: &Path) -> Result<Self, ServerError> {
         let shown = path.display();
         let no_server = || {
-            Failure::not_met(format!(
+            ServerError::NotMet(format!(
                 "{shown} is not the data folder of a `server` that belongs to a cluster; name the folder that has server.json"
             ))
         };
@@ -47,7 +46,7 @@ impl StoppedServer {
         // The server could not open the files of another user.
         let owner = fs::metadata(path.join(NODE_DIR))?.uid();
         if owner != nix::unistd::geteuid().as_raw() {
-            return Err(Failure::not_met(format!(
+            return Err(ServerError::NotMet(format!(
                 "{shown} belongs to the user {owner}; run this command as that user"
             )));
         }
@@ -77,24 +76,18 @@ impl StoppedServer {
     }
 
     /// The id of its storage node, and the name of that node's engine.
-    ///
-    /// # Errors
-    /// The folder of the node cannot be opened.
-    pub fn node(&self) -> Result<(Option<NodeId>, String), Failure> {
+    pub fn node(&self) -> Result<(Option<NodeId>, String), ServerError> {
         let path = self.folder.path.join(NODE_DIR);
         if !path.join(IDENTITY_FILE).exists() {
-            return Err(Failure::not_met(format!("{} has no storage node", path.display())));
+            return Err(ServerError::NotMet(format!("{} has no storage node", path.display())));
         }
         let node = DataDir::open(path, "storage-node", FORMAT_VERSION)
-            .map_err(|error| Failure::not_met(error.to_string()))?;
+            .map_err(|error| ServerError::NotMet(error.to_string()))?;
         Ok((node.node_id(), node.storage().engine))
     }
 
     /// The path for the new member, without what an interrupted command has left there.
-    ///
-    /// # Errors
-    /// That cannot be removed.
-    pub fn new_member_folder(&self) -> Result<PathBuf, Failure> {
+    pub fn new_member_folder(&self) -> Result<PathBuf, ServerError> {
         let path = self.folder.path.join(NEW_MEMBER_DIR);
         if path.exists() {
             fs::remove_dir_all(&path)?;
@@ -103,10 +96,12 @@ impl StoppedServer {
     }
 
     /// Makes the member in [`Self::new_member_folder`] that of the server, and the only one of its cluster.
-    ///
-    /// # Errors
-    /// The folder cannot be written.
-    pub fn replace_member(&self, id: u64, address: &str, generation: u64) -> Result<(), Failure> {
+    pub fn replace_member(
+        &self,
+        id: u64,
+        address: &str,
+        generation: u64,
+    ) -> Result<(), ServerError> {
         let members = [(id, address.to_owned())].into();
         let membership = Membership { cluster_id: self.cluster_id(), member_id: Some(id), members };
         replace_json(&self.folder.path, EXCHANGE_FILE, &Exchange { generation, membership })?;
@@ -115,13 +110,10 @@ impl StoppedServer {
 }
 
 /// Completes the exchange of the member, if one has begun.
-///
-/// # Errors
-/// The folder cannot be written.
-pub(super) fn complete(folder: &ServerFolder) -> Result<(), Failure> {
+pub(super) fn complete(folder: &ServerFolder) -> Result<(), ServerError> {
     let file = folder.path.join(EXCHANGE_FILE);
     let failed = |error: io::Error| {
-        Failure::other(format!("cannot complete the recovery in {}: {error}", file.display()))
+        ServerError::Other(format!("cannot complete the recovery in {}: {error}", file.display()))
     };
     let Exchange { generation, membership } = match fs::read(&file) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),

@@ -78,8 +78,6 @@ pub struct Applicant<'a> {
 }
 
 impl Applicant<'_> {
-    /// # Errors
-    /// The server must ask again later, or end.
     pub fn role(&self, replies: &[MemberReply]) -> Result<Role, NoRole> {
         match self.stored {
             Some(stored) => self.resume(stored, replies),

@@ -1,17 +1,17 @@
 //! The placement member of a `server`, which may come and go while the process runs.
 //!
-//! Owns: the member, the reports to placement's leader, and `server.json` after the start. Must not know: how the leader
-//! chooses servers. Invariants: a member is in `server.json` before the leader hears of it, so every member with a vote
-//! starts again with its server; only a confirmed leader's answer stops a member; a member's folder is never deleted
-//! while it has a seat.
+//! Invariants: a member is in `server.json` before the leader hears of it, so every member with a vote starts again
+//! with its server; only a confirmed leader's answer stops a member; a member's folder is never deleted while it has a
+//! seat.
 
 use super::folder::{PLACEMENT_DIR, ServerFolder};
 use super::listeners::InternalPorts;
 use super::role::{Members, Membership};
 use super::settings::Settings;
+use crate::error::ServerError;
 use crate::parts::memory_shares::MemoryShares;
 use crate::parts::{failed_to_start, stop_part};
-use rangedb_cli::support::exit::Failure;
+use rangedb_host::blocking;
 use rangedb_placement::{Deployment, Server};
 use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::servers_client::ServersClient;
@@ -19,9 +19,9 @@ use rangedb_proto::internal::v1::{SyncSeatRequest, SyncSeatResponse};
 use rangedb_service::Health;
 use rangedb_service::grpc::ProcessKind;
 use rangedb_service::server::{DirectCalls, SharedProcess};
-use rangedb_types::ClusterId;
+use rangedb_types::{ClusterId, invariant};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub struct SeatedMember {
 /// A server's place in placement, taken or not.
 pub struct Seat {
     pub member: Option<SeatedMember>,
-    pub folder: ServerFolder,
+    pub folder: Arc<ServerFolder>,
     pub settings: Settings,
     pub ports: InternalPorts,
     pub memory: MemoryShares,
@@ -50,16 +50,13 @@ pub struct Seat {
 impl Seat {
     /// Starts a member. `peers` are given only to one that is not in the quorum's log yet: they would override the log,
     /// also after members have changed.
-    ///
-    /// # Errors
-    /// One line that says what to change.
     pub async fn start_member(
         &mut self,
         id: u64,
         peers: &Members,
         deployment: Deployment,
         cluster_id: Option<ClusterId>,
-    ) -> Result<&Server, Failure> {
+    ) -> Result<&Server, ServerError> {
         let (common, address) = (&self.settings, self.settings.peer_address().to_owned());
         let mut peers = peers.clone();
         peers.insert(id, address.clone());
@@ -110,6 +107,10 @@ impl Seat {
         let mut refuses_until = Instant::now();
         let mut pause = Duration::ZERO;
         loop {
+            invariant!(
+                self.member.is_none() || self.member_id() == stored.member_id,
+                "a member is recorded before it is reported to the leader"
+            );
             let accepts_seat = refuses_until <= Instant::now();
             let sync = async {
                 sleep(pause).await;
@@ -127,7 +128,7 @@ impl Seat {
             let had = self.member_id();
             if let Err(failure) = self.follow(&answer, &mut stored, accepts_seat).await {
                 tracing::warn!(
-                    reason = failure.message,
+                    reason = failure.to_string(),
                     "this server cannot take a seat in placement"
                 );
                 refuses_until = Instant::now() + REFUSAL_PERIOD;
@@ -149,6 +150,12 @@ impl Seat {
         let answer = self.sync(placement, member_id, false).await.filter(|it| !it.keeps_member)?;
         tracing::info!(member_id, "this server no longer has a seat in placement");
         Some(answer)
+    }
+
+    /// Writes `server.json`.
+    pub async fn store(&self, membership: Membership) -> Result<(), ServerError> {
+        let folder = Arc::clone(&self.folder);
+        blocking(move || folder.store(&membership)).await
     }
 
     fn member_id(&self) -> Option<u64> {
@@ -186,7 +193,7 @@ impl Seat {
         answer: &SyncSeatResponse,
         stored: &mut Membership,
         accepts_seat: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ServerError> {
         let mut members: Members =
             answer.members.iter().map(|member| (member.id, member.address.clone())).collect();
         if let Some(member_id) = self.member_id().filter(|_| !answer.keeps_member) {
@@ -195,7 +202,8 @@ impl Seat {
         }
         let mut is_new = false;
         if self.member.is_none() && accepts_seat {
-            let in_folder = block_in_place(|| self.folder.member_id());
+            let folder = Arc::clone(&self.folder);
+            let in_folder = blocking(move || folder.member_id()).await;
             // At the start, a deposed leader may have denied a seat that the server has.
             let own = self.settings.peer_address();
             let listed = in_folder.filter(|id| members.get(id).is_some_and(|it| it == own));
@@ -204,7 +212,8 @@ impl Seat {
             {
                 tracing::info!(member_id, "this server takes a seat in placement");
                 if in_folder != Some(member_id) {
-                    block_in_place(|| self.folder.set_member_data_aside())?;
+                    let folder = Arc::clone(&self.folder);
+                    blocking(move || folder.set_member_data_aside()).await?;
                 }
                 let (peers, cluster_id) = (Members::new(), Some(stored.cluster_id));
                 self.start_member(member_id, &peers, Deployment::Cluster, cluster_id).await?;
@@ -223,14 +232,16 @@ impl Seat {
         if now == *stored {
             return Ok(());
         }
-        match block_in_place(|| self.folder.store(&now)) {
+        match self.store(now.clone()).await {
             Ok(()) => *stored = now,
             Err(failure) if is_new => {
                 self.stop_member().await;
                 return Err(failure);
             }
             // The disk may be full. The next round tries again.
-            Err(failure) => tracing::debug!(reason = failure.message, "the members are not stored"),
+            Err(failure) => {
+                tracing::debug!(reason = failure.to_string(), "the members are not stored")
+            }
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
-//! Settings of `server`. Owns: the common settings, and their checks. Those of the parts are nested.
+//! Settings of `server`. Those of the parts are nested.
 
-use rangedb_cli::support::exit::Failure;
+use crate::error::ServerError;
+use crate::parts::settings::SharedEngine;
 use rangedb_service::encryption::EncryptionSettings;
 use rangedb_service::logging::LogSettings;
 use rangedb_service::server::ProcessSettings;
@@ -30,7 +31,7 @@ pub struct Settings {
     pub http_listen: Option<String>,
     pub data_dir: Option<PathBuf>,
     /// Overrides `placement.engine` and `storage_node.engine`.
-    pub engine: Option<super::SharedEngine>,
+    pub engine: Option<SharedEngine>,
     pub locality: Option<String>,
     pub tier: Option<rangedb_types::Tier>,
     pub certs_dir: Option<PathBuf>,
@@ -57,7 +58,7 @@ impl Default for Settings {
             member_id: None,
             peer_address: None,
             peer_listen: None,
-            client_address: rangedb_cli::support::options::DEFAULT_ENDPOINT.to_owned(),
+            client_address: crate::DEFAULT_CLIENT_ADDRESS.to_owned(),
             http_listen: None,
             data_dir: None,
             engine: None,
@@ -109,9 +110,8 @@ impl Settings {
         others
     }
 
-    /// # Errors
-    /// The flags contradict each other, or an address is invalid.
-    pub fn check(&self) -> Result<(), Failure> {
+    /// Refuses flags that contradict each other, and invalid addresses.
+    pub fn check(&self) -> Result<(), ServerError> {
         let lists = [("--peers", &self.peers), ("--join", &self.join)];
         let listed =
             lists.into_iter().flat_map(|(flag, list)| list.iter().map(move |it| (flag, it)));
@@ -144,17 +144,17 @@ impl Settings {
         } else {
             return Ok(());
         };
-        Err(Failure::usage(problem))
+        Err(ServerError::Usage(problem))
     }
 }
 
-fn check_reachable(flag: &str, address: &str) -> Result<(), Failure> {
+fn check_reachable(flag: &str, address: &str) -> Result<(), ServerError> {
     if address.contains('/') || grpc::endpoint(address).is_err() {
         let advice = "write HOST:PORT, for example 10.0.0.1:8281";
-        return Err(Failure::usage(format!("{flag}: `{address}` is not an address; {advice}")));
+        return Err(ServerError::Usage(format!("{flag}: `{address}` is not an address; {advice}")));
     }
     if address.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified()) {
-        return Err(Failure::usage(format!(
+        return Err(ServerError::Usage(format!(
             "{flag}: other servers cannot connect to {address}; name the machine, and listen on all its addresses with --peer-listen {address}"
         )));
     }
@@ -184,7 +184,7 @@ mod tests {
             (json!({"peer_address": "127.0.0.1:8081"}), "two ports"),
             (json!({"cluster_init": true, "member_id": 4}), "with --join"),
         ] {
-            let message = settings(given).check().unwrap_err().message;
+            let message = settings(given).check().unwrap_err().to_string();
             assert!(message.contains(advice), "{message}");
         }
     }

@@ -1,4 +1,4 @@
-//! The arguments of `admin backup` and `admin rewind`. Owns: the text of locations and keys.
+//! The arguments of `admin backup` and `admin rewind`.
 
 use crate::support::confirm::Confirmation;
 use crate::support::exit::Failure;

@@ -1,5 +1,4 @@
-//! `admin backup` and `admin rewind`. Owns: their calls, and waiting for jobs. Invariant: the end of a wait does not end
-//! its job.
+//! `admin backup` and `admin rewind`. Invariant: the end of a wait does not end its job.
 
 mod arguments;
 mod report;

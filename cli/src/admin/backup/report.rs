@@ -1,8 +1,7 @@
 //! Jobs and backups as text and as JSON.
 
 use crate::support::clock::date;
-use crate::support::output;
-use crate::support::output::escape;
+use crate::support::output::{self, escape};
 use indicatif::HumanBytes;
 use rangedb_proto::v1::{BackupJob, BackupStatus, StoredBackup};
 use rangedb_types::Timestamp;

@@ -1,5 +1,5 @@
-//! What a rewind would change, for `admin rewind --dry-run` and for its question. Owns: the comparison of two versions,
-//! and its output. Invariant: it only reads, and counts the keys that the first pass of the gateway's job would write.
+//! What a rewind would change, for `admin rewind --dry-run` and for its question. Invariant: it only reads, and counts
+//! the keys that the first pass of the gateway's job would write.
 
 use crate::support::confirm::keys;
 use crate::support::exit::Failure;
@@ -54,9 +54,6 @@ struct DifferenceJson {
 
 impl RewindPlan {
     /// Compares the present keys with those of the version `to`.
-    ///
-    /// # Errors
-    /// The version is in the future or no longer kept, or the keys cannot be read.
     pub async fn read(client: &Client, prefix: &[u8], to: Version) -> Result<Self, Failure> {
         let progress = Progress::spinner("comparing keys");
         let now = moment::now(client).await?;

@@ -1,8 +1,7 @@
 //! `admin debug bundle`: the state of all processes in one archive (docs/diagnosis.md).
 //!
-//! Owns: the files of the archive, and its size limit. Must not know: how the state is collected. Invariants: answers
-//! of placement are copied field by field, so a new field that holds a key does not get in; whatever is left out is
-//! named in `summary.json`.
+//! Invariants: answers of placement are copied field by field, so a new field that holds a key does not get in;
+//! whatever is left out is named in `summary.json`.
 
 use super::collector::{Collector, Scope, require_gateway};
 use super::data_folder;
@@ -18,6 +17,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::future::{join, join_all};
 use rangedb_diagnosis::{ClusterFacts, Survey, SurveyedProcess};
+use rangedb_host::{blocking, catch_panic};
 use rangedb_proto::v1::RangeStatus;
 use rangedb_service::encryption::{EncryptionArgs, EncryptionSettings};
 use rangedb_service::redaction::{redact_json, redact_text};
@@ -111,8 +111,9 @@ async fn read_folder(
     keys: EncryptionSettings,
 ) -> Result<Vec<data_folder::Part>, String> {
     let path = folder.to_owned();
-    let reading = tokio::task::spawn_blocking(move || data_folder::read(&path, &keys));
-    let read = async { tokio::time::timeout(FOLDER_TIMEOUT, reading).await?? };
+    let reading = catch_panic(blocking(move || data_folder::read(&path, &keys)));
+    let read =
+        async { tokio::time::timeout(FOLDER_TIMEOUT, reading).await?.map_err(io::Error::other)? };
     read.await.map_err(|error: io::Error| {
         format!("{} cannot be read as a data folder: {error}", folder.display())
     })

@@ -1,7 +1,7 @@
 //! What a debug bundle takes from the data folder of a process that is dead or frozen.
 //!
-//! Owns: the list of files that have no keys and no secrets. Must not know: the formats of the stores. Invariants: the
-//! folder is neither locked nor changed; the data keys only decrypt the log; of all other files only name, size and time are read.
+//! Only files without keys and secrets are read. Invariants: the folder is neither locked nor changed; the data keys
+//! only decrypt the log; of all other files only name, size and time are read.
 
 use crate::support::clock;
 use rangedb_service::data_dir::IDENTITY_FILE;
@@ -19,9 +19,6 @@ const LISTED_FILES_MAX: usize = 20_000;
 pub type Part = (&'static str, Result<String, String>);
 
 /// Returns files for the bundle. Blocks on the disk.
-///
-/// # Errors
-/// The identity file cannot be read.
 pub fn read(folder: &Path, keys: &EncryptionSettings) -> io::Result<Vec<Part>> {
     let identity = read_file(&folder.join(IDENTITY_FILE))?;
     let log = recent_log::FILES.map(|name| read_file(&folder.join(name)).unwrap_or_default());

@@ -1,4 +1,4 @@
-//! `admin doctor`. Owns: its output and exit code. Must not know: the rules.
+//! `admin doctor`. Prints the findings about a cluster.
 
 use super::collector::{Collector, Scope, require_gateway};
 use crate::support::exit::Failure;

@@ -1,5 +1,4 @@
-//! The etcd from which an import reads. Owns: the connection, the login, and the errors of its calls. Invariant: it is
-//! only read.
+//! The etcd from which an import reads. Invariant: it is only read.
 
 use crate::support::connect::cause;
 use crate::support::exit::{Exit, Failure};

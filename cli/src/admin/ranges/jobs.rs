@@ -1,10 +1,8 @@
-//! `admin ranges split|merge|move|transfer-leader|scatter`. Owns: the arguments of range jobs, and the conditions for
-//! their completion.
+//! `admin ranges split|merge|move|transfer-leader|scatter`. Starts range jobs and waits for them.
 
 use super::split_keys;
 use crate::admin::shared::plans::{ExecutionArgs, print_range, print_ranges};
-use crate::admin::shared::wait;
-use crate::admin::shared::wait::RANGE_LIMIT;
+use crate::admin::shared::wait::{self, RANGE_LIMIT};
 use crate::admin::{Admin, written};
 use crate::support::exit::{Exit, Failure};
 use crate::support::progress::Progress;

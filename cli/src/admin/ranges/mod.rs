@@ -1,13 +1,12 @@
-//! `admin ranges`. Owns: its arguments, and listing and showing ranges.
+//! `admin ranges`. Lists and shows ranges; `jobs` changes them.
 
-pub mod jobs;
-pub mod split_keys;
-pub mod verify;
+mod jobs;
+mod split_keys;
+mod verify;
 
 use super::{Admin, read};
 use crate::support::exit::Failure;
-use crate::support::output;
-use crate::support::output::{escape, text_or_base64};
+use crate::support::output::{self, escape, text_or_base64};
 use crate::support::progress::Progress;
 use bytes::Bytes;
 use jobs::JobCommand;

@@ -55,7 +55,7 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let mut keys = at.iter().map(|key| checked(key, "--at")).collect::<Result<Vec<_>, _>>()?;
     if let Some(path) = from_file {
-        keys.extend(user_file::blocking(move || read_keys(&path)).await?);
+        keys.extend(user_file::try_blocking(move || read_keys(&path)).await?);
     }
     keys.sort_unstable();
     keys.dedup();

@@ -1,4 +1,4 @@
-//! `admin ranges verify`. Owns: what the checksums of a range's replicas say, and their output.
+//! `admin ranges verify`. Compares the checksums of a range's replicas.
 
 use crate::admin::{Admin, read};
 use crate::support::exit::Failure;

@@ -1,9 +1,9 @@
-//! `admin recover`. Owns: its arguments, waiting, and the output. Invariant: reaching the deadline ends the wait, but
+//! `admin recover`. Recovers a cluster that has lost a majority. Invariant: reaching the deadline ends the wait, but
 //! not the recovery.
 
-pub mod placement;
+mod placement;
 pub mod server;
-pub mod survivors;
+mod survivors;
 
 use super::{Admin, read, written};
 use crate::support::confirm::Confirmation;

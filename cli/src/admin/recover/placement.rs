@@ -1,5 +1,4 @@
-//! `admin recover plan|apply --placement-from`. Owns: the output. Must not know: gateways, which cannot work without
-//! placement.
+//! `admin recover plan|apply --placement-from`. Creates a new placement member from surviving state, without a gateway.
 
 use crate::support::exit::Failure;
 use crate::support::output::OutputFormat;

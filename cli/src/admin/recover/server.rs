@@ -1,5 +1,5 @@
-//! `admin recover server`. Owns: its arguments, its refusals and its output. Must not know: gateways, which cannot work
-//! without placement. Invariant: the cluster's data is not changed before the question is answered.
+//! `admin recover server`. Continues a cluster with one stopped server, without a gateway. Invariant: the cluster's
+//! data is not changed before the question is answered.
 
 use super::survivors::{self, recovered_elsewhere};
 use crate::support::exit::Failure;

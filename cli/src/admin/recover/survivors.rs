@@ -5,6 +5,7 @@
 
 use crate::support::exit::Failure;
 use parking_lot::Mutex;
+use rangedb_host::net;
 use rangedb_placement::process::lost_servers::LostServers;
 use rangedb_placement::process::recovery::{SurvivingState, accepts_connections};
 use rangedb_proto::internal::v1::incarnations_server::{Incarnations, IncarnationsServer};
@@ -15,7 +16,6 @@ use rangedb_types::text::printable;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -81,7 +81,7 @@ pub async fn callers_of(
     source: &SurvivingState,
     security: &Security,
 ) -> BTreeSet<String> {
-    let Ok(listener) = TcpListener::bind(address).await else { return BTreeSet::new() };
+    let Ok(listener) = net::listen(address) else { return BTreeSet::new() };
     let cluster_id = source.cluster_id.to_string();
     let callers = Arc::new(CallerRecorder { cluster_id, addresses: Mutex::default() });
     let routes = Arc::new(Routes::new(IncarnationsServer::from_arc(Arc::clone(&callers))));

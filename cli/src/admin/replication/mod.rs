@@ -1,5 +1,4 @@
-//! `admin replication` (docs/replication.md). Owns: its calls, its questions, and waiting for a copy. Invariant: the end
-//! of a wait does not end its link.
+//! `admin replication` (docs/replication.md). Invariant: the end of a wait does not end its link.
 
 mod arguments;
 mod credentials;

@@ -1,8 +1,8 @@
 //! `admin replication switch`: a standby and its source exchange their roles (docs/decisions/074-switch-in-the-cli.md).
 //!
-//! Owns: the order of the steps, and what happens after a failure. The clusters store all state, and every call may be
-//! repeated, so the command can end anywhere and run again. Invariant: the standby opens only after the source has
-//! closed, and the source opens again only after the standby has made the promotion of this attempt impossible.
+//! The clusters store all state, and every call may be repeated, so the command can end anywhere and run again.
+//! Invariant: the standby opens only after the source has closed, and the source opens again only after the standby has
+//! made the promotion of this attempt impossible.
 
 use super::arguments::SwitchArguments;
 use super::report::{ExportJson, LinkJson, SwitchJson, state_name};

@@ -1,4 +1,4 @@
-//! `admin servers list`. Owns: its output. Must not know: how parts are grouped into servers.
+//! `admin servers list`. Shows the parts of each server.
 
 use crate::admin::{Collector, Scope, require_gateway};
 use crate::support::exit::Failure;

@@ -1,4 +1,4 @@
-//! `admin servers remove`. Owns: its arguments and output. Must not know: the steps, which placement decides and makes.
+//! `admin servers remove`. Takes a server out of its cluster.
 
 use crate::admin::shared::plans::{ExecutionArgs, print_servers};
 use crate::admin::shared::wait;

@@ -1,4 +1,4 @@
-//! DESCRIBE THIS ROOM.
+//! `--dry-run` and `--wait`, which the `admin` commands that change a cluster share.
 
 pub mod plans;
 pub mod wait;

@@ -1,8 +1,7 @@
-//! Plans of administration commands. Owns: their output, and the flags that these commands share.
+//! Plans of administration commands. Prints them, and declares the flags that these commands share.
 
 use crate::support::exit::Failure;
-use crate::support::output;
-use crate::support::output::OutputFormat;
+use crate::support::output::{self, OutputFormat};
 use rangedb_proto::v1::{NodePlan, RangePlan, ServerPlan};
 use serde::Serialize;
 

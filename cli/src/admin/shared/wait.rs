@@ -1,5 +1,5 @@
-//! Waits for the completion of administration commands. Owns: polling, and progress on stderr. Must not know: how
-//! placement runs the commands. Invariant: reaching the deadline ends the wait, but not the command.
+//! Waits for the completion of administration commands. Invariant: reaching the deadline ends the wait, but not the
+//! command.
 
 use crate::admin::{Admin, read};
 use crate::support::exit::{Exit, Failure};
@@ -61,9 +61,7 @@ fn job_outcome(response: &GetRangeResponse, reached: impl Fn(&RangeStatus) -> bo
 }
 
 /// Waits until the job of a range has ended.
-///
-/// # Errors
-/// `NotMet` if the job failed, `Unavailable` after the deadline.
+/// Fails with `NotMet` if the job failed, and with `Unavailable` after the deadline.
 pub async fn for_range(
     admin: &mut Admin,
     range_id: u64,
@@ -95,9 +93,7 @@ pub async fn for_range(
 }
 
 /// Waits until a node is drained.
-///
-/// # Errors
-/// `NotMet` if the drain was cancelled, `Unavailable` after the deadline.
+/// Fails with `NotMet` if the drain was cancelled, and with `Unavailable` after the deadline.
 pub async fn for_drain(admin: &mut Admin, node_id: u64, deadline: Instant) -> Result<(), Failure> {
     let mut progress = Progress::spinner(&format!("draining node {node_id}"));
     loop {
@@ -145,9 +141,6 @@ async fn drained(
 }
 
 /// Waits until `waiting_for` finds nothing that a change of placement's seats waits for.
-///
-/// # Errors
-/// `Unavailable` after the deadline.
 pub async fn for_seats(
     admin: &mut Admin,
     what: &str,
@@ -170,9 +163,6 @@ pub async fn for_seats(
 }
 
 /// Checks that a removal has ended by removing its nodes.
-///
-/// # Errors
-/// `NotMet` if it was cancelled.
 pub async fn check_removed(admin: &mut Admin, node_ids: &[u64], what: &str) -> Result<(), Failure> {
     let deadline = admin.wait_until(NODE_LIMIT);
     let nodes = loop {
@@ -191,9 +181,6 @@ pub async fn check_removed(admin: &mut Admin, node_ids: &[u64], what: &str) -> R
 }
 
 /// Lets later calls fail over to the other gateways of the cluster, because the given ones may end with their server.
-///
-/// # Errors
-/// The gateways cannot be listed.
 pub async fn add_other_gateways(admin: &mut Admin) -> Result<(), Failure> {
     let listed = read(admin.client.get_upgrade(admin.request(GetUpgradeRequest {})).await)?;
     let mut options = admin.options.clone();

@@ -1,5 +1,4 @@
-//! `health`: whether a server is ready, for health checks where no HTTP client is installed. Must not know: what makes
-//! a server ready.
+//! `health`: whether a server is ready, for health checks where no HTTP client is installed.
 
 use crate::support::connect;
 use crate::support::exit::{Exit, Failure};
@@ -34,9 +33,6 @@ pub struct HealthArguments {
 }
 
 /// Runs `health`.
-///
-/// # Errors
-/// `Unavailable` with the reason if the server is not ready or does not respond.
 pub async fn run(arguments: HealthArguments, options: &Options) -> Result<(), Failure> {
     let HealthArguments { address, wait } = arguments;
     let unavailable = |why: String| Failure::new(Exit::Unavailable, format!("{address}: {why}"));

@@ -1,4 +1,4 @@
-//! `login` and `logout`. Must not know: other credentials, and how tokens are stored.
+//! `login` and `logout`.
 
 use crate::support::clock::{date, unix_now};
 use crate::support::exit::{Effect, Exit, Failure};
@@ -27,9 +27,6 @@ pub struct LogoutArguments {
 }
 
 /// Runs `login`.
-///
-/// # Errors
-/// The password is wrong, or no gateway responds.
 pub async fn login(arguments: LoginArguments, options: &Options) -> Result<(), Failure> {
     let username = arguments.user;
     let credentials = connect::certificates(options)?;
@@ -58,9 +55,6 @@ pub async fn login(arguments: LoginArguments, options: &Options) -> Result<(), F
 }
 
 /// Runs `logout`.
-///
-/// # Errors
-/// There is no login, or the tokens could not be invalidated.
 pub async fn logout(arguments: LogoutArguments, options: &Options) -> Result<(), Failure> {
     let (mut file, gateways) = (LoginFile::open()?, options.gateways());
     let Some(login) = file.find(&gateways).cloned() else {

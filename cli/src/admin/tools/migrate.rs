@@ -1,5 +1,4 @@
-//! `migrate`: converts a data folder of the release before feature levels. Owns: the arguments and the output. Must
-//! not know: the formats.
+//! `migrate`: converts a data folder of the release before feature levels.
 
 use crate::support::exit::Failure;
 use crate::support::options::Options;
@@ -26,9 +25,6 @@ struct MigratedJson {
 }
 
 /// Blocks on the disk.
-///
-/// # Errors
-/// The folder is not a data folder, is in use, or cannot be read or written.
 pub fn run(arguments: &MigrateArguments, options: &Options) -> Result<(), Failure> {
     let folder = &arguments.folder;
     let progress = Progress::spinner(&format!("migrating {}", folder.display()));
@@ -57,18 +53,4 @@ fn convert(_folder: &Path) -> Result<Vec<PathBuf>, Failure> {
     Err(Failure::usage(
         "this program was built without RocksDB, which old data folders use; build it with the feature `rocksdb`",
     ))
-}
-
-/// Refuses the folder of `dev` as a whole, before any of its components changes a file. Blocks on the disk.
-///
-/// # Errors
-/// The folder needs a migration.
-#[cfg(feature = "rocksdb")]
-pub fn check_not_needed(folder: &Path) -> Result<(), Failure> {
-    if rangedb_migrate::needs_migration(folder) {
-        let error =
-            rangedb_service::data_dir::DataDirError::NeedsMigration { path: folder.to_owned() };
-        return Err(Failure::other(error.to_string()));
-    }
-    Ok(())
 }

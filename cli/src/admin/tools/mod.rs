@@ -1,4 +1,4 @@
-//! DESCRIBE THIS ROOM.
+//! Commands for administrators that are typed without `admin`, such as `rangedb-cli cert`.
 
 pub mod auth;
 pub mod cert;

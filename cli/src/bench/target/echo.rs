@@ -8,11 +8,11 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use rangedb_client::AuthenticatedChannel;
+use rangedb_host::net;
 use rangedb_service::grpc::{self, PortService, Security};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tonic::codegen::{Service as _, http};
 use tonic::service::AxumBody;
@@ -27,12 +27,8 @@ mod wire {
 }
 
 /// Serves with the transport of a gateway, until a signal ends the process.
-///
-/// # Errors
-/// The address cannot be used.
 pub async fn serve(address: SocketAddr) -> Result<(), Failure> {
-    let listener = TcpListener::bind(address)
-        .await
+    let listener = net::listen(&address.to_string())
         .map_err(|error| Failure::other(format!("cannot listen on {address}: {error}")))?;
     let port = Arc::new(EchoPort(EchoServer::new(EchoService)));
     grpc::serve_port(

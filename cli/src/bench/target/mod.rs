@@ -1,7 +1,7 @@
 //! Connections to the measured system.
 //!
-//! Owns: connections, and the choice of the protocol. Must not know: workloads, timing. Invariant: for all systems,
-//! unary calls are plain gRPC calls of the same library, with a deadline and without retries.
+//! Invariant: for all systems, unary calls are plain gRPC calls of the same library, with a deadline and without
+//! retries.
 
 pub mod echo;
 mod etcd;
@@ -90,8 +90,6 @@ pub enum Target {
 }
 
 impl Target {
-    /// # Errors
-    /// The address is invalid or does not respond.
     pub async fn connect(
         protocol: Protocol,
         address: &str,

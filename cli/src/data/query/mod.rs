@@ -1,4 +1,4 @@
-//! `query`. Owns: its arguments, and how an error points into the text. Must not know: the language.
+//! `query`. Runs SQL, and shows where in its text an error is.
 
 mod parameters;
 mod table;
@@ -48,12 +48,9 @@ pub struct QueryArguments {
 }
 
 /// Prints the rows on stdout, and then the work of the query on stderr.
-///
-/// # Errors
-/// `Usage` if the query is wrong or meets a limit; those of any read.
 pub async fn run(arguments: QueryArguments, options: &Options) -> Result<(), Failure> {
     let sql = match arguments.file {
-        Some(path) => user_file::blocking(move || read_query(&path)).await?,
+        Some(path) => user_file::try_blocking(move || read_query(&path)).await?,
         None => arguments.sql.unwrap_or_default(),
     };
     let query = Query::new(sql.as_str()).consistency(arguments.freshness.consistency());

@@ -1,7 +1,6 @@
 //! `txn`: a transaction that spans several invocations of this program.
 //!
-//! Owns: its commands. The shell shares [`open`] and [`step`] with it. Must not know: how transactions are stored
-//! between invocations ([`store`]).
+//! The shell shares [`open`] and [`step`] with it.
 
 mod open;
 mod shell;

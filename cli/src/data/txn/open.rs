@@ -1,4 +1,4 @@
-//! An open transaction, optimistic or pessimistic. Owns: the arguments that begin it. Must not know: where it is kept.
+//! An open transaction, optimistic or pessimistic.
 
 use crate::support::progress::Progress;
 use bytes::Bytes;

@@ -1,13 +1,10 @@
 //! The reads and writes of a transaction, for `txn` and for the shell.
-//!
-//! Owns: their arguments and output. Must not know: where the transaction is kept.
 
 use super::open::OpenTransaction;
 use crate::data::keys::{Encoding, Hint, Span, missing_key, write_entry};
 use crate::support::exit::Failure;
 use crate::support::options::{Options, ttl};
-use crate::support::output;
-use crate::support::output::{CountJson, EntryJson, Output, OutputFormat};
+use crate::support::output::{self, CountJson, EntryJson, Output, OutputFormat};
 use bytes::Bytes;
 use rangedb_client::Entry;
 use std::ffi::OsString;
@@ -102,8 +99,7 @@ impl Step {
         }
     }
 
-    /// # Errors
-    /// Those of the client, and [`missing_key`]. Also then a pessimistic transaction may have locked the key.
+    /// A pessimistic transaction may have locked the key even if this fails.
     pub async fn run(self, transaction: &OpenTransaction) -> Result<StepResult, Failure> {
         Ok(match self {
             Self::Put { key, value, ttl, args } => {
@@ -141,8 +137,6 @@ impl Step {
 }
 
 impl StepResult {
-    /// # Errors
-    /// Stdout cannot be written.
     pub fn print(self, options: &Options) -> Result<(), Failure> {
         let mut output = Output::default();
         match (self, options.output) {

@@ -1,20 +1,19 @@
 //! Stores open transactions between invocations of this program, each in a file.
 //!
-//! Owns: the location of the files, and the choice of the default transaction. Must not know: the content of tokens.
 //! Invariants: only their owner can read the files; the default is never a transaction of another cluster or of another
 //! shell.
 
 use super::open::IsolationLevel;
 use super::shell;
 use crate::support::exit::Failure;
+use crate::support::files::{self, Access};
 use crate::support::output::milliseconds;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use rangedb_client::{SavedLocks, SavedTransaction, Version};
 use serde::{Deserialize, Serialize};
-use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -55,9 +54,6 @@ struct LocksJson {
 
 impl Store {
     /// Opens the folder for the transactions of a cluster.
-    ///
-    /// # Errors
-    /// There is no folder to store them in.
     pub fn open(cluster_id: &str) -> Result<Self, Failure> {
         let words = "no folder to store the transaction in; set HOME or XDG_STATE_HOME";
         let state =
@@ -74,14 +70,14 @@ impl Store {
     }
 
     /// Stores a new transaction.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn begin(&self, saved: &SavedTransaction) -> Result<(), Failure> {
         let entries = std::fs::read_dir(&self.folder).into_iter().flatten().flatten();
         for entry in entries {
             let modified = entry.metadata().and_then(|data| data.modified()).ok();
-            if modified.and_then(|at| at.elapsed().ok()).is_some_and(|age| age > KEPT) {
+            if modified
+                .and_then(|at| rangedb_host::wall_time().duration_since(at).ok())
+                .is_some_and(|age| age > KEPT)
+            {
                 // If this fails, the next invocation tries again.
                 let _ = std::fs::remove_file(entry.path());
             }
@@ -90,9 +86,6 @@ impl Store {
     }
 
     /// Updates the file of a transaction.
-    ///
-    /// # Errors
-    /// The file does not exist or cannot be written.
     pub fn store(&self, saved: &SavedTransaction) -> Result<(), Failure> {
         self.write(&self.path_of(saved.id)?, saved)
     }
@@ -101,21 +94,12 @@ impl Store {
         let file = FileJson::new(saved);
         let write = || -> std::io::Result<()> {
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
-            let temporary = path.with_extension("new");
-            let mut options = std::fs::OpenOptions::new();
-            let mut opened =
-                options.write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-            opened.write_all(&serde_json::to_vec(&file)?)?;
-            opened.sync_all()?;
-            std::fs::rename(&temporary, path)
+            files::replace(path, &serde_json::to_vec(&file)?, Access::Owner)
         };
         write().map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
     }
 
     /// Reads the transaction with this id, or the last one that was begun in this shell.
-    ///
-    /// # Errors
-    /// The transaction does not exist, or its file is damaged.
     pub fn load(&self, id: Option<u64>) -> Result<SavedTransaction, Failure> {
         let id = match id {
             Some(id) => Version(id),
@@ -132,9 +116,6 @@ impl Store {
     }
 
     /// Deletes the file of a transaction.
-    ///
-    /// # Errors
-    /// The file cannot be deleted.
     pub fn remove(&self, id: Version) -> Result<(), Failure> {
         let path = self.path_of(id)?;
         std::fs::remove_file(&path)

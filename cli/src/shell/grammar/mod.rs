@@ -1,7 +1,6 @@
 //! The statements of the shell: its own, and the commands of the CLI.
 //!
-//! Owns: what a line means. Must not know: connections, terminals. Invariant: a line with a mistake yields no
-//! statement, so no part of it runs.
+//! Invariant: a line with a mistake yields no statement, so no part of it runs.
 
 use super::arranged::{Arranged, subcommand};
 use super::outline::{self, Outline, WORD_BYTES_MAX};
@@ -9,8 +8,7 @@ use super::words::{Quoting, Word};
 use super::{batch_line, notes};
 use crate::bench::CountedArguments;
 use crate::command::{self, Command};
-use crate::data::batch;
-use crate::data::batch::Write;
+use crate::data::batch::{self, Write};
 use crate::data::keys::Encoding;
 use crate::data::txn::{BeginArguments, Step};
 use crate::support::exit::Failure;
@@ -113,9 +111,6 @@ impl Grammar {
     }
 
     /// `None` for an empty line or a comment.
-    ///
-    /// # Errors
-    /// `Usage`, with what is wrong.
     pub fn parse(
         &self,
         line: &str,

@@ -1,8 +1,7 @@
 //! `export`: writes the keys of one version to a file.
 //!
-//! Owns: its arguments, the version and its hold. Must not know: file formats, how keys are read (`read`),
-//! how the file is replaced (`target`). Invariants: all records are of one version; a slow reader of the output blocks
-//! only the thread that writes, so the hold is renewed.
+//! Invariants: all records are of one version; a slow reader of the output blocks only the thread that writes, so the
+//! hold is renewed.
 
 mod read;
 mod target;
@@ -13,7 +12,7 @@ use crate::support::exit::Failure;
 use crate::support::moment::{Moment, version_of};
 use crate::support::options::Options;
 use crate::support::output::{Output, OutputFormat};
-use crate::support::user_file::blocking;
+use crate::support::user_file::try_blocking;
 use crate::support::{signals, user_file};
 use futures::FutureExt as _;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -24,10 +23,11 @@ use serde::Serialize;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use target::Target;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 /// Maximum number of batches between the reader and the writer.
 const BATCHES_AHEAD_MAX: usize = 2;
@@ -82,9 +82,7 @@ struct ExportedJson {
 }
 
 /// Runs `export`.
-///
-/// # Errors
-/// The keys cannot be read, or not be written in the format. An existing file is then unchanged.
+/// After a failure an existing file is unchanged.
 pub async fn run(arguments: ExportArguments, options: &Options) -> Result<(), Failure> {
     let started = Instant::now();
     let path = arguments.file.clone();
@@ -164,12 +162,12 @@ async fn copy(
 ) -> Result<(), Failure> {
     let mut stopped = pin!(stopped);
     let (opened, partial) = tokio::select! {
-        opened = blocking(move || target.open()) => opened?,
+        opened = try_blocking(move || target.open()) => opened?,
         failure = &mut stopped => return Err(failure),
     };
     let (sender, receiver) = mpsc::channel(BATCHES_AHEAD_MAX);
     let read = async move { scan.read_all(client, &sender, bar).await };
-    let mut write = pin!(blocking(move || opened.write_all(receiver)).fuse());
+    let mut write = pin!(try_blocking(move || opened.write_all(receiver)).fuse());
     tokio::select! {
         (read, written) = futures::future::join(read, &mut write) => read.and(written)?,
         failure = stopped => {
@@ -179,7 +177,7 @@ async fn copy(
         }
     }
     match partial {
-        Some(partial) => blocking(move || partial.publish()).await,
+        Some(partial) => try_blocking(move || partial.publish()).await,
         None => Ok(()),
     }
 }

@@ -1,8 +1,7 @@
 //! Reads the records of an export in key order, from several ranges at a time.
 //!
-//! Owns: reading ahead, and continuing a read that broke off. Must not know: files and formats. Invariants: all parts are
-//! read at one version; a part that has read ahead as far as it may closes its stream, so that it takes no share of the
-//! connection from the part that is being written.
+//! Invariants: all parts are read at one version; a part that has read ahead as far as it may closes its stream, so
+//! that it takes no share of the connection from the part that is being written.
 
 use super::target::Batch;
 use crate::support::connect;
@@ -40,9 +39,6 @@ pub struct Scan {
 
 impl Scan {
     /// Sends all records, and then an empty last batch. Ends early without an error if the writer has failed.
-    ///
-    /// # Errors
-    /// Those of the client.
     pub async fn read_all(
         &mut self,
         client: &Client,

@@ -1,12 +1,14 @@
 //! The file or pipe that an export writes.
 //!
-//! Owns: compression, and replacing a file. Must not know: where records come from. Invariants: a file gets its name only
-//! when it is complete and synced; a pipe that gets only a part ends with a line that no reader accepts.
+//! Invariants: a file gets its name only when it is complete and synced; a pipe that gets only a part ends with a line
+//! that no reader accepts.
 
 use crate::support::exit::Failure;
 use crate::support::user_file::{is_descriptor, is_standard_stream, shown, written_file};
 use flate2::write::GzEncoder;
 use rangedb_cli_formats::{Compression, Format, Record, WriteError, Writer};
+use rangedb_host::SystemRandom;
+use rangedb_types::Random as _;
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, ErrorKind, IsTerminal as _, Write};
 use std::os::fd::AsFd as _;
@@ -32,9 +34,6 @@ pub struct Target {
 
 impl Target {
     /// Opens a pipe or device itself, and for a file a partial file beside it.
-    ///
-    /// # Errors
-    /// `Usage` if it cannot be written.
     pub fn open(self) -> Result<(Opened, Option<Partial>), Failure> {
         let refused =
             |error| Failure::usage(format!("cannot write {}: {error}", shown(&self.path)));
@@ -60,7 +59,7 @@ fn open(path: &Path) -> io::Result<(File, Option<Partial>)> {
         return Ok((OpenOptions::new().append(true).open(path)?, None));
     }
     let path = written_file(path)?;
-    let temporary = path.with_file_name(format!("export-{:016x}.partial", rand::random::<u64>()));
+    let temporary = path.with_file_name(format!("export-{:016x}.partial", SystemRandom.next_u64()));
     let mode = existing.map_or(0o666, |metadata| metadata.permissions().mode() & 0o777);
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
     Ok((file, Some(Partial { temporary, path })))
@@ -74,9 +73,6 @@ pub struct Partial {
 
 impl Partial {
     /// Gives the file its name.
-    ///
-    /// # Errors
-    /// It cannot be renamed.
     pub fn publish(self) -> Result<(), Failure> {
         std::fs::rename(&self.temporary, &self.path).map_err(|error| {
             Failure::other(format!("cannot write {}: {error}", shown(&self.path)))
@@ -102,9 +98,6 @@ pub struct Opened {
 
 impl Opened {
     /// Writes batches until the last one, and syncs a file. It blocks.
-    ///
-    /// # Errors
-    /// A record does not fit the format, the output fails, or the channel closes early.
     pub fn write_all(self, batches: mpsc::Receiver<Batch>) -> Result<(), Failure> {
         match self.compress(batches) {
             Ok(true) => Ok(()),

@@ -1,7 +1,6 @@
 //! `import`: writes all records of a file, or verifies that they are stored.
 //!
-//! Owns: its arguments, messages and progress bar. Must not know: file formats (`formats`), the order of writes
-//! (`write`). Invariant: records are skipped only if this cluster has acknowledged them.
+//! Invariant: records are skipped only if this cluster has acknowledged them.
 
 mod preview;
 mod resume;
@@ -14,8 +13,7 @@ use crate::data::keys::Database;
 use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::output::{Output, OutputFormat};
-use crate::support::user_file;
-use crate::support::user_file::{blocking, shown};
+use crate::support::user_file::{self, shown, try_blocking};
 use indicatif::{ProgressBar, ProgressStyle};
 use preview::Preview;
 use rangedb_cli_formats::{ReadOptions, excerpt};
@@ -23,7 +21,7 @@ use resume::{Digest, StateFile};
 use serde::Serialize;
 use source::{Skipped, Source};
 use std::path::PathBuf;
-use std::time::Instant;
+use tokio::time::Instant;
 use window::{WINDOW_BYTES_MAX, WINDOW_BYTES_MIN, Windows};
 
 const IN_FLIGHT_MAX: i64 = 4096;
@@ -73,9 +71,7 @@ struct ImportedJson {
 }
 
 /// Runs `import`.
-///
-/// # Errors
-/// The file contains an invalid record or cannot be read, or a write failed. The state file contains the progress.
+/// After a failure the state file contains the progress.
 pub async fn run(arguments: ImportArguments, options: &Options) -> Result<(), Failure> {
     let is_partial = arguments.file.extension().is_some_and(|it| it == "partial");
     if is_partial && arguments.read.format.is_none() {
@@ -119,7 +115,7 @@ async fn state_file(
         Some(named) => StateFile::at(&named, &file).map(Some),
         None => Ok(StateFile::default_for(&file, user_file::state_folder())),
     };
-    let Some(mut state) = blocking(choose).await? else { return Ok(None) };
+    let Some(mut state) = try_blocking(choose).await? else { return Ok(None) };
     state.cluster = database.cluster_id().await;
     Ok(Some(state))
 }

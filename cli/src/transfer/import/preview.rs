@@ -1,4 +1,4 @@
-//! `import --dry-run`: reads a whole file, and shows its first records. Must not know: clusters.
+//! `import --dry-run`: reads a whole file, and shows its first records.
 
 use super::source::Source;
 use crate::support::exit::Failure;

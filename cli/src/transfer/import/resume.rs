@@ -1,16 +1,15 @@
 //! The progress of an interrupted import.
 //!
-//! Owns: the state file and its place. Must not know: how records are written. Invariants: it includes only
-//! acknowledged records, and none after an unacknowledged one; it names the cluster that acknowledged them, and the file
-//! by a digest of these records, so that a later line may be mended.
+//! Invariants: it includes only acknowledged records, and none after an unacknowledged one; it names the cluster that
+//! acknowledged them, and the file by a digest of these records, so that a later line may be mended.
 
 use crate::support::exit::Failure;
+use crate::support::files::{self, Access};
 use crate::support::output::{milliseconds, text_or_base64};
-use crate::support::user_file;
-use crate::support::user_file::shown;
+use crate::support::user_file::{self, shown};
 use rangedb_cli_formats::{Record, excerpt};
 use serde::{Deserialize, Serialize};
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{ErrorKind, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -24,13 +23,11 @@ const STATE_BYTES_MAX: u64 = 128 << 10;
 pub struct Digest(u64);
 
 impl Digest {
-    #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         Self(XxHash64::oneshot(0, bytes))
     }
 
     /// The digest of the sequence with one more record.
-    #[must_use]
     pub fn with(self, record: &Record) -> Self {
         let ttl = record.ttl.map_or(0, milliseconds).to_le_bytes();
         let parts = [&record.key[..], &record.value[..], &ttl[..]];
@@ -65,7 +62,6 @@ pub struct Progress {
 }
 
 impl Progress {
-    #[must_use]
     pub fn new(records: u64, last_key: &[u8], digest: Digest) -> Self {
         let (last_key, last_key_base64) = text_or_base64(last_key);
         Self {
@@ -78,7 +74,6 @@ impl Progress {
     }
 
     /// True if the last acknowledged record had this key, and all of them have this digest.
-    #[must_use]
     pub fn ends_with(&self, key: &[u8], digest: Digest) -> bool {
         let (text, base64) = text_or_base64(key);
         (text, base64) == (self.last_key.clone(), self.last_key_base64.clone())
@@ -98,20 +93,15 @@ pub struct StateFile {
 
 impl StateFile {
     /// The state file that the user names.
-    ///
-    /// # Errors
-    /// It cannot be written.
     pub fn at(path: &Path, imported: &Path) -> Result<Self, Failure> {
         let state = Self { path: path.to_owned(), file: shown(imported), cluster: None };
-        let probe = std::fs::File::create(state.temporary());
-        let probe = probe.and_then(|_| std::fs::remove_file(state.temporary()));
+        let probe = files::create_temporary(path, Access::Everyone).and_then(std::fs::remove_file);
         probe.map_err(|error| Failure::usage(state.failure("cannot write", &error).message))?;
         Ok(state)
     }
 
     /// The default state file: next to the imported file, or in `state_folder` if that place cannot be written. `None` if
     /// neither can, and for a pipe, whose name says nothing about its content.
-    #[must_use]
     pub fn default_for(imported: &Path, state_folder: Option<PathBuf>) -> Option<Self> {
         if user_file::is_descriptor(imported) || !imported.is_file() {
             return None;
@@ -125,21 +115,12 @@ impl StateFile {
         })
     }
 
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    fn temporary(&self) -> PathBuf {
-        let mut name = self.path.as_os_str().to_owned();
-        name.push(".new");
-        name.into()
-    }
-
     /// Reads the progress of the last run; `None` if there was none.
-    ///
-    /// # Errors
-    /// The file exists but is not a state file, or it names another cluster.
+    /// Refuses the state of another cluster.
     pub fn load(&self) -> Result<Option<Progress>, Failure> {
         let mut text = Vec::new();
         let file = std::fs::File::open(&self.path);
@@ -164,7 +145,6 @@ impl StateFile {
     }
 
     /// The error for a state that does not fit this run.
-    #[must_use]
     pub fn refusal(&self, why: &str) -> Failure {
         let path = shown(&self.path);
         Failure::usage(format!(
@@ -173,26 +153,17 @@ impl StateFile {
     }
 
     /// Replaces the state file atomically and syncs it.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn save(&self, progress: Progress) -> Result<(), Failure> {
         let (cluster, file) = (self.cluster.clone(), Some(self.file.clone()));
         let progress = Progress { cluster, file, ..progress };
         let write = || {
-            let mut file = std::fs::File::create(self.temporary())?;
-            file.write_all(&serde_json::to_vec(&progress)?)?;
-            file.write_all(b"\n")?;
-            file.sync_data()?;
-            std::fs::rename(self.temporary(), &self.path)
+            let line = serde_json::to_string(&progress)? + "\n";
+            files::replace(&self.path, line.as_bytes(), Access::Everyone)
         };
         write().map_err(|error: std::io::Error| self.failure("cannot write", &error))
     }
 
     /// Deletes the state file after a complete import.
-    ///
-    /// # Errors
-    /// The file cannot be deleted.
     pub fn remove(&self) -> Result<(), Failure> {
         match std::fs::remove_file(&self.path) {
             Err(error) if error.kind() != ErrorKind::NotFound => {

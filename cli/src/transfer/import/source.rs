@@ -1,13 +1,11 @@
 //! Reads the records of a file ahead on a separate thread.
 //!
-//! Owns: opening the file, reporting its form, skipping records that were already imported, batching. Must not know:
-//! what happens with the records. Invariants: the file is read once, so it may be a pipe; at most [`BATCHES_AHEAD_MAX`]
-//! batches of about [`BATCH_BYTES`] are buffered.
+//! Invariants: the file is read once, so it may be a pipe; at most [`BATCHES_AHEAD_MAX`] batches of about
+//! [`BATCH_BYTES`] are buffered.
 
 use super::resume::{Digest, Progress};
 use crate::support::exit::Failure;
-use crate::support::user_file;
-use crate::support::user_file::blocking;
+use crate::support::user_file::{self, try_blocking};
 use bytes::Bytes;
 use indicatif::ProgressBar;
 use rangedb_cli_formats::{ReadOptions, Record, Records};
@@ -43,9 +41,6 @@ pub struct Source {
 
 impl Source {
     /// Opens a file, and says on stderr how it is read. `bar` counts its bytes.
-    ///
-    /// # Errors
-    /// The file cannot be opened, or its form is unknown or ambiguous.
     pub async fn open(
         path: &Path,
         options: &ReadOptions,
@@ -53,7 +48,7 @@ impl Source {
     ) -> Result<Self, Failure> {
         let options = ReadOptions { name: Some(path.to_owned()), ..options.clone() };
         let (path, bar) = (path.to_owned(), bar.clone());
-        blocking(move || {
+        try_blocking(move || {
             let records =
                 rangedb_cli_formats::read(bar.wrap_read(user_file::open(&path)?), &options)?;
             bar.suspend(|| eprintln!("rangedb-cli: reading {}", records.form()));
@@ -70,11 +65,8 @@ impl Source {
     }
 
     /// Skips the records in `done`. Returns `None` for them if the file does not begin with these records.
-    ///
-    /// # Errors
-    /// One of them is invalid.
     pub async fn skip(mut self, done: Progress) -> Result<(Self, Option<Skipped>), Failure> {
-        blocking(move || {
+        try_blocking(move || {
             let skipped = skip(&mut self.records, &done)?;
             Ok((self, skipped))
         })
@@ -84,7 +76,7 @@ impl Source {
     /// Starts reading. The thread ends when the receiver is dropped.
     pub fn read(mut self) -> Batches {
         let (sender, receiver) = mpsc::channel(BATCHES_AHEAD_MAX);
-        tokio::task::spawn_blocking(move || {
+        let _detached = rangedb_host::blocking(move || {
             let failure = loop {
                 let (batch, failure) = next_batch(&mut self.records);
                 // The send fails if the receiver was dropped.

@@ -1,7 +1,6 @@
 //! Reads all records of a file back and compares their values.
 //!
-//! Owns: the comparison. Must not know: file formats, gRPC. Invariant: if a key occurs several times in the file, its
-//! last value is compared, because `import` leaves that one.
+//! Invariant: if a key occurs several times in the file, its last value is compared, because `import` leaves that one.
 
 use super::source::Batches;
 use crate::support::exit::Failure;
@@ -35,9 +34,6 @@ const EXAMPLES_MAX: usize = 5;
 type Suspects = HashMap<Bytes, bool>;
 
 /// Compares a file with the database. `read` returns a value for each key, in order.
-///
-/// # Errors
-/// The file or the database cannot be read.
 pub async fn compare<R, F>(mut batches: Batches, read: R) -> Result<Comparison, Failure>
 where
     R: Fn(Vec<Bytes>) -> F,

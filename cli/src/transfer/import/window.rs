@@ -1,13 +1,12 @@
 //! Sorts the records of a source in windows of bounded size.
 //!
-//! Owns: where a window ends, and which record of a key it keeps. Must not know: how records are written. Invariants: a
-//! window has consecutive records of the file, and of each key the last one; one window is read while another one is
-//! written, and no more are in memory.
+//! Invariants: a window has consecutive records of the file, and of each key the last one; one window is read while
+//! another one is written, and no more are in memory.
 
 use super::resume::{Digest, Progress};
 use super::source::Batches;
 use crate::support::exit::Failure;
-use crate::support::user_file::blocking;
+use crate::support::user_file::try_blocking;
 use rangedb_cli_formats::Record;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -47,9 +46,7 @@ impl Windows {
     }
 
     /// The next window; `None` at the end of the file.
-    ///
-    /// # Errors
-    /// That of the source, after all records before it.
+    /// An error of the source comes after all records before it.
     pub async fn next(&mut self) -> Result<Option<Window>, Failure> {
         let records = self.collect().await;
         let Some(last_key) = records.last().map(|record| record.key.clone()) else {
@@ -58,7 +55,7 @@ impl Windows {
         self.records += records.len() as u64;
         let before = self.digest;
         let (digest, records) =
-            blocking(move || Ok((records.iter().fold(before, Digest::with), sorted(records))))
+            try_blocking(move || Ok((records.iter().fold(before, Digest::with), sorted(records))))
                 .await?;
         self.digest = digest;
         Ok(Some(Window { records, progress: Progress::new(self.records, &last_key, digest) }))

@@ -1,13 +1,12 @@
 //! Writes the windows of a source.
 //!
-//! Owns: the choice between runs and single writes, and saving the progress. Must not know: file formats. Invariant: a
-//! window is written completely before the next one begins, so the last record of a key wins.
+//! Invariant: a window is written completely before the next one begins, so the last record of a key wins.
 
 use super::resume::StateFile;
 use super::window::{Window, Windows};
 use crate::data::keys::Database;
 use crate::support::exit::Failure;
-use crate::support::user_file::blocking;
+use crate::support::user_file::try_blocking;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use rangedb_cli_formats::Record;
 use rangedb_client::Error;
@@ -24,9 +23,6 @@ const IN_FLIGHT: usize = 64;
 
 /// Passes the records of each window to `write`, and saves the progress after it. `done` is the number of acknowledged
 /// records from the start of the file.
-///
-/// # Errors
-/// The first one of the source, of `write` or of the state file.
 pub async fn write_all<W, F>(
     mut windows: Windows,
     done: &mut u64,
@@ -43,7 +39,7 @@ where
             write(records).await?;
             *done = progress.records;
             let Some(state) = state.cloned() else { return Ok(()) };
-            blocking(move || state.save(progress)).await
+            try_blocking(move || state.save(progress)).await
         };
         // An error of the source waits for the window before it.
         let read = async { Ok::<_, Failure>(windows.next().await) };
@@ -53,9 +49,6 @@ where
 }
 
 /// Writes sorted records with distinct keys: as runs, or one by one with `in_flight` at a time.
-///
-/// # Errors
-/// Those of the client.
 pub async fn write_window(
     database: &Database,
     records: Vec<Record>,

@@ -1,4 +1,4 @@
-//! `auth api-key`. Owns: creating, deleting and listing API keys. Invariant: a new key is the only thing on stdout, so
+//! `auth api-key`: creating, deleting and listing API keys. Invariant: a new key is the only thing on stdout, so
 //! that a script can assign it to a variable.
 
 use super::users::limit_text;
@@ -6,8 +6,7 @@ use super::{Auth, read, written};
 use crate::support::clock::date;
 use crate::support::exit::Failure;
 use crate::support::options::timeout;
-use crate::support::output;
-use crate::support::output::OutputFormat;
+use crate::support::output::{self, OutputFormat};
 use rangedb_proto::v1::{
     ApiKey, CreateApiKeyRequest, CreateApiKeyResponse, DeleteApiKeyRequest, ListApiKeysRequest,
 };

@@ -1,4 +1,4 @@
-//! Grants as text and JSON. Owns: their output. Must not know: which grants are valid.
+//! Grants as text and JSON.
 
 use crate::support::output::{escape, text_or_base64};
 use bytes::Bytes;

@@ -1,5 +1,4 @@
-//! `auth`: users, roles and API keys, and what they may do. Owns: the arguments and the output. Must not know: the
-//! rules, which the servers apply.
+//! `auth`: users, roles and API keys, and what they may do.
 
 mod api_keys;
 mod grants;
@@ -72,9 +71,6 @@ impl Auth {
 }
 
 /// Runs a command.
-///
-/// # Errors
-/// The error message and the exit code.
 pub async fn run(arguments: AuthArguments, options: &Options) -> Result<(), Failure> {
     let options = &connect::prefer_connected_gateway(options).await;
     let client = AuthClient::new(connect::lazy(options)?.channel())

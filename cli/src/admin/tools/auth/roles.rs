@@ -1,4 +1,4 @@
-//! `auth role`. Owns: changing and listing roles.
+//! `auth role`: changing and listing roles.
 
 use super::grants::{GrantJson, joined, to_wire};
 use super::{Auth, read, written};

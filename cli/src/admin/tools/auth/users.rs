@@ -1,4 +1,4 @@
-//! `auth user`. Owns: changing and listing users.
+//! `auth user`: changing and listing users.
 
 use super::{Auth, read, written};
 use crate::support::exit::Failure;

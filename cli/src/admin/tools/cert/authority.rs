@@ -1,7 +1,6 @@
 //! Certificate authorities.
 //!
-//! Owns: keys, names and lifetimes of certificates. Must not know: files other than those of an authority. The name of
-//! the cluster is the organisation in the name of every authority.
+//! The name of the cluster is the organisation in the name of every authority.
 
 use super::{certificate_path, key_path, pem};
 use crate::support::clock::unix_now;
@@ -110,9 +109,6 @@ fn read_key(path: &Path) -> Result<KeyPair, String> {
 
 impl Authority {
     /// Reads the key of an authority, and the certificate that belongs to it.
-    ///
-    /// # Errors
-    /// A file is missing or damaged.
     pub fn load(dir: &Path, name: &str) -> Result<Self, Failure> {
         let (path, key_path) = (certificate_path(dir, name), key_path(dir, name));
         let certificates = pem::read(&path)?;
@@ -131,9 +127,6 @@ impl Authority {
     }
 
     /// Creates a key and a certificate for it, both as PEM text.
-    ///
-    /// # Errors
-    /// A name cannot be part of a certificate.
     pub fn sign(&self, subject: &Subject, days: u32) -> Result<(String, String), Failure> {
         let Subject { name, uris, hosts } = subject;
         let mut parameters = parameters(hosts, &self.cluster, name, days)?;

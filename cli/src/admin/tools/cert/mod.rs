@@ -1,6 +1,5 @@
 //! `cert`: certificates for TLS, made without a network.
 //!
-//! Owns: the arguments, and which file belongs into which folder. Must not know: how servers check certificates.
 //! Invariants: the keys of the certificate authorities stay in the folder where they were created; only the owner of a
 //! key can read it.
 
@@ -9,8 +8,7 @@ mod pem;
 mod show;
 
 use crate::support::exit::Failure;
-use crate::support::files;
-use crate::support::files::Access;
+use crate::support::files::{self, Access};
 use crate::support::options::Options;
 use authority::{Authority, Subject, cluster_name};
 use rangedb_service::grpc::text_file;
@@ -132,9 +130,6 @@ fn host(text: &str) -> Result<String, String> {
 }
 
 /// Runs a command.
-///
-/// # Errors
-/// The error message and the exit code.
 pub fn run(arguments: CertArguments, options: &Options) -> Result<(), Failure> {
     let message = "name the folder of the certificates with --certs-dir";
     let dir = options.certs_dir().ok_or_else(|| Failure::usage(message))?;

@@ -1,4 +1,4 @@
-//! Files with certificates in PEM format. Owns: reading them. Must not know: what a certificate is for.
+//! Files with certificates in PEM format.
 
 use crate::support::exit::Failure;
 use rangedb_service::grpc::text_file;
@@ -10,9 +10,6 @@ const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
 /// The certificates in a file, each with its PEM text. There is at least one.
-///
-/// # Errors
-/// The file cannot be read, or has none.
 pub fn read(path: &Path) -> Result<Vec<String>, Failure> {
     let bytes = text_file::read_bytes(path).map_err(|error| {
         let hint = "create it with `rangedb-cli cert create-ca`, or correct --certs-dir";

@@ -1,10 +1,9 @@
-//! `cert show`. Owns: the names and the expiry of the certificates in a folder.
+//! `cert show`. Lists the names and the expiry of the certificates in a folder.
 
 use super::pem;
 use crate::support::clock::{date, unix_now};
 use crate::support::exit::Failure;
-use crate::support::output;
-use crate::support::output::OutputFormat;
+use crate::support::output::{self, OutputFormat};
 use serde::Serialize;
 use std::net::IpAddr;
 use std::path::Path;
@@ -33,9 +32,6 @@ pub fn run(dir: &Path, format: OutputFormat) -> Result<(), Failure> {
 }
 
 /// All certificates in the `.crt` files of a folder.
-///
-/// # Errors
-/// There is none, or one is malformed.
 pub fn list(dir: &Path) -> Result<Vec<CertificateJson>, Failure> {
     let entries = std::fs::read_dir(dir)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", dir.display())))?;
