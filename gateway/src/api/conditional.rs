@@ -1,6 +1,4 @@
 //! Translates the Conditional call.
-//!
-//! Owns: the limits of its conditions and operations. Must not know: how it is executed.
 
 use super::transaction_buffers::WriteBuffer;
 use super::validation;
@@ -18,8 +16,6 @@ use rangedb_service::calls::CallReservation;
 use rangedb_types::Timestamp;
 use rangedb_types::limits::BATCH_GET_KEYS_MAX;
 
-/// # Errors
-/// `Invalid` with the field, `SystemKey`, `TooLarge`.
 pub fn from_wire(request: ConditionalRequest) -> Result<Conditional, Failure> {
     let ConditionalRequest { conditions, then, otherwise } = request;
     let count = conditions.len() + then.len() + otherwise.len();
@@ -76,7 +72,6 @@ fn branch(field: &'static str, operations: Vec<ConditionalOperation>) -> Result<
 }
 
 /// The response, and the memory reserved for it.
-#[must_use]
 pub fn to_wire(
     outcome: ConditionalResult,
     timestamps: &TimestampClient,

@@ -1,7 +1,7 @@
 //! Fetches the reports of single processes.
 //!
-//! Owns: how many are fetched at a time. Must not know: what they contain. Invariants: no call needs placement's
-//! leader; the gateway connects only to processes that it already knows, never to an address of the caller's choice.
+//! Invariants: no call needs placement's leader; the gateway connects only to processes that it already knows, never to
+//! an address of the caller's choice.
 
 use rangedb_gateway_core::nodes::{NodeChannel, Nodes};
 use rangedb_placement_client::PlacementClient;
@@ -29,7 +29,6 @@ pub struct KnownProcesses {
 }
 
 impl KnownProcesses {
-    #[must_use]
     pub fn new(
         own: Arc<Inspector>,
         placement: Arc<PlacementClient>,
@@ -40,7 +39,6 @@ impl KnownProcesses {
     }
 
     /// The members and nodes as the gateway last received them.
-    #[must_use]
     pub fn list(&self) -> ListProcessesResponse {
         let address = |id: NodeId| Some((id.get(), self.nodes.get(id)?.address().to_owned()));
         ListProcessesResponse {
@@ -50,8 +48,6 @@ impl KnownProcesses {
     }
 
     /// The report of a process, as JSON.
-    ///
-    /// # Errors
     /// NOT_FOUND if the gateway does not know the process, UNAVAILABLE if it does not respond.
     pub async fn report(
         &self,

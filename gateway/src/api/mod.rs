@@ -1,8 +1,7 @@
-//! The public interface.
+//! The public interface: it checks public messages (`rangedb_proto::v1`) and translates them into operations.
 //!
-//! Owns: the limits of the interface, and the translation between public messages (`rangedb_proto::v1`) and
-//! operations. The modules here are independent of the transport; each transport has a folder of its own. Must not
-//! know: routes, links, retries. Invariant: only `server` imports this module.
+//! Every call passes the `entrance`. `grpc` has the services, `rest` the routes that call them, and `console` the pages
+//! for browsers; `etcd_access` admits the calls of the etcd port. The other modules are shared by the transports.
 
 pub mod conditional;
 pub mod console;

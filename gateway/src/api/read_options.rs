@@ -1,6 +1,4 @@
 //! Translates the context of a read into its version and the replicas that may answer it.
-//!
-//! Owns: the meaning of consistency levels and transaction tokens for reads. Must not know: routes, links.
 
 use super::validation;
 use crate::auth::Caller;
@@ -20,9 +18,6 @@ const PRECISE_AGE_MS: u64 = 1000;
 const SCAN_VERSION_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The options of a read with this context.
-///
-/// # Errors
-/// `Invalid` for an invalid token or contradictory fields; `Expired`; `PlacementUnavailable`.
 pub async fn read_options(
     dispatcher: &Dispatcher,
     tokens: &TokenSigner,
@@ -37,7 +32,7 @@ pub async fn read_options(
         return transaction_read_options(dispatcher, tokens, caller, context, deadline).await;
     }
     let at_version = Timestamp(context.at_version);
-    dispatcher.history_start.check(at_version)?;
+    dispatcher.cluster.history_start.check(at_version)?;
     let (version, policy) = match context.consistency.and_then(|it| it.level) {
         None | Some(Level::Linearizable(_)) => (at_version, ReadPolicy::Leader),
         Some(Level::Stale(stale)) => {
@@ -59,9 +54,7 @@ pub async fn read_options(
 
 /// Keeps a read away from the versions at which a link was copying its keys, which were no state of the source then.
 /// `reads` tells whether it has keys of a span.
-///
-/// # Errors
-/// `VersionTooOld`, or `Expired` in a transaction, if the read cannot take a newer version.
+/// A read that cannot take a newer version fails with `VersionTooOld`, or with `Expired` in a transaction.
 pub fn outside_copies(
     caller: &Caller,
     mut at: ReadOptions,
@@ -84,9 +77,6 @@ pub fn outside_copies(
 
 /// As [`outside_copies`], for a scan. Its caller may read further pages at its version, so shortly after a copy it gets
 /// a new timestamp.
-///
-/// # Errors
-/// Those of [`outside_copies`]; `PlacementUnavailable`.
 pub async fn scan_outside_copies(
     dispatcher: &Dispatcher,
     caller: &Caller,
@@ -126,13 +116,11 @@ async fn stale_version(
     };
     let version = Timestamp::new(now.physical_ms().saturating_sub(stale.max_age_ms), 0);
     // Zero would mean the latest version.
-    Ok(version.max(dispatcher.history_start.get()).max(Timestamp(1)))
+    Ok(version.max(dispatcher.cluster.history_start.get()).max(Timestamp(1)))
 }
 
 /// The transaction of a token.
-///
-/// # Errors
-/// `Invalid`, which is audited, unless it is the caller's own; `PlacementUnavailable`.
+/// Another caller's token is `Invalid`, which is audited.
 pub async fn own_token(
     tokens: &TokenSigner,
     token: &[u8],

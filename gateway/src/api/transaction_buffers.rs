@@ -1,11 +1,10 @@
 //! Buffers the writes and reads of a transaction as its messages arrive.
-//!
-//! Owns: the limits of a transaction, and the order of its writes. Must not know: how it is committed.
 
 use super::validation;
 use bytes::Bytes;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::transaction::{Keyed as _, ReadSet, Write, WriteOp, digest};
+use rangedb_host::{blocking, catch_panic};
 use rangedb_proto::v1;
 use rangedb_proto::v1::transaction_write::WriteOp as WireWriteOp;
 use rangedb_types::limits::{BATCH_BYTES_MAX, BATCH_WRITES_MAX};
@@ -33,9 +32,6 @@ pub struct ReadBuffer {
 
 impl ReadBuffer {
     /// Adds the reads of one message.
-    ///
-    /// # Errors
-    /// `Invalid`; `TooLarge` once a limit is exceeded.
     pub fn add(&mut self, reads: v1::TransactionReads) -> Result<(), Failure> {
         for key in &reads.keys {
             validation::key("reads.keys", key)?;
@@ -61,9 +57,6 @@ impl ReadBuffer {
 
 impl WriteBuffer {
     /// Adds a write.
-    ///
-    /// # Errors
-    /// `Invalid`; `TooLarge` once a limit is exceeded.
     pub fn add(&mut self, write: v1::TransactionWrite) -> Result<(), Failure> {
         let write = checked_write(write)?;
         self.bytes += write.byte_size();
@@ -84,14 +77,11 @@ impl WriteBuffer {
     }
 
     /// Returns the writes as [`Self::sorted`] does, but sorts many of them on a blocking thread.
-    ///
-    /// # Errors
-    /// As [`Self::sorted`].
     pub async fn sorted_off_thread(self) -> Result<Vec<Write>, Failure> {
         if self.writes.len() <= SORT_INLINE_MAX {
             return self.sorted();
         }
-        let sorting = tokio::task::spawn_blocking(move || self.sorted());
+        let sorting = catch_panic(blocking(move || self.sorted()));
         sorting.await.map_err(|error| Failure::Internal { message: error.to_string() })?
     }
 
@@ -102,9 +92,6 @@ impl WriteBuffer {
 
     /// Returns the sorted writes and reads, with a digest that distinguishes this Commit from others of the same
     /// transaction.
-    ///
-    /// # Errors
-    /// As [`Self::sorted`].
     pub async fn sorted_with_digest(
         self,
         reads: Option<ReadSet>,
@@ -122,14 +109,12 @@ impl WriteBuffer {
         if is_small {
             return digested(self);
         }
-        let working = tokio::task::spawn_blocking(move || digested(self));
+        let working = catch_panic(blocking(move || digested(self)));
         working.await.map_err(|error| Failure::Internal { message: error.to_string() })?
     }
 
     /// Returns the writes in the order of their keys.
-    ///
-    /// # Errors
-    /// `Invalid` if a key is written twice.
+    /// Refuses a key that is written twice.
     pub fn sorted(mut self) -> Result<Vec<Write>, Failure> {
         self.writes.sort_by(|a, b| a.key.cmp(&b.key));
         match self.writes.windows(2).find(|pair| pair[0].key == pair[1].key) {

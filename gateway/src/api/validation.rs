@@ -1,7 +1,6 @@
 //! Checks public requests, and names the invalid field.
 //!
-//! Owns: the limits of the public interface. Must not know: routes, nodes. Invariant: an operation made of checked
-//! values exceeds no limit and touches no system key.
+//! Invariant: an operation made of checked values exceeds no limit and touches no system key.
 
 use bytes::Bytes;
 use rangedb_gateway_core::dispatch::first_attempt;
@@ -24,15 +23,10 @@ use rangedb_types::{Random, Timestamp};
 pub const REQUEST_ID_BYTES: usize = 16;
 
 /// Checks a key; `field` names it in the error.
-///
-/// # Errors
-/// `SystemKey`, or `Invalid` with the field.
 pub fn key(field: &'static str, key: &[u8]) -> Result<(), Failure> {
     check_key(key).map_err(|error| limit_failure(field, &error))
 }
 
-/// # Errors
-/// `Invalid` with the field.
 pub fn value(value: &[u8]) -> Result<(), Failure> {
     check_value(value).map_err(|error| limit_failure("value", &error))
 }
@@ -50,9 +44,6 @@ pub fn is_linearizable(context: &RequestContext) -> bool {
 }
 
 /// Refuses what Pipeline does not support in a context: transactions, versions, and weaker consistency levels.
-///
-/// # Errors
-/// `Invalid`.
 pub fn plain_context(context: Option<&RequestContext>) -> Result<(), Failure> {
     let plain = |it: &RequestContext| {
         it.transaction.is_empty() && it.at_version == 0 && is_linearizable(it)
@@ -71,9 +62,7 @@ pub fn plain_context(context: Option<&RequestContext>) -> Result<(), Failure> {
 /// if the call has no request id. The caller's seen version is never replaced by a newer one. A first attempt may be
 /// delayed until after its retry was executed by another gateway; with a version newer than that retry, the retry
 /// would not be found.
-///
-/// # Errors
-/// `Invalid` with the field; `OutcomeUnknown` for a retry whose seen version is too old.
+/// A retry whose seen version is too old gets `OutcomeUnknown`.
 pub fn write_identity(
     context: Option<&RequestContext>,
     recent: Timestamp,
@@ -113,8 +102,7 @@ pub fn has_request_id(context: Option<&RequestContext>) -> bool {
     context.is_some_and(|context| !context.request_id.is_empty())
 }
 
-/// # Errors
-/// `Invalid` unless the id has sixteen bytes that are not all zero.
+/// An id has sixteen bytes that are not all zero.
 pub fn request_id(field: &'static str, id: &Bytes) -> Result<Bytes, Failure> {
     if id.len() != REQUEST_ID_BYTES || id.iter().all(|byte| *byte == 0) {
         let text = format!("a request id has {REQUEST_ID_BYTES} bytes that are not all zero");
@@ -123,8 +111,6 @@ pub fn request_id(field: &'static str, id: &Bytes) -> Result<Bytes, Failure> {
     Ok(id.clone())
 }
 
-/// # Errors
-/// `Invalid` if the version is missing.
 pub fn seen_version(field: &'static str, version: u64) -> Result<Timestamp, Failure> {
     if version == 0 {
         return Err(Failure::invalid(field, "must be a version from before the first attempt"));
@@ -132,8 +118,6 @@ pub fn seen_version(field: &'static str, version: u64) -> Result<Timestamp, Fail
     Ok(Timestamp(version))
 }
 
-/// # Errors
-/// `Invalid` if the time to live is too long.
 pub fn ttl_ms(field: &'static str, ttl_ms: u64) -> Result<u64, Failure> {
     if ttl_ms > TTL_MS_MAX {
         return Err(Failure::invalid(field, "the time to live may be at most ten years"));
@@ -142,9 +126,6 @@ pub fn ttl_ms(field: &'static str, ttl_ms: u64) -> Result<u64, Failure> {
 }
 
 /// Checks a put, which then only lacks its identity; `key_field` names its key in the error.
-///
-/// # Errors
-/// `SystemKey`, or `Invalid` with the field.
 pub fn put(key_field: &'static str, request: &v1::PutRequest) -> Result<NodePut, Failure> {
     key(key_field, &request.key)?;
     let (ttl_ms, keep_value) = (ttl_ms("ttl_ms", request.ttl_ms)?, request.keep_value);
@@ -189,9 +170,6 @@ fn condition(condition: Option<v1::Condition>) -> Result<Option<WriteCondition>,
 }
 
 /// Checks the bounds of a span. It may include system keys: reads do not return them.
-///
-/// # Errors
-/// `SystemKey` if the span starts among the system keys; `Invalid` with the field.
 pub fn span(start: &[u8], end: &[u8]) -> Result<(), Failure> {
     for (field, bound) in [("start", start), ("end", end)] {
         // A bound may be one byte longer than a key: it may lie just after the largest key.
@@ -210,15 +188,11 @@ pub fn span(start: &[u8], end: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// # Errors
-/// `Invalid` for a negative limit.
 pub fn entry_limit(limit: i64) -> Result<u64, Failure> {
     u64::try_from(limit)
         .map_err(|_| Failure::invalid("limit", "the limit is negative; 0 means no limit"))
 }
 
-/// # Errors
-/// `Invalid` for too many keys; otherwise the error of the first invalid key.
 pub fn batch_get(request: &v1::BatchGetRequest) -> Result<(), Failure> {
     if request.keys.len() > BATCH_GET_KEYS_MAX {
         let text = format!("{} keys; at most {BATCH_GET_KEYS_MAX} per call", request.keys.len());

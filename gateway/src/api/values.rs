@@ -1,6 +1,4 @@
 //! Translates stored values into public messages.
-//!
-//! Owns: nothing but the translation. Must not know: where the values come from, or how they are sent.
 
 use rangedb_gateway_core::reads::ttl_ms;
 use rangedb_placement_client::TimestampClient;
@@ -9,7 +7,6 @@ use rangedb_proto::v1::{GetResponse, KeyValueEntry, RangeResponse};
 use rangedb_types::Timestamp;
 
 /// The time to live that remains for a value that was just read.
-#[must_use]
 pub fn remaining_ttl_ms(expiry_version: u64, timestamps: &TimestampClient) -> u64 {
     ttl_ms(expiry_version, || timestamps.estimate().unwrap_or(timestamps.latest_seen()))
 }

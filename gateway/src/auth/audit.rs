@@ -1,19 +1,20 @@
 //! The audit log: who did what, allowed or refused. One JSON object a line, never with values or secrets.
 //!
-//! Owns: what is written, and what happens when it cannot be. Must not know: who may do what. Invariants: a change of
-//! the cluster begins only after its line is on disk; data operations never wait for the log. A flood of refusals is
-//! summarised, and old files are removed, so that the log cannot fill the disk. Refusals have a file of their own, so that
-//! they cannot push out the changes.
+//! Invariants: a change of the cluster begins only after its line is on disk; data operations never wait for the log. A
+//! flood of refusals is summarised, and old files are removed, so that the log cannot fill the disk. Refusals have a
+//! file of their own, so that they cannot push out the changes.
 
 use super::audit_file::AuditFile;
+use crate::metrics;
 use parking_lot::Mutex;
-use rangedb_gateway_core::metrics::Metrics;
+use rangedb_host::{spawn_thread, wall_time};
 use serde::Serialize;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 /// Maximum number of lines that wait for the disk. Further refusals are only counted.
 const WAITING_MAX: usize = 1024;
@@ -49,16 +50,13 @@ pub struct AuditEvent {
 
 impl AuditEvent {
     /// `call` is the name of a call or of its request, or a path.
-    #[must_use]
     pub fn new(caller: &str, call: &str, outcome: Outcome, detail: &str) -> Self {
-        let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+        let time = humantime::format_rfc3339_millis(wall_time()).to_string();
         let call = if call.starts_with('/') { call } else { call.trim_end_matches("Request") };
         let [caller, call, detail] = [caller, call, detail].map(shortened);
         Self { time, caller, call, outcome, detail }
     }
-}
 
-impl AuditEvent {
     fn is_refusal(&self) -> bool {
         matches!(self.outcome, Outcome::Refused | Outcome::LoginRefused)
     }
@@ -91,15 +89,11 @@ pub enum AuditLog {
 
 impl AuditLog {
     /// Events go to the log of the process.
-    #[must_use]
     pub fn in_process_log() -> Self {
         Self::Process(Arc::default())
     }
 
     /// Opens a file, which a thread of its own writes.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub fn open(path: &Path) -> io::Result<Self> {
         let mut changes = AuditFile::open(path.to_owned())?;
         let mut refusals = changes.open_for_refusals()?;
@@ -118,7 +112,7 @@ impl AuditLog {
                 }
             }
         };
-        std::thread::Builder::new().name("audit-log".to_owned()).spawn(run)?;
+        spawn_thread("audit-log", run)?;
         Ok(Self::File(lines))
     }
 
@@ -129,14 +123,12 @@ impl AuditLog {
             Self::File(lines) => lines,
         };
         if lines.try_send(Line { event, written: None }).is_err() {
-            Metrics::shared().audit_dropped.inc();
+            metrics::AUDIT_DROPPED.inc();
         }
     }
 
     /// Records a change before it is made.
-    ///
-    /// # Errors
-    /// `AuditError`: then the change must not be made.
+    /// After an error the change must not be made.
     pub async fn record_change(&self, event: AuditEvent) -> Result<(), AuditError> {
         let lines = match self {
             Self::Process(second) => {
@@ -152,7 +144,7 @@ impl AuditLog {
             result.await.map_err(|_| stopped(()))?
         };
         tokio::time::timeout(WRITE_TIMEOUT, writing).await.unwrap_or_else(|_| {
-            Metrics::shared().audit_failing.set(1);
+            metrics::AUDIT_FAILING.set(1);
             Err(AuditError("its disk does not respond".to_owned()))
         })
     }
@@ -166,14 +158,14 @@ fn log(event: &AuditEvent, second: &Mutex<Second>) {
 
 /// Counts the refusals of one second.
 pub struct Second {
-    began: std::time::Instant,
+    began: Instant,
     refusals: u32,
     skipped: u32,
 }
 
 impl Default for Second {
     fn default() -> Self {
-        Self { began: std::time::Instant::now(), refusals: 0, skipped: 0 }
+        Self { began: Instant::now(), refusals: 0, skipped: 0 }
     }
 }
 
@@ -181,7 +173,7 @@ impl Second {
     /// `None` if the event is skipped; otherwise how many were skipped before it.
     fn admit(&mut self, event: &AuditEvent) -> Option<u32> {
         if self.began.elapsed() >= Duration::from_secs(1) {
-            (self.began, self.refusals) = (std::time::Instant::now(), 0);
+            (self.began, self.refusals) = (Instant::now(), 0);
         }
         if event.is_refusal() {
             self.refusals += 1;
@@ -202,10 +194,9 @@ fn write(
     is_change: bool,
 ) -> Result<(), AuditError> {
     let result = text_of(event, skipped).and_then(|text| file.append(&text, is_change));
-    let metrics = Metrics::shared();
-    metrics.audit_failing.set(i64::from(result.is_err()));
+    metrics::AUDIT_FAILING.set(i64::from(result.is_err()));
     result.map_err(|error| {
-        metrics.audit_dropped.inc_by(u64::from(!is_change));
+        metrics::AUDIT_DROPPED.inc_by(u64::from(!is_change));
         tracing::error!(%error, path = %file.path().display(), "cannot write the audit log");
         AuditError(error.to_string())
     })

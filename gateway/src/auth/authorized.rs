@@ -14,17 +14,12 @@ pub struct Authorized<T> {
 }
 
 /// The caller of a request, which is audited as `call`. Streams check their messages one by one with it.
-///
-/// # Errors
-/// `Internal` if the request has no recognised caller.
 pub fn caller_of<T>(request: &Request<T>, call: &'static str) -> Result<Caller, Failure> {
     let caller = request.extensions().get::<Caller>().map(|it| it.clone().in_call(call));
     caller.ok_or_else(|| Failure::Internal { message: "the caller was not checked".to_owned() })
 }
 
 impl<T: Protected> Authorized<T> {
-    /// # Errors
-    /// `PermissionDenied`, `QuotaExceeded`.
     pub fn check(request: Request<T>) -> Result<Self, Failure> {
         let caller = caller_of(&request, T::NAME)?;
         caller.authorize(request.get_ref())?;
@@ -33,26 +28,20 @@ impl<T: Protected> Authorized<T> {
 }
 
 impl<T> Authorized<T> {
-    #[must_use]
     pub const fn caller(&self) -> &Caller {
         &self.caller
     }
 
-    #[must_use]
     pub fn into_inner(self) -> T {
         self.request.into_inner()
     }
 
-    #[must_use]
     pub fn into_parts(self) -> (Caller, T) {
         (self.caller, self.request.into_inner())
     }
 }
 
 /// Checks a request, and serves it if it is allowed.
-///
-/// # Errors
-/// As for [`Authorized::check`], and those of `serve`.
 pub async fn authorized<T, R, F>(
     request: Request<T>,
     serve: impl FnOnce(Authorized<T>) -> F,
@@ -71,35 +60,26 @@ pub struct OpenCall<T> {
 }
 
 impl<T: Protected> OpenCall<T> {
-    #[must_use]
     pub const fn new(caller: Caller, request: T) -> Self {
         Self { caller, request }
     }
 
-    #[must_use]
     pub const fn caller(&self) -> &Caller {
         &self.caller
     }
 
     /// Checks the permission of a call that waits, without a charge.
-    ///
-    /// # Errors
-    /// `NotAuthenticated` or `PermissionDenied` if the caller may no longer do this.
     pub fn check_again(&mut self) -> Result<(), Failure> {
         self.caller.renew()?;
         self.caller.check(&self.request)
     }
 
     /// The time since the gateway last heard from placement, which reports once a second.
-    #[must_use]
     pub fn placement_silence(&self) -> Duration {
         self.caller.placement_silence()
     }
 
     /// Waits while the caller's rate limit is used up.
-    ///
-    /// # Errors
-    /// `NotAuthenticated` or `PermissionDenied` if the caller may no longer do this.
     pub async fn check(&mut self) -> Result<(), Failure> {
         self.caller.renew()?;
         self.caller.authorize_part(&self.request).await

@@ -2,9 +2,11 @@
 
 use super::{AuditEvent, Auth, Outcome, Protected};
 use rangedb_auth::{Action, CredentialError, End, Identity, Session};
+use rangedb_gateway_core::cluster::CopyTime;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::grpc::{ConnectionInfo, PeerIdentity};
+use rangedb_types::invariant;
 use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::limits::LimitError;
 use std::fmt;
@@ -64,9 +66,7 @@ fn bearer(headers: &HeaderMap) -> Option<Result<&str, Failure>> {
 
 impl Caller {
     /// Recognises the caller by its headers, or by the certificate of its connection.
-    ///
-    /// # Errors
-    /// `NotAuthenticated`; `PlacementUnavailable` if this gateway cannot check credentials at present.
+    /// Fails with `PlacementUnavailable` while this gateway cannot check credentials.
     pub fn recognise(
         auth: &Arc<Auth>,
         headers: &HeaderMap,
@@ -93,31 +93,32 @@ impl Caller {
         Ok(Self::new(auth, session, generation))
     }
 
-    const fn new(auth: Arc<Auth>, session: Arc<Session>, generation: u64) -> Self {
+    fn new(auth: Arc<Auth>, session: Arc<Session>, generation: u64) -> Self {
+        // An anonymous caller has every permission, and no rate limit.
+        invariant!(
+            auth.records.is_none() || *session.identity() != Identity::Anonymous,
+            "a gateway that requires a login has no anonymous callers"
+        );
         Self { auth, session, generation, is_of_etcd_port: false, call: "", is_end_audited: false }
     }
 
     /// The same caller for a request of the etcd API, which may write the keys of a store.
-    #[must_use]
     pub fn of_etcd_port(self) -> Self {
         Self { is_of_etcd_port: true, ..self }
     }
 
     /// The same caller, whose refusals are audited under the name of this call or request.
-    #[must_use]
     pub fn in_call(self, call: &'static str) -> Self {
         Self { call, ..self }
     }
 
     /// The time since placement last reported what this caller is checked against.
     pub(super) fn placement_silence(&self) -> Duration {
-        self.auth.closed.list_age().unwrap_or(Duration::MAX)
+        self.auth.cluster.contact_age()
     }
 
     /// Checks the caller again. Calls that last long do this before each step.
-    ///
-    /// # Errors
-    /// `NotAuthenticated` if the credentials have expired or were revoked since.
+    /// Fails if the credentials have expired or were revoked since.
     pub fn renew(&mut self) -> Result<(), Failure> {
         let Some(records) = &self.auth.records else { return Ok(()) };
         let (principals, generation) = records.current()?;
@@ -136,13 +137,11 @@ impl Caller {
         Ok(())
     }
 
-    #[must_use]
     pub fn session(&self) -> &Session {
         &self.session
     }
 
     /// A number that tells callers apart: by their identity, or by their address if they have none.
-    #[must_use]
     pub fn number(&self, address: Option<IpAddr>) -> u64 {
         let mut hasher = DefaultHasher::new();
         match self.session.identity() {
@@ -153,7 +152,6 @@ impl Caller {
     }
 
     /// Who owns the transactions of this caller, with the generation of its credentials; empty if the gateway requires no identity.
-    #[must_use]
     pub fn owner(&self) -> String {
         match self.session.identity() {
             Identity::Anonymous => String::new(),
@@ -162,9 +160,6 @@ impl Caller {
     }
 
     /// Checks that the caller may do what the request asks for, and charges its rate limit.
-    ///
-    /// # Errors
-    /// `PermissionDenied`, `QuotaExceeded`.
     pub fn authorize<T: Protected>(&self, request: &T) -> Result<(), Failure> {
         self.authorize_as(self.call, request)
     }
@@ -178,9 +173,6 @@ impl Caller {
     }
 
     /// Charges the caller's rate limit.
-    ///
-    /// # Errors
-    /// `QuotaExceeded`.
     pub fn charge(&self, units: u32) -> Result<(), Failure> {
         let (identity, limit) = (self.session.identity(), self.session.rate_limit());
         let charged = self.auth.limiter.charge(identity, limit, units, Instant::now());
@@ -188,16 +180,13 @@ impl Caller {
     }
 
     /// Checks that the caller may do what the request asks for.
-    ///
-    /// # Errors
-    /// `PermissionDenied`.
     pub fn check<T: Protected>(&self, request: &T) -> Result<(), Failure> {
         self.check_as(self.call, request)
     }
 
     fn check_as<T: Protected>(&self, call: &str, request: &T) -> Result<(), Failure> {
         let is_anonymous = matches!(self.session.identity(), Identity::Anonymous);
-        if is_anonymous && self.auth.closed.is_empty() {
+        if is_anonymous && self.auth.cluster.closed.is_empty() {
             return Ok(());
         }
         request.check(self).inspect_err(|failure| self.record_refusal_as(call, failure))
@@ -215,17 +204,11 @@ impl Caller {
     }
 
     /// Like [`Self::authorize`], for an operation of a Pipeline, which is audited under its own name.
-    ///
-    /// # Errors
-    /// `PermissionDenied`, `QuotaExceeded`.
     pub fn authorize_operation<T: Protected>(&self, operation: &T) -> Result<(), Failure> {
         self.authorize_as(T::NAME, operation)
     }
 
     /// Like [`Self::authorize`], but waits while the rate limit is used up. For the parts of a call that has begun.
-    ///
-    /// # Errors
-    /// `PermissionDenied`.
     pub async fn authorize_part<T: Protected>(&self, part: &T) -> Result<(), Failure> {
         loop {
             match self.authorize(part) {
@@ -238,15 +221,12 @@ impl Caller {
     }
 
     /// An event of this caller for the audit log.
-    #[must_use]
     pub fn event(&self, call: &str, outcome: Outcome, detail: &str) -> AuditEvent {
         AuditEvent::new(&self.session.identity().to_string(), call, outcome, detail)
     }
 
     /// Records a change of the cluster before it is made.
-    ///
-    /// # Errors
-    /// `ChangeRefused` if the audit log cannot be written.
+    /// Refuses the change if the audit log cannot be written.
     pub async fn record_change(&self, call: &str, target: &str) -> Result<(), Failure> {
         let recorded = self.auth.audit.record_change(self.event(call, Outcome::Allowed, target));
         recorded.await.map_err(|error| Failure::ChangeRefused {
@@ -255,12 +235,10 @@ impl Caller {
         })
     }
 
-    /// # Errors
-    /// `PermissionDenied` if the action is not allowed for the key; `PrefixClosed`; `SystemKey` for a reserved key,
-    /// and for a native write to a store of the etcd API.
+    /// Checks the permission for a key. Also refuses closed prefixes, reserved keys, and native writes to etcd stores.
     pub fn may(&self, action: Action, key: &[u8]) -> Result<(), Failure> {
         self.may_even_if_closed(action, key)?;
-        self.auth.closed.check(self.writes_natively(action), |closed| closed.contains(key))
+        self.auth.cluster.closed.check(self.writes_natively(action), |closed| closed.contains(key))
     }
 
     const fn writes_natively(&self, action: Action) -> bool {
@@ -276,21 +254,17 @@ impl Caller {
     /// The last copy of a link that is wanted, among those that have ended. `is_wanted` also gets its keys.
     pub fn last_copy(
         &self,
-        is_wanted: impl Fn(&rangedb_types::Span, rangedb_jobs::links::CopyTime) -> bool,
-    ) -> Option<rangedb_jobs::links::CopyTime> {
-        self.auth.closed.last_copy(is_wanted)
+        is_wanted: impl Fn(&rangedb_types::Span, CopyTime) -> bool,
+    ) -> Option<CopyTime> {
+        self.auth.cluster.closed.last_copy(is_wanted)
     }
 
     /// For keys whose permissions an earlier call has checked. An empty `end` is unbounded.
-    ///
-    /// # Errors
-    /// `PrefixClosed`.
     pub fn check_open(&self, start: &[u8], end: &[u8]) -> Result<(), Failure> {
-        self.auth.closed.check_span(false, start, End::from_wire(end))
+        self.auth.cluster.closed.check_span(false, start, bound(End::from_wire(end)))
     }
 
-    /// # Errors
-    /// `PermissionDenied` if the action is not allowed for all keys from `start` to `end`; `PrefixClosed`.
+    /// Checks the permission for all keys from `start` to `end`, and that none of them is closed.
     pub fn may_in_span(&self, action: Action, start: &[u8], end: End<'_>) -> Result<(), Failure> {
         if let Some(key) = self.session.permissions().first_denied(action, start, end) {
             return Err(denied(action, key));
@@ -298,13 +272,12 @@ impl Caller {
         match action {
             Action::Admin => Ok(()),
             Action::Read | Action::Write => {
-                self.auth.closed.check_span(self.writes_natively(action), start, end)
+                self.auth.cluster.closed.check_span(self.writes_natively(action), start, bound(end))
             }
         }
     }
 
-    /// # Errors
-    /// `PermissionDenied` if the caller is no administrator of the whole cluster.
+    /// Checks that the caller is an administrator of the whole cluster.
     pub fn may_administer(&self) -> Result<(), Failure> {
         self.may_in_span(Action::Admin, b"", End::Unbounded)
     }
@@ -318,6 +291,13 @@ pub(super) fn check_not_reserved(key: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
+const fn bound(end: End<'_>) -> Option<&[u8]> {
+    match end {
+        End::Before(end) => Some(end),
+        End::Unbounded => None,
+    }
+}
+
 fn denied(action: Action, key: &[u8]) -> Failure {
-    Failure::PermissionDenied { action, key: key.to_vec().into() }
+    Failure::PermissionDenied { action: action.name(), key: key.to_vec().into() }
 }

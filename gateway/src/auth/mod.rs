@@ -1,9 +1,8 @@
 //! Access control: who calls, and whether the caller may do what a request asks for.
 //!
-//! Owns: the check of credentials, the permission that each request needs, rate limits of callers, logins, and the audit
-//! log. Must not know: how requests are executed. Invariants: a service gets a request only as [`Authorized`]; the answer
-//! depends on records that placement has confirmed within `auth_staleness_max`; nothing is filtered: a request is allowed
-//! as a whole or refused as a whole.
+//! It also has logins, the rate limits of callers, and the audit log. Invariants: a service gets a request only as
+//! [`Authorized`]; the answer depends on records that placement has confirmed within `auth_staleness_max`; nothing is
+//! filtered: a request is allowed as a whole or refused as a whole.
 
 mod audit;
 mod audit_file;
@@ -11,7 +10,7 @@ mod authorized;
 mod caller;
 mod needs;
 mod passwords;
-pub mod rate_limit;
+mod rate_limit;
 mod records;
 
 pub use audit::{AuditEvent, AuditLog, Outcome};
@@ -22,7 +21,7 @@ pub use records::{AuthRecords, RecordWatch};
 
 use passwords::Passwords;
 use rangedb_auth::{Secret, Session, hash_password, verify_password};
-use rangedb_gateway_core::cluster::closed::ClosedPrefixes;
+use rangedb_gateway_core::cluster::Cluster;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
 use rangedb_types::Random as _;
@@ -36,7 +35,7 @@ pub struct Auth {
     /// `None` if the gateway requires no identity.
     pub records: Option<Arc<AuthRecords>>,
     pub audit: AuditLog,
-    pub closed: ClosedPrefixes,
+    cluster: Arc<Cluster>,
     /// The session of all callers of a gateway that requires no identity.
     anonymous: Arc<Session>,
     limiter: RateLimiter,
@@ -44,17 +43,17 @@ pub struct Auth {
 }
 
 impl Auth {
-    #[must_use]
-    pub fn new(records: Option<Arc<AuthRecords>>, audit: AuditLog) -> Arc<Self> {
+    pub fn new(
+        records: Option<Arc<AuthRecords>>,
+        audit: AuditLog,
+        cluster: Arc<Cluster>,
+    ) -> Arc<Self> {
         let (limiter, passwords) = (RateLimiter::default(), Passwords::default());
-        let (closed, anonymous) = (ClosedPrefixes::default(), Arc::new(Session::anonymous()));
-        Arc::new(Self { records, audit, closed, anonymous, limiter, passwords })
+        let anonymous = Arc::new(Session::anonymous());
+        Arc::new(Self { records, audit, cluster, anonymous, limiter, passwords })
     }
 
     /// Checks a password that a client at `address` sent. `stored` is the hash of the user's password; `None` if there is no such user.
-    ///
-    /// # Errors
-    /// `Overloaded` if too many logins wait.
     pub async fn verify_password(
         &self,
         (address, deadline): (Option<IpAddr>, Instant),
@@ -66,9 +65,6 @@ impl Auth {
     }
 
     /// The text to store for a new password.
-    ///
-    /// # Errors
-    /// `Invalid` for a password that is too short or too long; `Overloaded`.
     pub async fn hash_password(
         &self,
         deadline: Instant,

@@ -1,7 +1,7 @@
 //! The permission that each request needs.
 //!
-//! Owns: the rule for every message that a client can send. Must not know: how it is executed. A test walks all services
-//! and refuses calls without a rule. Rules for spans demand the whole span.
+//! Every message that a client can send has a rule. A test walks all services and refuses calls without a rule. Rules
+//! for spans demand the whole span.
 
 use super::Caller;
 use super::caller::check_not_reserved;
@@ -14,8 +14,7 @@ use rangedb_proto::v1::*;
 
 /// A request that needs a permission.
 pub trait Protected: prost::Name {
-    /// # Errors
-    /// `PermissionDenied` if the caller may not do all that the request asks for.
+    /// Checks that the caller may do all that the request asks for.
     fn check(&self, caller: &Caller) -> Result<(), Failure>;
 
     /// What the request costs of its caller's rate limit.

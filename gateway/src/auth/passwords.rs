@@ -1,17 +1,16 @@
-//! Work with passwords.
+//! Limits the processor time that the hashing of passwords takes.
 //!
-//! Owns: how much work passwords may cause. Must not know: tokens. Invariants: the answer and its time do not depend on
-//! whether the user exists; passwords are hashed one at a time and with pauses, so that a flood of logins takes at most a
-//! quarter of one processor, also if their callers have gone.
+//! Invariants: the answer and its time do not depend on whether the user exists; passwords are hashed one at a time and
+//! with pauses, so that a flood of logins takes at most a quarter of one processor, also if their callers have gone.
 
 use parking_lot::Mutex;
 use rangedb_gateway_core::errors::Failure;
+use rangedb_host::{blocking, catch_panic};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant as StdInstant};
-use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
+use std::time::Duration;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 /// Maximum number of passwords that wait, in total and from one address. Further ones are refused as overload.
@@ -61,9 +60,7 @@ impl Passwords {
     }
 
     /// Runs a function that hashes a password. `address` is that of the client.
-    ///
-    /// # Errors
-    /// `Overloaded` if too many wait, or it is not done before the deadline.
+    /// Fails with `Overloaded` if too many wait, or the deadline passes.
     pub async fn run<R: Send + 'static>(
         &self,
         address: Option<IpAddr>,
@@ -76,19 +73,17 @@ impl Passwords {
         let hashing = timeout_at(deadline, Arc::clone(&self.hashing).acquire_owned()).await;
         let hashing = hashing.ok().and_then(Result::ok).ok_or(Failure::Overloaded)?;
         // A task of its own keeps the places until the work is done, even if the caller has gone.
-        let work = tokio::spawn(async move {
-            let began = StdInstant::now();
-            let result = spawn_blocking(hash).await;
-            let pause = (began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
-            tokio::spawn(async move {
-                tokio::time::sleep(pause).await;
-                drop((waiting, hashing, place));
-            });
-            result
+        let (sender, result) = oneshot::channel();
+        tokio::spawn(async move {
+            let began = Instant::now();
+            drop(sender.send(catch_panic(blocking(hash)).await));
+            tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
+            drop((waiting, hashing, place));
         });
-        let result = timeout_at(deadline, work).await.map_err(|_| Failure::Overloaded)?;
-        let result = result.and_then(|result| result);
-        result.map_err(|error| Failure::Internal { message: error.to_string() })
+        let result = timeout_at(deadline, result).await.ok().and_then(Result::ok);
+        result
+            .ok_or(Failure::Overloaded)?
+            .map_err(|error| Failure::Internal { message: error.to_string() })
     }
 }
 

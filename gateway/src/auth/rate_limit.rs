@@ -1,8 +1,7 @@
 //! The rate limits of users: a token bucket each.
 //!
-//! Owns: the state of the buckets. Must not know: who sets the limits. Invariants: a request that is larger than the
-//! bucket is permitted if the bucket is full, and uses up future tokens; the number of buckets is bounded. Each gateway
-//! has buckets of its own.
+//! Invariants: a request that is larger than the bucket is permitted if the bucket is full, and uses up future tokens;
+//! the number of buckets is bounded. Each gateway has buckets of its own.
 
 use parking_lot::Mutex;
 use rangedb_auth::Identity;
@@ -13,20 +12,8 @@ use tokio::time::Instant;
 
 /// A bucket holds the tokens of this time.
 const BURST: Duration = Duration::from_secs(1);
-/// A request costs one unit for each operation, and one for this many bytes.
-const UNIT_BYTES: usize = 4 << 10;
-/// Writes cost this many times more.
-const WRITE_FACTOR: usize = 3;
 /// If more identities than this have used up tokens in the last second, all buckets are filled.
 const IDENTITIES_MAX: usize = 10_000;
-
-/// The cost of a request.
-#[must_use]
-pub fn request_units(operations: usize, bytes: usize, is_write: bool) -> u32 {
-    let units = operations.saturating_add(bytes / UNIT_BYTES);
-    let units = if is_write { units.saturating_mul(WRITE_FACTOR) } else { units };
-    u32::try_from(units).unwrap_or(u32::MAX)
-}
 
 /// The buckets of all identities.
 #[derive(Debug, Default)]
@@ -38,9 +25,7 @@ pub struct RateLimiter {
 impl RateLimiter {
     /// Takes tokens from the bucket of an identity, which gets `limit` units a second; 0: unlimited. Requests without a
     /// cost are always permitted.
-    ///
-    /// # Errors
-    /// The time after which the same request is permitted. No tokens were taken.
+    /// The error is the time after which the same request is permitted; no tokens were taken then.
     pub fn charge(
         &self,
         identity: &Identity,
@@ -73,6 +58,7 @@ impl RateLimiter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rangedb_gateway_core::admission::request_units;
 
     fn user(name: &str) -> Identity {
         Identity::User(name.to_owned())

@@ -1,11 +1,11 @@
 //! The records of access control that a gateway has.
 //!
-//! Owns: how old they may be. Must not know: who calls. Invariant: without a confirmation by placement within the maximum
-//! age, nobody is recognised: a gateway that is cut off would otherwise accept revoked credentials for ever.
+//! Invariant: without a confirmation by placement within the maximum age, nobody is recognised: a gateway that is cut
+//! off would otherwise accept revoked credentials for ever.
 
 use parking_lot::RwLock;
 use rangedb_auth::{Directory, Principals};
-use rangedb_gateway_core::cluster::feed::Watch;
+use rangedb_gateway_core::cluster::StreamFeed;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemClock;
 use rangedb_placement_client::{PlacementClient, PlacementRpc, TimestampClient};
@@ -37,16 +37,13 @@ pub struct AuthRecords {
 }
 
 impl AuthRecords {
-    #[must_use]
     pub fn new(age_max: Duration, timestamps: Arc<TimestampClient>) -> Arc<Self> {
         let (confirmed, clock) = (RwLock::new(None), SystemClock::new());
         Arc::new(Self { confirmed, revision: watch::Sender::new(0), age_max, clock, timestamps })
     }
 
     /// The records and their generation.
-    ///
-    /// # Errors
-    /// `PlacementUnavailable` if placement has not confirmed them recently.
+    /// Fails if placement has not confirmed them recently.
     pub fn current(&self) -> Result<(Arc<Principals>, u64), Failure> {
         let confirmed = self.confirmed.read();
         match confirmed.as_ref() {
@@ -61,7 +58,6 @@ impl AuthRecords {
     }
 
     /// Unix time in seconds: that of the oracle, because the clocks of gateways may differ.
-    #[must_use]
     pub fn now(&self) -> u64 {
         let now_ms = self.timestamps.estimate().map(|now| now.physical_ms());
         now_ms.unwrap_or_else(|| self.clock.now_ms()) / 1000
@@ -103,7 +99,7 @@ pub struct RecordWatch {
     pub placement: Arc<PlacementClient>,
 }
 
-impl Watch for RecordWatch {
+impl StreamFeed for RecordWatch {
     type Message = WireRecords;
 
     const NAME: &'static str = "access control";

@@ -1,8 +1,6 @@
 //! The public `Auth` service: logins, and the administration of users, roles and API keys.
 //!
-//! Owns: the translation between messages and changes of the records, and the secrets that are made here. Must not know:
-//! how records are stored. Invariant: passwords and API keys are hashed before they leave the gateway, and are never
-//! logged.
+//! Invariant: passwords and API keys are hashed before they leave the gateway, and are never logged.
 
 use crate::auth::{AuditEvent, Auth, AuthRecords, Authorized, Caller, Outcome, Protected};
 use rangedb_auth::{
@@ -90,7 +88,6 @@ fn wire_api_key(id: &str, key: &ApiKeyRecord) -> v1::ApiKey {
 }
 
 impl AuthService {
-    #[must_use]
     pub const fn new(
         auth: Arc<Auth>,
         placement: Arc<PlacementClient>,

@@ -1,10 +1,9 @@
-//! The public `Backups` service. Owns: permissions, the audit log and the wire form of jobs. Must not know: how jobs are
-//! checked or executed.
+//! The public `Backups` service.
 
 use crate::auth::{Authorized, Protected};
-use rangedb_backup::Error as ArchiveError;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_jobs::backup::{JobError, Jobs};
+use rangedb_gateway_jobs::JobError;
+use rangedb_gateway_jobs::backup::Jobs;
 use rangedb_jobs::backup::{Job, JobState, Task, last_restorable, warnings};
 use rangedb_proto::v1::backup_job::State;
 use rangedb_proto::v1::backups_server::Backups;
@@ -15,31 +14,12 @@ use rangedb_proto::v1::{
 };
 use rangedb_types::Timestamp;
 use std::fmt::Debug;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 /// The service for backups, restores and rewinds.
 pub struct BackupsService(pub Jobs);
 
 type JobResult = Result<Response<BackupJob>, Status>;
-
-impl From<JobError> for Status {
-    fn from(error: JobError) -> Self {
-        let message = error.to_string();
-        match error {
-            JobError::Cluster(Failure::ChangeRefused { code: Code::Unknown, .. }) => {
-                Self::unknown(message)
-            }
-            JobError::Cluster(failure) => failure.into(),
-            JobError::Placement(error) => error.into(),
-            JobError::Archive(ArchiveError::Invalid(_)) => {
-                Failure::invalid("location", message).into()
-            }
-            JobError::Archive(_) | JobError::Refused(_) => {
-                Failure::ChangeRefused { code: Code::FailedPrecondition, message }.into()
-            }
-        }
-    }
-}
 
 /// Checks the permission of a request that changes something, and writes it into the audit log.
 pub(super) async fn audited<M: Protected + Debug>(request: Request<M>) -> Result<M, Failure> {

@@ -1,32 +1,24 @@
-//! Measures the calls of the public interface.
-//!
-//! Owns: that each call is recorded exactly once, however it ends. Must not know: what a call does.
+//! Records each call of the public interface in the metrics exactly once, however it ends.
 
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::metrics::{Method, Metrics};
-use std::sync::Arc;
+use rangedb_gateway_core::metrics::{Method, record_request};
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
 /// A call in progress. If it is dropped before it has finished, it is recorded as cancelled: the client disconnected
 /// or its deadline expired.
 pub struct CallTimer {
-    metrics: Arc<Metrics>,
     method: Method,
     began: Instant,
     code: Code,
 }
 
 impl CallTimer {
-    #[must_use]
-    pub fn start(metrics: &Arc<Metrics>, method: Method) -> Self {
-        Self { metrics: Arc::clone(metrics), method, began: Instant::now(), code: Code::Cancelled }
+    pub fn start(method: Method) -> Self {
+        Self { method, began: Instant::now(), code: Code::Cancelled }
     }
 
     /// Records the call, and converts a failure into a status.
-    ///
-    /// # Errors
-    /// The failure as a status.
     pub fn finish<T>(self, result: Result<T, Failure>) -> Result<Response<T>, Status> {
         self.record(result.as_ref().map_or_else(Failure::code, |_| Code::Ok));
         Ok(Response::new(result?))
@@ -40,7 +32,7 @@ impl CallTimer {
 
 impl Drop for CallTimer {
     fn drop(&mut self) {
-        self.metrics.record_request(self.method, self.code, self.began.elapsed());
+        record_request(self.method, self.code, self.began.elapsed());
     }
 }
 
@@ -62,8 +54,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_whose_client_disconnects_counts_as_cancelled() {
-        let metrics = Metrics::shared();
-        let start = || CallTimer::start(&metrics, Method::CommitStatus);
+        let start = || CallTimer::start(Method::CommitStatus);
         let before = ["ok", "cancelled", "unavailable"].map(counted);
         let call = start();
         let served = async move {

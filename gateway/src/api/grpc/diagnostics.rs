@@ -1,4 +1,4 @@
-//! The public `Diagnostics` service. Owns: permissions and deadlines. Must not know: how reports are fetched.
+//! The public `Diagnostics` service.
 
 use crate::api::inspection::KnownProcesses;
 use crate::auth::Authorized;
@@ -17,7 +17,6 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct DiagnosticsService(Arc<KnownProcesses>);
 
 impl DiagnosticsService {
-    #[must_use]
     pub fn server(processes: Arc<KnownProcesses>) -> DiagnosticsServer<Self> {
         DiagnosticsServer::new(Self(processes))
     }

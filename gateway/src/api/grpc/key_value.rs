@@ -1,7 +1,6 @@
 //! The public `KeyValue` service.
 //!
-//! Owns: the order of steps of each call: deadline, validation, execution, response. Must not know: routes, links,
-//! retries.
+//! Each call has the same steps: deadline, validation, execution, response.
 
 use super::call_timer::CallTimer;
 use super::pipeline::{PipelineLimits, PipelineStream};
@@ -15,6 +14,7 @@ use crate::api::transaction_buffers::WriteBuffer;
 use crate::api::values::{get_response, get_responses, range_response};
 use crate::api::{conditional, validation};
 use crate::auth::{Authorized, Caller, OpenCall, Protected, authorized, caller_of};
+use crate::metrics;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _, try_unfold};
 use rangedb_gateway_core::admission::deadline;
 use rangedb_gateway_core::dispatch::{
@@ -76,7 +76,6 @@ pub struct KeyValueService {
 }
 
 impl KeyValueService {
-    #[must_use]
     pub fn new(
         dispatcher: Arc<Dispatcher>,
         tokens: Arc<TokenSigner>,
@@ -95,7 +94,7 @@ impl KeyValueService {
         request: Request<T>,
         serve: impl FnOnce(Authorized<T>, Instant) -> F,
     ) -> Result<Response<R>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, method);
+        let call = CallTimer::start(method);
         let served = async {
             let request = Authorized::check(request)?;
             let deadline = deadline::for_call(request.metadata(), self.limits.request_timeout)?;
@@ -368,7 +367,7 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStream>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Range);
+        let call = CallTimer::start(Method::Range);
         let opened = async {
             let (mut reader, open) = self.open_range(Authorized::check(request)?).await?;
             let first = reader.first_page().await?.ok_or_else(Failure::unexpected_answer)?;
@@ -391,12 +390,11 @@ impl KeyValue for KeyValueService {
                     ended => call.finish(ended).map(|_| None),
                 }
             });
-        let (metrics, reserved) =
-            (Arc::clone(&self.dispatcher.metrics), ResponseReservation::of_stream());
+        let reserved = ResponseReservation::of_stream();
         let of_response = reserved.clone();
         let pages = stream::iter([Ok(first)]).chain(rest).map_ok(move |(page, reservation)| {
             reserved.add(reservation);
-            metrics.range_pages.inc();
+            metrics::RANGE_PAGES.inc();
             range_response(page)
         });
         let mut response = Response::new(pages.boxed());
@@ -408,7 +406,7 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<WatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Watch);
+        let call = CallTimer::start(Method::Watch);
         match authorized(request, |request| self.open_watch(request)).await {
             Ok(open) => {
                 let memory = self.dispatcher.memory.clone();

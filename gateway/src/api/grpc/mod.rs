@@ -1,7 +1,4 @@
 //! The public interface over gRPC.
-//!
-//! Owns: everything that depends on tonic: services, streams, statuses, metadata, and deadlines from headers. Must
-//! not know: how operations are executed.
 
 mod admin;
 mod auth;

@@ -1,7 +1,7 @@
 //! The public `Queries` service.
 //!
-//! Owns: the order of steps of a query: permission, deadline, version, responses. Must not know: ranges. The permission
-//! is checked again, and the rate limit is charged, before each step, also of a query that returns nothing for long.
+//! The steps of a query are: permission, deadline, version, responses. The permission is checked again, and the rate
+//! limit is charged, before each step, also of a query that returns nothing for long.
 
 use super::KeyValueService;
 use super::call_timer::CallTimer;
@@ -42,7 +42,6 @@ struct OpenQuery {
 }
 
 impl QueryService {
-    #[must_use]
     pub const fn new(key_value: Arc<KeyValueService>) -> Self {
         Self(key_value)
     }
@@ -141,7 +140,7 @@ impl Queries for QueryService {
         &self,
         request: Request<QueryRequest>,
     ) -> Result<Response<Self::QueryStream>, Status> {
-        let call = CallTimer::start(&self.0.dispatcher.metrics, Method::Query);
+        let call = CallTimer::start(Method::Query);
         let opened = async {
             let mut query = authorized(request, |request| self.open(request)).await?;
             let first = query.next_response().await?;

@@ -1,27 +1,26 @@
-//! The public services `Replication` and `ReplicationSource`. Owns: the audit log, and the number and end of streams.
-//! Must not know: how links are checked or executed.
+//! The public services `Replication` and `ReplicationSource`.
 
 use super::backups::audited;
-use crate::auth::Authorized;
+use crate::auth::{Authorized, OpenCall};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_jobs::links::{ExportCall, LinkError, LostHistory, Replication};
+use rangedb_gateway_jobs::links::{ExportCall, ExportCaller, LinkError, Replication};
 use rangedb_proto::v1::replication_server::Replication as ReplicationCalls;
 use rangedb_proto::v1::replication_source_server::ReplicationSource;
 use rangedb_proto::v1::{
     AllowReplicationRequest, ChecksumExportRequest, ChecksumExportResponse, CreateLinkRequest,
     DescribeExportRequest, DescribeExportResponse, ExportChanges, ExportPage, FreezeExportRequest,
     GetReplicationStatusRequest, HoldExportRequest, HoldExportResponse, PauseLinkRequest,
-    PromoteLinkRequest, ReadExportChangesRequest, ReadExportPagesRequest, RemoveReplicationRequest,
-    RemoveReplicationResponse, ReplicationExport, ReplicationLink, ReplicationStatus,
-    ResumeLinkRequest, ResyncLinkRequest, ThawExportRequest, VerifyLinkRequest, VerifyLinkResponse,
+    PromoteLinkRequest, RangeRequest, ReadExportChangesRequest, ReadExportPagesRequest,
+    RemoveReplicationRequest, RemoveReplicationResponse, ReplicationExport, ReplicationLink,
+    ReplicationStatus, ResumeLinkRequest, ResyncLinkRequest, ThawExportRequest, VerifyLinkRequest,
+    VerifyLinkResponse,
 };
 use rangedb_types::Timestamp;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-use tonic::metadata::AsciiMetadataValue;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 /// Each holds a few pages in memory. A link has one; that of a lost connection stays for some seconds.
 /// A call that compares keys counts as one.
@@ -30,23 +29,22 @@ const STREAMS_MAX: usize = 32;
 type Answer<T> = Result<Response<T>, Status>;
 type Messages<T> = BoxStream<'static, Result<T, Status>>;
 
-impl From<LinkError> for Status {
-    fn from(error: LinkError) -> Self {
-        match error {
-            LinkError::Local(error) => error.into(),
-            LinkError::Unavailable(message) => {
-                Failure::ChangeRefused { code: Code::Unavailable, message }.into()
-            }
-            LinkError::LostHistory { cause, oldest } => {
-                let mut status = Self::from(Failure::VersionTooOld { oldest });
-                let cause = AsciiMetadataValue::from_static(cause.name());
-                status.metadata_mut().insert(LostHistory::METADATA, cause);
-                status
-            }
-            LinkError::Source(message) | LinkError::Gap(message) => {
-                Failure::ChangeRefused { code: Code::FailedPrecondition, message }.into()
-            }
-        }
+#[tonic::async_trait]
+impl ExportCaller for OpenCall<RangeRequest> {
+    fn check_permission(&mut self) -> Result<(), Failure> {
+        self.check_again()
+    }
+
+    async fn check_and_charge(&mut self) -> Result<(), Failure> {
+        self.check().await
+    }
+
+    fn record_refusal(&self, failure: &Failure) {
+        self.caller().record_refusal(failure);
+    }
+
+    async fn record_change(&self, call: &str, target: &str) -> Result<(), Failure> {
+        self.caller().record_change(call, target).await
     }
 }
 
@@ -60,7 +58,6 @@ pub struct ReplicationService {
 
 impl ReplicationService {
     /// Streams end when `stop` is cancelled.
-    #[must_use]
     pub fn new(cluster: Replication, stop: CancellationToken) -> Self {
         Self { cluster, streams: Arc::new(Semaphore::new(STREAMS_MAX)), stop }
     }
@@ -153,13 +150,23 @@ impl ReplicationSource for ReplicationService {
         request: Request<DescribeExportRequest>,
     ) -> Answer<DescribeExportResponse> {
         let (caller, request) = Authorized::check(request)?.into_parts();
-        let call = ExportCall::open(self.cluster.clone(), caller, request.reader).await?;
+        let call = ExportCall::open(
+            self.cluster.clone(),
+            |read| OpenCall::new(caller, read),
+            request.reader,
+        )
+        .await?;
         Ok(Response::new(call.describe(request.confirm_two_way).await?))
     }
 
     async fn hold_export(&self, request: Request<HoldExportRequest>) -> Answer<HoldExportResponse> {
         let (caller, request) = Authorized::check(request)?.into_parts();
-        let call = ExportCall::open(self.cluster.clone(), caller, request.reader).await?;
+        let call = ExportCall::open(
+            self.cluster.clone(),
+            |read| OpenCall::new(caller, read),
+            request.reader,
+        )
+        .await?;
         Ok(Response::new(call.hold(Timestamp(request.version)).await?))
     }
 
@@ -168,7 +175,12 @@ impl ReplicationSource for ReplicationService {
         request: Request<ChecksumExportRequest>,
     ) -> Answer<ChecksumExportResponse> {
         let (caller, mut request) = Authorized::check(request)?.into_parts();
-        let call = ExportCall::open(self.cluster.clone(), caller, request.reader.take()).await?;
+        let call = ExportCall::open(
+            self.cluster.clone(),
+            |read| OpenCall::new(caller, read),
+            request.reader.take(),
+        )
+        .await?;
         let _place = self.streams.try_acquire().map_err(|_| Failure::Overloaded)?;
         Ok(Response::new(call.checksums(&request).await?))
     }
@@ -178,7 +190,12 @@ impl ReplicationSource for ReplicationService {
         request: Request<ReadExportPagesRequest>,
     ) -> Answer<Self::ReadExportPagesStream> {
         let (caller, request) = Authorized::check(request)?.into_parts();
-        let call = ExportCall::open(self.cluster.clone(), caller, request.reader).await?;
+        let call = ExportCall::open(
+            self.cluster.clone(),
+            |read| OpenCall::new(caller, read),
+            request.reader,
+        )
+        .await?;
         let pages = call.pages(Timestamp(request.version), &request.start).await?;
         Ok(self.send(pages)?)
     }
@@ -188,7 +205,12 @@ impl ReplicationSource for ReplicationService {
         request: Request<ReadExportChangesRequest>,
     ) -> Answer<Self::ReadExportChangesStream> {
         let (caller, request) = Authorized::check(request)?.into_parts();
-        let call = ExportCall::open(self.cluster.clone(), caller, request.reader).await?;
+        let call = ExportCall::open(
+            self.cluster.clone(),
+            |read| OpenCall::new(caller, read),
+            request.reader,
+        )
+        .await?;
         Ok(self.send(call.changes(Timestamp(request.after_version), request.two_way))?)
     }
 }

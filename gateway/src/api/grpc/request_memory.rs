@@ -1,6 +1,4 @@
 //! Accounts for the memory of a request whose execution continues after its client has disconnected.
-//!
-//! Owns: the estimate of what list elements take in addition to their bytes. Must not know: what the elements mean.
 
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
@@ -35,9 +33,6 @@ impl RequestMemory {
     }
 
     /// Reserves memory for further elements.
-    ///
-    /// # Errors
-    /// `Overloaded` if no memory becomes free in time.
     pub async fn reserve_elements(
         &mut self,
         elements: usize,

@@ -1,7 +1,7 @@
 //! Passes the calls of the gRPC port through the [`Entrance`] to their services.
 //!
-//! Owns: which service gets a call. Those of `KeyValue`, which are nearly all, are not looked up in a table of routes,
-//! and observe their deadline by themselves.
+//! Calls of `KeyValue`, which are nearly all, are not looked up in a table of routes, and observe their deadline by
+//! themselves.
 
 use super::KeyValueService;
 use crate::api::{Entrance, Interface};
@@ -22,14 +22,13 @@ const KEY_VALUE: &str = "/rangedb.v1.KeyValue/";
 const ETCD: &str = "/etcdserverpb.";
 const ETCD_ADVICE: &str = "rangedb: this port serves RangeDB's own API; etcd's is at --etcd-listen";
 
-static GRPC: Interface = Interface {
+const GRPC: Interface = Interface {
     protocol: Protocol::Grpc { message_bytes_max: MESSAGE_BYTES_MAX },
     open_paths: &[
         "/grpc.health.v1.Health/Check",
         "/grpc.health.v1.Health/Watch",
         "/rangedb.v1.Auth/Login",
     ],
-    refuse: Status::into_http,
 };
 
 /// All services of the gRPC port.
@@ -40,7 +39,6 @@ pub struct GrpcRouter {
 }
 
 impl GrpcRouter {
-    #[must_use]
     pub fn new(entrance: Entrance, key_value: Arc<KeyValueService>, others: Routes) -> Self {
         let key_value = KeyValueServer::from_arc(key_value)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -62,6 +60,9 @@ impl GrpcRouter {
 
 impl PortService for GrpcRouter {
     fn serve(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
-        Box::pin(async move { self.entrance.serve(&GRPC, request, (), |it| self.call(it)).await })
+        Box::pin(async move {
+            let served = self.entrance.serve(GRPC, request, (), |it| self.call(it)).await;
+            served.unwrap_or_else(Status::into_http)
+        })
     }
 }

@@ -1,7 +1,4 @@
 //! The public `Transactions` service.
-//!
-//! Owns: the translation between public calls and transactions, and the limits of their timeouts. Must not know:
-//! steps, routes.
 
 use super::call_timer::CallTimer;
 use super::request_memory::RequestMemory;
@@ -10,6 +7,7 @@ use crate::api::transaction_buffers::{ReadBuffer, WriteBuffer};
 use crate::api::validation;
 use crate::api::values::remaining_ttl_ms;
 use crate::auth::{Authorized, Caller, authorized, caller_of};
+use crate::metrics;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
 use rangedb_gateway_core::admission::deadline;
@@ -17,8 +15,9 @@ use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::Method;
 use rangedb_gateway_core::transaction::{
-    CommitInput, Isolation, PessimisticState, ReadSet, Token, TokenSigner, Write, acquire, commit,
-    commit_pessimistic, renew, resolve_failed_commit, roll_back, roll_back_pessimistic, write_runs,
+    CommitInput, Isolation, PessimisticState, ReadSet, RunOptions, Token, TokenSigner, Write,
+    acquire, commit, commit_pessimistic, renew, resolve_failed_commit, roll_back,
+    roll_back_pessimistic, write_runs,
 };
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::v1::transactions_server::Transactions;
@@ -57,7 +56,6 @@ struct ReceivedCommit {
 }
 
 impl TransactionsService {
-    #[must_use]
     pub const fn new(
         dispatcher: Arc<Dispatcher>,
         tokens: Arc<TokenSigner>,
@@ -101,9 +99,6 @@ impl TransactionsService {
     }
 
     /// Commits like [`Transactions::commit`], for a transport without streams: one message contains everything.
-    ///
-    /// # Errors
-    /// As for [`Transactions::commit`].
     pub async fn commit_message(
         &self,
         request: Request<CommitRequest>,
@@ -115,7 +110,7 @@ impl TransactionsService {
         &self,
         request: Request<impl Stream<Item = Result<CommitRequest, Status>> + Send + Unpin>,
     ) -> Result<Response<CommitResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Commit);
+        let call = CallTimer::start(Method::Commit);
         let result = self.handle_commit(request).await;
         call.finish(result)
     }
@@ -167,7 +162,9 @@ impl TransactionsService {
             return Err(Failure::Expired);
         }
         let writes = received.writes.sorted_off_thread().await?;
-        let version = write_runs(&self.dispatcher, token.id, &writes, deadline).await?;
+        let version =
+            write_runs(&self.dispatcher, token.id, &writes, RunOptions::default(), deadline)
+                .await?;
         Ok(CommitResponse { version: version.0 })
     }
 
@@ -220,7 +217,7 @@ impl TransactionsService {
         match (token.isolation, reads) {
             (Isolation::Serializable, Some(seen)) => Ok(Some(seen.reads)),
             (Isolation::Serializable, None) if token.default_isolation => {
-                self.dispatcher.metrics.commits_without_reads.inc();
+                metrics::COMMITS_WITHOUT_READS.inc();
                 Ok(None)
             }
             (Isolation::Serializable, None) => {
@@ -440,7 +437,7 @@ impl Transactions for TransactionsService {
         &self,
         request: Request<BeginRequest>,
     ) -> Result<Response<BeginResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Begin);
+        let call = CallTimer::start(Method::Begin);
         let result = authorized(request, |request| self.handle_begin(request)).await;
         call.finish(result)
     }
@@ -456,7 +453,7 @@ impl Transactions for TransactionsService {
         &self,
         request: Request<AcquireRequest>,
     ) -> Result<Response<AcquireResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Acquire);
+        let call = CallTimer::start(Method::Acquire);
         let result = authorized(request, |request| self.handle_acquire(request)).await;
         call.finish(result)
     }
@@ -465,7 +462,7 @@ impl Transactions for TransactionsService {
         &self,
         request: Request<TakeSnapshotRequest>,
     ) -> Result<Response<TakeSnapshotResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::TakeSnapshot);
+        let call = CallTimer::start(Method::TakeSnapshot);
         let result = authorized(request, |request| self.handle_take_snapshot(request)).await;
         call.finish(result)
     }
@@ -474,7 +471,7 @@ impl Transactions for TransactionsService {
         &self,
         request: Request<RenewRequest>,
     ) -> Result<Response<RenewResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Renew);
+        let call = CallTimer::start(Method::Renew);
         let result = authorized(request, |request| self.handle_renew(request)).await;
         call.finish(result)
     }
@@ -483,7 +480,7 @@ impl Transactions for TransactionsService {
         &self,
         request: Request<RollbackRequest>,
     ) -> Result<Response<RollbackResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Rollback);
+        let call = CallTimer::start(Method::Rollback);
         let result = authorized(request, |request| self.handle_rollback(request)).await;
         call.finish(result)
     }

@@ -1,6 +1,4 @@
 //! The stream of a Watch call.
-//!
-//! Owns: when an open watch ends. Must not know: which changes it delivers.
 
 use super::call_timer::CallTimer;
 use crate::auth::OpenCall;
@@ -26,9 +24,6 @@ pub const REQUIRE_PLACEMENT_METADATA: &str = "rangedb-require-placement";
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// Reads the value of [`REQUIRE_PLACEMENT_METADATA`], or of its header in REST; `field` names it in the error.
-///
-/// # Errors
-/// `Invalid` for any value but `true` and `false`.
 pub fn requires_placement(
     value: Option<impl AsRef<[u8]>>,
     field: &'static str,

@@ -1,6 +1,6 @@
 //! Answers as JSON text.
 //!
-//! Owns: the memory of the text. Must not know: what it says. Invariant: memory is reserved before a text is made.
+//! Invariant: memory is reserved before a text is made.
 
 use super::problem::Problem;
 use axum::http::header;
@@ -13,9 +13,6 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 /// Responds with a document whose text has at most `bytes_max`.
-///
-/// # Errors
-/// 503 if there is not enough memory for the text.
 pub async fn document<T: Serialize + Sync>(
     value: &T,
     bytes_max: usize,
@@ -30,9 +27,7 @@ pub async fn document<T: Serialize + Sync>(
 }
 
 /// Reserves memory for a text. A short one is covered by the memory that every call has.
-///
-/// # Errors
-/// 503 if the memory is not free in time, 413 if it never is.
+/// Fails with 503 if the memory is not free in time, and with 413 if it never can be.
 pub async fn reserve(memory: &CallMemory, bytes: usize) -> Result<CallReservation, Problem> {
     if bytes as u64 <= CALL_BYTES {
         return Ok(CallReservation::default());

@@ -1,6 +1,4 @@
 //! `/auth`: logins, and the administration of users, roles and API keys.
-//!
-//! Owns: the form of these documents. Must not know: who may do what.
 
 use super::call::Call;
 use super::parameters::{Id, Name};

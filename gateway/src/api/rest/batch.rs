@@ -1,9 +1,7 @@
 //! `/batch`: several writes at once, with or without conditions.
-//!
-//! Owns: which of the two calls a batch is. Must not know: how writes are committed.
 
 use super::call::Call;
-use super::json::{found_json, wire_condition, wire_operation, wire_write};
+use super::json::{found_json, invalid_member, wire_condition, wire_operation, wire_write};
 use super::problem::Problem;
 use super::{Rest, answer, body, idempotency};
 use axum::Json;
@@ -42,10 +40,8 @@ pub enum BatchCall {
     Conditional(ConditionalRequest),
 }
 
-/// # Errors
-/// `Invalid` with the member.
 pub fn batch_call(batch: BatchJson) -> Result<BatchCall, Failure> {
-    Ok(match batch.into_batch()? {
+    Ok(match batch.into_batch().map_err(invalid_member)? {
         Batch::Plain(writes) => {
             BatchCall::Plain(BatchRequest { writes: writes.into_iter().map(wire_write).collect() })
         }

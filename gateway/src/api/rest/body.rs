@@ -1,8 +1,7 @@
 //! Receives the bodies of requests.
 //!
-//! Owns: their limits. Must not know: what they mean. Invariants: a body whose announced length is too large is refused
-//! before any of it is read, and any other with the first byte above the limit; memory for the body, and for what is
-//! decoded from it, is reserved before.
+//! Invariants: a body whose announced length is too large is refused before any of it is read, and any other with the
+//! first byte above the limit; memory for the body, and for what is decoded from it, is reserved before.
 
 use super::call::Call;
 use super::problem::Problem;
@@ -12,6 +11,7 @@ use axum::http::{StatusCode, header};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use rangedb_gateway_core::errors::Failure;
+use rangedb_host::{blocking, catch_panic};
 use rangedb_service::calls::{CALL_BYTES, CallMemory, RESERVATION_TIMEOUT};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use serde::de::DeserializeOwned;
@@ -25,9 +25,7 @@ const DECODE_INLINE_BYTES_MAX: usize = 64 << 10;
 const SHORT_BYTES_MAX: usize = 16 << 10;
 
 /// Receives a body of at most `bytes_max`.
-///
-/// # Errors
-/// 413 above the maximum; 503 if there is no memory, or the client stops sending.
+/// Fails with 413 above the maximum, and with 503 if there is no memory or the client stops sending.
 pub async fn receive(body: Body, bytes_max: usize) -> Result<Bytes, Problem> {
     let length = length_of(&body, bytes_max)?;
     let mut parts = body.into_data_stream();
@@ -48,9 +46,6 @@ pub async fn receive(body: Body, bytes_max: usize) -> Result<Bytes, Problem> {
 }
 
 /// True if the request has no content. Its head does not tell: an empty last chunk or frame may follow.
-///
-/// # Errors
-/// As for [`receive`].
 pub async fn is_empty(body: Body) -> Result<bool, Problem> {
     match receive(body, 0).await {
         Err(problem) if problem.status() == StatusCode::PAYLOAD_TOO_LARGE => Ok(false),
@@ -81,9 +76,6 @@ fn broken_off(error: &Error) -> Problem {
 }
 
 /// Receives a JSON document. No body means an empty object.
-///
-/// # Errors
-/// 415 for another type, 400 for another content, and those of [`receive`].
 pub async fn receive_json<T: DeserializeOwned + Send + 'static>(
     call: &Call,
     body: Body,
@@ -93,9 +85,6 @@ pub async fn receive_json<T: DeserializeOwned + Send + 'static>(
 }
 
 /// Like [`receive_json`], for documents that are always short. Callers without an identity may send some of them.
-///
-/// # Errors
-/// As for [`receive_json`].
 pub async fn receive_short_json<T: DeserializeOwned + Send + 'static>(
     call: &Call,
     body: Body,
@@ -147,12 +136,10 @@ async fn decode_off_thread<T: DeserializeOwned + Send + 'static>(
     if text.len() <= DECODE_INLINE_BYTES_MAX {
         return Ok(decode(&text)?);
     }
-    let decoded = tokio::task::spawn_blocking(move || decode(&text)).await;
+    let decoded = catch_panic(blocking(move || decode(&text))).await;
     Ok(decoded.map_err(|error| Failure::Internal { message: error.to_string() })??)
 }
 
-/// # Errors
-/// `Invalid` with the place in the text.
 pub fn decode<T: DeserializeOwned>(text: &[u8]) -> Result<T, Failure> {
     rangedb_json::from_slice(text).map_err(|error| Failure::invalid("body", error.to_string()))
 }
@@ -170,9 +157,6 @@ fn check_json(call: &Call) -> Result<(), Problem> {
 }
 
 /// Refuses compressed bodies, which would be stored or decoded as they are.
-///
-/// # Errors
-/// 415.
 pub fn check_encoding(call: &Call) -> Result<(), Problem> {
     let encoding = call.header(header::CONTENT_ENCODING, "Content-Encoding")?;
     if encoding.is_some_and(|encoding| !encoding.eq_ignore_ascii_case("identity")) {

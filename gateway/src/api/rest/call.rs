@@ -1,8 +1,7 @@
 //! The parts of a request that do not depend on its route.
 //!
-//! Owns: its timeout, and how it becomes a request for a service of the gateway. Must not know: the routes. Invariant:
-//! every request that a service gets from this interface is made here, with all that the service must know about the
-//! caller.
+//! Invariant: every request that a service gets from this interface is made here, with all that the service must know
+//! about the caller.
 
 use super::decode::{Part, percent_decode};
 use super::problem::Problem;
@@ -37,9 +36,7 @@ pub struct Call {
 
 impl Call {
     /// Takes a request apart. `parameters` are the names that its route accepts in the query.
-    ///
-    /// # Errors
-    /// The problem of an unknown or invalid parameter, or of a condition on anything but one key.
+    /// Refuses unknown parameters, and a condition on anything but one key.
     pub fn new(request: Request, parameters: &[&'static str]) -> Result<(Self, Body), Problem> {
         let (parts, body) = request.into_parts();
         let query = Query::parse(parts.uri.query().unwrap_or_default(), parameters)?;
@@ -52,18 +49,12 @@ impl Call {
     }
 
     /// The key in the path.
-    ///
-    /// # Errors
-    /// `Invalid` for an invalid encoding.
     pub fn key(&self) -> Result<Bytes, Failure> {
         // The first segment names the route.
         self.query.path_key(self.uri.path().splitn(3, '/').nth(2).unwrap_or_default())
     }
 
     /// The name of a user, role or API key, with which the path ends.
-    ///
-    /// # Errors
-    /// `Invalid` unless it is text.
     pub fn name(&self) -> Result<String, Failure> {
         let text = self.uri.path().rsplit('/').next().unwrap_or_default();
         let bytes = percent_decode("name", text, Part::Path)?;
@@ -95,9 +86,7 @@ impl Call {
     }
 
     /// The value of a header that has at most one; `field` names it in the error.
-    ///
-    /// # Errors
-    /// `Invalid` for several values, and for one that is not text.
+    /// Refuses several values, and one that is not text.
     pub fn header(
         &self,
         name: impl Into<HeaderName>,

@@ -1,6 +1,6 @@
 //! `/console/api`: what the console shows about the cluster. It changes with the pages, so `openapi.json` leaves it out.
 //!
-//! Owns: that only administrators get it. Must not know: what the documents contain.
+//! Only administrators get it.
 
 use super::call::Call;
 use super::problem::Problem;

@@ -1,7 +1,6 @@
 //! Decodes keys in URIs.
 //!
-//! Owns: percent-encoding and base64url. Must not know: where a key is used. Invariant: any key has a text that is
-//! decoded to exactly its bytes.
+//! They are percent-encoded or in base64url. Invariant: any key has a text that is decoded to exactly its bytes.
 
 use base64::Engine as _;
 use base64::alphabet::URL_SAFE;
@@ -26,9 +25,6 @@ pub enum Part {
 }
 
 /// Decodes `%XX` once. `field` names the text in the error.
-///
-/// # Errors
-/// `Invalid` for a percent sign without two hexadecimal digits.
 pub fn percent_decode(field: &'static str, text: &str, part: Part) -> Result<Vec<u8>, Failure> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text.bytes();
@@ -55,9 +51,6 @@ fn digit(byte: u8) -> Option<u8> {
 }
 
 /// The key that percent-decoded bytes stand for: themselves, or what they contain as base64url.
-///
-/// # Errors
-/// `Invalid` for invalid base64url.
 pub fn key_bytes(field: &'static str, bytes: Vec<u8>, is_base64: bool) -> Result<Bytes, Failure> {
     if !is_base64 {
         return Ok(bytes.into());

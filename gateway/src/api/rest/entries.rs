@@ -1,7 +1,6 @@
 //! Writes the pages of a range read as JSON.
 //!
-//! Owns: the forms of a list: one page with a cursor, a stream of lines, or only a number. Must not know: which keys
-//! are read.
+//! A list is one page with a cursor, a stream of lines, or only a number.
 //!
 //! Invariants: memory for the text of a page is reserved before it is made; a stream that does not end with `end` or
 //! `error` was cut off.
@@ -50,13 +49,10 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    #[must_use]
     pub fn encode(&self) -> String {
         BASE64_URL.encode([&self.version.to_be_bytes()[..], &self.last_key[..]].concat())
     }
 
-    /// # Errors
-    /// `Invalid` for a text that is no cursor.
     pub fn decode(text: &str) -> Result<Self, Failure> {
         let bytes = BASE64_URL.decode(text).ok().map(Bytes::from);
         let cursor = bytes.and_then(|bytes| {
@@ -116,9 +112,6 @@ impl LineJson<'_> {
 impl Pages {
     /// One page with at most `entries_max` entries. The service must have been asked for one more, which shows whether
     /// there is another page.
-    ///
-    /// # Errors
-    /// The problem of the read.
     pub async fn into_page(mut self, entries_max: usize) -> Result<Response, Problem> {
         let (mut entries, mut version, mut bytes) = (Vec::new(), 0, 0);
         // The service ends after the entry that shows whether there is another page. A call whose end is not read counts
@@ -144,9 +137,6 @@ impl Pages {
     }
 
     /// The number of entries. The service must have been asked for nothing else.
-    ///
-    /// # Errors
-    /// The problem of the read.
     pub async fn into_count(mut self) -> Result<Response, Problem> {
         let mut counted = CountJson { count: 0, version: None };
         while let Some(page) = self.pages.next().await.transpose()? {

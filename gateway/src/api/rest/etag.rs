@@ -1,7 +1,6 @@
 //! Versions as entity tags (RFC 9110, section 8.8.3), and the conditions that use them.
 //!
-//! Owns: the form of a tag: the version in quotes. Must not know: how a condition is checked. Invariant: a condition
-//! that cannot be expressed is refused, never ignored.
+//! A tag is the version in quotes. Invariant: a condition that cannot be expressed is refused, never ignored.
 
 use super::call::Call;
 use axum::http::{HeaderName, HeaderValue, header};
@@ -30,9 +29,6 @@ fn tags<'a>(
 }
 
 /// True if the client already has this version, according to `If-None-Match`.
-///
-/// # Errors
-/// `Invalid` if the header is not text.
 pub fn is_known(call: &Call, version: u64) -> Result<bool, Failure> {
     let version = version.to_string();
     let mut tags = tags(call, header::IF_NONE_MATCH, "If-None-Match")?.into_iter();
@@ -40,9 +36,7 @@ pub fn is_known(call: &Call, version: u64) -> Result<bool, Failure> {
 }
 
 /// Checks `If-Match` of a read that found this version. A weak tag never matches.
-///
-/// # Errors
-/// `ConditionFailed` if the header names only other tags; `Invalid` if it is not text.
+/// Fails with `ConditionFailed` if the header names only other tags.
 pub fn check_match(call: &Call, version: u64) -> Result<(), Failure> {
     let tags = tags(call, header::IF_MATCH, "If-Match")?;
     if tags.is_empty() || tags.iter().any(|named| *named == "*" || tag(version) == *named) {
@@ -52,9 +46,6 @@ pub fn check_match(call: &Call, version: u64) -> Result<(), Failure> {
 }
 
 /// The condition of a write: `If-Match` with a version, or `If-None-Match: *`.
-///
-/// # Errors
-/// `Invalid` for any other condition.
 pub fn write_condition(call: &Call) -> Result<Option<Condition>, Failure> {
     let matches = call.header(header::IF_MATCH, "If-Match")?;
     let differs = call.header(header::IF_NONE_MATCH, "If-None-Match")?;

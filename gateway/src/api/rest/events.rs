@@ -1,8 +1,7 @@
 //! Writes the changes of a watch as server-sent events (WHATWG HTML, section 9.2).
 //!
-//! Owns: the form of the events. Must not know: which keys are watched. Invariants: an event has an `id` only if it
-//! completes a version, so that a client that goes on after the last `id` misses nothing; memory for the text of a
-//! response is reserved before it is made.
+//! Invariants: an event has an `id` only if it completes a version, so that a client that goes on after the last `id`
+//! misses nothing; memory for the text of a response is reserved before it is made.
 
 use super::json::{change_json, change_kind};
 use super::problem::{Document, Problem};
@@ -78,9 +77,6 @@ pub fn refine(schemas: &mut Value) {
 
 impl Changes {
     /// The answer with all events. A later error is the last event.
-    ///
-    /// # Errors
-    /// The problem of a watch that fails before its first event.
     pub async fn into_events(mut self) -> Result<Response, Problem> {
         let sent = ResponseReservation::of_stream();
         let first = self.next_events(&sent).await?;

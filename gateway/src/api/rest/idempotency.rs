@@ -1,7 +1,6 @@
 //! The header `Idempotency-Key`, which makes a write safe to repeat.
 //!
-//! Owns: the request id that a key stands for, and how long it is remembered. Must not know: how earlier attempts are
-//! found.
+//! A key stands for a request id.
 //!
 //! Browsers and proxies repeat requests by themselves, so a client cannot say whether one is its first attempt, and
 //! every attempt is sent as a retry. Its seen version is that of the header `Seen-Version`, or else [`LIFETIME`] old:
@@ -25,9 +24,6 @@ const FIELD: &str = "Idempotency-Key";
 const UUID_HYPHENS: [usize; 4] = [8, 13, 18, 23];
 
 /// The request id in a request, if it has one.
-///
-/// # Errors
-/// `Invalid` for an empty key.
 pub fn request_id(call: &Call) -> Result<Option<RequestId>, Failure> {
     let Some(key) = call.header(HeaderName::from_static(HEADER), FIELD)? else { return Ok(None) };
     // The header is a string in quotes in the draft of its standard, and in practice also without them.
@@ -63,9 +59,6 @@ pub fn context(id: RequestId, now: Timestamp) -> RequestContext {
 }
 
 /// The context of a write with this id, if the client names a version from before its first attempt.
-///
-/// # Errors
-/// `Invalid` if the header is no version.
 pub fn exact_context(call: &Call, id: RequestId) -> Result<Option<RequestContext>, Failure> {
     const SEEN_FIELD: &str = "Seen-Version";
     let Some(text) = call.header(HeaderName::from_static("seen-version"), SEEN_FIELD)? else {
@@ -87,9 +80,6 @@ pub fn exact_context(call: &Call, id: RequestId) -> Result<Option<RequestContext
 }
 
 /// Refuses the header for a call that cannot be repeated safely.
-///
-/// # Errors
-/// `Invalid` with what to use instead.
 pub fn refuse(call: &Call) -> Result<(), Failure> {
     if call.headers.contains_key(HEADER) {
         let message = "a batch cannot be repeated under a key. Use POST /transactions and POST /transactions/commit: \

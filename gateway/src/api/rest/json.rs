@@ -1,6 +1,4 @@
 //! Converts between the JSON model (`rangedb_json`) and the public messages.
-//!
-//! Owns: nothing but the conversion. Must not know: how a request is served.
 
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::{
@@ -10,10 +8,8 @@ use rangedb_json::{
 use rangedb_proto::v1::{self, conditional_operation, key_condition, transaction_write};
 use std::time::Duration;
 
-impl From<InvalidMember> for Failure {
-    fn from(invalid: InvalidMember) -> Self {
-        Self::invalid(invalid.member, invalid.message)
-    }
+pub fn invalid_member(invalid: InvalidMember) -> Failure {
+    Failure::invalid(invalid.member, invalid.message)
 }
 
 pub fn wire_write(write: Write) -> v1::TransactionWrite {

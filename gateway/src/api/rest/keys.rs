@@ -1,6 +1,4 @@
 //! `/keys/{key}`: one key, with its value as the body.
-//!
-//! Owns: the headers of a value. Must not know: how keys are stored.
 
 use super::call::Call;
 use super::parameters::{
@@ -78,9 +76,6 @@ fn absent() -> Failure {
 }
 
 /// The context of a read: the latest version, an old one, or one that any replica can answer.
-///
-/// # Errors
-/// `Invalid` for numbers that are none.
 pub fn read_context(query: &Query) -> Result<Option<RequestContext>, Failure> {
     let at_version: Option<u64> = query.parse_value("at")?;
     let max_age_ms: Option<u64> = query.parse_value("max_age_ms")?;
@@ -153,9 +148,6 @@ fn is_failed_condition(status: &Status) -> bool {
 }
 
 /// The time to live in the query; 0: the key does not expire.
-///
-/// # Errors
-/// `Invalid` for a time without a unit, and for one that is too short or too long.
 pub fn ttl_ms(query: &Query) -> Result<Option<u64>, Failure> {
     let Some(text) = query.parse_value::<String>("ttl")? else { return Ok(None) };
     if text == "none" {

@@ -1,7 +1,6 @@
 //! `/keys`: many keys at once.
 //!
-//! Owns: the bounds of a list, in the request and in its cursor. Must not know: the form of the answer. Invariants: a
-//! cursor only narrows the bounds that are sent with it; nothing is deleted without bounds.
+//! Invariants: a cursor only narrows the bounds that are sent with it; nothing is deleted without bounds.
 
 use super::call::Call;
 use super::entries::{Cursor, LINES_TYPE, LineJson, ListJson, Pages};
@@ -76,8 +75,6 @@ pub fn accepts_lines(headers: &HeaderMap) -> bool {
     lines > 0.0 && lines >= accept::weight(headers, "application/json")
 }
 
-/// # Errors
-/// `Invalid` with the parameter.
 pub fn range_request(query: &Query) -> Result<RangeRequest, Failure> {
     let (start, end) = bounds(query)?;
     let mut range = RangeRequest {
@@ -121,9 +118,6 @@ fn continue_at(range: &mut RangeRequest, cursor: Cursor) -> Result<(), Failure> 
 }
 
 /// The start and the end of the keys, each empty if unbounded.
-///
-/// # Errors
-/// `Invalid` for a prefix beside other bounds.
 pub fn bounds(query: &Query) -> Result<(Bytes, Bytes), Failure> {
     let (start, end) = (query.key("start")?, query.key("end")?);
     let Some(prefix) = query.key("prefix")? else {

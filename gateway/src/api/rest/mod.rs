@@ -1,8 +1,7 @@
 //! The public interface over HTTP with JSON, beside health and metrics.
 //!
-//! Owns: everything that depends on HTTP: routes, headers, query parameters, JSON. Must not know: how operations are
-//! executed, or how requests are checked. Every route makes the public messages of a call and passes them to the same
-//! services as gRPC does, so that limits, deadlines, memory, metrics and errors are the same.
+//! Every route makes the public messages of a call and passes them to the same services as gRPC does, so that limits,
+//! deadlines, memory, metrics and errors are the same.
 
 mod accept;
 mod answer;
@@ -92,8 +91,8 @@ impl Rest {
     }
 }
 
-static HTTP: Interface =
-    Interface { protocol: Protocol::Http, open_paths: &["/auth/login", "/openapi.json"], refuse };
+const HTTP: Interface =
+    Interface { protocol: Protocol::Http, open_paths: &["/auth/login", "/openapi.json"] };
 
 /// How the calls over HTTP are admitted and ended.
 #[derive(Clone)]
@@ -111,7 +110,7 @@ async fn admit(State(calls): State<Arc<HttpCalls>>, request: Request, next: Next
     if calls.stop.is_cancelled() {
         return refuse(Status::unavailable("this server is stopping; use another one"));
     }
-    calls.entrance.serve(&HTTP, request, open, |request| next.run(request)).await
+    calls.entrance.serve(HTTP, request, open, |it| next.run(it)).await.unwrap_or_else(refuse)
 }
 
 /// The routes. `is_loopback`: the server listens on loopback only.

@@ -1,6 +1,4 @@
 //! All parsers of the interface behind one function, for fuzzing and property tests.
-//!
-//! Owns: the list of the parsers. Must not know: the services.
 
 use super::auth::{CreateApiKeyJson, LoginJson, PutRoleJson, PutUserJson};
 use super::batch::batch_call;
@@ -18,7 +16,6 @@ use rangedb_json::QueryJson;
 
 /// Parses the input as the body of each route, as a query, a key in a path, a cursor, and as the value of each header,
 /// such as the id of an event. Returns the problem documents of the parsers that refuse it; each has less than 4 KiB.
-#[must_use]
 pub fn parse_rest_input(input: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(input);
     let results = [

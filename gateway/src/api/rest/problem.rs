@@ -1,8 +1,7 @@
 //! Errors as problem documents (RFC 9457).
 //!
-//! Owns: the HTTP status of each error, and the members of the document. Must not know: how calls are executed.
-//! Invariant: a write that may have been applied is 504 with the advice `outcome_unknown`, never anything else.
-//! A document has less than 4 KiB, whatever the request contained.
+//! Invariant: a write that may have been applied is 504 with the advice `outcome_unknown`, never anything else. A
+//! document has less than 4 KiB, whatever the request contained.
 
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};

@@ -1,7 +1,7 @@
 //! The query of a URI.
 //!
-//! Owns: the syntax of parameters. Must not know: what they mean. Invariant: a parameter that a route does not know, or
-//! that is given twice, is refused, so that a misspelt limit or bound never has another meaning.
+//! Invariant: a parameter that a route does not know, or that is given twice, is refused, so that a misspelt limit or
+//! bound never has another meaning.
 
 use super::decode::{self, Part};
 use bytes::Bytes;
@@ -21,9 +21,6 @@ pub struct Query {
 
 impl Query {
     /// `known` are the names that the route accepts in addition to those of every route.
-    ///
-    /// # Errors
-    /// `Invalid` for unknown, repeated and malformed parameters.
     pub fn parse(text: &str, known: &[&'static str]) -> Result<Self, Failure> {
         let mut query = Self::default();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
@@ -56,9 +53,6 @@ impl Query {
     }
 
     /// A parameter whose value is a word or a number.
-    ///
-    /// # Errors
-    /// `Invalid` if the value cannot be parsed.
     pub fn parse_value<T: FromStr>(&self, name: &'static str) -> Result<Option<T>, Failure> {
         let Some(value) = self.bytes(name) else { return Ok(None) };
         let parsed = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
@@ -67,9 +61,6 @@ impl Query {
 
     /// A parameter that is `true` or `false`, also as Python (`True`) and PHP (`1`) write them. Its name alone means
     /// `true`.
-    ///
-    /// # Errors
-    /// `Invalid` for another value.
     pub fn flag(&self, name: &'static str) -> Result<bool, Failure> {
         match self.bytes(name) {
             Some(b"" | b"true" | b"True" | b"1") => Ok(true),
@@ -79,18 +70,12 @@ impl Query {
     }
 
     /// A parameter that is a key.
-    ///
-    /// # Errors
-    /// `Invalid` for invalid base64url.
     pub fn key(&self, name: &'static str) -> Result<Option<Bytes>, Failure> {
         let Some(value) = self.bytes(name) else { return Ok(None) };
         decode::key_bytes(name, value.to_vec(), self.is_base64).map(Some)
     }
 
     /// Decodes the key in a path.
-    ///
-    /// # Errors
-    /// `Invalid` for invalid percent-encoding or base64url.
     pub fn path_key(&self, text: &str) -> Result<Bytes, Failure> {
         let bytes = decode::percent_decode("key", text, Part::Path)?;
         decode::key_bytes("key", bytes, self.is_base64)

@@ -1,7 +1,7 @@
 //! `/query`: a query, whose result is one document or a stream of lines.
 //!
-//! Owns: these two forms. Must not know: the language. Invariants: cells keep their text, so no number is rounded;
-//! memory for a text is reserved before it is made; a stream that does not end with `end` or `error` was cut off.
+//! Invariants: cells keep their text, so no number is rounded; memory for a text is reserved before it is made; a
+//! stream that does not end with `end` or `error` was cut off.
 
 use super::call::Call;
 use super::entries::LINES_TYPE;

@@ -1,10 +1,9 @@
 //! `/transactions`: optimistic transactions. Their state is in the token, which the client holds.
 //!
-//! Owns: the form of tokens and reads. Must not know: how a transaction is committed. Its reads are those of `/keys`
-//! with the transaction's id as `at`.
+//! Their reads are those of `/keys` with the transaction's id as `at`.
 
 use super::call::Call;
-use super::json::wire_write;
+use super::json::{invalid_member, wire_write};
 use super::problem::Problem;
 use super::{Rest, body};
 use axum::Json;
@@ -132,12 +131,11 @@ impl From<IsolationJson> for Isolation {
 }
 
 impl CommitJson {
-    /// # Errors
-    /// `Invalid` with the member.
     pub fn into_request(self) -> Result<CommitRequest, Failure> {
-        let writes = self.writes.into_iter().flatten().map(|it| it.into_write().map(wire_write));
+        let writes = self.writes.into_iter().flatten();
+        let writes = writes.map(|it| it.into_write().map(wire_write).map_err(invalid_member));
         Ok(CommitRequest {
-            token: decode_base64("token", &self.token)?,
+            token: decode_base64("token", &self.token).map_err(invalid_member)?,
             writes: writes.collect::<Result<_, _>>()?,
             reads: self.reads.map(reads).transpose()?,
             first_attempt: self.first_attempt.unwrap_or_default(),
@@ -146,12 +144,10 @@ impl CommitJson {
 }
 
 impl RollbackJson {
-    /// # Errors
-    /// `Invalid` with the member.
     pub fn into_request(self) -> Result<RollbackRequest, Failure> {
         Ok(RollbackRequest {
-            token: decode_base64("token", &self.token)?,
-            key: required_key(self.key, self.key_base64)?,
+            token: decode_base64("token", &self.token).map_err(invalid_member)?,
+            key: required_key(self.key, self.key_base64).map_err(invalid_member)?,
         })
     }
 }
@@ -207,10 +203,10 @@ pub async fn roll_back(
 fn reads(list: Vec<ReadJson>) -> Result<TransactionReads, Failure> {
     let mut reads = TransactionReads::default();
     for read in list {
-        let key = one_of("key", read.key, read.key_base64)?;
-        let prefix = one_of("prefix", read.prefix, read.prefix_base64)?;
-        let start = one_of("start", read.start, read.start_base64)?;
-        let end = one_of("end", read.end, read.end_base64)?;
+        let key = one_of("key", read.key, read.key_base64).map_err(invalid_member)?;
+        let prefix = one_of("prefix", read.prefix, read.prefix_base64).map_err(invalid_member)?;
+        let start = one_of("start", read.start, read.start_base64).map_err(invalid_member)?;
+        let end = one_of("end", read.end, read.end_base64).map_err(invalid_member)?;
         match (key, prefix, start, end) {
             (Some(key), None, None, None) => reads.keys.push(key),
             (None, Some(prefix), None, None) => {

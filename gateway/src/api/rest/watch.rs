@@ -1,6 +1,4 @@
 //! `GET /watch`: the changes of keys, as they are committed.
-//!
-//! Owns: which changes a request asks for, and after which version. Must not know: the form of the events.
 
 use super::Rest;
 use super::call::Call;
@@ -78,8 +76,6 @@ pub async fn watch(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     Ok(events)
 }
 
-/// # Errors
-/// `Invalid` with the parameter or header.
 pub fn watch_request(call: &Call) -> Result<WatchRequest, Failure> {
     let (start, end) = span(&call.query).inspect_err(|it| call.record_if_reserved("Watch", it))?;
     Ok(WatchRequest {

@@ -1,7 +1,6 @@
-//! The operations of a Pipeline that start together, grouped so that the stream and each link are locked once.
+//! The operations of a Pipeline that start together, grouped so that the stream and each connection are locked once.
 //!
-//! Owns: which reads share a request. Must not know: what the results are. Invariant: an operation is counted by the
-//! stream before it can have a result.
+//! Invariant: an operation is counted by the stream before it can have a result.
 
 use super::results::Admitted;
 use super::ticket::OperationTicket;
@@ -136,7 +135,7 @@ impl<'a> RequestBatch<'a> {
         }
     }
 
-    /// Submits all requests to their links.
+    /// Submits all requests to their nodes.
     pub fn send(mut self) {
         let context = self.context;
         context.results.admit(self.admitted);

@@ -1,8 +1,8 @@
 //! The public Pipeline stream: many operations per message, results in the order in which they finish.
 //!
-//! Owns: one client's stream. Must not know: retries. The stream is a state machine polled by the transport, without
-//! a task of its own: it decodes, checks and routes all operations of a message and submits them to the links at
-//! once; results that finished meanwhile are sent as one message.
+//! The stream is a state machine polled by the transport, without a task of its own: it decodes, checks and routes all
+//! operations of a message and submits them to the nodes at once; results that finished meanwhile are sent as one
+//! message.
 //!
 //! Invariants: each operation has exactly one result; a full stream reads no further input (back-pressure instead of
 //! errors), and neither does one whose client reads no results; an operation starts only when memory is reserved for
@@ -17,12 +17,14 @@ mod waiters;
 
 use crate::api::validation;
 use crate::auth::Caller;
+use crate::metrics;
 use batch::RequestBatch;
 use futures::Stream;
 use futures::future::{BoxFuture, FutureExt as _};
 use rangedb_gateway_core::admission::Origin;
 use rangedb_gateway_core::dispatch::{Dispatcher, Operation};
 use rangedb_gateway_core::errors::Failure;
+use rangedb_host::SystemRandom;
 use rangedb_proto::v1::pipeline_operation::Operation as WireOperation;
 use rangedb_proto::v1::{PipelineOperation, PipelineRequest, PipelineResponse, RequestContext};
 use rangedb_service::calls::{
@@ -30,6 +32,7 @@ use rangedb_service::calls::{
     ResponseReservation, SMALL_BYTES_MAX,
 };
 use rangedb_service::traces::{self, CallerTrace};
+use rangedb_types::Random as _;
 use rangedb_types::Timestamp;
 use rangedb_types::limits::KEY_BYTES_MAX;
 use results::{DeferredReads, ResultBuffer};
@@ -93,7 +96,6 @@ pub struct PipelineStream {
 }
 
 impl PipelineStream {
-    #[must_use]
     pub fn new(
         requests: Request<Streaming<PipelineRequest>>,
         caller: Caller,
@@ -102,13 +104,14 @@ impl PipelineStream {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
-        dispatcher.metrics.pipeline_streams.inc();
+        metrics::PIPELINE_STREAMS.inc();
         let bytes_max = usize::try_from(dispatcher.memory.large_bytes_max() / FULL_STREAMS_MIN);
         let bytes_max = limits.bytes_max.min(bytes_max.unwrap_or(usize::MAX));
         let limits = PipelineLimits { bytes_max, ..limits };
         let mut caller_check = interval(CALLER_CHECK_INTERVAL);
         caller_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let context = StreamContext {
+            id: SystemRandom.next_u64(),
             dispatcher,
             priority: Origin::current().priority,
             caller_trace: CallerTrace::of_call(requests.metadata().as_ref()),
@@ -170,9 +173,8 @@ impl PipelineStream {
             }
             match Pin::new(&mut self.requests).poll_next(context) {
                 Poll::Ready(Some(Ok(message))) => {
-                    let metrics = &self.context.dispatcher.metrics;
-                    metrics.pipeline_messages_in.inc();
-                    metrics.pipeline_operations.inc_by(message.operations.len() as u64);
+                    metrics::PIPELINE_MESSAGES_IN.inc();
+                    metrics::PIPELINE_OPERATIONS.inc_by(message.operations.len() as u64);
                     self.backlog = message.operations.into_iter();
                     let reservation =
                         self.received.as_ref().map(RequestReservation::take).unwrap_or_default();
@@ -288,7 +290,7 @@ impl PipelineStream {
         recent: Timestamp,
     ) -> Result<(), Failure> {
         let identity = |context: &Option<RequestContext>| {
-            self.context.dispatcher.history_start.check_retry(context.as_ref())?;
+            self.context.dispatcher.cluster.history_start.check_retry(context.as_ref())?;
             // Such a gateway is not ready, and cannot write.
             if recent.is_zero() {
                 let why = "the gateway has not received a timestamp yet".to_owned();
@@ -347,7 +349,7 @@ impl Stream for PipelineStream {
         let (results, reservation) = this.context.results.take();
         if !results.is_empty() {
             this.response_reservation.add(reservation);
-            this.context.dispatcher.metrics.pipeline_messages_out.inc();
+            metrics::PIPELINE_MESSAGES_OUT.inc();
             return Poll::Ready(Some(Ok(PipelineResponse { results })));
         }
         if this.next_answer_bytes(0).is_some() || !this.context.results.is_idle() {
@@ -362,6 +364,6 @@ impl Drop for PipelineStream {
     fn drop(&mut self) {
         self.context.results.abandon();
         self.context.ended.cancel();
-        self.context.dispatcher.metrics.pipeline_streams.dec();
+        metrics::PIPELINE_STREAMS.dec();
     }
 }

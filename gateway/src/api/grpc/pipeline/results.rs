@@ -1,9 +1,7 @@
 //! Buffers the results of one Pipeline stream until they are sent.
 //!
-//! Owns: the number and size of the operations that the stream holds, and the memory reserved for them. Must not
-//! know: what operations mean. Invariants: an operation counts from `admit` until its result is taken or it is deferred,
-//! so the stream of a client that reads no results starts nothing beyond its limits; memory is reserved for everything
-//! that the stream holds.
+//! Invariants: an operation counts from `admit` until its result is taken or it is deferred, so the stream of a client
+//! that reads no results starts nothing beyond its limits; memory is reserved for everything that the stream holds.
 
 use super::ticket::OperationTicket;
 use bytes::Bytes;
@@ -13,6 +11,7 @@ use rangedb_gateway_core::dispatch::detached;
 use rangedb_proto::v1::PipelineResult;
 use rangedb_proto::v1::pipeline_result::Result as WireResult;
 use rangedb_service::calls::{CALL_BYTES, CallMemory, CallReservation};
+use rangedb_types::invariant;
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -70,6 +69,16 @@ struct State {
 }
 
 impl State {
+    fn end_operation(&mut self, ticket: &OperationTicket) {
+        let (places, bytes) = (ticket.places(), ticket.cost_bytes());
+        invariant!(
+            self.admitted >= self.results.len() + places && self.operation_bytes >= bytes,
+            "an operation is counted with its memory before it ends, and ends once"
+        );
+        self.admitted -= places;
+        self.operation_bytes -= bytes;
+    }
+
     const fn held_bytes(&self) -> usize {
         self.operation_bytes + self.result_bytes + self.backlog_bytes
     }
@@ -167,8 +176,7 @@ impl ResultBuffer {
     ) {
         let mut state = self.state.lock();
         for (ticket, key) in reads {
-            state.admitted -= 1;
-            state.operation_bytes -= ticket.cost_bytes();
+            state.end_operation(&ticket);
             state.backlog_bytes += ticket.message_bytes;
             let answer_bytes = std::mem::take(&mut first_bytes);
             state.deferred.push_back((OperationTicket { answer_bytes, ..ticket }, key));
@@ -191,8 +199,9 @@ impl ResultBuffer {
         }
         state.reservation.merge(reservation);
         for (ticket, mut result) in results {
-            state.admitted -= ticket.places() - 1;
-            state.operation_bytes -= ticket.cost_bytes();
+            state.end_operation(ticket);
+            // Its result has one place until it is taken.
+            state.admitted += 1;
             state.result_bytes += result_bytes(&result);
             if state.results.len() > FRESH_RESULTS_MAX
                 && let WireResult::Get(get) = &mut result
@@ -293,6 +302,15 @@ mod tests {
         push_put(&results, &second);
         assert_eq!(results.take().0.len(), 1);
         assert!(results.is_idle());
+    }
+
+    #[test]
+    #[should_panic(expected = "broken invariant")]
+    fn a_second_result_of_an_operation_is_never_sent() {
+        let results = ResultBuffer::default();
+        let ticket = admit(&results, 1, 0);
+        push_put(&results, &ticket);
+        push_put(&results, &ticket);
     }
 
     #[test]

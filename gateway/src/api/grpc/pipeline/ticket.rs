@@ -1,6 +1,4 @@
 //! What a Pipeline keeps of each operation until its result: the tag, the times, and the memory.
-//!
-//! Owns: the cost of an operation. Must not know: how it is executed.
 
 use bytes::Bytes;
 use rangedb_gateway_core::admission::deadline::OPERATION_TIMEOUT_MAX;

@@ -1,8 +1,7 @@
 //! Handles the end of the first attempt of Pipeline operations: the result goes to the stream, a read that needs more
 //! memory returns to the stream, and an operation that must be retried continues in a task of its own.
 //!
-//! Owns: the conversion of node answers into results. Must not know: how attempts are sent. Invariant: every
-//! operation pushes exactly one result.
+//! Invariant: every operation pushes exactly one result.
 
 use super::results::ResultBuffer;
 use super::ticket::OperationTicket;
@@ -13,7 +12,7 @@ use rangedb_gateway_core::dispatch::{
     AttemptResult, Dispatcher, Execution, Operation, ReadOptions, detached, interpret,
 };
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::metrics::Method;
+use rangedb_gateway_core::metrics::{Method, record_request};
 use rangedb_gateway_core::nodes::{CallerId, RequestOutcome, StreamWaiter, Wakes};
 use rangedb_gateway_core::reads::batch_get;
 use rangedb_gateway_core::routing::Route;
@@ -35,6 +34,8 @@ type OperationResult = Result<(WireResult, CallReservation), Failure>;
 
 /// The state shared by the operations of one stream.
 pub struct StreamContext {
+    /// A random number. The queues of nodes serve streams in turn by it.
+    pub id: u64,
     pub dispatcher: Arc<Dispatcher>,
     /// The priority of the stream.
     pub priority: Priority,
@@ -50,10 +51,8 @@ impl StreamContext {
     /// The execution state of an operation. It starts with the ticket, because the first attempt may have been made
     /// already.
     pub fn execution(&self, ticket: &OperationTicket) -> Execution {
-        // The address identifies the stream among all open ones.
-        let caller = CallerId::Stream(std::ptr::from_ref(self).addr() as u64);
         let mut execution = Execution::new(ticket.began, ticket.deadline, true);
-        (execution.caller, execution.priority) = (caller, self.priority);
+        (execution.caller, execution.priority) = (CallerId::Stream(self.id), self.priority);
         execution.answer_bytes_max = ticket.answer_bytes as u64;
         execution
     }
@@ -69,7 +68,7 @@ impl StreamContext {
 
     fn record(&self, ticket: &OperationTicket, code: Code, now: Instant) {
         let took = now.saturating_duration_since(ticket.began);
-        self.dispatcher.metrics.record_request(ticket.method, code, took);
+        record_request(ticket.method, code, took);
     }
 
     /// Executes an operation in a task, from the beginning or after a failed first attempt.
