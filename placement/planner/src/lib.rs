@@ -1,11 +1,11 @@
 //! Plans the next changes of the cluster: takes a view, returns operators and an explanation.
 //!
-//! Owns: every scheduling decision, as pure functions over [`ClusterView`]. Must not know: Raft, the wire, clocks,
-//! tasks. The caller assigns ids to new replicas, each higher than all ids before.
-//! Invariants: the same view, policy and seed give the same plan; a plan holds at most one operator per range, made
-//! for the epoch in the view; a merge counts as the operator of both its ranges; executed repeatedly, plans
-//! converge, and then stay empty until the view changes. The planner keeps no state between plans, so a new
-//! placement leader continues where the previous one stopped.
+//! Every scheduling decision is a pure function over [`ClusterView`]; [`JobPlanner`] makes those for the jobs of
+//! administrators. The caller assigns ids to new replicas, each higher than all ids before. Invariants: the same view,
+//! policy and seed give the same plan; a plan holds at most one operator per range, made for the epoch in the view; a
+//! merge counts as the operator of both its ranges; executed repeatedly, plans converge, and then stay empty until the
+//! view changes. The planner keeps no state between plans, so a new placement leader continues where the previous one
+//! stopped.
 //!
 //! Urgent work comes first and uses the budget for moves first: joint configurations are left, replicas repaired,
 //! nodes drained, started merges completed, ranges split and merged, replicas spread over zones and racks and
@@ -27,10 +27,12 @@ pub mod recovery;
 mod replica_checker;
 mod split;
 mod spread;
+mod steps;
 mod target;
 mod tiers;
 mod under_replication;
 mod view;
+mod wanted;
 
 pub use changed::{NodeConditions, plan_changed};
 pub use checks::{DrainRefusal, MoveRefusal, TransferRefusal, can_drain, can_move, can_transfer};
@@ -39,13 +41,13 @@ pub use operator::{Operator, SplitAt, Step};
 pub use view::{
     BUSY_REQUESTS_MIN, ClusterView, Liveness, NodeView, PendingMerge, Policy, RangeView,
 };
+pub use wanted::{JobPlanner, NextStep, Wanted};
 
 use plan_builder::PlanBuilder;
 
 /// Plans the next step for each range, and explains which needed changes cannot start yet.
 ///
 /// `seed` only breaks ties between equally good nodes; it must stay the same for one cluster.
-#[must_use]
 pub fn plan(view: &ClusterView, policy: &Policy, seed: u64) -> (Vec<Operator>, Explanation) {
     let mut plan = PlanBuilder::new(view, policy, seed);
     add_needed_steps(&mut plan);

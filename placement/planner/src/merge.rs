@@ -1,10 +1,11 @@
 //! Merges small neighbours with low load: moves the right range's replicas to the nodes of the left one, then its
 //! leadership, then merges. Completes or aborts every merge that has started.
 
+use crate::Step;
 use crate::merge_pairs::{are_colocated, missing_nodes};
 use crate::plan_builder::PlanBuilder;
-use crate::{RangeView, Step};
-use rangedb_types::{Replica, ReplicaRole};
+use crate::steps::MergeStage;
+use rangedb_types::ReplicaRole;
 
 /// Continues merges for which a range is already frozen, or aborts them.
 pub(crate) fn resume_merges(plan: &mut PlanBuilder<'_>) {
@@ -123,42 +124,35 @@ pub(crate) fn start_merges(plan: &mut PlanBuilder<'_>) {
 fn prepare_merge(plan: &mut PlanBuilder<'_>, left: usize, right: usize) {
     let (left_range, right_range) = (plan.range(left), plan.range(right));
     let (left_id, right_id) = (left_range.descriptor.range_id, right_range.descriptor.range_id);
-    if !are_colocated(left_range, right_range) {
-        let in_motion =
-            right_range.descriptor.replicas.len() > left_range.descriptor.replicas.len();
-        let missing = missing_nodes(left_range, right_range)
-            .find(|node_id| plan.budget.allows(right_range, *node_id));
-        match missing {
-            Some(node_id) if !in_motion => {
-                let why = format!("it is to be merged into range {left_id}, which has a replica there");
-                plan.add_learner(right, node_id, why);
+    match MergeStage::of(&plan.cluster, left_range, right_range) {
+        MergeStage::Colocate => {
+            let in_motion =
+                right_range.descriptor.replicas.len() > left_range.descriptor.replicas.len();
+            let missing = missing_nodes(left_range, right_range)
+                .find(|node_id| plan.budget.allows(right_range, *node_id));
+            match missing {
+                Some(node_id) if !in_motion => {
+                    let why = format!("it is to be merged into range {left_id}, which has a replica there");
+                    plan.add_learner(right, node_id, why);
+                }
+                _ => plan.explanation.add_pending(|| {
+                    format!(
+                        "range {right_id} is to be merged into range {left_id}, and its replicas move to the same nodes first"
+                    )
+                }),
             }
-            _ => plan.explanation.add_pending(|| {
-                format!(
-                    "range {right_id} is to be merged into range {left_id}, and its replicas move to the same nodes first"
-                )
-            }),
         }
-        return;
-    }
-    let is_complete = |range: &RangeView| {
-        let healthy = |replica: &Replica| plan.cluster.is_healthy(range, replica);
-        range.descriptor.replicas.iter().all(healthy)
-    };
-    if !is_complete(left_range) || !is_complete(right_range) {
-        plan.explanation.add_pending(|| {
+        MergeStage::CatchUp => plan.explanation.add_pending(|| {
             format!("range {right_id} is to be merged into range {left_id} once all replicas have caught up")
-        });
-        return;
-    }
-    if left_range.leader == right_range.leader {
-        let why = format!("it and range {right_id} are small and have low load");
-        add_merge(plan, left, right, why);
-        return;
-    }
-    let to = left_range.leader.and_then(|node_id| right_range.descriptor.replica_on(node_id));
-    if let Some(to) = to.filter(|to| plan.cluster.could_lead(right_range, to)).copied() {
-        let why = format!("it is to be merged into range {left_id}, which is led there");
-        plan.transfer_leader(right, to, why);
+        }),
+        MergeStage::TransferLeader(None) => {}
+        MergeStage::TransferLeader(Some(to)) => {
+            let why = format!("it is to be merged into range {left_id}, which is led there");
+            plan.transfer_leader(right, to, why);
+        }
+        MergeStage::Merge => {
+            let why = format!("it and range {right_id} are small and have low load");
+            add_merge(plan, left, right, why);
+        }
     }
 }

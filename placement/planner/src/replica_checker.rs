@@ -7,6 +7,7 @@
 use crate::explanation::{count_of, nodes_are_up};
 use crate::membership::Membership;
 use crate::plan_builder::PlanBuilder;
+use crate::steps::{VoterChange, VotersWait, can_promote};
 use crate::target::{best_leader, best_node, repair_candidates};
 use crate::under_replication::describe_unavailable_nodes;
 use crate::{RangeView, Step};
@@ -138,8 +139,7 @@ impl ReplicaChecker<'_, '_> {
             .kept_learners
             .iter()
             .filter(|learner| {
-                cluster.is_healthy(self.range, learner)
-                    && cluster.get(learner.node_id).is_some_and(|node| node.is_up())
+                can_promote(cluster, self.range, learner)
                     && !cluster.is_draining(learner.node_id)
                     && !removals.contains(learner)
             })
@@ -149,27 +149,46 @@ impl ReplicaChecker<'_, '_> {
         ready
     }
 
-    /// True if a majority of the voters is healthy after the change.
-    fn keeps_majority(&self, promote: &[Replica], demote: &[Replica]) -> bool {
-        let stay = self.membership.voters.iter().filter(|voter| !demote.contains(voter));
-        let (mut count, mut good) = (0, 0);
-        for voter in stay.chain(promote) {
-            count += 1;
-            good += usize::from(self.plan.cluster.is_healthy(self.range, voter));
+    /// Adds the next step of a change of voters, if there is one. `why` gets the voters that the step demotes.
+    fn change_voters(
+        &mut self,
+        change: VoterChange,
+        why: impl FnOnce(&Self, &[Replica]) -> String,
+    ) -> bool {
+        let Some(leader) = self.range.leader else { return false };
+        let (cluster, range_id) = (&self.plan.cluster, self.range.descriptor.range_id);
+        let successor = best_leader(cluster, self.range, &change.demote);
+        let keeps_leader = self.range.leader_cooldown && !cluster.is_draining(leader);
+        if matches!(change.demote[..], [only] if only.node_id == leader)
+            && successor.is_none()
+            && !keeps_leader
+        {
+            self.plan.explanation.add_pending(|| {
+                format!("range {range_id} cannot leave node {leader}: no other voter could lead it")
+            });
         }
-        good > count / 2
-    }
-
-    fn change_voters(&mut self, promote: Vec<Replica>, demote: Vec<Replica>, why: String) -> bool {
-        if self.keeps_majority(&promote, &demote) {
-            self.plan.add_operator(self.index, Step::ChangeVoters { promote, demote }, why);
-            return true;
+        let promotes = !change.promote.is_empty();
+        let change = VoterChange { successor, keeps_leader, ..change };
+        match change.next_step(cluster, self.range) {
+            Ok(Step::TransferLeader { to }) => {
+                let why =
+                    format!("the replica on node {leader} is to be removed, and is the leader");
+                self.plan.transfer_leader(self.index, to, why);
+                true
+            }
+            Ok(Step::ChangeVoters { promote, demote }) => {
+                let why = why(self, &demote);
+                self.plan.add_operator(self.index, Step::ChangeVoters { promote, demote }, why);
+                true
+            }
+            Err(VotersWait::Majority) if promotes => {
+                self.plan.explanation.add_pending(|| {
+                    format!("range {range_id} has to change voters, and waits for a majority to catch up")
+                });
+                false
+            }
+            _ => false,
         }
-        let range_id = self.range.descriptor.range_id;
-        self.plan.explanation.add_pending(|| {
-            format!("range {range_id} has to change voters, and waits for a majority to catch up")
-        });
-        false
     }
 
     fn promote_learners(&mut self) -> bool {
@@ -194,33 +213,23 @@ impl ReplicaChecker<'_, '_> {
             return false;
         };
         ready.truncate(count);
-        self.change_voters(
-            ready,
-            Vec::new(),
-            format!("it has {voters} of {}", count_of(wanted, "voter")),
-        )
+        let change = VoterChange { promote: ready, ..VoterChange::default() };
+        self.change_voters(change, |_, _| {
+            format!("it has {voters} of {}", count_of(wanted, "voter"))
+        })
     }
 
     /// Promotes caught-up learners in place of voters that are to be removed.
     fn replace_voters(&mut self) -> bool {
-        let mut ready = self.promotable_learners();
+        let promote = self.promotable_learners();
         let mut demote = self.voters_to_remove();
         if demote.is_empty() {
             let lost = |voter: &&Replica| self.plan.cluster.is_lost(voter.node_id);
             demote = self.membership.voters.iter().filter(lost).copied().collect();
         }
-        let count = ready.len().min(demote.len());
-        if count == 0 {
-            return false;
-        }
-        let Some(demote) = self.select_demotable(demote, count) else { return true };
-        if demote.is_empty() && self.membership.voters.len() > 1 {
-            return false;
-        }
-        // The only voter leads the range, and cannot transfer leadership before there is a second voter.
-        ready.truncate(demote.len().max(1));
-        let why = self.why_replace(&demote);
-        self.change_voters(ready, demote, why)
+        let demote_max = promote.len().min(demote.len());
+        let change = VoterChange { promote, demote, demote_max, ..VoterChange::default() };
+        demote_max > 0 && self.change_voters(change, Self::why_replace)
     }
 
     fn why_replace(&self, demote: &[Replica]) -> String {
@@ -237,40 +246,6 @@ impl ReplicaChecker<'_, '_> {
         }
     }
 
-    /// Selects at most `most` of `removals` that can be demoted now. Returns `None` if the next of them leads the
-    /// range, and a leadership transfer was added instead.
-    fn select_demotable(
-        &mut self,
-        mut removals: Vec<Replica>,
-        most: usize,
-    ) -> Option<Vec<Replica>> {
-        let leads = |voter: &&Replica| Some(voter.node_id) == self.range.leader;
-        if let Some(leader) = removals.iter().take(most).find(leads).copied() {
-            let node_id = leader.node_id;
-            if self.range.leader_cooldown && !self.plan.cluster.is_draining(node_id) {
-                return Some(Vec::new());
-            }
-            if let Some(to) = best_leader(&self.plan.cluster, self.range, &removals) {
-                let why =
-                    format!("the replica on node {node_id} is to be removed, and is the leader");
-                self.plan.transfer_leader(self.index, to, why);
-                return None;
-            }
-            // The replacement of another removed voter may be able to lead later.
-            removals.retain(|removed| *removed != leader);
-            if removals.is_empty() {
-                let range_id = self.range.descriptor.range_id;
-                self.plan.explanation.add_pending(|| {
-                    format!(
-                        "range {range_id} cannot leave node {node_id}: no other voter could lead it"
-                    )
-                });
-            }
-        }
-        removals.truncate(most);
-        Some(removals)
-    }
-
     /// Demotes voters beyond the replication factor.
     fn demote_surplus_voters(&mut self) -> bool {
         let voters = self.membership.voters.len();
@@ -280,15 +255,11 @@ impl ReplicaChecker<'_, '_> {
         if surplus == 0 || removals.is_empty() {
             return false;
         }
-        let Some(mut demote) = self.select_demotable(removals, surplus) else { return true };
-        while !demote.is_empty() && !self.keeps_majority(&[], &demote) {
-            demote.pop();
-        }
-        if demote.is_empty() {
-            return false;
-        }
-        let why = format!("it has {} and needs {wanted}", count_of(voters, "voter"));
-        self.change_voters(Vec::new(), demote, why)
+        let change =
+            VoterChange { demote: removals, demote_max: surplus, ..VoterChange::default() };
+        self.change_voters(change, |_, _| {
+            format!("it has {} and needs {wanted}", count_of(voters, "voter"))
+        })
     }
 
     fn add_missing_replica(&mut self) -> bool {
@@ -331,9 +302,7 @@ impl ReplicaChecker<'_, '_> {
         self.plan.add_operator(self.index, Step::Remove { replica: surplus }, why);
         true
     }
-}
 
-impl ReplicaChecker<'_, '_> {
     /// Reports that the replacement of a lost replica is being filled; adds no operator.
     fn explain_filling_learner(&mut self) -> bool {
         let empty = |learner: &&Replica| !self.range.caught_up.contains(&learner.replica_id);

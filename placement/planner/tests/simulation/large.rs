@@ -1,5 +1,7 @@
 //! Hundreds of nodes. `make sim` runs it with a hundred thousand ranges.
 
+#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
+
 use crate::invariants::{disks, even, few_moves, stability, zones};
 use crate::scale::{ROUNDS_MAX, needed};
 use crate::world::World;

@@ -31,7 +31,6 @@ impl Counts {
 
 /// Returns at most `jobs_max` jobs, one per range. A replica moves if its node has at least two replicas more than the
 /// target; the same holds for leaders. Busy ranges are counted and left unchanged.
-#[must_use]
 pub fn scatter(
     view: &ClusterView,
     span: &Span,

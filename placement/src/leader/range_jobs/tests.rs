@@ -1,7 +1,6 @@
 //! Range jobs over several rounds, on ranges that execute every step.
 
-use super::jobs::{FinishedJob, JOB_TIMEOUT, LOAD_SPLIT_KEPT_FOR, RangeJobs, STEP_TIMEOUT};
-use super::scatter;
+use super::{FinishedJob, JOB_TIMEOUT, LOAD_SPLIT_KEPT_FOR, RangeJobs, STEP_TIMEOUT, scatter};
 use crate::state::{Goal, RangeJob, SplitMethod, StoredKey};
 use rangedb_planner::{
     ClusterView, Liveness, NodeView, Operator, PendingMerge, Policy, RangeView, SplitAt, Step,

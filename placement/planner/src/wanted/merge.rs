@@ -1,24 +1,23 @@
 //! Requested merges: moves the right range's replicas to the nodes of the left one, transfers its leadership to the
 //! left one's leader, then merges. Once the right range is frozen the planner finishes the merge.
 
-use super::cluster_index::ClusterIndex;
-use super::move_replica;
-use super::next_step::NextStep;
-use rangedb_planner::{RangeView, Step};
+use super::{JobPlanner, NextStep, move_replica};
+use crate::steps::MergeStage;
+use crate::{RangeView, Step};
 use rangedb_types::{NodeId, RangeId, ReplicaRole};
 
 pub(super) fn next_step(
     left: &RangeView,
     right: RangeId,
     version: u64,
-    index: &ClusterIndex<'_>,
+    planner: &JobPlanner<'_>,
 ) -> NextStep {
     let begun = left.descriptor.epoch.version > version;
-    let Some(right) = index.range(right) else {
+    let Some(right) = planner.range(right) else {
         return if begun {
             NextStep::Done
         } else {
-            index.missing_range(format!(
+            planner.missing_range(format!(
                 "range {right} no longer exists; it was merged into another range"
             ))
         };
@@ -27,7 +26,7 @@ pub(super) fn next_step(
     if left.descriptor.span.covers(&right.descriptor.span) {
         return NextStep::Done;
     }
-    if index.right_of(left).map(|next| next.descriptor.range_id) != Some(right_id) {
+    if planner.right_of(left).map(|next| next.descriptor.range_id) != Some(right_id) {
         return NextStep::Failed(format!("range {right_id} is no longer the right neighbour"));
     }
     if begun {
@@ -47,50 +46,40 @@ pub(super) fn next_step(
             "a change of the range's replicas must end first".to_owned(),
         );
     }
-    colocate(left, right, index)
+    colocate(left, right, planner)
 }
 
-fn colocate(left: &RangeView, right: &RangeView, index: &ClusterIndex<'_>) -> NextStep {
+fn colocate(left: &RangeView, right: &RangeView, planner: &JobPlanner<'_>) -> NextStep {
     let right_id = right.descriptor.range_id;
     if right.descriptor.is_joint() {
         return NextStep::Run { range_id: right_id, step: Step::LeaveJoint };
     }
     if let Some((from, to)) = misplaced_replica(left, right) {
-        return match move_replica::next_step(right, from, to, index) {
+        return match move_replica::next_step(right, from, to, planner) {
             NextStep::Failed(why) => NextStep::Failed(format!(
                 "range {right_id} cannot move to the left range's nodes: {why}"
             )),
             other => other,
         };
     }
-    let mut right_voters = right.descriptor.with_role(ReplicaRole::Voter);
-    let is_colocated = right.descriptor.replicas.len() == left.descriptor.replicas.len()
-        && right_voters.all(|replica| left.descriptor.replica_on(replica.node_id).is_some())
-        && right.descriptor.with_role(ReplicaRole::Learner).next().is_none();
-    if !is_colocated {
-        return NextStep::WaitUnlocked(format!(
+    match MergeStage::of(&planner.cluster, left, right) {
+        MergeStage::Colocate => NextStep::WaitUnlocked(format!(
             "a change of range {right_id}'s replicas must end first"
-        ));
+        )),
+        MergeStage::CatchUp => {
+            NextStep::WaitLocked("every replica of both ranges must catch up first".to_owned())
+        }
+        MergeStage::TransferLeader(None) => NextStep::WaitLocked(format!(
+            "range {right_id} cannot be led from the left range's leader node"
+        )),
+        MergeStage::TransferLeader(Some(to)) => {
+            NextStep::Run { range_id: right_id, step: Step::TransferLeader { to } }
+        }
+        MergeStage::Merge => {
+            let step = Step::Merge { right: right_id, right_epoch: right.descriptor.epoch };
+            NextStep::Run { range_id: left.descriptor.range_id, step }
+        }
     }
-    let is_healthy = |range: &RangeView| {
-        range.descriptor.replicas.iter().all(|replica| index.is_healthy(range, replica))
-    };
-    if !is_healthy(left) || !is_healthy(right) {
-        return NextStep::WaitLocked("every replica of both ranges must catch up first".to_owned());
-    }
-    if left.leader != right.leader {
-        let to = left.leader.and_then(|node_id| right.descriptor.replica_on(node_id));
-        return match to.filter(|to| index.could_lead(right, to)) {
-            Some(to) => {
-                NextStep::Run { range_id: right_id, step: Step::TransferLeader { to: *to } }
-            }
-            None => NextStep::WaitLocked(format!(
-                "range {right_id} cannot be led from the left range's leader node"
-            )),
-        };
-    }
-    let step = Step::Merge { right: right_id, right_epoch: right.descriptor.epoch };
-    NextStep::Run { range_id: left.descriptor.range_id, step }
 }
 
 /// A replica of the right range to move: its node, and the node of the left range that it moves to.
