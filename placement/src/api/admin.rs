@@ -7,11 +7,10 @@ use super::lookup::wait_for_range;
 use super::namespace::{self, Namespace, setting_name};
 use super::status::membership_status;
 use super::{
-    CALL_TIMEOUT, MEMBERSHIP_TIMEOUT, ResponseStream, Services, auth, convert, etcd_stores,
-    keyspaces, meta_watch, node_requests, range_requests, seats, unexpected,
+    MEMBERSHIP_TIMEOUT, ResponseStream, Services, auth, convert, etcd_stores, keyspaces,
+    meta_watch, node_requests, range_requests, seats, unexpected,
 };
 use crate::leader::LeaderState;
-use crate::metrics::OpenStream;
 use crate::state::{
     Command, META_PREFIX, NodeState, RANGES, RangeJob, Rejection, Response as CommandResponse,
     SettingView, State, StoredKey, settings,
@@ -23,9 +22,7 @@ use rangedb_proto::internal::v1::{
 };
 use rangedb_proto::v1 as wire;
 use rangedb_types::{NodeId, PlacementId, Span};
-use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 /// Maximum number of ranges or metadata entries in one page, and the default.
@@ -487,16 +484,8 @@ impl PlacementAdmin for Services {
             return Err(Status::invalid_argument(words));
         }
         let from = meta_watch::first_revision(&self.consensus, from_revision)?;
-        let (outgoing, events) = mpsc::channel(EVENTS_MAX);
-        let consensus = self.consensus.clone();
-        self.tasks.spawn(async move {
-            let _open = OpenStream::new("watch_meta");
-            let refused = meta_watch::serve(&consensus, &leader, &prefix, from, &outgoing).await;
-            if let Err(status) = refused {
-                let _gone = outgoing.send_timeout(Err(status), CALL_TIMEOUT).await;
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(events))))
+        Ok(self
+            .feed("watch_meta", EVENTS_MAX, leader, |feed| meta_watch::serve(feed, prefix, from)))
     }
 
     async fn list_placement(

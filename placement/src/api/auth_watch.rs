@@ -1,27 +1,22 @@
 //! Sends the records of access control to gateways.
 //!
-//! Owns: when a gateway may rely on its records. Must not know: what they mean. Invariant: a message that says that the
-//! records are up to date is sent only after leadership was confirmed, so a gateway that is connected to a deposed leader
-//! notices it.
+//! Invariant: a message that says that the records are up to date is sent only after leadership was confirmed, so a
+//! gateway that is connected to a deposed leader notices it.
 
-use super::{ResponseSender, Services, not_leader};
-use crate::leader::LeaderState;
+use super::feed::{Feed, next_change};
 use crate::state::State;
 use rangedb_auth::AUTH_PREFIX;
 use rangedb_proto::internal::v1 as wire;
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use tonic::Status;
 
 /// How often a gateway learns that its records are up to date.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends all records now and after every change, until the gateway disconnects or this member stops leading.
-pub(super) async fn serve(
-    services: &Services,
-    leader: &LeaderState,
-    outgoing: &ResponseSender<wire::AuthRecords>,
-) -> Result<(), Status> {
+pub(super) async fn serve(feed: Feed<wire::AuthRecords>) -> Result<(), Status> {
+    let services = &feed.services;
     let consensus = &services.consensus;
     let mut revisions = consensus.revisions();
     services.confirmed_leader_state().await?;
@@ -37,17 +32,9 @@ pub(super) async fn serve(
         let message = consensus.read(|state| message(state, sent_revision));
         sent_revision = Some(message.revision);
         if message.complete || is_due {
-            tokio::select! {
-                () = leader.ended().cancelled() => return Err(not_leader(consensus)),
-                sent = outgoing.send(Ok(message)) => if sent.is_err() { return Ok(()) },
-            }
+            feed.send(message).await?;
         }
-        tokio::select! {
-            () = leader.ended().cancelled() => return Err(not_leader(consensus)),
-            () = outgoing.closed() => return Ok(()),
-            () = sleep_until(confirm_at) => {}
-            changed = revisions.changed() => if changed.is_err() { return Ok(()) },
-        }
+        next_change(&mut revisions, Some(confirm_at)).await;
     }
 }
 

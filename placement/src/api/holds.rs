@@ -13,7 +13,7 @@ use crate::state::{
 };
 use rangedb_proto::internal::v1 as internal;
 use rangedb_proto::v1 as wire;
-use rangedb_types::{FeatureLevel, Timestamp};
+use rangedb_types::{FeatureLevel, Timestamp, invariant};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
@@ -25,17 +25,18 @@ pub(super) async fn safe_point(services: &Services) -> Result<internal::SafePoin
     // The timestamp comes first: a hold that is granted later is checked against a later timestamp.
     let now = now(services).await?;
     Ok(services.consensus.read(|state| {
-        let version = state.safe_point(now).0;
+        let (version, unheld_version) = (state.safe_point(now).0, state.unheld_version(now).0);
+        let mut holds = state.holds().filter(|hold| hold.expires > now);
+        invariant!(
+            holds.all(|hold| version.max(unheld_version) <= hold.version.0),
+            "no safe point passes a hold"
+        );
         let prefixes = state.etcd_stores().into_iter().map(|store| internal::PrefixSafePoint {
             version: store.retention_start(now).0,
             prefix: store.prefix.0.into(),
         });
         let prefixes = prefixes.filter(|own| own.version < version).collect();
-        internal::SafePointResponse {
-            version,
-            unheld_version: state.unheld_version(now).0,
-            prefixes,
-        }
+        internal::SafePointResponse { version, unheld_version, prefixes }
     }))
 }
 

@@ -1,6 +1,6 @@
 //! Secondary indexes as administrators see them.
 //!
-//! Owns: how the reports of nodes add up to the state of an index. Invariant: no command about an index is proposed
+//! The state of an index is computed from the reports of the nodes. Invariant: no command about an index is proposed
 //! below feature level 2, where a member may not know it.
 
 use super::Services;

@@ -1,4 +1,4 @@
-//! The `Inspection` service: the state of this member, for administrators. Must not know: what the report contains.
+//! The `Inspection` service: the state of this member, for administrators.
 
 use crate::consensus::Consensus;
 use rangedb_proto::destination::Destination;

@@ -1,7 +1,4 @@
 //! Key spaces as administrators and storage nodes see them.
-//!
-//! Owns: the conversion of their rules to and from the wire. Must not know: which rules are allowed (`state`), how byte
-//! limits are divided (`view`).
 
 use crate::leader::LeaderState;
 use crate::leader::view::{KeyspaceShares, KeyspaceUse, SessionId, View};

@@ -1,6 +1,7 @@
 //! Feature levels: the streams of gateways, and the upgrade commands of administrators (`docs/upgrades.md`).
 
-use super::{ResponseSender, Services, not_leader, unexpected};
+use super::feed::Feed;
+use super::{Services, unexpected};
 use crate::consensus::Release;
 use crate::leader::{Gateway, LeaderState, Upgrade};
 use crate::state::{Command, Response, State};
@@ -36,11 +37,10 @@ fn release(reported: &internal::GatewayLevels) -> Release {
 
 /// Serves a gateway's stream until it ends. The gateway receives an error as the last message.
 pub(super) async fn serve(
-    services: &Services,
-    leader: Arc<LeaderState>,
+    feed: Feed<internal::ClusterLevels>,
     mut reports: Streaming<internal::GatewayLevels>,
-    outgoing: &ResponseSender<internal::ClusterLevels>,
 ) -> Result<(), Status> {
+    let Feed { services, leader, outgoing } = feed;
     let first = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, reports.message())
         .await
         .map_err(|_| Status::deadline_exceeded("the gateway did not send its supported levels"))?;
@@ -70,8 +70,6 @@ pub(super) async fn serve(
     levels.mark_changed();
     loop {
         tokio::select! {
-            () = leader.ended().cancelled() => return Err(not_leader(&services.consensus)),
-            () = outgoing.closed() => return Ok(()),
             Ok(()) = levels.changed() => {
                 let current = *levels.borrow_and_update();
                 let sent = outgoing.try_send(Ok(current.into()));

@@ -1,8 +1,7 @@
 //! Sends changes of the metadata from a revision on.
 
-use super::{ResponseSender, not_leader};
+use super::feed::{Feed, next_change};
 use crate::consensus::Consensus;
-use crate::leader::LeaderState;
 use crate::state::{Compacted, MetaEvent, is_secret};
 use rangedb_proto::v1 as wire;
 use tonic::Status;
@@ -23,31 +22,23 @@ fn compacted(error: Compacted) -> Status {
 
 /// Sends events until the watcher disconnects or this member stops leading.
 pub(super) async fn serve(
-    consensus: &Consensus,
-    leader: &LeaderState,
-    prefix: &str,
+    feed: Feed<wire::MetaEvent>,
+    prefix: String,
     from: u64,
-    outgoing: &ResponseSender<wire::MetaEvent>,
 ) -> Result<(), Status> {
+    let consensus = &feed.services.consensus;
     let mut revisions = consensus.revisions();
     let mut next = from;
     loop {
         revisions.mark_unchanged();
         let (events, revision) = consensus
-            .read(|state| state.meta_events(prefix, next).map(|events| (events, state.revision())))
+            .read(|state| state.meta_events(&prefix, next).map(|events| (events, state.revision())))
             .map_err(compacted)?;
         next = next.max(revision + 1);
         for event in events.into_iter().filter(|event| !is_secret(&event.key)) {
-            tokio::select! {
-                () = leader.ended().cancelled() => return Err(not_leader(consensus)),
-                sent = outgoing.send(Ok(wire_event(event))) => if sent.is_err() { return Ok(()) },
-            }
+            feed.send(wire_event(event)).await?;
         }
-        tokio::select! {
-            () = leader.ended().cancelled() => return Err(not_leader(consensus)),
-            () = outgoing.closed() => return Ok(()),
-            changed = revisions.changed() => if changed.is_err() { return Ok(()) },
-        }
+        next_change(&mut revisions, None).await;
     }
 }
 

@@ -1,7 +1,5 @@
 //! The gRPC services of a placement member for nodes, gateways and administrators.
 //!
-//! Owns: checks of requests, streams, and the conversion of errors to gRPC statuses. Must not know: how decisions are
-//! made (`view`, `operator`, the planner) or replicated (`consensus`).
 //! Invariants: a call for another cluster is refused before it has any effect. Only the leader answers calls other than
 //! Hello; all other members answer FAILED_PRECONDITION with the leader's address in `rangedb-placement-leader`, and so
 //! does a member that stops leading while it serves a stream. Every call ends in bounded time.
@@ -12,6 +10,7 @@ mod auth_watch;
 mod backups;
 mod convert;
 mod etcd_stores;
+mod feed;
 mod holds;
 mod indexes;
 pub mod inspection;

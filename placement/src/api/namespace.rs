@@ -1,12 +1,11 @@
 //! The `_/` namespace as administrators read it: the stored metadata, and entries that are computed.
 //!
-//! Owns: the computed entries. They are
+//! The computed entries are
 //! - `_/cluster/config/<name>` for every setting that was never changed, with its default;
 //! - `_/raft/groups/<range id>`, the Raft group of each range: members, and leader and term as far as they are known;
 //! - `_/backups/`, which is empty.
 //!
-//! Must not know: the wire. Invariants: secrets are not shown; entries are ordered by key, so that a list can continue
-//! after any of them.
+//! Invariants: secrets are not shown; entries are ordered by key, so that a list can continue after any of them.
 
 use super::convert::role_name;
 use crate::leader::view::View;

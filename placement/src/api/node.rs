@@ -1,5 +1,6 @@
 //! The stream of one storage node: first its registration, then its reports and the commands for it.
 
+use super::feed::while_leading;
 use super::status::LEADER_METADATA;
 use super::{ResponseSender, Services, keyspaces, not_leader, rejection_status, unexpected};
 use crate::leader::{LeaderState, Session};
@@ -27,10 +28,7 @@ pub(super) async fn serve(
     mut reports: Streaming<wire::NodeReport>,
     outgoing: &ResponseSender<wire::NodeCommand>,
 ) -> Result<(), Status> {
-    let registered = tokio::select! {
-        () = leader.ended().cancelled() => return Err(not_leader(&services.consensus)),
-        registered = register(services, leader, &mut reports) => registered,
-    };
+    let registered = while_leading(leader, register(services, leader, &mut reports)).await?;
     let outcome = if registered.is_ok() { "accepted" } else { "refused" };
     REGISTRATIONS.with_label_values(&[outcome]).inc();
     let node = match registered {

@@ -1,14 +1,12 @@
 //! The `Placement` service for storage nodes and gateways.
 
+use super::feed::{Feed, next_change};
 use super::{ResponseStream, Services, node, timestamps, unexpected};
-use crate::metrics::OpenStream;
 use crate::state::{Command, Response as CommandResponse};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_server::Placement;
 use rangedb_proto::v1::PlacementMember;
 use rangedb_service::grpc::{ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Maximum number of commands that wait for a node to read them.
@@ -98,19 +96,12 @@ impl Placement for Services {
     ) -> Result<Response<Self::NodeSessionStream>, Status> {
         let leader = self.leader_state()?;
         self.consensus.folder_check().check_sender(request.metadata())?;
-        let (outgoing, commands) = mpsc::channel(COMMANDS_MAX);
         let services = self.clone();
         let outdated_ms = rangedb_folder_check::outdated_since_ms(request.metadata());
         let reports = request.into_inner();
-        self.tasks.spawn(async move {
-            let _open = OpenStream::new("node");
-            let refused = node::serve(&services, &leader, outdated_ms, reports, &outgoing).await;
-            if let Err(status) = refused {
-                // The status follows the queued commands. If the node has disconnected, the channel is closed.
-                let _gone = outgoing.send_timeout(Err(status), super::CALL_TIMEOUT).await;
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(commands))))
+        Ok(self.stream("node", COMMANDS_MAX, |outgoing| async move {
+            node::serve(&services, &leader, outdated_ms, reports, &outgoing).await
+        }))
     }
 
     async fn timestamps(
@@ -165,15 +156,8 @@ impl Placement for Services {
         request: Request<Streaming<wire::GatewayLevels>>,
     ) -> Result<Response<Self::SyncLevelsStream>, Status> {
         let leader = self.leader_state()?;
-        let (outgoing, responses) = mpsc::channel(RESPONSES_MAX);
-        let (services, reports) = (self.clone(), request.into_inner());
-        self.tasks.spawn(async move {
-            let _open = OpenStream::new("levels");
-            if let Err(status) = super::levels::serve(&services, leader, reports, &outgoing).await {
-                let _gone = outgoing.send_timeout(Err(status), super::CALL_TIMEOUT).await;
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
+        let serve = |feed| super::levels::serve(feed, request.into_inner());
+        Ok(self.feed("levels", RESPONSES_MAX, leader, serve))
     }
 
     async fn safe_point(
@@ -189,30 +173,7 @@ impl Placement for Services {
         _request: Request<wire::WatchNodesRequest>,
     ) -> Result<Response<Self::WatchNodesStream>, Status> {
         let leader = self.leader_state()?;
-        let (outgoing, responses) = mpsc::channel(1);
-        let services = self.clone();
-        self.tasks.spawn(async move {
-            let _open = OpenStream::new("watch_nodes");
-            let mut changes = leader.addresses();
-            changes.mark_changed();
-            loop {
-                tokio::select! {
-                    () = leader.ended().cancelled() => {
-                        let refused = Err(super::not_leader(&services.consensus));
-                        let _gone = outgoing.send_timeout(refused, super::CALL_TIMEOUT).await;
-                        return;
-                    }
-                    () = outgoing.closed() => return,
-                    changed = changes.changed() => if changed.is_err() { return },
-                }
-                let addresses = changes.borrow_and_update().clone();
-                tokio::select! {
-                    sent = outgoing.send(Ok(addresses)) => if sent.is_err() { return },
-                    () = leader.ended().cancelled() => {}
-                }
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
+        Ok(self.feed("watch_nodes", 1, leader, send_addresses))
     }
 
     async fn watch_ranges(
@@ -221,15 +182,7 @@ impl Placement for Services {
     ) -> Result<Response<Self::WatchRangesStream>, Status> {
         let leader = self.leader_state()?;
         let watch = super::range_watch::RangeWatch::new(&leader, request.get_ref())?;
-        let (outgoing, responses) = mpsc::channel(1);
-        let services = self.clone();
-        self.tasks.spawn(async move {
-            let _open = OpenStream::new("watch_ranges");
-            if let Err(status) = watch.serve(&services.consensus, &leader, &outgoing).await {
-                let _gone = outgoing.send_timeout(Err(status), super::CALL_TIMEOUT).await;
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
+        Ok(self.feed("watch_ranges", 1, leader, |feed| watch.serve(feed)))
     }
 
     async fn watch_auth(
@@ -237,14 +190,15 @@ impl Placement for Services {
         _request: Request<wire::WatchAuthRequest>,
     ) -> Result<Response<Self::WatchAuthStream>, Status> {
         let leader = self.leader_state()?;
-        let (outgoing, responses) = mpsc::channel(1);
-        let services = self.clone();
-        self.tasks.spawn(async move {
-            let _open = OpenStream::new("watch_auth");
-            if let Err(status) = super::auth_watch::serve(&services, &leader, &outgoing).await {
-                let _gone = outgoing.send_timeout(Err(status), super::CALL_TIMEOUT).await;
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
+        Ok(self.feed("watch_auth", 1, leader, super::auth_watch::serve))
+    }
+}
+
+async fn send_addresses(feed: Feed<wire::NodeAddresses>) -> Result<(), Status> {
+    let mut changes = feed.leader.addresses();
+    loop {
+        let addresses = changes.borrow_and_update().clone();
+        feed.send(addresses).await?;
+        next_change(&mut changes, None).await;
     }
 }

@@ -1,16 +1,16 @@
 //! Sends the range map, its changes, and new leaders to gateways.
 //!
-//! Owns: the revision up to which a gateway has received changes. Must not know: how gateways use them. Invariant: a
-//! slow gateway receives fewer and larger messages, and delays nothing else.
+//! Invariant: a slow gateway receives fewer and larger messages, and delays nothing else.
 
-use super::{ResponseSender, lookup, not_leader};
-use crate::consensus::Consensus;
+use super::feed::{Feed, next_change};
+use super::lookup;
 use crate::leader::LeaderState;
 use crate::state::Compacted;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{RangeId, Span};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 /// How long changes are collected for one message, so that many splits at once need only a few messages.
@@ -32,9 +32,7 @@ pub(super) struct RangeWatch {
 
 impl RangeWatch {
     /// Watches changes after a revision; 0 means the present one.
-    ///
-    /// # Errors
-    /// `OutOfRange` if some of the changes are no longer kept.
+    /// Fails with `OutOfRange` if some of them are no longer kept.
     pub(super) fn new(
         leader: &LeaderState,
         request: &wire::WatchRangesRequest,
@@ -53,33 +51,18 @@ impl RangeWatch {
     }
 
     /// Sends changes until the gateway disconnects or this member stops leading.
-    pub(super) async fn serve(
-        mut self,
-        consensus: &Consensus,
-        leader: &LeaderState,
-        outgoing: &ResponseSender<wire::RangeChanges>,
-    ) -> Result<(), Status> {
-        let mut revisions = consensus.revisions();
+    pub(super) async fn serve(mut self, feed: Feed<wire::RangeChanges>) -> Result<(), Status> {
+        let leader = &feed.leader;
+        let mut revisions = leader.consensus.revisions();
         let mut first = true;
         loop {
             revisions.mark_unchanged();
             let mut changes = self.messages(leader, std::mem::take(&mut first))?.into_iter();
             while let Some(message) = changes.next().or_else(|| self.next_page(leader)) {
-                tokio::select! {
-                    () = leader.ended().cancelled() => return Err(not_leader(consensus)),
-                    sent = outgoing.send(Ok(message)) => if sent.is_err() { return Ok(()) },
-                }
+                feed.send(message).await?;
             }
-            tokio::select! {
-                () = leader.ended().cancelled() => return Err(not_leader(consensus)),
-                () = outgoing.closed() => return Ok(()),
-                changed = revisions.changed() => {
-                    if changed.is_err() {
-                        return Ok(());
-                    }
-                    tokio::time::sleep(BATCH_DELAY).await;
-                }
-                () = tokio::time::sleep(LEADERS_INTERVAL) => {}
+            if next_change(&mut revisions, Some(Instant::now() + LEADERS_INTERVAL)).await {
+                sleep(BATCH_DELAY).await;
             }
         }
     }

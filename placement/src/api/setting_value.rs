@@ -1,6 +1,5 @@
-//! Values of runtime settings. Owns: rewriting the sizes and durations that settings files and flags accept in the
-//! narrower grammar of the log, which members of all releases read, and refusing a change that would lose data now.
-//! Must not know: which values are allowed.
+//! Values of runtime settings. Sizes and durations are rewritten from the grammar of settings files and flags to the
+//! narrower one of the log, which members of all releases read. A change that would lose data at once is refused.
 
 use super::convert;
 use crate::leader::LeaderState;

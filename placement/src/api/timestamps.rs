@@ -59,7 +59,12 @@ async fn respond(
     let first = first?.0;
     TIMESTAMP_REQUESTS.inc();
     TIMESTAMPS.inc_by(u64::from(count));
-    Ok(wire::TimestampBatch { tag, first, count })
+    Ok(wire::TimestampBatch {
+        tag,
+        first,
+        count,
+        guarded_job_ids: services.consensus.guarded_job_ids(),
+    })
 }
 
 async fn after_round(
