@@ -1,10 +1,16 @@
 //! The control plane: a quorum that stores the cluster's metadata, allocates ids and timestamps, and decides where
 //! replicas are placed.
 //!
-//! `consensus` replicates the state machine in `state`, and `tso` allocates timestamps. `leader` and `view` exist while
-//! this member leads. `range_jobs` turns requests of administrators into steps, `operator` turns these and the plans of
-//! `rangedb-planner` into commands, and `server` holds the gRPC services. Must not know: how nodes execute commands, or
-//! the contents of ranges.
+//! | module | what it does |
+//! |---|---|
+//! | `process` | start, wiring, readiness and stop; recovery of a data folder |
+//! | `api` | the gRPC services, and the feeds of gateways |
+//! | `leader` | what runs only on the leader: the view of nodes and ranges, plans of `rangedb-planner`, commands |
+//! | `oracle` | timestamps |
+//! | `consensus` | replicates `state` with openraft, and stores it |
+//! | `state` | the metadata, and the meaning of every command |
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 mod api;
 pub mod consensus;

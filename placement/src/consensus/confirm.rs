@@ -18,7 +18,6 @@ use rangedb_types::{FeatureLevel, MonotonicClock as _};
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 /// Maximum number of callers that one round serves. Further ones wait for a place in the queue.
 const CALLERS_MAX: usize = 4_096;
@@ -34,15 +33,12 @@ pub(super) struct Confirmer {
 
 impl Confirmer {
     /// The confirmer, and the task that its owner must run.
-    pub(super) fn new(
-        core: Arc<Core>,
-        cancel: CancellationToken,
-    ) -> (Self, impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn new(core: Arc<Core>) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (callers, queue) = mpsc::channel(CALLERS_MAX);
         let (lease, clock) = (Arc::<Mutex<Lease>>::default(), SystemClock::new());
         let checker = VoteChecker::new(Arc::clone(&core));
         let rounds = Rounds { checker, verified: None, lease: Arc::clone(&lease), clock };
-        (Self { callers, lease, clock }, run(core, rounds, queue, cancel))
+        (Self { callers, lease, clock }, run(core, rounds, queue))
     }
 
     /// The term of the lease, if it holds now. Starts the round that renews it when that is due.
@@ -88,33 +84,17 @@ impl Confirmer {
     }
 }
 
-async fn run(
-    core: Arc<Core>,
-    mut rounds: Rounds,
-    mut queue: mpsc::Receiver<Caller>,
-    cancel: CancellationToken,
-) {
+async fn run(core: Arc<Core>, mut rounds: Rounds, mut queue: mpsc::Receiver<Caller>) {
     let mut callers: Vec<Caller> = Vec::new();
-    loop {
-        let received = tokio::select! {
-            () = cancel.cancelled() => return,
-            received = queue.recv_many(&mut callers, CALLERS_MAX) => received,
-        };
-        if received == 0 {
-            return;
-        }
+    while queue.recv_many(&mut callers, CALLERS_MAX).await > 0 {
         callers.retain(|caller| caller.as_ref().is_none_or(|caller| !caller.is_closed()));
         if callers.is_empty() {
             continue;
         }
         ROUNDS.inc();
         let limit = core.tuning.election_timeout_max;
-        let result = tokio::select! {
-            () = cancel.cancelled() => Err(LeadershipError::Stopped),
-            result = tokio::time::timeout(limit, rounds.next(&core)) => {
-                result.unwrap_or(Err(LeadershipError::Timeout))
-            }
-        };
+        let result = tokio::time::timeout(limit, rounds.next(&core)).await;
+        let result = result.unwrap_or(Err(LeadershipError::Timeout));
         if result == Err(LeadershipError::Timeout) {
             // Members that did not answer are unlikely to answer immediately.
             tokio::time::sleep(core.tuning.heartbeat / 10).await;

@@ -1,11 +1,10 @@
 //! Records when each other member last answered a message of this one. Only a leader sends messages all the time.
-//!
-//! Owns: one entry for each member that messages were sent to. Must not know: messages, clocks: time is an argument.
 
 use parking_lot::Mutex;
 use rangedb_types::PlacementId;
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A leader sends several messages in this time. After a longer pause a new leadership term has begun.
 const SERIES_PAUSE_MAX: Duration = Duration::from_secs(1);

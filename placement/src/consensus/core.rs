@@ -16,8 +16,9 @@ use parking_lot::Mutex;
 use rangedb_proto::internal::v1::ProbeResponse;
 use rangedb_types::PlacementId;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 

@@ -1,4 +1,4 @@
-//! The engines in which a member can store its database. Must not know: the engines of storage nodes.
+//! The engines in which a member can store its database.
 
 use rangedb_service::data_dir::StorageFormat;
 use rangedb_service::encryption::EncryptionSettings;
@@ -36,7 +36,6 @@ impl Engine {
     }
 
     /// False for RocksDB in a program without the feature `rocksdb`.
-    #[must_use]
     pub const fn is_built_in(self) -> bool {
         cfg!(feature = "rocksdb") || matches!(self, Self::BTree)
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// Runs until cancelled, or until the member is refused.
-pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
+pub(super) async fn run(core: Arc<Core>, cancel: CancellationToken) {
     // Once openraft answers, its metrics contain the stored membership.
     let Some(Ok(_)) = cancel.run_until_cancelled(core.vote_and_membership()).await else { return };
     let folder_check = &core.network.folder_check;
@@ -18,10 +18,10 @@ pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
             core.fail(Failure(refusal.to_string()));
         }
     };
-    tokio::join!(Arc::clone(folder_check).run(|| peers(core), cancel.clone()), report);
+    tokio::join!(Arc::clone(folder_check).run(|| peers(&core), cancel.clone()), report);
 }
 
-/// The other members. Storage nodes are peers too, but it is they who call.
+/// The other members. Storage nodes are peers too, but placement never connects to a node.
 fn peers(core: &Core) -> Peers {
     let stored = Arc::clone(&core.raft.server_metrics().borrow().membership_config);
     let (membership, own) = (stored.membership(), core.own.id);

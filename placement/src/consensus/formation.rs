@@ -12,8 +12,8 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{ClusterId, PlacementId, Random as _, SupportedLevels};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// Pause between two rounds of probes.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -205,16 +205,13 @@ fn form(own: &OwnState<'_>, answers: &BTreeMap<PlacementId, PeerAnswer>) -> Deci
 }
 
 /// Runs until this member belongs to the quorum, or must not join it.
-pub(super) async fn run(core: &Core, joins: bool, cancel: &CancellationToken) {
+pub(super) async fn run(core: Arc<Core>, joins: bool) {
     // Once openraft answers, its metrics contain the stored membership.
-    let Some(Ok(_)) = cancel.run_until_cancelled(core.vote_and_membership()).await else { return };
+    let Ok(_) = core.vote_and_membership().await else { return };
     let mut probes: u32 = 0;
     let mut logged = String::new();
     loop {
-        let answers = tokio::select! {
-            () = cancel.cancelled() => return,
-            answers = probe_peers(core) => answers,
-        };
+        let answers = probe_peers(&core).await;
         let own: &Identity = &core.own;
         let state = OwnState {
             id: own.id,
@@ -233,7 +230,7 @@ pub(super) async fn run(core: &Core, joins: bool, cancel: &CancellationToken) {
         match decision {
             Decision::Done => return warn_of_other_clusters(&state, &answers),
             Decision::Refuse(failure) => return core.fail(failure),
-            Decision::Form(members) => match initialize(core, members).await {
+            Decision::Form(members) => match initialize(&core, members).await {
                 Ok(()) => return,
                 Err(failure) => return core.fail(failure),
             },
@@ -254,10 +251,7 @@ pub(super) async fn run(core: &Core, joins: bool, cancel: &CancellationToken) {
             }
         }
         probes = probes.wrapping_add(1);
-        tokio::select! {
-            () = cancel.cancelled() => return,
-            () = tokio::time::sleep(PAUSE) => {}
-        }
+        tokio::time::sleep(PAUSE).await;
     }
 }
 

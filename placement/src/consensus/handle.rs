@@ -14,11 +14,12 @@ use super::state_machine::{OpenError, StateMachine};
 use super::store::{Store, StoreOptions};
 use super::tuning::{MEMBERS_MAX, Tuning};
 use super::types::Raft;
-use super::{folder_check, formation, levels, metadata_sync, pre_vote};
+use super::{folder_check, formation, metadata_sync, pre_vote};
 use crate::state::{Command, Response, State, StoreId};
 use openraft::error::Fatal;
 use parking_lot::Mutex;
 use rangedb_folder_check::{FolderCheck, FolderCheckOptions};
+use rangedb_host::{Tasks, blocking};
 use rangedb_proto::internal::v1::consensus_server::ConsensusServer;
 use rangedb_service::DataDir;
 use rangedb_service::grpc::{self, ProcessKind, Security};
@@ -29,7 +30,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// How long a stopping member waits until its database is no longer in use.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,8 +63,7 @@ pub struct Consensus {
     wall: Arc<dyn WallClock>,
     confirmer: Confirmer,
     leadership: watch::Receiver<Leadership>,
-    tasks: TaskTracker,
-    cancel: CancellationToken,
+    tasks: Tasks,
     /// Held during a change of the membership: two never run at once.
     pub(super) membership_change: tokio::sync::Mutex<()>,
     stopped: Mutex<bool>,
@@ -73,9 +72,6 @@ pub struct Consensus {
 impl Consensus {
     /// Recovers the member's state and starts it. Returns before the quorum is formed, because that requires the
     /// service of every member to be reachable.
-    ///
-    /// # Errors
-    /// `StartError`, in one line that says what to do.
     pub async fn start(options: Options) -> Result<Arc<Self>, StartError> {
         let Options {
             id,
@@ -100,11 +96,8 @@ impl Consensus {
         let store_id = own.store_id;
         let supported = own.levels().supported();
         let store = StoreOptions::of(&data_dir);
-        let opened = tokio::task::spawn_blocking(move || {
-            open(&path, &store, (id, store_id), had_cluster, supported)
-        });
-        let (store, machine) =
-            opened.await.map_err(|error| StartError::Raft(error.to_string()))??;
+        let opened = blocking(move || open(&path, &store, (id, store_id), had_cluster, supported));
+        let (store, machine) = opened.await?;
         let shared = machine.shared();
         let folder_check = FolderCheckOptions {
             kind: ProcessKind::Placement,
@@ -132,64 +125,28 @@ impl Consensus {
         joins: bool,
         cancel: CancellationToken,
     ) -> Arc<Self> {
-        let tasks = TaskTracker::new();
-        let (confirmer, confirming) = Confirmer::new(Arc::clone(&core), cancel.clone());
-        tasks.spawn(confirming);
+        let tasks = Tasks { cancel, ..Tasks::default() };
+        let (confirmer, confirming) = Confirmer::new(Arc::clone(&core));
+        tasks.run(confirming);
         let (publish, leadership) = watch::channel(core.leadership());
-        {
-            let (core, cancel) = (Arc::clone(&core), cancel.clone());
-            tasks.spawn(async move { publish_leadership(&core, &publish, &cancel).await });
-        }
-        {
-            let (core, cancel) = (Arc::clone(&core), cancel.clone());
-            tasks.spawn(async move { folder_check::run(&core, &cancel).await });
-        }
-        {
-            let (core, cancel) = (Arc::clone(&core), cancel.clone());
-            tasks.spawn(async move { formation::run(&core, joins, &cancel).await });
-        }
-        {
-            let (core, cancel) = (Arc::clone(&core), cancel.clone());
-            tasks.spawn(async move { pre_vote::run(&core, &cancel).await });
-        }
-        {
-            let (core, cancel) = (Arc::clone(&core), cancel.clone());
-            tasks.spawn(async move { metadata_sync::run(&core, &cancel).await });
-        }
-        {
-            let (core, cancel) = (Arc::clone(&core), cancel.clone());
-            tasks.spawn(async move { report_failure(&core, &cancel).await });
-        }
-        {
-            let (core, cancel) = (Arc::clone(&core), cancel.clone());
-            tasks.spawn(async move { levels::run(&core, &cancel).await });
-        }
-        {
-            let (core, cancel) = (Arc::clone(&core), cancel.clone());
-            tasks.spawn(async move {
-                cancel.run_until_cancelled(core.network.watchdog.run(&core.raft)).await;
-            });
-        }
-        tasks.close();
+        tasks.spawn(|stop| publish_leadership(Arc::clone(&core), publish, stop));
+        tasks.spawn(|stop| folder_check::run(Arc::clone(&core), stop));
+        tasks.run(formation::run(Arc::clone(&core), joins));
+        tasks.run(pre_vote::run(Arc::clone(&core)));
+        tasks.run(metadata_sync::run(Arc::clone(&core)));
+        tasks.run(report_failure(Arc::clone(&core)));
+        tasks.run(persist_levels(Arc::clone(&core)));
+        let watched = Arc::clone(&core);
+        tasks.run(async move { watched.network.watchdog.run(&watched.raft).await });
         let membership_change = tokio::sync::Mutex::new(());
         let stopped = Mutex::new(false);
-        Arc::new(Self {
-            core,
-            wall,
-            confirmer,
-            leadership,
-            tasks,
-            cancel,
-            membership_change,
-            stopped,
-        })
+        Arc::new(Self { core, wall, confirmer, leadership, tasks, membership_change, stopped })
     }
 
     /// The service for other members. The process's gRPC server must serve it.
-    #[must_use]
     pub fn grpc_service(&self) -> ConsensusServer<Service> {
         let (core, wall) = (Arc::clone(&self.core), Arc::clone(&self.wall));
-        ConsensusServer::new(Service::new(core, wall, self.cancel.clone()))
+        ConsensusServer::new(Service::new(core, wall, self.tasks.cancel.clone()))
             .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX)
     }
@@ -206,16 +163,13 @@ impl Consensus {
     }
 
     /// The folder check of this member. The process's gRPC server must serve its service, too.
-    #[must_use]
     pub fn folder_check(&self) -> &Arc<FolderCheck> {
         &self.core.network.folder_check
     }
 
     /// Executes a command through the quorum. Check `State::would_change` first: a command without effect still takes a
     /// log entry.
-    ///
-    /// # Errors
-    /// `ProposeError`, which tells whether the command may still take effect.
+    /// An error tells whether the command may still take effect.
     pub async fn propose(
         &self,
         command: Command,
@@ -235,9 +189,6 @@ impl Consensus {
 
     /// Confirms that this member leads at some moment after the call, and that `read` now returns everything that any
     /// caller received as an answer before the call. Callers share quorum rounds.
-    ///
-    /// # Errors
-    /// `LeadershipError`; the call can always be repeated.
     pub async fn confirm_leadership(&self, deadline: Instant) -> Result<Term, LeadershipError> {
         self.confirmer.confirm(deadline).await
     }
@@ -263,47 +214,50 @@ impl Consensus {
         self.core.shared.read(read)
     }
 
+    /// [`State::guarded_job_ids`] of the applied state, without waiting for its lock.
+    pub fn guarded_job_ids(&self) -> Vec<u64> {
+        self.core.shared.guarded_job_ids.lock().clone()
+    }
+
     /// The present leader, and its changes.
-    #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
     /// The metadata revision of the applied state, as it grows. `State::meta_events` returns the changes themselves, or
     /// tells a reader that is too far behind to list again.
-    #[must_use]
     pub fn revisions(&self) -> watch::Receiver<u64> {
         self.core.shared.revisions()
     }
 
     /// True once this member belongs to a formed quorum.
-    #[must_use]
     pub fn is_formed(&self) -> bool {
         self.core.is_formed() && self.core.own.cluster_id().is_some()
     }
 
     /// False if this member has received nothing from a leader for longer than a lease.
-    #[must_use]
     pub fn has_live_leader(&self) -> bool {
         self.core.has_live_leader()
     }
 
     /// This member's id.
-    #[must_use]
     pub fn id(&self) -> PlacementId {
         self.core.own.id
     }
 
     /// The feature levels that this member supports.
-    #[must_use]
     pub fn supported(&self) -> SupportedLevels {
         self.core.own.levels().supported()
     }
 
     /// The cluster that this member belongs to, if any.
-    #[must_use]
     pub fn cluster_id(&self) -> Option<rangedb_types::ClusterId> {
         self.core.own.cluster_id()
+    }
+
+    /// Makes the member stop, because the replicated state is wrong.
+    pub(crate) fn halt(&self, reason: String) {
+        self.core.fail(Failure(reason));
     }
 
     /// Returns the reason when the member must stop because of a failure.
@@ -323,8 +277,7 @@ impl Consensus {
     /// the other members elect a new leader after the lease has expired.
     pub async fn shutdown(&self) {
         let first = !std::mem::replace(&mut *self.stopped.lock(), true);
-        self.cancel.cancel();
-        self.tasks.wait().await;
+        self.tasks.stop().await;
         if !first {
             return;
         }
@@ -342,8 +295,8 @@ impl Consensus {
         if tokio::time::timeout(CLOSE_TIMEOUT, closed).await.is_err() {
             tracing::warn!("the database is still in use by a task that does not end");
         }
-        // Closing blocks on the disk. An error is ignored, because the process is ending anyway.
-        let _closed = tokio::task::spawn_blocking(move || drop(store)).await;
+        // Closing blocks on the disk.
+        blocking(move || drop(store)).await;
     }
 }
 
@@ -388,9 +341,9 @@ fn open(
 }
 
 async fn publish_leadership(
-    core: &Core,
-    publish: &watch::Sender<Leadership>,
-    cancel: &CancellationToken,
+    core: Arc<Core>,
+    publish: watch::Sender<Leadership>,
+    cancel: CancellationToken,
 ) {
     let mut changes = core.raft.server_metrics();
     loop {
@@ -413,19 +366,33 @@ async fn publish_leadership(
     publish.send_modify(|published| published.is_leader = false);
 }
 
+/// Copies the cluster's feature levels to the data folder after every change (`docs/upgrades.md`).
+async fn persist_levels(core: Arc<Core>) {
+    let mut revisions = core.shared.revisions();
+    loop {
+        revisions.borrow_and_update();
+        let levels = core.shared.read(State::levels);
+        if levels != core.own.levels().cluster()
+            && let Err(failure) = core.own.persist_levels(levels).await
+        {
+            return core.fail(failure);
+        }
+        if revisions.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Reports a failure when openraft stops, which it does at the first storage error. The process must then be restarted.
-async fn report_failure(core: &Core, cancel: &CancellationToken) {
+async fn report_failure(core: Arc<Core>) {
     let mut metrics = core.raft.metrics();
     let stopped = metrics.wait_for(|metrics| metrics.running_state.is_err());
-    let reason = tokio::select! {
-        () = cancel.cancelled() => return,
-        stopped = stopped => match stopped {
-            Ok(metrics) => metrics.running_state.clone().err(),
-            Err(_) => Some(Fatal::Panicked),
-        },
+    let reason = match stopped.await {
+        Ok(metrics) => metrics.running_state.clone().err(),
+        Err(_) => Some(Fatal::Panicked),
     };
-    if let Some(unsupported) = core.shared.unsupported_entry() {
-        return core.fail(Failure(unsupported.clone()));
+    if let Some(reason) = core.shared.halt_reason() {
+        return core.fail(Failure(reason.clone()));
     }
     let reason = reason.map(|fatal| fatal.to_string()).unwrap_or_default();
     core.fail(Failure(format!(

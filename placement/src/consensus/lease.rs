@@ -6,7 +6,7 @@
 //! nothing, and nothing is stored. `tests/models/oracle_lease.pml` is the model, and reads the two constants.
 
 use super::leadership::Term;
-use rangedb_types::MonotonicTime;
+use rangedb_types::{MonotonicTime, invariant};
 use std::time::Duration;
 
 /// A fifth shorter than [`SUCCESSOR_WAIT`], because the rates of clocks differ. Members of other releases rely on it:
@@ -31,6 +31,7 @@ pub(super) struct Lease {
 impl Lease {
     /// Records that a round in `term` has succeeded by `now`.
     pub(super) fn record_round(&mut self, term: Term, now: MonotonicTime) {
+        invariant!(self.term <= Some(term), "the terms of quorum rounds never go back");
         if self.term != Some(term) {
             *self = Self { term: Some(term), begins: now + SUCCESSOR_WAIT, ..Self::default() };
         }
@@ -69,6 +70,14 @@ mod tests {
     fn round(lease: &mut Lease, term: u64, began_ms: u64, ended_ms: u64) {
         lease.record_round(Term(term), at(ended_ms));
         lease.renew(at(began_ms));
+    }
+
+    #[test]
+    #[should_panic(expected = "never go back")]
+    fn an_earlier_term_gets_no_lease() {
+        let mut lease = Lease::default();
+        round(&mut lease, 2, 0, 0);
+        round(&mut lease, 1, 10, 10);
     }
 
     #[test]

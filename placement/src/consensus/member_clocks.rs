@@ -1,11 +1,12 @@
-//! Reads the wall clocks of the other members. Which clock is right is decided in `tso`.
+//! Reads the wall clocks of the other members. Which clock is right is decided in `oracle`.
 
 use super::core::Core;
 use super::handle::Consensus;
 use futures::future::join_all;
 use rangedb_types::PlacementId;
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How long a member may take to answer. The error of a reading is up to half of that time.
 const TIMEOUT: Duration = Duration::from_secs(1);

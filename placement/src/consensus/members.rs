@@ -32,7 +32,6 @@ pub enum MemberRole {
 
 impl MemberRole {
     /// The name in the public interface.
-    #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -62,13 +61,12 @@ type MembershipWriteResult = Result<
 
 impl Consensus {
     /// The members as far as this one knows them, ordered by id.
-    #[must_use]
     pub fn members(&self) -> Vec<QuorumMember> {
         let metrics = self.core.raft.server_metrics();
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<PlacementId> = membership.voter_ids().collect();
-        let (now, is_leader) = (Instant::now().into_std(), metrics.state == ServerState::Leader);
+        let (now, is_leader) = (Instant::now(), metrics.state == ServerState::Leader);
         let others = |id: &PlacementId| is_leader && *id != self.core.own.id;
         let lags = self.lags();
         let role = |id: PlacementId| {
@@ -111,9 +109,6 @@ impl Consensus {
     /// Adds a member. It must have been started with an empty folder, and with this cluster's members in its peers
     /// list. It first receives the log as a learner, and then becomes a voter. The call can be repeated after a
     /// failure, and then continues.
-    ///
-    /// # Errors
-    /// `Refused` with the reason, or the error of the proposal.
     pub async fn add_member(
         &self,
         id: PlacementId,
@@ -251,9 +246,6 @@ impl Consensus {
     }
 
     /// Removes a member, unless the others lack a running majority. If the leader removes itself, they elect a new one.
-    ///
-    /// # Errors
-    /// `Refused` with the reason, or the error of the proposal.
     pub async fn remove_member(
         &self,
         id: PlacementId,

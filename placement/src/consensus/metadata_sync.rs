@@ -9,8 +9,8 @@ use crate::state::{Command, MemberRecord, State};
 use rangedb_host::SystemRandom;
 use rangedb_types::Random as _;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -56,15 +56,13 @@ fn new_token_key() -> String {
     format!("{high:032x}{low:032x}")
 }
 
-/// Syncs after every change of the quorum while this member leads, until cancelled.
-pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
+/// Syncs after every change of the quorum while this member leads.
+pub(super) async fn run(core: Arc<Core>) {
     let mut changes = core.raft.server_metrics();
     loop {
         changes.mark_unchanged();
-        let syncing = async { !core.leadership().is_leader || sync(core).await.is_ok() };
-        let Some(done) = cancel.run_until_cancelled(syncing).await else { return };
+        let done = !core.leadership().is_leader || sync(&core).await.is_ok();
         tokio::select! {
-            () = cancel.cancelled() => return,
             changed = changes.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(RETRY_PAUSE), if !done => {}
         }

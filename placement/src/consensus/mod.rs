@@ -1,7 +1,6 @@
 //! The placement quorum: one replicated state machine over openraft.
 //!
-//! Owns: log, vote and state on disk, messages between members, formation, elections, membership, and confirmation of
-//! leadership. Must not know: the meaning of commands (`state`), timestamps (`tso`), nodes, gateways.
+//! It stores log, vote and state, forms the quorum, holds elections, changes members and confirms leadership.
 //! Invariants: everything that was answered is on disk on a majority. A member acts only for the cluster, and with the
 //! data folder, that it joined with. It leads only after an election.
 //!
@@ -10,7 +9,7 @@
 mod confirm;
 mod contacts;
 mod core;
-pub mod engine;
+pub(crate) mod engine;
 mod error;
 mod folder_check;
 mod formation;
@@ -20,7 +19,6 @@ mod handover;
 mod identity;
 mod leadership;
 mod lease;
-mod levels;
 mod log_store;
 mod member_clocks;
 mod members;
@@ -50,7 +48,7 @@ pub use self::leadership::{Leadership, Term};
 pub use self::members::{MemberRole, QuorumMember};
 pub use self::releases::{MemberLevels, Release};
 pub use self::service::Service;
-pub use self::store::StoreError;
-pub(crate) use self::store::{DATABASE_DIR, StoreOptions, WRITE_BUFFER_BYTES};
+pub use self::store::{Change, DATABASE_DIR, Database, DatabaseError, Row, StoreError, Table};
+pub(crate) use self::store::{StoreOptions, WRITE_BUFFER_BYTES};
 pub use self::tuning::{MEMBERS_MAX, Tuning};
 pub use self::types::{Member, TypeConfig};

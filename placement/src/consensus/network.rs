@@ -1,6 +1,4 @@
 //! Sends messages to other members: openraft's messages over the `Consensus` service, and probes.
-//!
-//! Owns: connections, and the envelope of each message. Must not know: the meaning of the messages.
 
 use super::contacts::Contacts;
 use super::identity::Identity;
@@ -24,7 +22,8 @@ use serde::de::DeserializeOwned;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 

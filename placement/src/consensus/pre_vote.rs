@@ -11,8 +11,9 @@ use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::ProbeResponse;
 use rangedb_types::{PlacementId, Random as _};
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
-use tokio_util::sync::CancellationToken;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A member that no other one has reached waits this many election timeouts longer. As the leader it might be out of
 /// reach for nodes and gateways, too; but it may be the only one that can win.
@@ -41,11 +42,9 @@ fn voters(core: &Core) -> Option<Vec<BTreeSet<PlacementId>>> {
     (votes && metrics.state != ServerState::Leader).then(|| configs.clone())
 }
 
-/// Starts elections when there is no leader, until cancelled.
-pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
-    let Some(()) = cancel.run_until_cancelled(core.network.folder_check.admitted()).await else {
-        return;
-    };
+/// Starts elections when there is no leader.
+pub(super) async fn run(core: Arc<Core>) {
+    core.network.folder_check.admitted().await;
     let tuning = &core.tuning;
     let spread = tuning.election_timeout_max.saturating_sub(tuning.election_timeout_min);
     let mut jitter = SystemRandom.jitter(spread);
@@ -53,11 +52,8 @@ pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
     // Since when this member could have campaigned.
     let mut quorum_since = None;
     loop {
-        tokio::select! {
-            () = cancel.cancelled() => return,
-            () = tokio::time::sleep(tuning.heartbeat / 4) => {}
-        }
-        let Some(configs) = voters(core).filter(|_| !core.network.watchdog.is_stalled()) else {
+        tokio::time::sleep(tuning.heartbeat / 4).await;
+        let Some(configs) = voters(&core).filter(|_| !core.network.watchdog.is_stalled()) else {
             continue;
         };
         let others: BTreeSet<PlacementId> =
@@ -73,7 +69,7 @@ pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
         if Instant::now() < not_before.max(core.no_leader_since() + election_delay) {
             continue;
         }
-        let answers = ask_voters(core, &others).await;
+        let answers = ask_voters(&core, &others).await;
         // A leader may have sent a message while the other voters were asked.
         let still_no_leader = core.no_leader_since() + election_delay <= Instant::now();
         let unreached_delay = tuning.election_timeout_max * UNREACHED_TIMEOUTS;

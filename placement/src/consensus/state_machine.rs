@@ -12,10 +12,11 @@ use super::store::{
 use super::types::{
     Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig,
 };
-use crate::state::{MetaEntry, MetaEvent, Response, SnapshotError, State, UnsupportedCommand};
+use crate::state::{MetaEntry, MetaEvent, Response, SnapshotError, State};
 use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
 use parking_lot::{Mutex, RwLock};
+use rangedb_host::{blocking, catch_panic};
 use rangedb_types::SupportedLevels;
 use serde::{Deserialize, Serialize};
 use std::io::Cursor;
@@ -43,13 +44,15 @@ struct AppliedRow {
 pub(super) struct SharedState {
     applied: Arc<RwLock<Applied>>,
     revision: Arc<watch::Sender<u64>>,
-    unreadable: Arc<OnceLock<String>>,
+    /// A copy of [`State::guarded_job_ids`], so that timestamps never wait for `applied`. It is never behind it.
+    pub(super) guarded_job_ids: Arc<Mutex<Vec<u64>>>,
+    halt_reason: Arc<OnceLock<String>>,
 }
 
 impl SharedState {
-    /// Why this member stopped to apply, if the log has an entry that this program does not support.
-    pub(super) fn unsupported_entry(&self) -> Option<&String> {
-        self.unreadable.get()
+    /// Why this member applies no further entries: the next one is unsupported, or would break an invariant.
+    pub(super) fn halt_reason(&self) -> Option<&String> {
+        self.halt_reason.get()
     }
 
     pub(super) fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {
@@ -99,9 +102,10 @@ impl StateMachine {
         let applied = load(&store)?;
         let (revision, _) = watch::channel(applied.state.revision());
         let shared = SharedState {
+            guarded_job_ids: Arc::new(Mutex::new(applied.state.guarded_job_ids())),
             applied: Arc::new(RwLock::new(applied)),
             revision: Arc::new(revision),
-            unreadable: Arc::default(),
+            halt_reason: Arc::default(),
         };
         let (current, snapshots) = (Arc::default(), Arc::default());
         Ok(Self { store, supported, shared, current, snapshots })
@@ -141,10 +145,7 @@ pub(super) fn replay_log(
     let next = applied.last_applied.map_or(0, |last| last.index + 1);
     store.scan(Table::Log, &next.to_be_bytes(), |_, value| {
         let entry: Entry = store::parse("log", value)?;
-        if let Some((_, why)) = first_unreadable(std::slice::from_ref(&entry), supported) {
-            return Err(StoreError::UnsupportedCommand { index: entry.log_id.index, why });
-        }
-        applied.execute(entry, supported, &mut Vec::new());
+        applied.execute(entry, supported, &mut Vec::new())?;
         Ok(true)
     })?;
     Ok((applied.state, applied.last_applied))
@@ -243,19 +244,23 @@ fn install_batch(meta: &SnapshotMeta, state: &State) -> Batch {
 }
 
 impl Applied {
+    /// An entry that cannot be applied changes nothing.
     fn execute(
         &mut self,
         entry: Entry,
         supported: SupportedLevels,
         events: &mut Vec<MetaEvent>,
-    ) -> Response {
-        self.last_applied = Some(entry.log_id);
-        match entry.payload {
+    ) -> Result<Response, StoreError> {
+        let index = entry.log_id.index;
+        let response = match entry.payload {
             EntryPayload::Blank => Response::Nothing,
             EntryPayload::Normal(logged) => {
-                let command =
-                    logged.supported_command(supported).expect("the caller checked all entries");
-                let (response, changed) = self.state.apply_at(logged.level, command);
+                let command = logged
+                    .supported_command(supported)
+                    .map_err(|why| StoreError::UnsupportedCommand { index, why })?;
+                let applied = self.state.apply_checked(logged.level, command);
+                let (response, changed) =
+                    applied.map_err(|why| StoreError::BrokenInvariant { index, why })?;
                 events.extend(changed);
                 response
             }
@@ -263,62 +268,31 @@ impl Applied {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
                 Response::Nothing
             }
-        }
+        };
+        self.last_applied = Some(entry.log_id);
+        Ok(response)
     }
 }
 
-/// The position of the first entry that a program with these feature levels cannot apply, and the reason.
-fn first_unreadable(
-    entries: &[Entry],
-    supported: SupportedLevels,
-) -> Option<(usize, UnsupportedCommand)> {
-    entries.iter().enumerate().find_map(|(at, entry)| match &entry.payload {
-        EntryPayload::Normal(logged) => Some((at, logged.supported_command(supported).err()?)),
-        _ => None,
-    })
-}
-
-/// Applies the entries before the first unsupported one.
+/// Applies and stores the entries, up to the first one that cannot be applied.
 fn apply(
-    store: &Store,
-    shared: &SharedState,
-    supported: SupportedLevels,
-    mut entries: Vec<Entry>,
-) -> Result<Vec<Response>, StoreError> {
-    let unreadable = first_unreadable(&entries, supported).map(|(at, why)| {
-        let index = entries[at].log_id.index;
-        entries.truncate(at);
-        StoreError::UnsupportedCommand { index, why }
-    });
-    let responses = if entries.is_empty() {
-        Vec::new()
-    } else {
-        apply_readable(store, shared, supported, entries)?
-    };
-    unreadable.map_or(Ok(responses), |error| {
-        // Only the first reason is kept.
-        let _known = shared.unreadable.set(error.to_string());
-        Err(error)
-    })
-}
-
-fn apply_readable(
     store: &Store,
     shared: &SharedState,
     supported: SupportedLevels,
     entries: Vec<Entry>,
 ) -> Result<Vec<Response>, StoreError> {
     let mut events = Vec::new();
-    let (responses, row) = {
+    let (responses, before, row) = {
         let mut applied = shared.applied.write();
+        let before = applied.last_applied;
         let execute = |entry| applied.execute(entry, supported, &mut events);
-        let responses: Vec<Response> = entries.into_iter().map(execute).collect();
+        let responses: Result<Vec<_>, _> = entries.into_iter().map(execute).collect();
         let row = AppliedRow {
             last_applied: applied.last_applied,
             membership: applied.membership.clone(),
             revision: applied.state.revision(),
         };
-        (responses, row)
+        (responses, before, row)
     };
     let mut batch = Batch::default();
     for event in &events {
@@ -329,11 +303,15 @@ fn apply_readable(
     }
     batch.put(APPLIED, &row);
     // The entries are committed, so readers may see them before this write. If it fails, the member stops.
-    store.write(batch)?;
+    if row.last_applied != before {
+        store.write(batch)?;
+    }
     if !events.is_empty() {
         shared.revision.send_replace(row.revision);
     }
-    Ok(responses)
+    responses.inspect_err(|error| {
+        shared.halt_reason.get_or_init(|| error.to_string());
+    })
 }
 
 pub(super) struct SnapshotBuilder {
@@ -345,7 +323,7 @@ pub(super) struct SnapshotBuilder {
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
         let applied = self.applied.clone();
-        let data = tokio::task::spawn_blocking(move || applied.state.to_snapshot())
+        let data = catch_panic(blocking(move || applied.state.to_snapshot()))
             .await
             .map_err(|error| StorageIOError::read_state_machine(AnyError::new(&error)))?;
         let number = self.snapshots.fetch_add(1, Ordering::Relaxed);
@@ -413,6 +391,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let installed = self.store.blocking(move |store| {
             store.write(install_batch(&meta, &state))?;
             let revision = state.revision();
+            *shared.guarded_job_ids.lock() = state.guarded_job_ids();
             *shared.applied.write() =
                 Applied { state, last_applied: meta.last_log_id, membership: meta.last_membership };
             shared.revision.send_replace(revision);

@@ -11,15 +11,15 @@ use crate::leader::view::RangeChanges;
 use crate::metrics;
 use crate::state::{Command, NodeState, RANGES_PER_REPORT_MAX, RangeJob, Response, State};
 use parking_lot::Mutex;
+use rangedb_host::blocking;
 use rangedb_planner::{
     ClusterView, Explanation, Liveness, Operator, Policy, RangeView, plan, plan_changed,
 };
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{ClusterLevels, Epoch, MonotonicTime, NodeId, RangeDescriptor, RangeId, Span};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
 /// Time between two rounds while nothing changes.
@@ -50,7 +50,7 @@ struct PlanResult {
 }
 
 struct ControlLoop<'a> {
-    leader: &'a LeaderState,
+    leader: &'a Arc<LeaderState>,
     bootstrap_sent_at: Option<MonotonicTime>,
     confirmed_at: Instant,
     /// How long the plan of the last round took.
@@ -60,7 +60,7 @@ struct ControlLoop<'a> {
 }
 
 /// Runs until leadership is lost.
-pub(super) async fn run(leader: &LeaderState) {
+pub(super) async fn run(leader: &Arc<LeaderState>) {
     let mut control_loop = ControlLoop {
         leader,
         bootstrap_sent_at: None,
@@ -83,15 +83,6 @@ pub(super) async fn run(leader: &LeaderState) {
             () = leader.wake.notified() => {}
             changed = revisions.changed() => if changed.is_err() { return },
         }
-    }
-}
-
-/// Runs long work without blocking the other tasks of this runtime thread. With very many ranges a plan takes longer
-/// than the interval of Raft heartbeats.
-fn run_blocking<R>(work: impl FnOnce() -> R) -> R {
-    match Handle::current().runtime_flavor() {
-        RuntimeFlavor::MultiThread => block_in_place(work),
-        _ => work(),
     }
 }
 
@@ -236,10 +227,14 @@ impl ControlLoop<'_> {
             return Ok(());
         }
         let started = Instant::now();
-        let PlanResult { missing_ids, finished_jobs, .. } = run_blocking(|| {
-            let changed = (scope == Scope::Changed).then(|| self.plan_changed(&inputs.policy));
-            changed.flatten().unwrap_or_else(|| self.plan_all(inputs))
+        let mut planning =
+            Planning { leader: Arc::clone(leader), scope: std::mem::take(&mut self.scope) };
+        let planned = blocking(move || {
+            let changed = (scope == Scope::Changed).then(|| planning.plan_changed(&inputs.policy));
+            (changed.flatten().unwrap_or_else(|| planning.plan_all(inputs)), planning.scope)
         });
+        let (PlanResult { missing_ids, finished_jobs, .. }, scope) = planned.await;
+        self.scope = scope;
         self.plan_duration = started.elapsed();
         if missing_ids > 0 && !leader.consensus.read(State::is_recovering) {
             let count = u32::try_from(missing_ids).unwrap_or(u32::MAX);
@@ -252,84 +247,6 @@ impl ControlLoop<'_> {
         }
         self.send_commands();
         self.remove_finished_jobs(finished_jobs).await
-    }
-
-    /// Plans for the changed ranges; `None` if they need a plan for all.
-    fn plan_changed(&mut self, policy: &Policy) -> Option<PlanResult> {
-        let mut view = self.leader.partial_view(self.scope.changed());
-        self.protect_results_of_jobs(&[], &mut view, policy);
-        let timer = metrics::PLAN_SECONDS.start_timer();
-        let (operators, explanation) = plan_changed(&view, policy, self.seed())?;
-        timer.observe_duration();
-        let result = self.adopt(&view, operators, explanation);
-        self.scope.record_changed(result.outcome);
-        Some(result)
-    }
-
-    /// Plans for all ranges. This may take long.
-    fn plan_all(&mut self, inputs: PlanInputs) -> PlanResult {
-        let (leader, policy) = (self.leader, &inputs.policy);
-        let dead_after = leader.consensus.read(State::node_dead_after);
-        leader.view.lock().update_learners(dead_after, leader.now());
-        leader.view.lock().set_cold_after(inputs.cold_after);
-        let jobs: Vec<RangeJob> =
-            leader.consensus.read(|state| state.range_jobs().cloned().collect());
-        leader.retain_ranges();
-        // Before the copy, so that it includes the timers that end meanwhile.
-        let next_timer = leader.view.lock().next_timer(leader.now());
-        let mut view = leader.cluster_view();
-        self.protect_results_of_jobs(&jobs, &mut view, policy);
-        let timer = metrics::PLAN_SECONDS.start_timer();
-        let (mut operators, explanation) = plan(&view, policy, self.seed());
-        let now = leader.now();
-        let finished_jobs =
-            leader.range_jobs.lock().update_plan(&jobs, &view, policy, &mut operators, now);
-        timer.observe_duration();
-        let result = self.adopt(&view, operators, explanation);
-        let outcome = if jobs.is_empty() { result.outcome } else { Outcome::Working };
-        let (ranges, ended_at) = (view.ranges.len(), leader.now());
-        self.scope.record_full(FullPlan { inputs, outcome, ranges, ended_at, next_timer });
-        PlanResult { finished_jobs, ..result }
-    }
-
-    fn seed(&self) -> u64 {
-        self.leader.consensus.read(State::cluster_id).map_or(0, planner_seed)
-    }
-
-    fn protect_results_of_jobs(&self, jobs: &[RangeJob], view: &mut ClusterView, policy: &Policy) {
-        let range_jobs = self.leader.range_jobs.lock();
-        range_jobs.prevent_merge_after_split(jobs, view, policy);
-        range_jobs.pin_transferred_leaders(view);
-    }
-
-    /// Replaces the running operators and the explanation. Ranges outside the view have neither.
-    fn adopt(
-        &self,
-        view: &ClusterView,
-        operators: Vec<Operator>,
-        explanation: Explanation,
-    ) -> PlanResult {
-        let leader = self.leader;
-        self.update_metrics(view, operators.len(), &explanation);
-        let outcome = if !operators.is_empty() || view.ranges.iter().any(|it| it.merging.is_some())
-        {
-            Outcome::Working
-        } else if explanation != Explanation::default()
-            || view.ranges.iter().any(RangeView::is_in_motion)
-        {
-            Outcome::Waiting
-        } else {
-            Outcome::Settled
-        };
-        *leader.explanation.lock() = explanation;
-        let mut replicas: HashMap<RangeId, usize> =
-            operators.iter().map(|operator| (operator.range_id, 0)).collect();
-        for range in view.ranges.iter().map(|range| &range.descriptor) {
-            replicas.entry(range.range_id).and_modify(|count| *count = range.replicas.len());
-        }
-        let mut controller = leader.operators.lock();
-        controller.update(operators, |range_id| replicas[&range_id], leader.now());
-        PlanResult { missing_ids: controller.missing_ids(), finished_jobs: Vec::new(), outcome }
     }
 
     async fn remove_finished_jobs(&self, finished: Vec<FinishedJob>) -> Result<(), LeadershipLost> {
@@ -403,6 +320,92 @@ impl ControlLoop<'_> {
                 leader.operators.lock().mark_not_sent(range_id);
             }
         }
+    }
+}
+
+/// The making of one plan. It is blocking work: with very many ranges it outlasts the interval of Raft heartbeats.
+struct Planning {
+    leader: Arc<LeaderState>,
+    scope: PlanScope,
+}
+
+impl Planning {
+    /// Plans for the changed ranges; `None` if they need a plan for all.
+    fn plan_changed(&mut self, policy: &Policy) -> Option<PlanResult> {
+        let mut view = self.leader.partial_view(self.scope.changed());
+        self.protect_results_of_jobs(&[], &mut view, policy);
+        let timer = metrics::PLAN_SECONDS.start_timer();
+        let (operators, explanation) = plan_changed(&view, policy, self.seed())?;
+        timer.observe_duration();
+        let result = self.adopt(&view, operators, explanation);
+        self.scope.record_changed(result.outcome);
+        Some(result)
+    }
+
+    /// Plans for all ranges. This may take long.
+    fn plan_all(&mut self, inputs: PlanInputs) -> PlanResult {
+        let (leader, policy) = (&self.leader, &inputs.policy);
+        let dead_after = leader.consensus.read(State::node_dead_after);
+        leader.view.lock().update_learners(dead_after, leader.now());
+        leader.view.lock().set_cold_after(inputs.cold_after);
+        let jobs: Vec<RangeJob> =
+            leader.consensus.read(|state| state.range_jobs().cloned().collect());
+        leader.retain_ranges();
+        // Before the copy, so that it includes the timers that end meanwhile.
+        let next_timer = leader.view.lock().next_timer(leader.now());
+        let mut view = leader.cluster_view();
+        self.protect_results_of_jobs(&jobs, &mut view, policy);
+        let timer = metrics::PLAN_SECONDS.start_timer();
+        let (mut operators, explanation) = plan(&view, policy, self.seed());
+        let now = leader.now();
+        let finished_jobs =
+            leader.range_jobs.lock().update_plan(&jobs, &view, policy, &mut operators, now);
+        timer.observe_duration();
+        let result = self.adopt(&view, operators, explanation);
+        let outcome = if jobs.is_empty() { result.outcome } else { Outcome::Working };
+        let (ranges, ended_at) = (view.ranges.len(), leader.now());
+        self.scope.record_full(FullPlan { inputs, outcome, ranges, ended_at, next_timer });
+        PlanResult { finished_jobs, ..result }
+    }
+
+    fn seed(&self) -> u64 {
+        self.leader.consensus.read(State::cluster_id).map_or(0, planner_seed)
+    }
+
+    fn protect_results_of_jobs(&self, jobs: &[RangeJob], view: &mut ClusterView, policy: &Policy) {
+        let range_jobs = self.leader.range_jobs.lock();
+        range_jobs.prevent_merge_after_split(jobs, view, policy);
+        range_jobs.pin_transferred_leaders(view);
+    }
+
+    /// Replaces the running operators and the explanation. Ranges outside the view have neither.
+    fn adopt(
+        &self,
+        view: &ClusterView,
+        operators: Vec<Operator>,
+        explanation: Explanation,
+    ) -> PlanResult {
+        let leader = &self.leader;
+        self.update_metrics(view, operators.len(), &explanation);
+        let outcome = if !operators.is_empty() || view.ranges.iter().any(|it| it.merging.is_some())
+        {
+            Outcome::Working
+        } else if explanation != Explanation::default()
+            || view.ranges.iter().any(RangeView::is_in_motion)
+        {
+            Outcome::Waiting
+        } else {
+            Outcome::Settled
+        };
+        *leader.explanation.lock() = explanation;
+        let mut replicas: HashMap<RangeId, usize> =
+            operators.iter().map(|operator| (operator.range_id, 0)).collect();
+        for range in view.ranges.iter().map(|range| &range.descriptor) {
+            replicas.entry(range.range_id).and_modify(|count| *count = range.replicas.len());
+        }
+        let mut controller = leader.operators.lock();
+        controller.update(operators, |range_id| replicas[&range_id], leader.now());
+        PlanResult { missing_ids: controller.missing_ids(), finished_jobs: Vec::new(), outcome }
     }
 
     fn update_metrics(&self, view: &ClusterView, operators: usize, explanation: &Explanation) {

@@ -1,15 +1,14 @@
 //! What runs only while this member leads placement.
 //!
-//! Owns: leadership terms. A term begins after leadership was confirmed, so that everything committed before is
-//! applied. It ends as soon as leadership is lost or cannot be confirmed any more; then the streams of nodes and
-//! gateways end, and all state that was built from reports is dropped.
-//! Must not know: the messages of nodes and gateways, except for the commands that it sends.
-//! Invariant: at most one leadership term at a time, and none of its state outlives it.
+//! A term begins after leadership was confirmed, so that everything committed before is applied. It ends as soon as
+//! leadership is lost or cannot be confirmed any more; then the streams of nodes and gateways end, and all state that
+//! was built from reports is dropped. Invariant: at most one leadership term at a time, and none of its state outlives
+//! it.
 
 mod backups;
 mod control_loop;
 mod gateways;
-pub mod operator;
+mod operator;
 mod plan_scope;
 mod power_failure;
 pub mod range_jobs;
@@ -33,11 +32,11 @@ pub use state::LeaderState;
 pub(crate) use state::index_to_wire;
 pub use upgrade::{Process, Upgrade};
 
-use crate::consensus::Consensus;
+use crate::consensus::{Consensus, Term};
 use crate::metrics::{IS_LEADER, LEADER_TERMS};
 use crate::settings::Deployment;
 use crate::state::State;
-use rangedb_host::SystemClock;
+use rangedb_host::{SystemClock, Tasks};
 use rangedb_types::MonotonicClock;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,32 +60,16 @@ pub(crate) async fn run(
     current: watch::Sender<Option<Arc<LeaderState>>>,
     cancel: CancellationToken,
 ) {
-    // The feature level of a new cluster is chosen before any other process joins it.
-    let mut revisions = consensus.revisions();
-    while consensus.read(State::cluster_id).is_none() {
-        let Some(Ok(())) = cancel.run_until_cancelled(revisions.changed()).await else { return };
-    }
     let mut leadership = consensus.leadership();
-    loop {
-        tokio::select! {
-            () = cancel.cancelled() => return,
-            led = leadership.wait_for(|now| now.is_leader) => if led.is_err() { return },
-        }
-        let deadline = Instant::now() + CONFIRM_TIMEOUT;
-        let term = tokio::select! {
-            () = cancel.cancelled() => return,
-            confirmed = consensus.confirm_leadership(deadline) => match confirmed {
-                Ok(term) => term,
-                Err(error) => {
-                    tracing::debug!(%error, "leadership is not confirmed");
-                    tokio::time::sleep(RETRY_PAUSE).await;
-                    continue;
-                }
-            },
-        };
-        let ended = cancel.child_token();
-        let leader =
-            LeaderState::new(consensus.clone(), clock, clock.now(), deployment, ended.clone());
+    while let Some(Some(term)) = cancel.run_until_cancelled(next_term(&consensus)).await {
+        let tasks = Tasks { cancel: cancel.child_token(), ..Tasks::default() };
+        let leader = LeaderState::new(
+            consensus.clone(),
+            clock,
+            clock.now(),
+            deployment,
+            tasks.cancel.clone(),
+        );
         let leader = Arc::new(leader);
         tracing::info!(term = term.0, "serving as placement's leader");
         LEADER_TERMS.inc();
@@ -95,16 +78,42 @@ pub(crate) async fn run(
         tokio::select! {
             () = cancel.cancelled() => {}
             _ = leadership.wait_for(|now| !now.is_leader || now.term != term) => {}
-            () = control_loop::run(&leader) => {}
-            () = recovery::run(&leader) => {}
-            () = seats::run(&leader) => {}
+            // After a panic of the loops the term goes on, so that timestamps and lookups are still served.
+            Ok(()) = tasks.run(run_loops(leader)) => {}
         }
+        current.send_replace(None);
+        tasks.stop().await;
         backups::reset_metrics();
         power_failure::reset_metrics();
         replication::reset_metrics();
-        ended.cancel();
-        current.send_replace(None);
         IS_LEADER.set(0);
         tracing::info!(term = term.0, "no longer serving as placement's leader");
+    }
+}
+
+/// Waits until this member leads and a quorum has confirmed it. `None` if consensus has stopped.
+async fn next_term(consensus: &Consensus) -> Option<Term> {
+    // The feature level of a new cluster is chosen before any other process joins it.
+    let mut revisions = consensus.revisions();
+    while consensus.read(State::cluster_id).is_none() {
+        revisions.changed().await.ok()?;
+    }
+    let mut leadership = consensus.leadership();
+    loop {
+        leadership.wait_for(|now| now.is_leader).await.ok()?;
+        match consensus.confirm_leadership(Instant::now() + CONFIRM_TIMEOUT).await {
+            Ok(term) => return Some(term),
+            Err(error) => tracing::debug!(%error, "leadership is not confirmed"),
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Returns when one of the leader's loops finds that leadership is lost.
+async fn run_loops(leader: Arc<LeaderState>) {
+    tokio::select! {
+        () = control_loop::run(&leader) => {}
+        () = recovery::run(&leader) => {}
+        () = seats::run(&leader) => {}
     }
 }

@@ -33,8 +33,6 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a recovered placement waits for further nodes after the first one has answered.
 const NODES_TIMEOUT: Duration = Duration::from_secs(20);
-/// The time in which running gateways learn from a recovered placement that all keys are closed.
-const CLOSING_TIME: Duration = Duration::from_secs(3);
 /// Maximum number of replicas that are replaced in one round.
 const REPLACEMENTS_MAX: usize = 256;
 /// How far the version of a new range is above all known ones: lost nodes may have had newer descriptors.
@@ -239,10 +237,6 @@ impl RecoveryDriver<'_> {
             && self.first_survey_at.get_or_insert_with(Instant::now).elapsed() < NODES_TIMEOUT
         {
             return;
-        }
-        // With a timestamp they could write to a range that has kept its majority, and the rewind would undo that.
-        if surveys.len() > 1 && self.leader.consensus.read(|it| it.awaited_rewind().is_some()) {
-            sleep(CLOSING_TIME).await;
         }
         let ranges =
             surveys.values().flat_map(|it| &it.replicas).filter_map(|it| it.range.as_ref());

@@ -106,36 +106,30 @@ impl LeaderState {
     }
 
     /// Cancelled when the leadership term ends.
-    #[must_use]
     pub fn ended(&self) -> &CancellationToken {
         &self.ended
     }
 
-    #[must_use]
     pub fn now(&self) -> MonotonicTime {
         self.clock.now()
     }
 
     /// The runtime settings for nodes, now and after every change.
-    #[must_use]
     pub fn config(&self) -> watch::Receiver<wire::ClusterConfig> {
         self.config.subscribe()
     }
 
     /// The addresses of nodes and placement members, now and after every change.
-    #[must_use]
     pub fn addresses(&self) -> watch::Receiver<wire::NodeAddresses> {
         self.addresses.subscribe()
     }
 
     /// The cluster's feature levels, now and after every change.
-    #[must_use]
     pub fn levels(&self) -> watch::Receiver<ClusterLevels> {
         self.levels.subscribe()
     }
 
     /// The rules of key spaces and the shares of their byte limits, now and after every change.
-    #[must_use]
     pub fn keyspaces(&self) -> watch::Receiver<KeyspaceShares> {
         self.keyspaces.subscribe()
     }
@@ -152,7 +146,6 @@ impl LeaderState {
     }
 
     /// The connected gateways that serve the etcd API.
-    #[must_use]
     pub fn etcd_gateways(&self) -> Vec<Gateway> {
         self.gateways.lock().all().filter(|it| !it.etcd_store.is_empty()).cloned().collect()
     }
@@ -175,7 +168,6 @@ impl LeaderState {
     }
 
     /// The whole cluster, copied page by page. Its ranges are from slightly different moments, as their reports are.
-    #[must_use]
     pub fn cluster_view(&self) -> ClusterView {
         let mut ranges = Vec::with_capacity(self.consensus.read(State::range_count));
         let mut rest = Some(Span::all());
@@ -217,19 +209,16 @@ impl LeaderState {
     }
 
     /// The number of ranges that had fewer live replicas than wanted at the last plan.
-    #[must_use]
     pub fn under_replicated(&self) -> usize {
         self.explanation.lock().under_replicated()
     }
 
     /// The ranges outside their tier, as of the last plan.
-    #[must_use]
     pub fn misplaced(&self) -> rangedb_planner::Misplaced {
         self.explanation.lock().misplaced()
     }
 
     /// The running operators, and the reasons why other changes cannot start.
-    #[must_use]
     pub fn operators_and_pending(&self) -> (Vec<Operator>, Vec<String>) {
         if self.consensus.read(State::is_recovering) {
             let why = "nothing is scheduled during a recovery; see `admin recover status`";
@@ -240,7 +229,6 @@ impl LeaderState {
     }
 
     /// The running operator of a range.
-    #[must_use]
     pub fn operator_of(&self, range_id: RangeId) -> Option<Operator> {
         let operators = self.operators.lock();
         operators.running().find(|operator| operator.range_id == range_id).cloned()
@@ -288,9 +276,6 @@ impl LeaderState {
     }
 
     /// Applies a heartbeat.
-    ///
-    /// # Errors
-    /// `Malformed` if it cannot be decoded.
     pub fn heartbeat(
         &self,
         session: &Session,

@@ -1,7 +1,6 @@
 //! The progress of an upgrade: the release of every process, and what prevents the newest feature level from being
 //! active.
 //!
-//! Owns: the pure evaluation, and collecting its input. Must not know: how levels are persisted, or the wire.
 //! Invariant: a level becomes active only after every member, node and gateway has persisted it as the target. A new
 //! leader first waits for gateways to connect.
 
@@ -27,7 +26,6 @@ pub enum ProcessKind {
 
 impl ProcessKind {
     /// The name in the public interface, and the id.
-    #[must_use]
     pub const fn parts(self) -> (&'static str, u64) {
         match self {
             Self::Placement(id) => ("placement", id),
@@ -143,7 +141,6 @@ impl Upgrade {
     }
 
     /// True if the target is not active yet and every process has persisted it.
-    #[must_use]
     pub fn can_activate(&self) -> bool {
         let ClusterLevels { target, active } = self.levels;
         let ready = |process: &Process| {

@@ -1,7 +1,6 @@
 //! Checks the wall clock of a placement member.
 //!
-//! Owns: whether a reading of the wall clock is accepted. Every reading is checked against the monotonic clock, and
-//! regularly against the clocks of the other members. Must not know: how clocks are read.
+//! Every reading is checked against the monotonic clock, and regularly against the clocks of the other members.
 //! Invariant: an accepted time is at most [`CLOCK_DIFFERENCE_MAX`] ahead of the last accepted time plus the time that
 //! has passed, unless most members agree on it: timestamps that were allocated cannot be taken back.
 
@@ -45,13 +44,11 @@ pub struct MemberClock {
 
 impl MemberClock {
     /// Accepts the present wall clock, because there is nothing yet to compare it with.
-    #[must_use]
     pub const fn new(wall_ms: u64, at: MonotonicTime) -> Self {
         Self { accepted: ClockReading { now_ms: wall_ms, at }, has_peers: false }
     }
 
     /// True if the last comparison was with other members' clocks.
-    #[must_use]
     pub const fn has_peers(&self) -> bool {
         self.has_peers
     }

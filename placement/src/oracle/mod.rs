@@ -1,9 +1,8 @@
 //! The timestamp oracle.
 //!
-//! Owns: the next timestamp, and the window that a leader may allocate from. Must not know: Raft, sockets, clocks
-//! (`oracle` and `clock` are pure; `service` drives them).
-//! Invariants: no timestamp is allocated twice, and none is smaller than one that any member allocated before it, over
-//! crashes, elections and clock jumps. The time in timestamps always advances while placement works.
+//! A leader allocates from a window whose end the quorum has stored. `window` and `clock` are pure; `service` drives
+//! them. Invariants: no timestamp is allocated twice, and none is smaller than one that any member allocated before it,
+//! over crashes, elections and clock jumps. The time in timestamps always advances while placement works.
 
 mod clock;
 mod service;

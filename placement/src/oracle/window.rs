@@ -37,7 +37,6 @@ pub struct Oracle {
 impl Oracle {
     /// Begins a term. `window_end` is the end of the committed window, read after leadership was confirmed in this
     /// term.
-    #[must_use]
     pub fn new_term(window_end: Timestamp, now: ClockReading) -> Self {
         let next = window_end.max(start_of(now.now_ms));
         let last_clock = ClockReading { now_ms: next.physical_ms(), at: now.at };
@@ -45,9 +44,7 @@ impl Oracle {
     }
 
     /// Allocates `count` consecutive timestamps, and returns the first.
-    ///
-    /// # Errors
-    /// `WindowExtension` if they do not fit in the committed window.
+    /// If they do not fit in the committed window, returns the extension that they need.
     pub fn allocate(
         &mut self,
         count: u32,
@@ -69,7 +66,6 @@ impl Oracle {
 
     /// True if a batch must wait, because aligned timestamps are requested faster than the time provides them. Small
     /// batches never wait.
-    #[must_use]
     pub fn must_wait(&self, count: u32, now: ClockReading) -> bool {
         let end = Timestamp(self.next.0.saturating_add(count.into()));
         u64::from(count) >= ALIGNMENT
@@ -89,7 +85,6 @@ impl Oracle {
     }
 
     /// The window to request if the present one is nearly used up.
-    #[must_use]
     pub fn due_extension(&self, now: ClockReading) -> Option<WindowExtension> {
         let now = self.next.max(start_of(self.time_ms(now)));
         let left_ms = self.window_end.physical_ms().saturating_sub(now.physical_ms());

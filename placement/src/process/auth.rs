@@ -1,25 +1,21 @@
 //! What access control needs from placement itself: a key that signs tokens, and the first administrator.
 //!
-//! Owns: when signing keys are replaced, and the file with the first admin key. Must not know: who logs in. Runs on every
-//! member: the leader proposes the records, and each member writes the file, because any of them may be lost. The key is
-//! derived from the cluster's secret, which is in each of these data folders in any case.
+//! Runs on every member: the leader proposes the records, and each member writes the file, because any of them may be
+//! lost. The key is derived from the cluster's secret, which is in each of these data folders in any case.
 //!
 //! A crash loses nothing: every round compares the records and the file with what they should be.
 
 use crate::consensus::Consensus;
 use crate::state::{Command, State};
 use rangedb_auth::{ADMIN_ROLE, ApiKey, ApiKeyRecord, Change, Secret};
-use rangedb_host::SystemRandom;
+use rangedb_host::{SystemRandom, blocking};
+use rangedb_service::atomic_file;
 use rangedb_types::Random as _;
-use std::fs::OpenOptions;
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 /// The file in the data folder that holds the first admin key.
 const FIRST_ADMIN_FILE: &str = "first-admin-key";
@@ -30,12 +26,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Keeps the records and the file up to date until cancelled.
-pub(crate) async fn maintain(
-    consensus: Arc<Consensus>,
-    data_dir: PathBuf,
-    cancel: CancellationToken,
-) {
+/// Keeps the records and the file up to date.
+pub(crate) async fn maintain(consensus: Arc<Consensus>, data_dir: PathBuf) {
     let mut revisions = consensus.revisions();
     let mut written = None;
     loop {
@@ -46,20 +38,15 @@ pub(crate) async fn maintain(
         let wanted = consensus.read(first_admin_key);
         if written.as_ref() != Some(&wanted) {
             let (folder, key) = (data_dir.clone(), wanted.clone());
-            match spawn_blocking(move || write_file(&folder, key.as_ref())).await {
-                Ok(Ok(())) => written = Some(wanted),
-                Ok(Err(error)) => {
+            match blocking(move || write_file(&folder, key.as_ref())).await {
+                Ok(()) => written = Some(wanted),
+                Err(error) => {
                     tracing::error!(%error, file = FIRST_ADMIN_FILE, "cannot write the first admin key");
                 }
-                Err(_) => return,
             }
         }
+        tokio::time::sleep(ROUND_PAUSE).await;
         tokio::select! {
-            () = cancel.cancelled() => return,
-            () = tokio::time::sleep(ROUND_PAUSE) => {}
-        }
-        tokio::select! {
-            () = cancel.cancelled() => return,
             () = tokio::time::sleep(ROUND_INTERVAL) => {}
             changed = revisions.changed() => if changed.is_err() { return },
         }
@@ -131,12 +118,7 @@ fn write_file(data_dir: &Path, key: Option<&ApiKey>) -> io::Result<()> {
             removed => removed,
         };
     };
-    // Renamed when complete: a reader sees the whole key or none.
-    let new = data_dir.join(format!("{FIRST_ADMIN_FILE}.new"));
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    writeln!(file, "{}", key.reveal())?;
-    std::fs::rename(&new, &path)?;
+    atomic_file::replace(&path, format!("{}\n", key.reveal()).as_bytes())?;
     tracing::info!(path = %path.display(), "wrote the key for creating the first administrator");
     Ok(())
 }

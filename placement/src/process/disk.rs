@@ -1,12 +1,10 @@
 //! Watches the disk of this member (`docs/disk-states.md`).
-//!
-//! Owns: when the disk is checked, and the thresholds for a database that is always small. Must not know: consensus.
 
 use crate::consensus::{DATABASE_DIR, WRITE_BUFFER_BYTES};
+use rangedb_host::{blocking, catch_panic};
 use rangedb_service::disk::{self, DiskGuard, Reserve};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio_util::sync::CancellationToken;
 
 /// The file in the data folder that reserves disk space.
 const RESERVE_FILE: &str = "RESERVE";
@@ -23,25 +21,21 @@ pub struct Disk {
 }
 
 impl Disk {
-    #[must_use]
     pub fn released(data_dir: &Path) -> Self {
         let reserve = Reserve::released(data_dir.join(RESERVE_FILE));
         let guard = Arc::new(DiskGuard::new(reserve));
         Self { guard, folder: data_dir.to_owned() }
     }
 
-    /// Checks the disk regularly until cancelled.
-    pub async fn watch(self, stop: CancellationToken) {
+    /// Checks the disk at the interval that its state requires.
+    pub async fn watch(self) {
         loop {
             let (guard, folder) = (Arc::clone(&self.guard), self.folder.clone());
-            let checking = tokio::task::spawn_blocking(move || check(&guard, &folder));
+            let checking = catch_panic(blocking(move || check(&guard, &folder)));
             if let Err(error) = checking.await {
                 tracing::error!(%error, "the disk cannot be checked");
             }
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = tokio::time::sleep(self.guard.interval()) => {}
-            }
+            tokio::time::sleep(self.guard.interval()).await;
         }
     }
 }

@@ -6,25 +6,21 @@
 use crate::consensus::Consensus;
 use crate::state::{NodeState, State};
 use futures::future::join_all;
+use rangedb_host::Tasks;
 use rangedb_proto::internal::v1::HelloRequest;
 use rangedb_proto::internal::v1::placement_client::PlacementClient;
 use rangedb_service::grpc::{self, ProcessKind, Security};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::time::timeout;
 
 const ROUND_PAUSE: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs until cancelled.
-pub(crate) async fn announce_generation(
-    consensus: Arc<Consensus>,
-    security: Security,
-    stop: CancellationToken,
-) {
-    let announcing = async {
-        loop {
+pub(crate) fn announce_generation(tasks: &Tasks, consensus: Arc<Consensus>, security: Security) {
+    tasks.every(ROUND_PAUSE, move || {
+        let (consensus, security) = (Arc::clone(&consensus), security.clone());
+        async move {
             let (cluster_id, generation, addresses) = consensus
                 .read(|it| (it.cluster_id(), it.generation().number, addresses_to_call(it)));
             let cluster_id = cluster_id.map(|id| id.to_string()).unwrap_or_default();
@@ -32,10 +28,8 @@ pub(crate) async fn announce_generation(
                 timeout(CALL_TIMEOUT, announce(address, &cluster_id, generation, &security))
             });
             join_all(calls).await;
-            sleep(ROUND_PAUSE).await;
         }
-    };
-    let _stopped: Option<()> = stop.run_until_cancelled(announcing).await;
+    });
 }
 
 /// The addresses of the nodes that the last recovery has given up, unless a replacement has taken them. Until it

@@ -42,9 +42,7 @@ pub struct LostServers {
 
 impl LostServers {
     /// `own` is the address of the server that goes on.
-    ///
-    /// # Errors
-    /// An address is wrong, or there is a way that loses less.
+    /// Fails if an address is wrong, or if another way of recovery would lose less.
     pub fn assess(
         state: &State,
         own: &str,

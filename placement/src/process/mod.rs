@@ -1,11 +1,14 @@
 //! Starts and stops one placement member: all its parts, in order.
+//!
+//! The private modules are the background work of every member. The public ones work on the data folder of a stopped
+//! member, for the recovery and migration commands of `rangedb-cli`.
 
-pub mod auth;
-pub mod disk;
-pub mod lost_members;
+mod auth;
+mod disk;
+mod lost_members;
 pub mod lost_servers;
 pub mod old_format;
-pub mod readiness;
+mod readiness;
 pub mod recovery;
 
 use crate::api::{Services, inspection};
@@ -15,7 +18,7 @@ use crate::oracle::TimestampService;
 use crate::settings::{Deployment, InvalidSettings, Settings};
 use disk::Disk;
 use futures::future::BoxFuture;
-use rangedb_host::{SystemClock, Tasks};
+use rangedb_host::{SystemClock, Tasks, blocking};
 use rangedb_placement_client::LocalOracle;
 use rangedb_service::calls::{self, CallLimits, CallMemory};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
@@ -62,8 +65,6 @@ pub enum StartError {
     Ports(#[from] PortsError),
     #[error(transparent)]
     Consensus(#[from] consensus::StartError),
-    #[error("the data folder could not be opened: {0}")]
-    Interrupted(#[from] tokio::task::JoinError),
 }
 
 /// The member did not stop cleanly. Everything acknowledged is on disk all the same.
@@ -94,17 +95,11 @@ pub struct Server {
 }
 
 /// Starts a member. Returns once it listens. It is ready when the quorum is formed and has a leader.
-///
-/// # Errors
-/// `StartError`, in one line that says what to do.
 pub async fn start(settings: Settings) -> Result<Server, StartError> {
     start_with(settings, Arc::new(SystemClock::new())).await
 }
 
 /// As [`start`], with another wall clock.
-///
-/// # Errors
-/// As `start`.
 pub async fn start_with(
     settings: Settings,
     wall: Arc<dyn WallClock>,
@@ -113,9 +108,6 @@ pub async fn start_with(
 }
 
 /// As [`start_with`], with the feature levels of another release.
-///
-/// # Errors
-/// As `start`.
 pub async fn start_at(
     settings: Settings,
     wall: Arc<dyn WallClock>,
@@ -125,9 +117,6 @@ pub async fn start_at(
 }
 
 /// As [`start`], in a process that also runs other servers.
-///
-/// # Errors
-/// As `start`.
 pub async fn start_within(
     settings: Settings,
     process: SharedProcess,
@@ -153,7 +142,7 @@ async fn start_member(
     supported: SupportedLevels,
     process: SharedProcess,
 ) -> Result<Server, StartError> {
-    crate::metrics::show_all();
+    crate::metrics::register();
     let limit = settings.memory_limit()?;
     let id = settings.member_id()?;
     let mut peers = settings.peer_map()?;
@@ -169,7 +158,7 @@ async fn start_member(
         }
         DataDir::open_for(&path, DATA_DIR_KIND, &storage, supported)?.unlock(keys)
     };
-    let data_dir = Arc::new(tokio::task::spawn_blocking(open).await??);
+    let data_dir = Arc::new(blocking(open).await?);
     let disk = Disk::released(data_dir.path());
     let listen = (settings.listen.as_str(), settings.http_listen.as_str());
     let bind = || {
@@ -209,17 +198,12 @@ async fn start_member(
     };
     let consensus = Consensus::start(options).await?;
     let clock = SystemClock::new();
-    let timestamps = TimestampService::start(
-        consensus.clone(),
-        wall,
-        Arc::new(clock),
-        &CancellationToken::new(),
-    );
+    let timestamps = TimestampService::start(consensus.clone(), wall, Arc::new(clock));
     let (leader_state, current_leader) = watch::channel(None);
     let (deployment, stop) = (settings.deployment, tasks.cancel.clone());
     let leading =
         tokio::spawn(leader::run(consensus.clone(), clock, deployment, leader_state, stop));
-    tasks.spawn(|stop| disk.watch(stop));
+    tasks.run(disk.watch());
     if let Some(keys) = keys {
         tasks.spawn(|stop| keys.maintain(NAME, stop));
     }
@@ -231,10 +215,9 @@ async fn start_member(
         current_leader,
         tasks.tracker.clone(),
     );
-    tasks
-        .spawn(|stop| lost_members::announce_generation(consensus.clone(), security.clone(), stop));
+    lost_members::announce_generation(&tasks, consensus.clone(), security.clone());
     if security.is_enabled() {
-        tasks.spawn(|stop| auth::maintain(Arc::clone(&consensus), folder, stop));
+        tasks.run(auth::maintain(Arc::clone(&consensus), folder));
     }
     let memory = CallMemory::new(limit, process.usage.unwrap_or_else(|| MemoryUsage::new(limit)));
     tasks.spawn(|stop| memory.clone().watch(NAME, stop));
@@ -294,43 +277,36 @@ impl Running for Server {
 
 impl Server {
     /// The gRPC address on which the member listens.
-    #[must_use]
     pub const fn grpc_address(&self) -> SocketAddr {
         self.grpc_address
     }
 
     /// The address of metrics and health.
-    #[must_use]
     pub const fn http_address(&self) -> SocketAddr {
         self.http_address
     }
 
     /// True while the quorum is formed and works.
-    #[must_use]
     pub fn is_ready(&self) -> bool {
         self.health.is_ready()
     }
 
     /// Why the member is not ready; `None` while it is.
-    #[must_use]
     pub fn not_ready_reason(&self) -> Option<String> {
         self.health.reason()
     }
 
     /// The readiness of the member.
-    #[must_use]
     pub fn health(&self) -> Health {
         self.health.clone()
     }
 
     /// `None` until the quorum is formed.
-    #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.consensus.cluster_id()
     }
 
     /// The addresses in the quorum's membership, by id; empty until it is formed.
-    #[must_use]
     pub fn members(&self) -> BTreeMap<u64, String> {
         self.consensus
             .stored_addresses()
@@ -340,7 +316,6 @@ impl Server {
     }
 
     /// The number of voters of the first range in placement's map.
-    #[must_use]
     pub fn first_range_voters(&self) -> usize {
         self.consensus.read(|state| {
             let everything = Span::all();
@@ -350,13 +325,11 @@ impl Server {
     }
 
     /// True while this member leads, as far as it knows.
-    #[must_use]
     pub fn is_leader(&self) -> bool {
         self.consensus.leadership().borrow().is_leader
     }
 
     /// The cluster's feature levels as this member knows them.
-    #[must_use]
     pub fn levels(&self) -> FeatureGate {
         self.levels.clone()
     }
@@ -368,9 +341,6 @@ impl Server {
 
     /// Stops the member: first its streams, so that nodes and gateways move to the next leader, then its leadership and
     /// consensus, then the listeners.
-    ///
-    /// # Errors
-    /// `StillOpen` if connections did not end in time and were closed.
     pub async fn shutdown(self) -> Result<(), ShutdownError> {
         self.health.stop();
         self.tasks.cancel.cancel();

@@ -1,12 +1,13 @@
-//! Decides when a member is ready: its quorum is formed and works. Must not know: who asks.
-//! Invariant: the last members of a quorum that has lost its majority are not ready.
+//! Decides when a member is ready: its quorum is formed and works. Invariant: the last members of a quorum that has
+//! lost its majority are not ready.
 
 use crate::consensus::Consensus;
 use crate::leader::CurrentLeaderState;
 use crate::state::State;
 use rangedb_service::{Health, Readiness};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Intervals of the checks, while the member is not ready and while it is.
@@ -16,8 +17,8 @@ const WATCH_PERIOD: Duration = Duration::from_secs(1);
 const FAILURE_TOLERANCE: Duration = Duration::from_secs(3);
 const STALLED: &str = "this member makes no progress: its disk may be full or stalled";
 
-/// Updates `health` by the state of the quorum, until cancelled. With `only_member`, the state of a `server`'s member that
-/// is its own quorum, it first becomes ready when no recovery is left to do.
+/// Updates `health` by the state of the quorum, until cancelled. `only_member` is set in a `server` that is its own
+/// quorum: such a member does not become ready before its recovery, if any, has ended.
 pub(crate) async fn watch(
     consensus: Arc<Consensus>,
     mut only_member: Option<CurrentLeaderState>,

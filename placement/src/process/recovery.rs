@@ -68,9 +68,7 @@ pub struct SurvivingState {
 
 impl SurvivingState {
     /// Reads the data folder of a stopped member, or a file with the metadata of a backup.
-    ///
-    /// # Errors
-    /// The source is in use or damaged, or enough members run to form a quorum with it.
+    /// Fails if the source is in use or damaged, or if enough members run to form a quorum with it.
     pub fn read(path: &Path, encryption: EncryptionSettings) -> Result<Self, RecoveryError> {
         let source = Self::open(path, encryption)?;
         let addresses = source.state.members().map(|member| member.address.as_str());
@@ -83,9 +81,6 @@ impl SurvivingState {
     }
 
     /// As [`Self::read`], for a caller that knows which members are lost.
-    ///
-    /// # Errors
-    /// The source is in use or damaged.
     pub fn open(path: &Path, encryption: EncryptionSettings) -> Result<Self, RecoveryError> {
         let no_state = || RecoveryError::NoState(path.to_owned());
         let mut engine = Engine::default();
@@ -109,7 +104,6 @@ impl SurvivingState {
     }
 
     /// An id above those of all known members.
-    #[must_use]
     pub fn unused_id(&self) -> PlacementId {
         self.state.unused_member_id()
     }
@@ -117,9 +111,7 @@ impl SurvivingState {
     /// Creates the data folder of the only member of the next generation, which others reach at `address`, and returns
     /// the generation. With `ranges` it is the member of a `server`: it goes on to recover them, and then offers the seats of
     /// the old members to other servers.
-    ///
-    /// # Errors
-    /// The folder or the id was used before, or the folder cannot be written.
+    /// Refuses a folder or an id that was used before.
     pub fn create_member(
         &self,
         folder: &Path,
@@ -169,7 +161,7 @@ fn master_keys(
 }
 
 /// True also for a process that is frozen.
-#[must_use]
+#[expect(clippy::disallowed_methods, reason = "only commands of the CLI call this, no server")]
 pub fn accepts_connections(address: &str) -> bool {
     let mut sockets = address.to_socket_addrs().into_iter().flatten();
     sockets.any(|socket| TcpStream::connect_timeout(&socket, CONNECT_TIMEOUT).is_ok())

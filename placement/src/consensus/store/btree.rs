@@ -1,4 +1,4 @@
-//! The tables of a member in one B+tree file of redb. Must not know: the meaning of rows.
+//! The tables of a member in one B+tree file of redb.
 
 use super::{Change, Database, DatabaseError, Row, Table};
 use crate::consensus::engine::Engine;

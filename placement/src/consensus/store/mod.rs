@@ -1,7 +1,6 @@
 //! The member's database: log, vote, state machine and received snapshots in one RocksDB or B+tree file, so that one
 //! synced batch can change several of them atomically.
 //!
-//! Owns: files, tables, keys, and the encoding of rows. Must not know: the meaning of entries.
 //! Invariants: every write is synced before it is reported as done; the log has no gaps; the `applied` row and the
 //! metadata rows change in one batch.
 //!
@@ -14,8 +13,9 @@ mod rocks;
 
 use super::types::{LogId, StorageError};
 use crate::consensus::engine::Engine;
-use crate::state::{StoreId, UnsupportedCommand};
+use crate::state::{BrokenInvariant, StoreId, UnsupportedCommand};
 use openraft::{AnyError, StorageIOError};
+use rangedb_host::{blocking, supplied_store};
 use rangedb_service::DataDir;
 use rangedb_service::advice::REPLACE_MEMBER;
 use rangedb_service::encryption::Keyring;
@@ -63,6 +63,10 @@ pub enum StoreError {
         "entry {index} of placement's log cannot be applied, and this member stopped before it: {why}; its data is unchanged"
     )]
     UnsupportedCommand { index: u64, why: UnsupportedCommand },
+    #[error(
+        "entry {index} of placement's log would break an invariant, and this member stopped before it: {why}; its data is unchanged"
+    )]
+    BrokenInvariant { index: u64, why: BrokenInvariant },
     #[error("the log would have a gap: entry {next} after entry {last}")]
     Hole { last: u64, next: u64 },
     #[error("the database is closed")]
@@ -118,8 +122,8 @@ struct Owner {
 
 const FORMAT: u32 = 1;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Table {
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Table {
     Log,
     Raft,
     Metadata,
@@ -138,16 +142,19 @@ impl Table {
 }
 
 /// A key and its value.
-type Row = (Vec<u8>, Vec<u8>);
+pub type Row = (Vec<u8>, Vec<u8>);
 
-enum Change {
+/// A change of one table. `start` is inclusive, `end` exclusive.
+pub enum Change {
     Put { key: Vec<u8>, value: Vec<u8> },
     Delete { key: Vec<u8> },
     DeleteSpan { start: Vec<u8>, end: Vec<u8> },
 }
 
 /// The tables in the files of one engine. All calls block on the disk.
-trait Database: Send + Sync {
+///
+/// A host may supply a `Box<dyn Database>` for [`DATABASE_DIR`] in the member's data folder.
+pub trait Database: Send + Sync {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, DatabaseError>;
 
     /// Makes the changes durable atomically, in their order. Waits while the disk is full.
@@ -182,17 +189,9 @@ impl Store {
         store_id: StoreId,
         had_cluster: bool,
     ) -> Result<Self, StoreError> {
-        if had_cluster && !path.join(options.engine.marker_file()).exists() {
-            return Err(StoreError::Lost { path: path.display().to_string() });
-        }
-        let failed = |source| StoreError::Open { path: path.display().to_string(), source };
-        let keyring = options.keyring.as_ref();
-        let db: Arc<dyn Database> = match options.engine {
-            #[cfg(feature = "rocksdb")]
-            Engine::RocksDb => Arc::new(rocks::Rocks::open(path, keyring).map_err(failed)?),
-            #[cfg(not(feature = "rocksdb"))]
-            Engine::RocksDb => return Err(StoreError::NoRocksDb),
-            Engine::BTree => Arc::new(btree::BTree::open(path, keyring).map_err(failed)?),
+        let db = match supplied_store::<Box<dyn Database>>(path) {
+            Some(supplied) => supplied.into(),
+            None => open_on_disk(path, options, had_cluster)?,
         };
         let store = Self { db };
         match store.get::<Owner>(OWNER)? {
@@ -258,19 +257,33 @@ impl Store {
         work: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let store = self.clone();
-        match tokio::task::spawn_blocking(move || work(&store)).await {
-            Ok(result) => result,
-            Err(error) => match error.try_into_panic() {
-                Ok(panic) => std::panic::resume_unwind(panic),
-                Err(_) => Err(StoreError::Closed),
-            },
-        }
+        blocking(move || work(&store)).await
     }
 
     /// True if no other handle of the database exists.
     pub(super) fn is_last_handle(&self) -> bool {
         Arc::strong_count(&self.db) == 1
     }
+}
+
+fn open_on_disk(
+    path: &Path,
+    options: &StoreOptions,
+    had_cluster: bool,
+) -> Result<Arc<dyn Database>, StoreError> {
+    if had_cluster && !path.join(options.engine.marker_file()).exists() {
+        return Err(StoreError::Lost { path: path.display().to_string() });
+    }
+    let failed = |source| StoreError::Open { path: path.display().to_string(), source };
+    let keyring = options.keyring.as_ref();
+    let db: Arc<dyn Database> = match options.engine {
+        #[cfg(feature = "rocksdb")]
+        Engine::RocksDb => Arc::new(rocks::Rocks::open(path, keyring).map_err(failed)?),
+        #[cfg(not(feature = "rocksdb"))]
+        Engine::RocksDb => return Err(StoreError::NoRocksDb),
+        Engine::BTree => Arc::new(btree::BTree::open(path, keyring).map_err(failed)?),
+    };
+    Ok(db)
 }
 
 /// Changes that become durable atomically.

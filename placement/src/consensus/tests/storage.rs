@@ -147,7 +147,7 @@ async fn what_comes_before_an_unknown_command_is_applied_and_the_log_keeps_it() 
     let entries = [blank(1, 0), allocate(1, 1), unknown, allocate(1, 3)];
     log.blocking_append(entries.clone()).await.unwrap();
     assert!(machine.apply(entries.clone()).await.is_err());
-    assert!(machine.shared().unsupported_entry().unwrap().contains("entry 2"));
+    assert!(machine.shared().halt_reason().unwrap().contains("entry 2"));
     drop((log, machine, store));
     let (mut log, mut machine, _store) = reopen(folder.path());
     assert_eq!(machine.applied_state().await.unwrap().0, Some(id(1, 1)));

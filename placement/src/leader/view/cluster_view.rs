@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 /// The planner's policy, from the runtime settings.
-#[must_use]
 pub fn policy(state: &State) -> Policy {
     Policy {
         replication_factor: state.replication_factor(),
@@ -24,7 +23,6 @@ pub fn policy(state: &State) -> Policy {
 
 /// The policy of a development database. It cannot get more nodes while it runs, so a replica on each of them is
 /// enough, unless an administrator has asked for more.
-#[must_use]
 pub fn dev_policy(state: &State) -> Policy {
     let mut policy = policy(state);
     if state.setting(settings::REPLICATION_FACTOR).is_some_and(|factor| factor.version == 0) {
@@ -36,7 +34,6 @@ pub fn dev_policy(state: &State) -> Policy {
 
 impl View {
     /// All nodes, and the ranges that overlap a span.
-    #[must_use]
     pub fn cluster_view_of(&self, state: &State, span: &Span, now: MonotonicTime) -> ClusterView {
         let mut ranges = Vec::new();
         self.copy_ranges(state, span, usize::MAX, now, &mut ranges);
@@ -95,7 +92,6 @@ impl View {
     }
 
     /// All nodes that were not removed.
-    #[must_use]
     pub fn node_views(&self, state: &State, now: MonotonicTime) -> Vec<NodeView> {
         let dead_after = state.node_dead_after();
         state

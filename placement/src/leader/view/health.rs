@@ -89,7 +89,6 @@ impl View {
     }
 
     /// The liveness of a node by its heartbeats and by its reachability for other nodes.
-    #[must_use]
     pub fn effective_liveness(
         &self,
         node_id: NodeId,
@@ -106,25 +105,21 @@ impl View {
     }
 
     /// The number of nodes that other nodes cannot reach.
-    #[must_use]
     pub fn unreachable_count(&self) -> usize {
         self.reachability.count()
     }
 
     /// True if the node's heartbeats arrive, but other nodes cannot reach it.
-    #[must_use]
     pub fn is_unreachable(&self, node_id: NodeId) -> bool {
         self.reachability.unreachable(node_id).is_some()
     }
 
     /// True if the node has connected to this leader.
-    #[must_use]
     pub fn has_seen(&self, node_id: NodeId) -> bool {
         self.nodes.contains_key(&node_id)
     }
 
     /// False if the node has left its address: its stream has ended, or its heartbeats have stopped.
-    #[must_use]
     pub fn may_use_its_address(&self, node_id: NodeId, now: MonotonicTime) -> bool {
         match self.nodes.get(&node_id) {
             Some(node) => {
@@ -137,7 +132,6 @@ impl View {
 
     /// The problem of a node and its consequence, as the end of a sentence that begins with the node; empty if it has
     /// none.
-    #[must_use]
     pub fn problem(&self, node: &NodeRecord, now: MonotonicTime, dead_after: Duration) -> String {
         let lost = |since: Duration| match dead_after.saturating_sub(since).as_secs() {
             0 => "its replicas count as lost".to_owned(),

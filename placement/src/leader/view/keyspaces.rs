@@ -1,7 +1,7 @@
 //! Key spaces: how much of each the leaders of ranges hold, and the rounds in which nodes receive rules and allowances.
 //!
-//! Must not know: the streams of the nodes. Invariant: allowances are computed only from reports that were measured
-//! after the previous round had arrived, and that cover the key space exactly once.
+//! Invariant: allowances are computed only from reports that were measured after the previous round had arrived, and
+//! that cover the key space exactly once.
 
 use super::allowances::divide;
 use super::{ReportedNode, SessionId, View};
@@ -46,7 +46,6 @@ pub struct KeyspaceShares {
 
 impl KeyspaceShares {
     /// Every key space with the allowance of the node that has this stream; `None` if the node was not up.
-    #[must_use]
     pub fn of_session(
         &self,
         session: SessionId,
@@ -55,13 +54,11 @@ impl KeyspaceShares {
         Some(self.keyspaces.iter().zip(allowances.iter().copied()).collect())
     }
 
-    #[must_use]
     pub const fn round(&self) -> u64 {
         self.round
     }
 
     /// True if every node that is up follows the rules that `state` has for the prefix.
-    #[must_use]
     pub fn is_in_force(&self, state: &State, prefix: &[u8]) -> bool {
         let published = self.keyspaces.iter().find(|keyspace| keyspace.prefix.0 == prefix);
         self.is_confirmed && published == state.keyspace(prefix)
@@ -73,7 +70,6 @@ type ReportingNodes<'a> = BTreeMap<SessionId, &'a ReportedNode>;
 impl View {
     /// How much of a key space is stored. While a leadership moves, two nodes report its range or none does; then this is
     /// the last complete figure, if there is one.
-    #[must_use]
     pub fn keyspace_use(&self, prefix: &[u8]) -> KeyspaceUse {
         self.complete_uses.get(prefix).copied().unwrap_or_else(|| self.reported_use(prefix).0)
     }
@@ -103,7 +99,6 @@ impl View {
 
     /// The round after `last`; `None` if it is not due, or while a node that is up has not reported to this leader of
     /// placement. Nodes keep their allowances until then.
-    #[must_use]
     pub fn next_keyspace_shares(
         &self,
         state: &State,

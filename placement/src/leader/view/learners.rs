@@ -1,7 +1,6 @@
 //! Detects learners that do not receive their data, and on which nodes that happened: the planner removes such a
 //! learner and chooses another node.
 //!
-//! Owns: since when each learner has failed. Must not know: streams, clocks: time is an argument.
 //! Invariants: a learner that has caught up once never counts as failed here, because its node may only have stopped
 //! for a while. A learner whose snapshot is being sent, or is queued, is not failing. Entries survive a change of the
 //! range's leader.
@@ -100,12 +99,10 @@ impl Learners {
     }
 
     /// Why a learner counts as failed; `None` if it does not.
-    #[must_use]
     pub fn failure(&self, replica_id: ReplicaId) -> Option<&str> {
         self.learners.get(&replica_id)?.failure.as_deref()
     }
 
-    #[must_use]
     pub fn avoids_nodes(&self) -> bool {
         !self.avoided.is_empty()
     }

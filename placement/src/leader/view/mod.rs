@@ -1,9 +1,8 @@
 //! The state that placement's leader builds from reports of nodes alone. It is dropped when the member stops leading.
 //!
-//! Owns: which nodes are alive, which ranges they lead, size and load of those ranges. Must not know: streams,
-//! consensus, clocks: time is an argument.
-//! Invariants: of two reports of one range, the one with the higher Raft term wins, then the one with the newer epoch.
-//! Nothing here is stored: the first heartbeats of every stream hold a full report.
+//! It tells which nodes are alive, which ranges they lead, and the size and load of those ranges. Invariants: of two
+//! reports of one range, the one with the higher Raft term wins, then the one with the newer epoch. Nothing here is
+//! stored: the first heartbeats of every stream hold a full report.
 
 mod allowances;
 mod cluster_view;
@@ -171,7 +170,6 @@ pub struct View {
 }
 
 impl View {
-    #[must_use]
     pub fn new(now: MonotonicTime) -> Self {
         Self {
             since: now,
@@ -189,7 +187,6 @@ impl View {
     }
 
     /// Increases with every change of a node that concerns its ranges. Those that follow from time alone are not counted.
-    #[must_use]
     pub const fn node_changes(&self) -> u64 {
         self.node_changes
     }
@@ -231,9 +228,7 @@ impl View {
     }
 
     /// Applies a heartbeat. Returns the reported descriptors that are not older than the known ones.
-    ///
-    /// # Errors
-    /// `Malformed` if a range cannot be decoded; then nothing is applied.
+    /// Applies nothing if one of its ranges cannot be decoded.
     pub fn heartbeat(
         &mut self,
         node_id: NodeId,
@@ -306,25 +301,21 @@ impl View {
     }
 
     /// The target feature level that a connected node has persisted.
-    #[must_use]
     pub fn persisted_level(&self, node_id: NodeId) -> Option<FeatureLevel> {
         self.nodes.get(&node_id).filter(|node| node.session.is_some())?.persisted_level
     }
 
     /// The replicas that have stopped on a node.
-    #[must_use]
     pub fn halted(&self, node_id: NodeId) -> &[HaltedReplica] {
         self.nodes.get(&node_id).map_or(&[], |node| &node.halted)
     }
 
     /// What a node last reported about damage, as sentences.
-    #[must_use]
     pub fn damage(&self, node_id: NodeId) -> &[String] {
         self.nodes.get(&node_id).map_or(&[], |node| &node.damage)
     }
 
     /// How far a node has built a secondary index; `None` until it reports that.
-    #[must_use]
     pub fn index_progress(&self, node_id: NodeId, index_id: u64) -> Option<&wire::IndexProgress> {
         self.nodes.get(&node_id)?.indexes.iter().find(|progress| progress.index_id == index_id)
     }
@@ -377,31 +368,26 @@ impl View {
     }
 
     /// The last report of a range.
-    #[must_use]
     pub fn range(&self, range_id: RangeId) -> Option<&ReportedRange> {
         self.ranges.get(&range_id)
     }
 
     /// The node that leads a range, unless its heartbeats have stopped.
-    #[must_use]
     pub fn leader_of(&self, range_id: RangeId, now: MonotonicTime) -> Option<NodeId> {
         let leader = self.ranges.get(&range_id)?.leader?;
         let last_heartbeat_at = self.nodes.get(&leader)?.last_heartbeat_at;
         (now.since(last_heartbeat_at) < LEADER_STALE_AFTER).then_some(leader)
     }
 
-    #[must_use]
     pub fn stats(&self, node_id: NodeId) -> NodeStats {
         self.nodes.get(&node_id).map(|node| node.stats).unwrap_or_default()
     }
 
-    #[must_use]
     pub fn is_connected(&self, node_id: NodeId) -> bool {
         self.nodes.get(&node_id).is_some_and(|node| node.session.is_some())
     }
 
     /// True if the node's stream is open and its first heartbeat has been received.
-    #[must_use]
     pub fn has_full_report(&self, node_id: NodeId) -> bool {
         self.nodes
             .get(&node_id)
@@ -409,7 +395,6 @@ impl View {
     }
 
     /// The number of ranges in a span with a replica on the node, in the stored or in a newer reported descriptor.
-    #[must_use]
     pub fn count_replicas_on(&self, state: &State, span: &Span, node_id: NodeId) -> usize {
         let has_replica = |range: &RangeDescriptor| range.replica_on(node_id).is_some();
         let stored = state.ranges_overlapping(span);
@@ -424,7 +409,6 @@ impl View {
         on_node.count()
     }
 
-    #[must_use]
     pub fn liveness(&self, node_id: NodeId, now: MonotonicTime, dead_after: Duration) -> Liveness {
         let last_heartbeat_at =
             self.nodes.get(&node_id).map_or(self.since, |node| node.last_heartbeat_at);

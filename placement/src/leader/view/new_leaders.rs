@@ -24,7 +24,6 @@ impl NewLeaders {
     }
 
     /// The position of the next change.
-    #[must_use]
     pub fn end(&self) -> usize {
         self.first + self.ranges.len()
     }

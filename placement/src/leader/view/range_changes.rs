@@ -15,7 +15,6 @@ pub struct RangeChanges {
 
 impl RangeChanges {
     /// Ranges in which anything may have changed.
-    #[must_use]
     pub fn of(range_ids: impl IntoIterator<Item = RangeId>) -> Self {
         let range_ids: BTreeSet<_> = range_ids.into_iter().collect();
         Self { has_new_roles: !range_ids.is_empty(), range_ids }
@@ -42,7 +41,6 @@ impl View {
     }
 
     /// The first time at which the view of a range that needs nothing changes without a report.
-    #[must_use]
     pub fn next_timer(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         if self.learners.avoids_nodes() || self.ranges.values().any(|it| it.busy_since.is_some()) {
             return Some(now);

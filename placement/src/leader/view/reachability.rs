@@ -1,7 +1,6 @@
 //! Detects nodes that other nodes cannot reach. A node with a wrong advertised address, or behind a firewall, can
 //! reach placement, but could not hold replicas.
 //!
-//! Owns: one entry for each node that was found unreachable. Must not know: streams, clocks: time is an argument.
 //! Invariants: a node is marked after more than half of the live nodes that tried to reach it have failed for a while;
 //! it is cleared after they have succeeded for longer. A new address clears it at once. Reports of a node that reaches
 //! no other node count only where there are no other reports.
@@ -129,13 +128,11 @@ impl Reachability {
     }
 
     /// The failures of a node that is marked as unreachable.
-    #[must_use]
     pub fn unreachable(&self, node_id: NodeId) -> Option<&Unreachable> {
         self.nodes.get(&node_id)?.marked.as_ref()
     }
 
     /// The number of marked nodes.
-    #[must_use]
     pub fn count(&self) -> usize {
         self.nodes.values().filter(|entry| entry.marked.is_some()).count()
     }

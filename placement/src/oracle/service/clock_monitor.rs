@@ -1,12 +1,9 @@
 //! Reads this member's clocks, and logs their problems.
-//!
-//! Owns: the clocks, and which problems were logged. Must not know: how timestamps are allocated.
 
 use super::super::clock::{ClockReading, MemberClock};
 use parking_lot::Mutex;
-use prometheus::{IntCounter, register};
 use rangedb_types::{MonotonicClock, MonotonicTime, PlacementId, Timestamp, WallClock};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// A member without peers logs a gap of this size between the last timestamp of a term and the first one of the next.
@@ -16,15 +13,10 @@ const AHEAD_LOGGED_MS: u64 = 60 * 1_000;
 /// The last second with a four-digit year.
 const DATE_SECONDS_MAX: u64 = 253_402_300_799;
 
-static CLOCK_REJECTED: LazyLock<IntCounter> = LazyLock::new(|| {
-    let counter = IntCounter::new(
-        "rangedb_placement_clock_rejected_total",
-        "Readings of the wall clock that were rejected: too far from the other members' clocks, or too far ahead.",
-    )
-    .expect("the metric's name is valid");
-    register(Box::new(counter.clone())).expect("the metric is registered once");
-    counter
-});
+rangedb_types::metrics! {
+    static CLOCK_REJECTED: IntCounter("rangedb_placement_clock_rejected_total"),
+        "Readings of the wall clock that were rejected: too far from the other members' clocks, or too far ahead.";
+}
 
 pub(super) struct ClockMonitor {
     id: PlacementId,

@@ -12,14 +12,14 @@ use crate::consensus::{Consensus, LeadershipError, Term};
 use crate::metrics::TIMESTAMPS;
 use crate::state::{Command, Response};
 use parking_lot::Mutex;
+use rangedb_host::Tasks;
 use rangedb_placement_client::LocalOracle;
-use rangedb_types::{ClusterId, MonotonicClock, Timestamp, WallClock};
+use rangedb_types::{ClusterId, MonotonicClock, Timestamp, WallClock, invariant};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// How long one extension of the window may take.
 const EXTENSION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -59,6 +59,8 @@ struct OracleState {
     oracle: Option<(Term, Oracle)>,
     /// The requested extension of the window in that term.
     wanted: Option<WindowExtension>,
+    /// All timestamps that this process has handed out, in any term, are below this one.
+    allocated_end: Timestamp,
 }
 
 /// Allocates timestamps while this member leads.
@@ -71,8 +73,7 @@ pub struct TimestampService {
     extend: Notify,
     /// Counts finished extensions, successful or not.
     extended: watch::Sender<u64>,
-    cancel: CancellationToken,
-    tasks: TaskTracker,
+    tasks: Tasks,
 }
 
 enum Attempt {
@@ -83,16 +84,16 @@ enum Attempt {
     LaterTerm,
     /// The timestamps are too far ahead of the time for a batch of this size.
     TooEarly,
+    /// The replicated window is wrong, and the member stops.
+    Halted,
 }
 
 impl TimestampService {
-    /// Starts the service. `cancel` stops its background tasks.
-    #[must_use]
+    /// Starts the service and its background tasks.
     pub fn start(
         consensus: Arc<Consensus>,
         wall: Arc<dyn WallClock>,
         monotonic: Arc<dyn MonotonicClock>,
-        cancel: &CancellationToken,
     ) -> Arc<Self> {
         let service = Arc::new(Self {
             clock: ClockMonitor::new(consensus.id(), wall, monotonic),
@@ -101,26 +102,16 @@ impl TimestampService {
             current: Mutex::default(),
             extend: Notify::new(),
             extended: watch::channel(0).0,
-            cancel: cancel.child_token(),
-            tasks: TaskTracker::new(),
+            tasks: Tasks::default(),
         });
-        let extender = Arc::clone(&service);
-        service.tasks.spawn(async move { extender.extend_windows().await });
-        let comparer = Arc::clone(&service);
-        service.tasks.spawn(async move {
-            tokio::select! {
-                () = comparer.cancel.cancelled() => {}
-                () = comparer.compare_clocks() => {}
-            }
-        });
-        service.tasks.close();
+        service.tasks.spawn(|stop| Arc::clone(&service).extend_windows(stop));
+        service.tasks.run(Arc::clone(&service).compare_clocks());
         service
     }
 
     /// Allocates `count` timestamps (at least one, at most [`BATCH_MAX`]) without waiting, and returns the first. All of
     /// them are above every timestamp that any caller received before this call. `None` without a lease or a window:
     /// then [`Self::batch`] gets them.
-    #[must_use]
     pub fn batch_under_lease(&self, count: u32) -> Option<Timestamp> {
         let term = self.consensus.leased_term()?;
         if !*self.compared.borrow() {
@@ -128,15 +119,12 @@ impl TimestampService {
         }
         match self.attempt(term, count) {
             Attempt::Allocated(first) => Some(first),
-            Attempt::NeedsWindow | Attempt::LaterTerm | Attempt::TooEarly => None,
+            _ => None,
         }
     }
 
     /// The same after a quorum round, so the state that is read next is up to date, too. Returns the first timestamp,
     /// and the number.
-    ///
-    /// # Errors
-    /// `TimestampError`; nothing was allocated.
     pub async fn batch(
         &self,
         count: u32,
@@ -150,6 +138,7 @@ impl TimestampService {
             match self.attempt(term, count) {
                 Attempt::Allocated(first) => return Ok((first, count)),
                 Attempt::LaterTerm => continue,
+                Attempt::Halted => return Err(TimestampError::Stopped),
                 Attempt::TooEarly if Instant::now() >= deadline => {
                     return Err(self.deadline_error());
                 }
@@ -172,10 +161,8 @@ impl TimestampService {
         }
     }
 
-    /// Makes all later timestamps greater than this one. That lasts, because one of them is allocated here.
-    ///
-    /// # Errors
-    /// As [`Self::batch`].
+    /// Makes all later timestamps greater than this one. Allocating one of them stores a window above it, so this
+    /// also holds under later leaders.
     pub async fn raise_above(
         &self,
         timestamp: Timestamp,
@@ -204,7 +191,11 @@ impl TimestampService {
 
     /// The error after a deadline has passed.
     fn deadline_error(&self) -> TimestampError {
-        if self.cancel.is_cancelled() { TimestampError::Stopped } else { TimestampError::Timeout }
+        if self.tasks.cancel.is_cancelled() {
+            TimestampError::Stopped
+        } else {
+            TimestampError::Timeout
+        }
     }
 
     /// Allocates timestamps in `term`. A round or the lease has confirmed it after the caller's request.
@@ -218,6 +209,11 @@ impl TimestampService {
             slot => {
                 // The confirmation ensures that all windows of earlier terms are applied here.
                 let window_end = self.consensus.read(|state| state.timestamps_until());
+                if window_end < current.allocated_end {
+                    let reason = "the oracle's window ends below timestamps that were handed out";
+                    self.consensus.halt(reason.to_owned());
+                    return Attempt::Halted;
+                }
                 current.wanted = None;
                 self.clock.check_gap(window_end, now);
                 &mut slot.insert((term, Oracle::new_term(window_end, now))).1
@@ -228,6 +224,9 @@ impl TimestampService {
         }
         let allocated = oracle.allocate(count, now);
         if let Ok(first) = allocated {
+            invariant!(first >= current.allocated_end, "timestamps never go back");
+            current.allocated_end =
+                Timestamp(first.0.saturating_add(count.clamp(1, BATCH_MAX).into()));
             self.clock.check_ahead(first, now);
         }
         let wanted = allocated.err().or_else(|| oracle.due_extension(now));
@@ -238,13 +237,9 @@ impl TimestampService {
         allocated.map_or(Attempt::NeedsWindow, Attempt::Allocated)
     }
 
-    /// Extends the window on request, one extension at a time.
-    async fn extend_windows(&self) {
-        loop {
-            tokio::select! {
-                () = self.cancel.cancelled() => break,
-                () = self.extend.notified() => {}
-            }
+    /// Extends the window on request, one extension at a time. A stop lets it finish, because callers wait for it.
+    async fn extend_windows(self: Arc<Self>, stop: CancellationToken) {
+        while stop.run_until_cancelled(self.extend.notified()).await.is_some() {
             let wanted = self.current.lock().wanted;
             if let Some(WindowExtension { until }) = wanted {
                 self.extend_to(until).await;
@@ -272,7 +267,7 @@ impl TimestampService {
     }
 
     /// Compares the clock with the other members' clocks, at once and then regularly.
-    async fn compare_clocks(&self) {
+    async fn compare_clocks(self: Arc<Self>) {
         // No timestamp is allocated before the first comparison, and none may be while the window is too low.
         while self.consensus.read(|state| state.generation().awaits_survey) {
             tokio::time::sleep(COMPARE_RETRY_PAUSE).await;
@@ -292,8 +287,7 @@ impl TimestampService {
 
     /// Stops the background tasks, and waits for their end.
     pub async fn shutdown(&self) {
-        self.cancel.cancel();
-        self.tasks.wait().await;
+        self.tasks.stop().await;
     }
 }
 
@@ -301,6 +295,10 @@ impl LocalOracle for TimestampService {
     fn belongs_to(&self, cluster_id: ClusterId, generation: u64) -> bool {
         self.consensus.cluster_id() == Some(cluster_id)
             && self.consensus.read(|state| state.generation().number) == generation
+    }
+
+    fn guarded_job_ids(&self) -> Vec<u64> {
+        self.consensus.guarded_job_ids()
     }
 
     fn allocate(&self, count: u32) -> Option<Timestamp> {

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 /// Starts the service of a running member. It must be dropped before the member restarts: it holds the data folder.
 fn start(quorum: &Quorum, id: u64) -> Arc<TimestampService> {
     let (consensus, clock) = (Arc::clone(quorum.consensus(id)), Arc::new(SystemClock::new()));
-    TimestampService::start(consensus, clock.clone(), clock, &CancellationToken::new())
+    TimestampService::start(consensus, clock.clone(), clock)
 }
 
 /// Requests timestamps from all services until cancelled. Every batch must be above all batches before it.

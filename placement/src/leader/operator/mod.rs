@@ -1,7 +1,5 @@
 //! Turns planned operators into commands for storage nodes.
 //!
-//! Owns: the running operators, when their commands were last sent, and the ids assigned to the replicas that a command
-//! creates. Must not know: streams, consensus, clocks: time and ids are arguments.
 //! Invariants: a command is sent again only after [`RESEND_AFTER`], with the same replica ids, so that the node
 //! recognises it. Operators that are no longer planned are dropped.
 
@@ -84,7 +82,6 @@ impl OperatorController {
     }
 
     /// The number of ids that must be added before [`Self::due_commands`] can return all commands.
-    #[must_use]
     pub fn missing_ids(&self) -> usize {
         let wanted: usize = self.running.values().map(RunningOperator::missing_ids).sum();
         wanted.saturating_sub(self.spare_ids.len())
@@ -219,7 +216,6 @@ impl RunningOperator {
 }
 
 /// The planner's seed for ties between equally good nodes; constant for a cluster.
-#[must_use]
 pub const fn planner_seed(cluster_id: ClusterId) -> u64 {
     (cluster_id.0 >> 64) as u64 ^ cluster_id.0 as u64
 }
