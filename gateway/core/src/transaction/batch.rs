@@ -1,12 +1,10 @@
 //! Batches: writes that depend on nothing, committed at one version.
-//!
-//! Owns: their transaction ids, and beginning again after a conflict. Must not know: how a transaction is committed.
 
 use super::commit::commit_batch;
 use super::resolved_primaries::ResolvedPrimaries;
+use super::restarts::Restarts;
 use super::write::Write;
-use crate::backoff::Backoff;
-use crate::dispatch::{AttemptFailures, Dispatcher};
+use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use futures::future::try_join_all;
 use rangedb_service::traces::TraceContext;
@@ -82,9 +80,7 @@ impl BatchIds {
 
 /// Writes all keys at one version, regardless of their current values. `writes` must be sorted by key, without
 /// duplicates, and not empty.
-///
-/// # Errors
-/// `TransactionOutcomeUnknown` if the writes may have been committed; after any other failure they were not.
+/// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
 pub async fn write_all(
     dispatcher: &Arc<Dispatcher>,
     batches: &Arc<Batches>,
@@ -92,37 +88,30 @@ pub async fn write_all(
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
     let writes = Arc::new(writes);
-    let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
-    let mut failures = AttemptFailures::until(deadline);
+    let mut restarts = Restarts::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX, deadline);
     // A trace would show the fetches of other calls' ids.
     let is_traced = TraceContext::current().is_some();
-    let (mut is_retry, mut yields) = (false, 0);
+    let mut is_retry = false;
     loop {
-        let began = Instant::now();
         let fetch = || dispatcher.timestamp(deadline);
         let id = if is_traced {
             fetch().await
         } else {
             batches.ids.take(is_retry, fetch, deadline).await
         };
-        let id = id.map_err(|failure| failures.add(began, failure))?;
+        let id = id.map_err(|failure| restarts.failure(failure))?;
         let is_first = !std::mem::replace(&mut is_retry, true);
-        let done = commit_batch(dispatcher, batches, id, Arc::clone(&writes), yields, deadline);
+        let done =
+            commit_batch(dispatcher, batches, id, Arc::clone(&writes), restarts.yields, deadline);
         match done.await {
             // A safe point was raised to the present after the id was fetched.
-            Err(Failure::TransactionTooOld) if is_first => {}
+            Err(Failure::TransactionTooOld) if is_first => restarts.at_once(),
             // The transaction yielded to another one to avoid a deadlock, or was rolled back as abandoned. A new one
             // can replace it, because nothing depends on its id.
             Err(failure @ (Failure::KeyLocked { .. } | Failure::Aborted)) => {
-                yields += 1;
-                let failure = failures.add(began, failure);
-                let pause = backoff.pause();
-                if Instant::now() + pause >= deadline {
-                    return Err(failure);
-                }
-                tokio::time::sleep(pause).await;
+                restarts.after(failure).await?;
             }
-            done => return done.map_err(|failure| failures.add(began, failure)),
+            done => return done.map_err(|failure| restarts.failure(failure)),
         }
     }
 }

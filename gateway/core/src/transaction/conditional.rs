@@ -1,13 +1,12 @@
 //! Conditional operations: evaluates conditions on several keys, and executes one of two lists of operations,
 //! atomically.
 //!
-//! Owns: evaluating the conditions, and retrying after conflicts. Must not know: gRPC. It is an optimistic
-//! transaction: all keys are read at one version, and the commit also checks that the keys it only read have not
-//! changed since. So everything takes effect at the commit timestamp.
+//! It is an optimistic transaction: all keys are read at one version, and the commit also checks that the keys it only
+//! read have not changed since. So everything takes effect at the commit timestamp.
 
+use super::restarts::Restarts;
 use super::{Write, WriteOp, commit_at_snapshot};
-use crate::backoff::Backoff;
-use crate::dispatch::{AttemptFailures, Dispatcher, ReadOptions};
+use crate::dispatch::{Dispatcher, ReadOptions};
 use crate::errors::Failure;
 use crate::reads::batch_get;
 use bytes::Bytes;
@@ -78,35 +77,24 @@ pub struct ConditionalResult {
 
 impl Conditional {
     /// Evaluates the conditions, and executes the list that follows from them.
-    ///
-    /// # Errors
-    /// `TransactionOutcomeUnknown` if the writes may have been committed; after any other failure they were not.
+    /// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
     pub async fn run(
         self,
         dispatcher: &Arc<Dispatcher>,
         deadline: Instant,
     ) -> Result<ConditionalResult, Failure> {
-        let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
-        let mut failures = AttemptFailures::until(deadline);
-        let mut yields = 0;
+        let mut restarts = Restarts::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX, deadline);
         loop {
-            let began = Instant::now();
-            match self.try_once(dispatcher, yields, deadline).await {
+            match self.try_once(dispatcher, restarts.yields, deadline).await {
                 // Another transaction committed first.
                 Err(
                     failure @ (Failure::WriteConflict { .. }
                     | Failure::KeyLocked { .. }
                     | Failure::Aborted),
                 ) => {
-                    yields += usize::from(!matches!(failure, Failure::WriteConflict { .. }));
-                    let failure = failures.add(began, failure);
-                    let pause = backoff.pause();
-                    if Instant::now() + pause >= deadline {
-                        return Err(failure);
-                    }
-                    tokio::time::sleep(pause).await;
+                    restarts.after(failure).await?;
                 }
-                done => return done.map_err(|failure| failures.add(began, failure)),
+                done => return done.map_err(|failure| restarts.failure(failure)),
             }
         }
     }

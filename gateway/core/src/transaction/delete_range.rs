@@ -1,11 +1,11 @@
 //! Deletes all keys of a span, atomically and at one version.
 //!
-//! Owns: the choice between one request, if the span lies in one range, and a transaction. Must not know: links.
-//! Invariant: the request has the caller's id in every range, so a repeated call finds what an earlier one has done.
+//! A span in one range takes one request, any other a transaction. Invariant: the request has the caller's id in every
+//! range, so a repeated call finds what an earlier one has done.
 
 use super::commit::delete_span;
-use crate::backoff::Backoff;
-use crate::dispatch::{AttemptFailures, Dispatcher, Execution, Operation};
+use super::restarts::Restarts;
+use crate::dispatch::{Dispatcher, Execution, Operation};
 use crate::errors::Failure;
 use crate::routing::{KeyPosition, reaches};
 use bytes::Bytes;
@@ -21,9 +21,7 @@ const PAUSE_FIRST: Duration = Duration::from_millis(4);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Deletes every key of `[start, end)`; an empty `end` is unbounded.
-///
-/// # Errors
-/// `OutcomeUnknown` if the deletion may have been applied; after any other failure it was not.
+/// After `OutcomeUnknown` the deletion may have been applied; after any other failure it was not.
 pub async fn delete_range(
     dispatcher: &Arc<Dispatcher>,
     start: Bytes,
@@ -31,14 +29,12 @@ pub async fn delete_range(
     mut identity: WriteIdentity,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
-    let mut failures = AttemptFailures::until(deadline);
+    let mut restarts = Restarts::new(PAUSE_FIRST, PAUSE_MAX, deadline);
     loop {
-        let began = Instant::now();
         let range_end = dispatcher.range_end(&KeyPosition::At(start.clone()), deadline).await;
         let range_end = match range_end {
             Ok(range_end) => range_end,
-            Err(failure) => return Err(final_failure(identity, failures.add(began, failure))),
+            Err(failure) => return Err(final_failure(identity, restarts.failure(failure))),
         };
         let is_in_one = reaches(&range_end, &end);
         let span = (start.clone(), end.clone());
@@ -52,27 +48,23 @@ pub async fn delete_range(
             Err(
                 failure @ (Failure::SeveralRanges | Failure::KeyLocked { .. } | Failure::Aborted),
             ) => {
-                let failure = failures.add(began, failure);
-                let pause = backoff.pause();
-                if Instant::now() + pause >= deadline {
-                    return Err(final_failure(identity, failure));
-                }
-                tokio::time::sleep(pause).await;
+                restarts.after(failure).await.map_err(|it| final_failure(identity.clone(), it))?;
             }
-            // The next attempt finds out.
+            // The next attempt has the same request id, and so learns the outcome.
             Err(failure @ Failure::OutcomeUnknown { .. }) => {
                 if Instant::now() + PAUSE_MAX >= deadline {
                     return Err(failure);
                 }
                 identity.retry = true;
+                restarts.at_once();
             }
             Ok(version) => return Ok(version),
-            Err(failure) => return Err(final_failure(identity, failures.add(began, failure))),
+            Err(failure) => return Err(final_failure(identity, restarts.failure(failure))),
         }
     }
 }
 
-/// The failure to report after the last attempt: it does not tell what became of earlier ones.
+/// The failure to report after the last attempt: an earlier one may have been applied.
 fn final_failure(identity: WriteIdentity, failure: Failure) -> Failure {
     if identity.retry && !matches!(failure, Failure::Fenced { .. }) {
         return Failure::outcome_unknown(identity);

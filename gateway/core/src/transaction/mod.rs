@@ -1,9 +1,8 @@
 //! Coordinates transactions (`docs/transactions.md`).
 //!
-//! Owns: the order of steps, and how intent conflicts are resolved. Must not know: how routes are maintained, links,
-//! what a step does on its node. Invariants: the primary of a transaction is resolved before its other keys; a
-//! transaction that may be committed is never reported as failed; no state is kept between calls, except for
-//! background tasks that resolve intents, and what batches share (`batch`).
+//! Invariants: the primary of a transaction is resolved before its other keys; a transaction that may be committed is
+//! never reported as failed; no state is kept between calls, except for background tasks that resolve intents, and what
+//! batches share (`batch`).
 
 mod abandoned;
 mod batch;
@@ -23,6 +22,7 @@ mod pessimistic;
 mod range_batches;
 mod read_set;
 mod resolved_primaries;
+mod restarts;
 mod runs;
 mod status_check;
 mod steps;
@@ -37,13 +37,13 @@ pub use delete_range::delete_range;
 pub use digest::digest;
 pub use intent_conflict::intent_resolver;
 pub use link::{
-    Chunk, ChunkContent, LinkWrite, TwoWay, await_guards, await_oracle, commit_chunk,
-    final_version, position_at, read_position,
+    Chunk, ChunkContent, LinkWrite, TwoWay, await_earlier_writes, await_guards, await_oracle,
+    commit_chunk, final_version, position_at, read_position,
 };
 pub use outcome::{decide_outcome, resolve_failed_commit, roll_back};
 pub use pessimistic::{acquire, commit_pessimistic, renew, roll_back_pessimistic};
 pub use range_batches::Keyed;
 pub use read_set::ReadSet;
-pub use runs::{RUN_BYTES_MAX, RUN_KEYS_MAX, write_runs};
+pub use runs::{RUN_BYTES_MAX, RUN_KEYS_MAX, RunOptions, write_runs};
 pub use token::{Isolation, PessimisticState, Token, TokenSigner, sign_token_again};
 pub use write::{Write, WriteOp};

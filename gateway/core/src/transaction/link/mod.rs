@@ -1,23 +1,24 @@
 //! The transactions of links, which apply the changes of another cluster (`docs/replication.md`).
 //!
-//! Owns: the position key, and how a chunk is committed with it. Must not know: the other cluster, what a position says.
-//! Invariants: every write of a link is in a transaction that also replaces the position that it has read, so a repeated
-//! or late chunk changes nothing; a two-way chunk commits above all of its origins.
+//! Invariants: every write of a link is in a transaction that also replaces the position that it has read, so a
+//! repeated or late chunk changes nothing; a two-way chunk commits above all of its origins.
 
 mod chunk;
 mod guards;
 
 pub use chunk::{Chunk, ChunkContent, LinkWrite, TwoWay};
-pub use guards::{await_guards, final_version};
+pub use guards::{await_earlier_writes, await_guards, final_version};
 
 use super::commit::commit_for_link;
-use crate::backoff::Backoff;
+use super::restarts::Restarts;
+use super::write::Write;
 use crate::dispatch::{Dispatcher, ReadOptions};
 use crate::errors::Failure;
 use crate::reads::batch_get;
 use bytes::Bytes;
 use chunk::position_key;
-use rangedb_types::Timestamp;
+use rangedb_types::key::is_system_key;
+use rangedb_types::{Timestamp, invariant};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -36,9 +37,6 @@ pub struct CommittedChunk {
 }
 
 /// The position of a link; `None` if it has committed nothing.
-///
-/// # Errors
-/// Those of a read.
 pub async fn read_position(
     dispatcher: &Arc<Dispatcher>,
     link_id: u64,
@@ -49,9 +47,6 @@ pub async fn read_position(
 }
 
 /// The position at a version, and the version at which it was written.
-///
-/// # Errors
-/// Those of a read.
 pub async fn position_at(
     dispatcher: &Dispatcher,
     link_id: u64,
@@ -66,10 +61,8 @@ pub async fn position_at(
 }
 
 /// Commits a chunk and its position atomically. Repeats it after conflicts and unknown outcomes, until the deadline.
-///
-/// # Errors
-/// `ConditionFailed` if the position is neither the expected nor the new one; as [`await_oracle`]; those of a commit.
-/// After an error, [`read_position`] tells whether the chunk was committed.
+/// Fails with `ConditionFailed` if the position is neither the expected nor the new one. After any error,
+/// [`read_position`] tells whether the chunk was committed.
 pub async fn commit_chunk(
     dispatcher: &Arc<Dispatcher>,
     mut chunk: Chunk,
@@ -79,7 +72,7 @@ pub async fn commit_chunk(
     // Otherwise a later write of this cluster could have a smaller version: it would win here, and lose there.
     let origin = if chunk.two_way.is_some() { chunk.greatest_origin() } else { Timestamp::ZERO };
     let mut id = await_oracle(dispatcher, origin, deadline).await?;
-    let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+    let mut restarts = Restarts::new(PAUSE_FIRST, PAUSE_MAX, deadline);
     loop {
         match try_commit(dispatcher, &chunk, id, deadline).await {
             Err(
@@ -89,10 +82,7 @@ pub async fn commit_chunk(
                 | Failure::TransactionTooOld
                 | Failure::TransactionOutcomeUnknown { .. }),
             ) => {
-                let pause = backoff.pause();
-                if Instant::now() + pause >= deadline {
-                    return Err(failure);
-                }
+                let pause = restarts.pause_for(failure)?;
                 // Before the pause: a transaction yields only to older ones, and those end meanwhile.
                 id = dispatcher.timestamp(deadline).await?;
                 sleep(pause).await;
@@ -116,17 +106,26 @@ async fn try_commit(
         }
         return Ok(CommittedChunk { version: current.map_or(id, |(_, at)| at), lost: 0 });
     }
+    if chunk.two_way.is_some() && id <= chunk.greatest_origin() {
+        let message = "the oracle went back below an origin of a two-way link".to_owned();
+        return Err(Failure::Internal { message });
+    }
+    let (writes, link) = chunk.writes_at(id);
+    assert_position(chunk.link_id, &writes);
     let (version, lost) =
-        commit_for_link(dispatcher, id, chunk.writes_at(id), chunk.deleted_spans(), deadline)
-            .await?;
-    dispatcher.metrics.replication_lost_writes.inc_by(lost);
+        commit_for_link(dispatcher, id, (writes, link), chunk.deleted_spans(), deadline).await?;
     Ok(CommittedChunk { version, lost })
 }
 
+fn assert_position(link_id: u64, writes: &[Write]) {
+    let system_keys = writes.iter().map(|write| &write.key).filter(|key| is_system_key(key));
+    invariant!(
+        system_keys.eq([&position_key(link_id)]),
+        "a chunk writes the position of its link, and no other system key"
+    );
+}
+
 /// Waits until the oracle has passed a version of another cluster. Returns a later timestamp.
-///
-/// # Errors
-/// `ChangeRefused` with `Unavailable` at the deadline; placement is unavailable.
 pub async fn await_oracle(
     dispatcher: &Dispatcher,
     version: Timestamp,
@@ -148,5 +147,17 @@ pub async fn await_oracle(
             return Err(Failure::ChangeRefused { code: tonic::Code::Unavailable, message });
         }
         sleep(pause).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transaction::WriteOp;
+
+    #[test]
+    #[should_panic(expected = "a chunk writes the position of its link")]
+    fn a_chunk_with_the_position_of_another_link_breaks_an_invariant() {
+        assert_position(1, &[Write { key: position_key(2), write_op: WriteOp::Delete, ttl_ms: 0 }]);
     }
 }
