@@ -1,4 +1,15 @@
-//! The data path of the gateway.
+//! The data path of the gateway. It knows no feature: the interfaces, access control, jobs and etcd's API stand on it.
+//!
+//! The layers, from the caller to the storage nodes. Each uses only those below it:
+//! * [`watch`] follows the changes of keys for all clients that watch them;
+//! * [`transaction`] coordinates transactions;
+//! * [`reads`] divides reads of several ranges, and [`maintenance`] does work on ranges for administrators;
+//! * [`dispatch`] executes one operation on one range, with retries;
+//! * [`cluster`] follows placement;
+//! * [`routing`] finds the range and its leader, and [`nodes`] sends requests to storage nodes;
+//! * [`admission`] determines how many requests a storage node may have.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 pub mod admission;
 pub mod backoff;

@@ -1,10 +1,9 @@
-//! The gateway server.
-//!
-//! Owns: the order in which its parts start and stop. Must not know: how a call is served.
+//! Starts the parts of a gateway, connects them, and stops them in order.
 
 mod readiness;
 
 use crate::api::console::Surveyor;
+use crate::api::etcd_access::EtcdAccess;
 use crate::api::grpc::{
     AdminService, AuthService, BackupsService, DiagnosticsService, GrpcRouter, KeyValueService,
     PipelineLimits, QueryService, ReplicationService, ServiceLimits, TransactionsService,
@@ -15,24 +14,21 @@ use crate::api::{Entrance, console};
 use crate::auth::{AuditLog, Auth, AuthRecords, RecordWatch};
 use crate::settings::{InvalidSetting, Settings};
 use futures::future::{BoxFuture, join};
-use rangedb_etcd::Store;
-use rangedb_etcd::api::listener::EtcdListener;
-use rangedb_etcd::api::{EtcdParts, Members};
-use rangedb_etcd::cluster::GatewayBackend;
+use rangedb_etcd::api::{EtcdListener, EtcdParts};
 use rangedb_etcd::stores::Stores;
-use rangedb_gateway_core::cluster::feature_levels::FeatureLevelSync;
-use rangedb_gateway_core::cluster::feed;
-use rangedb_gateway_core::dispatch::{Dispatcher, HistoryStart};
+use rangedb_gateway_core::cluster::{Cluster, FeatureLevelSync};
+use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::metrics::Metrics;
 use rangedb_gateway_core::nodes::Nodes;
 use rangedb_gateway_core::routing::Routes;
 use rangedb_gateway_core::transaction::{TokenSigner, intent_resolver, resolve_abandoned};
 use rangedb_gateway_core::watch::Hub;
-use rangedb_gateway_jobs::backup::{Jobs, execute_jobs};
-use rangedb_gateway_jobs::links::{Replication, execute_links};
+use rangedb_gateway_jobs::LocalCluster;
+use rangedb_gateway_jobs::backup::Jobs;
+use rangedb_gateway_jobs::links::Replication;
 use rangedb_host::Tasks;
 use rangedb_placement_client::{PlacementClient, TimestampClient};
+use rangedb_proto::v1::FILE_DESCRIPTOR_SET;
 use rangedb_proto::v1::admin_server::AdminServer;
 use rangedb_proto::v1::auth_server::AuthServer;
 use rangedb_proto::v1::backups_server::BackupsServer;
@@ -40,7 +36,6 @@ use rangedb_proto::v1::queries_server::QueriesServer;
 use rangedb_proto::v1::replication_server::ReplicationServer;
 use rangedb_proto::v1::replication_source_server::ReplicationSourceServer;
 use rangedb_proto::v1::transactions_server::TransactionsServer;
-use rangedb_proto::v1::{EtcdGateway, FILE_DESCRIPTOR_SET};
 use rangedb_service::calls::{CallLimits, CallMemory};
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_service::inspection::Inspector;
@@ -122,17 +117,11 @@ pub struct Server {
 
 /// Starts a gateway in the background. Returns as soon as its ports accept connections, which is before the gateway
 /// is ready.
-///
-/// # Errors
-/// One line that names the setting to change.
 pub async fn start(settings: Settings) -> Result<Server, StartError> {
     start_within(settings, SharedProcess::default()).await
 }
 
 /// Starts a gateway as a release that supports these feature levels.
-///
-/// # Errors
-/// As [`start`].
 pub async fn start_at(
     settings: Settings,
     supported: SupportedLevels,
@@ -141,9 +130,6 @@ pub async fn start_at(
 }
 
 /// Starts a gateway in a process with other servers.
-///
-/// # Errors
-/// As [`start`].
 pub async fn start_within(
     settings: Settings,
     process: SharedProcess,
@@ -177,9 +163,10 @@ async fn start_server(
     };
     let Ports { grpc, grpc_address, http, http_address, security } =
         process.ports.map_or_else(bind, Ok)?;
-    let etcd = EtcdListener::open(&settings)?;
+    let etcd = settings.etcd_port().map(EtcdListener::open).transpose()?;
     let etcd_address = etcd.as_ref().map(|etcd| etcd.address);
 
+    crate::metrics::register_all();
     let [leaving, stop] = std::array::from_fn(|_| CancellationToken::new());
     let (operations, background) = (TaskTracker::new(), Tasks::default());
     let placement = PlacementClient::within(
@@ -207,18 +194,18 @@ async fn start_server(
     let diagnostics = DiagnosticsService::server(Arc::clone(&processes));
     let (reporter, health_service) = tonic_health::server::health_reporter();
     readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
-    background.spawn(|_| Arc::clone(&dispatcher.nodes).watch(Arc::clone(&placement)));
-    background.spawn(|stop| Arc::clone(&dispatcher.routes).watch(stop));
-    background.spawn(|stop| Arc::clone(&dispatcher).fail_over_silent_nodes(stop));
-    background.spawn(|stop| readiness::keep_timestamp_recent(Arc::clone(&dispatcher), stop));
-    background.spawn(|stop| resolve_abandoned(Arc::clone(&dispatcher), stop));
+    let cluster = Arc::clone(&dispatcher.cluster);
+    cluster.start(&dispatcher.nodes, &dispatcher.routes, &background);
+    Arc::clone(&dispatcher).start_failover(&background);
+    readiness::keep_timestamp_recent(Arc::clone(&dispatcher), &background);
+    background.run(resolve_abandoned(Arc::clone(&dispatcher)));
     background.spawn(|stop| memory.clone().watch(NAME, stop));
     let (serving, left) = (Arc::clone(&dispatcher), leaving.clone());
-    let auth = open_auth(&settings, &placement, &timestamps, &background)?;
+    let auth = open_auth(&settings, &cluster, &timestamps, &background)?;
     background
         .spawn(|_| readiness::watch(serving, Arc::clone(&auth), health.clone(), reporter, left));
-    let jobs = Jobs { placement: Arc::clone(&placement), dispatcher: Arc::clone(&dispatcher) };
-    let stores = Stores::new(Arc::clone(&placement), Arc::clone(&dispatcher), Arc::clone(&auth));
+    let jobs =
+        LocalCluster { placement: Arc::clone(&placement), dispatcher: Arc::clone(&dispatcher) };
 
     let request_timeout = settings.request_timeout.get();
     let tokens = Arc::new(TokenSigner::new(Arc::clone(&placement)));
@@ -226,12 +213,7 @@ async fn start_server(
         TransactionsService::new(Arc::clone(&dispatcher), Arc::clone(&tokens), request_timeout);
     let transactions = Arc::new(transactions);
     let queue_bytes_max = settings.memory_limit()?.percent(WATCH_QUEUES_SHARE);
-    let watches = Hub::start(
-        Arc::clone(&dispatcher),
-        queue_bytes_max,
-        background.tracker.clone(),
-        background.cancel.clone(),
-    );
+    let watches = Hub::start(Arc::clone(&dispatcher), queue_bytes_max, background.clone());
     let key_value = Arc::new(KeyValueService::new(
         Arc::clone(&dispatcher),
         tokens,
@@ -248,7 +230,7 @@ async fn start_server(
         queries: QueryService::new(Arc::clone(&key_value)),
         transactions: Arc::clone(&transactions),
         auth: Arc::clone(&users),
-        backups: BackupsService(jobs.clone()),
+        backups: BackupsService(Jobs(jobs.clone())),
         replication: replication.clone(),
         surveyor: Surveyor::new(
             Arc::clone(&placement),
@@ -261,7 +243,7 @@ async fn start_server(
     let admin = AdminService::new(
         Arc::clone(&placement),
         Arc::clone(&dispatcher),
-        stores.clone(),
+        Stores::new(Arc::clone(&dispatcher)),
         request_timeout,
         stop.clone(),
     );
@@ -272,7 +254,7 @@ async fn start_server(
         .add_service(QueriesServer::new(QueryService::new(Arc::clone(&key_value))))
         .add_service(AdminServer::new(admin))
         .add_service(AuthServer::from_arc(Arc::clone(&users)))
-        .add_service(BackupsServer::new(BackupsService(jobs.clone())))
+        .add_service(BackupsServer::new(BackupsService(Jobs(jobs.clone()))))
         .add_service(ReplicationServer::new(replication.clone()))
         .add_service(ReplicationSourceServer::new(replication))
         .add_service(health_service.clone())
@@ -286,43 +268,29 @@ async fn start_server(
         HttpCalls { entrance, hosts: hosts.clone(), open: TaskTracker::new(), stop: stop.clone() };
     let (failed, failure) = watch::channel(None);
     let levels = FeatureGate::new(supported, ClusterLevels::default());
-    let (listed_links, links) = watch::channel(Vec::new());
-    background.tracker.spawn(execute_links(
-        Replication(jobs.clone()),
-        links,
-        address.clone(),
-        background.tracker.clone(),
-    ));
-    background.tracker.spawn(execute_jobs(
-        jobs,
-        Arc::clone(&auth),
-        address.clone(),
-        listed_links,
-        background.tracker.clone(),
-        stop.clone(),
-    ));
-    let served_store = etcd.as_ref().map(|etcd| (etcd.prefix.clone(), etcd.url.clone()));
+    rangedb_gateway_jobs::start(&jobs, &address, &background.tracker, &stop);
+    let served_store = etcd.as_ref().map(|etcd| (etcd.settings.prefix.clone(), etcd.url.clone()));
     let creation = Vec::from_iter(etcd.as_ref().map(|etcd| etcd.creation.clone()));
     let process_health = health.with_others([process.others, creation.clone()].concat());
     if let Some(etcd) = etcd {
-        let backend =
-            GatewayBackend::new(dispatcher, Arc::clone(&auth), watches, etcd.prefix.clone());
-        let store = Arc::new(Store::new(Arc::new(backend), etcd.prefix.clone(), etcd.limits));
-        etcd.start_tasks(&store, &stores, &background);
-        let own = EtcdGateway { address: address.clone(), url: etcd.url.clone() };
         let parts = EtcdParts {
-            store,
-            members: Members::new(Arc::clone(&placement), etcd.prefix.clone(), own),
-            auth,
-            logins: users,
-            memory,
+            access: Box::new(EtcdAccess::new(
+                auth,
+                users,
+                http_calls.clone(),
+                cors_origins.clone(),
+            )),
+            dispatcher,
+            watches,
+            address: address.clone(),
+            calls: Tasks { tracker: http_calls.open.clone(), cancel: stop.clone() },
             health: process_health.clone(),
             grpc_health: TonicRoutes::new(health_service).prepare(),
         };
-        etcd.serve(parts, (&settings, cors_origins.clone()), &http_calls, security.clone());
+        etcd.serve(parts, security.clone(), &background);
     }
-    let follower = FeatureLevelSync { levels, address, etcd: served_store };
-    background.spawn(|stop| async move { follower.run(&placement, failed, stop).await });
+    let follower = FeatureLevelSync { levels, address, etcd: served_store, failed };
+    background.run(cluster.follow(follower));
     let grpc = grpc::serve_port(
         services,
         grpc.into_listener(),
@@ -364,7 +332,7 @@ async fn start_server(
 /// Access control. Without certificates the gateway requires no identity.
 fn open_auth(
     settings: &Settings,
-    placement: &Arc<PlacementClient>,
+    cluster: &Arc<Cluster>,
     timestamps: &Arc<TimestampClient>,
     background: &Tasks,
 ) -> Result<Arc<Auth>, StartError> {
@@ -378,13 +346,11 @@ fn open_auth(
     let records = settings.certs_dir.is_some().then(|| {
         let age_max = settings.auth_staleness_max.get();
         let records = AuthRecords::new(age_max, Arc::clone(timestamps));
-        let placement = Arc::clone(placement);
-        let watch =
-            RecordWatch { records: Arc::clone(&records), placement: Arc::clone(&placement) };
-        background.spawn(|stop| async move { feed::watch(watch, &placement, &stop).await });
+        let placement = Arc::clone(&cluster.placement);
+        background.run(cluster.follow(RecordWatch { records: Arc::clone(&records), placement }));
         records
     });
-    Ok(Auth::new(records, audit))
+    Ok(Auth::new(records, audit, Arc::clone(cluster)))
 }
 
 fn dispatcher(
@@ -396,23 +362,20 @@ fn dispatcher(
     background: &Tasks,
     memory: &CallMemory,
 ) -> Arc<Dispatcher> {
-    let metrics = Metrics::shared();
     let nodes = Nodes::new(
         settings.stall_timeout.get(),
         settings.links_per_node,
         security.clone(),
-        Arc::clone(&metrics),
-        background.tracker.clone(),
-        background.cancel.clone(),
+        background.clone(),
     );
-    let routes = Routes::new(Arc::clone(placement), settings.routes_max, Arc::clone(&metrics));
+    let routes = Routes::new(Arc::clone(placement), settings.routes_max);
     Arc::new(Dispatcher {
+        cluster: Cluster::new(Arc::clone(placement)),
         routes,
         nodes,
         timestamps: Arc::clone(timestamps),
-        metrics,
         memory: memory.clone(),
-        history_start: HistoryStart::default(),
+        open_queries: 0.into(),
         attempt_timeout: settings.attempt_timeout.get(),
         new_intent_resolver: intent_resolver,
         tasks: operations.clone(),
@@ -460,31 +423,26 @@ impl Running for Server {
 
 impl Server {
     /// Address of the gRPC server, with the actual port if port 0 was configured.
-    #[must_use]
     pub const fn grpc_address(&self) -> SocketAddr {
         self.grpc_address
     }
 
     /// Address of the HTTP server for REST, metrics and health.
-    #[must_use]
     pub const fn http_address(&self) -> SocketAddr {
         self.http_address
     }
 
     /// Address of the etcd port, if the gateway has one.
-    #[must_use]
     pub const fn etcd_address(&self) -> Option<SocketAddr> {
         self.etcd_address
     }
 
     /// True while the gateway can serve calls.
-    #[must_use]
     pub fn is_ready(&self) -> bool {
         self.health.is_ready()
     }
 
     /// Why the gateway is not ready; `None` while it is.
-    #[must_use]
     pub fn not_ready_reason(&self) -> Option<String> {
         self.health.reason()
     }
@@ -502,9 +460,6 @@ impl Server {
 
     /// Shuts the gateway down: reports that it is not ready, still accepts calls for `drain_delay`, then finishes
     /// open calls and ends all tasks. Takes at most about 10 s after `drain_delay`.
-    ///
-    /// # Errors
-    /// What did not end in time and was aborted.
     pub async fn shutdown(mut self) -> Result<(), ShutdownError> {
         self.health.stop();
         self.leaving.cancel();

@@ -1,19 +1,21 @@
 //! Determines whether the gateway is ready, and keeps its newest timestamp recent.
 //!
-//! Owns: the definition of ready: placement answers, the leader of at least one range can be reached, and callers can be
-//! recognised. Must not know: who reads the readiness. Invariants: readiness does not depend on any single range; a short failure, such as
-//! an election, does not make a ready gateway unready.
+//! Ready means: placement answers, the leader of at least one range can be reached, and callers can be recognised.
+//! Invariants: readiness does not depend on any single range; a short failure, such as an election, does not make a
+//! ready gateway unready.
 //!
 //! A gateway becomes ready after a successful linearizable read. From then on the probe asks only placement, because
 //! reads would keep idle ranges from becoming quiescent. It reads again only if placement names no leader: a new leader
 //! of placement knows none until the nodes have connected to it.
 
 use crate::auth::Auth;
+use crate::metrics;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, select_ok};
 use rangedb_gateway_core::admission::Priority;
 use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation};
 use rangedb_gateway_core::routing::Route;
+use rangedb_host::Tasks;
 use rangedb_proto::v1::admin_server::AdminServer;
 use rangedb_proto::v1::key_value_server::KeyValueServer;
 use rangedb_service::http::ReadinessChange;
@@ -45,7 +47,7 @@ const READS_MAX: usize = 4;
 
 const NO_LEADER: &str = "no range has a leader that can be reached";
 
-/// Updates `health` until cancelled.
+/// Updates `health` until cancelled, and then reports that the gateway does not serve.
 pub async fn watch(
     dispatcher: Arc<Dispatcher>,
     auth: Arc<Auth>,
@@ -55,31 +57,28 @@ pub async fn watch(
 ) {
     let mut probe = Probe { dispatcher, auth, from: Bytes::new(), newest: Timestamp::ZERO };
     let mut readiness = Readiness::new(health.clone(), FAILURE_TOLERANCE);
-    loop {
-        let was_ready = health.is_ready();
-        let probed = tokio::select! {
-            () = cancel.cancelled() => break,
-            probed = probe.run(!was_ready) => probed,
-        };
-        let reason = probed.as_ref().err().cloned();
-        if !was_ready && probed.is_ok() {
-            // First, so that a caller that has seen the gateway ready also finds it serving.
-            report(&reporter, ServingStatus::Serving).await;
-        }
-        match readiness.update(probed, std::time::Instant::now()) {
-            Some(ReadinessChange::Ready) => tracing::info!("ready to serve"),
-            Some(ReadinessChange::NotReady) => {
-                tracing::warn!(reason, "no longer ready to serve");
-                report(&reporter, ServingStatus::NotServing).await;
+    let probes = async {
+        loop {
+            let was_ready = health.is_ready();
+            let probed = probe.run(!was_ready).await;
+            let reason = probed.as_ref().err().cloned();
+            if !was_ready && probed.is_ok() {
+                // First, so that a caller that has seen the gateway ready also finds it serving.
+                report(&reporter, ServingStatus::Serving).await;
             }
-            None => {}
+            match readiness.update(probed, Instant::now()) {
+                Some(ReadinessChange::Ready) => tracing::info!("ready to serve"),
+                Some(ReadinessChange::NotReady) => {
+                    tracing::warn!(reason, "no longer ready to serve");
+                    report(&reporter, ServingStatus::NotServing).await;
+                }
+                None => {}
+            }
+            let period = if health.is_ready() { WATCH_PERIOD } else { PROBE_PERIOD };
+            tokio::time::sleep(period).await;
         }
-        let period = if health.is_ready() { WATCH_PERIOD } else { PROBE_PERIOD };
-        tokio::select! {
-            () = cancel.cancelled() => break,
-            () = tokio::time::sleep(period) => {}
-        }
-    }
+    };
+    cancel.run_until_cancelled(probes).await;
     health.stop();
     report(&reporter, ServingStatus::NotServing).await;
 }
@@ -131,7 +130,7 @@ impl Probe {
         };
         let reads = routes.iter().map(|route| self.read(route, deadline));
         select_ok(reads).await?;
-        if self.auth.closed.list_age().is_none() {
+        if !self.dispatcher.cluster.closed.is_known() {
             return Err("placement has not reported the running restores yet".to_owned());
         }
         Ok(())
@@ -206,22 +205,19 @@ impl Probe {
     }
 }
 
-/// Fetches a timestamp every second until cancelled. While placement is unavailable, the newest timestamp stays as it
-/// is.
-pub async fn keep_timestamp_recent(dispatcher: Arc<Dispatcher>, cancel: CancellationToken) {
-    loop {
-        let deadline = Instant::now() + TIMESTAMP_TIMEOUT;
-        match dispatcher.timestamps.get(deadline).await {
-            Ok(timestamp) => {
-                let seconds = timestamp.physical_ms() / 1000;
-                let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
-                dispatcher.metrics.recent_timestamp.set(seconds);
-            }
-            Err(error) => tracing::debug!(%error, "could not fetch a timestamp"),
+/// Fetches a timestamp every second. While placement is unavailable, the newest timestamp stays as it is.
+pub fn keep_timestamp_recent(dispatcher: Arc<Dispatcher>, tasks: &Tasks) {
+    tasks.every(TIMESTAMP_PERIOD, move || fetch_timestamp(Arc::clone(&dispatcher)));
+}
+
+async fn fetch_timestamp(dispatcher: Arc<Dispatcher>) {
+    let deadline = Instant::now() + TIMESTAMP_TIMEOUT;
+    match dispatcher.timestamps.get(deadline).await {
+        Ok(timestamp) => {
+            let seconds = timestamp.physical_ms() / 1000;
+            let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
+            metrics::RECENT_TIMESTAMP.set(seconds);
         }
-        tokio::select! {
-            () = cancel.cancelled() => return,
-            () = tokio::time::sleep(TIMESTAMP_PERIOD) => {}
-        }
+        Err(error) => tracing::debug!(%error, "could not fetch a timestamp"),
     }
 }

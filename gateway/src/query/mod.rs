@@ -1,16 +1,15 @@
 //! Executes a query over any number of ranges.
 //!
-//! Owns: its version, its result, and the memory of both. Must not know: gRPC streams, permissions. Invariants: all
-//! pages are read at one version; no read begins before the caller asks for the next step.
+//! Invariants: all pages are read at one version; no read begins before the caller asks for the next step.
 
 mod parts;
 mod report;
 
+use crate::metrics;
 use parts::{PARTS_MAX, Parts};
 use rangedb_gateway_core::dispatch::{Dispatcher, QueryPage};
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::reads::PageDeadline;
-use rangedb_gateway_core::reads::kept_version::NewerVersions;
+use rangedb_gateway_core::reads::{NewerVersions, PageDeadline};
 use rangedb_query::{Cells, Merger, Query, ResultError};
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_types::Timestamp;
@@ -47,18 +46,25 @@ pub struct QueryReader {
     read_began: Instant,
 }
 
-impl From<ResultError> for Failure {
-    fn from(error: ResultError) -> Self {
-        match error {
-            ResultError::Malformed => Self::Internal { message: error.to_string() },
-            _ => Self::TooLarge { message: error.to_string() },
+fn result_failure(error: ResultError) -> Failure {
+    match error {
+        ResultError::Malformed => Failure::Internal { message: error.to_string() },
+        _ => Failure::TooLarge { message: error.to_string() },
+    }
+}
+
+/// A storage node reports a row that is too large as an invalid request, with the text of that error.
+fn page_failure(failure: Failure) -> Failure {
+    match failure {
+        Failure::Invalid { message, .. } if message == ResultError::RowTooLarge.to_string() => {
+            Failure::TooLarge { message }
         }
+        failure => failure,
     }
 }
 
 impl QueryReader {
     /// `template` has the text of the query, its version, and the size of the pages of the result.
-    #[must_use]
     pub fn new(
         dispatcher: Arc<Dispatcher>,
         query: Query,
@@ -86,15 +92,11 @@ impl QueryReader {
         self.parts.template.at.version
     }
 
-    #[must_use]
     pub const fn report(&self) -> &QueryReport {
         &self.report
     }
 
     /// Does a bounded amount of work, and returns the rows that are ready, which may be none.
-    ///
-    /// # Errors
-    /// The failure to read a page; `TooLarge` at a limit of the result.
     pub async fn step(&mut self) -> Result<QueryRows, Failure> {
         let result = self.try_step().await;
         match (result, &mut self.newer_versions) {
@@ -139,17 +141,20 @@ impl QueryReader {
         }
         if self.query.is_in_key_order() {
             let (page, reservation) = self.parts.take_next_page().unwrap_or_default();
-            let rows = self.merger.add(&page)?;
+            let rows = self.merger.add(&page).map_err(result_failure)?;
             return Ok(QueryRows { rows, reservation, is_last: is_done(self) });
         }
         if !is_done(self) {
             return Ok(QueryRows::default());
         }
         if !std::mem::replace(&mut self.is_merged, true) {
-            self.merger.finish()?;
+            self.merger.finish().map_err(result_failure)?;
             self.reserve_held().await?;
         }
-        let rows = self.merger.take_rows(self.parts.template.wire.bytes_max as usize)?;
+        let rows = self
+            .merger
+            .take_rows(self.parts.template.wire.bytes_max as usize)
+            .map_err(result_failure)?;
         let held = self.merger.held_bytes() as u64;
         Ok(QueryRows { rows, reservation: self.held.split_surplus(held), is_last: held == 0 })
     }
@@ -178,11 +183,11 @@ impl QueryReader {
     async fn receive_page(&mut self) -> Result<bool, Failure> {
         let Some((began, page)) = self.parts.next_read().await else { return Ok(false) };
         self.read_began = began;
-        let page = page?;
+        let page = page.map_err(page_failure)?;
         self.report.add(&page.result, page.begins_range);
-        self.dispatcher.metrics.query_bytes.inc_by(QueryReport::size(&page.result));
+        metrics::QUERY_BYTES.inc_by(QueryReport::size(&page.result));
         if let Some((partial, reservation)) = self.parts.complete(page) {
-            self.merger.add(&partial)?;
+            self.merger.add(&partial).map_err(result_failure)?;
             self.held.merge(reservation);
             self.held.shrink_to(self.merger.held_bytes() as u64);
         }

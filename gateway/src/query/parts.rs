@@ -1,10 +1,10 @@
 //! Divides the span of a query at the bounds of ranges, and reads a sliding window of the parts, one page of each at
 //! a time. A part whose page has arrived goes on without waiting for the others.
 //!
-//! Owns: the position in each part, and the pages that wait for those before them. Must not know: what a page contains.
-//! Invariants: every key of the span is in exactly one page, also if ranges split or merge, because a part is a span and
-//! goes on at a key; the first part can always be read, so the memory of the later ones never blocks it for good.
+//! Invariants: every key of the span is in exactly one page, also if ranges split or merge, because a part is a span
+//! and goes on at a key; the first part can always be read, so the memory of the later ones never blocks it for good.
 
+use crate::metrics;
 use bytes::Bytes;
 use rangedb_gateway_core::admission::Origin;
 use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation, QueryPage};
@@ -15,10 +15,11 @@ use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_query::Query;
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
 use rangedb_service::traces;
-use rangedb_types::Timestamp;
 use rangedb_types::limits::PAGE_BYTES_MAX;
+use rangedb_types::{Timestamp, invariant};
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -80,7 +81,8 @@ pub struct Parts {
 
 impl Parts {
     pub fn new(dispatcher: Arc<Dispatcher>, query: &Query, template: QueryPage) -> Self {
-        dispatcher.metrics.queries.inc();
+        metrics::QUERIES.inc();
+        dispatcher.open_queries.fetch_add(1, Ordering::Relaxed);
         let version = template.at.version;
         let mut parts = Self {
             dispatcher,
@@ -131,7 +133,7 @@ impl Parts {
 
     /// Fills the window with reads.
     pub async fn start_reads(&mut self, rows_max: u64, deadline: Instant) {
-        let queries = usize::try_from(self.dispatcher.metrics.queries.get()).unwrap_or(0).max(1);
+        let queries = self.dispatcher.open_queries.load(Ordering::Relaxed).max(1);
         let width = self.open_max.min(ALL_PARTS_MAX / queries).max(1);
         while self.has_rest && self.open.len() < width {
             self.open_next(deadline).await;
@@ -199,6 +201,7 @@ impl Parts {
         let bytes_max = self.page_bytes_max();
         let part = self.open.iter_mut().find(|part| part.id == part_id);
         let part = part.expect("a part stays open while it is read");
+        invariant!(part.is_reading, "a part of a query advances once for each read");
         part.is_reading = false;
         part.begins_range = result.resume.is_none();
         part.is_scanned = !part.begins_range && result.index.is_empty();
@@ -244,6 +247,7 @@ async fn read(
 
 impl Drop for Parts {
     fn drop(&mut self) {
-        self.dispatcher.metrics.queries.dec();
+        metrics::QUERIES.dec();
+        self.dispatcher.open_queries.fetch_sub(1, Ordering::Relaxed);
     }
 }

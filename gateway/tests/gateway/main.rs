@@ -1,5 +1,6 @@
 //! Tests of the gateway against a fake cluster, with stale routes, leader changes, broken streams and hanging nodes.
 
+#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
 #![allow(clippy::unwrap_used, reason = "a failure in a helper fails the test")]
 #![allow(clippy::result_large_err, reason = "wire types, in a fake")]
 

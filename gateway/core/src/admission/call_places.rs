@@ -26,13 +26,11 @@ pub struct CallPlace {
 }
 
 impl CallPlaces {
-    #[must_use]
     pub fn new(count: usize) -> Self {
         Self(Arc::new(Mutex::new(PlacesState { free: count, held: HashMap::new() })))
     }
 
     /// `None` if the caller has its share already.
-    #[must_use]
     pub fn take(&self, caller: u64) -> Option<CallPlace> {
         let mut state = self.0.lock();
         let held = state.held.get(&caller).copied().unwrap_or(0);

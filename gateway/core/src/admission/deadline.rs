@@ -1,6 +1,6 @@
 //! Deadlines of calls: from the `grpc-timeout` header, or the gateway's default.
 //!
-//! Owns: the maximum timeouts. Must not know: what is called. A longer timeout is reduced to the maximum.
+//! Must not know: what is called. A longer timeout is reduced to the maximum.
 
 use crate::errors::Failure;
 use rangedb_service::grpc::parse_timeout;

@@ -1,7 +1,6 @@
 //! Admission control: which requests are sent to storage nodes now, which wait, and which are refused.
 //!
-//! Owns: priorities, the limits of requests in flight, and the rate limits of users. Invariants: requests of the system
-//! are never limited; a node that is not overloaded gets every request at once.
+//! Invariants: requests of the system are never limited; a node that is not overloaded gets every request at once.
 
 mod call_places;
 pub mod deadline;

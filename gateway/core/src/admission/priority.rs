@@ -1,8 +1,7 @@
 //! The origin of requests: who called, and with which priority.
 //!
-//! Owns: the header of a call, and how its origin reaches its requests. Must not know: what is called. The origin
-//! belongs to the task of the call, like the span of a trace, because all functions in between would only pass it on.
-//! Work that continues in another task must be wrapped again.
+//! The origin belongs to the task of the call, like the span of a trace, because all functions in between would only
+//! pass it on. Work that continues in another task must be wrapped again.
 
 use std::future::Future;
 use tonic::codegen::http::HeaderMap;
@@ -25,7 +24,6 @@ pub struct Origin {
 
 impl Origin {
     /// The origin of the present task.
-    #[must_use]
     pub fn current() -> Self {
         CURRENT.try_with(|origin| *origin).unwrap_or_default()
     }
@@ -52,7 +50,6 @@ impl Priority {
     pub const ALL: [Self; 3] = [Self::System, Self::Normal, Self::Batch];
 
     /// The priority that the caller chose.
-    #[must_use]
     pub fn of_call(headers: &HeaderMap) -> Self {
         let chosen = headers.get(PRIORITY_HEADER).and_then(|value| value.to_str().ok());
         if chosen == Some(BATCH) { Self::Batch } else { Self::Normal }

@@ -1,9 +1,6 @@
 //! Limits the requests in flight to one storage node. What exceeds the limit waits in the gateway, where it can still
 //! be refused.
 //!
-//! Owns: the measurement of a node's queue, and the limits that follow from it. Must not know: requests, the clock
-//! (times are passed in).
-//!
 //! The algorithm is delay-based congestion control, as in TCP Vegas (Brakmo and Peterson, 1995). The delay is the
 //! shortest round trip of an interval, less the shortest one without a queue: only a standing queue delays even the
 //! fastest request (CoDel, Nichols and Jacobson, 2012). Reads and writes are measured separately, because a node may
@@ -130,7 +127,6 @@ pub struct Window {
 }
 
 impl Window {
-    #[must_use]
     pub fn new(now: Instant) -> Self {
         Self {
             all: Limit::new(LIMIT_MIN, TARGET),
@@ -145,20 +141,17 @@ impl Window {
     }
 
     /// Maximum number of requests in flight.
-    #[must_use]
     pub const fn limit(&self) -> usize {
         self.all.value
     }
 
     /// Maximum number of batch requests among them.
-    #[must_use]
     pub const fn batch_limit(&self) -> usize {
         self.batch.value
     }
 
     /// True if a request would wait too long. `waiting` requests of its caller are before it, the first of them since
     /// `wait`. Half a window, which the waiting callers share, takes about half the accepted delay.
-    #[must_use]
     pub fn refuses(
         &self,
         waiting: usize,

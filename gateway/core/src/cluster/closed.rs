@@ -6,22 +6,25 @@
 
 use crate::errors::Failure;
 use parking_lot::RwLock;
-use rangedb_auth::End;
-use rangedb_jobs::links::{CopyTime, Link};
 use rangedb_proto::v1::EtcdStore;
-use rangedb_types::Span;
+use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
+
+/// Between these versions a prefix was being copied, and its keys were no consistent state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CopyTime {
+    pub began: Timestamp,
+    pub ended: Timestamp,
+}
 
 /// One report of placement.
 struct Listed {
     /// With the texts for callers.
     replaced: Vec<(Span, String)>,
     stores: Vec<(Span, Arc<EtcdStore>)>,
-    at: Instant,
 }
 
 /// See the module.
@@ -48,38 +51,28 @@ impl ClosedPrefixes {
         self.listed.send_modify(|listed| {
             self.all_open.store(replaced.is_empty(), Ordering::Release);
             self.all_writable.store(replaced.is_empty() && stores.is_empty(), Ordering::Release);
-            *listed = Some(Listed { replaced, stores, at: Instant::now() });
+            *listed = Some(Listed { replaced, stores });
         });
     }
 
     /// Must precede the [`Self::replace`] that opens their prefixes.
-    pub fn replace_copies(&self, links: &[Link]) {
-        let copies = links
-            .iter()
-            .flat_map(|link| link.copies.iter().map(|copy| (Span::of_prefix(&link.prefix), *copy)));
-        *self.copies.write() = copies.collect();
+    pub fn replace_copies(&self, copies: Vec<(Span, CopyTime)>) {
+        *self.copies.write() = copies;
     }
 
     /// The last of the copies that are wanted.
-    pub(super) fn last_copy(
-        &self,
-        is_wanted: impl Fn(&Span, CopyTime) -> bool,
-    ) -> Option<CopyTime> {
+    pub fn last_copy(&self, is_wanted: impl Fn(&Span, CopyTime) -> bool) -> Option<CopyTime> {
         let copies = self.copies.read();
         let wanted = copies.iter().filter(|(span, copy)| is_wanted(span, *copy));
         wanted.map(|(_, copy)| *copy).max_by_key(|copy| copy.ended)
     }
 
-    /// The time since the last report; `None` before the first one. Placement reports once a second.
-    #[must_use]
-    pub fn list_age(&self) -> Option<Duration> {
-        self.listed.borrow().as_ref().map(|listed| listed.at.elapsed())
+    /// False before the first report.
+    pub fn is_known(&self) -> bool {
+        self.listed.borrow().is_some()
     }
 
     /// The store of the etcd API with this prefix, if there is one.
-    ///
-    /// # Errors
-    /// `PrefixClosed`; `PlacementUnavailable` before the first report.
     pub fn store(&self, prefix: &[u8]) -> Result<Option<Arc<EtcdStore>>, Failure> {
         self.check(false, |closed| closed.overlaps(&Span::of_prefix(prefix)))?;
         Ok(store_of(self.listed.borrow().as_ref(), prefix).cloned())
@@ -93,23 +86,23 @@ impl ClosedPrefixes {
         let _is_late = timeout_at(deadline, known).await.is_err();
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.all_writable.load(Ordering::Acquire)
     }
 
-    pub(super) fn check_span(
+    pub fn check_span(
         &self,
         is_native_write: bool,
         start: &[u8],
-        end: End<'_>,
+        end: Option<&[u8]>,
     ) -> Result<(), Failure> {
         self.check(is_native_write, |span| {
-            let ends_before = matches!(end, End::Before(end) if *end <= span.start[..]);
+            let ends_before = end.is_some_and(|end| *end <= span.start[..]);
             !ends_before && (span.end.is_empty() || *start < span.end[..])
         })
     }
 
-    pub(super) fn check(
+    pub fn check(
         &self,
         is_native_write: bool,
         overlaps: impl Fn(&Span) -> bool,
@@ -120,7 +113,7 @@ impl ClosedPrefixes {
             return Ok(());
         }
         let listed = self.listed.borrow();
-        let Some(Listed { replaced, stores, .. }) = &*listed else {
+        let Some(Listed { replaced, stores }) = &*listed else {
             let why =
                 "this gateway is starting, and does not know yet which keys a restore has closed";
             return Err(Failure::PlacementUnavailable { why: why.to_owned() });

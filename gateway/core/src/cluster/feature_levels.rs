@@ -1,25 +1,18 @@
 //! Synchronizes feature levels with placement during upgrades of the cluster (`docs/upgrades.md`).
 //!
-//! Owns: reporting the feature levels that this gateway supports, and acknowledging the cluster's level. Must not
-//! know: what depends on the levels. Invariant: a gateway that does not support the cluster's target level stops with
-//! an error; any other failure is retried.
+//! The gateway reports the levels that it supports, and acknowledges the cluster's level. Invariant: a gateway that
+//! does not support the cluster's target level stops with an error; any other failure is retried.
 
-use crate::backoff::Backoff;
+use super::{FeedEnd, OPEN_TIMEOUT, PlacementFeed, RETRY_PAUSE_MAX};
 use bytes::Bytes;
 use rangedb_placement_client::{PlacementClient, is_misdirected, placement_client};
 use rangedb_proto::internal::v1::GatewayLevels;
 use rangedb_types::{ClusterLevels, FeatureGate};
-use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-/// The time limit for opening a stream, and the pauses between attempts.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(50);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Acknowledgements that may wait to be sent.
 const REPORTS_MAX: usize = 4;
 
@@ -37,6 +30,23 @@ pub struct FeatureLevelSync {
     pub address: String,
     /// With an etcd port: the prefix of its store, and the URL that clients connect to.
     pub etcd: Option<(Bytes, String)>,
+    /// Gets the reason if this gateway has to stop.
+    pub failed: watch::Sender<Option<String>>,
+}
+
+impl PlacementFeed for FeatureLevelSync {
+    async fn connect(&mut self, placement: &PlacementClient) -> FeedEnd {
+        let began = Instant::now();
+        match self.follow(placement).await {
+            StreamEnd::Refused(why) => {
+                tracing::error!(why, "this gateway cannot be part of its cluster");
+                self.failed.send_replace(Some(why));
+                FeedEnd::Final
+            }
+            StreamEnd::Broken if began.elapsed() > RETRY_PAUSE_MAX => FeedEnd::Interrupted,
+            StreamEnd::Broken => FeedEnd::Failed,
+        }
+    }
 }
 
 impl FeatureLevelSync {
@@ -49,35 +59,6 @@ impl FeatureLevelSync {
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
             etcd_store,
             etcd_url,
-        }
-    }
-
-    /// Follows the cluster's feature level until cancelled, or until this gateway has to stop.
-    pub async fn run(
-        self,
-        placement: &PlacementClient,
-        failed: watch::Sender<Option<String>>,
-        cancel: CancellationToken,
-    ) {
-        let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
-        loop {
-            let began = Instant::now();
-            let end = tokio::select! {
-                () = cancel.cancelled() => return,
-                end = self.follow(placement) => end,
-            };
-            if let StreamEnd::Refused(why) = end {
-                tracing::error!(why, "this gateway cannot be part of its cluster");
-                failed.send_replace(Some(why));
-                return;
-            }
-            if began.elapsed() > RETRY_PAUSE_MAX {
-                backoff.reset();
-            }
-            tokio::select! {
-                () = cancel.cancelled() => return,
-                () = tokio::time::sleep(backoff.pause()) => {}
-            }
         }
     }
 

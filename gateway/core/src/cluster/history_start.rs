@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct HistoryStart(AtomicU64);
 
 impl HistoryStart {
-    #[must_use]
     pub fn get(&self) -> Timestamp {
         Timestamp(self.0.load(Ordering::Acquire))
     }
@@ -24,9 +23,6 @@ impl HistoryStart {
 
     /// Checks the context of a write. Its first attempt may have been applied by another cluster, and restored here
     /// without its request id. A search of the kept versions only makes no claim about older ones.
-    ///
-    /// # Errors
-    /// `OutcomeUnknown`.
     pub fn check_retry(&self, context: Option<&RequestContext>) -> Result<(), Failure> {
         let Some(context) = context.filter(|it| it.retry && !it.search_kept_only) else {
             return Ok(());
@@ -37,9 +33,6 @@ impl HistoryStart {
     }
 
     /// Checks a version that a client has sent. No oracle returns small numbers: 1 is how clients ask for everything.
-    ///
-    /// # Errors
-    /// `VersionTooOld`.
     pub fn check(&self, version: Timestamp) -> Result<(), Failure> {
         let oldest = self.get();
         let is_foreign = version.physical_ms() > 0 && version < oldest;

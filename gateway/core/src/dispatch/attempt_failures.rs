@@ -1,8 +1,7 @@
 //! Selects the failure that a retried operation reports.
 //!
-//! Owns: the choice between the failures of its attempts. Must not know: what an attempt is. An attempt that begins
-//! shortly before the deadline may fail only because too little time is left: it reports that placement or a range is
-//! unavailable. Then the failure of an earlier attempt says more about the actual cause.
+//! An attempt that begins shortly before the deadline may fail only because too little time is left: it reports that
+//! placement or a range is unavailable. Then the failure of an earlier attempt says more about the actual cause.
 
 use crate::errors::Failure;
 use std::time::Duration;
@@ -21,13 +20,6 @@ pub struct AttemptFailures {
 }
 
 impl AttemptFailures {
-    /// For an operation that begins now.
-    #[must_use]
-    pub fn until(deadline: Instant) -> Self {
-        Self::new(Instant::now(), deadline)
-    }
-
-    #[must_use]
     pub fn new(began: Instant, deadline: Instant) -> Self {
         let length = (deadline.saturating_duration_since(began) / 10).min(FINAL_PHASE_MAX);
         Self { final_phase: deadline - length, reported: None }

@@ -1,7 +1,6 @@
 //! The state of one operation over its attempts: whether and when it is retried, and how it finally fails.
 //!
-//! Owns: the retry rules. Must not know: routes, links, the clock (times are passed in). Invariant: once an attempt
-//! may have been applied, a write ends with an answer or with `OutcomeUnknown`.
+//! Invariant: once an attempt may have been applied, a write ends with an answer or with `OutcomeUnknown`.
 
 use super::attempt_failures::AttemptFailures;
 use super::operation::Operation;
@@ -64,7 +63,6 @@ pub enum RetryReason {
 
 impl RetryReason {
     /// True if the attempt may have applied a write.
-    #[must_use]
     pub const fn may_be_applied(self) -> bool {
         matches!(self, Self::Lost | Self::TimedOut | Self::OutcomeUnknown)
     }
@@ -145,7 +143,6 @@ impl FailedAttempts {
 
 impl Retry {
     /// A retry at the same route, after a pause.
-    #[must_use]
     pub const fn new(reason: RetryReason, range_id: RangeId) -> Self {
         Self { reason, why: None, range_id, redirected: false }
     }
@@ -165,7 +162,6 @@ impl Retry {
 
 impl Execution {
     /// For an operation that began at `began`, possibly with an attempt made by the caller.
-    #[must_use]
     pub fn new(began: Instant, deadline: Instant, retry_overload: bool) -> Self {
         let Origin { priority, caller } = Origin::current();
         Self {
@@ -181,13 +177,11 @@ impl Execution {
     }
 
     /// The same for a call whose task is not the running one.
-    #[must_use]
     pub fn of(self, origin: Origin) -> Self {
         Self { caller: CallerId::Call(origin.caller), priority: origin.priority, ..self }
     }
 
     /// True if an attempt of this execution may have been applied.
-    #[must_use]
     pub fn maybe_applied(&self) -> bool {
         self.failed.as_ref().is_some_and(|failed| failed.maybe_applied)
     }
@@ -210,9 +204,7 @@ impl Execution {
     }
 
     /// Decides what follows a failed attempt.
-    ///
-    /// # Errors
-    /// The final failure, if the operation is not retried.
+    /// An error is the final failure of the operation.
     pub fn next_attempt(
         &mut self,
         operation: &Operation,
@@ -272,9 +264,6 @@ impl Execution {
     }
 
     /// Continues after a conflict with an intent, which was being resolved from `began` to `now`.
-    ///
-    /// # Errors
-    /// The final failure, if the intent was not resolved.
     pub fn after_conflict(
         &mut self,
         operation: &Operation,
@@ -292,7 +281,6 @@ impl Execution {
     }
 
     /// The final failure after a node refused the operation definitively.
-    #[must_use]
     pub fn failure_after_refusal(&self, operation: &Operation, failure: Failure) -> Failure {
         match failure {
             // This does not determine whether an earlier attempt was applied.
@@ -305,7 +293,7 @@ impl Execution {
                 self.final_failure(operation)
             }
             // Before it refuses a retry with an identity, the node fences it.
-            Failure::ReadOnly { .. }
+            Failure::ReadOnly { .. } | Failure::PrefixClosed { .. }
                 if operation.identity().is_none() && self.has_unknown_outcome(operation) =>
             {
                 self.final_failure(operation)
@@ -321,7 +309,6 @@ impl Execution {
     }
 
     /// The final failure of an operation that received no answer.
-    #[must_use]
     pub fn final_failure(&self, operation: &Operation) -> Failure {
         if self.has_unknown_outcome(operation) {
             return Failure::outcome_unknown(operation.identity().cloned().unwrap_or_default());

@@ -6,40 +6,37 @@
 
 use super::{AttemptResult, Dispatcher, Execution, Operation, interpret};
 use crate::admission::Priority;
-use crate::nodes::Link;
+use crate::nodes::Connection;
 use crate::routing::Route;
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
+use rangedb_host::Tasks;
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::key::next_key;
 use rangedb_types::{NodeId, RangeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
+use tokio::time::Instant;
 
 /// The pause between two rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(40);
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Ranges of one link that are probed at the same time.
+/// Ranges of one connection that are probed at the same time.
 const CONCURRENT_MAX: usize = 256;
 
 impl Dispatcher {
-    /// Runs until it is cancelled.
-    pub async fn fail_over_silent_nodes(self: Arc<Self>, cancel: CancellationToken) {
-        let rounds = async {
-            loop {
-                sleep(INTERVAL).await;
-                let links = self.nodes.links();
-                join_all(links.iter().map(|(node, link)| self.fail_over(*node, link))).await;
-            }
-        };
-        cancel.run_until_cancelled(rounds).await;
+    pub fn start_failover(self: Arc<Self>, tasks: &Tasks) {
+        tasks.every(INTERVAL, move || Arc::clone(&self).fail_over_silent_nodes());
     }
 
-    async fn fail_over(&self, node: NodeId, link: &Link) {
-        let ranges = link.ranges_in_silence(Instant::now());
+    async fn fail_over_silent_nodes(self: Arc<Self>) {
+        let all = self.nodes.connections();
+        join_all(all.iter().map(|(node, connection)| self.fail_over(*node, connection))).await;
+    }
+
+    async fn fail_over(&self, node: NodeId, connection: &Connection) {
+        let ranges = connection.ranges_in_silence(Instant::now());
         let probes = stream::iter(ranges).map(|range_id| async move {
             self.has_other_leader(range_id, node).await.then_some(range_id)
         });
@@ -47,7 +44,7 @@ impl Dispatcher {
         while let Some(ranges) = found.next().await {
             let moved: BTreeSet<RangeId> = ranges.into_iter().flatten().collect();
             if !moved.is_empty() {
-                link.give_up(&moved, Instant::now());
+                connection.give_up(&moved, Instant::now());
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Interprets the outcome of a request to a node: success, final failure, or retry.
 //!
-//! Owns: the meaning of `NodeError`, and the updates of routes that it implies. Must not know: deadlines, pauses.
+//! It also updates the routes that a `NodeError` shows to be wrong.
 
 use super::execution::{Retry, RetryReason};
 use super::operation::{Operation, ReadPolicy, detached};
@@ -36,7 +36,6 @@ pub enum AttemptResult {
 }
 
 /// Interprets the outcome of a request that was sent to `node` according to `route`.
-#[must_use]
 pub fn interpret(
     routes: &Routes,
     route: &Arc<Route>,
@@ -141,6 +140,7 @@ fn interpret_error(
             Failure::VersionTooOld { oldest: Timestamp(oldest_version) }
         }
         Some(Kind::KeyspaceFull(_)) => Failure::KeyspaceFull { message },
+        Some(Kind::ReadOnly(guard)) if guard.temporary => Failure::PrefixClosed { message },
         Some(Kind::ReadOnly(_)) => Failure::ReadOnly { message },
         Some(Kind::IncrementRefused(refused)) => increment_refused(refused.reason(), message),
         Some(Kind::Invalid(_))
@@ -177,9 +177,6 @@ fn condition_failed(current: Option<NodeValue>) -> Failure {
 }
 
 fn query_refused(message: String) -> Failure {
-    if message == rangedb_query::ResultError::RowTooLarge.to_string() {
-        return Failure::TooLarge { message };
-    }
     if message != UNKNOWN_OPERATION {
         return Failure::Invalid { field: "request", message };
     }

@@ -1,8 +1,7 @@
 //! Executes operations on one range: finds the route, sends the request, and retries until the deadline.
 //!
-//! Owns: attempts, and the memory reserved for their answers. Must not know: the public interface. Invariants: no
-//! attempt exceeds its own time limit; a write is retried only with the same request id, and is marked as a retry
-//! once an earlier attempt may have been applied.
+//! Invariants: no attempt exceeds its own time limit; a write is retried only with the same request id, and is marked
+//! as a retry once an earlier attempt may have been applied.
 //!
 //! A first attempt is `submission`, `Nodes::submit` and `interpret`, for a call as for a Pipeline. All that has to
 //! wait for something else than the node's answer is in `resume`, whose state is allocated only when it is needed.
@@ -11,16 +10,13 @@ mod attempt_failures;
 mod close_ranges;
 mod execution;
 mod failover;
-mod intent_resolver;
 mod interpret;
 mod operation;
 mod replica_reads;
 mod request;
 
-pub use crate::cluster::history_start::HistoryStart;
 pub use attempt_failures::AttemptFailures;
 pub use execution::{Execution, Retry, RetryReason};
-pub use intent_resolver::{IntentResolver, NewIntentResolver};
 pub use interpret::{AttemptResult, interpret};
 pub use operation::{
     KeyBound, Operation, QueryPage, ReadOptions, ReadPolicy, TransactionStep, detached,
@@ -28,21 +24,23 @@ pub use operation::{
 };
 
 use crate::admission::Origin;
+use crate::cluster::Cluster;
 use crate::errors::Failure;
-use crate::metrics::Metrics;
+use crate::metrics;
 use crate::nodes::{Nodes, RequestOutcome, oneshot_waiter};
 use crate::routing::{KeyPosition, Route, Routes};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rangedb_placement_client::{PlacementError, TimestampClient};
-use rangedb_proto::internal::v1::ReplicaRead;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::{Intent, ReplicaRead};
 use rangedb_service::calls::{CALL_BYTES, CallAccount, CallMemory, CallReservation};
 use rangedb_service::traces::{self, TraceSpan};
 use rangedb_types::{NodeId, RangeId, Timestamp};
 use request::{attempt_span, out_of_range};
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -57,13 +55,14 @@ const QUERY_PAGE_GROWTH: usize = 20;
 
 /// Executes operations. One instance serves the whole gateway.
 pub struct Dispatcher {
+    pub cluster: Arc<Cluster>,
     pub routes: Arc<Routes>,
     pub nodes: Arc<Nodes>,
     pub timestamps: Arc<TimestampClient>,
-    pub metrics: Arc<Metrics>,
     /// Memory for requests and answers of calls.
     pub memory: CallMemory,
-    pub history_start: HistoryStart,
+    /// The queries in progress. The more there are, the fewer ranges each reads at a time.
+    pub open_queries: AtomicUsize,
     /// Time limit of one attempt.
     pub attempt_timeout: Duration,
     pub new_intent_resolver: NewIntentResolver,
@@ -72,6 +71,23 @@ pub struct Dispatcher {
     /// Cancels the tasks that may be interrupted.
     pub cancel: CancellationToken,
 }
+
+/// Resolves the intents that one operation encounters. That takes steps of transactions, which are operations
+/// themselves, so `transaction` implements it on top of the dispatcher.
+pub trait IntentResolver: Send {
+    /// Resolves an intent, or waits for its transaction, so that the operation can be retried. May change a read so
+    /// that it bypasses the transaction.
+    /// Fails with `KeyLocked` if the transaction is still pending and the operation must not wait any longer.
+    fn resolve<'a>(
+        &'a mut self,
+        dispatcher: &'a Dispatcher,
+        operation: &'a mut Operation,
+        intent: &'a Intent,
+    ) -> BoxFuture<'a, Result<(), Failure>>;
+}
+
+/// Creates the resolver of an operation that ends at this deadline.
+pub type NewIntentResolver = fn(deadline: Instant) -> Box<dyn IntentResolver>;
 
 /// The answer to an operation, with the route and the memory that belong to it.
 #[derive(Debug)]
@@ -114,9 +130,7 @@ impl Dispatcher {
     }
 
     /// Runs work to completion, even if the caller is cancelled.
-    ///
-    /// # Errors
-    /// Those of the work; `Internal` if it panicked.
+    /// A panic becomes `Internal`.
     pub async fn run_to_completion<T, F>(&self, work: F) -> Result<T, Failure>
     where
         T: Send + 'static,
@@ -128,25 +142,16 @@ impl Dispatcher {
     }
 
     /// Fetches a new timestamp from the oracle.
-    ///
-    /// # Errors
-    /// `PlacementUnavailable` at the deadline; `Overloaded` if too many requests are waiting.
     pub async fn timestamp(&self, deadline: Instant) -> Result<Timestamp, Failure> {
         self.timestamps.get(deadline).await.map_err(timestamp_failure)
     }
 
     /// A new timestamp that is aligned.
-    ///
-    /// # Errors
-    /// As [`Self::timestamp`].
     pub async fn aligned_timestamp(&self, deadline: Instant) -> Result<Timestamp, Failure> {
         self.timestamps.request(true, deadline).await.map_err(timestamp_failure)
     }
 
     /// Executes an operation with all necessary attempts.
-    ///
-    /// # Errors
-    /// The final failure; see [`Failure`].
     pub async fn execute(
         &self,
         operation: &Operation,
@@ -177,9 +182,6 @@ impl Dispatcher {
     }
 
     /// Continues an operation after an attempt that has brought no answer; `None`: it has had no attempt yet.
-    ///
-    /// # Errors
-    /// As [`Self::execute`].
     #[inline(never)]
     pub fn resume<'a>(
         &'a self,
@@ -228,7 +230,7 @@ impl Dispatcher {
                 }
                 AttemptResult::KeyLocked(intent) => {
                     execution.record_intent(&intent);
-                    self.metrics.retries.with_label_values(&["locked"]).inc();
+                    metrics::RETRIES.with_label_values(&["locked"]).inc();
                     let began = Instant::now();
                     let resolver = resolver
                         .get_or_insert_with(|| (self.new_intent_resolver)(execution.deadline));
@@ -281,7 +283,7 @@ impl Dispatcher {
     ) -> Result<(), Failure> {
         let next = execution.next_attempt(operation, &retry, Instant::now())?;
         let (range_id, reason, pause) = (retry.range_id, retry.reason.into(), next.pause);
-        self.metrics.retries.with_label_values(&[reason]).inc();
+        metrics::RETRIES.with_label_values(&[reason]).inc();
         tracing::debug!(%range_id, reason, ?pause, "retrying an operation");
         if !next.pause.is_zero() {
             tokio::time::sleep(next.pause).await;
@@ -320,7 +322,7 @@ impl Dispatcher {
         }
         let Some(node) = route.target() else { return no_route(route.descriptor.range_id) };
         let mut span = attempt_span(route, node);
-        // The link completes every waiter. If it was dropped because the process is ending, the request may have been
+        // The connection completes every waiter. If it was dropped because the process is ending, the request may have been
         // sent.
         let outcome = self.send(operation, (route.as_ref(), node), execution, &span, None).await;
         let outcome = outcome.unwrap_or(RequestOutcome::Lost);
@@ -349,9 +351,6 @@ impl Dispatcher {
     }
 
     /// The end of the range at this position, according to the cached route.
-    ///
-    /// # Errors
-    /// `PlacementUnavailable`.
     pub async fn range_end(
         &self,
         position: &KeyPosition,

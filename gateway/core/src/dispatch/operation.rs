@@ -1,6 +1,5 @@
 //! Operations on one range.
 //!
-//! Owns: what is added to a request to a storage node for each attempt. Must not know: routes, links, gRPC.
 //! Invariant: cloning an operation copies no key or value, because they are reference-counted slices.
 
 use crate::admission::Priority;
@@ -76,7 +75,6 @@ pub enum ReadPolicy {
 }
 
 impl ReadPolicy {
-    #[must_use]
     pub const fn needs_leader(self) -> bool {
         matches!(self, Self::Leader | Self::LeaderAtSnapshot)
     }
@@ -110,13 +108,11 @@ pub struct QueryPage {
 
 impl Operation {
     /// A read of the latest versions of some keys.
-    #[must_use]
     pub fn get(keys: Vec<Bytes>) -> Self {
         Self::Get { keys, at: ReadOptions::default() }
     }
 
     /// The position that determines the range.
-    #[must_use]
     pub fn position(&self) -> KeyPosition {
         let first = match self {
             Self::CloseTimestamp { position, .. } => return position.clone(),
@@ -134,7 +130,6 @@ impl Operation {
     }
 
     /// The key of an operation on a single key, which finds its route without a copy.
-    #[must_use]
     pub fn single_key(&self) -> Option<&Bytes> {
         match self {
             Self::Get { keys, .. } if keys.len() == 1 => keys.first(),
@@ -146,7 +141,6 @@ impl Operation {
     }
 
     /// The identity of a write outside of transactions.
-    #[must_use]
     pub const fn identity(&self) -> Option<&WriteIdentity> {
         match self {
             Self::Put(_, identity)
@@ -158,7 +152,6 @@ impl Operation {
     }
 
     /// The options of a read; `None` for other operations.
-    #[must_use]
     pub const fn read_options(&self) -> Option<&ReadOptions> {
         match self {
             Self::Get { at, .. } | Self::Scan(_, at) | Self::History(_, at) => Some(at),
@@ -177,7 +170,6 @@ impl Operation {
 
     /// The priority of the requests, in an execution with this priority. Others wait for the locks of a transaction.
     /// Therefore steps that take locks are no batch requests, and those that release them do not wait at all.
-    #[must_use]
     pub const fn priority(&self, of_execution: Priority) -> Priority {
         match self {
             Self::TransactionStep(TransactionStep { kind, .. }) => match (kind, of_execution) {
@@ -190,7 +182,6 @@ impl Operation {
     }
 
     /// Size of the request while it waits in a queue.
-    #[must_use]
     pub fn cost_bytes(&self) -> usize {
         ENVELOPE_BYTES
             + match self {
@@ -210,7 +201,6 @@ impl Operation {
 
     /// Size of the answer for which memory is reserved before the first attempt. A larger value is read again after
     /// more memory was reserved. 0: the answer is always small.
-    #[must_use]
     pub const fn answer_bytes(&self) -> u64 {
         match self {
             Self::Get { .. } => SMALL_BYTES_MAX,
@@ -222,7 +212,6 @@ impl Operation {
     }
 
     /// The request for storage nodes. `repeated`: an earlier attempt by this gateway may have been applied.
-    #[must_use]
     pub fn to_wire(&self, repeated: bool) -> WireOperation {
         let sent = |of: WriteIdentity| Some(WriteIdentity { retry: of.retry || repeated, ..of });
         let at = self.read_options();
@@ -290,13 +279,11 @@ impl Operation {
 }
 
 /// Copies small slices, so that they do not keep the whole received message in memory.
-#[must_use]
 pub fn detached(bytes: &Bytes) -> Bytes {
     if bytes.len() > COPIED_BYTES_MAX { bytes.clone() } else { Bytes::copy_from_slice(bytes) }
 }
 
 /// The identity of the first attempt of a write. `seen` is a timestamp from before it.
-#[must_use]
 pub const fn first_attempt(request_id: Bytes, seen: Timestamp) -> WriteIdentity {
     WriteIdentity { request_id, seen_version: seen.0, retry: false, search_kept_only: false }
 }

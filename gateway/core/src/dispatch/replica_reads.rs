@@ -1,10 +1,9 @@
 //! Stale reads and follower reads, which replicas other than the leader can answer (`docs/closed-timestamps.md`).
-//!
-//! Owns: the choice of replicas, and the fallback to the leader. Must not know: how replicas close timestamps.
 
 use super::operation::{Operation, ReadOptions, ReadPolicy};
 use super::request::{attempt_span, out_of_range};
 use super::{Dispatcher, Execution};
+use crate::metrics;
 use crate::nodes::RequestOutcome;
 use crate::routing::Route;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -28,7 +27,7 @@ impl Dispatcher {
         let at = operation.read_options().filter(|at| !at.policy.needs_leader())?;
         let answered = Box::pin(self.try_replicas(operation, at, execution)).await;
         let answered_by = if answered.is_some() { "replica" } else { "leader" };
-        self.metrics.replica_reads.with_label_values(&[answered_by]).inc();
+        metrics::REPLICA_READS.with_label_values(&[answered_by]).inc();
         answered
     }
 

@@ -1,6 +1,4 @@
 //! Builds the request of one attempt from an operation and its route.
-//!
-//! Owns: the comparison of an operation's keys with the bounds of the range. Must not know: links.
 
 use super::{Dispatcher, Execution, KeyBound, Operation};
 use crate::errors::Failure;
@@ -36,8 +34,7 @@ fn limit_to_range(first: &mut Bytes, bound: &mut Bytes, route: &Route) {
 }
 
 impl Dispatcher {
-    /// The request of an attempt that starts now, with its time limit. The link adds its tag.
-    #[must_use]
+    /// The request of an attempt that starts now, with its time limit. The connection adds its tag.
     pub fn submission(
         &self,
         operation: &Operation,

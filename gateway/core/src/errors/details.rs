@@ -1,15 +1,14 @@
 //! Converts failures into errors of the public interface, independently of the transport.
 //!
-//! Owns: the mapping to canonical gRPC codes, advice about retries, and typed details. Must not know: how calls are
-//! executed. Invariant: `UNAVAILABLE` and `RESOURCE_EXHAUSTED` mean that nothing was applied; a write that may have
-//! been applied is `UNKNOWN` with an `OutcomeUnknown` detail, never anything else.
+//! Invariant: `UNAVAILABLE` and `RESOURCE_EXHAUSTED` mean that nothing was applied; a write that may have been applied
+//! is `UNKNOWN` with an `OutcomeUnknown` detail, never anything else.
 
 use crate::errors::Failure;
-use rangedb_proto::error::MESSAGE_BYTES_MAX;
+use rangedb_proto::error::{MESSAGE_BYTES_MAX, status_with_detail};
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::{self, ErrorDetail, PipelineError, RetryAdvice};
 use rangedb_types::text::shortened;
-use tonic::Code;
+use tonic::{Code, Status};
 
 /// The pause recommended to clients after an overload. It is long enough to release the memory of a stalled client,
 /// and to process a queue of typical length.
@@ -17,7 +16,6 @@ const RETRY_AFTER_MS: u32 = 200;
 
 impl Failure {
     /// The canonical gRPC code.
-    #[must_use]
     pub const fn code(&self) -> Code {
         self.class().0
     }
@@ -74,11 +72,11 @@ impl Failure {
                 Kind::NotAuthenticated(v1::NotAuthenticated { reason: (*reason).into() })
             }
             Self::PermissionDenied { action, key } => {
-                let (action, key) = (action.name().to_owned(), key.clone());
+                let (action, key) = ((*action).to_owned(), key.clone());
                 Kind::PermissionDenied(v1::PermissionDenied { action, key })
             }
             Self::ExportDenied => {
-                let action = rangedb_auth::Action::Read.name().to_owned();
+                let action = "read".to_owned();
                 Kind::PermissionDenied(v1::PermissionDenied { action, key: bytes::Bytes::new() })
             }
             Self::QuotaExceeded { retry_after } => {
@@ -154,18 +152,45 @@ impl Failure {
     }
 
     /// The typed detail that travels with the error.
-    #[must_use]
     pub fn detail(&self) -> ErrorDetail {
         ErrorDetail { retry: self.class().1.into(), kind: self.kind() }
     }
 
     /// The error of one operation of a Pipeline stream.
-    #[must_use]
     pub fn to_pipeline(&self) -> PipelineError {
         PipelineError {
             code: self.code().into(),
             message: shortened(&self.to_string(), MESSAGE_BYTES_MAX).into_owned(),
             detail: Some(self.detail()),
         }
+    }
+}
+
+impl From<Failure> for Status {
+    fn from(failure: Failure) -> Self {
+        status_with_detail(failure.code(), &failure.to_string(), &failure.detail())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use rangedb_proto::error::{detail_of, retry_advice};
+    use rangedb_types::Timestamp;
+
+    #[test]
+    fn an_unknown_outcome_is_never_unavailable() {
+        let failure = Failure::OutcomeUnknown {
+            request_id: Bytes::from_static(&[1; 16]),
+            seen: Timestamp(9),
+        };
+        let status = Status::from(failure);
+        assert_eq!(status.code(), Code::Unknown);
+        assert_eq!(retry_advice(&status), RetryAdvice::OutcomeUnknown);
+        let Some(Kind::OutcomeUnknown(detail)) = detail_of(&status).and_then(|d| d.kind) else {
+            panic!("a typed detail")
+        };
+        assert_eq!((detail.request_id.len(), detail.seen_version), (16, 9));
     }
 }

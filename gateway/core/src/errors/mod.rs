@@ -1,13 +1,8 @@
 //! Why an operation failed.
-//!
-//! Owns: the failures, and what each says about the state of the data. Must not know: how they are reported to
-//! clients (`api/error_details`).
 
-pub mod details;
-pub mod status;
+mod details;
 
 use bytes::Bytes;
-use rangedb_auth::Action;
 use rangedb_proto::internal::v1::{Intent, WriteIdentity};
 use rangedb_proto::v1::increment_refused;
 use rangedb_proto::v1::not_authenticated::Reason;
@@ -30,7 +25,7 @@ pub enum Failure {
     NotAuthenticated { reason: Reason, message: String },
     /// `key` is one of the keys for which the permission is missing.
     #[error("you may not {action} the key `{}`; an administrator can grant it with a role", rangedb_types::text::excerpt(.key))]
-    PermissionDenied { action: Action, key: Bytes },
+    PermissionDenied { action: &'static str, key: Bytes },
     /// Names no key, because the caller has named none.
     #[error("you may not read the keys of this export; an administrator can grant it with a role")]
     ExportDenied,
@@ -125,20 +120,17 @@ impl Failure {
     }
 
     /// A storage node violated the protocol.
-    #[must_use]
     pub fn unexpected_answer() -> Self {
         let message = "a storage node sent an unexpected answer".to_owned();
         Self::Internal { message }
     }
 
     /// The write with this identity may have been applied.
-    #[must_use]
     pub fn outcome_unknown(write: WriteIdentity) -> Self {
         Self::OutcomeUnknown { request_id: write.request_id, seen: Timestamp(write.seen_version) }
     }
 
     /// An intent of another transaction, which is still pending, blocks the operation.
-    #[must_use]
     pub fn key_locked(intent: &Intent) -> Self {
         let id = TransactionId::from(intent.id.unwrap_or_default());
         Self::KeyLocked { key: intent.key.clone(), id: id.start_ts }

@@ -1,4 +1,7 @@
-//! DESCRIBE THIS ROOM.
+//! Work on the replicas of ranges that administrators ask for.
 
-pub mod reclaim;
-pub mod verify_range;
+mod reclaim;
+mod verify_range;
+
+pub use reclaim::reclaim;
+pub use verify_range::verify_range;

@@ -1,8 +1,7 @@
 //! Removes old versions of all keys with a prefix immediately, instead of waiting for garbage collection.
 //!
-//! Owns: getting the oldest version that is still needed from placement, removing older ones at the ranges' leaders,
-//! and compacting the replicas. Must not know: which records are garbage. Invariant: every step is idempotent, so a
-//! failed call can be repeated.
+//! It gets the oldest version that is still needed from placement, removes older ones at the ranges' leaders, and
+//! compacts the replicas. Invariant: every step is idempotent, so a failed call can be repeated.
 
 use crate::dispatch::{
     AttemptResult, Dispatcher, Execution, Operation, Retry, RetryReason, interpret,
@@ -26,9 +25,6 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 /// Reclaims the space of a prefix; an empty prefix means all keys.
-///
-/// # Errors
-/// `PlacementUnavailable` or `RangeUnavailable` at the deadline. Versions that were removed stay removed.
 pub async fn reclaim(
     placement: &PlacementClient,
     dispatcher: &Dispatcher,

@@ -1,7 +1,6 @@
 //! Compares the replicas of a range.
 //!
-//! Owns: starting the check at the leader, and collecting the checksums of all replicas. Must not know: how checksums
-//! are computed.
+//! It starts the check at the leader, and collects the checksums of all replicas.
 
 use crate::dispatch::{
     AttemptResult, Dispatcher, Execution, Operation, Retry, RetryReason, interpret,
@@ -21,10 +20,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 /// Compares the checksums of all replicas at the same log index.
-///
-/// # Errors
-/// `NotFound` if the range does not exist; `RangeUnavailable` if its leader cannot be reached. A replica that does
-/// not answer is reported in its own entry.
+/// A replica that does not answer is reported in its own entry.
 pub async fn verify_range(
     dispatcher: &Dispatcher,
     range: RangeId,

@@ -1,8 +1,7 @@
-//! The storage nodes that placement lists, and the links to them.
+//! The storage nodes that placement lists, and the connections to them.
 //!
-//! Owns: the addresses of nodes, and a fixed number of streams to each. Must not know: routes, retries. Invariants:
-//! links exist exactly for the listed nodes; every call names the cluster and the node it is meant for, so that
-//! another process at the same address refuses it.
+//! Invariants: connections exist exactly for the listed nodes; every call names the cluster and the node it is meant
+//! for, so that another process at the same address refuses it.
 
 mod connection;
 mod liveness;
@@ -10,19 +9,16 @@ mod pending;
 mod queue;
 mod waiter;
 
-pub use connection::Link;
+pub use connection::Connection;
 pub use pending::{SMALL_ANSWER_BYTES_MAX, Submission};
 pub use queue::CallerId;
 pub use waiter::{RequestOutcome, RequestWaiter, StreamWaiter, Wakes, oneshot_waiter};
 
-use crate::cluster::feed;
-use crate::cluster::feed::Watch;
-use crate::metrics::Metrics;
-use connection::LinkTarget;
+use connection::ConnectionTarget;
 use parking_lot::RwLock;
-use rangedb_placement_client::{PlacementClient, PlacementRpc};
+use rangedb_host::Tasks;
 use rangedb_proto::destination::Destination;
-use rangedb_proto::internal::v1::{NodeAddresses, WatchNodesRequest};
+use rangedb_proto::internal::v1::NodeAddresses;
 use rangedb_service::grpc::{self, InvalidAddress, PeerChannel, ProcessKind, Security};
 use rangedb_service::server::DirectCalls;
 use rangedb_types::{ClusterId, NodeId};
@@ -32,44 +28,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::service::interceptor::InterceptedService;
-use tonic::{Response, Status, Streaming};
 
 /// A connection to one storage node, which adds the node's id to every call.
 pub type NodeChannel = InterceptedService<PeerChannel, Destination>;
 
-/// Applies the node list that placement sends.
-struct AddressWatch {
-    nodes: Arc<Nodes>,
-    placement: Arc<PlacementClient>,
-}
-
-impl Watch for AddressWatch {
-    type Message = NodeAddresses;
-
-    const NAME: &'static str = "node addresses";
-
-    async fn open(
-        &self,
-        mut rpc: PlacementRpc,
-    ) -> Result<Response<Streaming<NodeAddresses>>, Status> {
-        rpc.watch_nodes(WatchNodesRequest {}).await
-    }
-
-    fn receive(&mut self, list: NodeAddresses) {
-        // The client has verified the cluster id of the member that sent the list.
-        if let Some(cluster_id) = self.placement.cluster_id() {
-            self.placement.set_members(&list.placement);
-            self.nodes.apply(&list, cluster_id, self.placement.direct_calls());
-        }
-    }
-}
-
 /// One storage node.
 pub struct Node {
     address: String,
-    links: Vec<Arc<Link>>,
+    connections: Vec<Arc<Connection>>,
     next: AtomicUsize,
     /// For rare unary calls; connects on first use.
     channel: NodeChannel,
@@ -77,12 +44,10 @@ pub struct Node {
 }
 
 impl Node {
-    #[must_use]
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    #[must_use]
     pub fn channel(&self) -> NodeChannel {
         self.channel.clone()
     }
@@ -92,29 +57,23 @@ impl Node {
 pub struct Nodes {
     by_id: RwLock<HashMap<NodeId, Arc<Node>>>,
     stall_timeout: Duration,
-    links_per_node: usize,
+    connections_per_node: usize,
     security: Security,
-    metrics: Arc<Metrics>,
-    tasks: TaskTracker,
-    cancel: CancellationToken,
+    tasks: Tasks,
 }
 
 impl Nodes {
-    #[must_use]
     pub fn new(
         stall_timeout: Duration,
-        links_per_node: usize,
+        connections_per_node: usize,
         security: Security,
-        metrics: Arc<Metrics>,
-        tasks: TaskTracker,
-        cancel: CancellationToken,
+        tasks: Tasks,
     ) -> Arc<Self> {
         let by_id = RwLock::new(HashMap::new());
-        Arc::new(Self { by_id, stall_timeout, links_per_node, security, metrics, tasks, cancel })
+        Arc::new(Self { by_id, stall_timeout, connections_per_node, security, tasks })
     }
 
     /// The node, if placement lists it.
-    #[must_use]
     pub fn get(&self, node: NodeId) -> Option<Arc<Node>> {
         self.by_id.read().get(&node).cloned()
     }
@@ -127,55 +86,48 @@ impl Nodes {
         now: Instant,
     ) {
         if let Some(listed) = self.get(node) {
-            // The links take turns.
-            let link = match listed.links.as_slice() {
+            // The connections take turns.
+            let connection = match listed.connections.as_slice() {
                 [only] => only,
                 many => &many[listed.next.fetch_add(1, Ordering::Relaxed) % many.len()],
             };
-            return link.submit(batch, now);
+            return connection.submit(batch, now);
         }
         let ended = batch.into_iter().map(|(_, waiter)| (waiter, RequestOutcome::NotSent));
         waiter::complete_all(ended, now);
     }
 
     /// All nodes, in no particular order.
-    #[must_use]
     pub fn all(&self) -> Vec<Arc<Node>> {
         self.by_id.read().values().cloned().collect()
     }
 
     /// The ids of all nodes, in no particular order.
-    #[must_use]
     pub fn ids(&self) -> Vec<NodeId> {
         self.by_id.read().keys().copied().collect()
     }
 
-    /// All links, with their nodes.
-    #[must_use]
-    pub fn links(&self) -> Vec<(NodeId, Arc<Link>)> {
+    /// All connections, with their nodes.
+    pub fn connections(&self) -> Vec<(NodeId, Arc<Connection>)> {
         let by_id = self.by_id.read();
         by_id
             .iter()
-            .flat_map(|(id, node)| node.links.iter().map(|link| (*id, Arc::clone(link))))
+            .flat_map(|(id, node)| {
+                node.connections.iter().map(|connection| (*id, Arc::clone(connection)))
+            })
             .collect()
     }
 
     /// True if a stream to the node is open.
-    #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
         let by_id = self.by_id.read();
-        by_id.get(&node).is_some_and(|node| node.links.iter().any(|link| link.is_up()))
+        by_id
+            .get(&node)
+            .is_some_and(|node| node.connections.iter().any(|connection| connection.is_up()))
     }
 
-    /// Follows placement's node list until cancelled. While placement is unavailable, the last list stays in use.
-    pub async fn watch(self: Arc<Self>, placement: Arc<PlacementClient>) {
-        let cancel = self.cancel.clone();
-        let addresses = AddressWatch { nodes: self, placement: Arc::clone(&placement) };
-        feed::watch(addresses, &placement, &cancel).await;
-    }
-
-    /// Replaces the node list; keeps the links of nodes whose address has not changed.
-    fn apply(&self, list: &NodeAddresses, cluster_id: ClusterId, direct: &DirectCalls) {
+    /// Replaces the node list; keeps the connections of nodes whose address has not changed.
+    pub(crate) fn apply(&self, list: &NodeAddresses, cluster_id: ClusterId, direct: &DirectCalls) {
         let listed: HashMap<NodeId, &str> =
             list.nodes.iter().map(|node| (NodeId(node.node_id), node.address.as_str())).collect();
         let mut by_id = self.by_id.write();
@@ -210,20 +162,20 @@ impl Nodes {
     ) -> Result<Node, InvalidAddress> {
         let endpoint =
             grpc::endpoint(address)?.with_security(&self.security, ProcessKind::StorageNode);
-        let cancel = self.cancel.child_token();
+        let cancel = self.tasks.cancel.child_token();
         let channel = InterceptedService::new(PeerChannel::new(endpoint.clone()), destination);
-        let to = LinkTarget {
+        let to = ConnectionTarget {
             address: address.to_owned(),
             endpoint,
             destination,
             direct: direct.clone(),
         };
-        let start_link = |_| {
-            let link = Link::new(self.stall_timeout, Arc::clone(&self.metrics));
-            self.tasks.spawn(Arc::clone(&link).run(to.clone(), cancel.clone()));
-            link
+        let start_connection = |_| {
+            let connection = Connection::new(self.stall_timeout);
+            self.tasks.tracker.spawn(Arc::clone(&connection).run(to.clone(), cancel.clone()));
+            connection
         };
-        let links = (0..self.links_per_node).map(start_link).collect();
-        Ok(Node { address: to.address, links, next: AtomicUsize::new(0), channel, cancel })
+        let connections = (0..self.connections_per_node).map(start_connection).collect();
+        Ok(Node { address: to.address, connections, next: AtomicUsize::new(0), channel, cancel })
     }
 }

@@ -1,6 +1,6 @@
 //! Requests that wait for an answer, by tag.
 //!
-//! Owns: tags. Must not know: the network. Invariant: no tag is used twice, so a late answer matches nothing.
+//! Invariant: no tag is used twice, so a late answer matches nothing.
 
 use super::queue::CallerId;
 use super::waiter::{RequestOutcome, RequestWaiter};
@@ -11,11 +11,11 @@ use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_step::Kind;
 use rangedb_proto::internal::v1::{DataRequest, NodeError, node_error};
 use rangedb_service::calls::SMALL_BYTES_MAX;
-use rangedb_types::RangeId;
+use rangedb_types::{RangeId, invariant};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Reads whose answers may be larger take turns in a link.
+/// Reads whose answers may be larger take turns in a connection.
 pub const SMALL_ANSWER_BYTES_MAX: u64 = 256 << 10;
 
 /// What the round trip of a request says about its node.
@@ -31,7 +31,6 @@ pub enum RoundTrip {
 }
 
 impl RoundTrip {
-    #[must_use]
     pub fn of_request(request: &DataRequest, priority: Priority, cost_bytes: usize) -> Self {
         match &request.operation {
             _ if priority == Priority::System => Self::Unlimited,
@@ -51,7 +50,7 @@ impl RoundTrip {
     }
 }
 
-/// A request to be sent over a link.
+/// A request to be sent over a connection.
 pub struct Submission {
     pub caller: CallerId,
     pub priority: Priority,
@@ -62,7 +61,6 @@ pub struct Submission {
 
 impl Submission {
     /// The limit of the answer if it is large enough to delay others on the stream; otherwise 0.
-    #[must_use]
     pub const fn large_answer_bytes(&self) -> u64 {
         let bytes = self.request.answer_bytes_max;
         if bytes > SMALL_ANSWER_BYTES_MAX { bytes } else { 0 }
@@ -91,20 +89,17 @@ pub struct PendingRequest {
 }
 
 impl PendingRequest {
-    #[must_use]
     pub const fn is_sent(&self) -> bool {
         self.request.is_none()
     }
 
     /// The waiter and its outcome if the stream breaks now.
-    #[must_use]
     pub fn end_broken(self) -> (RequestWaiter, RequestOutcome) {
         let outcome = if self.is_sent() { RequestOutcome::Lost } else { RequestOutcome::NotSent };
         (self.waiter, outcome)
     }
 
     /// The same if the request expires now. `is_held_back`: the queue waits for a place in the window.
-    #[must_use]
     pub fn end_expired(self, is_held_back: bool) -> (RequestWaiter, RequestOutcome) {
         match (self.request, is_held_back) {
             (None, _) => (self.waiter, RequestOutcome::TimedOut),
@@ -188,7 +183,7 @@ impl Load {
     }
 }
 
-/// The pending requests of a link.
+/// The pending requests of a connection.
 #[derive(Default)]
 pub struct PendingTable {
     requests: HashMap<u64, PendingRequest>,
@@ -197,12 +192,10 @@ pub struct PendingTable {
 }
 
 impl PendingTable {
-    #[must_use]
     pub fn len(&self) -> usize {
         self.requests.len()
     }
 
-    #[must_use]
     pub const fn load(&self) -> Load {
         self.load
     }
@@ -253,6 +246,11 @@ impl PendingTable {
 
     /// Removes the requests that meet a condition.
     pub fn take_if(&mut self, ends: impl Fn(&PendingRequest) -> bool) -> Vec<PendingRequest> {
+        let Load { sent, in_flight, .. } = self.load;
+        invariant!(
+            in_flight <= sent && sent <= self.len(),
+            "only pending requests hold places in the window"
+        );
         let ended = self.requests.extract_if(|_, pending| ends(pending));
         ended.map(|(_, pending)| pending).inspect(|it| self.load.remove(it)).collect()
     }
@@ -282,6 +280,16 @@ mod tests {
 
     fn in_flight(table: &PendingTable) -> (usize, usize) {
         (table.load().in_flight, table.load().in_flight_batch)
+    }
+
+    #[test]
+    #[should_panic(expected = "only pending requests hold places")]
+    fn a_request_that_vanishes_without_an_outcome_breaks_an_invariant() {
+        let (mut table, now) = (PendingTable::default(), Instant::now());
+        let tag = insert(&mut table, now);
+        table.send(tag, now);
+        table.requests.clear();
+        table.take_if(|_| false);
     }
 
     #[test]

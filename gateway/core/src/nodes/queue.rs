@@ -1,6 +1,4 @@
 //! The order in which requests are sent to a node: round robin over callers, first in first out for each caller.
-//!
-//! Owns: whose turn it is. Must not know: what is requested.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -23,7 +21,6 @@ impl Default for CallerId {
 }
 
 impl CallerId {
-    #[must_use]
     pub const fn is_stream(self) -> bool {
         matches!(self, Self::Stream(_))
     }
@@ -60,25 +57,21 @@ impl FairQueue {
         requests.push_back(tag);
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.requests.is_empty()
     }
 
     /// Number of requests.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.requests.len() + self.callers.values().map(VecDeque::len).sum::<usize>()
     }
 
     /// Number of callers with requests in the queue.
-    #[must_use]
     pub fn callers(&self) -> usize {
         usize::from(!self.is_empty()) + self.turns.len()
     }
 
     /// The number of requests that a caller has in the queue, and the first of them.
-    #[must_use]
     pub fn of_caller(&self, caller: CallerId) -> (usize, Option<u64>) {
         let requests =
             if caller == self.current { Some(&self.requests) } else { self.callers.get(&caller) };

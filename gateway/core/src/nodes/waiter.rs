@@ -1,6 +1,4 @@
 //! Receivers of request outcomes.
-//!
-//! Owns: how an outcome reaches its task or stream. Must not know: links.
 
 use futures::task::AtomicWaker;
 use rangedb_proto::internal::v1::data_response;
@@ -16,7 +14,7 @@ pub enum RequestOutcome {
     Answered(Option<data_response::Result>),
     /// The request was never passed to the stream.
     NotSent,
-    /// The request waited in the link's queue for too long; nothing was sent.
+    /// The request waited in the connection's queue for too long; nothing was sent.
     Overloaded,
     /// The node is overloaded, and the request would have to wait for too long; nothing was sent.
     Refused,
@@ -92,7 +90,6 @@ pub(super) fn complete_all(
 }
 
 /// A waiter for a single task.
-#[must_use]
 pub fn oneshot_waiter() -> (RequestWaiter, oneshot::Receiver<RequestOutcome>) {
     let (sender, receiver) = oneshot::channel();
     (RequestWaiter::Task(sender), receiver)

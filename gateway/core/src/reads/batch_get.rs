@@ -1,7 +1,7 @@
 //! Reads many keys from any number of ranges.
 //!
-//! Owns: grouping keys by range, and merging the answers. Must not know: gRPC. Invariants: values are returned in the
-//! order of the keys; keys that are missing from an answer because a node cut it short are requested again.
+//! Invariants: values are returned in the order of the keys; keys that are missing from an answer because a node cut it
+//! short are requested again.
 
 use crate::dispatch::{
     AttemptResult, Dispatcher, Execution, Operation, ReadOptions, Retry, RetryReason,
@@ -13,14 +13,14 @@ use futures::{StreamExt as _, stream};
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_service::calls::{CallReservation, RESERVATION_TIMEOUT, SMALL_BYTES_MAX};
-use rangedb_types::RangeId;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
+use rangedb_types::{RangeId, invariant};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 /// Keys in one request. With large values, a node may still cut the answer short.
 const GROUP_KEYS_MAX: usize = 256;
-/// Requests of one call that are sent at a time. A link refuses those of a caller beyond half of its smallest window,
+/// Requests of one call that are sent at a time. A connection refuses those of a caller beyond half of its smallest window,
 /// and those behind one that has waited for long, so a call with more could be refused on an idle cluster.
 const CONCURRENT_GROUPS_MAX: usize = 128;
 /// Size of a value's fields besides its bytes.
@@ -57,9 +57,7 @@ impl Progress {
 
 /// Reads keys at one version: at the given one, or at one that shows the latest state. The caller has reserved
 /// `lent_bytes` for the first round of answers.
-///
-/// # Errors
-/// The failure of the first group that failed; `TooLarge` if the values do not fit in one answer.
+/// Fails with `TooLarge` if the values do not fit in one answer.
 // tidy: long because it is one loop that handles every result of a round.
 pub async fn batch_get(
     dispatcher: &Dispatcher,
@@ -165,7 +163,9 @@ pub async fn batch_get(
         }
     }
     reservation.shrink_to(found.bytes as u64);
-    Ok((found.values.into_iter().flatten().collect(), reservation))
+    let values: Vec<_> = found.values.into_iter().flatten().collect();
+    invariant!(values.len() == keys.len(), "each value has the position of its key");
+    Ok((values, reservation))
 }
 
 /// Groups keys by range. Also returns a key whose route is unavailable, if there is one.

@@ -14,20 +14,20 @@ const CLOSED_AGE_MS: u64 = 3_500;
 const REPETITIONS_MAX: u32 = 8;
 
 /// Chooses the versions of one read.
-pub(super) struct NewerVersions {
+pub struct NewerVersions {
     repetitions: u32,
     /// The read has several pages, and the safe point of a cache would pass the oldest version between them.
     is_long: bool,
 }
 
 impl NewerVersions {
-    pub(super) const fn new(is_long: bool) -> Self {
+    pub const fn new(is_long: bool) -> Self {
         Self { repetitions: 0, is_long }
     }
 
     /// The version with which a read goes on after a failure. Older ones come first, because they need no leader: the
     /// oldest that is kept, then the newest that is closed, then the present.
-    pub(super) async fn after(
+    pub async fn after(
         &mut self,
         dispatcher: &Dispatcher,
         failure: Failure,
@@ -49,9 +49,6 @@ impl NewerVersions {
 }
 
 /// Runs a read of keys. Returns its result and its version; zero: the latest.
-///
-/// # Errors
-/// Those of `read`.
 pub async fn read_at_kept_version<T, F>(
     dispatcher: &Dispatcher,
     mut at: ReadOptions,

@@ -1,17 +1,20 @@
-//! Operations on many keys or several ranges.
-//!
-//! Owns: dividing them into operations on one range, and combining the results. Must not know: the public interface,
-//! links.
+//! Reads of many keys or several ranges: divides them into operations on one range, and combines the results.
 
 mod batch_get;
 mod kept_version;
 mod range_read;
-mod time_to_live;
 
-pub use crate::maintenance::reclaim::reclaim;
-pub use crate::maintenance::verify_range::verify_range;
 pub use batch_get::{KEY_ANSWER_BYTES, batch_get};
-pub use kept_version::read_at_kept_version;
+pub use kept_version::{NewerVersions, read_at_kept_version};
 pub use range_read::{PageDeadline, RangeQuery, RangeReader};
-pub use rangedb_gateway::query::{EXPLAIN_COLUMNS, QueryReader};
-pub use time_to_live::ttl_ms;
+
+use rangedb_types::Timestamp;
+
+/// The time until a value expires; 0 if it does not.
+pub fn ttl_ms(expiry_version: u64, now: impl FnOnce() -> Timestamp) -> u64 {
+    match expiry_version {
+        0 => 0,
+        // The reader has seen the value, so that some time is left.
+        expiry => Timestamp(expiry).since(now()).as_millis().try_into().unwrap_or(u64::MAX).max(1),
+    }
+}

@@ -1,8 +1,7 @@
 //! Reads a span of keys in pages, over any number of ranges.
 //!
-//! Owns: the version of the read, and the iteration over ranges. Must not know: gRPC streams. Invariants: all pages
-//! are read at one version; they follow each other in key order (or reverse), without gaps or duplicates; no page is
-//! read before the caller asks for it.
+//! Invariants: all pages are read at one version; they follow each other in key order (or reverse), without gaps or
+//! duplicates; no page is read before the caller asks for it.
 
 use super::kept_version::NewerVersions;
 use crate::admission::Origin;
@@ -87,7 +86,6 @@ pub struct RangeReader {
 }
 
 impl RangeReader {
-    #[must_use]
     pub fn new(
         dispatcher: Arc<Dispatcher>,
         query: RangeQuery,
@@ -111,16 +109,12 @@ impl RangeReader {
     }
 
     /// Makes the first page larger, for a caller that needs all entries before it answers.
-    #[must_use]
     pub fn with_first_page(mut self, bytes: u64) -> Self {
         self.next_page_bytes = self.next_page_bytes.max(bytes).min(self.remaining.page_bytes);
         self
     }
 
     /// The first page. A read whose version is only a lower bound begins again if that version is no longer kept.
-    ///
-    /// # Errors
-    /// As [`Self::next_page`].
     pub async fn first_page(&mut self) -> Result<Option<RangePage>, Failure> {
         let (unread, mut versions) = (self.clone(), NewerVersions::new(true));
         loop {
@@ -162,9 +156,6 @@ impl RangeReader {
 
     /// The next page with its memory; `None` after the last one. An empty read has one page, which contains the
     /// version.
-    ///
-    /// # Errors
-    /// The failure to read a page.
     pub async fn next_page(&mut self) -> Result<Option<RangePage>, Failure> {
         if self.remaining.count_only && !self.finished {
             Box::pin(self.count_ranges()).await?;

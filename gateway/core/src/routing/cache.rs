@@ -1,12 +1,11 @@
 //! The routes of all ranges, ordered by key. Beyond a limit, those that are used least are dropped.
 //!
-//! Owns: which of two contradicting descriptors is newer. Must not know: where routes come from. Invariants: no two
-//! cached ranges overlap; a descriptor never replaces a newer one. (Bounds change only with `epoch.version`. Splits
-//! and merges raise it above that of every range involved, so of two different ranges that overlap, the one with the
-//! larger version is newer.)
+//! Invariants: no two cached ranges overlap; a descriptor never replaces a newer one. (Bounds change only with
+//! `epoch.version`. Splits and merges raise it above that of every range involved, so of two different ranges that
+//! overlap, the one with the larger version is newer.)
 
-use super::position::{KeyPosition, reaches};
 use super::route::Route;
+use super::{KeyPosition, reaches};
 use foldhash::HashMap;
 use rangedb_types::{NodeId, RangeDescriptor, RangeId, Span};
 use std::collections::BTreeMap;
@@ -16,7 +15,6 @@ use std::sync::Arc;
 /// Routes that one eviction examines before it removes one that is in use.
 const EVICTION_STEPS_MAX: usize = 64;
 
-/// See the module.
 #[derive(Debug)]
 pub struct RouteCache {
     routes: BTreeMap<Vec<u8>, Arc<Route>>,
@@ -28,7 +26,6 @@ pub struct RouteCache {
 }
 
 impl RouteCache {
-    #[must_use]
     pub fn new(routes_max: usize) -> Self {
         Self {
             routes: BTreeMap::new(),
@@ -38,18 +35,15 @@ impl RouteCache {
         }
     }
 
-    #[must_use]
     pub fn len(&self) -> usize {
         self.routes.len()
     }
 
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.routes.len() >= self.routes_max
     }
 
     /// The route for a position.
-    #[must_use]
     pub fn find(&self, position: &KeyPosition) -> Option<&Arc<Route>> {
         let route = match position {
             KeyPosition::At(key) => self.at(key)?,
@@ -60,7 +54,6 @@ impl RouteCache {
     }
 
     /// The route of the range that contains a key.
-    #[must_use]
     pub fn at(&self, key: &[u8]) -> Option<&Arc<Route>> {
         let route = self.backwards(Bound::Included(key)).next()?;
         route.descriptor.span.contains(key).then_some(route)
@@ -76,13 +69,11 @@ impl RouteCache {
     }
 
     /// The route of a range.
-    #[must_use]
     pub fn by_id(&self, range: RangeId) -> Option<&Arc<Route>> {
         self.by_id.get(&range)
     }
 
     /// The start of the gap around a position: the end of the cached range before it.
-    #[must_use]
     pub fn gap_start(&self, position: &KeyPosition) -> Vec<u8> {
         let upper = match position {
             KeyPosition::At(key) => Bound::Included(key.as_ref()),
@@ -141,7 +132,6 @@ impl RouteCache {
     }
 
     /// True if a cached route is older than this descriptor.
-    #[must_use]
     pub fn is_outdated_by(&self, descriptor: &RangeDescriptor) -> bool {
         self.overlapping(&descriptor.span).any(|route| {
             let known = &route.descriptor;

@@ -1,19 +1,16 @@
 //! Finds the range of a key, and the node that leads it.
 //!
-//! Owns: the route cache, and lookups at placement. Must not know: links, or the results of operations. Invariants:
-//! at most one lookup is in flight for the same gap in the cache, however many callers wait; a failed lookup removes
-//! no route, so cached routes stay usable while placement is unavailable.
+//! Invariants: at most one lookup is in flight for the same gap in the cache, however many callers wait; a failed
+//! lookup removes no route, so cached routes stay usable while placement is unavailable.
 
 mod cache;
-mod position;
 mod route;
 #[cfg(test)]
 mod tests;
 
-pub use position::{KeyPosition, reaches};
 pub use route::Route;
 
-use crate::metrics::Metrics;
+use crate::metrics;
 use bytes::Bytes;
 use cache::RouteCache;
 use futures::FutureExt;
@@ -27,7 +24,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 /// Ranges per lookup.
 const LOOKUP_ROUTES_MAX: u32 = 256;
@@ -42,71 +38,69 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 type LookupKey = (Vec<u8>, bool);
 type Lookup = Shared<BoxFuture<'static, Result<Bytes, PlacementError>>>;
 
+/// Selects a range by a key or by an upper bound.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyPosition {
+    /// The range that contains this key.
+    At(Bytes),
+    /// The range that contains the keys just below this bound; empty: the last range.
+    Below(Bytes),
+}
+
+/// True if the exclusive bound `range_end` is at or after `end`; empty is unbounded.
+pub fn reaches(range_end: &[u8], end: &[u8]) -> bool {
+    range_end.is_empty() || (!end.is_empty() && end <= range_end)
+}
+
 /// The gateway's knowledge of all ranges.
 pub struct Routes {
     cache: RwLock<RouteCache>,
     lookups: Mutex<HashMap<LookupKey, Lookup>>,
     placement: Arc<PlacementClient>,
-    metrics: Arc<Metrics>,
 }
 
 impl Routes {
-    #[must_use]
-    pub fn new(
-        placement: Arc<PlacementClient>,
-        routes_max: usize,
-        metrics: Arc<Metrics>,
-    ) -> Arc<Self> {
+    pub fn new(placement: Arc<PlacementClient>, routes_max: usize) -> Arc<Self> {
         Arc::new(Self {
             cache: RwLock::new(RouteCache::new(routes_max)),
             lookups: Mutex::new(HashMap::new()),
             placement,
-            metrics,
         })
     }
 
     /// The cluster of the ranges; `None` until placement has answered.
-    #[must_use]
     pub fn cluster_id(&self) -> Option<rangedb_types::ClusterId> {
         self.placement.cluster_id()
     }
 
     /// The cached route for a position.
-    #[must_use]
     pub fn cached(&self, position: &KeyPosition) -> Option<Arc<Route>> {
-        self.count(self.cache.read().find(position))
+        Self::count(self.cache.read().find(position))
     }
 
     /// The cached route of a key.
-    #[must_use]
     pub fn cached_at(&self, key: &[u8]) -> Option<Arc<Route>> {
-        self.count(self.cache.read().at(key).inspect(|route| route.mark_used()))
+        Self::count(self.cache.read().at(key).inspect(|route| route.mark_used()))
     }
 
     /// The cached route of a range.
-    #[must_use]
     pub fn cached_range(&self, range: RangeId) -> Option<Arc<Route>> {
         self.cache.read().by_id(range).cloned()
     }
 
     /// The cached routes that overlap a span, in key order. There may be gaps between them.
-    #[must_use]
     pub fn cached_in(&self, span: &Span) -> Vec<Arc<Route>> {
         let mut routes: Vec<_> = self.cache.read().overlapping(span).cloned().collect();
         routes.reverse();
         routes
     }
 
-    fn count(&self, found: Option<&Arc<Route>>) -> Option<Arc<Route>> {
-        let Metrics { route_hits, route_misses, .. } = &*self.metrics;
-        found.map_or(route_misses, |_| route_hits).inc();
+    fn count(found: Option<&Arc<Route>>) -> Option<Arc<Route>> {
+        found.map_or(&metrics::ROUTE_MISSES, |_| &metrics::ROUTE_HITS).inc();
         found.cloned()
     }
 
     /// The route for a position, from the cache or from placement.
-    ///
-    /// # Errors
-    /// Placement's failure, or none found by the deadline.
     pub async fn find(
         self: &Arc<Self>,
         position: &KeyPosition,
@@ -135,9 +129,6 @@ impl Routes {
     }
 
     /// The route of a range, from the cache or by scanning placement's map. `None` if there is no such range.
-    ///
-    /// # Errors
-    /// Placement's failure.
     pub async fn find_range(
         self: &Arc<Self>,
         range: RangeId,
@@ -214,9 +205,6 @@ impl Routes {
 
     /// Reads the ranges from a key on without changing the cache, whose routes may have been updated by replicas
     /// since.
-    ///
-    /// # Errors
-    /// Placement's failure, or none by the deadline.
     pub async fn lookup_uncached(
         &self,
         start: Bytes,
@@ -235,30 +223,23 @@ impl Routes {
         let deadline = Instant::now() + LOOKUP_TIMEOUT;
         let answer = self.lookup_uncached(from.clone(), LOOKUP_ROUTES_MAX, deadline).await;
         let result = if answer.is_ok() { "ok" } else { "failed" };
-        self.metrics.route_fetches.with_label_values(&[result]).inc();
+        metrics::ROUTE_FETCHES.with_label_values(&[result]).inc();
         let routes = answer?;
         let end = routes.last().map(|last| Bytes::copy_from_slice(&last.descriptor.span.end));
-        self.insert_all(&mut self.cache.write(), routes);
+        Self::insert_all(&mut self.cache.write(), routes);
         Ok(end.unwrap_or(from))
     }
 
-    fn insert_all(&self, cache: &mut RouteCache, routes: impl IntoIterator<Item = Route>) {
+    fn insert_all(cache: &mut RouteCache, routes: impl IntoIterator<Item = Route>) {
         for route in routes {
             let leader = route.leader();
             cache.insert(route.descriptor, leader);
         }
-        self.metrics.routes_cached.set(i64::try_from(cache.len()).unwrap_or(i64::MAX));
-    }
-
-    /// Receives placement's map, and follows its changes until cancelled.
-    pub async fn watch(self: Arc<Self>, cancel: CancellationToken) {
-        let placement = Arc::clone(&self.placement);
-        let changes = range_watch::RangeWatch { routes: self, revision: 0 };
-        crate::cluster::feed::watch(changes, &placement, &cancel).await;
+        metrics::ROUTES_CACHED.set(i64::try_from(cache.len()).unwrap_or(i64::MAX));
     }
 
     /// Inserts the routes that placement has sent. A full cache takes only those of keys that it has.
-    fn apply_changes(&self, mut routes: Vec<Route>) {
+    pub(crate) fn apply_changes(&self, mut routes: Vec<Route>) {
         let mut cache = self.cache.write();
         // All changes are compared before any is inserted: after a split into three, the first new range would
         // replace the old route, and the others would not count as cached.
@@ -266,12 +247,12 @@ impl Routes {
         if cache.is_full() {
             routes.retain(|route| cache.overlapping(&route.descriptor.span).next().is_some());
         }
-        self.insert_all(&mut cache, routes);
-        self.metrics.route_updates.inc_by(updates as u64);
+        Self::insert_all(&mut cache, routes);
+        metrics::ROUTE_UPDATES.inc_by(updates as u64);
     }
 
     /// Inserts a descriptor returned by a replica, unless a newer one is cached.
     pub fn insert(&self, descriptor: RangeDescriptor, leader: Option<NodeId>) {
-        self.insert_all(&mut self.cache.write(), [Route::new(descriptor, leader)]);
+        Self::insert_all(&mut self.cache.write(), [Route::new(descriptor, leader)]);
     }
 }

@@ -21,7 +21,6 @@ pub struct Route {
 }
 
 impl Route {
-    #[must_use]
     pub fn new(descriptor: RangeDescriptor, leader: Option<NodeId>) -> Self {
         Self {
             descriptor,
@@ -33,7 +32,6 @@ impl Route {
     }
 
     /// Converts routes from placement, without the invalid ones.
-    #[must_use]
     pub fn all_of(routes: &[wire::Route]) -> Vec<Self> {
         let warn = |error: &Malformed| tracing::warn!(%error, "placement sent an invalid route");
         routes.iter().filter_map(|route| Self::from_wire(route).inspect_err(warn).ok()).collect()
@@ -48,7 +46,6 @@ impl Route {
     }
 
     /// The leader, if one is known.
-    #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         match self.leader.load(Ordering::Relaxed) {
             0 => None,
@@ -58,7 +55,6 @@ impl Route {
 
     /// The node to send a request to: the leader, or each voter in turn while the leader is unknown. `None` if there
     /// is no replica.
-    #[must_use]
     pub fn target(&self) -> Option<NodeId> {
         self.leader().or_else(|| {
             let voters = self.descriptor.replicas.iter().filter(|replica| {
@@ -71,7 +67,6 @@ impl Route {
     }
 
     /// The nodes of replicas that do not lead, starting with a different one on each call.
-    #[must_use]
     pub fn followers(&self) -> Vec<NodeId> {
         let leader = self.leader();
         let nodes = self.descriptor.replicas.iter().map(|replica| replica.node_id);

@@ -6,7 +6,7 @@ use super::*;
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_lookup_does_not_block_the_search_for_placements_leader() {
     let placement = PlacementClient::new(Vec::new());
-    let routes = Routes::new(Arc::clone(&placement), 16, Metrics::shared());
+    let routes = Routes::new(Arc::clone(&placement), 16);
     let position = KeyPosition::At(Bytes::from_static(b"k"));
     let soon = Instant::now() + LOOKUP_TIMEOUT / 10;
     assert!(routes.find(&position, soon).await.is_err(), "there is no placement");
@@ -17,7 +17,7 @@ async fn an_abandoned_lookup_does_not_block_the_search_for_placements_leader() {
 
 #[test]
 fn announced_routes_are_kept_up_to_the_limit_and_get_their_new_leaders() {
-    let routes = Routes::new(PlacementClient::new(Vec::new()), 3, Metrics::shared());
+    let routes = Routes::new(PlacementClient::new(Vec::new()), 3);
     let route = |number: u8, leader| {
         let span = Span { start: vec![number], end: vec![number + 1] };
         let (range_id, epoch) = (RangeId(number.into()), rangedb_types::Epoch::default());

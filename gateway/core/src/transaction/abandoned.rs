@@ -1,14 +1,13 @@
 //! Resolves the intents and primaries of abandoned transactions, which no request encounters.
 //!
-//! Owns: collecting them from the storage nodes, and resolving them transaction by transaction. Must not know: how
-//! nodes find them. Invariant: a transaction that may still be running is not touched; after a failure, the node finds
-//! the intent again.
+//! Invariant: a transaction that may still be running is not touched; after a failure, the node finds the intent again.
 
 use super::intent_conflict;
 use super::range_batches::for_each_range;
 use super::steps::{mark_resolved, transaction_of};
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
+use crate::metrics;
 use crate::nodes::Node;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::node_client::NodeClient;
@@ -20,9 +19,8 @@ use rangedb_types::{Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
-use tokio_util::sync::CancellationToken;
 
-/// Pause between two rounds over the nodes.
+/// The time between the beginnings of two rounds over the nodes.
 const PERIOD: Duration = Duration::from_secs(5);
 /// Time limit for a node's answer.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,22 +32,16 @@ const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// After failures for this many transactions, the rest of a node's intents, or of its primaries, is skipped.
 const FAILURES_MAX: usize = 8;
 
-/// Resolves abandoned transactions, one at a time, until cancelled.
-pub async fn resolve_abandoned(dispatcher: Arc<Dispatcher>, stop: CancellationToken) {
+/// Resolves abandoned transactions, one at a time.
+pub async fn resolve_abandoned(dispatcher: Arc<Dispatcher>) {
     let mut ticks = interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let rounds = async {
-        loop {
-            ticks.tick().await;
-            for node in dispatcher.nodes.all() {
-                let Some(found) = fetch(&node).await else { continue };
-                resolve_found(&dispatcher, found).await;
-            }
+    loop {
+        ticks.tick().await;
+        for node in dispatcher.nodes.all() {
+            let Some(found) = fetch(&node).await else { continue };
+            resolve_found(&dispatcher, found).await;
         }
-    };
-    tokio::select! {
-        () = stop.cancelled() => {}
-        () = rounds => {}
     }
 }
 
@@ -75,14 +67,14 @@ async fn resolve_found(dispatcher: &Dispatcher, mut found: TakeAbandonedIntentsR
         let deadline = Instant::now() + INTENTS_TIMEOUT;
         let resolved = intent_conflict::resolve_if_decided(dispatcher, intents, deadline).await;
         let count = resolved.map(|is_decided| if is_decided { intents.len() } else { 0 });
-        if !record_result(dispatcher, transaction_of(&intents[0]), count, &mut failures) {
+        if !record_result(transaction_of(&intents[0]), count, &mut failures) {
             break;
         }
     }
     failures = 0;
     for primary in &found.primaries {
         let count = resolve_transaction(dispatcher, primary).await.map(|()| 1);
-        if !record_result(dispatcher, primary.id.unwrap_or_default().into(), count, &mut failures) {
+        if !record_result(primary.id.unwrap_or_default().into(), count, &mut failures) {
             break;
         }
     }
@@ -90,13 +82,12 @@ async fn resolve_found(dispatcher: &Dispatcher, mut found: TakeAbandonedIntentsR
 
 /// Counts the resolved intents or primaries of a transaction, or its failure. False after too many failures.
 fn record_result(
-    dispatcher: &Dispatcher,
     id: TransactionId,
     resolved: Result<usize, Failure>,
     failures: &mut usize,
 ) -> bool {
     match resolved {
-        Ok(count) => dispatcher.metrics.abandoned_resolved.inc_by(count as u64),
+        Ok(count) => metrics::ABANDONED_RESOLVED.inc_by(count as u64),
         Err(error) => {
             tracing::debug!(%error, %id, "could not resolve an abandoned transaction");
             *failures += 1;

@@ -1,9 +1,8 @@
 //! Adapts the size of batches to the time they take.
 //!
-//! Owns: the write rate of large transactions. Must not know: what is written. Other writes share processors, logs
-//! and disks with a large transaction, and wait at most as long as one of its batches takes. So batches are small,
-//! and sent one after the other. They grow if every batch takes long regardless of its size, because of a slow disk
-//! or a distant node: otherwise the transaction would not finish before its deadline.
+//! Other writes share processors, logs and disks with a large transaction, and wait at most as long as one of its
+//! batches takes. So batches are small, and sent one after the other. They grow if every batch takes long regardless of
+//! its size, because of a slow disk or a distant node: otherwise the transaction would not finish before its deadline.
 
 use std::time::Duration;
 

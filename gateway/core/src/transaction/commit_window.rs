@@ -25,8 +25,7 @@ impl CommitWindow {
         }
     }
 
-    /// # Errors
-    /// `WriteConflict` if a value has expired at this commit timestamp.
+    /// Fails with `WriteConflict` if a value has expired at this commit timestamp.
     pub(super) fn check(&self, version: Timestamp) -> Result<(), Failure> {
         match self.expiry.clone().filter(|(expiry, _)| *expiry <= version) {
             Some((version, key)) => Err(Failure::WriteConflict { key, version }),

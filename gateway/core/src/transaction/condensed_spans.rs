@@ -1,7 +1,6 @@
 //! A compact set of spans that covers the intents of a transaction.
 //!
-//! Owns: how spans are condensed. Must not know: tokens. Invariants: every added key lies in a span; spans are
-//! sorted, and neither overlap nor touch.
+//! Invariants: every added key lies in a span; spans are sorted, and neither overlap nor touch.
 
 use super::range_batches::Keyed;
 use bytes::Bytes;
@@ -19,7 +18,6 @@ const RUNS_MAX: usize = 64;
 pub struct CondensedSpans(Vec<(Bytes, Bytes)>);
 
 impl CondensedSpans {
-    #[must_use]
     pub fn new(spans: Vec<(Bytes, Bytes)>) -> Self {
         let mut condensed = Self(spans);
         condensed.condense();
@@ -27,7 +25,6 @@ impl CondensedSpans {
     }
 
     /// Start and exclusive end of every span; an empty end is unbounded.
-    #[must_use]
     pub fn as_slice(&self) -> &[(Bytes, Bytes)] {
         &self.0
     }
@@ -41,7 +38,6 @@ impl CondensedSpans {
     }
 
     /// The spans of items that are sorted by key.
-    #[must_use]
     pub(super) fn of_sorted<T: Keyed>(items: &[T]) -> Self {
         let runs = items.chunks(items.len().div_ceil(RUNS_MAX).max(1));
         Self::new(runs.map(|run| covering(run[0].key(), run[run.len() - 1].key())).collect())

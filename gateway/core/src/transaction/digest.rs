@@ -1,6 +1,4 @@
 //! Distinguishes the Commits of one transaction: see [`rangedb_types::TransactionId`].
-//!
-//! Owns: what the digest covers, and in which format. Must not know: how it is compared.
 
 use super::read_set::ReadSet;
 use super::write::{Write, WriteOp};

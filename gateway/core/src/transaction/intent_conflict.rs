@@ -1,7 +1,6 @@
 //! Resolves the intents that operations encounter.
 //!
-//! Owns: whether an operation waits, yields, or bypasses the other transaction. Must not know: how operations are
-//! retried.
+//! An operation waits for the other transaction, yields to it, or bypasses it.
 
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
 use super::steps::{resolve_intent, resolve_keys, transaction_of};
@@ -25,7 +24,6 @@ struct IntentConflicts {
 }
 
 /// Creates the resolver of an operation that ends at this deadline.
-#[must_use]
 pub fn intent_resolver(deadline: Instant) -> Box<dyn IntentResolver> {
     Box::new(IntentConflicts::new(deadline))
 }
@@ -124,9 +122,6 @@ impl IntentResolver for IntentConflicts {
 
 /// Resolves intents of one transaction, which are sorted by key, if its outcome is known. Returns false while it is
 /// pending.
-///
-/// # Errors
-/// Those of the steps.
 pub(super) async fn resolve_if_decided(
     dispatcher: &Dispatcher,
     intents: &[Intent],

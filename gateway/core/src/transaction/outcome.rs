@@ -1,6 +1,6 @@
 //! Determines the final outcome of a transaction.
 //!
-//! Owns: ending transactions that are still pending. Must not know: how their status is checked.
+//! One that is still pending is ended.
 
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
 use super::steps::roll_back_key;
@@ -12,9 +12,8 @@ use tokio::time::Instant;
 
 /// The version at which a transaction was committed, or `None` if it was not and never will be. A pending transaction
 /// is rolled back.
-///
-/// # Errors
-/// `TransactionOutcomeUnknown` if it could not be determined; `KeyLocked` if the transaction is still pending.
+/// Fails with `KeyLocked` if the transaction is still pending, and with `TransactionOutcomeUnknown` if its state could
+/// not be determined.
 pub async fn decide_outcome(
     dispatcher: &Dispatcher,
     id: TransactionId,
@@ -48,9 +47,7 @@ pub async fn decide_outcome(
 
 /// The result of a failed Commit if there may have been another Commit of the same transaction, which may have
 /// succeeded or may still succeed. The transaction is ended before the failure is returned.
-///
-/// # Errors
-/// The failure, if the transaction surely never commits; otherwise `TransactionOutcomeUnknown`.
+/// `failure` is returned only if the transaction surely never commits.
 pub async fn resolve_failed_commit(
     dispatcher: &Dispatcher,
     id: TransactionId,
@@ -71,9 +68,7 @@ pub async fn resolve_failed_commit(
 }
 
 /// Ensures that a transaction never commits.
-///
-/// # Errors
-/// `AlreadyCommitted` if it is too late.
+/// Fails with `AlreadyCommitted` if it is too late.
 pub async fn roll_back(
     dispatcher: &Dispatcher,
     id: TransactionId,

@@ -1,6 +1,6 @@
 //! Pessimistic transactions: every call locks its keys with pessimistic intents, which the commit prewrites.
 //!
-//! Owns: the state of these transactions in their tokens. Must not know: how nodes queue waiting transactions.
+//! Their state is in their tokens.
 
 use super::Keyed as _;
 use super::commit::{CLEAN_UP_TIMEOUT, INTENT_LIFETIME};
@@ -33,10 +33,8 @@ const ONE_PHASE_KEYS_MAX: u32 = 256;
 /// Locks keys by pessimistic intents, and waits for other transactions that hold them. `writes` are sorted by key,
 /// without duplicates. Returns the keys' current values and the updated token. With `read`, the values count as read
 /// by the transaction.
-///
-/// # Errors
-/// `WriteConflict`, `Aborted`, `KeyLocked`: some of the intents may have been written. `Deadlock`: the transaction is
-/// rolled back. `TooLarge`: nothing was written.
+/// After `WriteConflict`, `Aborted` or `KeyLocked` some of the intents may have been written. After `Deadlock` the
+/// transaction is rolled back, and after `TooLarge` nothing was written.
 pub async fn acquire(
     dispatcher: &Arc<Dispatcher>,
     token: &Token,
@@ -103,9 +101,7 @@ pub async fn acquire(
 }
 
 /// Extends the lifetime of a running transaction.
-///
-/// # Errors
-/// `Aborted` or `AlreadyCommitted` if the transaction has ended.
+/// Fails with `Aborted` or `AlreadyCommitted` if the transaction has ended.
 pub async fn renew(
     dispatcher: &Dispatcher,
     token: &Token,
@@ -148,9 +144,7 @@ fn not_pessimistic() -> Failure {
 
 /// Commits a pessimistic transaction. `reads` are those of a serializable one. `is_first`: there was no earlier
 /// Commit.
-///
-/// # Errors
-/// `TransactionOutcomeUnknown` if the transaction may have been committed; after any other failure it was not.
+/// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
 pub async fn commit_pessimistic(
     dispatcher: &Arc<Dispatcher>,
     token: &Token,
@@ -186,7 +180,10 @@ pub async fn commit_pessimistic(
         // What it read has changed, it yields to another transaction, or its keys are read-only: its locks would only make
         // others wait.
         Err(
-            Failure::WriteConflict { .. } | Failure::KeyLocked { .. } | Failure::ReadOnly { .. },
+            Failure::WriteConflict { .. }
+            | Failure::KeyLocked { .. }
+            | Failure::ReadOnly { .. }
+            | Failure::PrefixClosed { .. },
         ) => {
             roll_back_in_background(dispatcher, token);
         }
@@ -224,9 +221,7 @@ fn roll_back_in_background(dispatcher: &Arc<Dispatcher>, token: &Token) {
 }
 
 /// Rolls a transaction back, and removes its locks.
-///
-/// # Errors
-/// `AlreadyCommitted` if it was committed.
+/// Fails with `AlreadyCommitted` if it is too late.
 pub async fn roll_back_pessimistic(
     dispatcher: &Arc<Dispatcher>,
     token: &Token,

@@ -1,6 +1,6 @@
 //! Executes steps on many keys, in batches that each lie in one range.
 //!
-//! Owns: dividing keys by range, and again when ranges change. Must not know: what a step does.
+//! The keys are divided again when ranges change.
 
 use super::batch_size::{BatchLimits, BatchSize};
 use super::steps::execute_step;

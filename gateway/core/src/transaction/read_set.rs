@@ -1,6 +1,4 @@
 //! The reads of a serializable transaction, and the check that they are still valid at its commit timestamp.
-//!
-//! Owns: which reads have to be checked, and where. Must not know: how nodes check them.
 
 use super::range_batches::{for_each_batch, for_each_range};
 use super::write::Write;
@@ -25,13 +23,11 @@ pub struct ReadSet {
 }
 
 impl ReadSet {
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.spans.is_empty()
     }
 
     /// Sorted, and without duplicates.
-    #[must_use]
     pub fn sorted(mut self) -> Self {
         self.keys.sort_unstable();
         self.keys.dedup();
@@ -41,7 +37,6 @@ impl ReadSet {
     }
 
     /// Joins the sorted spans that overlap, so that the check visits each of their keys once.
-    #[must_use]
     pub fn with_merged_spans(mut self) -> Self {
         self.spans.dedup_by(|(start, end), (_, kept_end)| {
             let overlaps = kept_end.is_empty() || *start < *kept_end;
@@ -111,8 +106,7 @@ pub(super) struct ReadCheck<'a> {
 }
 
 impl ReadCheck<'_> {
-    /// # Errors
-    /// `WriteConflict` or `KeyLocked` if a read has changed, or may change before the commit.
+    /// Fails with `WriteConflict` or `KeyLocked` if a read has changed, or may change before the commit.
     pub(super) async fn run(&self, reads: &ReadSet) -> Result<(), Failure> {
         let step = |part: &[usize]| {
             let keys = part.iter().map(|at| reads.keys[*at].clone()).collect();

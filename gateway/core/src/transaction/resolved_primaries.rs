@@ -1,7 +1,6 @@
 //! Marks the primaries of many transactions as resolved, with one step for each range.
 //!
-//! Owns: when the marks are sent. Must not know: how intents are resolved. No call waits for a mark. If one is lost,
-//! garbage collection reports the primary as abandoned.
+//! No call waits for a mark. If one is lost, garbage collection reports the primary as abandoned.
 
 use super::range_batches::{Keyed, for_each_batch};
 use super::steps::mark_resolved;

@@ -24,17 +24,24 @@ const CONCURRENT_RUNS_MAX: usize = 8;
 /// How often the runs of one call are divided again because ranges changed.
 const REGROUPINGS_MAX: usize = 64;
 
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RunOptions {
+    /// The runs pass the write guard of this job.
+    pub job_id: Option<u64>,
+    /// They commit at aligned timestamps.
+    pub is_aligned: bool,
+}
+
 /// Writes keys that are sorted and distinct, not atomically. Returns a version at which all of them are written.
 ///
 /// `snapshot` is a timestamp that no other call uses. A run fails if one of its keys has a newer version, so a run that
 /// arrives late never replaces what its caller has written since.
-///
-/// # Errors
-/// `WriteConflict`, or any other failure of a commit. Some runs may be written.
+/// After a failure, some runs may be written.
 pub async fn write_runs(
     dispatcher: &Dispatcher,
     snapshot: Timestamp,
     writes: &[Write],
+    options: RunOptions,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
     // The digest only has to differ from that of another call with this snapshot.
@@ -50,7 +57,7 @@ pub async fn write_runs(
             let end = dispatcher.range_end(&KeyPosition::At(first.key.clone()), deadline).await?;
             let (run, rest) = part.split_at(run_length(part, &end));
             undivided.push(rest);
-            running.push(commit_run(dispatcher, id, run, deadline));
+            running.push(commit_run(dispatcher, id, run, options, deadline));
         }
         let Some((run, committed)) = running.next().await else { return Ok(version) };
         match committed {
@@ -84,6 +91,7 @@ async fn commit_run<'a>(
     dispatcher: &Dispatcher,
     id: TransactionId,
     run: &'a [Write],
+    options: RunOptions,
     deadline: Instant,
 ) -> (&'a [Write], Result<Timestamp, Failure>) {
     let (first, last) = (run[0].key.clone(), run[run.len() - 1].key.clone());
@@ -94,8 +102,8 @@ async fn commit_run<'a>(
         // A run leaves no intents.
         lifetime_ms: 1,
         sequence: 1,
-        aligned: false,
-        link: None,
+        aligned: options.is_aligned,
+        link: options.job_id.map(|id| transaction_step::Link { id, ..Default::default() }),
     };
     let kind = Kind::OnePhaseCommit(transaction_step::OnePhaseCommit {
         transaction: Some(transaction),

@@ -1,7 +1,4 @@
 //! Checks the status of a transaction at its primary, and at its other keys if they decide.
-//!
-//! Owns: when a pending transaction is rolled back, and how an async commit is completed. Must not know: who needs
-//! the outcome.
 
 use super::condensed_spans::CondensedSpans;
 use super::range_batches::for_each_batch;

@@ -1,6 +1,4 @@
 //! Single steps of transactions, each in one range.
-//!
-//! Owns: building them, and interpreting their results. Must not know: the order of steps.
 
 use super::condensed_spans::CondensedSpans;
 use super::range_batches::{for_each_batch, for_each_range};
@@ -103,9 +101,7 @@ pub(super) async fn commit_primary_with(
 }
 
 /// Rolls back one key permanently.
-///
-/// # Errors
-/// `AlreadyCommitted` if it is too late.
+/// Fails with `AlreadyCommitted` if it is too late.
 pub(super) async fn roll_back_key(
     dispatcher: &Dispatcher,
     id: TransactionId,

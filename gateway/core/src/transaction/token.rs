@@ -1,8 +1,7 @@
 //! Transaction tokens: the state of a transaction, signed by a gateway and held by the client.
 //!
-//! Owns: their format and signature. Must not know: how transactions use them. Layout: a format byte, the message,
-//! and 32 bytes of HMAC-SHA256 (RFC 2104) over both. The key is the cluster's secret, so a token of another cluster,
-//! or a modified one, is refused.
+//! Layout: a format byte, the message, and 32 bytes of HMAC-SHA256 (RFC 2104) over both. The key is the cluster's
+//! secret, so a token of another cluster, or a modified one, is refused.
 
 use super::condensed_spans::CondensedSpans;
 use crate::errors::Failure;
@@ -72,13 +71,11 @@ impl PessimisticState {
 
 impl Token {
     /// True if the transaction has exceeded its timeout at this time of the oracle.
-    #[must_use]
     pub fn is_expired(&self, now: Timestamp) -> bool {
         now.since(self.id) > self.timeout
     }
 
     /// The version of its reads; zero: the latest, or no snapshot yet.
-    #[must_use]
     pub fn read_version(&self) -> Timestamp {
         match (self.isolation, &self.pessimistic) {
             (Isolation::ReadCommitted, _) => Timestamp::ZERO,
@@ -95,19 +92,15 @@ pub struct TokenSigner {
 }
 
 impl TokenSigner {
-    #[must_use]
     pub const fn new(placement: Arc<PlacementClient>) -> Self {
         Self { placement, key: RwLock::new(None) }
     }
 
-    /// # Errors
-    /// `PlacementUnavailable` if the key could not be fetched.
     pub async fn sign(&self, token: &Token, deadline: Instant) -> Result<Bytes, Failure> {
         Ok(signed(&self.key(deadline).await?, token))
     }
 
-    /// # Errors
-    /// `Invalid` if the token does not belong to this cluster and `owner`; `PlacementUnavailable`.
+    /// Fails with `Invalid` if the token does not belong to this cluster and `owner`.
     pub async fn read(
         &self,
         token: &[u8],
@@ -140,7 +133,6 @@ impl TokenSigner {
 }
 
 /// Verifies a token with a secret, and returns the token of the state that it holds. For fuzzing and property tests.
-#[must_use]
 pub fn sign_token_again(secret: &[u8], token: &[u8]) -> Option<Bytes> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
     verified(&key, token).map(|token| signed(&key, &token))

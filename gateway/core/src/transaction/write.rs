@@ -1,6 +1,4 @@
 //! The writes of a transaction.
-//!
-//! Owns: their form. Must not know: how they are committed.
 
 use super::range_batches::Keyed;
 use bytes::Bytes;

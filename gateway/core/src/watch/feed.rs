@@ -1,8 +1,7 @@
 //! Follows the changes of some adjacent ranges, for all watches that need it.
 //!
-//! Owns: when the history is read, and up to which version. Must not know: clients. A feed reads only after a storage node
-//! has notified it of keys that its watches need, or a watch waits for a version. Otherwise it moves on every few seconds,
-//! by reads that any replica may answer.
+//! A feed reads only after a storage node has notified it of keys that its watches need, or a watch waits for a
+//! version. Otherwise it moves on every few seconds, by reads that any replica may answer.
 
 use super::history::{HistoryFilter, HistoryReader};
 use super::hub::Hub;
@@ -38,7 +37,7 @@ const PAGE_BYTES: u64 = 4 << 20;
 /// Subscriptions that are queued for one feed. Further watches wait for a place.
 const SUBSCRIPTIONS_MAX: usize = 1024;
 
-/// A feed as others see it.
+/// The part of a feed that watches and the notifier use.
 pub(super) struct FeedHandle {
     pub id: u64,
     pub span: Span,
@@ -239,7 +238,7 @@ impl Feed {
         // Some ranges may have been read further than others, without the keys of this watch.
         let reached = self.reader.read_until();
         let subscriber = Subscriber::new(reached, previous_values, wake);
-        // The watch may have given up.
+        // The send fails if the watch has timed out meanwhile.
         if reply.send((Arc::clone(&subscriber), reached)).is_ok() {
             self.subscribers.add(span, subscriber);
         }

@@ -1,7 +1,6 @@
 //! Reads the history of a span that may lie in several ranges.
 //!
-//! Owns: the position in each range, and the log index from which its next changes can be searched. Must not know: who
-//! needs the changes. Invariant: the changes that are returned are complete up to the returned version.
+//! Invariant: the changes that are returned are complete up to the returned version.
 
 #[cfg(test)]
 mod tests;
@@ -132,9 +131,7 @@ impl HistoryReader {
     }
 
     /// Reads on towards `until`. Returns the changes up to [`Self::reached`], which may be less: then call it again.
-    ///
-    /// # Errors
-    /// `VersionTooOld`; any failure to read. What was read is kept.
+    /// After a failure, what was read is kept.
     pub async fn advance(
         &mut self,
         mut until: Timestamp,
@@ -179,6 +176,7 @@ impl HistoryReader {
         next.sort_by(|a, b| a.span.start.cmp(&b.span.start));
         self.parts = next;
         failure?;
+        check_coverage(&self.span, self.parts.iter().map(|part| &part.span))?;
         let changes = self.take_complete();
         join_parts(&mut self.parts);
         Ok(changes)
@@ -217,9 +215,7 @@ impl HistoryReader {
 
     /// For a reader that stays behind the present: finds log indexes for the parts that had to be scanned. It asks only
     /// the leaders of those.
-    ///
-    /// # Errors
-    /// Any failure to read. The parts are then scanned again.
+    /// After a failure, the parts are scanned again.
     pub async fn find_log_cursors(&mut self) -> Result<(), Failure> {
         let floors = self.log_floors(|part| part.log.is_none() && part.next_log.is_none()).await?;
         let now = self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?;
@@ -305,6 +301,21 @@ impl HistoryReader {
             Err(failure) => (vec![part], Err(failure)),
         }
     }
+}
+
+/// A version is complete only if the parts, in key order, cover the span exactly. Their bounds come from storage nodes,
+/// so a violation fails the read instead of ending the process.
+fn check_coverage<'a>(
+    span: &'a Span,
+    mut parts: impl Iterator<Item = &'a Span>,
+) -> Result<(), Failure> {
+    let end = parts.try_fold(None, |end: Option<&Vec<u8>>, part| {
+        (part.start == *end.unwrap_or(&span.start)).then_some(Some(&part.end))
+    });
+    if end.flatten() == Some(&span.end) {
+        return Ok(());
+    }
+    Err(Failure::Internal { message: "the parts of a history do not cover its span".to_owned() })
 }
 
 fn execution() -> Execution {

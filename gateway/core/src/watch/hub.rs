@@ -1,24 +1,23 @@
 //! The feeds of a gateway.
 //!
-//! Owns: which feed follows which keys. Must not know: clients. Invariant: a watch joins a feed of exactly
-//! the ranges that it overlaps, so that no other range can delay it.
+//! Invariant: a watch joins a feed of exactly the ranges that it overlaps, so that no other range can delay it.
 
 use super::feed::{Feed, FeedHandle, SubscribeError, Subscribed};
 use super::notifier::Notifier;
 use super::subscriber::QueueMemory;
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
+use crate::metrics;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rangedb_host::Tasks;
 use rangedb_types::{RangeId, Span, Timestamp};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// Watches that catch up at the same time. Each reads a page before the next one has its turn.
 const CATCH_UPS_MAX: usize = 8;
@@ -31,23 +30,15 @@ pub struct Hub {
     pub(super) notifier: Arc<Notifier>,
     feeds: Mutex<HashMap<Span, Arc<FeedHandle>>>,
     next_id: AtomicU64,
-    tasks: TaskTracker,
-    stop: CancellationToken,
+    tasks: Tasks,
 }
 
 impl Hub {
     /// `queue_bytes_max`: the size of the changes that may wait for all watches together.
-    #[must_use]
-    pub fn start(
-        dispatcher: Arc<Dispatcher>,
-        queue_bytes_max: u64,
-        tasks: TaskTracker,
-        stop: CancellationToken,
-    ) -> Arc<Self> {
+    pub fn start(dispatcher: Arc<Dispatcher>, queue_bytes_max: u64, tasks: Tasks) -> Arc<Self> {
         let notifier = Notifier::new(Arc::clone(&dispatcher.nodes));
-        tasks.spawn(Arc::clone(&notifier).run(tasks.clone(), stop.clone()));
-        let metrics = Arc::clone(&dispatcher.metrics);
-        let memory = QueueMemory { used: Arc::default(), bytes_max: queue_bytes_max, metrics };
+        tasks.run(Arc::clone(&notifier).run(tasks.clone()));
+        let memory = QueueMemory { used: Arc::default(), bytes_max: queue_bytes_max };
         Arc::new(Self {
             dispatcher,
             memory,
@@ -56,14 +47,10 @@ impl Hub {
             feeds: Mutex::default(),
             next_id: AtomicU64::new(1),
             tasks,
-            stop,
         })
     }
 
     /// Subscribes to the feed of a span.
-    ///
-    /// # Errors
-    /// `PlacementUnavailable` or `RangeUnavailable` at the deadline.
     pub(super) async fn subscribe(
         self: &Arc<Self>,
         span: &Span,
@@ -76,7 +63,7 @@ impl Hub {
             match feed.subscribe(span.clone(), previous_values, Arc::clone(wake), deadline).await {
                 Ok(subscribed) => return Ok((feed, subscribed)),
                 Err(SubscribeError::Ended) => {
-                    // Usually it has removed itself.
+                    // A feed that ends normally has removed itself already.
                     self.remove(&feed, || true);
                 }
                 Err(SubscribeError::TimedOut) => {
@@ -120,10 +107,9 @@ impl Hub {
         let feed = Feed::new(self, id, span, after);
         let handle = Arc::clone(feed.handle());
         feeds.insert(handle.span.clone(), Arc::clone(&handle));
-        self.memory.metrics.watch_feeds.inc();
+        metrics::WATCH_FEEDS.inc();
         drop(feeds);
-        let stop = self.stop.clone();
-        self.tasks.spawn(async move { stop.run_until_cancelled(feed.run()).await });
+        self.tasks.run(feed.run());
         Ok(handle)
     }
 
@@ -135,7 +121,7 @@ impl Hub {
         }
         if feeds.get(&feed.span).is_some_and(|known| known.id == feed.id) {
             feeds.remove(&feed.span);
-            self.memory.metrics.watch_feeds.dec();
+            metrics::WATCH_FEEDS.dec();
         }
         true
     }

@@ -1,7 +1,5 @@
 //! Follows the changes of keys, for all clients that watch them (`docs/watch.md`).
 //!
-//! Owns: when a change may be delivered, and to whom. Must not know: gRPC, HTTP, how a storage node finds changes.
-//!
 //! * A [`Feed`](feed) follows one range or several adjacent ones, for all watches of the gateway that overlap just
 //!   these. Storage nodes notify it of changes ([`notifier`]); it then reads the history up to the notified version,
 //!   which closes that version in all of its ranges.

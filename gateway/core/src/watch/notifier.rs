@@ -1,8 +1,7 @@
 //! Streams on which storage nodes tell that spans have changed.
 //!
-//! Owns: one stream to every node, and the spans that the feeds need. Must not know: what has changed. Invariant: after a
-//! change of a registered span its feed is notified, whatever happens to streams and leaders. A node reports the state of
-//! a span when the span reaches it, so nothing is missed while a stream is away.
+//! Invariant: after a change of a registered span its feed is notified, whatever happens to streams and leaders. A node
+//! reports the state of a span when the span reaches it, so nothing is missed while a stream is away.
 
 use super::feed::FeedHandle;
 use super::notified_spans::NotifiedSpans;
@@ -10,6 +9,7 @@ use crate::backoff::Backoff;
 use crate::nodes::Nodes;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
+use rangedb_host::Tasks;
 use rangedb_proto::internal::v1::NotifyChangesRequest;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_types::{NodeId, Span, Timestamp};
@@ -20,7 +20,6 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 /// How often the list of nodes is compared with the streams.
@@ -80,7 +79,7 @@ impl Notifier {
     }
 
     /// Keeps a stream to every node, as long as there are feeds.
-    pub(super) async fn run(self: Arc<Self>, tasks: TaskTracker, stop: CancellationToken) {
+    pub(super) async fn run(self: Arc<Self>, tasks: Tasks) {
         let mut running: HashMap<NodeId, CancellationToken> = HashMap::new();
         loop {
             let has_feeds = !self.state.lock().feeds.is_empty();
@@ -94,25 +93,19 @@ impl Notifier {
             });
             for node in listed {
                 running.entry(node).or_insert_with(|| {
-                    let end = stop.child_token();
+                    let end = tasks.cancel.child_token();
                     let (notifier, ended) = (Arc::clone(&self), end.clone());
-                    tasks.spawn(async move {
+                    tasks.tracker.spawn(async move {
                         ended.run_until_cancelled(notifier.follow(node)).await;
                         notifier.state.lock().streams.remove(&node);
                     });
                     end
                 });
             }
-            let wait = async {
-                if running.is_empty() && !has_feeds {
-                    self.is_used.notified().await;
-                } else {
-                    tokio::time::sleep(CHECK_INTERVAL).await;
-                }
-            };
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = wait => {}
+            if running.is_empty() && !has_feeds {
+                self.is_used.notified().await;
+            } else {
+                tokio::time::sleep(CHECK_INTERVAL).await;
             }
         }
     }

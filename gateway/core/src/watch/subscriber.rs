@@ -1,9 +1,7 @@
 //! The changes that wait for one watch, and the set of all watches of a feed.
-//!
-//! Owns: which watch gets which change, and how much may wait for it. Must not know: ranges.
 
 use super::history::order_changes;
-use crate::metrics::Metrics;
+use crate::metrics;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -35,7 +33,6 @@ const FILTER_SPANS_MAX: usize = 64;
 pub(super) struct QueueMemory {
     pub used: Arc<AtomicU64>,
     pub bytes_max: u64,
-    pub metrics: Arc<Metrics>,
 }
 
 impl QueueMemory {
@@ -63,7 +60,7 @@ impl Batch {
         let size = |change: &NodeChange| change.encoded_len() + CHANGE_OVERHEAD_BYTES;
         let bytes = changes.iter().map(size).sum();
         memory.used.fetch_add(bytes as u64, Ordering::Relaxed);
-        memory.metrics.watch_queue_bytes.add(to_i64(bytes));
+        metrics::WATCH_QUEUE_BYTES.add(to_i64(bytes));
         Self { changes, bytes, memory: memory.clone() }
     }
 }
@@ -71,7 +68,7 @@ impl Batch {
 impl Drop for Batch {
     fn drop(&mut self) {
         self.memory.used.fetch_sub(self.bytes as u64, Ordering::Relaxed);
-        self.memory.metrics.watch_queue_bytes.sub(to_i64(self.bytes));
+        metrics::WATCH_QUEUE_BYTES.sub(to_i64(self.bytes));
     }
 }
 
@@ -396,8 +393,7 @@ mod tests {
     }
 
     fn memory() -> QueueMemory {
-        let metrics = Metrics::shared();
-        QueueMemory { used: Arc::default(), bytes_max: 1 << 20, metrics }
+        QueueMemory { used: Arc::default(), bytes_max: 1 << 20 }
     }
 
     fn put(version: u64, key: &'static str, bytes: usize) -> NodeChange {

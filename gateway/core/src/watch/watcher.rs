@@ -1,7 +1,7 @@
 //! The watch of one client.
 //!
-//! Owns: what the client has got, and what it gets next. Must not know: the transport. A watch first reads what happened
-//! since the version from which its client goes on, and then takes the changes of its feed.
+//! A watch first reads what happened since the version from which its client goes on, and then takes the changes of its
+//! feed.
 
 use super::feed::FeedHandle;
 use super::history::{HistoryFilter, HistoryReader};
@@ -11,6 +11,7 @@ use super::subscriber::{Interruption, Subscriber};
 use crate::backoff::Backoff;
 use crate::dispatch::ReadPolicy;
 use crate::errors::Failure;
+use crate::metrics;
 use crate::reads::ttl_ms;
 use prost::Message as _;
 use rangedb_proto::internal::v1::NodeChange;
@@ -78,9 +79,7 @@ pub struct Watcher {
 
 impl Watcher {
     /// Begins a watch. The first response comes at once.
-    ///
-    /// # Errors
-    /// `Invalid` for a version in the future; `VersionTooOld`; what keeps the span from being read before the deadline.
+    /// Fails for a version that is in the future or no longer kept.
     pub async fn start(
         hub: &Arc<Hub>,
         options: WatchOptions,
@@ -117,13 +116,12 @@ impl Watcher {
         // The client knows from the first response on from where it has to go on.
         let first = WatchResponse { changes: Vec::new(), version: version.0 };
         watcher.responses.push_front(first);
-        watcher.hub.memory.metrics.watches.inc();
+        metrics::WATCHES.inc();
         watcher.is_counted = true;
         Ok(watcher)
     }
 
     /// The handle that asks this watch for progress while [`Self::next`] waits.
-    #[must_use]
     pub fn progress(&self) -> WatchProgress {
         self.progress.clone()
     }
@@ -196,16 +194,14 @@ impl Watcher {
     }
 
     /// The next response, and the memory that is reserved for it so far. Waits until there is one.
-    ///
-    /// # Errors
-    /// `WatchTooSlow`; `VersionTooOld` after a very long interruption.
+    /// Fails with `WatchTooSlow`, or with `VersionTooOld` after a very long interruption.
     pub async fn next(&mut self) -> Result<(WatchResponse, CallReservation), Failure> {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         loop {
             if let Some(response) = self.responses.pop_front() {
                 self.sent = self.sent.max(response.version);
                 self.sent_at = Instant::now();
-                self.hub.memory.metrics.watch_changes.inc_by(response.changes.len() as u64);
+                metrics::WATCH_CHANGES.inc_by(response.changes.len() as u64);
                 // The response takes its part along. So a watch that must wait for more memory holds none.
                 let rest = self.memory.bytes().saturating_sub(response.encoded_len() as u64);
                 let memory =
@@ -275,7 +271,7 @@ impl Watcher {
         let (batches, reached) = match self.subscriber.take() {
             Ok(taken) => taken,
             Err(Interruption::Lagging) if self.is_live => {
-                self.hub.memory.metrics.watches_too_slow.inc();
+                metrics::WATCHES_TOO_SLOW.inc();
                 return Err(Failure::WatchTooSlow);
             }
             // The feed has ended, or more has happened than its queue holds while the watch did something else. The
@@ -340,7 +336,7 @@ impl Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         if self.is_counted {
-            self.hub.memory.metrics.watches.dec();
+            metrics::WATCHES.dec();
         }
     }
 }
@@ -350,7 +346,7 @@ fn check_origin(hub: &Hub, options: &WatchOptions, now: Timestamp) -> Result<(),
     match options.cluster_id.as_ref().zip(hub.dispatcher.routes.cluster_id()) {
         Some((named, own)) if *named == own.to_string() || options.after.is_zero() => Ok(()),
         Some(_) => Err(Failure::VersionTooOld { oldest: now }),
-        None => hub.dispatcher.history_start.check(options.after),
+        None => hub.dispatcher.cluster.history_start.check(options.after),
     }
 }
 

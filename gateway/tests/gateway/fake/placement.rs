@@ -80,7 +80,12 @@ impl Placement for FakePlacement {
                     return Err(Status::unavailable("a fake outage"));
                 }
                 let first = store.timestamps(request.count);
-                Ok(TimestampBatch { tag: request.tag, first, count: request.count })
+                Ok(TimestampBatch {
+                    tag: request.tag,
+                    first,
+                    count: request.count,
+                    guarded_job_ids: Vec::new(),
+                })
             })
             .take_until(self.cancel.clone().cancelled_owned());
         Ok(Response::new(batches.boxed()))

@@ -1,11 +1,9 @@
-//! A link without a network, for tests that play the storage node: they take the requests, and determine their
+//! A connection without a network, for tests that play the storage node: they take the requests, and determine their
 //! outcomes.
-//!
-//! Owns: nothing; it gives access to the other end of a link. Must not know: what requests mean.
 
-use super::{Link, complete_all, drain};
-use crate::metrics::Metrics;
+use super::{Connection, complete_all, drain};
 use crate::nodes::{Node, Nodes, RequestOutcome};
+use rangedb_host::Tasks;
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_service::grpc::{self, PeerChannel, Security};
@@ -15,14 +13,13 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::service::interceptor::InterceptedService;
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Link {
+impl Connection {
     pub fn manual() -> Arc<Self> {
-        Self::new(STALL_TIMEOUT, Metrics::shared())
+        Self::new(STALL_TIMEOUT)
     }
 
     /// The requests submitted since the last call. From here on they count as sent.
@@ -38,22 +35,16 @@ impl Link {
 }
 
 impl Nodes {
-    /// Storage nodes with one link each. Their channel, for calls that transactions do not make, never connects.
-    pub fn manual<'a>(listed: impl IntoIterator<Item = (NodeId, &'a Arc<Link>)>) -> Arc<Self> {
+    /// Storage nodes with one connection each. Their channel, for calls that transactions do not make, never connects.
+    pub fn manual<'a>(
+        listed: impl IntoIterator<Item = (NodeId, &'a Arc<Connection>)>,
+    ) -> Arc<Self> {
         let channel = PeerChannel::new(grpc::endpoint("unused.invalid:1").expect("an address"));
-        let cancel = CancellationToken::new();
-        let nodes = Self::new(
-            STALL_TIMEOUT,
-            1,
-            Security::default(),
-            Metrics::shared(),
-            TaskTracker::new(),
-            cancel,
-        );
-        let listed = listed.into_iter().map(|(node, link)| {
+        let nodes = Self::new(STALL_TIMEOUT, 1, Security::default(), Tasks::default());
+        let listed = listed.into_iter().map(|(node, connection)| {
             let listed = Node {
                 address: String::new(),
-                links: vec![Arc::clone(link)],
+                connections: vec![Arc::clone(connection)],
                 next: AtomicUsize::new(0),
                 channel: InterceptedService::new(channel.clone(), Destination::default()),
                 cancel: CancellationToken::new(),

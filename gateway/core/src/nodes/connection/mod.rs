@@ -1,11 +1,9 @@
 //! One connection to one storage node: a bidirectional stream with many requests in flight.
 //!
-//! Owns: the queues, the table of pending requests, reconnecting, and the circuit breaker. Must not know: routes, or
-//! the meaning of errors other than overload. Invariants: every accepted request ends with exactly one
-//! [`RequestOutcome`]; one that was never passed to the stream ends with `NotSent`, `Overloaded` or `Refused`; callers
-//! take turns, and the requests of one caller, priority and size are sent in order, except that abandoned ones are dropped;
-//! nothing is sent before the node has accepted the stream, so a node that refuses it has received no request. No lock
-//! is held while a waiter is completed.
+//! Invariants: every accepted request ends with exactly one [`RequestOutcome`]; one that was never passed to the stream
+//! ends with `NotSent`, `Overloaded` or `Refused`; callers take turns, and the requests of one caller, priority and
+//! size are sent in order, except that abandoned ones are dropped; nothing is sent before the node has accepted the
+//! stream, so a node that refuses it has received no request. No lock is held while a waiter is completed.
 //!
 //! While the node is overloaded, requests wait here for a place in its [`Window`]. Those of Pipeline streams wait as
 //! long as they may, because their streams then read no further operations. All others are refused if they would wait
@@ -26,7 +24,7 @@ use super::queue::FairQueue;
 use super::waiter::{RequestOutcome, RequestWaiter, complete_all};
 use crate::admission::{Priority, Window};
 use crate::backoff::Backoff;
-use crate::metrics::Metrics;
+use crate::metrics;
 use futures::task::AtomicWaker;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
@@ -62,9 +60,9 @@ const OUTAGE_WARNED_AFTER: Duration = Duration::from_secs(10);
 /// A stream that lived this long counts as healthy: the backoff starts again.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
-/// The storage node that a link connects to.
+/// The storage node that a connection connects to.
 #[derive(Clone)]
-pub(super) struct LinkTarget {
+pub(super) struct ConnectionTarget {
     pub(super) address: String,
     pub(super) endpoint: Endpoint,
     pub(super) destination: Destination,
@@ -74,7 +72,7 @@ pub(super) struct LinkTarget {
 
 /// Why a stream ended.
 #[derive(Debug, thiserror::Error)]
-enum LinkError {
+enum ConnectionError {
     #[error("could not connect")]
     Connect(#[source] tonic::transport::Error),
     #[error("the node did not open the stream in time")]
@@ -99,23 +97,21 @@ struct State {
     window: Window,
     /// Requests wait for a place in the window.
     is_held_back: bool,
-    /// What this link has added to the gauges of [`Link::update_gauges`].
+    /// What this connection has added to the gauges of [`Connection::update_gauges`].
     gauges: [usize; 4],
     liveness: Liveness,
 }
 
-/// A link, shared by its callers and the task that keeps it connected.
-pub struct Link {
+/// A connection, shared by its callers and the task that keeps it connected.
+pub struct Connection {
     state: Mutex<State>,
     output: AtomicWaker,
     /// If the node owes answers and sends nothing for this time, the stream is closed.
     stall_timeout: Duration,
-    metrics: Arc<Metrics>,
 }
 
-impl Link {
-    #[must_use]
-    pub fn new(stall_timeout: Duration, metrics: Arc<Metrics>) -> Arc<Self> {
+impl Connection {
+    pub fn new(stall_timeout: Duration) -> Arc<Self> {
         let state = State {
             accepts: true,
             up: false,
@@ -128,10 +124,9 @@ impl Link {
             liveness: Liveness::default(),
         };
         let (state, output) = (Mutex::new(state), AtomicWaker::new());
-        Arc::new(Self { state, output, stall_timeout, metrics })
+        Arc::new(Self { state, output, stall_timeout })
     }
 
-    #[must_use]
     pub fn is_up(&self) -> bool {
         self.state.lock().up
     }
@@ -149,7 +144,7 @@ impl Link {
             let outcome = if !state.accepts || (is_silent && !needs_leader(&submission.request)) {
                 RequestOutcome::NotSent
             } else if would_wait_too_long(&mut state, &submission, now) {
-                self.metrics.refused[submission.priority as usize].inc();
+                metrics::REFUSED[submission.priority as usize].inc();
                 RequestOutcome::Refused
             } else {
                 let Submission { caller, priority, .. } = submission;
@@ -169,7 +164,6 @@ impl Link {
     }
 
     /// If the node is silent, the ranges whose requests wait for it.
-    #[must_use]
     pub fn ranges_in_silence(&self, now: Instant) -> BTreeSet<RangeId> {
         let state = self.state.lock();
         if state.liveness.is_silent(now) { state.table.ranges().collect() } else { BTreeSet::new() }
@@ -190,8 +184,8 @@ impl Link {
         complete_all(ended.into_iter().map(|it| it.end_expired(false)), now);
     }
 
-    /// Keeps the link connected until cancelled; then ends all pending requests.
-    pub(super) async fn run(self: Arc<Self>, to: LinkTarget, cancel: CancellationToken) {
+    /// Keeps the connection connected until cancelled; then ends all pending requests.
+    pub(super) async fn run(self: Arc<Self>, to: ConnectionTarget, cancel: CancellationToken) {
         let address = &to.address;
         let mut backoff = Backoff::new(RECONNECT_PAUSE_FIRST, RECONNECT_PAUSE_MAX);
         let mut lost: Option<Instant> = None;
@@ -224,21 +218,24 @@ impl Link {
         self.close();
     }
 
-    async fn serve(self: &Arc<Self>, to: &LinkTarget) -> LinkError {
+    async fn serve(self: &Arc<Self>, to: &ConnectionTarget) -> ConnectionError {
         let opened = tokio::time::timeout(OPEN_TIMEOUT, async {
             if let Some(data) = to.direct.method::<DataRequests, DataResponses>(&to.address) {
-                return data.call(to.destination, self.open()).await.map_err(LinkError::Stream);
+                return data
+                    .call(to.destination, self.open())
+                    .await
+                    .map_err(ConnectionError::Stream);
             }
-            let channel = to.endpoint.connect().await.map_err(LinkError::Connect)?;
+            let channel = to.endpoint.connect().await.map_err(ConnectionError::Connect)?;
             let mut client = NodeClient::with_interceptor(channel, to.destination)
                 .max_decoding_message_size(ANSWER_BYTES_MAX);
-            let answers = client.data(self.open()).await.map_err(LinkError::Stream)?;
+            let answers = client.data(self.open()).await.map_err(ConnectionError::Stream)?;
             Ok(answers.into_inner().boxed())
         });
         let mut answers = match opened.await {
             Ok(Ok(answers)) => answers,
             Ok(Err(error)) => return error,
-            Err(_) => return LinkError::OpenTimeout,
+            Err(_) => return ConnectionError::OpenTimeout,
         };
         {
             let mut state = self.state.lock();
@@ -246,13 +243,13 @@ impl Link {
             state.up = true;
         }
         self.output.wake();
-        self.metrics.node_streams_up.inc();
+        metrics::NODE_STREAMS_UP.inc();
         tracing::info!("stream to a storage node is up");
         loop {
             match answers.next().await.transpose() {
                 Ok(Some(message)) => self.receive(message),
-                Ok(None) => return LinkError::Ended,
-                Err(status) => return LinkError::Stream(status),
+                Ok(None) => return ConnectionError::Ended,
+                Err(status) => return ConnectionError::Stream(status),
             }
         }
     }
@@ -261,8 +258,8 @@ impl Link {
     fn open(self: &Arc<Self>) -> impl Stream<Item = DataRequests> + Unpin + use<> {
         let mut state = self.state.lock();
         state.stream += 1;
-        let (link, stream) = (Arc::clone(self), state.stream);
-        futures::stream::poll_fn(move |context| link.poll_output(stream, context))
+        let (connection, stream) = (Arc::clone(self), state.stream);
+        futures::stream::poll_fn(move |context| connection.poll_output(stream, context))
     }
 
     /// Polled by the transport: requests that were queued while it was busy are sent as one message.
@@ -284,7 +281,7 @@ impl Link {
         if requests.is_empty() {
             return Poll::Pending;
         }
-        self.metrics.node_messages.inc();
+        metrics::NODE_MESSAGES.inc();
         Poll::Ready(Some(DataRequests { requests }))
     }
 
@@ -314,12 +311,12 @@ impl Link {
     }
 
     /// Ends expired requests. Returns if the node seems to have stalled.
-    async fn sweep(&self) -> LinkError {
+    async fn sweep(&self) -> ConnectionError {
         let mut ticks = tokio::time::interval(SWEEP_PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             if self.end_expired(ticks.tick().await) {
-                return LinkError::Stalled;
+                return ConnectionError::Stalled;
             }
         }
     }
@@ -342,7 +339,7 @@ impl Link {
             (state.is_held_back, state.liveness.is_stalled(self.stall_timeout, now));
         drop(state);
         if !expired.is_empty() {
-            // They have left their places in the window.
+            // The expired requests have freed places in the window.
             self.output.wake();
             complete_all(expired.into_iter().map(|it| it.end_expired(is_held_back)), now);
         }
@@ -364,8 +361,8 @@ impl Link {
             (ended, was_up)
         };
         if was_up {
-            self.metrics.node_streams_up.dec();
-            self.metrics.node_streams_broken.inc();
+            metrics::NODE_STREAMS_UP.dec();
+            metrics::NODE_STREAMS_BROKEN.inc();
         }
         // Wakes the output of the old stream, so that it ends.
         self.output.wake();
@@ -378,8 +375,12 @@ impl Link {
         let held_back = if state.is_held_back { queued() } else { 0 };
         let limit = if state.up { state.window.limit() } else { 0 };
         let values = [limit, held_back, state.table.len(), state.table.load().queued_bytes];
-        let Metrics { window_requests, held_back, in_flight, queue_bytes, .. } = &*self.metrics;
-        let gauges = [window_requests, held_back, in_flight, queue_bytes];
+        let gauges = [
+            &metrics::WINDOW_REQUESTS,
+            &metrics::HELD_BACK,
+            &metrics::IN_FLIGHT,
+            &metrics::QUEUE_BYTES,
+        ];
         for ((gauge, old), new) in gauges.into_iter().zip(&mut state.gauges).zip(values) {
             gauge.add(to_i64(new) - to_i64(std::mem::replace(old, new)));
         }

@@ -8,12 +8,16 @@ const CALL: CallerId = CallerId::Call(1);
 const STREAM: CallerId = CallerId::Stream(7);
 
 /// Submits `count` requests; returns how many were accepted, and their receivers.
-fn submit(link: &Link, caller: CallerId, count: usize) -> (usize, Vec<Receiver<RequestOutcome>>) {
-    submit_with(link, caller, (Priority::Normal, 0), count)
+fn submit(
+    connection: &Connection,
+    caller: CallerId,
+    count: usize,
+) -> (usize, Vec<Receiver<RequestOutcome>>) {
+    submit_with(connection, caller, (Priority::Normal, 0), count)
 }
 
 fn submit_with(
-    link: &Link,
+    connection: &Connection,
     caller: CallerId,
     (priority, answer_bytes_max): (Priority, u64),
     count: usize,
@@ -27,90 +31,90 @@ fn submit_with(
             ((submission, waiter), answer)
         })
         .unzip();
-    link.submit(batch, Instant::now());
+    connection.submit(batch, Instant::now());
     answers.retain_mut(|answer| answer.try_recv().is_err());
     (answers.len(), answers)
 }
 
 #[test]
 fn a_flood_of_a_pipeline_does_not_get_calls_refused() {
-    let link = Link::manual();
-    let (pipelined, _of_stream) = submit(&link, STREAM, 100_000);
-    let (single, _answers) = submit(&link, CALL, 100);
+    let connection = Connection::manual();
+    let (pipelined, _of_stream) = submit(&connection, STREAM, 100_000);
+    let (single, _answers) = submit(&connection, CALL, 100);
     assert_eq!((pipelined, single), (100_000, 100));
     loop {
-        let sent = link.take_sent();
+        let sent = connection.take_sent();
         if sent.is_empty() {
             break;
         }
-        sent.into_iter().for_each(|request| link.end(request.tag, RequestOutcome::TimedOut));
+        sent.into_iter().for_each(|request| connection.end(request.tag, RequestOutcome::TimedOut));
     }
-    let state = link.state.lock();
+    let state = connection.state.lock();
     assert_eq!((state.table.len(), state.table.load()), (0, Load::default()));
 }
 
 #[test]
 fn an_overloaded_node_gets_fewer_requests_and_calls_are_refused_early() {
-    let link = Link::manual();
-    let (_, _answers) = submit(&link, CALL, 400);
-    let sent = link.take_sent();
+    let connection = Connection::manual();
+    let (_, _answers) = submit(&connection, CALL, 400);
+    let sent = connection.take_sent();
     assert_eq!(sent.len(), 400);
     {
-        let mut state = link.state.lock();
+        let mut state = connection.state.lock();
         let now = Instant::now();
         (0..10).for_each(|_| state.window.record_refusal(now + Duration::from_secs(1)));
         assert_eq!(state.window.limit(), 300);
     }
-    let (first, _first) = submit(&link, CALL, 1);
-    assert!(first == 1 && link.take_sent().is_empty(), "it waits for a place");
-    let (waiting, _waiting) = submit(&link, CALL, 400);
+    let (first, _first) = submit(&connection, CALL, 1);
+    assert!(first == 1 && connection.take_sent().is_empty(), "it waits for a place");
+    let (waiting, _waiting) = submit(&connection, CALL, 400);
     assert_eq!(waiting, 149, "half a window may wait");
-    let (pipelined, _pipelined) = submit(&link, STREAM, 200);
+    let (pipelined, _pipelined) = submit(&connection, STREAM, 200);
     assert_eq!(pipelined, 200, "streams wait");
-    let (urgent, _urgent) = submit_with(&link, CALL, (Priority::System, 0), 3);
-    assert_eq!((urgent, link.take_sent().len()), (3, 3));
+    let (urgent, _urgent) = submit_with(&connection, CALL, (Priority::System, 0), 3);
+    assert_eq!((urgent, connection.take_sent().len()), (3, 3));
     // The window has places again after it is a part emptier.
-    sent.iter().take(150).for_each(|it| link.end(it.tag, RequestOutcome::TimedOut));
-    assert_eq!(link.take_sent().len(), 50);
-    assert_eq!(link.state.lock().table.load().in_flight, 300);
+    sent.iter().take(150).for_each(|it| connection.end(it.tag, RequestOutcome::TimedOut));
+    assert_eq!(connection.take_sent().len(), 50);
+    assert_eq!(connection.state.lock().table.load().in_flight, 300);
 }
 
 #[test]
 fn a_flooding_caller_does_not_use_the_turns_of_others() {
-    let link = Link::manual();
-    let (_, _answers) = submit(&link, CALL, 400);
-    link.take_sent();
+    let connection = Connection::manual();
+    let (_, _answers) = submit(&connection, CALL, 400);
+    connection.take_sent();
     {
-        let mut state = link.state.lock();
+        let mut state = connection.state.lock();
         let now = Instant::now();
         (0..10).for_each(|_| state.window.record_refusal(now + Duration::from_secs(1)));
     }
-    let (_, _first) = submit(&link, CALL, 1);
-    link.take_sent();
-    let (waiting, _waiting) = submit(&link, CALL, 400);
+    let (_, _first) = submit(&connection, CALL, 1);
+    connection.take_sent();
+    let (waiting, _waiting) = submit(&connection, CALL, 400);
     assert!(waiting < 400);
-    let (other, _other) = submit(&link, CallerId::Call(2), 1);
+    let (other, _other) = submit(&connection, CallerId::Call(2), 1);
     assert_eq!(other, 1);
 }
 
 #[test]
 fn small_reads_pass_those_that_wait_for_large_answers() {
-    let link = Link::manual();
+    let connection = Connection::manual();
     let (large, _large) =
-        submit_with(&link, CALL, (Priority::Normal, LARGE_ANSWERS_BYTES / 2), 100);
-    let sent = link.take_sent();
+        submit_with(&connection, CALL, (Priority::Normal, LARGE_ANSWERS_BYTES / 2), 100);
+    let sent = connection.take_sent();
     assert_eq!((large, sent.len()), (100, 2));
-    let (_, _small) = submit(&link, CALL, 5);
-    assert_eq!(link.take_sent().len(), 5);
-    link.end(sent[0].tag, RequestOutcome::TimedOut);
-    assert_eq!(link.take_sent().len(), 1);
+    let (_, _small) = submit(&connection, CALL, 5);
+    assert_eq!(connection.take_sent().len(), 5);
+    connection.end(sent[0].tag, RequestOutcome::TimedOut);
+    assert_eq!(connection.take_sent().len(), 1);
 }
 
 #[test]
 fn ended_requests_leave_the_queue() {
-    let link = Link::manual();
-    let (_, _answers) = submit(&link, CALL, 100);
-    let mut state = link.state.lock();
+    let connection = Connection::manual();
+    let (_, _answers) = submit(&connection, CALL, 100);
+    let mut state = connection.state.lock();
     state.table.take_all();
     remove_ended(&mut state);
     assert!(state.queues.iter().flatten().all(FairQueue::is_empty));
@@ -118,7 +122,7 @@ fn ended_requests_leave_the_queue() {
 
 #[test]
 fn a_silent_node_keeps_requests_for_leaders_until_their_ranges_are_given_up() {
-    let (link, now) = (Link::manual(), Instant::now());
+    let (connection, now) = (Connection::manual(), Instant::now());
     let later = now + Duration::from_secs(5);
     let ask = |range_id, is_for_follower: bool, at| {
         let replica = is_for_follower.then(Default::default);
@@ -126,25 +130,25 @@ fn a_silent_node_keeps_requests_for_leaders_until_their_ranges_are_given_up() {
         let (priority, expires) = (Priority::Normal, now + Duration::from_secs(60));
         let (waiter, answer) = oneshot_waiter();
         let submission = Submission { caller: CALL, priority, request, expires, cost_bytes: 1 };
-        link.submit([(submission, waiter)], at);
+        connection.submit([(submission, waiter)], at);
         answer
     };
     let [mut first, mut second, mut stale] =
         [ask(1, false, now), ask(2, false, now), ask(3, true, now)];
-    link.take_sent();
+    connection.take_sent();
     let given_up = BTreeSet::from([RangeId(1)]);
-    link.give_up(&given_up, later);
-    assert!(!link.end_expired(later) && link.ranges_in_silence(later).is_empty());
+    connection.give_up(&given_up, later);
+    assert!(!connection.end_expired(later) && connection.ranges_in_silence(later).is_empty());
     assert!(first.try_recv().is_err() && stale.try_recv().is_err(), "a node without signs of life");
 
-    link.receive(DataResponses { is_sign_of_life: true, ..DataResponses::default() });
-    assert_eq!(link.ranges_in_silence(later), [RangeId(1), RangeId(2)].into());
+    connection.receive(DataResponses { is_sign_of_life: true, ..DataResponses::default() });
+    assert_eq!(connection.ranges_in_silence(later), [RangeId(1), RangeId(2)].into());
     assert!(matches!(ask(3, true, later).try_recv(), Ok(RequestOutcome::NotSent)));
     let mut unsent = ask(1, false, later);
-    link.end_expired(later);
+    connection.end_expired(later);
     assert!(matches!(stale.try_recv(), Ok(RequestOutcome::TimedOut)));
     assert!(first.try_recv().is_err());
-    link.give_up(&given_up, later);
+    connection.give_up(&given_up, later);
     assert!(matches!(first.try_recv(), Ok(RequestOutcome::TimedOut)), "it may have been applied");
     assert!(matches!(unsent.try_recv(), Ok(RequestOutcome::NotSent)));
     assert!(second.try_recv().is_err());

@@ -43,9 +43,6 @@ impl LinkCommit {
 
 /// Commits writes, and the deletion of disjoint spans, as the transaction `id`. Writes without an origin conflict with
 /// versions above `id`. Makes a single attempt. Returns the version, and the number of writes that lost.
-///
-/// # Errors
-/// As [`super::commit_at_snapshot`].
 pub(in crate::transaction) async fn commit_for_link(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,

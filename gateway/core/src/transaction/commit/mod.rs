@@ -1,7 +1,4 @@
 //! Commits transactions: in one phase, asynchronously, or in two phases.
-//!
-//! Owns: the choice between them, and resolving intents after the client has its answer. Must not know: how steps are
-//! executed.
 
 mod link;
 mod resolution;
@@ -43,9 +40,6 @@ pub(super) const INLINE_BYTES_MAX: usize = 1 << 10;
 
 /// Commits writes that depend on nothing, as the transaction `id`. Makes a single attempt. `writes` must be sorted by
 /// key, without duplicates, and not empty. `yields`: how many earlier attempts have yielded to other transactions.
-///
-/// # Errors
-/// `TransactionOutcomeUnknown` if the writes may have been committed; after any other failure they were not.
 pub(super) async fn commit_batch(
     dispatcher: &Arc<Dispatcher>,
     batches: &Arc<Batches>,
@@ -64,9 +58,7 @@ pub(super) async fn commit_batch(
 
 /// Commits writes that depend on reads at version `id`, which is also the transaction's id. Makes a single attempt.
 /// `writes` and `yields` are as for a batch.
-///
-/// # Errors
-/// As [`super::write_all`]; also `WriteConflict`, `KeyLocked` or `Aborted`, after which the caller may read and try again.
+/// After `WriteConflict`, `KeyLocked` or `Aborted` the caller may read and try again.
 pub async fn commit_at_snapshot(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
@@ -87,9 +79,6 @@ pub async fn commit_at_snapshot(
 ///
 /// Whichever way it commits, the timestamp was fetched for it alone: by the leader for a one-phase commit, by one of the
 /// leaders for the prewrites of an async commit, which no reader pushes, and here for a two-phase commit.
-///
-/// # Errors
-/// As [`commit_at_snapshot`].
 pub async fn commit_aligned(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
@@ -112,9 +101,7 @@ pub async fn commit_aligned(
 }
 
 /// Deletes every key of a span that lies in several ranges, atomically. Makes a single attempt.
-///
-/// # Errors
-/// `OutcomeUnknown` if the deletion may have been applied; after any other failure it was not.
+/// After `OutcomeUnknown` the deletion may have been applied; after any other failure it was not.
 pub async fn delete_span(
     dispatcher: &Arc<Dispatcher>,
     (start, end): (Bytes, Bytes),
@@ -158,9 +145,7 @@ pub struct CommitInput {
 }
 
 /// Commits an optimistic transaction. `now` is the estimated time of the oracle.
-///
-/// # Errors
-/// As [`super::write_all`].
+/// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
 pub async fn commit(
     dispatcher: &Arc<Dispatcher>,
     token: &Token,

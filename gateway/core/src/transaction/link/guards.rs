@@ -24,9 +24,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Waits until the connected nodes follow the guards as they are stored now. Returns the nodes that have not confirmed
 /// them, connected or not.
-///
-/// # Errors
-/// `PlacementUnavailable`.
 pub async fn await_guards(
     placement: &PlacementClient,
     deadline: Instant,
@@ -36,10 +33,7 @@ pub async fn await_guards(
 
 /// Waits until nothing can change a span for which placement stores a read-only guard. Returns a version above which
 /// only its link and expiry change the span.
-///
-/// # Errors
-/// `ChangeRefused` if a node does not confirm the guard; `KeyLocked` if a transaction is still committing at the
-/// deadline; those of a read.
+/// Fails if a node does not confirm the guard, or a transaction is still committing at the deadline.
 pub async fn final_version(
     dispatcher: &Arc<Dispatcher>,
     placement: &PlacementClient,
@@ -52,6 +46,18 @@ pub async fn final_version(
         );
         return Err(Failure::ChangeRefused { code: tonic::Code::Unavailable, message });
     }
+    await_earlier_writes(dispatcher, span, deadline).await?;
+    // The transactions of the last intents may have committed above the first timestamp.
+    dispatcher.timestamp(deadline).await
+}
+
+/// Waits until the writes of a span that have their timestamps are applied, and its prewritten transactions have ended.
+/// Fails with `KeyLocked` if one is still committing at the deadline.
+pub async fn await_earlier_writes(
+    dispatcher: &Dispatcher,
+    span: &Span,
+    deadline: Instant,
+) -> Result<(), Failure> {
     let version = dispatcher.timestamp(deadline).await?.0;
     let step = |start: &Bytes, end: &Bytes| {
         Kind::CheckIntents(CheckIntents { start: start.clone(), end: end.clone(), version })
@@ -65,9 +71,7 @@ pub async fn final_version(
             why: "its open transactions could not be checked".to_owned(),
         },
         failure => failure,
-    })?;
-    // The transactions of the last intents may have committed above the first timestamp.
-    dispatcher.timestamp(deadline).await
+    })
 }
 
 /// `needs_all`: also waits for nodes that are not connected.
@@ -86,7 +90,7 @@ async fn unconfirmed_nodes(
             rpc.check_write_guards(CheckWriteGuardsRequest {}).await
         };
         let checked = placement.call_channel(attempt, deadline).await;
-        let CheckWriteGuardsResponse { unconfirmed_node_ids: nodes, any_connected } =
+        let CheckWriteGuardsResponse { unconfirmed_node_ids: nodes, any_connected, .. } =
             checked.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
         if nodes.is_empty() || !(needs_all || any_connected) || Instant::now() >= until {
             return Ok(nodes.into_iter().map(NodeId).collect());

@@ -1,6 +1,4 @@
 //! Checks the answers that clients received against the contents of the store.
-//!
-//! Owns: the guarantees, each with a check that describes its violation. Must not know: how a state was reached.
 
 use super::client::{CommitMode, Event, Keys, Script, SeenValue};
 use super::store::Version;

@@ -1,6 +1,4 @@
 //! The clients: what they do, and which answers they got.
-//!
-//! Owns: the calls of a client, made as the services make them. Must not know: when messages arrive.
 
 use super::pessimistic::PessimisticCall;
 use crate::dispatch::{Dispatcher, ReadOptions};

@@ -1,9 +1,8 @@
 //! Explores all runs of a scenario.
 //!
-//! Owns: the depth-first search. Every run starts from the beginning and repeats the first steps of the previous one;
-//! states that were visited before are not explored again. Must not know: what a step does. Source: stateless model
-//! checking (Godefroid, "Model Checking for Programming Languages using VeriSoft", POPL 1997), with visited states as
-//! in explicit-state checkers.
+//! The search is depth-first. Every run starts from the beginning and repeats the first steps of the previous one;
+//! states that were visited before are not explored again. Source: stateless model checking (Godefroid, "Model Checking
+//! for Programming Languages using VeriSoft", POPL 1997), with visited states as in explicit-state checkers.
 
 use super::checker::Checker;
 use super::client::{Event, Keys, key, puts};

@@ -1,11 +1,9 @@
-//! One gateway of the simulation: the real dispatcher, with simulated nodes at the other end of its links.
-//!
-//! Owns: the state of one gateway. Must not know: other gateways, the store.
+//! One gateway of the simulation: the real dispatcher, with simulated nodes at the other end of its connections.
 
 use super::client::{ClientState, Log, greatest_acknowledged, key};
-use crate::dispatch::{Dispatcher, HistoryStart};
-use crate::metrics::Metrics;
-use crate::nodes::{Link, Nodes, RequestOutcome};
+use crate::cluster::Cluster;
+use crate::dispatch::Dispatcher;
+use crate::nodes::{Connection, Nodes, RequestOutcome};
 use crate::routing::Routes;
 use crate::transaction::intent_resolver;
 use rangedb_placement_client::{PlacementClient, TimestampClient};
@@ -34,14 +32,14 @@ pub(super) const SECOND: NodeId = NodeId(2);
 /// Longer than any run.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A link of one of the gateway's dispatchers.
-pub(super) struct NodeLink {
-    pub(super) link: Arc<Link>,
+/// A connection of one of the gateway's dispatchers.
+pub(super) struct NodeConnection {
+    pub(super) connection: Arc<Connection>,
     pub(super) node: NodeId,
 }
 
 pub(super) struct Gateway {
-    pub(super) links: Vec<NodeLink>,
+    pub(super) connections: Vec<NodeConnection>,
     /// The route caches of its dispatchers.
     routes: Vec<Arc<Routes>>,
     pub(super) timestamps: Arc<TimestampClient>,
@@ -66,7 +64,7 @@ pub(super) struct Gateway {
 impl Gateway {
     pub(super) fn new(exact: bool) -> Self {
         Self {
-            links: Vec::new(),
+            connections: Vec::new(),
             routes: Vec::new(),
             timestamps: TimestampClient::manual(),
             tasks: TaskTracker::new(),
@@ -83,26 +81,29 @@ impl Gateway {
     }
 
     /// A dispatcher with routes for these ranges. A second one represents another gateway that the same client calls:
-    /// it has its own routes and links, and shares everything else.
+    /// it has its own routes and connections, and shares everything else.
     pub(super) fn dispatcher(&mut self, ranges: &[u64], followed: bool) -> Arc<Dispatcher> {
-        let routes = Routes::new(PlacementClient::new(Vec::new()), 16, Metrics::shared());
+        let cluster = Cluster::new(PlacementClient::new(Vec::new()));
+        let routes = Routes::new(Arc::clone(&cluster.placement), 16);
         for id in ranges {
             routes.insert(range(*id, followed), Some(FIRST));
         }
         self.routes.push(Arc::clone(&routes));
         let nodes: &[NodeId] = if followed { &[FIRST, SECOND] } else { &[FIRST] };
-        let links = nodes.iter().map(|node| NodeLink { link: Link::manual(), node: *node });
-        let links: Vec<_> = links.collect();
-        let listed = links.iter().map(|link| (link.node, &link.link));
+        let connections = nodes
+            .iter()
+            .map(|node| NodeConnection { connection: Connection::manual(), node: *node });
+        let connections: Vec<_> = connections.collect();
+        let listed = connections.iter().map(|connection| (connection.node, &connection.connection));
         let nodes = Nodes::manual(listed);
-        self.links.extend(links);
+        self.connections.extend(connections);
         Arc::new(Dispatcher {
+            cluster,
             routes,
             nodes,
             timestamps: Arc::clone(&self.timestamps),
-            metrics: Metrics::shared(),
             memory: memory(),
-            history_start: HistoryStart::default(),
+            open_queries: 0.into(),
             attempt_timeout: ATTEMPT_TIMEOUT,
             new_intent_resolver: intent_resolver,
             tasks: self.tasks.clone(),
@@ -110,18 +111,18 @@ impl Gateway {
         })
     }
 
-    /// The requests submitted since the last call, with the index of their link.
+    /// The requests submitted since the last call, with the index of their connection.
     pub(super) fn take_sent(&self) -> Vec<(usize, DataRequest)> {
-        let links = self.links.iter().enumerate();
-        let sent = links.flat_map(|(number, link)| {
-            link.link.take_sent().into_iter().map(move |request| (number, request))
+        let connections = self.connections.iter().enumerate();
+        let sent = connections.flat_map(|(number, connection)| {
+            connection.connection.take_sent().into_iter().map(move |request| (number, request))
         });
         sent.collect()
     }
 
     /// Ends a message with an outcome.
     pub(super) fn answer(&self, pending: &Message, outcome: RequestOutcome) {
-        self.links[pending.link].link.end(pending.tag, outcome);
+        self.connections[pending.connection].connection.end(pending.tag, outcome);
     }
 
     /// The nodes to which it would send requests for each key.
@@ -169,8 +170,8 @@ impl Gateway {
 /// A message in flight.
 pub(super) struct Message {
     pub(super) gateway: usize,
-    /// An index into the gateway's links.
-    pub(super) link: usize,
+    /// An index into the gateway's connections.
+    pub(super) connection: usize,
     pub(super) tag: u64,
     pub(super) request: DataRequest,
     /// The encoded request without its tag, which carries no meaning.

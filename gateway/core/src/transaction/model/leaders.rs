@@ -1,7 +1,7 @@
 //! The leaders of ranges: the first node leads until it is paused, and the second one replaces it.
 //!
-//! Owns: the state that a replaced leader sees. Must not know: requests. Invariants: a range's leader is replaced at
-//! most once; the replaced leader does not notice it by itself, and its state does not change.
+//! Invariants: a range's leader is replaced at most once; the replaced leader does not notice it by itself, and its
+//! state does not change.
 
 use super::gateway::{FIRST, SECOND, range};
 use super::store::Store;

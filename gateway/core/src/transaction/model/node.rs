@@ -1,14 +1,12 @@
 //! Executes requests on simulated nodes, atomically and with the real steps, or with an injected bug.
-//!
-//! Owns: the injected bugs. Must not know: the order of requests.
 
 use super::store::Store;
 use bytes::Bytes;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::record::{LockRecord, WriteKind, WriteRecord};
 use rangedb_proto::internal::v1 as wire;
+use rangedb_storage_node::api::standalone;
 use rangedb_storage_node::execution::RequestError;
-use rangedb_storage_node::service::standalone;
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
 use wire::DataRequest;

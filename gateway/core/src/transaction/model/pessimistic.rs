@@ -1,7 +1,6 @@
 //! The pessimistic transactions of clients.
 //!
-//! Owns: the order of their calls, as in the SDK. Must not know: when messages arrive. Invariant: each call has the
-//! token that the previous one returned.
+//! Invariant: each call has the token that the previous one returned.
 
 use super::client::{Client, CommitMode, Ending, Event, Keys, keys, puts};
 use crate::dispatch::{Dispatcher, ReadOptions};

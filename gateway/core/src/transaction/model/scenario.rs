@@ -1,6 +1,4 @@
 //! The scenarios: which clients run, where the keys lie, and which faults may occur.
-//!
-//! Owns: the bounds of a search. Must not know: how a scenario is executed.
 
 use super::client::{Keys, Script};
 use super::node::InjectedBug;

@@ -1,6 +1,4 @@
 //! The store behind the nodes: an engine in memory with cheap snapshots.
-//!
-//! Owns: the records in their order, decoded for the checker. Must not know: which component changes them.
 
 use bytes::Bytes;
 use rangedb_engine::{EngineError, Family, Iter, Snapshot, VERSION_BYTES, VersionEntry};

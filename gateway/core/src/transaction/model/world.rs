@@ -1,8 +1,7 @@
 //! The environment of the gateways, which the search drives step by step.
 //!
-//! Owns: messages in flight, the oracle, the clock, and the events that clients recorded. Must not know: in which
-//! order steps should happen, or whether a result is correct. Invariants: tasks run only between two steps; a run is
-//! determined by its steps.
+//! It has the messages in flight, the oracle, the clock, and the events that clients recorded. Invariants: tasks run
+//! only between two steps; a run is determined by its steps.
 
 use super::client::{Client, Log, Script};
 use super::gateway;
@@ -15,8 +14,8 @@ use crate::nodes::RequestOutcome;
 use prost::Message as _;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{DataRequest, DataResponse};
+use rangedb_storage_node::api::standalone;
 use rangedb_storage_node::execution::RequestError;
-use rangedb_storage_node::service::standalone;
 use rangedb_types::{RequestId, Timestamp};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
@@ -194,15 +193,25 @@ impl World {
                 }
             }
             gateway.timestamp_requests.retain(|(waiter, _)| !waiter.is_closed());
-            for (link, request) in gateway.take_sent() {
+            for (connection, request) in gateway.take_sent() {
                 let bytes = DataRequest { tag: 0, ..request.clone() }.encode_to_vec();
                 let expires = now + Duration::from_millis(request.timeout_ms.into());
                 let (gateway, tag, sent_at) = (number, request.tag, last);
-                sent.push(Message { gateway, link, tag, request, bytes, sent: sent_at, expires });
+                sent.push(Message {
+                    gateway,
+                    connection,
+                    tag,
+                    request,
+                    bytes,
+                    sent: sent_at,
+                    expires,
+                });
             }
         }
         // The order of concurrent steps of one call carries no meaning.
-        sent.sort_by(|a, b| (a.gateway, a.link, &a.bytes).cmp(&(b.gateway, b.link, &b.bytes)));
+        sent.sort_by(|a, b| {
+            (a.gateway, a.connection, &a.bytes).cmp(&(b.gateway, b.connection, &b.bytes))
+        });
         anything |= !sent.is_empty();
         self.pending.extend(sent);
         anything
@@ -273,7 +282,8 @@ impl World {
         let idle = ranges.filter(|id| self.leaders.may_be_replaced(*id)).map(Step::ReplaceLeader);
         let proposing = self.pending.iter().enumerate().filter(|(_, pending)| {
             self.leaders.may_be_replaced(pending.request.range_id)
-                && self.gateways[pending.gateway].links[pending.link].node == gateway::FIRST
+                && self.gateways[pending.gateway].connections[pending.connection].node
+                    == gateway::FIRST
                 && may_propose(&pending.request)
         });
         let during = proposing.flat_map(|(message, _)| {
@@ -306,10 +316,10 @@ impl World {
     /// A name for a step that identifies it in every run with the same history.
     pub(super) fn name(&self, step: Step) -> String {
         let of = |pending: &Message| {
-            let Message { gateway, link, request, .. } = pending;
-            let link = &self.gateways[*gateway].links[*link];
+            let Message { gateway, connection, request, .. } = pending;
+            let connection = &self.gateways[*gateway].connections[*connection];
             // The second node receives requests only if leaders change.
-            let node = if link.node == gateway::FIRST { "" } else { " at the second node" };
+            let node = if connection.node == gateway::FIRST { "" } else { " at the second node" };
             format!("{gateway} {}{node}", describe(request))
         };
         match step {
@@ -397,7 +407,13 @@ impl World {
         let gateway = &mut self.gateways[pending.gateway];
         gateway.begin(&self.log);
         gateway.record_conflict(&pending.request, &answer);
-        gateway.record(("answered", pending.link, &pending.bytes, bytes, self.start.elapsed()));
+        gateway.record((
+            "answered",
+            pending.connection,
+            &pending.bytes,
+            bytes,
+            self.start.elapsed(),
+        ));
         gateway.answer(pending, RequestOutcome::Answered(Some(answer)));
         description
     }
@@ -426,7 +442,7 @@ impl World {
     /// The answer of a node if its proposal succeeds, and the changes.
     fn propose(&mut self, pending: &Message) -> NodeResult {
         let id = pending.request.range_id;
-        let node = self.gateways[pending.gateway].links[pending.link].node;
+        let node = self.gateways[pending.gateway].connections[pending.connection].node;
         let (store, replaced) = match self.leaders.role(node, id) {
             Role::Leader => (self.store.clone(), None),
             Role::Replaced(seen) => (seen, Some(self.leaders.not_leader(id))),
@@ -453,7 +469,7 @@ impl World {
     fn give_up(&mut self, pending: Message, outcome: RequestOutcome) {
         let gateway = &mut self.gateways[pending.gateway];
         gateway.begin(&self.log);
-        gateway.record(("lost", pending.link, &pending.bytes, self.start.elapsed()));
+        gateway.record(("lost", pending.connection, &pending.bytes, self.start.elapsed()));
         gateway.answer(&pending, outcome);
         self.late.push(pending);
     }
@@ -547,7 +563,12 @@ impl World {
                 let mut all: Vec<_> = messages
                     .iter()
                     .map(|pending| {
-                        (pending.gateway, pending.link, &pending.bytes, self.timestamp_of(pending))
+                        (
+                            pending.gateway,
+                            pending.connection,
+                            &pending.bytes,
+                            self.timestamp_of(pending),
+                        )
                     })
                     .collect();
                 all.sort();

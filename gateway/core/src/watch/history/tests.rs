@@ -116,3 +116,11 @@ fn an_incomplete_version_is_not_reached() {
     assert_eq!((parts.len(), parts[0].reached), (1, Timestamp(7)));
     assert_eq!(parts[0].position.from_key.as_deref(), Some(&b"k"[..]));
 }
+
+#[test]
+fn no_version_is_complete_unless_the_parts_cover_the_span() {
+    let covers = |parts: &[Span]| check_coverage(&span("", ""), parts.iter()).is_ok();
+    assert!(covers(&[span("", "")]) && covers(&[span("", "m"), span("m", "")]));
+    assert!(!covers(&[span("", "m"), span("n", "")]) && !covers(&[span("", "n"), span("m", "")]));
+    assert!(!covers(&[]) && !covers(&[span("", "m")]) && !covers(&[span("m", "")]));
+}
