@@ -8,12 +8,12 @@ import re
 import subprocess
 import sys
 
-GATEWAY, NODE = "gateway/src/", "storage-node/src/"
+GATEWAY, NODE = "gateway/(core/)?src/", "storage-node/src/"
 
 # Files in the folders below that serve other calls.
 OTHER_CALLS = (
     GATEWAY + r"api/grpc/(admin|auth|backups|diagnostics|queries|replication|transactions|watch)\.rs",
-    GATEWAY + "api/(rest/|etcd/|conditional)",
+    GATEWAY + "api/(rest/|etcd|conditional|console/|inspection)",
     GATEWAY + "operations/(reclaim|verify_range|query/)",
     GATEWAY + "transaction/commit/link",
     NODE + "service/(notify_changes|standalone)",
@@ -22,7 +22,7 @@ OTHER_CALLS = (
 )
 BATCH = (
     GATEWAY + r"transaction/(mod|batch|batch_size|commit|commit/\w+|commit_window|condensed_spans|digest)\.rs",
-    GATEWAY + r"transaction/(intent_conflict|range_batches|resolved_primaries|status_check|steps|write)\.rs",
+    GATEWAY + r"transaction/(intent_conflict|range_batches|resolved_primaries|restarts|status_check|steps|write)\.rs",
     NODE + "(service/steps|execution/txn/)",
     NODE + "execution/state/(lock_waits|recent_transactions|waiting_prewrites)",
 )
@@ -32,8 +32,9 @@ PLAIN = (
     "common/service/src/(calls/(?!http_layer)|memory/budget|server/direct|server/shared_port)",
     "common/(types/src/(backoff|pacer)|placement-client/src/(fetcher|timestamps))",
     "proto/src/codec",
-    GATEWAY + r"(api/|admission/|dispatch/|operations/|nodes/|routing/|errors\.rs|backoff\.rs)",
-    GATEWAY + r"auth/(layer|caller|authorized|needs|closed|stores)\.rs",
+    GATEWAY + r"(api/|admission/|dispatch/|operations/|reads/|nodes/|routing/|errors|backoff)",
+    GATEWAY + r"auth/(layer|caller|authorized|needs|closed|stores|rate_limit)\.rs",
+    GATEWAY + "cluster/(closed|history_start|topology)",
     NODE + "(service/|execution/|keyspaces/admission|metric_macro)",
 )
 
