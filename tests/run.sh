@@ -135,7 +135,8 @@ case $part in
     many-ranges) RANGEDB_BENCH_PARTS=many-ranges deploy/bench.sh ;;
     blackbox)
         build_tests dev
-        RANGEDB_BIN_DIR=$programs python3 -B tests/blackbox/main.py --doctor --seconds "${RANGEDB_TEST_SECONDS:-120}"
+        RANGEDB_BIN_DIR=$programs PYTHONPATH=tests/support \
+            python3 -B tests/blackbox/main.py --doctor --seconds "${RANGEDB_TEST_SECONDS:-120}"
         ;;
     helm-values) tests/kubernetes/run.sh test_values ;;
     helm)

@@ -1,14 +1,13 @@
 """Starts, signals and ends the processes of a cluster, and calls `rangedb-cli`."""
 
 import json
-import os
 import random
-import socket
 import subprocess
 import time
 from pathlib import Path
-from typing import Any, Callable, Iterator
+from typing import Any, Callable
 
+from launcher import ENVIRONMENT, Launcher, Process, free_port, program, wait_until
 from links import Links
 
 PLACEMENT = [f"placement-{number}" for number in (1, 2, 3)]
@@ -24,16 +23,14 @@ class CommandError(Exception):
 
 
 class Cluster:
-    def __init__(self, binaries: Path, folder: Path) -> None:
-        self.binaries = binaries
+    def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("RANGEDB_")}
-        ports = free_ports()
-        self.grpc = {name: next(ports) for name in PROCESSES}
-        self.http = {name: next(ports) for name in PROCESSES}
-        self.proxy = {name: next(ports) for name in PLACEMENT + NODES}
+        self.launcher = Launcher(folder)
+        self.grpc = {name: free_port() for name in PROCESSES}
+        self.http = {name: free_port() for name in PROCESSES}
+        self.proxy = {name: free_port() for name in PLACEMENT + NODES}
         self.rest_ports = [self.http[name] for name in GATEWAYS]
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, Process] = {}
         self.links = Links()
         self.closed = False
 
@@ -48,23 +45,21 @@ class Cluster:
             return
         kind, number = name.split("-")
         members = [f"127.0.0.1:{self.proxy[member]}" for member in PLACEMENT]
-        command = [str(self.binaries / f"rangedb-{'storage-node' if kind == 'node' else kind}"),
-                   "--listen", f"127.0.0.1:{self.grpc[name]}", "--http-listen", f"127.0.0.1:{self.http[name]}"]
-        if kind != "gateway":
-            command += ["--data-dir", str(self.folder / name), "--advertise", f"127.0.0.1:{self.proxy[name]}"]
+        own = {"address": f"127.0.0.1:{self.grpc[name]}", "http": f"127.0.0.1:{self.http[name]}"}
+        advertise = ["--advertise", f"127.0.0.1:{self.proxy[name]}"] if name in self.proxy else []
         if kind == "placement":
-            command += ["--id", number, "--peers", ",".join(f"{id}={each}" for id, each in enumerate(members, 1))]
+            peers = ",".join(f"{id}={each}" for id, each in enumerate(members, 1))
+            started = self.launcher.start_placement(name, "--id", number, "--peers", peers, *advertise, **own)
+        elif kind == "node":
+            started = self.launcher.start_node(name, ",".join(members), *advertise, **own)
         else:
-            command += ["--placement", ",".join(members)]
-        with open(self.folder / f"{name}.log", "ab") as log:
-            self.processes[name] = subprocess.Popen(command, stdout=log, stderr=log, env=self.environment)
-        self.links.pids[name] = self.processes[name].pid
+            started = self.launcher.start_gateway(name, ",".join(members), **own)
+        self.processes[name], self.links.pids[name] = started, started.process.pid
 
     def kill(self, name: str) -> None:
         process = self.processes.pop(name, None)
         if process:
             process.kill()
-            process.wait()
 
     def close(self) -> None:
         self.closed = True
@@ -72,15 +67,15 @@ class Cluster:
             self.kill(next(iter(self.processes)))
 
     def find_crashes(self) -> list[str]:
-        exits = [f"{name} exited with {process.returncode}" for name, process in self.processes.items()
-                 if process.poll() is not None]
+        exits = [f"{name} exited with {each.process.returncode}" for name, each in self.processes.items()
+                 if each.process.poll() is not None]
         return exits + [f"{log.name}: {line}" for log in self.folder.glob("*.log")
                         for line in log.read_text(errors="replace").splitlines() if "panicked" in line]
 
     def admin(self, *arguments: object, timeout: float = 8, exit_codes: tuple[int, ...] = (0,)) -> Any:
         endpoints = ",".join(f"127.0.0.1:{self.grpc[name]}" for name in random.sample(GATEWAYS, len(GATEWAYS)))
-        environment = self.environment | {"RANGEDB_ENDPOINTS": endpoints, "RANGEDB_OUTPUT": "json"}
-        command = [str(self.binaries / "rangedb-cli"), "admin", *map(str, arguments)]
+        environment = ENVIRONMENT | {"RANGEDB_ENDPOINTS": endpoints, "RANGEDB_OUTPUT": "json"}
+        command = [str(program("rangedb-cli")), "admin", *map(str, arguments)]
         try:
             result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=timeout)
         except subprocess.TimeoutExpired as error:
@@ -101,22 +96,4 @@ class Cluster:
 
 def wait_for(what: str, condition: Callable[[], Any], seconds: float = 40) -> Any:
     """Returns the first true result of `condition`. Commands that fail are repeated."""
-    deadline = time.monotonic() + seconds
-    last_error = ""
-    while time.monotonic() < deadline:
-        try:
-            if result := condition():
-                return result
-        except CommandError as error:
-            last_error = str(error)
-        time.sleep(0.2)
-    raise TimeoutError(f"waited {seconds} s for {what} {last_error}")
-
-
-def free_ports() -> Iterator[int]:
-    for port in random.sample(range(21000, 29000), 1000):
-        try:
-            socket.create_server(("127.0.0.1", port)).close()
-        except OSError:
-            continue
-        yield port
+    return wait_until(what, condition, seconds, retried=CommandError, pause=0.2)

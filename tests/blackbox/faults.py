@@ -27,9 +27,9 @@ def inject_faults(cluster: Cluster, rng: random.Random, stop: threading.Event, c
         others = rng.sample(PROCESSES, len(PROCESSES) if fault == "isolate" else 4)
         cluster.note(f"{fault} {name} for {seconds} s {others if fault.startswith('cut') else ''}")
         if fault == "freeze":
-            cluster.processes[name].send_signal(signal.SIGSTOP)
+            cluster.processes[name].signal(signal.SIGSTOP)
             stop.wait(seconds)
-            cluster.processes[name].send_signal(signal.SIGCONT)
+            cluster.processes[name].signal(signal.SIGCONT)
         elif fault == "kill":
             cluster.kill(name)
             stop.wait(seconds)

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks a RangeDB cluster under faults through its public interface. Linux only.
 
-    RANGEDB_BIN_DIR=target/debug python3 main.py --seconds 60 --seed 1
+    RANGEDB_BIN_DIR=target/debug PYTHONPATH=tests/support python3 tests/blackbox/main.py --seconds 60 --seed 1
 
 The seed fixes the random choices, but not the timing. After a violation the exit code is 1, and the temporary folder
 is kept with the logs, `timeline.txt` (faults and commands) and `history.pickle`.
@@ -201,7 +201,7 @@ def main() -> int:
     sys.setswitchinterval(0.001)  # The proxies are threads of this process.
     folder = Path(tempfile.mkdtemp(prefix="rangedb-blackbox-"))
     print(f"seed {options.seed}, folder {folder}", flush=True)
-    run = Run(Cluster(Path(os.environ["RANGEDB_BIN_DIR"]).resolve(), folder), options.seed)
+    run = Run(Cluster(folder), options.seed)
     try:
         run.execute(options.seconds)
     except Exception:

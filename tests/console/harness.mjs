@@ -5,25 +5,20 @@ import { execFile } from "node:child_process";
 import { rmSync } from "node:fs";
 import { createRequire } from "node:module";
 import { after } from "node:test";
-import { setTimeout as pause } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
+import { runCli, waitUntil } from "../support/launcher.mjs";
 
 const { chromium } = createRequire(`${process.env.RANGEDB_NODE_TOOLS}/`)("playwright-core");
 const run = promisify(execFile);
 const offset = Number(process.env.RANGEDB_CLUSTER_PORT_OFFSET);
 const CLUSTER_SCRIPT = fileURLToPath(new URL("../../deploy/cluster.sh", import.meta.url));
 
-export const CLI = `${process.env.RANGEDB_BIN_DIR}/rangedb-cli`;
 export const [HTTP, GRPC, PEER] = [8080, 8081, 8281].map((port) => `127.0.0.1:${port + offset}`);
 /** The time within which a fault must be on the page. */
 export const NOTICE_MS = 10_000;
 /** For everything else that is awaited. */
 export const LIMIT_MS = 120_000;
-/** Without the variables of the tests, and those that would redirect the command line. */
-export const PLAIN_ENVIRONMENT = Object.fromEntries(
-  Object.entries(process.env).filter(([name]) => !name.startsWith("RANGEDB_")),
-);
 
 export const cluster = async (...words) => (await run(CLUSTER_SCRIPT, words)).stdout;
 
@@ -35,18 +30,8 @@ export async function startCluster() {
   await cli(["admin", "config", "set", "range_merge_size", "0B"]);
 }
 
-export async function cli(words) {
-  const env = { ...PLAIN_ENVIRONMENT, RANGEDB_ENDPOINTS: GRPC };
-  return (await run(CLI, words, { env, maxBuffer: 64 << 20 })).stdout;
-}
-
-export async function until(what, condition, limitMs = LIMIT_MS) {
-  const deadline = Date.now() + limitMs;
-  while (!(await condition())) {
-    assert.ok(Date.now() < deadline, `timed out waiting until ${what}`);
-    await pause(100);
-  }
-}
+export const cli = (words) => runCli(words, { RANGEDB_ENDPOINTS: GRPC });
+export const until = (what, condition, limitMs = LIMIT_MS) => waitUntil(what, condition, { limitMs, pauseMs: 100 });
 
 export async function startBrowser() {
   const args = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update"];

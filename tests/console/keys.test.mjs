@@ -1,29 +1,20 @@
 // The key browser against a server with TLS and logins.
 
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
-import { once } from "node:events";
-import { existsSync, mkdtempSync, readFileSync } from "node:fs";
-import { tmpdir } from "node:os";
+import { existsSync, readFileSync } from "node:fs";
 import { after, test } from "node:test";
-import { CLI, cli, GRPC, HTTP, open, PEER, PLAIN_ENVIRONMENT, shows, startBrowser, until } from "./harness.mjs";
+import { newFolder, Server } from "../support/launcher.mjs";
+import { cli, GRPC, HTTP, open, PEER, shows, startBrowser, until } from "./harness.mjs";
 
-const folder = mkdtempSync(`${tmpdir()}/secured-`);
+const folder = newFolder();
 await cli(["cert", "create-ca", "--certs-dir", `${folder}/ca`]);
 await cli(["cert", "create-node", "--certs-dir", `${folder}/ca`, "--out", `${folder}/certs`]);
 const addresses = ["--peer-address", PEER, "--client-address", GRPC, "--http-listen", HTTP];
 const words = ["server", "--cluster-init", "--certs-dir", `${folder}/certs`, "--data-dir", `${folder}/data`];
-const server = spawn(CLI, [...words, ...addresses], { env: PLAIN_ENVIRONMENT });
-process.on("exit", () => server.kill("SIGKILL"));
-after(() => server.kill() && once(server, "exit"));
-let log = "";
-for (const stream of [server.stdout, server.stderr]) {
-  stream.on("data", (text) => {
-    log += text;
-  });
-}
+const server = new Server("rangedb-cli", ...words, ...addresses);
+after(() => server.kill("SIGTERM"));
 const keyFile = `${folder}/data/placement/first-admin-key`;
-await until("the server is ready", () => log.includes("ready grpc=") && existsSync(keyFile));
+await until("the server is ready", () => server.output.includes("ready grpc=") && existsSync(keyFile));
 const adminKey = readFileSync(keyFile, "utf8").trim();
 
 const browser = await startBrowser();
@@ -64,7 +55,7 @@ async function browse(t, prefix, count) {
 }
 
 test("the log names the console", () => {
-  assert.ok(log.includes(`https://${HTTP}/console/`), log);
+  assert.ok(server.output.includes(`https://${HTTP}/console/`), server.output);
 });
 
 test("keys and values with markup, scripts and control characters stay text", async (t) => {

@@ -11,7 +11,8 @@ import sys
 from pathlib import Path
 from xml.etree import ElementTree
 
-from harness import ENVIRONMENT, ETCD_PROGRAMS, Dev, Etcd, scratch_folder
+from harness import ETCD_PROGRAMS, Dev, Etcd
+from launcher import ENVIRONMENT, scratch_folder
 
 ADDRESS = "127.0.0.1:2379"
 # The arguments of pytest for the tests that need a server.

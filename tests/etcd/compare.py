@@ -21,7 +21,8 @@ import os
 import random
 import sys
 
-from harness import STORE, WAIT_SECONDS, Dev, Etcd, scratch_folder
+from harness import STORE, Dev, Etcd
+from launcher import WAIT_SECONDS, scratch_folder
 from random_calls import FILTERS, FROM_KEY, LEASES, OPERANDS, Requests
 
 BYTES = {"key", "range_end", "value"}

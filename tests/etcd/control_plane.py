@@ -9,7 +9,8 @@ import subprocess
 import threading
 import urllib.parse
 
-from harness import CACHE, WAIT_SECONDS, Process, free_address, wait_until
+from harness import CACHE
+from launcher import WAIT_SECONDS, Process, free_address, wait_until
 
 PROGRAMS = CACHE / "kubernetes-1.34/bin"
 TOKEN = "token-of-the-test"

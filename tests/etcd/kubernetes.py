@@ -10,7 +10,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from control_plane import ControlPlane, Watch
-from harness import STORE, Cluster, Dev, Etcd, scratch_folder, wait_until
+from harness import STORE, Cluster, Dev, Etcd
+from launcher import scratch_folder, wait_until
 
 # Secrets have no cache, so that every list and watch of them reaches the store.
 FLAGS = ["--watch-cache-sizes=secrets#0", "--event-ttl=5s", "--etcd-compaction-interval=20s"]

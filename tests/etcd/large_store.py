@@ -14,7 +14,8 @@ import time
 from pathlib import Path
 
 from compare import Server
-from harness import ENVIRONMENT, Cluster, program, scratch_folder
+from harness import Cluster
+from launcher import ENVIRONMENT, program, scratch_folder
 
 MIB = int(os.environ.get("RANGEDB_TEST_MIB") or 12 << 10)
 VALUE_BYTES = 6442
@@ -31,12 +32,12 @@ RESOURCE_EXHAUSTED = 8
 
 
 class LimitedCluster(Cluster):
-    def launch(self, name, *command, serves=None):
+    def launch(self, name, *command):
         settings = self.folder / f"{name}.toml"
         # Kubernetes gives a list a minute.
-        patience = 'request_timeout = "60s"' if serves else ""
+        patience = 'request_timeout = "60s"' if name.startswith("gateway") else ""
         settings.write_text(f'memory_limit = "{LIMITS_MIB[name]}MiB"\n{patience}\n')
-        return super().launch(name, *command, "--config", settings, serves=serves)
+        return super().launch(name, *command, "--config", settings)
 
     def bench(self, work, kind, *flags):
         command = [program("rangedb-cli"), "--endpoints", self.endpoints[0].removeprefix("http://"), "--timeout", "60s"]

@@ -15,7 +15,8 @@ import threading
 import time
 
 import psycopg2
-from harness import CACHE, ENVIRONMENT, Cluster, Etcd, Process, fetch, free_address, scratch_folder, wait_until
+from harness import CACHE, Cluster, Etcd
+from launcher import ENVIRONMENT, Process, fetch, free_address, scratch_folder, wait_until
 
 TTL_SECONDS = 20
 FAILOVER_SECONDS = 300

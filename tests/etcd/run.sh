@@ -6,7 +6,7 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/../../deploy/lib.sh"
 part=$1
 RANGEDB_BIN_DIR=$(realpath "$2")
-export RANGEDB_BIN_DIR PYTHONDONTWRITEBYTECODE=1 PIP_DISABLE_PIP_VERSION_CHECK=1
+export RANGEDB_BIN_DIR PYTHONDONTWRITEBYTECODE=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONPATH=$repository/tests/support
 shift 2
 here=$repository/tests/etcd
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb

@@ -14,20 +14,8 @@ import subprocess
 import unittest
 import urllib.parse
 
-from harness import (
-    ENVIRONMENT,
-    WAIT_SECONDS,
-    Dev,
-    Etcd,
-    Etcdctl,
-    Process,
-    SecureServer,
-    fetch,
-    free_address,
-    program,
-    scratch_folder,
-    wait_until,
-)
+from harness import Dev, Etcd, Etcdctl, SecureServer
+from launcher import ENVIRONMENT, WAIT_SECONDS, Process, fetch, free_address, program, scratch_folder, wait_until
 
 IS_REFERENCE = bool(os.environ.get("RANGEDB_TEST_REFERENCE"))
 PASSWORD = "a long password of ann"

@@ -8,20 +8,8 @@ import subprocess
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
-from harness import (
-    ENVIRONMENT,
-    ETCD_PROGRAMS,
-    STORE,
-    WAIT_SECONDS,
-    Cluster,
-    Dev,
-    Etcd,
-    Etcdctl,
-    free_address,
-    program,
-    scratch_folder,
-    wait_until,
-)
+from harness import ETCD_PROGRAMS, STORE, Cluster, Dev, Etcd, Etcdctl
+from launcher import ENVIRONMENT, WAIT_SECONDS, free_address, program, scratch_folder, wait_until
 
 COMPACTED = "required revision has been compacted"
 PASSWORD = "the password of root"

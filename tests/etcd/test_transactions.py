@@ -8,7 +8,8 @@ import contextlib
 import unittest
 
 from compare import Server
-from harness import STORE, Cluster, scratch_folder
+from harness import STORE, Cluster
+from launcher import scratch_folder
 
 CLIENTS = 6
 ROUNDS = 20

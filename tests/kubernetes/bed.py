@@ -17,8 +17,9 @@ import time
 from pathlib import Path
 
 from control_plane import ControlPlane
-from harness import CACHE, ENVIRONMENT, Etcd, program, wait_until
+from harness import CACHE, Etcd
 from kubelet import Kubelet
+from launcher import ENVIRONMENT, program, wait_until
 from network import DOMAIN, HOST, Bridge, Services, resolver_settings
 from objects import FAILURES
 from volumes import Provisioner

@@ -6,7 +6,8 @@ set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/../../deploy/lib.sh"
 script=$1
-export PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1 PYTHONPATH=$repository/tests/etcd:$repository/tests/kubernetes
+export PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
+export PYTHONPATH=$repository/tests/support:$repository/tests/etcd:$repository/tests/kubernetes
 [[ $script == *.py ]] || script=$repository/tests/kubernetes/$script.py
 
 skip() {

@@ -15,7 +15,8 @@ import time
 
 from bed import CHART, CONTROL_PLANE, Bed
 from cert_manager import CertManager, define
-from harness import Etcdctl, fetch, program, scratch_folder
+from harness import Etcdctl
+from launcher import fetch, program, scratch_folder
 from load import Writer
 from volumes import ZONE
 

@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 from bed import CHART, Bed
-from harness import program, scratch_folder
+from launcher import program, scratch_folder
 from load import Writer
 from operated import OPERATOR_IMAGE, RELEASE, ClaimGuard, Cluster, Killer, RestartGuard
 

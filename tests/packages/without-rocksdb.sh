@@ -19,26 +19,18 @@ if [ -z "$program" ]; then
 fi
 
 scratch=$(mktemp -d)
-server=
-trap '[ -z "$server" ] || kill "$server"; rm -rf "$scratch"' EXIT
+trap 'end_process "$scratch" dev TERM 15; rm -rf "$scratch"' EXIT
 dev=("$program" dev --listen 127.0.0.1:0 --http-listen 127.0.0.1:0)
 
 start() { # ENGINE
-    : >"$scratch/out"
-    "${dev[@]}" --engine "$1" --data-dir "$scratch/$1" >"$scratch/out" 2>"$scratch/log" &
-    server=$!
-    for _ in $(seq 600); do
-        endpoint=$(sed -n 's/^ready grpc=\([^ ]*\).*/\1/p' "$scratch/out")
-        [ -z "$endpoint" ] || return 0
-        sleep 0.1
-    done
-    die "dev with $1 is not ready: $(tail -n 3 "$scratch/log")"
+    : >"$scratch/dev.log"
+    launch "$scratch" dev "${dev[@]}" --engine "$1" --data-dir "$scratch/$1"
+    wait_for 60 grep -q '^ready ' "$scratch/dev.log" || die "dev with $1 is not ready: $(tail -n 3 "$scratch/dev.log")"
+    endpoint=$(sed -n 's/^ready grpc=\([^ ]*\).*/\1/p' "$scratch/dev.log")
 }
 
 stop() { # SIGNAL
-    kill "-$1" "$server"
-    wait "$server" 2>/dev/null || true
-    server=
+    end_process "$scratch" dev "$1" 60
 }
 
 refused() { # COMMAND…

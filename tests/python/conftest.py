@@ -4,17 +4,21 @@ import uuid
 
 import grpc
 import pytest
+from databases import STOP_SECONDS
+from launcher import Launcher
 from lossy import LossyGateway
-from processes import Database, Gateway
 from rangedb import Client
 from rangedb.v1 import admin_pb2, admin_pb2_grpc
 
 
 @pytest.fixture(scope="session")
 def database(tmp_path_factory):
-    process = Database(tmp_path_factory.mktemp("database"))
-    yield process
-    process.stop()
+    launcher = Launcher(tmp_path_factory.mktemp("database"))
+    with launcher.killed_on_failure():
+        dev = launcher.start_dev()
+        dev.wait_for_ready_line()
+    yield dev
+    launcher.stop(STOP_SECONDS)
 
 
 @pytest.fixture
@@ -22,10 +26,12 @@ def gateways(database, tmp_path):
     """Two gateways for one test, which may kill them."""
     with grpc.insecure_channel(database.address) as channel:
         members = admin_pb2_grpc.AdminStub(channel).ListPlacement(admin_pb2.ListPlacementRequest(), timeout=10).members
-    both = [Gateway(tmp_path, members[0].address) for _ in range(2)]
+    launcher = Launcher(tmp_path)
+    with launcher.killed_on_failure():
+        both = [launcher.start_gateway(f"gateway-{number}", members[0].address) for number in range(2)]
+        launcher.wait_for_health(*both)
     yield both
-    for gateway in both:
-        gateway.stop()
+    launcher.stop(STOP_SECONDS)
 
 
 @pytest.fixture

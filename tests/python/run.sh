@@ -31,5 +31,5 @@ pip install --quiet --requirement "$repository/tests/python/requirements.txt"
 
 # SIGINT instead of SIGTERM, so that the tests stop the processes they started. No caches are left in the
 # repository.
-RANGEDB_BIN_DIR=$target/$profile timeout --signal INT --kill-after 60 1200 \
+RANGEDB_BIN_DIR=$target/$profile PYTHONPATH=$repository/tests/support timeout --signal INT --kill-after 60 1200 \
     python -B -m pytest -p no:cacheprovider "$repository/tests/python" "$@"

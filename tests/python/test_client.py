@@ -6,7 +6,7 @@ import time
 from datetime import timedelta
 
 import pytest
-from processes import free_port, wait_until
+from launcher import free_port, wait_until
 from rangedb import (
     Client,
     ConditionFailed,
@@ -141,7 +141,7 @@ def test_keys_expire_unless_their_time_is_extended(client, prefix):
     assert client.set_ttl(extended, 60) > 0
     client.batch({plain: "v", prefix + "batch": "v"}, ttl=60)
     client.put(plain, "v")
-    wait_until(lambda: client.get(short) is None, 30, "the end of a time to live")
+    wait_until("the end of a time to live", lambda: client.get(short) is None, 30)
     left = {entry.key.decode().removeprefix(prefix): entry.ttl for entry in client.range(prefix=prefix)}
     assert sorted(left) == ["batch", "extended", "plain"] and client.count(prefix=prefix) == 3
     assert left["plain"] is None

@@ -4,7 +4,7 @@ import signal
 import threading
 
 import pytest
-from processes import wait_until
+from launcher import wait_until
 from rangedb import Client, Conflict, OutcomeUnknown, Unavailable
 from rangedb.v1.key_value_pb2 import CommitStatusRequest, PutRequest
 from rangedb.v1.transactions_pb2 import CommitRequest
@@ -113,10 +113,10 @@ def test_clients_continue_when_a_gateway_is_gone(gateways, client, prefix, end):
     for thread in threads:
         thread.start()
     try:
-        wait_until(lambda: all_have([2] * writers), 60, "work with both gateways")
+        wait_until("work with both gateways", lambda: all_have([2] * writers), 60)
         gateways[0].signal(end)
         before = [count + 2 for count in done]
-        wait_until(lambda: all_have(before), 90, "work with one gateway")
+        wait_until("work with one gateway", lambda: all_have(before), 90)
     finally:
         stop.set()
         for thread in threads:

@@ -4,7 +4,7 @@ import asyncio
 import pickle
 
 import pytest
-from processes import START_SECONDS, SecureDatabase
+from databases import START_SECONDS, STOP_SECONDS, SecureDatabase
 from rangedb import AsyncClient, Client, InvalidArgument, NotAuthenticated, PermissionDenied, Unavailable
 from rangedb.v1 import auth_pb2, auth_pb2_grpc
 
@@ -13,7 +13,7 @@ from rangedb.v1 import auth_pb2, auth_pb2_grpc
 def secure(tmp_path_factory):
     database = SecureDatabase(tmp_path_factory.mktemp("secure"))
     yield database
-    database.stop()
+    database.stop(STOP_SECONDS)
 
 
 def test_an_api_key_gives_access_over_tls(secure, monkeypatch, tmp_path):

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
-from processes import wait_until
+from launcher import wait_until
 from rangedb import Client, LockLost, Unavailable
 from rangedb.v1.key_value_pb2 import PutRequest
 
@@ -60,7 +60,7 @@ def test_lost_answers_do_not_cost_the_lock(lossy, client, prefix):
         def renewed_versions():
             return {request.condition.version_is for request in lossy.requests_of("Put", PutRequest)}
 
-        wait_until(lambda: len(renewed_versions()) > 1, LIMIT, "a renewal after the one whose answer was lost")
+        wait_until("a renewal after the one whose answer was lost", lambda: len(renewed_versions()) > 1, LIMIT)
         lock.put(prefix, "v")
         lossy.responses_lost["Conditional"] = 1
     assert [entry.key for entry in client.range(prefix=prefix)] == [prefix.encode()]

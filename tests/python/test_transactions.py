@@ -5,7 +5,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import Cluster, wait_until
+from databases import STOP_SECONDS, Cluster
+from launcher import wait_until
 from rangedb import Client, Conflict, InvalidArgument, RangeDBError
 
 REPOSITORY = Path(__file__).resolve().parent.parent.parent
@@ -145,13 +146,13 @@ def test_every_seat_is_sold_once_although_the_leader_is_killed(tmp_path):
             example = [sys.executable, REPOSITORY / "client/python/examples/booking.py", cluster.endpoints]
             booking = subprocess.Popen(example, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
             sold = lambda: len(list(client.range(prefix="bookings/", keys_only=True)))  # noqa: E731
-            wait_until(lambda: sold() >= 40, 60, "the first sales")
+            wait_until("the first sales", lambda: sold() >= 40, 60, pause=0.02)
             assert sold() < 400, "the node must be killed while seats are sold"
             cluster.leader().kill()
             out, errors = booking.communicate(timeout=300)
         assert booking.returncode == 0 and out.startswith("400 of 400"), out + errors
     finally:
-        cluster.stop()
+        cluster.stop(STOP_SECONDS)
 
 
 def test_a_function_that_defers_its_work_is_refused(client, prefix):

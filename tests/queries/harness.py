@@ -7,21 +7,11 @@ import contextlib
 import http.client
 import json
 import os
-import signal
 import subprocess
-import tempfile
-import time
-from pathlib import Path
+
+from launcher import ENVIRONMENT, Launcher, scratch_folder
 
 LIMIT_SECONDS = 600
-# Settings and proxies of the caller must not affect the programs.
-ENVIRONMENT = {
-    name: value
-    for name, value in os.environ.items()
-    if not name.startswith("RANGEDB_") and not name.lower().endswith("_proxy")
-}
-# As after Ctrl-C, the tests then end the process that they have started.
-signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
 class Database:
@@ -57,21 +47,11 @@ class Database:
 
 @contextlib.contextmanager
 def database():
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        command = [Path(os.environ["RANGEDB_BIN_DIR"]) / "rangedb-cli", "dev", "--data-dir", folder / "data"]
-        command += ["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"]
-        out, log = folder / "dev.out", folder / "dev.log"
-        with out.open("wb") as stdout, log.open("wb") as stderr:
-            process = subprocess.Popen(command, env=ENVIRONMENT, stdout=stdout, stderr=stderr)
+    with scratch_folder() as folder:
+        dev = Launcher(folder).start_dev()
         try:
-            deadline = time.monotonic() + LIMIT_SECONDS
-            while not out.read_text().endswith("\n"):
-                assert process.poll() is None and time.monotonic() < deadline, log.read_text()
-                time.sleep(0.02)
-            addresses = dict(word.split("=", 1) for word in out.read_text().split() if "=" in word)
-            yield Database(folder, addresses["grpc"], addresses["http"])
-            assert process.poll() is None and " ERROR " not in log.read_text(), log.read_text()
+            dev.wait_for_ready_line()
+            yield Database(folder, dev.address, dev.http)
+            assert dev.check_alive() and " ERROR " not in dev.log.read_text(), dev.log.read_text()
         finally:
-            process.kill()
-            process.wait()
+            dev.kill()

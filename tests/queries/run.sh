@@ -3,7 +3,7 @@
 # exits with 77 (skipped) without it. RANGEDB_TEST_SEED repeats the random queries.
 set -euo pipefail
 RANGEDB_BIN_DIR=$(realpath "$2")
-export RANGEDB_BIN_DIR PYTHONDONTWRITEBYTECODE=1
+export RANGEDB_BIN_DIR PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=../support
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
 case $1 in

@@ -14,11 +14,11 @@ import argparse
 import base64
 import itertools
 import json
-import os
 import secrets
 import shutil
 import signal
 import subprocess
+import sys
 import tarfile
 import tempfile
 import time
@@ -28,9 +28,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
+from launcher import ENVIRONMENT, WAIT_SECONDS, Process, wait_until  # noqa: E402
+
 # Above the ports of tests and of `dev`: the folders keep these addresses, and no other test listens there.
 FIRST_PORT = 31000
-WAIT_SECONDS = 120
 # Reserved space and logs for people. No program needs them.
 LEFT_OUT = ("RESERVE", "SPARE", "LOG", "RECENT_LOG", "first-admin-key")
 SETTINGS = {"gc_retention": "2h", "node_dead_after": "17m", "range_merge_size": "0B"}
@@ -52,27 +54,24 @@ class Database:
     def __init__(self, programs: Path, work: Path) -> None:
         self.programs, self.work, self.data = programs, work, work / "data"
         self.data.mkdir(parents=True)
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("RANGEDB_")}
-        self.environment |= {"XDG_STATE_HOME": str(work / "state"), "RANGEDB_ENDPOINTS": address(0)}
+        self.processes: dict[str, Process] = {}
+        self.environment = ENVIRONMENT | {"XDG_STATE_HOME": str(work / "state"), "RANGEDB_ENDPOINTS": address(0)}
         self.expected: dict[str, Any] = {"writes": [], "undecided": [], "settings": SETTINGS}
         # The release before feature levels has no users, expiring keys, key spaces or backups.
         self.has_levels = "login" in self.run("--help")
         self.has_second_level = "incr" in self.run("--help")
 
     def start(self, name: str, program: str, *arguments: str) -> None:
-        with (self.work / f"{name}.log").open("ab") as log:
-            command = [self.programs / program, *arguments]
-            self.processes[name] = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log)
+        self.processes[name] = Process(self.work, name, self.programs / program, *arguments, env=self.environment)
 
     def signal(self, name: str, number: signal.Signals) -> None:
-        self.processes[name].send_signal(number)
+        self.processes[name].signal(number)
 
     def kill(self) -> None:
         for process in self.processes.values():
-            process.kill()
+            process.signal(signal.SIGKILL)
         for process in self.processes.values():
-            process.wait()
+            process.process.wait()
 
     def run(self, *arguments: object, stdin: str = "") -> str:
         command = [str(it) for it in (self.programs / "rangedb-cli", *arguments)]
@@ -109,16 +108,8 @@ def listen(number: int) -> list[str]:
     return ["--listen", address(number), "--http-listen", address(number + 100)]
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline, error = time.monotonic() + WAIT_SECONDS, None
-    while time.monotonic() < deadline:
-        try:
-            if condition():
-                return
-        except RuntimeError as failed:
-            error = failed
-        time.sleep(0.2)
-    raise RuntimeError(f"a condition did not hold in time: {error}")
+def wait_for(condition: Callable[[], object]) -> None:
+    wait_until("a condition holds", condition, retried=RuntimeError, pause=0.2)
 
 
 def range_of(db: Database, key: str) -> int:
@@ -146,7 +137,7 @@ def write_history(db: Database) -> None:
         db.run("admin", "keyspaces", "set", "u/cache/", "--bytes-max", "8MiB", "--evict", "lru")
         db.expected["keyspace"] = {"prefix": "u/cache/", "bytes_max": 8 << 20}
         # Placement splits at both ends of a key space.
-        wait_until(lambda: {"u/cache/", "u/cache0"} <= {it["start"] for it in db.ranges()})
+        wait_for(lambda: {"u/cache/", "u/cache0"} <= {it["start"] for it in db.ranges()})
         db.put("u/cache/entry", "cached")
         db.put("m/expired", "for a second", 1)
         time.sleep(1)
@@ -199,7 +190,7 @@ def write_link(db: Database) -> None:
         source.run("delete", "x/linked/deleted")
         source.put("x/linked/followed", "through the link")
         version = source.expected["writes"][-1]["version"]
-        wait_until(lambda: int(db.json("admin", "replication", "status")["links"][0]["source_version"]) >= version)
+        wait_for(lambda: int(db.json("admin", "replication", "status")["links"][0]["source_version"]) >= version)
     finally:
         source.kill()
     for key, value in (("x/linked/copied", "before the link"), ("x/linked/followed", "through the link")):
@@ -210,7 +201,7 @@ def write_link(db: Database) -> None:
 
 def start_dev(db: Database, number: int, *flags: str) -> None:
     db.start("dev", "rangedb-cli", "dev", "--data-dir", str(db.data / "dev"), *listen(number), *flags)
-    wait_until(lambda: "ready grpc=" in (db.work / "dev.log").read_text())
+    db.processes["dev"].wait_for_ready_line()
 
 
 def lock_without_commit(db: Database, *keys: str) -> None:
@@ -237,7 +228,7 @@ def write_dev(db: Database, engine: str = "rocksdb", is_encrypted: bool = False)
             write_backup(db)
     lock_without_commit(db, "a/one", "t/locked")
     db.signal("dev", signal.SIGTERM)
-    db.processes["dev"].wait(WAIT_SECONDS)
+    db.processes["dev"].process.wait(WAIT_SECONDS)
 
 
 def start_cluster(db: Database) -> None:
@@ -264,8 +255,8 @@ def start_cluster(db: Database) -> None:
         db.start(folder.name, "rangedb-storage-node", *node, *placement, *listen(20 + number))
         # One after the other, so that the folder `node-N` has the node id N.
         identity = folder / "RANGEDB"
-        wait_until(lambda file=identity: file.exists() and json.loads(file.read_text())["node_id"])
-    wait_until(lambda: [it["role"] for it in db.ranges()[0]["replicas"]] == ["voter"] * 3)
+        wait_for(lambda file=identity: file.exists() and json.loads(file.read_text())["node_id"])
+    wait_for(lambda: [it["role"] for it in db.ranges()[0]["replicas"]] == ["voter"] * 3)
 
 
 def write_users(db: Database) -> None:
@@ -286,11 +277,11 @@ def write_backup(db: Database) -> None:
     def restorable_version() -> int:
         return int(db.json("admin", "backup", "status")["restorable_version"] or 0)
 
-    wait_until(restorable_version)
+    wait_for(restorable_version)
     db.put("a/logged", "only in the change log")
     db.record({"m/one": None}, db.json("delete", "m/one"))
     db.expected["backup_version"] = db.expected["writes"][-1]["version"]
-    wait_until(lambda: restorable_version() >= db.expected["backup_version"])
+    wait_for(lambda: restorable_version() >= db.expected["backup_version"])
     # Otherwise the cluster of a test would continue to write to this folder.
     for job in db.json("admin", "backup", "status")["jobs"]:
         db.run("admin", "backup", "cancel", job["job_id"])
@@ -371,7 +362,7 @@ def have_refused(db: Database, archive: Path) -> None:
             "placement": ["rangedb-placement", "--id", number, "--peers", peers],
         }[kind]
         db.start(folder.name, program, *arguments, "--data-dir", str(folder), *listen(10 + int(number or 0)))
-        if db.processes[folder.name].wait(WAIT_SECONDS) == 0:
+        if db.processes[folder.name].process.wait(WAIT_SECONDS) == 0:
             raise RuntimeError(f"{folder.name} was not refused")
         print((db.work / f"{folder.name}.log").read_text().splitlines()[-1])
 

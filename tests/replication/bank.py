@@ -9,7 +9,7 @@ import random
 import threading
 import time
 
-from harness import wait_until
+from launcher import wait_until
 from regions import SEED, paused
 
 ACCOUNTS, OPENING_BALANCE = 16, 1000

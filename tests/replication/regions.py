@@ -1,7 +1,6 @@
 """Two clusters with TLS and logins, each with its own certificate authority, and the network between them.
 
-Owns: their processes, `rangedb-cli` and REST as an administrator, and the commands that set up a link. Must not know:
-what is tested. Only replication goes through the `Wan`; tests reach both clusters directly.
+Only replication goes through the `Wan`; tests reach both clusters directly.
 """
 
 import contextlib
@@ -18,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from urllib.parse import quote, urlencode
 
-from harness import ENVIRONMENT, WAIT_SECONDS, Process, fetch, free_address, program, scratch_folder, wait_until
+from launcher import ENVIRONMENT, WAIT_SECONDS, Launcher, fetch, free_address, program, scratch_folder, wait_until
 from wan import Wan
 
 SEED = int(os.environ.get("RANGEDB_TEST_SEED") or random.randrange(1 << 32))
@@ -41,60 +40,40 @@ class Answer:
         return self.status not in (NO_ANSWER, 200) and self.json().get("retry") in ("safe", "never")
 
 
-class Region:
+class Region(Launcher):
     """A cluster. With `nodes=0` it is one `rangedb-cli server`; otherwise `placement`, `nodes` and `gateways` are
     processes of their own. `environment` is added to that of every process."""
 
     def __init__(self, folder, wan, nodes=0, gateways=1, environment=None):
-        self.folder, self.name, self.node_count = folder, folder.name, nodes
-        self.environment = ENVIRONMENT | (environment or {})
+        super().__init__(folder, environment)
+        self.name, self.node_count = folder.name, nodes
         self.certs, self.admin_key = folder / "certs", folder / "admin.key"
         self.native, self.http = ([free_address() for _ in range(gateways)] for _ in range(2))
         # The gateways, as the other region reaches them.
         self.remote = [wan.proxy(it) for it in self.native]
-        self.processes, self.nodes, self.gateways, self.local = [], [], [], threading.local()
+        self.nodes, self.gateways, self.local = [], [], threading.local()
         self.usable, self.connections = range(gateways), []
-        folder.mkdir()
 
     def start(self):
-        self.cli("cert", "create-ca", "--certs-dir", self.certs)
-        self.cli("cert", "create-node", "--certs-dir", self.certs, "--out", self.folder / "node-certs")
-        self.tls = ssl.create_default_context(cafile=self.certs / "ca.crt")
-        key = self.start_processes() if self.node_count else self.start_server()
-        wait_until("the first key exists", lambda: self.placement.check_alive() and key.exists() and key.read_text())
-        self.admin_key.write_text(key.read_text())
-        self.bearer = f"Bearer {key.read_text().strip()}"
+        self.use_tls(self.certs)
+        self.tls = ssl.create_default_context(cafile=self.authority)
+        if self.node_count:
+            self.placement = self.start_placement()
+            placement = self.placement.address
+            self.nodes = [self.start_node(f"node-{number}", placement) for number in range(self.node_count)]
+            for number, (native, rest) in enumerate(zip(self.native, self.http)):
+                self.gateways.append(self.start_gateway(f"gateway-{number}", placement, address=native, http=rest))
+        else:
+            self.placement = self.start_server(address=self.native[0], http=self.http[0])
+            self.nodes, self.gateways = [self.placement], [self.placement]
+        self.placement_http, key = self.placement.http, self.first_admin_key(self.placement)
+        self.admin_key.write_text(key)
+        self.bearer = f"Bearer {key.strip()}"
         self.wait_until_ready()
-
-    def launch(self, name, *command):
-        command = [*command, "--certs-dir", self.folder / "node-certs"]
-        self.processes.append(Process(self.folder, name, *command, env=self.environment))
-        return self.processes[-1]
-
-    def start_server(self):
-        own = ["--peer-address", free_address(), "--client-address", self.native[0], "--http-listen", self.http[0]]
-        own += ["--data-dir", self.folder / "data"]
-        self.placement = self.launch("server", program("rangedb-cli"), "server", "--cluster-init", *own)
-        self.placement_http, self.nodes, self.gateways = self.http[0], [self.placement], [self.placement]
-        return self.folder / "data/placement/first-admin-key"
-
-    def start_processes(self):
-        address, self.placement_http = free_address(), free_address()
-        own = ["--listen", address, "--http-listen", self.placement_http, "--data-dir", self.folder / "placement"]
-        self.placement = self.launch("placement", program("rangedb-placement"), *own)
-        for name in (f"node-{number}" for number in range(self.node_count)):
-            own = ["--listen", free_address(), "--http-listen", "127.0.0.1:0", "--data-dir", self.folder / name]
-            self.nodes.append(self.launch(name, program("rangedb-storage-node"), "--placement", address, *own))
-        for number, (native, http_address) in enumerate(zip(self.native, self.http)):
-            own = ["--placement", address, "--listen", native, "--http-listen", http_address]
-            self.gateways.append(self.launch(f"gateway-{number}", program("rangedb-gateway"), *own))
-        return self.folder / "placement/first-admin-key"
 
     def wait_until_ready(self):
         """Until all gateways serve, all nodes are up, and all ranges have their replicas."""
-        for address in self.http:
-            url = f"https://{address}/health/ready"
-            wait_until(f"{url} answers", lambda url=url: fetch(url, authority=self.certs / "ca.crt"))
+        self.wait_for_health(*self.gateways)
 
         def is_replicated():
             ranges = self.cli("admin", "ranges", "list", check=False)
@@ -106,8 +85,7 @@ class Region:
 
     def kill(self):
         """The loss of the region."""
-        for process in self.processes:
-            process.kill()
+        super().kill()
         for connection in self.connections:
             connection.close()
 
@@ -299,11 +277,11 @@ class Region:
 @contextlib.contextmanager
 def paused(process):
     """Stops a process with SIGSTOP for the block."""
-    process.process.send_signal(signal.SIGSTOP)
+    process.signal(signal.SIGSTOP)
     try:
         yield
     finally:
-        process.process.send_signal(signal.SIGCONT)
+        process.signal(signal.SIGCONT)
 
 
 @contextlib.contextmanager
@@ -318,9 +296,8 @@ def two_regions(east=None, west=None, delay=DELAY_SECONDS):
         finally:
             for region in regions:
                 region.kill()
-        logs = [it.log for region in regions for it in region.processes]
-        panics = [str(it) for it in logs if "panicked" in it.read_text(errors="replace")]
-        assert not panics, f"a panic in {panics}"
+        for region in regions:
+            region.check_no_panic()
 
 
 class RegionsTest(unittest.TestCase):

@@ -5,6 +5,5 @@ set -euo pipefail
 RANGEDB_BIN_DIR=$(realpath "$1")
 shift
 cd "$(dirname "${BASH_SOURCE[0]}")"
-# The tests of etcd's API have the functions for processes, ports and waits.
-export RANGEDB_BIN_DIR PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=../etcd
+export RANGEDB_BIN_DIR PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=../support
 exec python3 -m unittest --verbose "$@"

@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from harness import ENVIRONMENT, Process, fetch, free_address, program, wait_until
+from launcher import ENVIRONMENT, Process, fetch, free_address, program, wait_until
 from regions import Region, RegionsTest
 
 # The last release without replication.

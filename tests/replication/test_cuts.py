@@ -6,7 +6,7 @@ import test_outages
 import test_read_only
 import test_two_way
 from bank import Cuts
-from harness import wait_until
+from launcher import wait_until
 from regions import DELAY_SECONDS, Region
 
 run_once = Region.run

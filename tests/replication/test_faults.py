@@ -6,7 +6,7 @@ import os
 import time
 
 from bank import Auditor, Background, Bank, Cuts, kill_for, pause_for
-from harness import wait_until
+from launcher import wait_until
 from regions import RegionsTest, paused
 
 ROUNDS = int(os.environ.get("RANGEDB_TEST_ROUNDS") or 3)

@@ -2,7 +2,7 @@
 
 import json
 
-from harness import wait_until
+from launcher import wait_until
 from regions import RegionsTest
 
 MIB = 1 << 20

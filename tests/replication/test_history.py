@@ -4,7 +4,7 @@ import contextlib
 import json
 import shutil
 
-from harness import wait_until
+from launcher import wait_until
 from regions import RegionsTest
 
 

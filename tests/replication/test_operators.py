@@ -3,7 +3,7 @@
 import json
 import shutil
 
-from harness import wait_until
+from launcher import wait_until
 from regions import RegionsTest
 
 LAG = "rangedb_placement_replication_lag_seconds"

@@ -1,6 +1,6 @@
 """A link catches up while the source holds its versions. Otherwise it needs a resync, and never skips a change."""
 
-from harness import wait_until
+from launcher import wait_until
 from regions import RegionsTest
 
 LAG = "rangedb_placement_replication_lag_seconds"

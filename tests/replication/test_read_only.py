@@ -3,7 +3,7 @@
 import json
 import uuid
 
-from harness import wait_until
+from launcher import wait_until
 from regions import RegionsTest, paused
 
 REFUSED = 4

@@ -5,7 +5,7 @@ import re
 import subprocess
 from pathlib import Path
 
-from harness import ENVIRONMENT, WAIT_SECONDS
+from launcher import ENVIRONMENT, WAIT_SECONDS
 from regions import RegionsTest
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/replication.md"

@@ -7,7 +7,7 @@ import random
 import time
 
 from bank import Bank, Cuts
-from harness import wait_until
+from launcher import wait_until
 from regions import SEED, RegionsTest
 
 ROUNDS = int(os.environ.get("RANGEDB_TEST_ROUNDS") or 10)

@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 from bank import Background, Cuts
-from harness import wait_until
+from launcher import wait_until
 from regions import SEED, Region, RegionsTest
 
 LOST = "rangedb_gateway_replication_lost_writes_total"

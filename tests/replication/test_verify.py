@@ -3,7 +3,7 @@
 import itertools
 
 from bank import Background
-from harness import wait_until
+from launcher import wait_until
 from regions import RegionsTest
 
 # More than one answer of the source covers.

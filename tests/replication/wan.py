@@ -10,7 +10,7 @@ import socket
 import threading
 import time
 
-from harness import free_address
+from launcher import free_address
 
 PIECE_BYTES = 1 << 16
 # For each direction of a connection. A full queue stops the sender, as a full TCP window does.

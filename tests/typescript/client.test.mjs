@@ -13,7 +13,7 @@ import {
   UnavailableError,
   VersionTooOldError,
 } from "rangedb";
-import { database, freeAddress, newPrefix } from "./processes.mjs";
+import { database, freeAddress, newPrefix } from "../support/launcher.mjs";
 
 async function connect(options) {
   return [new Client((await database()).url, options), newPrefix()];

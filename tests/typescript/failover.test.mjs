@@ -3,8 +3,8 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Client, OutcomeUnknownError, VersionTooOldError } from "rangedb";
+import { database, newPrefix, twoGateways } from "../support/launcher.mjs";
 import { losingAnswer, lossy } from "./lossy.mjs";
-import { database, newPrefix, twoGateways } from "./processes.mjs";
 
 const COMMIT = "POST /transactions/commit";
 

@@ -3,8 +3,8 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Client, LockLostError } from "rangedb";
+import { database, newPrefix, startScript, waitUntil } from "../support/launcher.mjs";
 import { losingAnswer, lossy } from "./lossy.mjs";
-import { database, newPrefix, startScript, waitUntil } from "./processes.mjs";
 
 async function connect(test, options) {
   const db = new Client((await database()).url, options);

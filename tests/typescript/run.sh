@@ -13,8 +13,10 @@ shift
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 package=$("$repository/deploy/npm-package.sh" "$folder")
-cp "$repository"/tests/typescript/*.{mjs,ts} "$repository/tests/scenarios/scenarios.json" "$folder/"
-cd "$folder"
+mkdir "$folder/typescript" "$folder/support"
+cp "$repository/tests/support/launcher.mjs" "$folder/support/"
+cp "$repository"/tests/typescript/*.{mjs,ts} "$repository/tests/scenarios/scenarios.json" "$folder/typescript/"
+cd "$folder/typescript"
 echo '{"private": true, "type": "module"}' >package.json
 npm install --loglevel error --offline --no-audit --no-fund "$package" >/dev/null
 

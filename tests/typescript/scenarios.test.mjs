@@ -4,7 +4,7 @@ import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { describe, it } from "node:test";
 import * as rangedb from "rangedb";
-import { database, newPrefix } from "./processes.mjs";
+import { database, newPrefix } from "../support/launcher.mjs";
 
 class ApplicationError extends Error {}
 

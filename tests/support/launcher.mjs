@@ -1,4 +1,4 @@
-// RangeDB processes for the tests. Owns: starting them on free ports, and ending them. Must not know: what is tested.
+// Starts and ends the processes of all JavaScript tests, on free loopback ports.
 
 import { ok } from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
@@ -12,7 +12,7 @@ import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
 import { promisify } from "node:util";
 
-const WAIT_MS_MAX = 60_000;
+const WAIT_MS_MAX = 120_000;
 // The settings of the caller must not affect the programs.
 const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("RANGEDB_")));
 const children = new Set();
@@ -25,11 +25,11 @@ export const newFolder = () => mkdtempSync(join(tmpdir(), "rangedb-"));
 export const newPrefix = () => `${randomUUID()}/`;
 
 /** Waits until `condition` returns a true value, and returns that. */
-export async function waitUntil(what, condition) {
-  for (const deadline = Date.now() + WAIT_MS_MAX; ; await setTimeout(20)) {
+export async function waitUntil(what, condition, { limitMs = WAIT_MS_MAX, pauseMs = 20 } = {}) {
+  for (const deadline = Date.now() + limitMs; ; await setTimeout(pauseMs)) {
     const found = await condition();
     if (found) return found;
-    ok(Date.now() < deadline, `${what} did not happen within ${WAIT_MS_MAX} ms`);
+    ok(Date.now() < deadline, `timed out after ${limitMs} ms: ${what}`);
   }
 }
 
@@ -41,11 +41,14 @@ export async function freeAddress() {
   return `127.0.0.1:${port}`;
 }
 
-export async function cli(...args) {
+/** The output of `rangedb-cli`. */
+export async function runCli(args, variables = {}) {
   const program = join(process.env.RANGEDB_BIN_DIR, "rangedb-cli");
-  const { stdout } = await promisify(execFile)(program, ["--output", "json", ...args], { env });
+  const { stdout } = await promisify(execFile)(program, args, { env: { ...env, ...variables }, maxBuffer: 64 << 20 });
   return stdout;
 }
+
+export const cli = (...args) => runCli(["--output", "json", ...args]);
 
 /** A program from the folder `RANGEDB_BIN_DIR`, with its output in a file. It ends with the tests at the latest. */
 export class Server {
