@@ -6,15 +6,14 @@ use anyhow::{Result, ensure};
 use rand::RngCore as _;
 use rangedb_client::Client;
 use rangedb_tests::child::Child;
-use rangedb_tests::processes::{READY_LIMIT, STOP_LIMIT};
-use rangedb_tests::{admin, ports, usage, wait};
+use rangedb_tests::dev::{self, OWN_DISK};
+use rangedb_tests::processes::STOP_LIMIT;
+use rangedb_tests::{admin, usage, wait};
 use std::path::Path;
 
 const MIB: u64 = 1 << 20;
 /// The disk space of a database with one key.
 const SMALL_BYTES_MAX: u64 = 70_000_000;
-/// So that the state of the disk does not depend on how full the machine's disk is.
-const OWN_DISK: (&str, &str) = ("RANGEDB_STORAGE_NODE__DISK_CAPACITY", "16GiB");
 
 /// A running `dev`, with its data in the folder `data` of the given one.
 pub struct Dev {
@@ -25,19 +24,7 @@ pub struct Dev {
 
 impl Dev {
     pub async fn start(program: &str, folder: &Path, settings: &[(&str, &str)]) -> Result<Self> {
-        let (grpc, http) = (ports::free_address()?, ports::free_address()?);
-        let data = folder.join("data").display().to_string();
-        let arguments = ["dev", "--data-dir", &data, "--listen", &grpc, "--http-listen", &http];
-        let settings: Vec<_> = settings.iter().map(|it| (it.0.into(), it.1.into())).collect();
-        let log = folder.join("log");
-        let mut child =
-            Child::spawn_in(program, &arguments.map(Into::into), &settings, None, &log)?;
-        wait::until("dev is ready", READY_LIMIT, async || {
-            let printed = std::fs::read_to_string(&log)?;
-            ensure!(printed.contains(&format!("ready grpc={grpc}")), "{printed}");
-            child.is_running()
-        })
-        .await?;
+        let (child, grpc) = dev::start(program, &folder.join("data"), &[], settings).await?;
         let client = Client::connect([grpc.clone()]).await?;
         Ok(Self { child, client, cli: Cli::at(&grpc) })
     }

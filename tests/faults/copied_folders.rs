@@ -3,12 +3,13 @@
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
 use rangedb_tests::child::Child;
+use rangedb_tests::dev::{self, OWN_DISK};
 use rangedb_tests::in_process::copy_folder;
 use rangedb_tests::logs::UNDER_FAULTS;
-use rangedb_tests::processes::{Kind, READY_LIMIT, STOP_LIMIT};
+use rangedb_tests::processes::{Kind, STOP_LIMIT};
 use rangedb_tests::workload::Profile;
 use rangedb_tests::{
-    ProcessCluster, ServerProcess, Topology, Workload, admin, full, ports, rounds, seed, wait,
+    ProcessCluster, ServerProcess, Topology, Workload, admin, full, rounds, seed, wait,
 };
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -211,18 +212,7 @@ async fn a_copied_dev_folder_is_a_database_of_its_own() -> Result<()> {
 }
 
 async fn start_dev(folder: &Path) -> Result<(Child, Client)> {
-    let (grpc, http) = (ports::free_address()?, ports::free_address()?);
-    let (data, log) = (folder.display().to_string(), folder.with_extension("log"));
-    let arguments =
-        ["dev", "--nodes", "3", "--data-dir", &data, "--listen", &grpc, "--http-listen", &http];
-    let disk = [("RANGEDB_STORAGE_NODE__DISK_CAPACITY".to_owned(), "16GiB".to_owned())];
-    let mut child = Child::spawn_in("rangedb-cli", &arguments.map(Into::into), &disk, None, &log)?;
-    wait::until("dev is ready", READY_LIMIT, async || {
-        let printed = std::fs::read_to_string(&log)?;
-        ensure!(printed.contains(&format!("ready grpc={grpc}")), "{printed}");
-        child.is_running()
-    })
-    .await?;
+    let (child, grpc) = dev::start("rangedb-cli", folder, &["--nodes", "3"], &[OWN_DISK]).await?;
     Ok((child, Client::connect([grpc]).await?))
 }
 

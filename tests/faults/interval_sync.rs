@@ -8,11 +8,12 @@ use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
 use rangedb_client::proto::ClusterStatusRequest;
 use rangedb_tests::child::Child;
+use rangedb_tests::dev::{self, OWN_DISK};
 use rangedb_tests::in_process::copy_folder;
 use rangedb_tests::logs::{MAJORITY_LOST, UNDER_FAULTS};
 use rangedb_tests::processes::{READY_LIMIT, STOP_LIMIT, ServerProcess};
 use rangedb_tests::workload::Profile;
-use rangedb_tests::{ProcessCluster, Topology, Workload, admin, http, ports, rounds, seed, wait};
+use rangedb_tests::{ProcessCluster, Topology, Workload, admin, http, rounds, seed, wait};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -294,29 +295,14 @@ async fn with_a_node_missing_after_a_power_cut_the_ranges_wait_for_admin_recover
 }
 
 async fn start_dev(folder: &Path) -> Result<(Child, Client)> {
-    let (grpc, http) = (ports::free_address()?, ports::free_address()?);
-    let (data, log) = (folder.display().to_string(), folder.with_extension("log"));
-    let arguments = [
-        "dev",
-        "--sync",
-        "interval",
-        "--data-dir",
-        &data,
-        "--listen",
-        &grpc,
-        "--http-listen",
-        &http,
-    ];
     let boot_id = folder.with_extension("boot").display().to_string();
-    let environment = [("DISK_CAPACITY", "16GiB".to_owned()), ("BOOT_ID_FILE", boot_id)]
-        .map(|(name, value)| (format!("RANGEDB_STORAGE_NODE__{name}"), value));
-    let arguments = arguments.map(String::from);
-    let mut child = Child::spawn_in("rangedb-cli", &arguments, &environment, None, &log)?;
-    wait::until("dev is ready", READY_LIMIT, async || {
-        let printed = std::fs::read_to_string(&log)?;
-        ensure!(printed.contains(&format!("ready grpc={grpc}")), "{printed}");
+    let environment = [OWN_DISK, ("RANGEDB_STORAGE_NODE__BOOT_ID_FILE", boot_id.as_str())];
+    let (child, grpc) =
+        dev::start("rangedb-cli", folder, &["--sync", "interval"], &environment).await?;
+    wait::until("dev warns", READY_LIMIT, async || {
+        let printed = std::fs::read_to_string(folder.with_extension("log"))?;
         ensure!(printed.contains(WARNING), "{printed}");
-        child.is_running()
+        Ok(())
     })
     .await?;
     Ok((child, Client::connect([grpc]).await?))

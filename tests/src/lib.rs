@@ -6,11 +6,14 @@
 //! Raft log. Invariants: every wait has a limit; only processes started by a test are killed; a cluster that did not
 //! [`finish`](ProcessCluster::finish) keeps its folder and prints unexpected log lines.
 
+#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
+
 pub mod admin;
 pub mod bytes_codec;
 pub mod certificates;
 pub mod chaos;
 pub mod child;
+pub mod dev;
 pub mod encryption;
 pub mod etcd;
 pub mod flags;
@@ -25,6 +28,7 @@ pub mod processes;
 pub mod pty;
 pub mod queries;
 pub mod secured;
+pub mod server;
 pub mod small_disk;
 pub mod speed;
 pub mod spread;

@@ -1,9 +1,9 @@
 //! What `admin servers list`, `admin doctor` and the console say about servers.
 
-use super::process::{Server, endpoints, start_all};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
 use rangedb_tests::processes::READY_LIMIT;
+use rangedb_tests::server::{Server, endpoints, start_all};
 use rangedb_tests::{admin, child, http, wait};
 use serde_json::{Value, json};
 

@@ -1,13 +1,11 @@
 //! Clusters of `rangedb-cli server`: they form in any order, survive the loss of one, grow, and refuse mistakes.
 
 mod diagnosis;
-mod process;
 mod recovery;
 mod seats;
 mod stale_names;
 
 use anyhow::{Context as _, Result, ensure};
-use process::{Server, endpoints, peer_list, start_all};
 use rangedb_client::proto::ListPlacementRequest;
 use rangedb_client::{Client, Options};
 use rangedb_tests::certificates::{Certificates, write_pair};
@@ -15,6 +13,7 @@ use rangedb_tests::child::{self, Child};
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::processes::READY_LIMIT;
 use rangedb_tests::secured::Secured;
+use rangedb_tests::server::{Server, endpoints, peer_list, start_all};
 use rangedb_tests::workload::Profile;
 use rangedb_tests::{Workload, admin, http, ports, seed, wait};
 use std::time::Instant;

@@ -1,6 +1,5 @@
 //! Most servers are lost for good, and `admin recover server` goes on with the survivors.
 
-use super::process::{Server, endpoints, peer_list, start_all};
 use super::{member_ids, wait_for_nodes};
 use crate::recover::{ACCOUNTS, Bank, LIMIT, account, read_bank, torn, wait_for_recovery_points};
 use anyhow::{Context as _, Result, ensure};
@@ -9,6 +8,7 @@ use rand::{Rng as _, SeedableRng as _};
 use rangedb_client::{Client, Credentials, Options, Version};
 use rangedb_tests::child::{self, Output};
 use rangedb_tests::pty::Terminal;
+use rangedb_tests::server::{Server, endpoints, peer_list, start_all};
 use rangedb_tests::{admin, http, seed, wait};
 use serde_json::Value;
 use std::path::Path;

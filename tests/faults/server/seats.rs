@@ -1,12 +1,12 @@
 //! Servers are removed and replaced as a whole, and no command on one of their parts costs placement its majority.
 
-use super::process::{Server, endpoints, peer_list, start_all};
 use super::{cli, expect_value, member_ids, wait_for_nodes};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
 use rangedb_client::proto::{ListPlacementRequest, PlacementMember};
 use rangedb_tests::logs::{MAJORITY_LOST, UNDER_FAULTS};
 use rangedb_tests::processes::READY_LIMIT;
+use rangedb_tests::server::{Server, endpoints, peer_list, start_all};
 use rangedb_tests::workload::Profile;
 use rangedb_tests::{Workload, admin, child, http, seed, wait};
 use std::path::Path;

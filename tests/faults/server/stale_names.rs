@@ -1,10 +1,10 @@
 //! Servers that restart while their names lead to each other.
 
-use super::process::{Server, endpoints, peer_list, start_all};
 use anyhow::Result;
 use rangedb_client::Client;
 use rangedb_tests::names::{Name, rotate};
 use rangedb_tests::processes::READY_LIMIT;
+use rangedb_tests::server::{Server, endpoints, peer_list, start_all};
 use rangedb_tests::{admin, wait};
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Processes of `rangedb-cli server`, started with the command lines of the manual.
 
+use crate::child::{self, Child, REFUSAL_LIMIT};
+use crate::logs::{Threshold, unexpected_lines};
+use crate::processes::{READY_LIMIT, STOP_LIMIT};
+use crate::{ports, wait};
 use anyhow::{Context as _, Result, ensure};
-use rangedb_tests::child::{self, Child, REFUSAL_LIMIT};
-use rangedb_tests::logs::{Threshold, unexpected_lines};
-use rangedb_tests::processes::{READY_LIMIT, STOP_LIMIT};
-use rangedb_tests::{ports, wait};
 use std::path::{Path, PathBuf};
 
 const ENVIRONMENT: [(&str, &str); 3] = [
