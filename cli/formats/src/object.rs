@@ -130,7 +130,7 @@ impl Object {
     /// The whole object without white space.
     pub(super) fn to_json(&self) -> Vec<u8> {
         let members = self.members.iter();
-        json_object(members.map(|(name, json)| (name.as_str(), super::json::compact(json.get()))))
+        json_object(members.map(|(name, json)| (name.as_str(), compact(json.get()))))
     }
 }
 
@@ -199,4 +199,46 @@ impl<'de> Visitor<'de> for MembersVisitor {
         }
         Ok(members)
     }
+}
+
+/// Finds the end of a JSON value by its brackets and quotes.
+#[derive(Default)]
+pub struct Extent {
+    depth: usize,
+    in_string: bool,
+    is_escaped: bool,
+}
+
+impl Extent {
+    /// The number of bytes of `chunk` that complete the value, if it ends there.
+    pub fn end_in(&mut self, chunk: &[u8]) -> Option<usize> {
+        for (at, &byte) in chunk.iter().enumerate() {
+            match byte {
+                // No string contains it, so the value is invalid.
+                b'\n' if self.in_string => return Some(at),
+                _ if self.is_escaped => self.is_escaped = false,
+                b'\\' if self.in_string => self.is_escaped = true,
+                b'"' => self.in_string = !self.in_string,
+                _ if self.in_string => {}
+                b'{' | b'[' => self.depth += 1,
+                b'}' | b']' if self.depth == 1 => return Some(at + 1),
+                b'}' | b']' if self.depth > 1 => self.depth -= 1,
+                b'}' | b']' | b',' | b' ' | b'\t' | b'\r' | b'\n' if self.depth == 0 => {
+                    return Some(at);
+                }
+                _ => {}
+            }
+        }
+        None
+    }
+}
+
+/// Removes the white space between the tokens of valid JSON.
+pub fn compact(json: &str) -> Vec<u8> {
+    let mut extent = Extent { depth: 1, ..Extent::default() };
+    let is_kept = |&byte: &u8| {
+        extent.end_in(&[byte]);
+        extent.in_string || !byte.is_ascii_whitespace()
+    };
+    json.bytes().filter(is_kept).collect()
 }

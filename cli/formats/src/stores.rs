@@ -2,7 +2,7 @@
 //!
 //! Invariant: the first object decides for the whole file, so no file is read partly as text and partly as base64.
 
-use super::json::compact;
+use super::object::compact;
 use super::{
     Format, Lines, Notes, Object, Objects, Parsed, ReadError, ReadOptions, Record, excerpt,
 };
