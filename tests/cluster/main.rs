@@ -1,5 +1,7 @@
 //! Clusters without faults: they form, serve, grow, restart, and refuse wrong input and settings.
 
+#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
+
 mod allocations;
 mod bench;
 mod cli_habits;

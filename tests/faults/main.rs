@@ -3,6 +3,8 @@
 //!
 //! `RANGEDB_TEST_ROUNDS=20` runs the tests at full size; without it they fit continuous integration.
 
+#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
+
 mod catch_up;
 mod clocks;
 mod copied_folders;

@@ -2,6 +2,8 @@
 //!
 //! Each module derives one part of today's interface and compares it with a list in `recorded/`.
 
+#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
+
 mod cli_json;
 mod commands;
 mod deprecated;

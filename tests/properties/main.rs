@@ -3,6 +3,8 @@
 //! `RANGEDB_TEST_SEED` repeats a run, and `RANGEDB_TEST_ROUNDS` sets the number of inputs. An input that a fuzz target has
 //! found becomes one of its seeds, or a test beside the code.
 
+#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
+
 #[path = "../fuzz/checks/mod.rs"]
 mod checks;
 

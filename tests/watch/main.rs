@@ -4,6 +4,8 @@
 //! `RANGEDB_TEST_SECONDS` sets the length of the test with faults, `RANGEDB_TEST_ROUNDS` the number of watches or ranges
 //! of the others.
 
+#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
+
 mod commands;
 mod cut_off;
 mod faults;
