@@ -14,6 +14,7 @@ use rangedb_jobs::backup::{
     Change as JobChange, Job, JobState, Rejection as JobRejection, StoredEncryptionKey, Task,
     decide,
 };
+use rangedb_jobs::claims::ClaimKind;
 use rangedb_types::Timestamp;
 
 /// The metadata that another cluster can import.
@@ -25,13 +26,11 @@ pub(super) fn key_of(job_id: impl std::fmt::Display) -> String {
 
 impl State {
     /// All backup jobs, ordered by id.
-    #[must_use]
     pub fn backup_jobs(&self) -> Vec<Job> {
         self.backup_jobs.values().cloned().collect()
     }
 
     /// The encryption key of a running job.
-    #[must_use]
     pub fn backup_key(&self, job_id: u64) -> Option<StoredEncryptionKey> {
         serde_json::from_str(self.meta.get(&key_of(job_id))?.0).ok()
     }
@@ -49,7 +48,8 @@ impl State {
             return (Response::Rejected(Rejection::Backup(rejection)), Vec::new());
         }
         if let JobChange::Start { task, .. } = change
-            && let Some(Err(why)) = task.target().map(|it| self.replication().check_writable(it))
+            && let Some(Err(why)) =
+                task.target().map(|it| self.replication().check_claim(ClaimKind::Job, it))
         {
             return (Response::Rejected(Rejection::Replication(why)), Vec::new());
         }
@@ -122,7 +122,6 @@ impl State {
     }
 
     /// False if the portable snapshot is known to be the same as at a revision.
-    #[must_use]
     pub fn has_portable_changes(&self, after_revision: u64, with_secrets: bool) -> bool {
         let has_changes = |prefix: &str| {
             let events = self.meta_events(prefix, after_revision.saturating_add(1));
@@ -134,7 +133,6 @@ impl State {
 
     /// The snapshot for a backup. Jobs, links and exports are left out: what has ended must never run again.
     /// `portable`: only what another cluster can import; equal entries then give equal bytes, which a restore compares.
-    #[must_use]
     pub fn export(&self, with_secrets: bool, portable: bool) -> Vec<u8> {
         let job_keys = key_of("");
         let is_exported = |key: &str| {

@@ -1,10 +1,10 @@
 //! The stores of the etcd API, stored under `_/cluster/etcd_stores/<prefix>`. Feature level 2.
 //!
-//! Owns: their record, and where one may lie. Must not know: the keys of a store. Invariant: a store overlaps no other
-//! store, and no key space whose rules refuse, evict or expire keys.
+//! Invariant: a store overlaps no other store, and no key space whose rules refuse, evict or expire keys.
 
 use super::meta::{Change, put};
 use super::{Keyspace, Rejection, State, StoredKey};
+use rangedb_jobs::claims::{ClaimKind, conflict, overlaps};
 use rangedb_types::Timestamp;
 use rangedb_types::key::SYSTEM_PREFIX;
 use serde::{Deserialize, Serialize};
@@ -30,7 +30,6 @@ pub struct EtcdStore {
 
 impl EtcdStore {
     /// Its versions are kept from here on, when the oracle's time is `now`.
-    #[must_use]
     pub const fn retention_start(&self, now: Timestamp) -> Timestamp {
         Timestamp::new(now.physical_ms().saturating_sub(self.retention_ms), 0)
     }
@@ -40,17 +39,12 @@ pub(super) fn meta_key(prefix: &[u8]) -> String {
     format!("{ETCD_STORES}{}", prefix.escape_ascii())
 }
 
-fn overlaps(a: &[u8], b: &[u8]) -> bool {
-    a.starts_with(b) || b.starts_with(a)
-}
-
-const fn removes_or_refuses_keys(keyspace: &Keyspace) -> bool {
+pub(super) const fn removes_or_refuses_keys(keyspace: &Keyspace) -> bool {
     keyspace.bytes_max > 0 || keyspace.ttl_default_ms > 0
 }
 
 impl State {
     /// All stores, ordered by prefix.
-    #[must_use]
     pub fn etcd_stores(&self) -> Vec<EtcdStore> {
         let read = |json: &str| serde_json::from_str(json).expect("stored records were checked");
         let mut stores: Vec<EtcdStore> =
@@ -71,7 +65,9 @@ impl State {
         if let Some(why) = self.store_refusal(&prefix.0, retention_ms, &others) {
             return Err(Rejection::EtcdStore { why });
         }
-        self.replication().check_unreplicated(&prefix.0).map_err(Rejection::Replication)?;
+        self.replication()
+            .check_claim(ClaimKind::EtcdStore, &prefix.0)
+            .map_err(Rejection::Replication)?;
         let mut store = own.into_iter().next().unwrap_or_else(|| EtcdStore {
             prefix: prefix.clone(),
             retention_ms: RETENTION_MS_DEFAULT,
@@ -93,7 +89,8 @@ impl State {
         retention_ms: u64,
         others: &[EtcdStore],
     ) -> Option<String> {
-        let mut limiting = self.keyspaces().filter(|keyspace| removes_or_refuses_keys(keyspace));
+        let mut claims = self.local_claims();
+        claims.retain(|claim| claim.kind != ClaimKind::EtcdStore || claim.prefix != prefix);
         Some(if !(1..=PREFIX_BYTES_MAX).contains(&prefix.len()) {
             format!("the prefix of an etcd store has from 1 to {PREFIX_BYTES_MAX} bytes")
         } else if overlaps(prefix, SYSTEM_PREFIX) {
@@ -101,14 +98,8 @@ impl State {
                 .to_owned()
         } else if retention_ms != 0 && !RETENTION_MS.contains(&retention_ms) {
             "the retention of an etcd store is from 1 second to 30 days".to_owned()
-        } else if let Some(other) = others.iter().find(|it| overlaps(prefix, &it.prefix.0)) {
-            let other = other.prefix.0.escape_ascii();
-            format!("the prefix overlaps the etcd store `{other}`; choose another one")
-        } else if let Some(keyspace) = limiting.find(|it| overlaps(prefix, &it.prefix.0)) {
-            format!(
-                "the prefix overlaps the key space `{}`, and an etcd store can have no byte limit or default time to live; choose another prefix",
-                keyspace.prefix.0.escape_ascii()
-            )
+        } else if let Some(claim) = conflict(&claims, ClaimKind::EtcdStore, prefix) {
+            claim.refusal(ClaimKind::EtcdStore)
         } else if others.len() >= STORES_MAX {
             format!("there are too many etcd stores; at most {STORES_MAX} are allowed")
         } else {
@@ -118,14 +109,11 @@ impl State {
 
     /// Refuses rules that would apply a byte limit or a time to live to a store.
     pub(super) fn check_beside_etcd_stores(&self, keyspace: &Keyspace) -> Result<(), Rejection> {
-        let stores = self.etcd_stores();
-        match stores.iter().find(|store| overlaps(&store.prefix.0, &keyspace.prefix.0)) {
-            Some(store) if removes_or_refuses_keys(keyspace) => Err(Rejection::EtcdStore {
-                why: format!(
-                    "the prefix overlaps the etcd store `{}`, which can have no byte limit or default time to live",
-                    store.prefix.0.escape_ascii()
-                ),
-            }),
+        let wanted = ClaimKind::LimitedKeyspace;
+        match conflict(&self.local_claims(), wanted, &keyspace.prefix.0) {
+            Some(claim) if removes_or_refuses_keys(keyspace) => {
+                Err(Rejection::EtcdStore { why: claim.refusal(wanted) })
+            }
             _ => Ok(()),
         }
     }

@@ -1,12 +1,11 @@
 //! The placement state machine: applies commands, returns responses and events.
 //!
-//! Owns: the meaning of every command, and the `_/` metadata, which is the complete state. The typed tables are an
-//! index of the metadata, and can always be rebuilt from it.
-//! Must not know: files, sockets, clocks, random sources, Raft. All input is passed as arguments.
-//! Invariants: the same commands give the same metadata, byte for byte, on every member. A command that changes the
-//! metadata raises the revision by exactly one; all others leave it unchanged.
+//! The `_/` metadata is the complete state. The typed tables are an index of the metadata, and can always be rebuilt
+//! from it. All input is passed as arguments. Invariants: the same commands give the same metadata, byte for byte, on
+//! every member. A command that changes the metadata raises the revision by exactly one; all others leave it unchanged.
 
 mod backup;
+mod claims;
 mod command;
 mod decide;
 mod etcd_store;
@@ -14,6 +13,7 @@ mod generation;
 mod history;
 mod hold;
 mod index;
+mod invariants;
 mod keyspace;
 mod meta;
 mod range_job;
@@ -25,8 +25,8 @@ mod seats;
 mod server_recovery;
 pub mod settings;
 mod snapshot;
-mod write_guard;
 
+pub use claims::{GuardKind, GuardedPrefix};
 pub use command::{
     Command, CommandBody, IDS_PER_CALL_MAX, LoggedCommand, RANGES_PER_REPORT_MAX, Rejection,
     Response, UnsupportedCommand,
@@ -36,6 +36,7 @@ pub use generation::Generation;
 pub use history::{HISTORY_START, WINDOW_MS};
 pub use hold::{HOLD_PURPOSE_BYTES_MAX, HOLD_TTL_MAX, HOLDS_MAX, Hold};
 pub use index::{Index, IndexDefinition};
+pub use invariants::BrokenInvariant;
 pub use keyspace::{Eviction, KEYSPACES_MAX, Keyspace};
 pub use meta::{Compacted, HISTORY_EVENTS_MAX, META_VALUE_BYTES_MAX, MetaEntry, MetaEvent};
 pub use range_job::{
@@ -51,7 +52,6 @@ pub use seats::{SeatOffer, Seats, ServerRemoval};
 pub use server_recovery::RangeRecovery;
 pub use settings::SettingView;
 pub use snapshot::SnapshotError;
-pub use write_guard::{GuardKind, GuardedPrefix};
 
 use index::INDEXES;
 use meta::MetaMap;
@@ -133,9 +133,6 @@ pub struct State {
 
 impl State {
     /// Rebuilds the state from stored metadata, with an empty history for watches.
-    ///
-    /// # Errors
-    /// `CorruptState` if an entry cannot be decoded.
     pub fn restore(
         revision: u64,
         entries: impl IntoIterator<Item = MetaEntry>,
@@ -160,7 +157,27 @@ impl State {
         level: FeatureLevel,
         command: &Command,
     ) -> (Response, Vec<MetaEvent>) {
-        let (mut response, mut changes) = self.decide(command);
+        let (response, changes) = self.decide(command);
+        self.apply_decision(level, response, changes)
+    }
+
+    /// As [`Self::apply_at`], for an entry of the log. Changes nothing if the command would break an invariant.
+    pub fn apply_checked(
+        &mut self,
+        level: FeatureLevel,
+        command: &Command,
+    ) -> Result<(Response, Vec<MetaEvent>), BrokenInvariant> {
+        let (response, changes) = self.decide(command);
+        changes.iter().try_for_each(|change| self.check_invariants(change))?;
+        Ok(self.apply_decision(level, response, changes))
+    }
+
+    fn apply_decision(
+        &mut self,
+        level: FeatureLevel,
+        mut response: Response,
+        mut changes: Vec<meta::Change>,
+    ) -> (Response, Vec<MetaEvent>) {
         if level > self.written_level {
             changes.push((WRITTEN_LEVEL.to_owned(), Some(level.to_string())));
         }
@@ -187,53 +204,44 @@ impl State {
 
     /// True if the command would change anything now. The leader checks this before it proposes, so that the log of an
     /// idle cluster does not grow.
-    #[must_use]
     pub fn would_change(&self, command: &Command) -> bool {
         self.meta.differs(&self.decide(command).1)
     }
 
     /// True if the reported descriptor would replace the stored one.
-    #[must_use]
     pub fn is_newer_range(&self, reported: &RangeDescriptor) -> bool {
         self.ranges.replaced_by(reported).is_some()
     }
 
-    #[must_use]
     pub const fn cluster_id(&self) -> Option<ClusterId> {
         self.cluster_id
     }
 
     /// The secret that transaction tokens are signed with, as hexadecimal digits.
-    #[must_use]
     pub fn token_key(&self) -> Option<&String> {
         self.token_key.as_ref()
     }
 
     /// The users, roles and API keys.
-    #[must_use]
     pub const fn auth(&self) -> &Directory {
         &self.auth
     }
 
     /// The cluster's feature levels.
-    #[must_use]
     pub const fn levels(&self) -> ClusterLevels {
         self.levels
     }
 
     /// The feature level that is needed to read this state.
-    #[must_use]
     pub const fn written_level(&self) -> FeatureLevel {
         self.written_level
     }
 
     /// The revision of the last change.
-    #[must_use]
     pub const fn revision(&self) -> u64 {
         self.meta.revision()
     }
 
-    #[must_use]
     pub fn node(&self, node_id: NodeId) -> Option<&NodeRecord> {
         self.nodes.get(&node_id)
     }
@@ -247,12 +255,10 @@ impl State {
         self.members.values()
     }
 
-    #[must_use]
     pub fn range(&self, range_id: RangeId) -> Option<&RangeDescriptor> {
         self.ranges.get(range_id)
     }
 
-    #[must_use]
     pub fn range_count(&self) -> usize {
         self.ranges.len()
     }
@@ -266,19 +272,16 @@ impl State {
     }
 
     /// The range that holds a key.
-    #[must_use]
     pub fn range_at(&self, key: &[u8]) -> Option<&RangeDescriptor> {
         self.ranges.at(key)
     }
 
     /// The last range that begins before a key.
-    #[must_use]
     pub fn range_before(&self, key: &[u8]) -> Option<&RangeDescriptor> {
         self.ranges.before(key)
     }
 
     /// The unfinished job of a range.
-    #[must_use]
     pub fn range_job(&self, range_id: RangeId) -> Option<&RangeJob> {
         self.range_jobs.get(&range_id)
     }
@@ -289,13 +292,11 @@ impl State {
     }
 
     /// The end of the oracle's committed window.
-    #[must_use]
     pub const fn timestamps_until(&self) -> Timestamp {
         self.timestamps_until
     }
 
     /// A runtime setting; `None` if there is none with that name.
-    #[must_use]
     pub fn setting(&self, name: &str) -> Option<SettingView> {
         let stored = self.stored_setting(name);
         settings::view(name, stored.as_ref().map(|(value, version)| (value.as_str(), *version)))
@@ -306,38 +307,32 @@ impl State {
         settings::names().filter_map(|name| self.setting(name))
     }
 
-    #[must_use]
     pub fn replication_factor(&self) -> usize {
         usize::try_from(self.integer_setting(settings::REPLICATION_FACTOR))
             .expect("the factor has a small upper bound")
     }
 
     /// A setting that is a whole number.
-    #[must_use]
     pub fn integer_setting(&self, name: &str) -> u64 {
         settings::parse_integer(&self.setting_text(name)).expect("stored settings were checked")
     }
 
     /// A setting that is a size.
-    #[must_use]
     pub fn bytes_setting(&self, name: &str) -> u64 {
         settings::parse_bytes(&self.setting_text(name)).expect("stored settings were checked")
     }
 
-    #[must_use]
     pub fn node_dead_after(&self) -> Duration {
         settings::parse_period(&self.setting_text(settings::NODE_DEAD_AFTER))
             .expect("stored settings were checked")
     }
 
     /// The setting `cold_after`; `None` if idle ranges stay hot.
-    #[must_use]
     pub fn cold_after(&self) -> Option<Duration> {
         settings::parse_period(&self.setting_text(settings::COLD_AFTER)).filter(|it| !it.is_zero())
     }
 
     /// One entry of the metadata.
-    #[must_use]
     pub fn meta(&self, key: &str) -> Option<MetaEntry> {
         self.meta.get(key).map(|(value, revision)| MetaEntry {
             key: key.to_owned(),
@@ -356,9 +351,6 @@ impl State {
     }
 
     /// All changes of keys with a prefix, from a revision on.
-    ///
-    /// # Errors
-    /// `Compacted` if some of them are no longer kept.
     pub fn meta_events(
         &self,
         prefix: &str,
@@ -368,9 +360,6 @@ impl State {
     }
 
     /// The ranges that changed or were removed from a revision on. An id may occur more than once.
-    ///
-    /// # Errors
-    /// `Compacted` if some changes are no longer kept.
     pub fn ranges_changed_since(
         &self,
         from_revision: u64,
@@ -510,7 +499,6 @@ impl State {
 }
 
 /// True for metadata that only gateways may read.
-#[must_use]
 pub fn is_secret(key: &str) -> bool {
     key.starts_with(SECRETS) || key.starts_with(AUTH_PREFIX)
 }

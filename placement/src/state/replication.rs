@@ -1,7 +1,6 @@
 //! The links and exports of replication between clusters. Feature level 2.
 //!
-//! Owns: where they are stored. Must not know: which changes are allowed (`rangedb_jobs::links`). Invariant: holds and
-//! credentials change in the same command as their record.
+//! Invariant: holds and credentials change in the same command as their record.
 
 use super::command::Rejection;
 use super::hold::{HOLD_TTL_MAX, Hold};
@@ -21,7 +20,6 @@ pub(super) const LINK_CREDENTIALS: &str = "_/cluster/secrets/links/";
 
 impl State {
     /// All links, ordered by name.
-    #[must_use]
     pub fn links(&self) -> Vec<Link> {
         let mut links: Vec<Link> = self.checked_records(LINKS);
         links.sort_unstable_by(|a, b| a.name.cmp(&b.name));
@@ -29,7 +27,6 @@ impl State {
     }
 
     /// All exports, ordered by name. A hold that an administrator has released counts as expired.
-    #[must_use]
     pub fn exports(&self) -> Vec<Export> {
         let mut exports: Vec<Export> = self.checked_records(EXPORTS);
         for export in &mut exports {
@@ -39,12 +36,10 @@ impl State {
         exports
     }
 
-    #[must_use]
     pub fn replication(&self) -> Records {
         Records { links: self.links(), exports: self.exports() }
     }
 
-    #[must_use]
     pub fn link_credentials(&self, link_id: u64) -> Option<Credentials> {
         self.record(&format!("{LINK_CREDENTIALS}{link_id}"))
     }
@@ -56,7 +51,6 @@ impl State {
 
     /// The change that the leader proposes for a request: a report stops a link whose deletions were reclaimed. Members of
     /// feature level 2 know only the safe point of the whole cluster, so this is not decided when the command is applied.
-    #[must_use]
     pub fn checked_replication_change(
         &self,
         change: ReplicationChange,
@@ -76,15 +70,13 @@ impl State {
         change: &ReplicationChange,
         now: Timestamp,
     ) -> Result<Vec<Change>, Rejection> {
-        let jobs = self.backup_jobs.values().filter(|job| job.is_active());
         let context = Context {
             now,
             oldest_kept: self.oldest_kept_version(now),
             timestamps_until: self.timestamps_until,
             has_third_level: self.levels.active >= FeatureLevel::THIRD,
             next_id: self.next_id.max(1),
-            etcd_stores: self.etcd_stores().into_iter().map(|store| store.prefix.0).collect(),
-            job_targets: jobs.filter_map(|it| Some((it.id, it.task.target()?.to_vec()))).collect(),
+            other_claims: self.local_claims(),
         };
         let old = self.replication();
         let new = old.clone().after(change, &context).map_err(Rejection::Replication)?;

@@ -11,7 +11,7 @@ use super::recovery::{ALL_VERSIONS, Recovery, RecoveryChange};
 use super::{BACKUP_JOBS, NEXT_ID, State};
 use rangedb_jobs::backup::{Job, JobState, StoredEncryptionKey, Task};
 use rangedb_jobs::links::Link;
-use rangedb_types::{FeatureLevel, NodeId, Span, Timestamp};
+use rangedb_types::{FeatureLevel, NodeId, Timestamp};
 use std::collections::BTreeSet;
 
 /// What an administrator has decided about the ranges of lost servers.
@@ -26,9 +26,6 @@ pub struct RangeRecovery {
 
 impl State {
     /// Begins a recovery of ranges in the result of [`Self::next_generation`].
-    ///
-    /// # Errors
-    /// As for `admin recover plan`.
     pub fn begin_range_recovery(&mut self, wanted: &RangeRecovery) -> Result<(), Rejection> {
         // A plan that was never applied may name nodes that have returned since.
         self.apply(&Command::Recover(RecoveryChange::Cancel));
@@ -60,13 +57,11 @@ impl State {
     }
 
     /// The rewind that waits for the end of the recovery.
-    #[must_use]
     pub fn awaited_rewind(&self) -> Option<&Job> {
         self.backup_jobs.values().find(|job| job.awaits_recovery())
     }
 
     /// The newest rewind of all keys that belongs to this recovery or followed it, unless it was cancelled.
-    #[must_use]
     pub fn rewind_after(&self, recovery: &Recovery) -> Option<&Job> {
         let later = self.backup_jobs.values().filter(|job| job.id > recovery.hold_id);
         let rewinds = later.filter(|job| job.task.is_rewind_of_all_keys());
@@ -75,17 +70,13 @@ impl State {
     }
 
     /// The links whose keys no rewind may write.
-    #[must_use]
     pub fn unpromoted_links(&self) -> Vec<Link> {
         self.links().into_iter().filter(|link| !link.is_promoted()).collect()
     }
 
     /// False if all keys belong to links, or to key spaces that evict.
-    #[must_use]
     pub fn has_keys_to_rewind(&self) -> bool {
-        let mut linked: Vec<_> =
-            self.unpromoted_links().iter().map(|link| Span::of_prefix(&link.prefix)).collect();
-        linked.sort_by(|one, other| one.start.cmp(&other.start));
+        let linked = self.linked_spans();
         self.guarded_spans(&[]).into_iter().any(|span| !span.without(&linked).is_empty())
     }
 

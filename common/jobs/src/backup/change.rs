@@ -1,13 +1,12 @@
 //! Changes of jobs, and the rules by which placement accepts them.
 
-use crate::backup::job::{Job, JobState, Lease, Progress, Task};
+use crate::backup::job::{Job, JobState, Progress, Task};
+use crate::claims::{ClaimKind, conflict};
+use crate::lease::Lease;
 use rangedb_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use std::time::Duration;
 
-/// How long a claim or a report keeps other gateways from claiming the job, in the oracle's time.
-pub const LEASE: Duration = Duration::from_secs(5);
 const ACTIVE_JOBS_MAX: usize = 8;
 /// Older jobs that have ended are removed.
 const ENDED_JOBS_MAX: usize = 20;
@@ -76,9 +75,6 @@ pub struct Decision {
 }
 
 /// Decides a change at the oracle's time `now`. `jobs` are ordered by id; a new job gets `next_id`.
-///
-/// # Errors
-/// The rule that the change violates.
 pub fn decide(
     jobs: &[Job],
     change: &Change,
@@ -87,7 +83,6 @@ pub fn decide(
 ) -> Result<Decision, Rejection> {
     let find =
         |id: u64| jobs.iter().find(|job| job.id == id).cloned().ok_or(Rejection::Unknown(id));
-    let expires = Timestamp::new(now.physical_ms() + LEASE.as_secs() * 1_000, 0);
     let job = match change.clone() {
         Change::Start { request, task, bytes_per_second, .. } => {
             let (state, lease, progress) =
@@ -98,16 +93,12 @@ pub fn decide(
         }
         Change::Claim { id, holder, gateway } => {
             let mut job = find(id)?;
-            if job.lease.holder != holder && job.lease.expires < now {
-                job.lease = Lease { holder, gateway, expires, sequence: 0 };
-            }
+            job.lease.acquire(holder, &gateway, now);
             check_holder(job, holder)?
         }
         Change::Report { id, holder, sequence, state, progress } => {
             let mut job = check_holder(find(id)?, holder)?;
-            if sequence > job.lease.sequence {
-                job.lease.sequence = sequence;
-                job.lease.expires = job.lease.expires.max(expires);
+            if job.lease.renew(sequence, now) {
                 (job.state, job.progress) = (state, progress);
                 // A target that is half written stays closed until an administrator has looked at it.
                 let is_half_written = state == JobState::Failed && job.progress.has_written;
@@ -144,12 +135,11 @@ fn start(jobs: &[Job], mut job: Job) -> Result<Decision, Rejection> {
     let newest = ended.iter().max_by_key(|job| job.restorable()).map(|job| job.id);
     let old = ended.iter().rev().skip(ENDED_JOBS_MAX).map(|job| job.id);
     let mut removed: Vec<u64> = old.filter(|id| Some(*id) != newest).collect();
+    let claims: Vec<_> = jobs.iter().filter_map(Job::claim).collect();
+    if let Some(other) = job.task.target().and_then(|it| conflict(&claims, ClaimKind::Job, it)) {
+        return Err(Rejection::Overlaps(other.id));
+    }
     for other in active {
-        if let (Some(own), Some(others)) = (job.task.target(), other.task.target())
-            && (own.starts_with(others) || others.starts_with(own))
-        {
-            return Err(Rejection::Overlaps(other.id));
-        }
         if let (Task::Schedule(new), Task::Schedule(old)) = (&job.task, &other.task) {
             removed.push(other.id);
             if new.location == old.location {
@@ -168,6 +158,7 @@ fn start(jobs: &[Job], mut job: Job) -> Result<Decision, Rejection> {
 mod tests {
     use super::*;
     use crate::backup::{Location, LogPosition, Schedule, overdue, warnings};
+    use std::time::Duration;
 
     fn at(seconds: u64) -> Timestamp {
         Timestamp::new(seconds * 1_000, 0)

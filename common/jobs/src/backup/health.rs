@@ -10,13 +10,11 @@ const LOG_AGE_MAX: Duration = Duration::from_secs(10);
 const OVERDUE_TOLERATED: Duration = Duration::from_secs(10);
 
 /// The newest moment that these jobs have made restorable.
-#[must_use]
 pub fn last_restorable(jobs: &[Job]) -> Option<Timestamp> {
     jobs.iter().map(Job::restorable).max().filter(|version| !version.is_zero())
 }
 
 /// How much older the change log or the last full backup is than the schedule allows; zero without a schedule.
-#[must_use]
 pub fn overdue(jobs: &[Job], now: Timestamp) -> Duration {
     let of_job = |job: &Job| {
         let Task::Schedule(schedule) = &job.task else { return Duration::ZERO };
@@ -38,7 +36,6 @@ pub fn overdue(jobs: &[Job], now: Timestamp) -> Duration {
 }
 
 /// What needs an administrator, as sentences.
-#[must_use]
 pub fn warnings(jobs: &[Job], now: Timestamp) -> Vec<String> {
     let mut warnings = Vec::new();
     let overdue = overdue(jobs, now);

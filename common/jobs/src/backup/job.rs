@@ -1,5 +1,7 @@
 //! The record of a job.
 
+use crate::claims::{Claim, ClaimKind};
+use crate::lease::Lease;
 use rangedb_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -79,18 +81,6 @@ pub struct Restore {
     pub metadata: bool,
 }
 
-/// The right of one gateway to execute a job.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lease {
-    /// A random number that the gateway chose for its claim.
-    pub holder: u64,
-    pub gateway: String,
-    /// No other claim succeeds before the oracle has passed this timestamp.
-    pub expires: Timestamp,
-    /// The number of the last accepted report.
-    pub sequence: u64,
-}
-
 /// What another gateway needs to continue a job, and what administrators see of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
@@ -126,7 +116,6 @@ pub struct LogPosition {
 }
 
 impl Task {
-    #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
             Self::Backup { .. } => "backup",
@@ -137,7 +126,6 @@ impl Task {
         }
     }
 
-    #[must_use]
     pub const fn location(&self) -> Option<&Location> {
         match self {
             Self::Backup { location, .. }
@@ -148,13 +136,11 @@ impl Task {
         }
     }
 
-    #[must_use]
     pub const fn is_rewind_of_all_keys(&self) -> bool {
         matches!(self, Self::Rewind { prefix, .. } if prefix.is_empty())
     }
 
     /// The prefix of the keys that the task writes.
-    #[must_use]
     pub fn target(&self) -> Option<&[u8]> {
         match self {
             Self::Restore(Restore { into: prefix, .. }) | Self::Rewind { prefix, .. } => {
@@ -168,7 +154,6 @@ impl Task {
 impl Job {
     /// A rewind of all keys whose version a recovery has yet to find. It closes the keys at once, and leaves them closed if
     /// it fails, because they may hold parts of transactions. Feature level 3.
-    #[must_use]
     pub fn awaiting_recovery(id: u64, request: u64, started: Timestamp) -> Self {
         let message = "waiting for the recovery of ranges; see `admin recover status`".to_owned();
         Self {
@@ -183,25 +168,21 @@ impl Job {
         }
     }
 
-    #[must_use]
     pub fn awaits_recovery(&self) -> bool {
         self.is_running() && self.lease.expires == NEVER
     }
 
-    #[must_use]
     pub fn is_running(&self) -> bool {
         self.state == JobState::Running
     }
 
     /// True if the job runs, or has failed and left its target closed.
-    #[must_use]
     pub fn is_active(&self) -> bool {
         self.is_running() || self.progress.closed
     }
 
     /// The job after a recovery, which may have lost what it has read or written; `None` if it is not affected. A schedule
     /// begins again under a new lease, and other jobs fail.
-    #[must_use]
     pub fn after_recovery(mut self) -> Option<Self> {
         match self.task {
             _ if !self.is_running() || self.awaits_recovery() => return None,
@@ -220,14 +201,18 @@ impl Job {
         Some(self)
     }
 
+    /// The claim of an active restore or rewind on its target.
+    pub fn claim(&self) -> Option<Claim> {
+        let target = self.task.target().filter(|_| self.is_active())?;
+        Some(Claim { id: self.id, ..Claim::new(ClaimKind::Job, target) })
+    }
+
     /// The prefix that applications cannot use.
-    #[must_use]
     pub fn closed_prefix(&self) -> Option<&[u8]> {
         self.task.target().filter(|_| self.progress.closed)
     }
 
     /// The oldest version that the job still reads.
-    #[must_use]
     pub fn held_version(&self) -> Option<Timestamp> {
         if !self.is_running() {
             return None;
@@ -240,7 +225,6 @@ impl Job {
     }
 
     /// The newest moment that can be restored because of this job; zero: none.
-    #[must_use]
     pub fn restorable(&self) -> Timestamp {
         let Progress { last_backup, log, .. } = self.progress;
         let log = log.filter(|log| log.start <= last_backup);

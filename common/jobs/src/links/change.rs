@@ -124,7 +124,6 @@ pub enum Change {
 
 impl Change {
     /// The feature level that placement's members need to apply it.
-    #[must_use]
     pub const fn level(&self) -> FeatureLevel {
         match self {
             Self::Send { .. } | Self::AcceptOutdated { .. } => FeatureLevel::THIRD,
@@ -151,9 +150,6 @@ pub enum Rejection {
 }
 
 /// Checks the name of a link or an export.
-///
-/// # Errors
-/// `Invalid`.
 pub fn check_name(name: &str) -> Result<(), Rejection> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed) {

@@ -1,5 +1,6 @@
 //! The record of an export, which the source stores.
 
+use crate::lease::later;
 use rangedb_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -41,25 +42,21 @@ const fn is_unknown(version: &Timestamp) -> bool {
 
 impl Export {
     /// True if versions are kept for the link at the oracle's time `now`.
-    #[must_use]
     pub fn is_held(&self, now: Timestamp) -> bool {
         self.hold_expires > now
     }
 
     /// True if no other cluster than this one has used the export.
-    #[must_use]
     pub fn admits(&self, cluster_id: &str) -> bool {
         self.target_cluster_id.is_empty() || self.target_cluster_id == cluster_id
     }
 
     /// True if the record tells which versions the target may have received.
-    #[must_use]
     pub const fn records_sent_version(&self) -> bool {
         !self.sent_version.is_zero()
     }
 
     /// True if a target with this position has versions that were not sent: this cluster has gone back in time.
-    #[must_use]
     pub fn is_behind(&self, received: Timestamp) -> bool {
         self.records_sent_version() && received > self.sent_version
     }
@@ -67,7 +64,6 @@ impl Export {
     /// What a target has received that asks for the changes above `after`; zero if that is not certain. Targets of older
     /// releases do not say it. One that begins without a copy asks for a version that was never sent, at or below the one
     /// at which this cluster was `opened` for writes as its former standby.
-    #[must_use]
     pub fn implied_received(&self, after: Timestamp, opened: Option<Timestamp>) -> Timestamp {
         let may_be_start =
             self.target_cluster_id.is_empty() || opened.is_some_and(|opened| after <= opened);
@@ -85,9 +81,4 @@ impl Export {
         self.held_version = version;
         self.hold_expires = later(now, self.hold_time);
     }
-}
-
-pub(crate) fn later(now: Timestamp, time: Duration) -> Timestamp {
-    let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    Timestamp::new(now.physical_ms().saturating_add(millis), 0)
 }

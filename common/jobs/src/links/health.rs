@@ -11,7 +11,6 @@ const LAG_TOLERATED: Duration = Duration::from_secs(30);
 const HELD_AGE_TOLERATED: Duration = Duration::from_secs(3_600);
 
 /// What needs an administrator at the oracle's time `now`, as sentences.
-#[must_use]
 pub fn warnings(links: &[Link], exports: &[Export], now: Timestamp) -> Vec<String> {
     let of_links = links.iter().filter_map(|link| link_warning(link, now));
     of_links.chain(exports.iter().filter_map(|export| export_warning(export, now))).collect()

@@ -1,6 +1,6 @@
 //! The record of a link, which the target stores.
 
-use crate::backup::Lease;
+use crate::lease::Lease;
 use crate::links::position::Position;
 use rangedb_types::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -108,36 +108,30 @@ pub struct LinkProgress {
 
 impl Link {
     /// True if a gateway should execute it.
-    #[must_use]
     pub const fn is_running(&self) -> bool {
         !self.is_paused && matches!(self.state, LinkState::Copying | LinkState::Following)
     }
 
-    #[must_use]
     pub const fn is_promoted(&self) -> bool {
         matches!(self.state, LinkState::Promoted { .. })
     }
 
-    #[must_use]
     pub const fn is_two_way(&self) -> bool {
         matches!(self.direction, Direction::TwoWay { .. })
     }
 
     /// True if applications cannot write its prefix.
-    #[must_use]
     pub const fn is_standby(&self) -> bool {
         !self.is_promoted() && !self.is_two_way()
     }
 
     /// The prefix that applications cannot read either, because its keys may be no state of the source.
-    #[must_use]
     pub fn closed_prefix(&self) -> Option<&[u8]> {
         let is_torn = matches!(self.state, LinkState::Copying | LinkState::Damaged);
         (is_torn && self.is_standby()).then_some(&self.prefix[..])
     }
 
     /// How far the keys are behind the source at the oracle's time `now`; during a copy, its duration.
-    #[must_use]
     pub const fn lag(&self, now: Timestamp) -> Duration {
         match self.progress.source_version {
             _ if self.is_promoted() => Duration::ZERO,
@@ -148,7 +142,6 @@ impl Link {
 
     /// The oldest version of this cluster that the link needs. A copy keeps the keys that it replaces. A two-way link
     /// keeps deletions until no older write can arrive.
-    #[must_use]
     pub fn held_version(&self, now: Timestamp) -> Option<Timestamp> {
         match self.state {
             LinkState::Copying => (self.start == Start::Overwrite).then_some(self.since),
@@ -160,7 +153,6 @@ impl Link {
     }
 
     /// The changes of its prefix up to this version are not those of applications, so a two-way reader does not get them.
-    #[must_use]
     pub const fn sends_after(&self) -> Timestamp {
         match (self.direction, self.state) {
             (Direction::TwoWay { sent_after }, _) => sent_after,
@@ -170,7 +162,6 @@ impl Link {
     }
 
     /// The version of the source at which the link begins without a copy.
-    #[must_use]
     pub const fn start_version(&self) -> Option<Timestamp> {
         match self.start {
             Start::Switch { version, .. } | Start::TwoWay { version, .. } => Some(version),
@@ -179,7 +170,6 @@ impl Link {
     }
 
     /// The version that the source must have sent if the link has this position. Zero for a start without a copy.
-    #[must_use]
     pub fn received_version(&self, position: &Position) -> Timestamp {
         if self.start_version() == Some(position.version) {
             Timestamp::ZERO
@@ -192,7 +182,6 @@ impl Link {
     ///
     /// The other cluster takes writes only above the creation of the link. Older records may have origins from the clock
     /// of a former source, which the other cluster has never seen.
-    #[must_use]
     pub fn uncontested_version(&self, sent_after: Timestamp) -> Timestamp {
         match self.start {
             Start::TwoWay { .. } => sent_after.max(self.since),

@@ -1,8 +1,7 @@
 //! Replication between clusters: the links of a target and the exports of a source (`docs/replication.md`).
 //!
-//! Owns: the records that placement stores, which changes of them are allowed, and the position that a link stores with
-//! its keys. Must not know: clocks, stores, the network. Invariants: two links never write the same keys; a prefix whose
-//! copy has not ended cannot be promoted; a prefix that passes from an export to a link is read-only throughout.
+//! Invariants: two links never write the same keys; a prefix whose copy has not ended cannot be promoted; a prefix that
+//! passes from an export to a link is read-only throughout.
 
 mod change;
 mod export;

@@ -47,19 +47,16 @@ pub struct CopyProgress {
 
 impl Position {
     /// The position of a link that is being removed.
-    #[must_use]
     pub const fn removed(local_version: Timestamp) -> Self {
         let phase = Phase::Ended { local_version };
         Self { nonce: 0, copy: u64::MAX, history_id: 0, version: Timestamp::ZERO, phase }
     }
 
-    #[must_use]
     pub const fn is_removed(&self) -> bool {
         self.copy == u64::MAX
     }
 
     /// The version of the source that the keys show, if the copy with this number has ended.
-    #[must_use]
     pub const fn source_version(&self, copy: u64) -> Option<Timestamp> {
         if self.copy == copy && !matches!(self.phase, Phase::Copying(_)) {
             Some(self.version)

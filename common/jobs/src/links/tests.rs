@@ -1,5 +1,6 @@
 //! Tests of the rules.
 
+use crate::claims::{Claim, ClaimKind};
 use crate::links::rules::RECORDS_MAX;
 use crate::links::*;
 use rangedb_types::Timestamp;
@@ -99,12 +100,12 @@ fn thaw(switch_id: u64) -> Change {
 #[test]
 fn links_do_not_overlap_each_other_or_jobs_or_etcd_stores() {
     let mut cluster = Cluster::following();
-    cluster.context.etcd_stores.push("e/".into());
-    cluster.context.job_targets.push((7, "j/".into()));
+    cluster.context.other_claims.push(Claim::new(ClaimKind::EtcdStore, b"e/"));
+    cluster.context.other_claims.push(Claim { id: 7, ..Claim::new(ClaimKind::Job, b"j/") });
     for prefix in ["", "a", "a/", "a/b"] {
         cluster.refuses(create("m", prefix, Start::Overwrite), "the link `l` writes");
-        assert!(cluster.records.check_writable(prefix.as_bytes()).is_err());
-        assert!(cluster.records.check_unreplicated(prefix.as_bytes()).is_err());
+        assert!(cluster.records.check_claim(ClaimKind::Job, prefix.as_bytes()).is_err());
+        assert!(cluster.records.check_claim(ClaimKind::EtcdStore, prefix.as_bytes()).is_err());
     }
     cluster.refuses(create("m", "j/x", Start::Empty), "job 7");
     cluster.refuses(create("m", "e", Start::Empty), "etcd store `e/`");
@@ -214,7 +215,7 @@ fn an_aborted_switch_cannot_freeze_and_a_later_one_is_not_thawed() {
         cluster.apply(freeze(6, version)).unwrap();
         assert_eq!(cluster.export().frozen, Some(at(7)));
     }
-    assert!(cluster.records.check_writable(b"a/b").is_err());
+    assert!(cluster.records.check_claim(ClaimKind::Job, b"a/b").is_err());
 }
 
 #[test]

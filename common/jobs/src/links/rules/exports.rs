@@ -1,6 +1,7 @@
 //! The changes of exports.
 
-use super::{Context, RECORDS_MAX, Records, overlaps, refuse};
+use super::{Context, RECORDS_MAX, Records, check_claim, refuse};
+use crate::claims::ClaimKind;
 use crate::links::change::{Rejection, check_name};
 use crate::links::export::{Export, HOLD_MAX, HOLD_MIN};
 use rangedb_types::Timestamp;
@@ -23,7 +24,7 @@ impl Records {
         if !hold_time.is_zero() && !(HOLD_MIN..=HOLD_MAX).contains(&hold_time) {
             return Err(Rejection::Invalid("a hold lasts from 5 seconds to 24 hours".to_owned()));
         }
-        context.check_no_store(prefix)?;
+        check_claim(&self.claims_with(&context.other_claims), ClaimKind::Export, prefix)?;
         if self.export(name).is_err() {
             if self.exports.len() >= RECORDS_MAX {
                 return refuse(format!("there are {RECORDS_MAX} exports; remove one first"));
@@ -104,21 +105,9 @@ impl Records {
         context: &Context,
     ) -> Result<(), Rejection> {
         let Export { id, prefix, .. } = self.export(name)?;
-        context.check_no_job(prefix)?;
-        if let Some(link) = self.link_at(prefix) {
-            return refuse(format!(
-                "this cluster receives these keys by the link `{}`; only their one source can be switched",
-                link.name
-            ));
-        }
-        // Two standbys of the same keys would both be promoted.
-        let mut others = self.exports.iter().filter(|it| it.id != *id && it.frozen.is_some());
-        if let Some(other) = others.find(|it| overlaps(&it.prefix, prefix)) {
-            return refuse(format!(
-                "a switch of `{}` is giving these keys to another standby; complete or abort that one",
-                other.name
-            ));
-        }
+        let mut others = self.claims_with(&context.other_claims);
+        others.retain(|claim| (claim.kind, claim.id) != (ClaimKind::Switch, *id));
+        check_claim(&others, ClaimKind::Switch, prefix)?;
         let export = self.export_with(*id)?;
         if switch_id < export.switch_id || (export.frozen.is_none() && !version.is_zero()) {
             return refuse("this switch was aborted; begin it again");

@@ -1,7 +1,8 @@
 //! The changes of links that administrators request.
 
-use super::{Context, RECORDS_MAX, Records, refuse};
-use crate::backup::Lease;
+use super::{Context, RECORDS_MAX, Records, check_claim, refuse};
+use crate::claims::ClaimKind;
+use crate::lease::Lease;
 use crate::links::change::{NewLink, Rejection, check_name};
 use crate::links::link::{CopyTime, Direction, Link, LinkProgress, LinkState, Start};
 use rangedb_types::Timestamp;
@@ -19,9 +20,7 @@ impl Records {
         }
         let start = new.start.ok_or(Rejection::Superseded)?;
         self.end_freeze(new, start)?;
-        self.check_writable(&new.prefix)?;
-        context.check_no_store(&new.prefix)?;
-        context.check_no_job(&new.prefix)?;
+        check_claim(&self.claims_with(&context.other_claims), ClaimKind::Link, &new.prefix)?;
         if self.links.len() >= RECORDS_MAX {
             return refuse(format!("there are {RECORDS_MAX} links; remove one first"));
         }
@@ -166,10 +165,7 @@ impl Link {
         Ok(())
     }
 
-    /// Checks the prefix of the source's export.
-    ///
-    /// # Errors
-    /// The export was replaced by one with another prefix.
+    /// Fails if the source's export was replaced by one with another prefix.
     pub fn check_prefix(&self, exported: &[u8]) -> Result<(), Rejection> {
         if self.prefix == exported {
             return Ok(());
@@ -182,8 +178,7 @@ impl Link {
         ))
     }
 
-    /// # Errors
-    /// A promotion has begun.
+    /// Fails as soon as a promotion has begun.
     pub fn check_not_promoted(&self) -> Result<(), Rejection> {
         let name = &self.name;
         match self.state {
@@ -198,9 +193,6 @@ impl Link {
     }
 
     /// Checks that the keys are those of one version of the source.
-    ///
-    /// # Errors
-    /// A copy has not ended, or a recovery may have lost keys.
     pub fn check_promotable(&self) -> Result<(), Rejection> {
         let name = &self.name;
         match self.state {

@@ -4,8 +4,10 @@ mod exports;
 mod links;
 mod progress;
 
+use crate::claims::{Claim, ClaimKind, conflict, overlaps};
+use crate::lease::later;
 use crate::links::change::{Change, Rejection};
-use crate::links::export::{Export, later};
+use crate::links::export::Export;
 use crate::links::link::{Link, LinkState};
 use rangedb_types::Timestamp;
 use rangedb_types::text::excerpt;
@@ -36,47 +38,20 @@ pub struct Context {
     pub has_third_level: bool,
     /// For a new record.
     pub next_id: u64,
-    /// The prefixes of the stores of the etcd API.
-    pub etcd_stores: Vec<Vec<u8>>,
-    /// The prefixes that restores and rewinds write, with the ids of their jobs.
-    pub job_targets: Vec<(u64, Vec<u8>)>,
-}
-
-fn overlaps(a: &[u8], b: &[u8]) -> bool {
-    a.starts_with(b) || b.starts_with(a)
+    /// The claims of all owners but links and exports.
+    pub other_claims: Vec<Claim>,
 }
 
 fn refuse<T>(why: impl Into<String>) -> Result<T, Rejection> {
     Err(Rejection::Refused(why.into()))
 }
 
-impl Context {
-    /// The revisions of a store are versions of its cluster, so its records mean nothing in another one.
-    fn check_no_store(&self, prefix: &[u8]) -> Result<(), Rejection> {
-        match self.etcd_stores.iter().find(|store| overlaps(store, prefix)) {
-            Some(store) => refuse(format!(
-                "the prefix overlaps the etcd store `{}`, which cannot be replicated; choose prefixes that exclude it",
-                excerpt(store)
-            )),
-            None => Ok(()),
-        }
-    }
-
-    fn check_no_job(&self, prefix: &[u8]) -> Result<(), Rejection> {
-        match self.job_targets.iter().find(|(_, target)| overlaps(target, prefix)) {
-            Some((id, _)) => refuse(format!(
-                "job {id} restores or rewinds these keys; wait for it, or end it with `admin backup cancel {id}`"
-            )),
-            None => Ok(()),
-        }
-    }
+fn check_claim(claims: &[Claim], wanted: ClaimKind, prefix: &[u8]) -> Result<(), Rejection> {
+    conflict(claims, wanted, prefix).map_or(Ok(()), |claim| refuse(claim.refusal(wanted)))
 }
 
 impl Records {
     /// The records after a change.
-    ///
-    /// # Errors
-    /// The rule that the change violates.
     pub fn after(mut self, change: &Change, context: &Context) -> Result<Self, Rejection> {
         match change {
             Change::Allow { name, prefix, hold_time } => {
@@ -116,7 +91,6 @@ impl Records {
 
     /// The records after a recovery, which may have lost writes that a link has applied or an export has sent.
     /// `history_id` is greater than all earlier ones.
-    #[must_use]
     pub fn after_recovery(mut self, history_id: u64) -> Self {
         self.exports.iter_mut().for_each(|export| export.interrupt(history_id));
         self.links.iter_mut().for_each(|link| link.interrupt(history_id, "a recovery"));
@@ -141,57 +115,41 @@ impl Records {
         self.exports.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     }
 
-    /// # Errors
-    /// `UnknownLink`.
     pub fn link(&self, name: &str) -> Result<&Link, Rejection> {
         let link = self.links.iter().find(|link| link.name == name);
         link.ok_or_else(|| Rejection::UnknownLink(excerpt(name.as_bytes())))
     }
 
-    /// # Errors
-    /// `UnknownExport`.
     pub fn export(&self, name: &str) -> Result<&Export, Rejection> {
         let export = self.exports.iter().find(|export| export.name == name);
         export.ok_or_else(|| Rejection::UnknownExport(excerpt(name.as_bytes())))
     }
 
-    /// Checks that a restore, a rewind or a new link may write keys with this prefix.
-    ///
-    /// # Errors
-    /// A link writes some of them, or a switch has made them read-only.
-    pub fn check_writable(&self, prefix: &[u8]) -> Result<(), Rejection> {
-        if let Some(Link { name, prefix, .. }) = self.link_at(prefix) {
-            return refuse(format!(
-                "the prefix overlaps `{}`, which the link `{name}` writes; choose another prefix, or promote or remove that link first",
-                excerpt(prefix)
-            ));
-        }
-        match self.exports.iter().find(|it| it.frozen.is_some() && overlaps(&it.prefix, prefix)) {
-            Some(Export { name, .. }) => refuse(format!(
-                "a switch of `{name}` has made these keys read-only; complete or abort it first"
-            )),
-            None => Ok(()),
-        }
+    /// The claims of these links and exports, followed by `others`.
+    pub fn claims_with(&self, others: &[Claim]) -> Vec<Claim> {
+        let links = self.links.iter().filter(|link| !link.is_promoted());
+        let links = links.map(|it| (ClaimKind::Link, &it.prefix, it.id, &it.name));
+        let exports = self.exports.iter().flat_map(|it| {
+            let kinds =
+                std::iter::once(ClaimKind::Export).chain(it.frozen.map(|_| ClaimKind::Switch));
+            kinds.map(move |kind| (kind, &it.prefix, it.id, &it.name))
+        });
+        let own = links.chain(exports).map(|(kind, prefix, id, name)| Claim {
+            kind,
+            prefix: prefix.clone(),
+            id,
+            name: name.clone(),
+        });
+        own.chain(others.iter().cloned()).collect()
     }
 
-    /// Checks that a store of the etcd API may have this prefix.
-    ///
-    /// # Errors
-    /// Some of its keys are replicated.
-    pub fn check_unreplicated(&self, prefix: &[u8]) -> Result<(), Rejection> {
-        let export = self.exports.iter().find(|export| overlaps(&export.prefix, prefix));
-        match export.map(|it| &it.name).or(self.link_at(prefix).map(|it| &it.name)) {
-            Some(name) => refuse(format!(
-                "the prefix is replicated by `{name}`, and an etcd store cannot be; choose another prefix"
-            )),
-            None => Ok(()),
-        }
+    /// Refuses a new claim that one of these links and exports forbids.
+    pub fn check_claim(&self, wanted: ClaimKind, prefix: &[u8]) -> Result<(), Rejection> {
+        check_claim(&self.claims_with(&[]), wanted, prefix)
     }
 
-    /// Checks that a key space may begin or cease to evict. Links leave out those that do.
-    ///
-    /// # Errors
-    /// The keys of the two clusters would differ, and no link would report it.
+    /// Checks that a key space may begin or cease to evict. Links leave out those that do, so after a change the keys
+    /// of the two clusters could differ without any link reporting it.
     pub fn check_eviction_change(&self, prefix: &[u8], evicts: bool) -> Result<(), Rejection> {
         // A link compares the key spaces of both clusters when it is resumed.
         let is_ready = |it: &Link| match it.state {
@@ -209,11 +167,6 @@ impl Records {
             )),
             (None, None) => Ok(()),
         }
-    }
-
-    /// A link that writes keys with this prefix.
-    fn link_at(&self, prefix: &[u8]) -> Option<&Link> {
-        self.links.iter().find(|link| !link.is_promoted() && overlaps(&link.prefix, prefix))
     }
 
     fn link_with(&mut self, id: u64) -> Result<&mut Link, Rejection> {

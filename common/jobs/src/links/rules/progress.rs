@@ -1,9 +1,7 @@
 //! The changes of a link by the gateway that executes it.
 
 use super::Context;
-use crate::backup::{LEASE, Lease};
 use crate::links::change::{Rejection, Report};
-use crate::links::export::later;
 use crate::links::link::{CopyTime, Direction, Link, LinkProgress, LinkState};
 use rangedb_types::Timestamp;
 
@@ -18,21 +16,17 @@ impl Link {
         gateway: &str,
         context: &Context,
     ) -> Result<(), Rejection> {
-        let is_free = self.lease.holder != holder && self.lease.expires < context.now;
-        if is_free && generation == self.generation {
-            let (gateway, expires) = (gateway.to_owned(), later(context.now, LEASE));
-            self.lease = Lease { holder, gateway, expires, sequence: 0 };
+        if generation == self.generation {
+            self.lease.acquire(holder, gateway, context.now);
         }
         self.check_holder(holder)
     }
 
     pub(super) fn report(&mut self, report: &Report, context: &Context) -> Result<(), Rejection> {
         self.check_holder(report.holder)?;
-        if report.sequence <= self.lease.sequence {
+        if !self.lease.renew(report.sequence, context.now) {
             return Ok(());
         }
-        self.lease.sequence = report.sequence;
-        self.lease.expires = self.lease.expires.max(later(context.now, LEASE));
         let report = &self.checked(report, context.oldest_kept, context.now);
         self.progress = report.progress.clone();
         if context.has_third_level
@@ -52,7 +46,6 @@ impl Link {
     }
 
     /// The report, or one that stops a two-way link which needs versions of this cluster below `oldest_kept`.
-    #[must_use]
     pub fn checked(&self, report: &Report, oldest_kept: Timestamp, now: Timestamp) -> Report {
         let held = self.held_version(now).filter(|_| self.is_two_way());
         if held.is_none_or(|version| version >= oldest_kept) {

@@ -1,0 +1,112 @@
+//! The table of claims on prefixes (`rangedb_jobs::claims`), and the write guards by which storage nodes enforce them.
+//! Neither is stored: both follow from the records of their owners.
+
+use super::etcd_store::removes_or_refuses_keys;
+use super::{Eviction, State};
+use rangedb_jobs::backup::Job;
+use rangedb_jobs::claims::{Claim, ClaimKind};
+use rangedb_types::{FeatureLevel, Span};
+
+/// What applications may not do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GuardKind {
+    /// Write or lock keys.
+    ReadOnly,
+    /// Delete spans.
+    TwoWay,
+}
+
+/// A prefix in which writes are restricted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GuardedPrefix {
+    pub prefix: Vec<u8>,
+    pub kind: GuardKind,
+    /// The link that may still write. 0: none.
+    pub link_id: u64,
+    /// Of the link or the export.
+    pub name: String,
+}
+
+impl State {
+    /// The claims of all owners but links and exports, which `Records::claims_with` adds.
+    pub(super) fn local_claims(&self) -> Vec<Claim> {
+        let stores = self.etcd_stores().into_iter();
+        let limited = self.keyspaces().filter(|it| removes_or_refuses_keys(it));
+        let jobs = self.backup_jobs.values().filter_map(Job::claim);
+        jobs.chain(stores.map(|it| Claim::new(ClaimKind::EtcdStore, &it.prefix.0)))
+            .chain(limited.map(|it| Claim::new(ClaimKind::LimitedKeyspace, &it.prefix.0)))
+            .collect()
+    }
+
+    /// The ids and targets of the jobs that have closed their targets. Below feature level 3 a node may not know their
+    /// guards, so there are none.
+    fn guarded_jobs(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        let jobs = self.backup_jobs.values().filter(|_| self.levels.active >= FeatureLevel::THIRD);
+        jobs.filter_map(|job| Some((job.id, job.closed_prefix()?)))
+    }
+
+    pub fn guarded_job_ids(&self) -> Vec<u64> {
+        self.guarded_jobs().map(|(id, _)| id).collect()
+    }
+
+    /// The keys that only one job may write, with its id. Only the rewind after a recovery can overlap links, and it
+    /// leaves their keys to them.
+    pub fn job_guards(&self) -> impl Iterator<Item = (u64, Vec<Span>)> {
+        self.guarded_jobs()
+            .map(|(id, target)| (id, Span::of_prefix(target).without(&self.linked_spans())))
+    }
+
+    /// The keys that links write, in key order.
+    pub(super) fn linked_spans(&self) -> Vec<Span> {
+        let mut linked: Vec<_> =
+            self.unpromoted_links().iter().map(|link| Span::of_prefix(&link.prefix)).collect();
+        linked.sort_by(|one, other| one.start.cmp(&other.start));
+        linked
+    }
+
+    /// The prefixes that are guarded for links and switches. They may overlap.
+    pub fn guarded_prefixes(&self) -> Vec<GuardedPrefix> {
+        let links = self.links().into_iter().filter(|link| !link.is_promoted());
+        let links = links.map(|link| GuardedPrefix {
+            kind: if link.is_two_way() { GuardKind::TwoWay } else { GuardKind::ReadOnly },
+            prefix: link.prefix,
+            link_id: link.id,
+            name: link.name,
+        });
+        let frozen = self.exports().into_iter().filter(|export| export.frozen.is_some());
+        let frozen = frozen.map(|export| GuardedPrefix {
+            prefix: export.prefix,
+            kind: GuardKind::ReadOnly,
+            link_id: 0,
+            name: export.name,
+        });
+        links.chain(frozen).collect()
+    }
+
+    /// The parts of a prefix that links copy: all but the key spaces that evict.
+    pub fn guarded_spans(&self, prefix: &[u8]) -> Vec<Span> {
+        let caches = self.keyspaces().filter(|it| it.eviction != Eviction::None);
+        let caches: Vec<_> = caches.map(|it| Span::of_prefix(&it.prefix.0)).collect();
+        Span::of_prefix(prefix).without(&caches)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Command;
+    use rangedb_jobs::backup::Change;
+    use rangedb_types::Timestamp;
+
+    #[test]
+    fn a_closed_target_is_guarded_from_the_third_level_until_its_job_ends() {
+        let (mut state, now) = (State::default(), Timestamp::new(1_000, 0));
+        state.backup_jobs.insert(7, Job::awaiting_recovery(7, 1, now));
+        state.levels.active = FeatureLevel::SECOND;
+        assert!(state.guarded_job_ids().is_empty());
+        state.levels.active = FeatureLevel::THIRD;
+        assert_eq!(Vec::from_iter(state.job_guards()), [(7, vec![Span::all()])]);
+        state.apply(&Command::ChangeBackupJob { change: Box::new(Change::Cancel { id: 7 }), now });
+        assert!(state.guarded_job_ids().is_empty());
+    }
+}
