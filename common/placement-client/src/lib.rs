@@ -19,7 +19,7 @@ pub use client::{
 };
 pub use discovery::OtherServers;
 pub use error::PlacementError;
-pub use timestamps::{LocalOracle, TimestampClient};
+pub use timestamps::{GuardedJobs, LocalOracle, TimestampClient};
 
 /// The metadata key of an error from a member that is not the leader. Its value is the leader's address, or empty.
 pub const LEADER_METADATA: &str = "rangedb-placement-leader";

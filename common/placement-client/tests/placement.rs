@@ -335,6 +335,10 @@ impl LocalOracle for LocalMember {
         let next = || Timestamp(counter.fetch_add(count.into(), Ordering::SeqCst));
         self.has_lease.load(Ordering::SeqCst).then(next)
     }
+
+    fn guarded_job_ids(&self) -> Vec<u64> {
+        Vec::new()
+    }
 }
 
 fn with_local_member(

@@ -2,25 +2,20 @@
 
 use super::holds::now;
 use super::status::timestamp_status;
-use super::{
-    CALL_TIMEOUT, ResponseStream, Services, etcd_stores, not_leader, replication, unexpected,
-};
-use crate::leader::LeaderState;
+use super::{CALL_TIMEOUT, ResponseStream, Services, etcd_stores, replication, unexpected};
 use crate::state::{
     BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, Keyspace, LINKS, Response as CommandResponse,
     State, settings,
 };
+use rangedb_host::{blocking, catch_panic};
 use rangedb_jobs::backup::Change;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_server::PlacementBackups;
 use rangedb_proto::v1::ListEtcdStoresResponse;
 use rangedb_types::{FeatureLevel, SupportedLevels, Timestamp};
-use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-/// How long ListJobs and FollowMetadata wait for a change.
-const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Size of one message of an export.
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -61,7 +56,7 @@ impl PlacementBackups for Services {
         &self,
         request: Request<wire::ChangeJobRequest>,
     ) -> Result<Response<wire::ChangeJobResponse>, Status> {
-        self.leader_state()?;
+        let leader = self.leader_state()?;
         let change: Box<Change> = serde_json::from_str(&request.into_inner().change)
             .map_err(|_| Status::invalid_argument("`change` is no change of a job"))?;
         let is_claim = matches!(*change, Change::Claim { .. });
@@ -70,6 +65,8 @@ impl PlacementBackups for Services {
             CommandResponse::BackupJob(job) => job,
             other => return Err(unexpected(&other)),
         };
+        // At once, because a node accepts no write while it lacks the guard of a job.
+        self.consensus.read(|state| leader.write_guards.publish(state));
         let mut encryption_key = Vec::new();
         if is_claim {
             let key = self.consensus.read(|state| state.backup_key(job.id));
@@ -168,6 +165,7 @@ impl PlacementBackups for Services {
         Ok(Response::new(leader.with_state(|state, view, _| {
             let nodes = leader.write_guards.unconfirmed(state);
             wire::CheckWriteGuardsResponse {
+                guarded_job_ids: state.guarded_job_ids(),
                 any_connected: nodes.iter().any(|node| view.is_connected(*node)),
                 unconfirmed_node_ids: nodes.iter().map(|node| node.get()).collect(),
             }
@@ -197,29 +195,8 @@ impl PlacementBackups for Services {
     }
 }
 
-impl Services {
-    /// Waits up to a second while a condition holds. Returns whether it held at first.
-    async fn wait_while(
-        &self,
-        leader: &LeaderState,
-        holds: impl Fn(&State) -> bool + Copy + Send,
-    ) -> Result<bool, Status> {
-        let (mut revisions, end) = (self.consensus.revisions(), Instant::now() + WAIT_MAX);
-        let mut has_waited = false;
-        while self.consensus.read(holds) {
-            has_waited = true;
-            tokio::select! {
-                () = leader.ended().cancelled() => return Err(not_leader(&self.consensus)),
-                () = sleep_until(end) => break,
-                Ok(()) = revisions.changed() => {}
-            }
-        }
-        Ok(has_waited)
-    }
-}
-
 async fn export(state: State, with_secrets: bool, portable: bool) -> Result<Vec<u8>, Status> {
-    let snapshot = tokio::task::spawn_blocking(move || state.export(with_secrets, portable));
+    let snapshot = catch_panic(blocking(move || state.export(with_secrets, portable)));
     snapshot.await.map_err(|error| Status::internal(error.to_string()))
 }
 

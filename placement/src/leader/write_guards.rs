@@ -6,7 +6,7 @@
 use crate::state::{GuardKind, NodeState, State};
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1 as wire;
-use rangedb_types::NodeId;
+use rangedb_types::{NodeId, Span};
 use std::collections::BTreeMap;
 use tokio::sync::watch;
 
@@ -26,7 +26,7 @@ impl PublishedGuards {
     pub fn publish(&self, state: &State) {
         let present = guards_of(state);
         self.guards.send_if_modified(|published| {
-            let changed = published.guards != present.guards;
+            let changed = published.guards != present.guards || published.jobs != present.jobs;
             if changed {
                 *published = present;
             }
@@ -67,5 +67,11 @@ fn guards_of(state: &State) -> wire::WriteGuards {
             name: guarded.name.clone(),
         }));
     }
-    wire::WriteGuards { guards, revision: state.revision() }
+    let part =
+        |span: Span| wire::job_guard::Part { start: span.start.into(), end: span.end.into() };
+    let jobs = state.job_guards().map(|(job_id, spans)| wire::JobGuard {
+        job_id,
+        parts: spans.into_iter().map(part).collect(),
+    });
+    wire::WriteGuards { guards, jobs: jobs.collect(), revision: state.revision() }
 }

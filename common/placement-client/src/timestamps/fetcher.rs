@@ -140,7 +140,7 @@ impl Fetcher {
         };
         if batch.count > 0 {
             let last = Timestamp(batch.first + u64::from(batch.count) - 1);
-            self.client.fetched(last, fetch.sent);
+            self.client.fetched(last, fetch.sent, batch.guarded_job_ids);
         }
         let mut batch = Batch::new(Timestamp(batch.first), batch.count);
         let unserved: Vec<_> = fetch.waiters.into_iter().filter_map(|it| batch.serve(it)).collect();

@@ -13,7 +13,7 @@ use queue::{Batch, Queue, Waiter};
 use rangedb_host::SystemClock;
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::{MonotonicClock, MonotonicTime, Timestamp};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
@@ -36,7 +36,36 @@ pub struct TimestampClient {
     /// The newest fetched timestamp, and when its fetch was sent.
     fetched: Mutex<Option<(Timestamp, MonotonicTime)>>,
     pub(crate) clock: Arc<dyn MonotonicClock>,
+    /// Updated before a timestamp is handed out.
+    pub guarded_jobs: Arc<GuardedJobs>,
     task: TaskTracker,
+}
+
+/// The ids of the restores and rewinds that had write guards when the newest timestamp was allocated.
+#[derive(Debug, Default)]
+pub struct GuardedJobs {
+    ids: Mutex<Vec<u64>>,
+    /// Saves the lock in the usual case.
+    has_any: AtomicBool,
+}
+
+impl GuardedJobs {
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        !self.has_any.load(Ordering::Acquire)
+    }
+
+    pub fn ids(&self) -> Vec<u64> {
+        self.ids.lock().clone()
+    }
+
+    pub fn replace(&self, new: Vec<u64>) {
+        if !(new.is_empty() && self.is_empty()) {
+            let mut ids = self.ids.lock();
+            self.has_any.store(!new.is_empty(), Ordering::Release);
+            *ids = new;
+        }
+    }
 }
 
 impl TimestampClient {
@@ -70,6 +99,7 @@ impl TimestampClient {
             has_stream: watch::Sender::new(false),
             latest_seen: AtomicU64::new(0),
             fetched: Mutex::new(None),
+            guarded_jobs: Arc::default(),
             task: TaskTracker::new(),
         })
     }
@@ -127,7 +157,7 @@ impl TimestampClient {
         let local = queue.local.as_ref()?.upgrade()?;
         let (count, sent) = (queue.count_with_one_more(is_aligned)?, self.clock.now());
         let first = local.allocate(count)?;
-        self.fetched(Timestamp(first.0 + u64::from(count) - 1), sent);
+        self.fetched(Timestamp(first.0 + u64::from(count) - 1), sent, local.guarded_job_ids());
         let mut batch = Batch::new(first, count);
         for waiter in queue.drain() {
             assert!(batch.serve(waiter).is_none(), "the batch is large enough for all requests");
@@ -161,11 +191,12 @@ impl TimestampClient {
         Some((fetched, self.clock.now().since(sent)))
     }
 
-    pub(crate) fn fetched(&self, timestamp: Timestamp, sent: MonotonicTime) {
+    pub(crate) fn fetched(&self, timestamp: Timestamp, sent: MonotonicTime, job_ids: Vec<u64>) {
         self.observe(timestamp);
         let mut fetched = self.fetched.lock();
         if fetched.is_none_or(|(before, _)| before < timestamp) {
             *fetched = Some((timestamp, sent));
+            self.guarded_jobs.replace(job_ids);
         }
     }
 
@@ -191,7 +222,7 @@ mod tests {
     fn the_estimate_includes_suspended_time() {
         let clock = Arc::new(ManualClock::new(0));
         let client = TimestampClient::with_clock(clock.clone());
-        client.fetched(Timestamp::new(5_000, 0), clock.now());
+        client.fetched(Timestamp::new(5_000, 0), clock.now(), Vec::new());
         clock.advance(Duration::from_secs(60));
         assert_eq!(client.estimate(), Some(Timestamp::new(65_001, 0)));
     }

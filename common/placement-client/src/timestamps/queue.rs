@@ -27,6 +27,9 @@ pub trait LocalOracle: Send + Sync {
     /// The first of `count` consecutive timestamps above all that any caller received before this call, if the member
     /// can allocate them without waiting.
     fn allocate(&self, count: u32) -> Option<Timestamp>;
+
+    /// As in `TimestampBatch`. Called after [`Self::allocate`].
+    fn guarded_job_ids(&self) -> Vec<u64>;
 }
 
 /// Receives the timestamp of one request.

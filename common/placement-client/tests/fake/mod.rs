@@ -180,7 +180,12 @@ impl Placement for Member {
                 }
                 let count = u64::from(fetch.count);
                 let first = quorum.next_timestamp.fetch_add(count, Ordering::SeqCst);
-                let batch = wire::TimestampBatch { tag: fetch.tag, first, count: fetch.count };
+                let batch = wire::TimestampBatch {
+                    tag: fetch.tag,
+                    first,
+                    count: fetch.count,
+                    guarded_job_ids: Vec::new(),
+                };
                 if replies.send(Ok(batch)).await.is_err() {
                     return;
                 }

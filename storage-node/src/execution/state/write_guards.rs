@@ -58,7 +58,6 @@ impl Default for WriteGuards {
 
 impl WriteGuards {
     /// Refuses all writes until [`Self::replace`] or [`Self::mark_known`].
-    #[must_use]
     pub const fn unknown(guarded_jobs: Arc<GuardedJobs>) -> Self {
         Self {
             guards: RwLock::new(None),
@@ -85,16 +84,12 @@ impl WriteGuards {
     }
 
     /// True if every write passes.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.is_empty.load(Ordering::SeqCst) && self.guarded_jobs.is_empty()
     }
 
     /// Checks a write or a lock of one key. `link_id` is that of the link or the job that makes it. Fails with
     /// `NotReady` while the guards are not known.
-    ///
-    /// # Errors
-    /// `ReadOnly`; `NotReady` while the guards are not known.
     pub fn check_key(&self, key: &[u8], link_id: Option<u64>) -> Result<(), RequestError> {
         if self.is_empty() || is_system_key(key) {
             return Ok(());
@@ -104,9 +99,6 @@ impl WriteGuards {
     }
 
     /// Checks the deletion of a span.
-    ///
-    /// # Errors
-    /// As [`Self::check_key`].
     pub fn check_span(&self, span: &Span, link_id: Option<u64>) -> Result<(), RequestError> {
         self.check(link_id, &|guard| guard.span.overlaps(span))?;
         self.check_jobs(link_id, &|closed| closed.overlaps(span))
