@@ -1,7 +1,10 @@
 //! Backups, restores and rewinds, by the commands of administrators on clusters of processes.
 
+#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
+
 mod broken;
 mod commands;
+mod guards;
 mod long_values;
 mod metadata;
 mod moments;

@@ -1,5 +1,28 @@
-//! The jobs that gateways execute under a lease: backups, and links between clusters.
+//! The jobs that gateways execute under a lease. [`backup`] and [`links`] both stand on `runner`, and do not know each
+//! other. Their records, and the rules by which placement changes them, are in `rangedb_jobs`.
 
 pub mod backup;
+mod closed;
 pub mod links;
-pub mod runner;
+mod runner;
+
+pub use links::metrics;
+pub use runner::{JobError, LocalCluster};
+
+use rangedb_host::Tasks;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// Executes jobs and links until `stop` is cancelled; then other gateways continue them. Administrators see `address`.
+pub fn start(
+    cluster: &LocalCluster,
+    address: &str,
+    tracker: &TaskTracker,
+    stop: &CancellationToken,
+) {
+    let tasks = Tasks { tracker: tracker.clone(), cancel: stop.clone() };
+    let (jobs, links) = (backup::Jobs(cluster.clone()), links::Replication(cluster.clone()));
+    tasks.run(closed::publish(cluster.clone()));
+    tasks.run(backup::execute_jobs(jobs, address.to_owned(), tracker.clone()));
+    tasks.run(links::execute_links(links, address.to_owned(), tracker.clone()));
+}

@@ -1,8 +1,8 @@
 //! Writes one full or incremental backup.
 
+use super::etcd_stores::numbered_entries;
 use super::run::{Activity, Run};
-use crate::runner::error::JobError;
-use crate::runner::scan;
+use crate::runner::JobError;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{
     Archive, BackupWriter, Catalog, Manifest, MetadataFile, difference, read_state,
@@ -82,7 +82,7 @@ impl Backup<'_> {
             self.run.add_done(bytes);
             return Ok(());
         }
-        let mut entries = scan::entries(self.run, &span, self.version);
+        let mut entries = numbered_entries(self.run, &span, self.version);
         if !self.chain.is_empty() {
             let earlier = read_state(self.archive, &self.chain, &span).err_into().boxed();
             entries = difference(earlier, entries, |earlier, present| earlier == Some(present));

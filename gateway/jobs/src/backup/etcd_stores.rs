@@ -4,14 +4,17 @@
 //! jobs read every record with explicit revisions, and that is what backups hold. A store whose records were written
 //! again is compacted at the present before its prefix opens.
 
-use super::registry::{Jobs, deadline};
-use crate::runner::error::JobError;
+use super::registry::Jobs;
+use super::run::Run;
+use crate::runner::scan::{self, Entries};
+use crate::runner::{JobError, deadline};
 use bytes::Bytes;
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{Entry, EntryKind, MetadataChange};
 use rangedb_etcd::stores::{metadata, registry};
 use rangedb_etcd::{Envelope, KeySpan, Keys, Metadata, Revisions};
 use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::transaction::{RunOptions, write_runs};
 use rangedb_jobs::backup::Restore;
 use rangedb_proto::v1::EtcdStore;
 use rangedb_types::{Span, Timestamp};
@@ -77,6 +80,30 @@ impl Numberings {
     }
 }
 
+/// The keys and values of a span at a version, within the bandwidth of the job. Records of etcd stores have explicit
+/// revisions.
+pub(super) fn numbered_entries<'a>(run: &'a Run, span: &Span, version: Timestamp) -> Entries<'a> {
+    let span = span.clone();
+    let entries = async move {
+        let mut stores = Numberings::default();
+        stores.add(&run.jobs, overlapping(&run.jobs, &span).await?, version).await?;
+        Ok::<_, JobError>(stored_entries(run, &span, version).map_ok(move |mut entry| {
+            stores.fill(&mut entry);
+            entry
+        }))
+    };
+    stream::once(entries).try_flatten().boxed()
+}
+
+fn stored_entries<'a>(run: &'a Run, span: &Span, version: Timestamp) -> Entries<'a> {
+    let pages = scan::pages_at(&run.jobs, span, version).and_then(move |page| async move {
+        let bytes = page.iter().map(Entry::size_bytes).sum();
+        run.throttle(bytes).await;
+        Ok(scan::stream_of(page))
+    });
+    pages.try_flatten().boxed()
+}
+
 /// The stores that have keys in a span, in key order.
 pub(super) async fn overlapping(jobs: &Jobs, span: &Span) -> Result<Vec<Keys>, JobError> {
     let stores = registry::list(&jobs.placement, deadline()).await?.into_iter();
@@ -124,10 +151,7 @@ pub(super) async fn rewound(jobs: &Jobs, prefix: &[u8]) -> Result<Vec<Keys>, Job
 /// Refuses a moment at which the prefix of a store had other keys, which its clients could not read.
 pub(super) async fn check_rewind(jobs: &Jobs, keys: &Keys, to: Timestamp) -> Result<(), JobError> {
     if metadata::read(&jobs.dispatcher, keys, to, deadline()).await?.is_some()
-        || crate::runner::scan::keys(jobs, &Span::of_prefix(keys.prefix()), to)
-            .try_next()
-            .await?
-            .is_none()
+        || scan::keys(jobs, &Span::of_prefix(keys.prefix()), to).try_next().await?.is_none()
     {
         return Ok(());
     }
@@ -140,25 +164,30 @@ pub(super) async fn check_rewind(jobs: &Jobs, keys: &Keys, to: Timestamp) -> Res
 /// Compacts a store that has got the records of `moment` again, and ends its watches. `numbering_at`: a version at which it
 /// had the metadata record of that moment.
 pub(super) async fn restart_history(
-    jobs: &Jobs,
+    run: &Run,
     keys: &Keys,
     (moment, numbering_at): (Timestamp, Timestamp),
 ) -> Result<(), JobError> {
+    let jobs = &run.jobs;
     let old = metadata::read(&jobs.dispatcher, keys, numbering_at, deadline()).await?;
     // The time of this cluster may be behind that of the backup.
     let revision_min = old.map_or(0, |old| old.revisions.revision(moment)) + 1;
-    metadata::restart_history(&jobs.dispatcher, keys, revision_min, deadline()).await?;
+    let restart = metadata::restarting_write(&jobs.dispatcher, keys, revision_min, deadline());
+    if let Some((snapshot, write)) = restart.await? {
+        let options = RunOptions { is_aligned: true, ..run.write_options() };
+        write_runs(&jobs.dispatcher, snapshot, &[write], options, deadline()).await?;
+    }
     registry::renew_id(&jobs.placement, keys.prefix().clone(), deadline()).await?;
     Ok(())
 }
 
 /// Adds the stores of the metadata `snapshot` that were restored as a whole. Returns what the administrator must know.
 pub(super) async fn add_restored(
-    jobs: &Jobs,
+    run: &Run,
     task: &Restore,
     snapshot: Bytes,
 ) -> Result<Vec<String>, JobError> {
-    let mut lines = Vec::new();
+    let (jobs, mut lines) = (&run.jobs, Vec::new());
     for EtcdStore { prefix, retention_ms, .. } in jobs.read_etcd_stores(snapshot).await? {
         let Some(rest) = prefix.strip_prefix(&task.prefix[..]) else {
             if task.prefix.starts_with(&prefix) {
@@ -183,7 +212,7 @@ pub(super) async fn add_restored(
             }
             added => {
                 added?;
-                restart_history(jobs, &keys, (task.to, now)).await?;
+                restart_history(run, &keys, (task.to, now)).await?;
                 lines.push(format!("restored the etcd store `{name}`"));
             }
         }

@@ -4,7 +4,7 @@
 //! not. Files beyond the position are also left by a gateway that has failed, but the cluster still has their changes.
 
 use super::registry::Jobs;
-use crate::runner::error::JobError;
+use crate::runner::JobError;
 use rangedb_backup::{ChangeLog, Entry, EntryKind};
 use rangedb_gateway_core::dispatch::ReadPolicy;
 use rangedb_gateway_core::watch::{HistoryFilter, HistoryReader};

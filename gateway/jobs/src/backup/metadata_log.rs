@@ -3,12 +3,12 @@
 //! Every gateway follows them while a schedule has a log, because the job passes from one to the next during an outage of
 //! the store.
 //!
-//! Owns: the versions of their changes, which placement does not store. Invariant: the log never passes a version up to
-//! which a change may still be unknown.
+//! This module gives their changes versions, which placement does not store. Invariant: the log never passes a version
+//! up to which a change may still be unknown.
 
 use super::registry::Jobs;
 use super::run::{Activity, Run};
-use crate::runner::error::JobError;
+use crate::runner::JobError;
 use bytes::Bytes;
 use rangedb_backup::MetadataChange;
 use rangedb_gateway_core::errors::Failure;

@@ -4,8 +4,7 @@
 
 use super::registry::capacity_bytes;
 use super::run::Run;
-use crate::runner::error::JobError;
-use crate::runner::scan;
+use crate::runner::{JobError, scan};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{Archive, Catalog, MetadataChange, MetadataFile, read_metadata};

@@ -1,50 +1,32 @@
-//! The jobs in placement, and what else they need from it.
+//! The calls by which backup jobs use placement: for their records, the metadata and the key spaces.
 
-use crate::runner::error::JobError;
+use crate::runner::{JobError, LocalCluster, deadline, decode};
 use rangedb_backup::{Archive, Catalog, MetadataFile};
-use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_jobs::backup::{Change, Job, Location, Task};
-use rangedb_jobs::links::Link;
-use rangedb_placement_client::{AdminRpc, MemberChannel, PlacementClient, PlacementError};
+use rangedb_placement_client::{AdminRpc, PlacementError};
 use rangedb_proto::internal::v1 as wire;
-use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
-use rangedb_proto::v1::{
-    EtcdStore, Eviction, Keyspace, ListKeyspacesRequest, ListRangesRequest, SetKeyspaceRequest,
-};
+use rangedb_proto::v1::{EtcdStore, Eviction, Keyspace, ListKeyspacesRequest, SetKeyspaceRequest};
 use rangedb_types::{Span, Timestamp};
-use std::sync::Arc;
+use std::ops::Deref;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
-use tonic::{Code, Response, Status};
+use tokio::time::timeout;
+use tonic::Code;
 
-/// The time limit of one call to placement, one read or one write.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The part of the byte limit of a key space that placement divides among the nodes.
 const FULL_PERCENT: u128 = 95;
 
-/// The deadline of a call, a read or a write that begins now.
-#[must_use]
-pub fn deadline() -> Instant {
-    Instant::now() + CALL_TIMEOUT
-}
-
-/// The cluster as jobs see it.
+/// The backup jobs of a cluster.
 #[derive(Clone)]
-pub struct Jobs {
-    pub placement: Arc<PlacementClient>,
-    pub dispatcher: Arc<Dispatcher>,
-}
+pub struct Jobs(pub LocalCluster);
 
-/// What closes keys to applications, at one revision of the metadata.
-pub(super) struct Listed {
-    pub revision: u64,
-    pub jobs: Vec<Job>,
-    /// Empty from a placement of an earlier release.
-    pub encrypted_job_ids: Vec<u64>,
-    pub stores: Vec<EtcdStore>,
-    pub links: Vec<Link>,
+impl Deref for Jobs {
+    type Target = LocalCluster;
+
+    fn deref(&self) -> &LocalCluster {
+        &self.0
+    }
 }
 
 /// How jobs name an archive.
@@ -52,58 +34,10 @@ pub(super) fn location_of(archive: &Archive) -> Location {
     Location { url: archive.url().to_owned(), cluster: archive.cluster().to_owned() }
 }
 
-fn decode<T: serde::de::DeserializeOwned>(json: &str) -> Result<T, Failure> {
-    let unknown = |error| Failure::Internal { message: format!("a job cannot be read: {error}") };
-    serde_json::from_str(json).map_err(unknown)
-}
-
 impl Jobs {
-    pub(crate) async fn call<M: Clone, T, A>(
-        &self,
-        message: M,
-        method: impl Fn(PlacementBackupsClient<MemberChannel>, M) -> A,
-    ) -> Result<T, PlacementError>
-    where
-        A: Future<Output = Result<Response<T>, Status>>,
-    {
-        let attempt = |channel| method(PlacementBackupsClient::new(channel), message.clone());
-        self.placement.call_channel(attempt, deadline()).await
-    }
-
-    /// A new timestamp.
-    ///
-    /// # Errors
-    /// Placement is unavailable.
-    pub async fn now(&self) -> Result<Timestamp, JobError> {
-        Ok(self.dispatcher.timestamp(deadline()).await?)
-    }
-
     /// All jobs, ordered by id.
-    ///
-    /// # Errors
-    /// Placement is unavailable.
     pub async fn all(&self) -> Result<Vec<Job>, JobError> {
-        Ok(self.all_after(0).await?.jobs)
-    }
-
-    /// All jobs, stores and links, as soon as one has changed after this revision or a second has passed.
-    pub(super) async fn all_after(&self, after_revision: u64) -> Result<Listed, JobError> {
-        let request = wire::ListJobsRequest { after_revision };
-        let listed =
-            self.call(request, |mut rpc, it| async move { rpc.list_jobs(it).await }).await?;
-        // Before the keys of a restore are opened.
-        self.dispatcher.cluster.history_start.raise(Timestamp(listed.history_start));
-        let mut jobs =
-            listed.jobs.iter().map(|json| decode(json)).collect::<Result<Vec<Job>, _>>()?;
-        let links = listed.links.iter().map(|json| decode(json)).collect::<Result<_, _>>()?;
-        jobs.sort_by_key(|job| job.id);
-        Ok(Listed {
-            revision: listed.revision,
-            jobs,
-            encrypted_job_ids: listed.encrypted_job_ids,
-            stores: listed.etcd_stores,
-            links,
-        })
+        Ok(self.listing().await?.jobs)
     }
 
     /// Returns the job after the change and, for a claim, its encryption key.
@@ -224,22 +158,6 @@ impl Jobs {
         let request = wire::RaiseTimestampsRequest { above: above.0 };
         self.call(request, |mut rpc, it| async move { rpc.raise_timestamps(it).await }).await?;
         Ok(())
-    }
-
-    /// The first key and the estimated size of every range, in key order.
-    pub(crate) async fn range_sizes(&self) -> Result<Vec<(Vec<u8>, u64)>, JobError> {
-        let (mut request, mut sizes) = (ListRangesRequest::default(), Vec::new());
-        loop {
-            let message = &request;
-            let list = |mut rpc: AdminRpc| async move { rpc.list_ranges(message.clone()).await };
-            let page = self.placement.call_admin(list, deadline()).await?;
-            sizes
-                .extend(page.ranges.iter().map(|range| (range.start.to_vec(), range.size_bytes())));
-            if !page.more {
-                return Ok(sizes);
-            }
-            request.start = page.next_start;
-        }
     }
 
     /// All key spaces with their sizes, in key order.

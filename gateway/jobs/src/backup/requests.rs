@@ -1,9 +1,9 @@
-//! The requests of administrators. Owns: what is checked before a job is stored.
+//! The requests of administrators. They are checked before a job is stored.
 
 use super::etcd_stores;
 use super::registry::{Jobs, location_of};
 use super::restore::{check_empty, is_empty};
-use crate::runner::error::JobError;
+use crate::runner::JobError;
 use rangedb_backup::{Archive, Catalog, EncryptionKey, INCREMENTALS_MAX, Store};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
@@ -30,14 +30,6 @@ fn check_prefix(field: &'static str, prefix: &[u8]) -> Result<(), Failure> {
 }
 
 impl Jobs {
-    pub(crate) async fn cluster_id(&self) -> Result<String, JobError> {
-        // A timestamp proves that placement was found.
-        self.now().await?;
-        let unknown =
-            || Failure::PlacementUnavailable { why: "the cluster has no id yet".to_owned() };
-        Ok(self.placement.cluster_id().ok_or_else(unknown)?.to_string())
-    }
-
     async fn own_archive(&self, location: &BackupLocation) -> Result<Archive, JobError> {
         let (store, key) =
             (Store::open(&location.url)?, EncryptionKey::from_bytes(&location.encryption_key)?);
@@ -82,8 +74,6 @@ impl Jobs {
         }
     }
 
-    /// # Errors
-    /// The location cannot be written, or has no backup on which an incremental one can build.
     pub async fn create(&self, request: CreateBackupRequest) -> Result<Job, JobError> {
         let location = request.location.unwrap_or_default();
         let archive = self.own_archive(&location).await?;
@@ -104,8 +94,6 @@ impl Jobs {
         self.start_writing(task, &archive, request.bytes_per_second, &location.encryption_key).await
     }
 
-    /// # Errors
-    /// The location cannot be written, or the interval is invalid.
     pub async fn schedule(&self, request: ScheduleBackupsRequest) -> Result<Job, JobError> {
         let full_interval = Duration::from_millis(request.full_interval_ms);
         if !FULL_INTERVALS.contains(&full_interval) {
@@ -129,15 +117,11 @@ impl Jobs {
         self.start_writing(task, &archive, request.bytes_per_second, &given.encryption_key).await
     }
 
-    /// # Errors
-    /// The location cannot be read.
     pub async fn verify(&self, location: BackupLocation) -> Result<Job, JobError> {
         let task = Task::Verify { location: location_of(&self.find_archive(&location).await?) };
         self.start(task, 0, &location.encryption_key).await
     }
 
-    /// # Errors
-    /// The moment cannot be restored, or the target has keys.
     pub async fn restore(&self, request: RestoreRequest) -> Result<Job, JobError> {
         let RestoreRequest { location, version, prefix, into, metadata, bytes_per_second } =
             request;
@@ -170,8 +154,6 @@ impl Jobs {
         self.start(task, bytes_per_second, &given.encryption_key).await
     }
 
-    /// # Errors
-    /// The version does not lie in the past, or another job writes the same keys.
     pub async fn rewind(&self, request: RewindRequest) -> Result<Job, JobError> {
         check_prefix("prefix", &request.prefix)?;
         let to = Timestamp(request.version);
@@ -182,14 +164,10 @@ impl Jobs {
         self.start(Task::Rewind { prefix: request.prefix.into(), to }, 0, &[]).await
     }
 
-    /// # Errors
-    /// There is no such job.
     pub async fn cancel(&self, id: u64) -> Result<Job, JobError> {
         self.administer(&Change::Cancel { id }).await
     }
 
-    /// # Errors
-    /// The location cannot be read.
     pub async fn list(&self, location: BackupLocation) -> Result<ListBackupsResponse, JobError> {
         let archive = self.find_archive(&location).await?;
         let catalog = self.catalog(&archive).await?;
@@ -211,8 +189,7 @@ impl Jobs {
         })
     }
 
-    /// # Errors
-    /// A job or another backup needs the backup.
+    /// Refuses to delete a backup that a job or another backup needs.
     pub async fn delete(&self, request: DeleteBackupRequest) -> Result<(), JobError> {
         let mut location = request.location.unwrap_or_default();
         // The jobs of another cluster are not known here, so its backups are deleted only if it is named.

@@ -7,8 +7,7 @@ use super::registry::Jobs;
 use super::run::Run;
 use super::target::{self, WhenFull};
 use super::{etcd_stores, metadata_restore};
-use crate::runner::error::JobError;
-use crate::runner::scan;
+use crate::runner::{JobError, scan};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
@@ -54,9 +53,12 @@ pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobErro
     };
     let restorer =
         Restorer { run, task, archive, chain, log, source: Span::of_prefix(&task.prefix) };
-    if !run.progress().has_written {
+    let (into, is_untouched) = (Span::of_prefix(&task.into), !run.progress().has_written);
+    if is_untouched {
         restorer.check_files().await?;
-        target::close(run).await?;
+    }
+    target::close(run, std::slice::from_ref(&into)).await?;
+    if is_untouched {
         check_empty(&run.jobs, &task.into).await?;
         run.begin_phase("writing keys", run.progress().done_bytes);
     }
@@ -69,14 +71,13 @@ pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobErro
             "NO KEYS were restored: the backup has none with this prefix at that moment".into(),
         );
     }
-    let into = Span::of_prefix(&task.into);
     if run.jobs.caches().await?.iter().any(|cache| cache.overlaps(&into)) {
         lines.push(
             "the target has key spaces that evict; they may have removed restored keys".into(),
         );
     }
     let snapshot = metadata_restore::snapshot(task, &restorer.archive, logged.as_ref()).await?;
-    lines.extend(etcd_stores::add_restored(&run.jobs, task, snapshot).await?);
+    lines.extend(etcd_stores::add_restored(run, task, snapshot).await?);
     if task.metadata {
         let source = (&restorer.archive, &catalog);
         lines.extend(metadata_restore::restore(run, task, source, logged).await?);

@@ -2,21 +2,19 @@
 //!
 //! Invariant: a rewind succeeds only after a comparison of all its keys has found no difference.
 
-use super::etcd_stores;
+use super::etcd_stores::numbered_entries;
 use super::registry::capacity_bytes;
 use super::run::Run;
 use super::target::{self, WhenFull};
-use crate::runner::error::JobError;
-use crate::runner::scan;
+use super::{etcd_stores, unguarded};
 use crate::runner::scan::Entries;
+use crate::runner::{JobError, scan};
 use futures::future::ready;
 use futures::{StreamExt as _, TryStreamExt as _};
 use rangedb_backup::{Entry, EntryKind, difference};
+use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::{Eviction, Keyspace};
 use rangedb_types::{Span, Timestamp};
-
-/// Transactions that began before the prefix was closed may still commit, and then need another pass.
-const PASSES_MAX: usize = 8;
 
 pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<String, JobError> {
     // Caches keep versions only for seconds.
@@ -40,8 +38,8 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
             etcd_stores::check_rewind(&run.jobs, store, to).await?;
         }
         check_space(run, prefix, to).await?;
-        target::close(run).await?;
     }
+    target::close(run, &spans).await?;
     target::begin_writing(run).await?;
     // Deletes first: the puts may need their space in a key space that is full.
     let (now, mut changed) = (run.jobs.now().await?, 0);
@@ -49,36 +47,60 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
         let (present, wanted) = (scan::keys(&run.jobs, span, now), scan::keys(&run.jobs, span, to));
         changed += target::delete(run, difference(present, wanted, |_, _| true)).await?;
     }
-    for pass in 0..PASSES_MAX {
-        run.begin_phase(if pass == 0 { "writing keys" } else { "comparing keys" }, 0);
-        let is_same = if pass == 0 { is_unchanged } else { is_rewound };
-        let changed_before = changed;
-        for span in &spans {
-            let writes = differences(run, span, to, is_same).await?;
-            changed += match target::write(run, writes, to, WhenFull::Return).await {
-                Err(error) if error.is_keyspace_full() => {
-                    write_after_deleting(run, span, to).await?
-                }
-                written => written?,
-            };
-        }
-        if changed == changed_before {
-            for store in &stores {
-                etcd_stores::restart_history(&run.jobs, store, (to, to)).await?;
-            }
-            let caches =
-                if has_caches { "; key spaces that evict were left as they are" } else { "" };
-            return Ok(format!("rewound to version {to}: {changed} keys were changed{caches}"));
+    run.begin_phase("writing keys", 0);
+    let written = write_differences(run, &spans, to, is_unchanged).await?;
+    changed += written;
+    if written > 0 {
+        run.begin_phase("comparing keys", 0);
+        if run.is_guarded() {
+            check_rewound(run, &spans, to).await?;
+        } else {
+            changed +=
+                unguarded::undo_late_writes(|| write_differences(run, &spans, to, is_rewound))
+                    .await?;
         }
     }
-    let message = "the keys keep changing; stop the applications that write them, and rewind again";
-    Err(JobError::Refused(message.to_owned()))
+    for store in &stores {
+        etcd_stores::restart_history(run, store, (to, to)).await?;
+    }
+    let caches = if has_caches { "; key spaces that evict were left as they are" } else { "" };
+    Ok(format!("rewound to version {to}: {changed} keys were changed{caches}"))
+}
+
+/// Returns the number of changed keys.
+async fn write_differences(
+    run: &Run,
+    spans: &[Span],
+    to: Timestamp,
+    is_same: fn(Option<&Entry>, &Entry) -> bool,
+) -> Result<u64, JobError> {
+    let mut changed = 0;
+    for span in spans {
+        let writes = differences(run, span, to, is_same).await?;
+        changed += match target::write(run, writes, to, WhenFull::Return).await {
+            Err(error) if error.is_keyspace_full() => write_after_deleting(run, span, to).await?,
+            written => written?,
+        };
+    }
+    Ok(changed)
+}
+
+/// Fails the attempt if a key differs. Applications cannot cause that, but a late batch of a former holder of the lease can.
+async fn check_rewound(run: &Run, spans: &[Span], to: Timestamp) -> Result<(), JobError> {
+    for span in spans {
+        if let Some(Entry { key, .. }) =
+            differences(run, span, to, is_rewound).await?.try_next().await?
+        {
+            return Err(Failure::WriteConflict { key, version: run.jobs.now().await? }.into());
+        }
+    }
+    Ok(())
 }
 
 /// The keys that only links write, in key order. Placement refuses a rewind that overlaps them, except its own after a
 /// recovery.
 async fn linked_spans(run: &Run) -> Result<Vec<Span>, JobError> {
-    let links = run.jobs.all_after(0).await?.links.into_iter().filter(|it| !it.is_promoted());
+    let links = run.jobs.listing().await?.links.into_iter().filter(|it| !it.is_promoted());
     let mut spans: Vec<_> = links.map(|link| Span::of_prefix(&link.prefix)).collect();
     spans.sort_by(|one, other| one.start.cmp(&other.start));
     Ok(spans)
@@ -92,7 +114,7 @@ async fn differences<'a>(
     is_same: fn(Option<&Entry>, &Entry) -> bool,
 ) -> Result<Entries<'a>, JobError> {
     let now = run.jobs.now().await?;
-    Ok(difference(scan::entries(run, span, now), scan::entries(run, span, to), is_same))
+    Ok(difference(numbered_entries(run, span, now), numbered_entries(run, span, to), is_same))
 }
 
 /// The key spaces that refuse data when they are full, with their sizes.

@@ -1,17 +1,16 @@
-//! A job that this gateway has claimed. Owns: its lease, its progress, and its bandwidth.
+//! A backup job that this gateway has claimed, with its progress, its errors and its bandwidth.
 
 use super::registry::Jobs;
-use crate::runner::error::JobError;
+use crate::runner::{ErrorStreak, JobError, new_holder};
 use parking_lot::Mutex;
 use rangedb_backup::{Archive, EncryptionKey, Store};
 use rangedb_gateway_core::errors::Failure;
-use rangedb_host::SystemRandom;
+use rangedb_gateway_core::transaction::RunOptions;
 use rangedb_jobs::backup::{Change, Job, JobState, Location, Progress};
-use rangedb_types::{Pacer, Random as _, Timestamp};
+use rangedb_types::{Pacer, Timestamp, invariant};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a job tries again after an error.
 const ERROR_PAUSE: Duration = Duration::from_secs(2);
 /// After this time without access to the store, another gateway gets to try.
@@ -40,8 +39,8 @@ struct RunState {
     progress: Progress,
     /// By activity.
     errors: [Option<String>; 3],
-    /// By activity: the current errors were logged as a warning.
-    has_warned: [bool; 3],
+    /// By activity.
+    streaks: [ErrorStreak; 3],
     /// By activity: the first and the last of consecutive attempts that could not reach the store.
     store_outages: [Option<(Instant, Instant)>; 3],
     /// The error of the last holder, until this one makes progress. A job with an error does not renew its hold.
@@ -51,17 +50,20 @@ struct RunState {
     /// The number of the last report. A report contains all updates of the earlier ones.
     sequence: u64,
     lease_expires: Timestamp,
+    /// Storage nodes refuse all writes of the target that do not name this job.
+    is_guarded: bool,
     bandwidth: Pacer<Instant>,
 }
 
 impl Run {
     pub(super) async fn claim(jobs: Jobs, id: u64, gateway: String) -> Result<Self, JobError> {
-        let holder = SystemRandom.next_u64().max(1);
+        let holder = new_holder();
         let (job, key) = jobs.change(&Change::Claim { id, holder, gateway }).await?;
         let state = Mutex::new(RunState {
             progress: job.progress.clone(),
             errors: Default::default(),
-            has_warned: [false; 3],
+            streaks: [ErrorStreak::begin(); 3],
+            is_guarded: false,
             store_outages: Default::default(),
             inherited_error: job.progress.error.clone(),
             has_archive: true,
@@ -143,12 +145,13 @@ impl Run {
     fn log_error(&self, activity: Activity, error: &JobError) {
         let mut state = self.state.lock();
         let is_first = state.errors[activity as usize].is_none();
-        let has_warned = &mut state.has_warned[activity as usize];
+        let streak = &mut state.streaks[activity as usize];
+        if is_first {
+            *streak = ErrorStreak::begin();
+        }
         if is_first && error.is_retryable() && !matches!(error, JobError::Archive(_)) {
-            *has_warned = false;
             tracing::info!(job = self.job.id, %error, "a backup job repeats a step");
-        } else if is_first || !*has_warned {
-            *has_warned = true;
+        } else if streak.take_warning(Duration::ZERO) {
             tracing::warn!(job = self.job.id, %error, "a backup job is delayed by an error");
         }
     }
@@ -172,14 +175,29 @@ impl Run {
         Ok(())
     }
 
-    /// Reports regularly. Returns when the job was cancelled, has passed to another gateway, or should.
-    pub(super) async fn keep_lease(&self) {
-        while !self.has_lost_store() {
-            sleep(REPORT_INTERVAL).await;
-            if self.report(JobState::Running).await.is_err_and(|error| !error.is_retryable()) {
-                return;
-            }
-        }
+    /// Renews the lease. False if the job was cancelled, another gateway has claimed it, or this one has lost the store.
+    pub(super) async fn renew(&self) -> bool {
+        let is_refused =
+            self.report(JobState::Running).await.is_err_and(|error| !error.is_retryable());
+        !is_refused && !self.has_lost_store()
+    }
+
+    pub(super) fn set_guarded(&self) {
+        self.state.lock().is_guarded = true;
+    }
+
+    pub(super) fn is_guarded(&self) -> bool {
+        self.state.lock().is_guarded
+    }
+
+    /// How the job writes its target.
+    pub(super) fn write_options(&self) -> RunOptions {
+        let state = self.state.lock();
+        invariant!(
+            state.progress.closed && state.progress.has_written,
+            "a job writes only a target that stays closed if the job fails"
+        );
+        RunOptions { job_id: state.is_guarded.then_some(self.job.id), is_aligned: false }
     }
 
     /// A new timestamp that lies below every version that a later holder of the lease writes.

@@ -8,7 +8,7 @@ use super::etcd_stores::{Numberings, ahead_of_log};
 use super::log_history::has_lost_changes;
 use super::metadata_log::MetadataLog;
 use super::run::{Activity, Run};
-use crate::runner::error::{JobError, Retries};
+use crate::runner::{JobError, Retries};
 use rangedb_backup::{
     Archive, Catalog, ChangeLog, Checkpoint, Entry, EntryKind, FILE_BYTES, LogChanges, LogFile,
 };

@@ -4,11 +4,10 @@
 //! over writes the keys of all unfinished batches again, above that snapshot. So a late batch of its predecessor is either
 //! overwritten or refused as a write conflict.
 
-use super::registry::deadline;
 use super::run::{Activity, Run};
-use crate::runner::error::{JobError, Retries};
-use crate::runner::scan;
+use super::unguarded;
 use crate::runner::scan::Entries;
+use crate::runner::{JobError, Retries, deadline, scan};
 use bytes::Bytes;
 use futures::future::ready;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -18,7 +17,8 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{batch_get, ttl_ms};
 use rangedb_gateway_core::routing::KeyPosition;
 use rangedb_gateway_core::transaction::{
-    Keyed as _, RUN_BYTES_MAX, RUN_KEYS_MAX, Write, WriteOp, write_runs,
+    Keyed as _, RUN_BYTES_MAX, RUN_KEYS_MAX, Write, WriteOp, await_earlier_writes, await_guards,
+    write_runs,
 };
 use rangedb_jobs::backup::{JobState, Task};
 use rangedb_types::{Span, Timestamp};
@@ -29,8 +29,6 @@ use tokio::time::{Instant, sleep};
 const SMALL_BATCH_KEYS_MAX: usize = 256;
 const SMALL_BATCH_BYTES_MAX: u64 = 512 << 10;
 const CONCURRENT_BATCHES_MAX: usize = 4;
-/// The time in which gateways learn of a closed prefix, and calls that have passed their check end.
-pub const CLOSING_TIME: Duration = Duration::from_secs(1);
 /// How long a batch waits for space in a key space, and the pause between its attempts. Nodes measure deletes much sooner.
 const FULL_TIME_MAX: Duration = Duration::from_secs(20);
 const FULL_PAUSE: Duration = Duration::from_millis(250);
@@ -44,12 +42,36 @@ pub(super) enum WhenFull {
     Wait,
 }
 
-/// Closes the target to applications.
-pub(super) async fn close(run: &Run) -> Result<(), JobError> {
+/// Closes the target to applications. Afterwards only this job, expiry and eviction change `spans`, the parts that it
+/// will write. Every attempt repeats this, because the target may have been closed by a recovery or at a lower level.
+pub(super) async fn close(run: &Run, spans: &[Span]) -> Result<(), JobError> {
     run.update(|progress| progress.closed = true);
     run.report(JobState::Running).await?;
-    sleep(CLOSING_TIME).await;
+    if !unguarded::has_guard(run).await? {
+        unguarded::wait_for_gateways(run).await;
+        return Ok(());
+    }
+    run.set_guarded();
+    // A node that does not confirm the guard learns of it with its next timestamp, and then refuses writes.
+    await_guards(&run.jobs.placement, deadline()).await?;
+    for span in spans {
+        drain(run, span.clone()).boxed().await?;
+    }
     Ok(())
+}
+
+/// Waits for the writes that have passed before the guard. Each range has its own time limit.
+async fn drain(run: &Run, mut rest: Span) -> Result<(), JobError> {
+    let dispatcher = &run.jobs.dispatcher;
+    loop {
+        let end =
+            dispatcher.range_end(&KeyPosition::At(rest.start.clone().into()), deadline()).await?;
+        if end.is_empty() || !rest.contains(&end) {
+            return Ok(await_earlier_writes(dispatcher, &rest, deadline()).await?);
+        }
+        let start = std::mem::replace(&mut rest.start, end.to_vec());
+        await_earlier_writes(dispatcher, &Span { start, end: end.to_vec() }, deadline()).await?;
+    }
 }
 
 /// From here on, a failure of the job leaves the target closed.
@@ -163,7 +185,7 @@ async fn write_batch(
 /// Commits a batch and reads it back.
 async fn commit_and_compare(run: &Run, writes: &[Write]) -> Result<(), JobError> {
     let (dispatcher, snapshot) = (&run.jobs.dispatcher, run.timestamp_in_lease().await?);
-    let version = write_runs(dispatcher, snapshot, writes, deadline()).await?;
+    let version = write_runs(dispatcher, snapshot, writes, run.write_options(), deadline()).await?;
     if writes.len() > SMALL_BATCH_KEYS_MAX && is_whole_span(run, writes, version).await {
         return Ok(());
     }

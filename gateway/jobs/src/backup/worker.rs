@@ -1,50 +1,39 @@
-//! Follows the jobs in placement: applies their closed prefixes, and executes those that no gateway holds.
+//! Claims and executes the backup jobs that no gateway holds.
 
 use super::metadata_log::MetadataLog;
-use super::registry::{Jobs, Listed};
+use super::registry::Jobs;
 use super::run::{Activity, Run};
 use super::{create, restore, rewind, schedule};
-use crate::runner::error::JobError;
+use crate::runner::{JobError, Leased, Runner, while_leased};
 use futures::FutureExt as _;
 use rangedb_backup::{Entry, Verifier};
-use rangedb_gateway::auth::Auth;
 use rangedb_gateway_core::admission::Priority;
-use rangedb_gateway_core::backoff::Backoff;
-use rangedb_jobs::backup::{Job, JobState, LEASE, Location, Task};
-use rangedb_jobs::links::{Link, LinkState};
+use rangedb_jobs::backup::{Job, JobState, Location, Task};
+use rangedb_jobs::lease::{LEASE, Lease};
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
-use tonic::Code;
 
-const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(50);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The time in which another gateway claims a job whose lease has expired.
 const CLAIM_TIME: Duration = Duration::from_secs(3);
 
-/// Runs until cancelled. Other gateways then continue the jobs of this one, whose `address` administrators see.
-/// `links` gets the links from other clusters that placement reports with the jobs.
-pub async fn execute_jobs(
-    jobs: Jobs,
-    auth: Arc<Auth>,
-    address: String,
-    links: watch::Sender<Vec<Link>>,
-    tasks: TaskTracker,
-    cancel: CancellationToken,
-) {
-    let mut running: HashMap<u64, AbortOnDropHandle<()>> = HashMap::new();
-    let (mut revision, mut followers) = (0, HashMap::new());
-    while let Some(listed) = cancel.run_until_cancelled(next_list(&jobs, &auth, revision)).await {
+impl Leased for Job {
+    type Key = u64;
+
+    fn key(&self) -> Self::Key {
+        self.id
+    }
+
+    fn running_lease(&self) -> Option<&Lease> {
+        self.is_running().then_some(&self.lease)
+    }
+}
+
+pub(crate) async fn execute_jobs(jobs: Jobs, address: String, tasks: TaskTracker) {
+    let (mut runner, mut followers) = (Runner::new(tasks.clone()), HashMap::new());
+    jobs.follow_listings(|listed| {
         let mut all = listed.jobs;
-        revision = listed.revision;
-        auth.closed.replace_copies(&listed.links);
-        auth.closed.replace(closed_prefixes(&all, &listed.links), listed.stores);
-        links.send_replace(listed.links);
         all.retain(Job::is_running);
-        running.retain(|id, task| !task.is_finished() && all.iter().any(|job| job.id == *id));
         // By location, because a schedule that replaces another one continues its log.
         followers.retain(|url: &String, _| all.iter().any(|job| log_url(job) == Some(url)));
         for (job, url) in all.iter().filter_map(|job| Some((job, log_url(job)?))) {
@@ -57,16 +46,14 @@ pub async fn execute_jobs(
             });
             metadata.release(stored);
         }
-        let now = jobs.dispatcher.timestamps.latest_seen();
-        for job in all.iter().filter(|job| job.lease.expires <= now) {
-            running.entry(job.id).or_insert_with(|| {
-                let follower = log_url(job).and_then(|url| followers.get(url));
-                let metadata = follower.map(|it| it.0.clone()).unwrap_or_default();
-                let work = claim_and_execute(jobs.clone(), job.id, address.clone(), metadata);
-                AbortOnDropHandle::new(tasks.spawn(Priority::Batch.scope(work)))
-            });
-        }
-    }
+        runner.update(&all, jobs.dispatcher.timestamps.latest_seen(), |job| {
+            let follower = log_url(job).and_then(|url| followers.get(url));
+            let metadata = follower.map(|it| it.0.clone()).unwrap_or_default();
+            let work = claim_and_execute(jobs.clone(), job.id, address.clone(), metadata);
+            Priority::Batch.scope(work).boxed()
+        });
+    })
+    .await;
 }
 
 /// Where a job writes a change log.
@@ -77,57 +64,13 @@ const fn log_url(job: &Job) -> Option<&String> {
     }
 }
 
-/// The closed prefixes, each with the text for callers.
-fn closed_prefixes<'a>(
-    jobs: &'a [Job],
-    links: &'a [Link],
-) -> impl Iterator<Item = (String, &'a [u8])> {
-    let of_jobs = jobs.iter().filter_map(|job| {
-        let (id, prefix) = (job.id, job.closed_prefix()?);
-        let why = format!("job {id} restores or rewinds them; `admin backup status`");
-        Some((why, prefix))
-    });
-    let of_links = links.iter().filter_map(|link| {
-        let (name, prefix) = (&link.name, link.closed_prefix()?);
-        let what = if link.state == LinkState::Copying { "copies" } else { "needs a resync of" };
-        let why = format!("the link `{name}` {what} them; `admin replication status`");
-        Some((why, prefix))
-    });
-    let text = |why: String| format!("these keys are closed while {why} shows its progress");
-    of_jobs.chain(of_links).map(move |(why, prefix)| (text(why), prefix))
-}
-
-/// Asks placement until it answers.
-async fn next_list(jobs: &Jobs, auth: &Auth, revision: u64) -> Listed {
-    let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
-    loop {
-        match jobs.all_after(revision).await {
-            Ok(listed) => return listed,
-            // A placement without this service has no jobs and no stores. After a list, such an answer is that of
-            // another server at its address.
-            Err(JobError::Placement(error))
-                if error.refusal().is_some_and(|status| status.code() == Code::Unimplemented)
-                    && auth.closed.list_age().is_none() =>
-            {
-                auth.closed.replace(std::iter::empty(), Vec::new());
-            }
-            Err(error) => tracing::debug!(%error, "could not list the backup jobs"),
-        }
-        tokio::time::sleep(backoff.pause()).await;
-    }
-}
-
 async fn claim_and_execute(jobs: Jobs, id: u64, address: String, metadata: MetadataLog) {
     let run = match Run::claim(jobs, id, address).await {
         Ok(run) => run,
         Err(error) => return tracing::debug!(job = id, %error, "did not get a backup job"),
     };
     tracing::info!(job = id, kind = run.job.task.kind(), "executing a backup job");
-    let result = tokio::select! {
-        result = execute(&run, &metadata) => Some(result),
-        () = run.keep_lease() => None,
-    };
-    let Some(result) = result else {
+    let Some(result) = while_leased(execute(&run, &metadata), || run.renew()).await else {
         tracing::info!(job = id, "no longer executing a backup job");
         if run.has_lost_store() {
             // This gateway does not claim the job again while this task runs.

@@ -6,7 +6,7 @@ use super::position::Cursor;
 use super::registry::Replication;
 use super::remote::Remote;
 use super::status::{export_to_wire, link_to_wire};
-use crate::backup::deadline;
+use crate::runner::deadline;
 use futures::FutureExt as _;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::transaction::{await_guards, final_version};
@@ -26,8 +26,6 @@ const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
 const FREEZE_TIME: Duration = Duration::from_secs(20);
 
 impl Replication {
-    /// # Errors
-    /// The name or the prefix is invalid, or an export of that name has another prefix.
     pub async fn allow(
         &self,
         request: AllowReplicationRequest,
@@ -39,8 +37,6 @@ impl Replication {
         self.export_status(&stored.records, &name).await
     }
 
-    /// # Errors
-    /// There is no such link, or it was promoted.
     pub async fn pause(&self, name: String) -> Result<ReplicationLink, LinkError> {
         check_name(&name)?;
         let stored = self.change(&Change::Pause { name: name.clone() }).await?;
@@ -48,22 +44,19 @@ impl Replication {
         self.link_status(&stored.records, &name).await
     }
 
-    /// # Errors
-    /// There is no such link, or it was promoted.
     pub async fn resume(&self, name: String) -> Result<ReplicationLink, LinkError> {
         check_name(&name)?;
         let stored = self.change(&Change::Resume { name: name.clone() }).await?;
         self.link_status(&stored.records, &name).await
     }
 
-    /// # Errors
-    /// There is no such link, it was promoted, or its source cannot be read. The keys then stay open.
+    /// If the source cannot be read, the call fails and the keys stay open.
     pub async fn resync(&self, name: String) -> Result<ReplicationLink, LinkError> {
         let link = self.stored().await?.records.link(&name)?.clone();
         link.check_not_promoted()?;
         let stored = self.stored_with(link.id).await?;
         let remote =
-            Remote::new(&name, &link.source, &stored.credentials, self.0.cluster_id().await?)?;
+            Remote::new(&name, &link.source, &stored.credentials, self.cluster_id().await?)?;
         let (_, export) = remote.connect().await?;
         link.check_prefix(&export.prefix)?;
         check_no_cycle(&export)?;
@@ -72,8 +65,6 @@ impl Replication {
         self.link_status(&stored.records, &name).await
     }
 
-    /// # Errors
-    /// There is no such link, its copy has not ended, or it has not reached the version.
     pub async fn promote(&self, request: PromoteLinkRequest) -> Result<ReplicationLink, LinkError> {
         let PromoteLinkRequest { name, min_version, switch_id } = request;
         let mut records = self.stored().await?.records;
@@ -95,7 +86,7 @@ impl Replication {
             let end = Change::EndPromotion { id, source_version: version, local_version };
             records = self.change(&end).await?.records;
         }
-        await_guards(&self.0.placement, deadline()).await?;
+        await_guards(&self.placement, deadline()).await?;
         self.link_status(&records, &name).await
     }
 
@@ -125,15 +116,13 @@ impl Replication {
         }
     }
 
-    /// # Errors
-    /// There is nothing of that name, or it is not clear whether the link or the export is meant.
     pub async fn remove(
         &self,
         request: RemoveReplicationRequest,
     ) -> Result<RemoveReplicationResponse, LinkError> {
         let (name, is_any) = (&request.name, !request.link && !request.export);
         check_name(name)?;
-        let (records, now) = (self.stored().await?.records, self.0.now().await?);
+        let (records, now) = (self.stored().await?.records, self.now().await?);
         let link = records.link(name).ok().filter(|_| request.link || is_any);
         let export = records.export(name).ok().filter(|_| request.export || is_any);
         if link.is_none() && export.is_none() {
@@ -158,22 +147,21 @@ impl Replication {
         for id in [link.map(|it| it.id), export.map(|it| it.id)].into_iter().flatten() {
             self.change(&Change::Remove { id }).await?;
         }
-        await_guards(&self.0.placement, deadline()).await?;
+        await_guards(&self.placement, deadline()).await?;
         Ok(RemoveReplicationResponse {
             link: link.map(|link| link_to_wire(link, now)),
             export: export.map(|export| export_to_wire(export, now)),
         })
     }
 
-    /// # Errors
-    /// There is no such export, a storage node is down, or the switch was aborted.
+    /// Fails while a storage node is down.
     pub async fn freeze(
         &self,
         request: FreezeExportRequest,
     ) -> Result<ReplicationExport, LinkError> {
         let FreezeExportRequest { name, switch_id } = request;
         let (placement, export) =
-            (&self.0.placement, self.stored().await?.records.export(&name)?.clone());
+            (&self.placement, self.stored().await?.records.export(&name)?.clone());
         let span = Span::of_prefix(&export.prefix);
         if export.frozen.is_none()
             && let Some(node_id) = await_guards(placement, deadline()).await?.first()
@@ -186,19 +174,17 @@ impl Replication {
         let mut records = self.change(&freeze(Timestamp::ZERO)).await?.records;
         if records.export(&name)?.frozen.is_none_or(Timestamp::is_zero) {
             let end = Instant::now() + FREEZE_TIME;
-            let version = final_version(&self.0.dispatcher, placement, &span, end).boxed().await?;
+            let version = final_version(&self.dispatcher, placement, &span, end).boxed().await?;
             records = self.change(&freeze(version)).await?.records;
         }
         self.export_status(&records, &name).await
     }
 
-    /// # Errors
-    /// There is no such export, or a later switch has frozen it.
     pub async fn thaw(&self, request: ThawExportRequest) -> Result<ReplicationExport, LinkError> {
         let ThawExportRequest { name, switch_id } = request;
         check_name(&name)?;
         let stored = self.change(&Change::Thaw { name: name.clone(), switch_id }).await?;
-        await_guards(&self.0.placement, deadline()).await?;
+        await_guards(&self.placement, deadline()).await?;
         self.export_status(&stored.records, &name).await
     }
 }

@@ -1,12 +1,13 @@
-//! Creates a link. Owns: what is checked against the source before a link is stored.
+//! Creates a link. It is checked against the source before it is stored.
 
 use super::error::LinkError;
 use super::registry::{Replication, Stored};
 use super::remote::Remote;
-use crate::backup::{deadline, keys_at};
+use crate::runner::{deadline, scan};
 use futures::TryStreamExt as _;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::transaction::await_guards;
+use rangedb_jobs::claims::ClaimKind;
 use rangedb_jobs::links::{
     Change, Credentials, Link, LinkState, NewLink, Source, Start, check_name,
 };
@@ -21,8 +22,6 @@ use rangedb_types::text::excerpt;
 const CREDENTIALS_BYTES_MAX: usize = 256 << 10;
 
 impl Replication {
-    /// # Errors
-    /// The source cannot be read, or the link does not fit the keys and links of this cluster.
     pub async fn create(&self, request: CreateLinkRequest) -> Result<ReplicationLink, LinkError> {
         let name = request.name.clone();
         check_name(&name)?;
@@ -31,7 +30,7 @@ impl Replication {
         let known = stored.records.link(&name).ok().filter(|link| !link.is_promoted());
         let cluster_id = known.map(|link| link.source.cluster_id.clone()).unwrap_or_default();
         let mut source = Source { cluster_id, endpoints: request.endpoints.clone() };
-        let remote = Remote::new(&name, &source, &credentials, self.0.cluster_id().await?)?;
+        let remote = Remote::new(&name, &source, &credentials, self.cluster_id().await?)?;
         let (_, export) = remote.connect().await?;
         source.cluster_id.clone_from(&export.cluster_id);
         check_keyspaces(&stored, &export, request.two_way)?;
@@ -53,8 +52,8 @@ impl Replication {
         let start = known.is_none().then(|| start(&request, &export)).transpose()?;
         let prefix = export.prefix.to_vec();
         if start == Some(Start::Empty) {
-            stored.records.check_writable(&prefix)?;
-            if self.has_keys(&stored, &prefix, self.0.now().await?).await? {
+            stored.records.check_claim(ClaimKind::Link, &prefix)?;
+            if self.has_keys(&stored, &prefix, self.now().await?).await? {
                 return Err(LinkError::refused(format!(
                     "this cluster has keys with the prefix `{}`; back them up if they are needed, and then let the link replace them with --overwrite",
                     excerpt(&prefix)
@@ -64,7 +63,7 @@ impl Replication {
         let two_way = request.two_way;
         let new = NewLink { name: name.clone(), prefix, source, credentials, start, two_way };
         let stored = self.change(&Change::Create(new)).await?;
-        await_guards(&self.0.placement, deadline()).await?;
+        await_guards(&self.placement, deadline()).await?;
         self.link_status(&stored.records, &name).await
     }
 
@@ -76,7 +75,7 @@ impl Replication {
         version: Timestamp,
     ) -> Result<bool, LinkError> {
         for span in stored.replicated_spans(prefix, b"") {
-            if keys_at(&self.0, &span, version).try_next().await?.is_some() {
+            if scan::keys(self, &span, version).try_next().await?.is_some() {
                 return Ok(true);
             }
         }

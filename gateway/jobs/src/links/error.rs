@@ -1,10 +1,11 @@
 //! Why a link cannot advance, or a request about one has failed.
 
-use crate::backup::JobError;
+use crate::runner::JobError;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_jobs::links::Rejection;
 use rangedb_placement_client::PlacementError;
 use rangedb_types::Timestamp;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
 
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +39,6 @@ impl LostHistory {
     /// Accompanies `VersionTooOld`, which is all that targets of older releases read.
     pub const METADATA: &str = "rangedb-lost-history";
 
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Replaced => "replaced",
@@ -95,5 +95,25 @@ impl From<Rejection> for LinkError {
                 Failure::ChangeRefused { code: Code::FailedPrecondition, message }
             }
         })
+    }
+}
+
+impl From<LinkError> for Status {
+    fn from(error: LinkError) -> Self {
+        match error {
+            LinkError::Local(error) => error.into(),
+            LinkError::Unavailable(message) => {
+                Failure::ChangeRefused { code: Code::Unavailable, message }.into()
+            }
+            LinkError::LostHistory { cause, oldest } => {
+                let mut status = Self::from(Failure::VersionTooOld { oldest });
+                let cause = AsciiMetadataValue::from_static(cause.name());
+                status.metadata_mut().insert(LostHistory::METADATA, cause);
+                status
+            }
+            LinkError::Source(message) | LinkError::Gap(message) => {
+                Failure::ChangeRefused { code: Code::FailedPrecondition, message }.into()
+            }
+        }
     }
 }

@@ -2,7 +2,8 @@
 
 use super::error::LinkError;
 use super::registry::Replication;
-use crate::backup::{JobError, pages_at};
+use crate::runner::JobError;
+use crate::runner::scan::pages_at;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_backup::Entry;
 use rangedb_types::{Span, Timestamp};
@@ -16,8 +17,8 @@ pub(super) struct StoredKeys {
 
 impl StoredKeys {
     pub(super) fn new(cluster: &Replication, spans: Vec<Span>, version: Timestamp) -> Self {
-        let jobs = cluster.0.clone();
-        let pages = stream::iter(spans).flat_map(move |span| pages_at(&jobs, &span, version));
+        let cluster = cluster.clone();
+        let pages = stream::iter(spans).flat_map(move |span| pages_at(&cluster, &span, version));
         Self { pages: pages.fuse().boxed(), page: VecDeque::new() }
     }
 

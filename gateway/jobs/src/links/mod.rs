@@ -1,8 +1,8 @@
-//! Replication between clusters (`docs/replication.md`).
+//! Replication between clusters (`docs/replication.md`). `export` is what a source sends, `link` how a target applies
+//! it, and `status` what administrators see of both.
 //!
-//! Owns: the requests of administrators, what a source sends (`export`), and how a target applies it (`link`). Must not
-//! know: how nodes keep a standby read-only, how two-way writes are compared. Invariant: every write of a link replaces
-//! its position in the same transaction, so a gateway that has lost a link cannot change its keys.
+//! Invariant: every write of a link replaces its position in the same transaction, so a gateway that has lost a link
+//! cannot change its keys.
 
 mod checksum;
 mod commands;
@@ -11,6 +11,7 @@ mod error;
 mod export;
 mod keys;
 mod link;
+pub mod metrics;
 mod position;
 mod registry;
 mod remote;
@@ -18,6 +19,6 @@ mod status;
 mod verify;
 
 pub use error::{LinkError, LostHistory};
-pub use export::ExportCall;
-pub use link::execute_links;
+pub use export::{ExportCall, ExportCaller};
+pub(crate) use link::execute_links;
 pub use registry::Replication;

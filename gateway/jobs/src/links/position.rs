@@ -1,8 +1,9 @@
 //! Reads and replaces the position of a link.
 
 use super::error::LinkError;
+use super::metrics::LOST_WRITES;
 use super::registry::Replication;
-use crate::backup::deadline;
+use crate::runner::deadline;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use rangedb_gateway_core::errors::Failure;
@@ -30,7 +31,7 @@ pub(super) struct Cursor {
 
 impl Cursor {
     pub(super) async fn read(cluster: &Replication, link_id: u64) -> Result<Self, LinkError> {
-        let stored = read_position(&cluster.0.dispatcher, link_id, deadline()).boxed().await?;
+        let stored = read_position(&cluster.dispatcher, link_id, deadline()).boxed().await?;
         let position = stored.as_deref().map(|json| decode(link_id, json)).transpose()?;
         Ok(Self { cluster: cluster.clone(), link_id, stored, position })
     }
@@ -60,7 +61,8 @@ impl Cursor {
         let deadline = deadline() + time_for(&content);
         let (link_id, expected) = (self.link_id, self.stored.clone());
         let chunk = Chunk { link_id, expected, position: Some(stored.clone()), content, two_way };
-        commit_chunk(&self.cluster.0.dispatcher, chunk, deadline).boxed().await?;
+        let committed = commit_chunk(&self.cluster.dispatcher, chunk, deadline).boxed().await?;
+        LOST_WRITES.inc_by(committed.lost);
         (self.stored, self.position) = (Some(stored), Some(position));
         Ok(())
     }
@@ -98,7 +100,7 @@ impl Replication {
         link: &Link,
         version: Timestamp,
     ) -> Result<Option<Position>, LinkError> {
-        let stored = position_at(&self.0.dispatcher, link.id, version, deadline()).boxed().await?;
+        let stored = position_at(&self.dispatcher, link.id, version, deadline()).boxed().await?;
         let position = stored.map(|(json, _)| decode(link.id, &json)).transpose()?;
         Ok(position
             .or_else(|| first_position(link))
@@ -114,7 +116,7 @@ impl Replication {
     ) -> Result<Option<Position>, LinkError> {
         for _ in 0..ATTEMPTS_MAX {
             let mut cursor = Cursor::read(self, link_id).await?;
-            let Some(position) = next(cursor.position.clone(), self.0.now().await?) else {
+            let Some(position) = next(cursor.position.clone(), self.now().await?) else {
                 return Ok(cursor.position);
             };
             match cursor.replace(position).await {

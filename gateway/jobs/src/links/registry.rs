@@ -1,18 +1,27 @@
 //! The links and exports in placement.
 
 use super::error::LinkError;
-use crate::backup::Jobs;
+use crate::runner::LocalCluster;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_jobs::links::{Change, Credentials, Records};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::v1::{Eviction, Keyspace};
 use rangedb_types::Span;
 use serde::de::DeserializeOwned;
+use std::ops::Deref;
 use tonic::Code;
 
 /// The cluster as links and exports see it.
 #[derive(Clone)]
-pub struct Replication(pub Jobs);
+pub struct Replication(pub LocalCluster);
+
+impl Deref for Replication {
+    type Target = LocalCluster;
+
+    fn deref(&self) -> &LocalCluster {
+        &self.0
+    }
+}
 
 /// What placement had at one moment.
 #[derive(Default)]
@@ -70,7 +79,7 @@ impl Replication {
     pub(super) async fn stored_with(&self, credentials_of: u64) -> Result<Stored, LinkError> {
         let request = wire::ListReplicationRequest { credentials_of };
         let listed =
-            self.0.call(request, |mut rpc, it| async move { rpc.list_replication(it).await });
+            self.call(request, |mut rpc, it| async move { rpc.list_replication(it).await });
         match listed.await {
             // A member without this call has no links.
             Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
@@ -86,7 +95,7 @@ impl Replication {
         let change = serde_json::to_string(change).expect("plain records serialise");
         let request = wire::ChangeReplicationRequest { change, credentials_of };
         let changed =
-            self.0.call(request, |mut rpc, it| async move { rpc.change_replication(it).await });
+            self.call(request, |mut rpc, it| async move { rpc.change_replication(it).await });
         match changed.await {
             Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
                 Err(LinkError::refused(

@@ -1,6 +1,4 @@
 //! The calls of a target to its source.
-//!
-//! Owns: the connection, the credentials, and what the source's errors mean for a link.
 
 use super::error::{LinkError, LostHistory};
 use futures::stream::{FuturesUnordered, StreamExt as _};

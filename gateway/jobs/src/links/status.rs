@@ -66,12 +66,10 @@ pub(super) fn export_to_wire(export: &Export, now: Timestamp) -> ReplicationExpo
 }
 
 impl Replication {
-    /// # Errors
-    /// Placement is unavailable.
     pub async fn status(&self) -> Result<ReplicationStatus, LinkError> {
         let Records { links, exports } = self.stored().await?.records;
         let links = join_all(links.into_iter().map(|link| self.with_position(link))).await;
-        let (cluster_id, now) = (self.0.cluster_id().await?, self.0.now().await?);
+        let (cluster_id, now) = (self.cluster_id().await?, self.now().await?);
         Ok(ReplicationStatus {
             cluster_id,
             warnings: warnings(&links, &exports, now),
@@ -86,7 +84,7 @@ impl Replication {
         name: &str,
     ) -> Result<ReplicationLink, LinkError> {
         let link = self.with_position(records.link(name)?.clone()).await;
-        Ok(link_to_wire(&link, self.0.now().await?))
+        Ok(link_to_wire(&link, self.now().await?))
     }
 
     pub(super) async fn export_status(
@@ -94,7 +92,7 @@ impl Replication {
         records: &Records,
         name: &str,
     ) -> Result<ReplicationExport, LinkError> {
-        Ok(export_to_wire(records.export(name)?, self.0.now().await?))
+        Ok(export_to_wire(records.export(name)?, self.now().await?))
     }
 
     /// Replaces the reported version by that of the position.

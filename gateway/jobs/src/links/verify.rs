@@ -54,8 +54,6 @@ struct Comparison<'a> {
 }
 
 impl Replication {
-    /// # Errors
-    /// There is no such link, its copy has not ended, or a side cannot be read.
     pub async fn verify(
         &self,
         request: VerifyLinkRequest,
@@ -67,11 +65,11 @@ impl Replication {
             return Err(incomplete(link));
         }
         let credentials = self.stored_with(link.id).await?.credentials;
-        let remote = Remote::new(&name, &link.source, &credentials, self.0.cluster_id().await?)?;
+        let remote = Remote::new(&name, &link.source, &credentials, self.cluster_id().await?)?;
         let (source, export) = remote.connect().await?;
         link.check_prefix(&export.prefix)?;
         let (sides, now) =
-            (Sides { cluster: self, link, source, export: &export }, self.0.now().await?);
+            (Sides { cluster: self, link, source, export: &export }, self.now().await?);
         let mut note = sides.why_no_common_version().unwrap_or_default().to_owned();
         if note.is_empty() {
             let earlier = Some(Timestamp(local_version)).filter(|it| !it.is_zero() && *it < now);
@@ -260,7 +258,7 @@ impl Comparison<'_> {
         let all = Span { start: first.key.to_vec(), end: next_key(&last.key) };
         let (spans, count): (Vec<_>, _) =
             (differences.iter().map(|it| Span::of_key(&it.key)).collect(), differences.len());
-        let dispatcher = Arc::clone(&self.sides.cluster.0.dispatcher);
+        let dispatcher = Arc::clone(&self.sides.cluster.dispatcher);
         let mut history = HistoryReader::new(dispatcher, all, received, HISTORY_PAGE_BYTES, false);
         let filter =
             HistoryFilter { spans: &spans, previous_values: false, policy: ReadPolicy::Leader };

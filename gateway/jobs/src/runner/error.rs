@@ -1,9 +1,12 @@
 //! Why a job, or a request for one, has failed.
 
+use rangedb_backup::Error as ArchiveError;
 use rangedb_gateway_core::backoff::Backoff;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_placement_client::PlacementError;
 use std::time::Duration;
+use tokio::time::Instant;
+use tonic::{Code, Status};
 
 /// How often one read or write is repeated before the job reports the error, and the pauses in between.
 const RETRIES_MAX: u32 = 6;
@@ -25,7 +28,6 @@ pub enum JobError {
 
 impl JobError {
     /// True if the job may succeed later, by itself or after an administrator has made space.
-    #[must_use]
     pub const fn is_retryable(&self) -> bool {
         match self {
             Self::Archive(error) => error.is_retryable(),
@@ -41,29 +43,67 @@ impl JobError {
         }
     }
 
-    pub(super) const fn is_keyspace_full(&self) -> bool {
+    pub const fn is_keyspace_full(&self) -> bool {
         matches!(self, Self::Cluster(Failure::KeyspaceFull { .. }))
     }
 }
 
+impl From<JobError> for Status {
+    fn from(error: JobError) -> Self {
+        let message = error.to_string();
+        match error {
+            JobError::Cluster(Failure::ChangeRefused { code: Code::Unknown, .. }) => {
+                Self::unknown(message)
+            }
+            JobError::Cluster(failure) => failure.into(),
+            JobError::Placement(error) => error.into(),
+            JobError::Archive(ArchiveError::Invalid(_)) => {
+                Failure::invalid("location", message).into()
+            }
+            JobError::Archive(_) | JobError::Refused(_) => {
+                Failure::ChangeRefused { code: Code::FailedPrecondition, message }.into()
+            }
+        }
+    }
+}
+
 /// The retries of one read or write.
-pub(super) struct Retries {
+pub struct Retries {
     left: u32,
     backoff: Backoff,
 }
 
 impl Retries {
-    pub(super) const fn new() -> Self {
+    pub const fn new() -> Self {
         Self { left: RETRIES_MAX, backoff: Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX) }
     }
 
     /// Pauses before the next attempt, or returns the error if there is to be none.
-    pub(super) async fn pause_after(&mut self, error: JobError) -> Result<(), JobError> {
-        if self.left == 0 || !error.is_retryable() {
+    pub async fn pause_after(&mut self, error: JobError) -> Result<(), JobError> {
+        // Feature level 3 has given the running job a guard, which only its next attempt passes.
+        let is_closed = matches!(error, JobError::Cluster(Failure::PrefixClosed { .. }));
+        if self.left == 0 || is_closed || !error.is_retryable() {
             return Err(error);
         }
         self.left -= 1;
         tokio::time::sleep(self.backoff.pause()).await;
         Ok(())
+    }
+}
+
+/// Consecutive errors of a job, which are logged as a warning only once. The default gives no warning.
+#[derive(Clone, Copy, Default)]
+pub struct ErrorStreak {
+    unwarned_since: Option<Instant>,
+}
+
+impl ErrorStreak {
+    pub fn begin() -> Self {
+        Self { unwarned_since: Some(Instant::now()) }
+    }
+
+    /// True for the first call after the errors have lasted for `tolerated`.
+    pub fn take_warning(&mut self, tolerated: Duration) -> bool {
+        self.unwarned_since.take_if(|since| since.elapsed() >= tolerated).is_some()
     }
 }

@@ -1,9 +1,7 @@
 //! Reads the keys of the cluster for jobs.
 
 use super::error::{JobError, Retries};
-use crate::backup::etcd_stores::{Numberings, overlapping};
-use crate::backup::registry::Jobs;
-use crate::backup::run::Run;
+use super::local_cluster::LocalCluster;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_backup::{Entry, EntryKind};
 use rangedb_gateway_core::dispatch::{ReadOptions, ReadPolicy};
@@ -35,15 +33,15 @@ fn query(span: &Span) -> RangeQuery {
 }
 
 /// Reads from leaders, without retries of its own.
-pub(super) fn reader(jobs: &Jobs, span: &Span, version: Timestamp) -> RangeReader {
+pub fn reader(cluster: &LocalCluster, span: &Span, version: Timestamp) -> RangeReader {
     let at = ReadOptions { version, ..ReadOptions::default() };
     let deadline = PageDeadline::PerPage(PAGE_TIMEOUT);
-    RangeReader::new(Arc::clone(&jobs.dispatcher), query(span), at, deadline)
+    RangeReader::new(Arc::clone(&cluster.dispatcher), query(span), at, deadline)
 }
 
 /// Reads from followers that have closed the version, and otherwise from leaders.
 fn pages(
-    jobs: &Jobs,
+    cluster: &LocalCluster,
     query: RangeQuery,
     version: Timestamp,
 ) -> BoxStream<'static, Result<Vec<Entry>, JobError>> {
@@ -54,7 +52,7 @@ fn pages(
         ..ReadOptions::default()
     };
     let deadline = PageDeadline::PerPage(PAGE_TIMEOUT);
-    let reader = RangeReader::new(Arc::clone(&jobs.dispatcher), query, at, deadline);
+    let reader = RangeReader::new(Arc::clone(&cluster.dispatcher), query, at, deadline);
     let pages = stream::try_unfold(reader, |mut reader| async move {
         let mut retries = Retries::new();
         loop {
@@ -76,57 +74,33 @@ fn put(NodeEntry { key, value, version, expiry_version }: NodeEntry) -> Entry {
     Entry { kind: EntryKind::Put.into(), key, value, version, expiry_version }
 }
 
-pub(super) fn stream_of(entries: Vec<Entry>) -> Entries<'static> {
+pub fn stream_of(entries: Vec<Entry>) -> Entries<'static> {
     stream::iter(entries).map(Ok).boxed()
-}
-
-/// The keys and values of a span at a version, within the bandwidth of the job. Records of etcd stores have explicit
-/// revisions.
-pub(super) fn entries<'a>(run: &'a Run, span: &Span, version: Timestamp) -> Entries<'a> {
-    let span = span.clone();
-    let entries = async move {
-        let mut stores = Numberings::default();
-        stores.add(&run.jobs, overlapping(&run.jobs, &span).await?, version).await?;
-        Ok::<_, JobError>(stored_entries(run, &span, version).map_ok(move |mut entry| {
-            stores.fill(&mut entry);
-            entry
-        }))
-    };
-    stream::once(entries).try_flatten().boxed()
-}
-
-fn stored_entries<'a>(run: &'a Run, span: &Span, version: Timestamp) -> Entries<'a> {
-    let pages = pages(&run.jobs, query(span), version).and_then(move |page| async move {
-        let bytes = page.iter().map(Entry::size_bytes).sum();
-        run.throttle(bytes).await;
-        Ok(stream_of(page))
-    });
-    pages.try_flatten().boxed()
 }
 
 /// The keys and values of a span at a version, as they are stored.
 pub fn pages_at(
-    jobs: &Jobs,
+    cluster: &LocalCluster,
     span: &Span,
     version: Timestamp,
 ) -> BoxStream<'static, Result<Vec<Entry>, JobError>> {
-    pages(jobs, query(span), version)
+    pages(cluster, query(span), version)
 }
 
 /// The keys of a span at a version, without their values.
-pub fn keys(jobs: &Jobs, span: &Span, version: Timestamp) -> Entries<'static> {
+pub fn keys(cluster: &LocalCluster, span: &Span, version: Timestamp) -> Entries<'static> {
     let query = RangeQuery { keys_only: true, ..query(span) };
-    pages(jobs, query, version).map_ok(stream_of).try_flatten().boxed()
+    pages(cluster, query, version).map_ok(stream_of).try_flatten().boxed()
 }
 
 /// The size of the keys and values of a span at a version. Counting ends above `bytes_max`.
-pub(super) async fn size_bytes(
-    jobs: &Jobs,
+pub async fn size_bytes(
+    cluster: &LocalCluster,
     span: &Span,
     version: Timestamp,
     bytes_max: u64,
 ) -> Result<u64, JobError> {
-    let (mut pages, mut bytes) = (pages(jobs, query(span), version), 0);
+    let (mut pages, mut bytes) = (pages(cluster, query(span), version), 0);
     while bytes <= bytes_max
         && let Some(page) = pages.try_next().await?
     {
@@ -136,11 +110,11 @@ pub(super) async fn size_bytes(
 }
 
 /// Checks that every range of a span still keeps a version.
-pub(super) async fn check_kept(
-    jobs: &Jobs,
+pub async fn check_kept(
+    cluster: &LocalCluster,
     span: &Span,
     version: Timestamp,
 ) -> Result<(), JobError> {
     let query = RangeQuery { keys_only: true, count_only: true, ..query(span) };
-    pages(jobs, query, version).try_next().await.map(|_| ())
+    pages(cluster, query, version).try_next().await.map(|_| ())
 }

@@ -44,7 +44,7 @@ impl ChangeReader {
     pub(super) fn new(mut call: ExportCall, after: Timestamp, two_way: bool) -> Self {
         let opened = call.reverse_links().map(Link::sends_after).max();
         call.received = call.received.max(call.export.implied_received(after, opened));
-        let dispatcher = Arc::clone(&call.cluster.0.dispatcher);
+        let dispatcher = Arc::clone(&call.cluster.dispatcher);
         let span = Span::of_prefix(&call.export.prefix);
         let history = HistoryReader::new(dispatcher, span, after, HISTORY_PAGE_BYTES, true);
         let (unsent, next_read) = (VecDeque::new(), Instant::now());
@@ -73,7 +73,7 @@ impl ChangeReader {
         sleep_until(self.next_read).await;
         let began = Instant::now();
         if self.history.reached() >= self.until {
-            self.until = self.call.cluster.0.now().await?;
+            self.until = self.call.cluster.now().await?;
         }
         let spans = &self.call.stored.replicated_spans(&self.call.export.prefix, b"");
         let filter = HistoryFilter { spans, previous_values: false, policy: ReadPolicy::Leader };

@@ -11,11 +11,11 @@ use super::keys::StoredKeys;
 use super::registry::{Replication, Stored, replicated_spans};
 use super::remote::PROTOCOL;
 use super::status::link_to_wire;
-use crate::backup::{deadline, pages_at};
+use crate::runner::deadline;
+use crate::runner::scan::pages_at;
 use changes::ChangeReader;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_backup::Entry;
-use rangedb_gateway::auth::{Caller, OpenCall};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::transaction::await_guards;
 use rangedb_jobs::links::{Change, Export, Link};
@@ -25,6 +25,16 @@ use rangedb_proto::v1::{
 };
 use rangedb_types::text::excerpt;
 use rangedb_types::{ClusterId, Span, Timestamp};
+
+/// The permission and the audit log of a caller that reads the whole prefix of an export.
+#[tonic::async_trait]
+pub trait ExportCaller: Send + Sync + 'static {
+    fn check_permission(&mut self) -> Result<(), Failure>;
+    /// Also counts one more message against the caller's rate limit.
+    async fn check_and_charge(&mut self) -> Result<(), Failure>;
+    fn record_refusal(&self, failure: &Failure);
+    async fn record_change(&self, call: &str, target: &str) -> Result<(), Failure>;
+}
 
 /// A call of a target that may read an export.
 pub struct ExportCall {
@@ -36,8 +46,7 @@ pub struct ExportCall {
     received: Timestamp,
     /// As of the last check.
     stored: Stored,
-    /// It needs what a read of the whole prefix needs.
-    permission: OpenCall<RangeRequest>,
+    caller: Box<dyn ExportCaller>,
 }
 
 fn check_reader(reader: &ExportReader, cluster_id: &str) -> Result<(), LinkError> {
@@ -85,34 +94,33 @@ fn without_key(failure: Failure) -> Failure {
 }
 
 impl ExportCall {
-    /// # Errors
-    /// There is no such export, or this caller or its cluster may not read it.
-    pub async fn open(
+    /// Checks that the export exists, and that the caller and its cluster may read it.
+    pub async fn open<Caller: ExportCaller>(
         cluster: Replication,
-        caller: Caller,
+        caller_of: impl FnOnce(RangeRequest) -> Caller,
         reader: Option<ExportReader>,
     ) -> Result<Self, LinkError> {
-        let (reader, cluster_id) = (reader.unwrap_or_default(), cluster.0.cluster_id().await?);
+        let (reader, cluster_id) = (reader.unwrap_or_default(), cluster.cluster_id().await?);
         check_reader(&reader, &cluster_id)?;
         let stored = cluster.stored().await?;
         let export = stored.records.export(&reader.name)?.clone();
         let Span { start, end } = Span::of_prefix(&export.prefix);
         let read = RangeRequest { start: start.into(), end: end.into(), ..RangeRequest::default() };
-        let mut permission = OpenCall::new(caller, read);
-        permission.check_again().map_err(without_key)?;
+        let mut caller = Box::new(caller_of(read));
+        caller.check_permission().map_err(without_key)?;
         if !export.admits(&reader.target_cluster_id) {
             let message = format!(
                 "cluster {} uses the export `{}`; allow another name for this one, or remove the export and allow it again",
                 export.target_cluster_id, export.name
             );
             let failure = Failure::ChangeRefused { code: tonic::Code::FailedPrecondition, message };
-            permission.caller().record_refusal(&failure);
+            caller.record_refusal(&failure);
             return Err(failure.into());
         }
         let received = Timestamp(reader.received_version);
         check_history(&export, reader.history_id, received)?;
         let target_cluster_id = reader.target_cluster_id;
-        Ok(Self { cluster, cluster_id, target_cluster_id, export, received, stored, permission })
+        Ok(Self { cluster, cluster_id, target_cluster_id, export, received, stored, caller })
     }
 
     async fn check_again(&mut self) -> Result<(), LinkError> {
@@ -125,7 +133,7 @@ impl ExportCall {
         check_history(export, self.export.history_id, self.received)?;
         self.export.sent_version = export.sent_version;
         self.stored = stored;
-        Ok(self.permission.check().await.map_err(without_key)?)
+        Ok(self.caller.check_and_charge().await.map_err(without_key)?)
     }
 
     /// As [`Self::check_again`], and stores that the target gets the changes up to this version. The gateway may outlast
@@ -144,7 +152,7 @@ impl ExportCall {
     }
 
     async fn check_past(&self, version: Timestamp) -> Result<(), LinkError> {
-        if version.is_zero() || version > self.cluster.0.now().await? {
+        if version.is_zero() || version > self.cluster.now().await? {
             return Err(Failure::invalid("version", "the version must lie in the past").into());
         }
         Ok(())
@@ -159,16 +167,14 @@ impl ExportCall {
         })
     }
 
-    /// # Errors
-    /// Placement is unavailable.
     pub async fn describe(
         self,
         confirm_two_way: bool,
     ) -> Result<DescribeExportResponse, LinkError> {
         if confirm_two_way {
-            await_guards(&self.cluster.0.placement, deadline()).await?;
+            await_guards(&self.cluster.placement, deadline()).await?;
         }
-        let now = self.cluster.0.now().await?;
+        let now = self.cluster.now().await?;
         let reverse_links = self.reverse_links().map(|link| ReplicationLink {
             endpoints: Vec::new(),
             error: String::new(),
@@ -185,8 +191,6 @@ impl ExportCall {
         })
     }
 
-    /// # Errors
-    /// Placement is unavailable, or the version lies in the future.
     pub async fn hold(self, version: Timestamp) -> Result<HoldExportResponse, LinkError> {
         self.audit_hold(version).await?;
         let (id, target_cluster_id) = (self.export.id, self.target_cluster_id.clone());
@@ -204,28 +208,25 @@ impl ExportCall {
         let is_renewal = !export.target_cluster_id.is_empty()
             && !version.is_zero()
             && version >= export.held_version
-            && export.is_held(self.cluster.0.now().await?);
+            && export.is_held(self.cluster.now().await?);
         if is_renewal {
             return Ok(());
         }
         let target =
             format!("{} cluster {} version {}", export.name, self.target_cluster_id, version.0);
-        Ok(self.permission.caller().record_change("HoldExport", &target).await?)
+        Ok(self.caller.record_change("HoldExport", &target).await?)
     }
 
     /// The size of the ranges that have keys of the export.
     async fn size_bytes(&self) -> Result<u64, LinkError> {
         let (ranges, span) =
-            (self.cluster.0.range_sizes().await?, Span::of_prefix(&self.export.prefix));
+            (self.cluster.range_sizes().await?, Span::of_prefix(&self.export.prefix));
         let first = ranges.partition_point(|(start, _)| *start <= span.start).saturating_sub(1);
         let inside = ranges[first..].iter().take_while(|it| span.end.is_empty() || it.0 < span.end);
         Ok(inside.map(|(_, bytes)| bytes).sum())
     }
 
     /// The keys from `start` on at a version.
-    ///
-    /// # Errors
-    /// The version is zero, or lies in the future.
     pub async fn pages(
         self,
         version: Timestamp,
@@ -233,8 +234,8 @@ impl ExportCall {
     ) -> Result<BoxStream<'static, Result<ExportPage, LinkError>>, LinkError> {
         self.check_past(version).await?;
         let spans = self.stored.replicated_spans(&self.export.prefix, start);
-        let jobs = self.cluster.0.clone();
-        let pages = stream::iter(spans).flat_map(move |span| pages_at(&jobs, &span, version));
+        let cluster = self.cluster.clone();
+        let pages = stream::iter(spans).flat_map(move |span| pages_at(&cluster, &span, version));
         let pages = stream::try_unfold(Some((self, pages.boxed())), |open| async move {
             let Some((mut call, mut pages)) = open else { return Ok::<_, LinkError>(None) };
             let page = pages.try_next().await?;
@@ -246,8 +247,6 @@ impl ExportCall {
         Ok(pages.boxed())
     }
 
-    /// # Errors
-    /// The version is zero, lies in the future, or is no longer kept.
     pub async fn checksums(
         mut self,
         request: &ChecksumExportRequest,
@@ -271,7 +270,6 @@ impl ExportCall {
     }
 
     /// The changes above a version. The stream ends only with an error.
-    #[must_use]
     pub fn changes(
         self,
         after: Timestamp,

@@ -4,11 +4,12 @@
 
 use super::backlog::{check_change, invalid_change, to_write};
 use super::run::Run;
-use crate::backup::{CLOSING_TIME, deadline};
+use crate::closed::CLOSING_TIME;
 use crate::links::error::LinkError;
 use crate::links::keys::StoredKeys;
 use crate::links::position::Cursor;
 use crate::links::remote::Session;
+use crate::runner::deadline;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use rangedb_backup::Entry;
@@ -31,14 +32,15 @@ pub(super) async fn begin(
     source: &Session,
 ) -> Result<(), LinkError> {
     let (cluster, link) = (&run.cluster, &run.link);
+    // For reads, which only gateways refuse.
     sleep(CLOSING_TIME).await;
     let before = match cursor.position.as_ref().map(|position| &position.phase) {
         Some(Phase::Copying(earlier)) => earlier.replaced_version,
-        Some(Phase::Following) => cluster.0.now().await?,
+        Some(Phase::Following) => cluster.now().await?,
         // Applications may still be writing.
         _ => {
-            let (jobs, span) = (&cluster.0, Span::of_prefix(&link.prefix));
-            let last = final_version(&jobs.dispatcher, &jobs.placement, &span, deadline());
+            let span = Span::of_prefix(&link.prefix);
+            let last = final_version(&cluster.dispatcher, &cluster.placement, &span, deadline());
             let (last, stored) = (last.boxed().await?, cluster.stored().await?);
             if cluster.has_keys(&stored, &link.prefix, last).await? {
                 last
@@ -72,7 +74,7 @@ pub(super) async fn copy(
     let Phase::Copying(progress) = start.phase.clone() else { return Ok(()) };
     let mut pages = source.pages(start.version, &progress.next_key).await?;
     let spans = run.cluster.stored().await?.replicated_spans(&run.link.prefix, &progress.next_key);
-    let mut own = StoredKeys::new(&run.cluster, spans, run.cluster.0.now().await?);
+    let mut own = StoredKeys::new(&run.cluster, spans, run.cluster.now().await?);
     let span = Span::of_prefix(&run.link.prefix);
     let mut writer = Writer { run, cursor, start, progress, writes: Vec::new(), size: (0, 0) };
     loop {

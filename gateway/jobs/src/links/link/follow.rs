@@ -2,10 +2,10 @@
 
 use super::backlog::Backlog;
 use super::run::Run;
-use crate::backup::deadline;
 use crate::links::error::LinkError;
 use crate::links::position::Cursor;
 use crate::links::remote::Session;
+use crate::runner::deadline;
 use futures::FutureExt as _;
 use rangedb_gateway_core::transaction::{ChunkContent, TwoWay, await_oracle};
 use rangedb_jobs::links::{Phase, Position};
@@ -33,7 +33,7 @@ pub(super) async fn follow(
             return Err(LinkError::Gap("the position does not fit the link".to_owned()));
         }
     };
-    let wins_ties = run.link.source.cluster_id > run.cluster.0.cluster_id().await?;
+    let wins_ties = run.link.source.cluster_id > run.cluster.cluster_id().await?;
     let mut stream = source.changes(start.version, sent_after.is_some()).await?;
     let mut backlog = Backlog::new(Span::of_prefix(&run.link.prefix), start.version);
     let (mut idle_commit_at, mut reached) = (Instant::now(), start.version);
@@ -50,7 +50,7 @@ pub(super) async fn follow(
         let has_changes = backlog.has_changes();
         // With a source whose clock is ahead, a chunk of all changes would always end in the future.
         let before = match backlog.oldest_version().filter(|_| sent_after.is_some()) {
-            Some(oldest) => await_oracle(&run.cluster.0.dispatcher, oldest, deadline()).await?,
+            Some(oldest) => await_oracle(&run.cluster.dispatcher, oldest, deadline()).await?,
             None => Timestamp::MAX,
         };
         let (content, version) = backlog.take_chunk(before);
@@ -72,11 +72,11 @@ pub(super) async fn follow(
         }
         match sent_after {
             // A write here must have a greater version than everything that was applied without a comparison.
-            Some(sent_after) if run.cluster.0.now().await? > start.version => {
+            Some(sent_after) if run.cluster.now().await? > start.version => {
                 run.open(sent_after).await?;
             }
             None if joining.is_agreed(run, source, version).await? => {
-                let phase = Phase::TwoWay { sent_after: run.cluster.0.now().await? };
+                let phase = Phase::TwoWay { sent_after: run.cluster.now().await? };
                 return cursor.replace(Position { version, phase, ..start }).await;
             }
             _ => {}

@@ -10,45 +10,43 @@ use super::error::LinkError;
 use super::position::Cursor;
 use super::registry::Replication;
 use super::remote::{Remote, Session};
+use crate::runner::{Leased, Listing, Runner, while_leased};
 use futures::FutureExt as _;
 use rangedb_gateway_core::admission::Priority;
 use rangedb_gateway_core::backoff::Backoff;
+use rangedb_jobs::lease::Lease;
 use rangedb_jobs::links::{Link, LinkState, Position};
 use run::Run;
-use std::collections::HashMap;
 use std::convert::Infallible;
 use std::time::Duration;
-use tokio::sync::watch;
 use tokio::time::sleep;
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tokio_util::task::TaskTracker;
 
 const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(50);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How often the source's hold is moved, while the link advances.
 const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until `links` ends, which has those of placement after every change and once a second. Administrators see
-/// `address`.
-pub async fn execute_links(
-    cluster: Replication,
-    mut links: watch::Receiver<Vec<Link>>,
-    address: String,
-    tasks: TaskTracker,
-) {
-    let mut running: HashMap<(u64, u64), AbortOnDropHandle<()>> = HashMap::new();
-    while links.changed().await.is_ok() {
-        let now = cluster.0.dispatcher.timestamps.latest_seen();
-        let all = links.borrow_and_update();
-        let wanted = || all.iter().filter(|link| link.is_running());
-        let key = |link: &Link| (link.id, link.generation);
-        running.retain(|known, task| !task.is_finished() && wanted().any(|it| key(it) == *known));
-        for link in wanted().filter(|link| link.lease.expires <= now) {
-            running.entry(key(link)).or_insert_with(|| {
-                let work = claim_and_execute(cluster.clone(), link.clone(), address.clone());
-                AbortOnDropHandle::new(tasks.spawn(work.boxed()))
-            });
-        }
+impl Leased for Link {
+    type Key = (u64, u64);
+
+    fn key(&self) -> Self::Key {
+        (self.id, self.generation)
     }
+
+    fn running_lease(&self) -> Option<&Lease> {
+        self.is_running().then_some(&self.lease)
+    }
+}
+
+pub(crate) async fn execute_links(cluster: Replication, address: String, tasks: TaskTracker) {
+    let mut runner = Runner::new(tasks);
+    let update = |listed: Listing| {
+        runner.update(&listed.links, cluster.dispatcher.timestamps.latest_seen(), |link| {
+            claim_and_execute(cluster.clone(), link.clone(), address.clone()).boxed()
+        });
+    };
+    cluster.follow_listings(update).await;
 }
 
 async fn claim_and_execute(cluster: Replication, link: Link, address: String) {
@@ -57,10 +55,7 @@ async fn claim_and_execute(cluster: Replication, link: Link, address: String) {
         Err(error) => return tracing::debug!(link = link.name, %error, "did not get a link"),
     };
     tracing::info!(link = link.name, "executing a link");
-    tokio::select! {
-        () = execute(&run) => {}
-        () = run.keep_lease() => {}
-    }
+    while_leased(execute(&run), || run.renew()).await;
     tracing::info!(link = link.name, "no longer executing a link");
 }
 
@@ -102,7 +97,7 @@ async fn attempt(run: &Run, is_copy_void: &mut bool) -> Result<(), LinkError> {
     // After the read: an administrator who stops the link first ends its lease, and then replaces the position.
     run.report().await?;
     cursor.begin(link).await?;
-    let cluster_id = run.cluster.0.cluster_id().await?;
+    let cluster_id = run.cluster.cluster_id().await?;
     let remote = Remote::new(&link.name, &link.source, &run.credentials, cluster_id)?;
     let (mut source, export) = remote.connect().await?;
     let is_copying = run.state() == LinkState::Copying;

@@ -1,18 +1,16 @@
-//! A link that this gateway has claimed. Owns: its lease, and what administrators see of its progress.
+//! A link that this gateway has claimed, and what administrators see of its progress.
 
 use crate::links::error::LinkError;
 use crate::links::position::Cursor;
 use crate::links::registry::Replication;
+use crate::runner::{ErrorStreak, new_holder};
 use parking_lot::Mutex;
-use rangedb_host::SystemRandom;
 use rangedb_jobs::links::{
     Change, Credentials, Direction, Link, LinkProgress, LinkState, Phase, Rejection, Report,
 };
-use rangedb_types::{Random as _, Timestamp};
+use rangedb_types::Timestamp;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Errors are logged as a warning once they have lasted so long.
 const OUTAGE_TOLERATED: Duration = Duration::from_secs(30);
 
@@ -32,8 +30,7 @@ struct RunState {
     is_lost: bool,
     /// The version of the last commit, if the source has not been told of it.
     advance: Option<Timestamp>,
-    /// When the present errors began, until they were logged as a warning.
-    unwarned_since: Option<Instant>,
+    streak: ErrorStreak,
 }
 
 impl Run {
@@ -42,13 +39,14 @@ impl Run {
         link: &Link,
         gateway: String,
     ) -> Result<Self, LinkError> {
-        let (id, generation, holder) = (link.id, link.generation, SystemRandom.next_u64().max(1));
+        let (id, generation, holder) = (link.id, link.generation, new_holder());
         let stored = cluster.change(&Change::Claim { id, generation, holder, gateway }).await?;
         let link = stored.records.links.into_iter().find(|it| it.lease.holder == holder);
         let link = link.ok_or(Rejection::Superseded)?;
         let (sequence, state, progress) = (link.lease.sequence, link.state, link.progress.clone());
         let report = Report { id, holder, sequence, state, sent_after: None, progress };
-        let state = RunState { report, is_lost: false, advance: None, unwarned_since: None };
+        let state =
+            RunState { report, is_lost: false, advance: None, streak: ErrorStreak::default() };
         Ok(Self { cluster, link, credentials: stored.credentials, state: Mutex::new(state) })
     }
 
@@ -99,7 +97,6 @@ impl Run {
         let mut state = self.state.lock();
         state.report.progress.error.clear();
         state.advance = cursor.position.as_ref().map(|position| position.version);
-        state.unwarned_since = None;
     }
 
     pub(super) fn take_advance(&self) -> Option<Timestamp> {
@@ -110,9 +107,9 @@ impl Run {
     pub(super) fn set_error(&self, error: &LinkError) {
         let (mut state, link) = (self.state.lock(), &self.link.name);
         if state.report.progress.error.is_empty() {
-            state.unwarned_since = Some(Instant::now());
+            state.streak = ErrorStreak::begin();
             tracing::info!(link, %error, "a link repeats a step");
-        } else if state.unwarned_since.take_if(|it| it.elapsed() >= OUTAGE_TOLERATED).is_some() {
+        } else if state.streak.take_warning(OUTAGE_TOLERATED) {
             tracing::warn!(link, %error, "a link is delayed by an error");
         }
         state.report.progress.error = error.to_string();
@@ -153,13 +150,11 @@ impl Run {
         Err(Rejection::Superseded.into())
     }
 
-    /// Reports regularly. Returns when the link was stopped, or has passed to another gateway.
-    pub(super) async fn keep_lease(&self) {
-        while !self.is_lost() {
-            sleep(REPORT_INTERVAL).await;
-            if let Err(error) = self.report().await {
-                tracing::debug!(link = self.link.name, %error, "could not renew the lease of a link");
-            }
+    /// Renews the lease. False if the link was stopped, or another gateway has claimed it.
+    pub(super) async fn renew(&self) -> bool {
+        if let Err(error) = self.report().await {
+            tracing::debug!(link = self.link.name, %error, "could not renew the lease of a link");
         }
+        !self.is_lost()
     }
 }

@@ -1,0 +1,126 @@
+//! What every job needs from the cluster in which it runs.
+
+use super::error::JobError;
+use rangedb_gateway_core::dispatch::Dispatcher;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_jobs::backup::Job;
+use rangedb_jobs::links::Link;
+use rangedb_placement_client::{AdminRpc, MemberChannel, PlacementClient, PlacementError};
+use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
+use rangedb_proto::internal::v1::{ListJobsRequest, ListJobsResponse};
+use rangedb_proto::v1::{EtcdStore, ListRangesRequest};
+use rangedb_types::Timestamp;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::{Response, Status};
+
+/// The time limit of one call to placement, one read or one write.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The deadline of a call, a read or a write that begins now.
+pub fn deadline() -> Instant {
+    Instant::now() + CALL_TIMEOUT
+}
+
+/// The cluster of this gateway.
+#[derive(Clone)]
+pub struct LocalCluster {
+    pub placement: Arc<PlacementClient>,
+    pub dispatcher: Arc<Dispatcher>,
+}
+
+/// Placement's records at one revision.
+pub struct Listing {
+    /// Ordered by id.
+    pub jobs: Vec<Job>,
+    /// Empty from a placement of an earlier release.
+    pub encrypted_job_ids: Vec<u64>,
+    pub stores: Vec<EtcdStore>,
+    pub links: Vec<Link>,
+}
+
+impl Listing {
+    fn decode(listed: &ListJobsResponse) -> Result<Self, Failure> {
+        let mut jobs =
+            listed.jobs.iter().map(|json| decode(json)).collect::<Result<Vec<Job>, _>>()?;
+        jobs.sort_by_key(|job| job.id);
+        Ok(Self {
+            jobs,
+            encrypted_job_ids: listed.encrypted_job_ids.clone(),
+            stores: listed.etcd_stores.clone(),
+            links: listed.links.iter().map(|json| decode(json)).collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+pub fn decode<T: serde::de::DeserializeOwned>(json: &str) -> Result<T, Failure> {
+    let unknown = |error| Failure::Internal { message: format!("a job cannot be read: {error}") };
+    serde_json::from_str(json).map_err(unknown)
+}
+
+impl LocalCluster {
+    pub(crate) async fn call<M: Clone, T, A>(
+        &self,
+        message: M,
+        method: impl Fn(PlacementBackupsClient<MemberChannel>, M) -> A,
+    ) -> Result<T, PlacementError>
+    where
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
+        let attempt = |channel| method(PlacementBackupsClient::new(channel), message.clone());
+        self.placement.call_channel(attempt, deadline()).await
+    }
+
+    /// A new timestamp.
+    pub async fn now(&self) -> Result<Timestamp, JobError> {
+        Ok(self.dispatcher.timestamp(deadline()).await?)
+    }
+
+    /// The first key and the estimated size of every range, in key order.
+    pub(crate) async fn range_sizes(&self) -> Result<Vec<(Vec<u8>, u64)>, JobError> {
+        let (mut request, mut sizes) = (ListRangesRequest::default(), Vec::new());
+        loop {
+            let message = &request;
+            let list = |mut rpc: AdminRpc| async move { rpc.list_ranges(message.clone()).await };
+            let page = self.placement.call_admin(list, deadline()).await?;
+            sizes
+                .extend(page.ranges.iter().map(|range| (range.start.to_vec(), range.size_bytes())));
+            if !page.more {
+                return Ok(sizes);
+            }
+            request.start = page.next_start;
+        }
+    }
+
+    pub(crate) async fn cluster_id(&self) -> Result<String, JobError> {
+        // A timestamp proves that placement was found.
+        self.now().await?;
+        let unknown =
+            || Failure::PlacementUnavailable { why: "the cluster has no id yet".to_owned() };
+        Ok(self.placement.cluster_id().ok_or_else(unknown)?.to_string())
+    }
+
+    /// Asks placement for its present records.
+    pub(crate) async fn listing(&self) -> Result<Listing, JobError> {
+        let request = ListJobsRequest { after_revision: 0 };
+        let listed =
+            self.call(request, |mut rpc, it| async move { rpc.list_jobs(it).await }).await?;
+        // A caller that sees the end of a restore may use its keys at once.
+        self.dispatcher.cluster.history_start.raise(Timestamp(listed.history_start));
+        Ok(Listing::decode(&listed)?)
+    }
+
+    /// Calls `receive` after every change of the records, and otherwise once a second.
+    pub(crate) async fn follow_listings(&self, mut receive: impl FnMut(Listing)) {
+        let mut listings = self.dispatcher.cluster.listings();
+        listings.mark_changed();
+        while listings.changed().await.is_ok() {
+            let Some(listed) = listings.borrow_and_update().clone() else { continue };
+            match Listing::decode(&listed) {
+                Ok(listing) => receive(listing),
+                Err(error) => tracing::debug!(%error, "could not list the backup jobs"),
+            }
+        }
+    }
+}
