@@ -1,9 +1,7 @@
 //! Key-value engines: ordered maps of bytes in a few column families, with atomic batches and snapshots.
 //!
-//! Owns: the files of one engine, their recovery, and the typed errors of both. Must not know: Raft, ranges, versions
-//! of values, protobuf, async runtimes. Invariants: a batch is applied completely or not at all, also across a crash;
-//! a snapshot never changes; an iterator that stops because of an error reports the error, so that it cannot be
-//! mistaken for one that has reached its end.
+//! Invariants: a batch is applied completely or not at all, also across a crash; a snapshot never changes; an iterator
+//! that stops because of an error reports the error, so that it cannot be mistaken for one that has reached its end.
 
 mod batch;
 mod btree;
@@ -15,6 +13,7 @@ mod family;
 mod newest;
 #[cfg(feature = "rocksdb")]
 mod old_format;
+mod open;
 #[cfg(feature = "rocksdb")]
 mod rocks;
 mod settings;
@@ -30,8 +29,9 @@ pub use error::EngineError;
 pub use family::{Family, VERSION_BYTES};
 #[cfg(feature = "rocksdb")]
 pub use old_format::{OLD_FAMILIES, has_old_format};
+pub use open::{open, remove_damaged_files};
 pub use rangedb_encryption::Keyring;
-pub use settings::{EngineKind, EngineSettings, open, remove_damaged_files};
+pub use settings::{EngineKind, EngineSettings};
 pub use stats::EngineStats;
 
 use family::without_version;
