@@ -11,7 +11,7 @@ use crate::Result;
 use crate::codec::{Reader, put_bytes, seal, unseal};
 use bytes::Bytes;
 use rangedb_engine::Family;
-use rangedb_types::{RangeId, Span, Timestamp};
+use rangedb_types::{RangeId, Span, Timestamp, invariant};
 
 /// The format of a record with spans. It belongs to feature level 2.
 const FORMAT_WITH_SPANS: u8 = 2;
@@ -32,31 +32,26 @@ pub struct GcState {
 
 impl GcState {
     /// One safe point for all keys.
-    #[must_use]
     pub const fn new(safe_point: Timestamp) -> Self {
         Self { safe_point, spans: Vec::new() }
     }
 
     /// The highest safe point of some keys.
-    #[must_use]
     pub fn of_keys(&self, keys: &[Bytes]) -> Timestamp {
         self.highest(|span| keys.iter().any(|key| span.contains(key)))
     }
 
     /// The highest safe point of the keys in a span.
-    #[must_use]
     pub fn of_span(&self, keys: &Span) -> Timestamp {
         self.highest(|span| span.overlaps(keys))
     }
 
     /// The highest safe point of the keys in some spans.
-    #[must_use]
     pub fn of_spans(&self, keys: &[Span]) -> Timestamp {
         self.highest(|span| keys.iter().any(|keys| span.overlaps(keys)))
     }
 
     /// The highest safe point of some keys; `has_key` tells whether a span contains one of them.
-    #[must_use]
     pub fn highest(&self, has_key: impl Fn(&Span) -> bool) -> Timestamp {
         let spans = self.spans.iter().filter(|(span, _)| has_key(span));
         spans.map(|(_, version)| *version).fold(self.safe_point, Timestamp::max)
@@ -68,7 +63,6 @@ impl GcState {
     }
 
     /// The same with a single safe point, as feature level 1 stores it.
-    #[must_use]
     pub fn without_spans(&self) -> Self {
         Self::new(self.highest(|_| true))
     }
@@ -79,15 +73,22 @@ impl GcState {
         if span == *range || version <= self.safe_point {
             return self.raise_all(version);
         }
-        if self.spans.iter().any(|(known, at)| *at >= version && known.covers(&span)) {
+        if self.has_reached(&span, version) {
             return;
         }
         self.spans.retain(|(known, at)| *at > version || !span.covers(known));
-        self.spans.push((span, version));
+        self.spans.push((span.clone(), version));
         while self.spans_bytes() > SPANS_BYTES_MAX {
             let oldest = self.span_safe_points().min().expect("the spans have a size");
             self.raise_all(oldest);
         }
+        invariant!(self.has_reached(&span, version), "making room lowers no safe point");
+    }
+
+    /// True if one safe point of at least `version` covers the whole span.
+    fn has_reached(&self, span: &Span, version: Timestamp) -> bool {
+        version <= self.safe_point
+            || self.spans.iter().any(|(known, at)| *at >= version && known.covers(span))
     }
 
     /// Raises the safe points of the keys in `part` to those of another record, in a range with these bounds.
@@ -101,7 +102,6 @@ impl GcState {
     }
 
     /// The safe points of a merged range, whose right part begins at `middle`. Every key keeps its own.
-    #[must_use]
     pub fn merged(left: &Self, middle: &[u8], right: &Self) -> Self {
         let mut merged = Self::new(left.safe_point.min(right.safe_point));
         merged.raise_to(&Span::all(), &Span { start: Vec::new(), end: middle.to_vec() }, left);
