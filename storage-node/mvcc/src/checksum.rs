@@ -1,7 +1,7 @@
 //! A checksum over the replicated state of a range, for the consistency check between replicas.
 
 use crate::Result;
-use crate::key::replicated_spans;
+use crate::state::replicated_spans;
 use rangedb_engine::Snapshot;
 use rangedb_types::RangeDescriptor;
 use std::hash::Hasher as _;
@@ -20,9 +20,6 @@ pub struct RangeChecksum {
 /// Reads the whole range. Two replicas that applied the same log up to the same index have the same checksum,
 /// on every machine: it is the xxHash64 (seed 0) over every entry of [`replicated_spans`] in their order, each
 /// as family number, key length, value length (32-bit big-endian), key, value.
-///
-/// # Errors
-/// Engine errors.
 pub fn checksum(snapshot: &dyn Snapshot, range: &RangeDescriptor) -> Result<RangeChecksum> {
     let mut hasher = XxHash64::with_seed(0);
     let mut sum = RangeChecksum::default();

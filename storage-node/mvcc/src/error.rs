@@ -1,6 +1,6 @@
 //! Errors of reads and of the record codecs.
 
-use crate::record::LockRecord;
+use crate::intent::LockRecord;
 use rangedb_engine::{EngineError, Family};
 
 /// An error of the versioned store.
@@ -24,7 +24,6 @@ pub enum MvccError {
 
 impl MvccError {
     /// True if stored data is corrupt: the replica must be rebuilt and must serve nothing until then.
-    #[must_use]
     pub const fn is_corruption(&self) -> bool {
         match self {
             Self::Engine(error) => error.is_corruption(),

@@ -4,9 +4,9 @@
 //! An encoded key is `k`, the key with every 0x00 written as 0x00 0xFF, and the terminator
 //! 0x00 0x01. No encoded key is a prefix of another, so versions may follow it.
 
-use crate::{MvccError, Result, state};
+use crate::{MvccError, Result};
 use rangedb_engine::{Family, VERSION_BYTES};
-use rangedb_types::{RangeDescriptor, Span, Timestamp};
+use rangedb_types::{Span, Timestamp};
 
 /// The first byte of every encoded key.
 pub const KEY_SPACE: u8 = b'k';
@@ -33,28 +33,12 @@ pub struct FamilySpan {
 
 /// The bounds of all records that belong to keys of `span`. They are the same in the families data, lock,
 /// write and range tombstone.
-#[must_use]
 pub fn bounds(span: &Span) -> SpanBounds {
     let upper = if span.end.is_empty() { vec![KEY_SPACE_END] } else { encode_key(&span.end) };
     SpanBounds { lower: encode_key(&span.start), upper }
 }
 
-/// Every part of the engine that is identical on all replicas of a range: the contents of a snapshot, what
-/// installing one clears first, and what the checksum covers. In the order in which a snapshot sends it.
-#[must_use]
-pub fn replicated_spans(range: &RangeDescriptor) -> Vec<FamilySpan> {
-    let SpanBounds { lower, upper } = bounds(&range.span);
-    let mut spans: Vec<_> = [Family::Data, Family::Lock, Family::Write, Family::RangeTombstone]
-        .into_iter()
-        .map(|family| FamilySpan { family, lower: lower.clone(), upper: upper.clone() })
-        .collect();
-    let meta = state::replicated_meta_bounds(range.range_id);
-    spans.push(FamilySpan { family: Family::Meta, lower: meta.lower, upper: meta.upper });
-    spans
-}
-
 /// The encoded key, with room for a version.
-#[must_use]
 pub fn encode_key(key: &[u8]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(key.len() + 3 + VERSION_BYTES);
     encode_key_into(key, &mut encoded);
@@ -76,9 +60,6 @@ pub fn encode_key_into(key: &[u8], encoded: &mut Vec<u8>) {
 }
 
 /// Decodes a key without a version.
-///
-/// # Errors
-/// `Damaged` if it is not an encoded key.
 pub fn decode_key(family: Family, encoded: &[u8]) -> Result<Vec<u8>> {
     let mut key = Vec::with_capacity(encoded.len().saturating_sub(1));
     decode_key_into(family, encoded, &mut key)?;
@@ -108,13 +89,11 @@ pub(crate) fn decode_key_into(family: Family, encoded: &[u8], key: &mut Vec<u8>)
 }
 
 /// Encodes a version as the suffix of a key: complemented, so that newer versions sort first.
-#[must_use]
 pub const fn encode_version(version: Timestamp) -> [u8; VERSION_BYTES] {
     (!version.0).to_be_bytes()
 }
 
 /// Decodes the version suffix of a key.
-#[must_use]
 pub const fn decode_version(bytes: [u8; VERSION_BYTES]) -> Timestamp {
     Timestamp(!u64::from_be_bytes(bytes))
 }
@@ -122,7 +101,6 @@ pub const fn decode_version(bytes: [u8; VERSION_BYTES]) -> Timestamp {
 /// An encoded key with a version. The version is the start timestamp in the data family, the commit timestamp
 /// in the write family, and the timestamp of the deletion in the range tombstone family (whose key is the start
 /// of the span).
-#[must_use]
 pub fn versioned_key(key: &[u8], version: Timestamp) -> Vec<u8> {
     let mut encoded = encode_key(key);
     encoded.extend_from_slice(&encode_version(version));
@@ -130,9 +108,6 @@ pub fn versioned_key(key: &[u8], version: Timestamp) -> Vec<u8> {
 }
 
 /// Splits a key of a versioned family into the encoded key and the version.
-///
-/// # Errors
-/// `Damaged` if it is too short.
 pub fn split_version(family: Family, key: &[u8]) -> Result<(&[u8], Timestamp)> {
     key.split_last_chunk::<VERSION_BYTES>()
         .map(|(encoded, version)| (encoded, decode_version(*version)))

@@ -1,11 +1,10 @@
-//! Multi-version concurrency control on top of an engine: how keys, versions, deletions, intents and the
-//! state of ranges are encoded, and how they are read at a timestamp.
+//! Multi-version concurrency control on top of an engine: how keys, versions, deletions, intents and the state of
+//! ranges are encoded, and how they are read at a timestamp. `docs/storage-format.md` specifies the format byte by
+//! byte. The only I/O is through a [`rangedb_engine::Snapshot`].
 //!
-//! Owns: the format of everything in the engine (`docs/storage-format.md` specifies it byte by byte) and
-//! its meaning. Must not do: I/O other than through a [`rangedb_engine::Snapshot`], read a clock or a
-//! random source, know Raft or protobuf. Invariants: writes are computed as [`Mutation`]s, which the caller
-//! applies identically on every replica; a read at a timestamp returns the same result as long as no write
-//! at or below that timestamp is added; bytes that cannot be decoded are an error, never a missing key.
+//! Invariants: writes are computed as [`Mutation`]s, which the caller applies identically on every replica; a read at a
+//! timestamp returns the same result as long as no write at or below that timestamp is added; bytes that cannot be
+//! decoded are an error, never a missing key.
 
 pub mod checksum;
 mod codec;
@@ -16,6 +15,7 @@ pub mod expiry;
 pub mod fence;
 pub mod gc;
 pub mod history;
+mod intent;
 pub mod key;
 pub mod live_size;
 mod read;
@@ -34,9 +34,10 @@ pub use condition::{
 };
 pub use error::MvccError;
 pub use fence::FenceSet;
-pub use key::{FamilySpan, SpanBounds, bounds, replicated_spans};
+pub use key::{FamilySpan, SpanBounds, bounds};
 pub use read::{ReadContext, Value, get, get_cached, multi_get};
 pub use scan::{COUNT_PER_PAGE, Entry, Page, ScanOptions, check_no_intents, scan};
+pub use state::replicated_spans;
 pub use tombstone::{TombstoneSet, tombstone_span, tombstones_for_split};
 pub use write::{Mutation, SHORT_VALUE_BYTES_MAX, delete, delete_range, expire, expiry, put};
 

@@ -1,10 +1,10 @@
-//! The lock family: intents. An intent is the provisional write of one transaction on one key, and locks the key
-//! until the transaction is committed or rolled back (Percolator's lock column, TiKV's lock).
+//! The lock family: the encoding of intents.
 
 use crate::codec::{Reader, put_bytes};
+use crate::intent::{LockKind, LockRecord, Origin};
 use crate::{MvccError, Result};
 use rangedb_engine::Family;
-use rangedb_types::{Span, Timestamp, TransactionId};
+use rangedb_types::Timestamp;
 
 const FORMAT: u8 = 1;
 /// The format of a record with an origin, from feature level 2 on.
@@ -15,59 +15,7 @@ const PESSIMISTIC: u8 = 1 << 2;
 const HAS_TTL: u8 = 1 << 3;
 const KNOWN_FLAGS: u8 = HAS_SHORT_VALUE | HAS_SECONDARIES | PESSIMISTIC | HAS_TTL;
 
-/// What the transaction does to the key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LockKind {
-    /// Writes a value.
-    Put,
-    /// Deletes the key.
-    Delete,
-    /// Only keeps other transactions from writing the key (TiKV: `LockType::Lock`).
-    Check,
-}
-
-/// What a write had in the cluster from which a link has copied it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Origin {
-    pub version: Timestamp,
-    /// Of a put: when the value expires.
-    pub expiry: Option<Timestamp>,
-}
-
-/// An intent.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LockRecord {
-    pub kind: LockKind,
-    /// The intent belongs to a pessimistic transaction that is still running: reads skip it. The commit prewrites
-    /// it first, which clears this flag.
-    pub pessimistic: bool,
-    /// Identifies the transaction. It is also the version of a long value in the data family.
-    pub start_ts: Timestamp,
-    /// Distinguishes attempts of one transaction that write different things: see [`TransactionId`].
-    pub writes_digest: u64,
-    /// The transaction cannot commit below this timestamp.
-    pub min_commit_ts: Timestamp,
-    /// The time to live after `start_ts`, in oracle time, unless the transaction is renewed.
-    pub lifetime_ms: u64,
-    /// The sequence number of the call that wrote the intent, within the transaction. It identifies late calls.
-    pub sequence: u32,
-    /// The key whose record decides whether the transaction is committed.
-    pub primary: Vec<u8>,
-    pub short_value: Option<Vec<u8>>,
-    /// The other keys of the transaction: only in the primary's intent of an async commit, which is committed as soon
-    /// as all of its intents are durable.
-    pub secondaries: Option<Vec<Vec<u8>>>,
-    /// Of a put: how long after the commit the value expires. Zero: it does not.
-    pub ttl_ms: u64,
-    /// Of a put or delete of a link, whose `ttl_ms` is zero.
-    pub origin: Option<Origin>,
-    /// The intent deletes all keys of this span (`crate::tombstone`). Not a part of the record: the span is stored with
-    /// the range tombstone that the intent becomes.
-    pub span: Option<Span>,
-}
-
 impl LockRecord {
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let listed: usize = self.secondaries.iter().flatten().map(|key| 4 + key.len()).sum();
         let value = self.short_value.as_ref().map_or(0, Vec::len);
@@ -110,8 +58,6 @@ impl LockRecord {
         record
     }
 
-    /// # Errors
-    /// `Damaged` or `NewerFormat`.
     pub fn decode(record: &[u8]) -> Result<Self, MvccError> {
         let mut reader = Reader::with_format(Family::Lock, record, FORMAT_WITH_ORIGIN)?;
         let kind = match reader.u8()? {
@@ -167,28 +113,6 @@ impl LockRecord {
             origin,
             span: None,
         })
-    }
-
-    /// The transaction that the intent belongs to.
-    #[must_use]
-    pub const fn id(&self) -> TransactionId {
-        TransactionId { start_ts: self.start_ts, writes_digest: self.writes_digest }
-    }
-
-    /// True if the transaction may commit a version that a read at `read_ts` has to return.
-    #[must_use]
-    pub fn blocks_read_at(&self, read_ts: Timestamp) -> bool {
-        !self.pessimistic
-            && matches!(self.kind, LockKind::Put | LockKind::Delete)
-            && self.start_ts <= read_ts
-            && self.min_commit_ts <= read_ts
-    }
-
-    /// When the transaction expires unless it is renewed, in oracle time.
-    #[must_use]
-    pub fn expires_at(&self) -> Timestamp {
-        let expiry_ms = self.start_ts.physical_ms().saturating_add(self.lifetime_ms);
-        Timestamp::new(expiry_ms.min(Timestamp::MAX.physical_ms()), 0)
     }
 }
 

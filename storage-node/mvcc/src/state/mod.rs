@@ -42,11 +42,11 @@ pub use rejoining::RejoiningReplica;
 pub use sealed::SealedReplica;
 pub use store::StoreRecord;
 
-use crate::SpanBounds;
 use crate::codec::{Reader, seal, unseal};
+use crate::key::{FamilySpan, SpanBounds, bounds};
 use crate::{MvccError, Result};
 use rangedb_engine::{Family, Snapshot, WriteBatch};
-use rangedb_types::{RangeId, RequestId};
+use rangedb_types::{RangeDescriptor, RangeId, RequestId};
 
 /// The format of new records.
 const FORMAT: u8 = 1;
@@ -84,22 +84,32 @@ fn range_key(range_id: RangeId, kind: u8) -> Vec<u8> {
 
 /// Every record of the meta family that is removed together with the replica of the range. Replica tombstones and
 /// pending installs are not.
-#[must_use]
 pub fn range_bounds(range_id: RangeId) -> SpanBounds {
     SpanBounds { lower: range_key(range_id, 0), upper: range_key(range_id, u8::MAX) }
 }
 
 /// The fences of a range.
-#[must_use]
 pub fn fence_bounds(range_id: RangeId) -> SpanBounds {
     SpanBounds { lower: range_key(range_id, FENCE), upper: range_key(range_id, FENCE + 1) }
 }
 
 /// The records of the meta family that are identical on all replicas of a range: the fences and everything behind
 /// them.
-#[must_use]
 pub fn replicated_meta_bounds(range_id: RangeId) -> SpanBounds {
     SpanBounds { lower: range_key(range_id, FENCE), upper: range_key(range_id, u8::MAX) }
+}
+
+/// Every part of the engine that is identical on all replicas of a range: the contents of a snapshot, what
+/// installing one clears first, and what the checksum covers. In the order in which a snapshot sends it.
+pub fn replicated_spans(range: &RangeDescriptor) -> Vec<FamilySpan> {
+    let SpanBounds { lower, upper } = bounds(&range.span);
+    let mut spans: Vec<_> = [Family::Data, Family::Lock, Family::Write, Family::RangeTombstone]
+        .into_iter()
+        .map(|family| FamilySpan { family, lower: lower.clone(), upper: upper.clone() })
+        .collect();
+    let meta = replicated_meta_bounds(range.range_id);
+    spans.push(FamilySpan { family: Family::Meta, lower: meta.lower, upper: meta.upper });
+    spans
 }
 
 pub(crate) fn fence_key(range_id: RangeId, request_id: RequestId) -> Vec<u8> {
@@ -120,12 +130,8 @@ pub trait RangeRecord: Sized {
     fn key(range_id: RangeId) -> Vec<u8>;
     fn encode(&self) -> Vec<u8>;
 
-    /// # Errors
-    /// `Damaged` or `NewerFormat`.
     fn decode(record: &[u8]) -> Result<Self>;
 
-    /// # Errors
-    /// Engine errors and damage.
     fn load(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<Option<Self>> {
         snapshot
             .get(Family::Meta, &Self::key(range_id))?
@@ -144,9 +150,6 @@ pub trait RangeRecord: Sized {
     }
 
     /// All records of this kind, in the order of their range ids.
-    ///
-    /// # Errors
-    /// Engine errors and damage.
     fn load_all(snapshot: &dyn Snapshot) -> Result<Vec<(RangeId, Self)>> {
         let lower = Self::key(RangeId(0));
         let kind = lower[0];
