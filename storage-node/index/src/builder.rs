@@ -1,6 +1,5 @@
 //! Makes and removes the builds of a node, in short steps.
 //!
-//! Owns: the backfill, and the deletion of entries. Must not know: time; its caller paces the steps.
 //! A node has one builder.
 
 use crate::build::Build;
@@ -54,7 +53,6 @@ pub struct Builder {
 }
 
 impl Builder {
-    #[must_use]
     pub fn new(engine: Arc<dyn Engine>, indexes: Arc<Indexes>) -> Self {
         let wanted = VecDeque::new();
         Self { engine, indexes, wanted, backfill: None, must_compact: false }
@@ -62,9 +60,7 @@ impl Builder {
 
     /// Removes the builds that are not needed, and plans the next steps. `replicas` returns the spans of the node's
     /// replicas, first those that are to be served first; it is not called on a node without indexes.
-    ///
-    /// # Errors
-    /// Engine errors and damage. The call may be repeated.
+    /// The call may be repeated after an error.
     pub fn review(&mut self, replicas: impl FnOnce() -> Vec<Span>, has_space: bool) -> Result<()> {
         self.indexes.find_garbage(&*self.engine, &mut self.indexes.lock_changes())?;
         let Some(defined) = self.indexes.defined() else { return Ok(()) };
@@ -92,9 +88,7 @@ impl Builder {
     }
 
     /// Does a part of what the last review has planned.
-    ///
-    /// # Errors
-    /// Engine errors and damage. A build that meets one is given up, and planned again by the next review.
+    /// A build that meets an error is given up, and planned again by the next review.
     pub fn step(&mut self) -> Result<Step> {
         if self.delete_garbage()? {
             return Ok(Step::Worked);
@@ -119,7 +113,7 @@ impl Builder {
     /// Deletes some entries of a removed build. False if there is none.
     fn delete_garbage(&self) -> Result<bool> {
         let mut changes = self.indexes.lock_changes();
-        let Some(&id) = changes.garbage.last() else { return Ok(false) };
+        let Some(id) = self.indexes.next_garbage(&changes) else { return Ok(false) };
         let (lower, upper) = (entries::head(id), entries::head(BuildId(id.0 + 1)));
         let snapshot = self.engine.snapshot();
         let mut iter = snapshot.iterator(FAMILY, &lower, &upper)?;

@@ -16,7 +16,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use rangedb_engine::{Durability, Engine, EngineError, Family, Snapshot, WriteBatch};
 use rangedb_mvcc::state::{BuildId, BuildRecord};
 use rangedb_mvcc::{MvccError, Result, SpanBounds, bounds};
-use rangedb_types::Span;
+use rangedb_types::{Span, invariant};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -44,9 +44,6 @@ pub(crate) struct Changes {
 
 impl Indexes {
     /// Loads the builds that were ready. The entries of all others are garbage, which the builder finds.
-    ///
-    /// # Errors
-    /// Engine errors and damage.
     pub fn load(snapshot: &dyn Snapshot) -> Result<Self> {
         let mut table = Table::default();
         for (id, record) in BuildRecord::load_all(snapshot)? {
@@ -65,7 +62,6 @@ impl Indexes {
     }
 
     /// The ids of the defined indexes; `None` until placement has sent them.
-    #[must_use]
     pub fn defined_ids(&self) -> Option<Vec<u64>> {
         Some(self.defined()?.iter().map(|index| index.definition.id).collect())
     }
@@ -75,7 +71,6 @@ impl Indexes {
     }
 
     /// How far each index was built at the last review.
-    #[must_use]
     pub fn progress(&self) -> Vec<IndexProgress> {
         self.progress.lock().clone()
     }
@@ -105,6 +100,14 @@ impl Indexes {
         }
         changes.next_id = Some(known.last().map_or(next_id, |last| next_id.max(last.0 + 1)));
         Ok(())
+    }
+
+    /// The next removed build whose entries are to be deleted.
+    pub(crate) fn next_garbage(&self, changes: &Changes) -> Option<BuildId> {
+        let id = *changes.garbage.last()?;
+        let is_in_use = self.table.read().builds().any(|build| build.id == id);
+        invariant!(!is_in_use, "a build leaves the table before its entries are deleted");
+        Some(id)
     }
 
     /// Writes a batch together with the entries of its versions.
@@ -160,9 +163,7 @@ impl Indexes {
 
     /// Frees the entries of the versions that were removed from a span, which hold parts of their values. Queries scan
     /// there until the builder has made new builds. Blocks for a long time.
-    ///
-    /// # Errors
-    /// Engine errors and damage. The call may be repeated.
+    /// The call may be repeated after an error.
     pub fn reclaim(&self, engine: &dyn Engine, span: &Span) -> Result<()> {
         let (span, mut changes) = (bounds(span), self.lock_changes());
         self.find_garbage(engine, &mut changes)?;
@@ -172,7 +173,7 @@ impl Indexes {
         }
         let is_stale = |build: &Build| build.overlaps(&span) && build.may_have_stale_entries();
         self.remove(engine, &mut changes, Durability::Buffered, is_stale)?;
-        while let Some(&id) = changes.garbage.last() {
+        while let Some(id) = self.next_garbage(&changes) {
             let mut batch = WriteBatch::new();
             batch.delete_span(FAMILY, &entries::head(id), &entries::head(BuildId(id.0 + 1)));
             engine.write(&batch, Durability::Buffered)?;

@@ -1,12 +1,11 @@
 //! The secondary indexes of one storage node: their entries, their builds, and the choice of one for a query. See
 //! docs/indexes.md.
 //!
-//! Owns: the entries in the engine, and the records of builds. Must not know: Raft, replicas other than by their spans,
-//! protobuf, clocks, threads.
-//!
 //! A *build* is one index for one span of keys. Invariant: in every snapshot of the engine that has the record of a
 //! build, every put version in its span has an entry. There may be more entries, so an entry is only a hint, and the
 //! reader of a candidate evaluates the whole filter.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 mod build;
 mod builder;
