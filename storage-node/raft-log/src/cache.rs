@@ -4,13 +4,13 @@
 //! Invariants: the cached entries of a replica are a suffix of its log without gaps; the size of all entries stays
 //! within the budget.
 
-use super::metrics::Metrics;
+use super::metrics;
 use super::{LogChange, LogError, LogState, LogWrite, RaftLog};
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use protobuf::Message as _;
 use raft::eraftpb::Entry;
-use rangedb_types::ReplicaId;
+use rangedb_types::{ReplicaId, invariant};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,13 +37,11 @@ struct Cache {
 }
 
 impl CachedLog {
-    #[must_use]
     pub fn new(log: Arc<dyn RaftLog>, budget_bytes: u64) -> Self {
         Self { log, cache: Mutex::new(Cache { budget_bytes, ..Cache::default() }) }
     }
 
     /// The memory used by cached entries.
-    #[must_use]
     pub fn cached_bytes(&self) -> u64 {
         self.cache.lock().bytes
     }
@@ -87,7 +85,7 @@ impl RaftLog for CachedLog {
             }
         }
         cache.evict();
-        Metrics::get().cache_bytes.set(i64::try_from(cache.bytes).unwrap_or(i64::MAX));
+        metrics::CACHE_BYTES.set(i64::try_from(cache.bytes).unwrap_or(i64::MAX));
         Ok(())
     }
 
@@ -104,10 +102,10 @@ impl RaftLog for CachedLog {
     ) -> Result<Vec<Entry>, LogError> {
         let (cached_from, cached) = self.cache.lock().read(replica_id, low, high, bytes_max);
         if low >= high || cached_from == low {
-            Metrics::get().cache_hits.inc();
+            metrics::CACHE_HITS.inc();
             return Ok(cached);
         }
-        Metrics::get().cache_misses.inc();
+        metrics::CACHE_MISSES.inc();
         // Reads only the part that is not cached.
         let mut entries = self.log.entries(replica_id, low, cached_from, bytes_max)?;
         let complete = entries.last().is_some_and(|entry| entry.index + 1 == cached_from);
@@ -188,9 +186,10 @@ impl Cache {
 
     fn evict(&mut self) {
         while self.bytes > self.budget_bytes || self.appends.len() > APPENDS_MAX {
-            let Some((replica_id, index)) = self.appends.pop_front() else { return };
+            let Some((replica_id, index)) = self.appends.pop_front() else { break };
             self.truncate(replica_id, index);
         }
+        invariant!(self.bytes <= self.budget_bytes, "every cached entry can be evicted");
     }
 
     /// The cached part of `[low, high)` and its first index, which is `high` if nothing is cached. The part has at

@@ -13,7 +13,7 @@
 
 use super::block_cache::CacheOwner;
 use super::broken::Broken;
-use super::metrics::Metrics;
+use super::metrics;
 use super::records::{
     HARD_STATE_KEY, LAST_KEY, TRUNCATED_KEY, decode_hard_state, encode_hard_state, encode_index,
     encode_position,
@@ -32,7 +32,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Called when it is unknown whether the log is on disk. It must not return in production.
 pub type FatalHook = Arc<dyn Fn(&str) + Send + Sync>;
@@ -95,15 +95,12 @@ pub struct EngineLog<F: FileSystem = DefaultFileSystem> {
     waiting: AtomicUsize,
     checksum_errors: AtomicU64,
     cache: CacheOwner,
-    metrics: &'static Metrics,
 }
 
 impl EngineLog<DefaultFileSystem> {
     /// Opens the log in `path`, which is created if it does not exist, and recovers it after a crash. A failed sync
     /// ends the process.
-    ///
-    /// # Errors
-    /// `Open` if the files cannot be read, are in use, or are damaged in a way that a crash does not cause.
+    /// Damage of a kind that no crash causes is an error.
     pub fn open(path: &Path, settings: &RaftLogSettings) -> Result<Self, LogError> {
         let fatal = Arc::new(|reason: &str| rangedb_service::process::fatal(reason));
         Self::open_with(path, settings, Arc::new(DefaultFileSystem), fatal)
@@ -112,9 +109,6 @@ impl EngineLog<DefaultFileSystem> {
 
 impl<F: FileSystem> EngineLog<F> {
     /// Opens the log on another file system and with another handler of failed syncs.
-    ///
-    /// # Errors
-    /// As [`EngineLog::open`].
     pub fn open_with(
         path: &Path,
         settings: &RaftLogSettings,
@@ -141,6 +135,7 @@ impl<F: FileSystem> EngineLog<F> {
                 bounds.insert(replica_id, loaded);
             }
         }
+        metrics::register();
         Ok(Self {
             engine: Some(engine),
             bounds: Mutex::new(bounds),
@@ -152,7 +147,6 @@ impl<F: FileSystem> EngineLog<F> {
             checksum_errors: AtomicU64::new(0),
             cache: CacheOwner::new(),
             fatal,
-            metrics: Metrics::get(),
         })
     }
 
@@ -296,8 +290,7 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
         if batch.is_empty() && !sync {
             return Ok(());
         }
-        let timer = sync.then(|| self.metrics.write_seconds.start_timer());
-        let started = sync.then(Instant::now);
+        let timer = sync.then(|| metrics::WRITE_SECONDS.start_timer());
         let changed = self.write_with_retry(&batch.changes, sync)?;
         let mut bounds = self.bounds.lock();
         for (replica_id, after) in changed {
@@ -306,10 +299,10 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
                 None => bounds.remove(&replica_id),
             };
         }
-        drop(timer);
-        if let Some(started) = started {
+        if let Some(timer) = timer {
+            let elapsed = Duration::from_secs_f64(timer.stop_and_record());
             let mut sync_time = self.sync_time.lock();
-            *sync_time = (sync_time.0 + started.elapsed(), sync_time.1.saturating_add(1));
+            *sync_time = (sync_time.0 + elapsed, sync_time.1.saturating_add(1));
         }
         Ok(())
     }
@@ -369,7 +362,7 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
 
     fn purge(&self) -> Result<Vec<ReplicaId>, LogError> {
         let purged = catch_unwind(AssertUnwindSafe(|| self.purge_files()));
-        self.metrics.size_bytes.set(i64::try_from(self.size_bytes()).unwrap_or(i64::MAX));
+        metrics::SIZE_BYTES.set(i64::try_from(self.size_bytes()).unwrap_or(i64::MAX));
         match purged {
             Ok(Ok(groups)) => Ok(groups.into_iter().map(ReplicaId).collect()),
             // The old files remain until there is space to rewrite their live entries.
@@ -381,7 +374,7 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
             // An old entry cannot be read, so it cannot be rewritten. It is not needed any more once its replica
             // truncates its log. The error does not name the replica, so all of them are returned.
             Ok(Err(error)) => {
-                self.metrics.purge_failures.inc();
+                metrics::PURGE_FAILURES.inc();
                 self.count_checksum_error(&error);
                 tracing::error!(%error, "cannot read old entries of the raft log");
                 Ok(self.replicas())

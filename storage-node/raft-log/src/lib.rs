@@ -1,8 +1,10 @@
 //! The Raft logs of all replicas of a node, in one store, so that one fsync covers the entries of all of them.
 //!
-//! Owns: entries, hard states and truncation points, keyed by replica id. Must not know: ranges, the data engine,
-//! the network. Invariants: when `write(.., sync: true)` has returned, its changes are on disk; the entries of a
-//! replica have no gaps; a failed sync ends the process and is never retried.
+//! It holds entries, hard states and truncation points, keyed by replica id. Invariants: when `write(.., sync: true)`
+//! has returned, its changes are on disk; the entries of a replica have no gaps; a failed sync ends the process and is
+//! never retried.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 mod block_cache;
 mod broken;
@@ -103,7 +105,6 @@ pub enum LogChange {
 }
 
 impl LogWrite {
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
@@ -114,21 +115,14 @@ impl LogWrite {
 pub trait RaftLog: Send + Sync {
     /// Writes the batch atomically. With `sync`, it returns only when the batch, which may be empty, and all earlier
     /// ones are on disk. If the disk is full, it waits for free space.
-    ///
-    /// # Errors
-    /// `LogError::Io`: the caller must end the process.
+    /// After an error the caller must end the process.
     fn write(&self, batch: LogWrite, sync: bool) -> Result<(), LogError>;
 
     /// The state of a replica's log; `None` if nothing is stored.
-    ///
-    /// # Errors
-    /// `Damaged` if it cannot be read.
     fn load(&self, replica_id: ReplicaId) -> Result<Option<LogState>, LogError>;
 
     /// The entries of `[low, high)`: at least one, and as many as fit into `bytes_max`.
-    ///
-    /// # Errors
-    /// `Truncated` below the first index, `Damaged` if an entry is missing.
+    /// Fails with `Truncated` below the first index, and with `Damaged` if an entry is missing.
     fn entries(
         &self,
         replica_id: ReplicaId,
@@ -142,9 +136,6 @@ pub trait RaftLog: Send + Sync {
 
     /// Reclaims disk space. Returns the replicas whose old entries keep the most files: their data should be
     /// flushed and their logs truncated.
-    ///
-    /// # Errors
-    /// `LogError::Io`.
     fn purge(&self) -> Result<Vec<ReplicaId>, LogError>;
 
     /// The size on disk.
