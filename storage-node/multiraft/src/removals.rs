@@ -1,7 +1,7 @@
 //! Asks placement about replicas that other nodes report as removed (CockroachDB: replica GC queue).
 //!
-//! Owns: when placement is asked, and how often. Must not know: how a replica is removed. Invariant: the store receives
-//! placement's answer, never the report of another node; without an answer the replica stays, and serves nothing.
+//! Invariant: the store receives placement's answer, never the report of another node; without an answer the replica
+//! stays, and serves nothing.
 
 use crate::store::{Store, proves_removal};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
@@ -23,23 +23,24 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks the candidates until `stop` is cancelled.
 pub async fn confirm(store: Store, placement: Arc<PlacementClient>, stop: CancellationToken) {
+    stop.run_until_cancelled(check_candidates(&store, &placement)).await;
+}
+
+async fn check_candidates(store: &Store, placement: &PlacementClient) {
     let candidates = store.removal_candidates();
     let mut pending: BTreeMap<RangeId, u32> = BTreeMap::new();
     loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = candidates.added(), if pending.is_empty() => {}
-            () = tokio::time::sleep(ROUND_INTERVAL), if !pending.is_empty() => {}
+        if pending.is_empty() {
+            candidates.added().await;
+        } else {
+            tokio::time::sleep(ROUND_INTERVAL).await;
         }
         for range_id in candidates.take() {
             pending.entry(range_id).or_default();
         }
         let round: Vec<_> = pending.keys().copied().take(LOOKUPS_MAX).collect();
         for range_id in round {
-            let done = tokio::select! {
-                () = stop.cancelled() => return,
-                done = check_candidate(&store, &placement, range_id) => done,
-            };
+            let done = check_candidate(store, placement, range_id).await;
             let rounds = pending.get_mut(&range_id).expect("inserted above");
             *rounds += 1;
             if done || *rounds >= ROUNDS_MAX {

@@ -1,10 +1,8 @@
 //! Executes merge commands of placement on the node that leads both ranges: freezes the right range, waits for its
 //! replicas, and proposes the merge in the left range's log. See docs/ranges.md.
 //!
-//! Owns: the order of these steps, and thawing ranges whose merge is no longer possible. Must not know: how an entry is
-//! applied (`replica`, `store`), why placement requested the merge. Invariant: a range is thawed only after a replica
-//! on this node has shown that the left range has a later version than the freeze names, without containing the frozen
-//! range.
+//! A range whose merge is no longer possible is thawed. Invariant: a range is thawed only after a replica on this node
+//! has shown that the left range has a later version than the freeze names, without containing the frozen range.
 
 use crate::store::{ReplicaHandle, ReplicaStatus, Store};
 use rangedb_replica::apply::Freeze;
@@ -46,7 +44,6 @@ pub struct Merger {
 }
 
 impl Merger {
-    #[must_use]
     pub fn new(store: Store, tasks: TaskTracker) -> Self {
         Self { store, tasks, slots: Arc::new(Semaphore::new(MERGES_MAX)) }
     }
@@ -121,11 +118,7 @@ impl Merger {
         let (changes, mut frozen) = (self.store.replica_changes(), Vec::new());
         let mut ticks = interval(THAW_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                _ = ticks.tick() => {}
-            }
+        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             let candidates: BTreeSet<RangeId> = frozen.drain(..).chain(changes.take()).collect();
             for handle in candidates.into_iter().filter_map(|it| self.store.replica(it)) {
                 let Some(freeze) = handle.frozen().filter(|_| handle.is_leader()) else { continue };

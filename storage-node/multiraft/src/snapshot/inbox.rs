@@ -2,17 +2,18 @@
 
 use super::chunk::{ChunkRef, FORMAT, Totals};
 use super::interrupted::{ActiveStream, InterruptedTransfer, InterruptedTransfers};
-use super::metrics::{Metrics, failed};
+use super::metrics::{self, failed};
 use super::stage::{CompleteFolder, Staging};
 use super::{SnapshotReceiver, SnapshotSettings, StagedSnapshot};
 use crate::transport::{NodeIdentity, check_hello, decode_inbound};
 use raft::eraftpb::MessageType;
 use rangedb_engine::Keyring;
+use rangedb_host::{SystemRandom, blocking, catch_panic};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::snapshot_part::Part;
 use rangedb_raft_log::LogPosition;
 use rangedb_service::disk::SharedDiskState;
-use rangedb_types::{DiskState, FeatureLevel, RangeDescriptor, SupportedLevels};
+use rangedb_types::{DiskState, FeatureLevel, Random as _, RangeDescriptor, SupportedLevels};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -48,7 +49,6 @@ struct IncomingTransfer {
 
 impl SnapshotInbox {
     /// `dir` is the folder of staged snapshots, the same one as for `recover`.
-    #[must_use]
     pub fn new(
         identity: NodeIdentity,
         dir: PathBuf,
@@ -72,19 +72,16 @@ impl SnapshotInbox {
     }
 
     /// Accepts snapshots whose data requires one of these feature levels.
-    #[must_use]
     pub fn supporting(self, supported: SupportedLevels) -> Self {
         Self { supported, ..self }
     }
 
     /// Rejects snapshots while this disk is nearly full.
-    #[must_use]
     pub fn with_disk(self, disk: Arc<SharedDiskState>) -> Self {
         Self { disk, ..self }
     }
 
     /// Encrypts staged chunks. It must be the keyring of the engine that installs them.
-    #[must_use]
     pub fn with_keyring(self, keyring: Option<&Keyring>) -> Self {
         Self { keyring: keyring.cloned(), ..self }
     }
@@ -106,9 +103,9 @@ impl SnapshotInbox {
     ) -> Result<wire::SnapshotResponse, Status> {
         let result = self.stage(&mut parts).await;
         let (staged, slot) = result.inspect_err(|_| {
-            Metrics::get().failures.with_label_values(&[failed::RECEIVE]).inc();
+            metrics::FAILURES.with_label_values(&[failed::RECEIVE]).inc();
         })?;
-        Metrics::get().received.inc();
+        metrics::RECEIVED.inc();
         let (reply, answer) = oneshot::channel();
         self.receiver.deliver_snapshot(
             staged,
@@ -139,7 +136,7 @@ impl SnapshotInbox {
         let keyring = self.keyring.clone();
         // The writer ends at the latest when `chunks` is dropped. It keeps an interrupted transfer itself, because this
         // future may be dropped when the connection breaks.
-        let writer = tokio::task::spawn_blocking(move || {
+        let writer = blocking(move || {
             write_chunks(transfer, receiver, reserve, &interrupted, keyring.as_ref())
         });
         let forwarded = self.forward(parts, &chunks).await;
@@ -148,7 +145,8 @@ impl SnapshotInbox {
             let _ = chunks.send(StagingInput::Refused).await;
         }
         drop(chunks);
-        let written = writer.await.map_err(|_| Status::internal("staging panicked"))?;
+        let written =
+            catch_panic(writer).await.map_err(|_| Status::internal("staging panicked"))?;
         // If the writer failed, forwarding ended because of that.
         match (written, forwarded) {
             (Ok(StagingResult::Complete { folder, mut metadata, slot }), Ok(())) => {
@@ -221,7 +219,7 @@ impl SnapshotInbox {
         loop {
             match self.next(parts).await? {
                 Part::Chunk(chunk) => {
-                    Metrics::get().received_bytes.inc_by(chunk.entries.len() as u64);
+                    metrics::RECEIVED_BYTES.inc_by(chunk.entries.len() as u64);
                     chunks.send(StagingInput::Chunk(chunk)).await.map_err(stopped)?;
                 }
                 Part::End(wire::SnapshotEnd { chunks: count, bytes, checksum }) => {
@@ -264,8 +262,12 @@ impl SnapshotInbox {
         }
         let metadata = message.get_snapshot().get_metadata();
         let position = LogPosition { index: metadata.index, term: metadata.term };
-        let folder =
-            format!("{}-{}-{:08x}", inbound.to_replica, position.index, rand::random::<u32>());
+        let folder = format!(
+            "{}-{}-{:08x}",
+            inbound.to_replica,
+            position.index,
+            SystemRandom.below(1 << 32)
+        );
         Ok(StagedSnapshot {
             from_node,
             to_replica: inbound.to_replica,

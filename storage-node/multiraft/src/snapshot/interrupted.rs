@@ -6,6 +6,7 @@
 use super::StagedSnapshot;
 use super::stage::Staging;
 use parking_lot::Mutex;
+use rangedb_host::blocking;
 use rangedb_types::NodeId;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -109,7 +110,7 @@ impl InterruptedTransfers {
         drop(all);
         if let Some((_, InterruptedTransfer { staging, slot, .. })) = old {
             drop(slot);
-            tokio::task::spawn_blocking(move || drop(staging));
+            drop(blocking(move || drop(staging)));
         }
     }
 }
@@ -117,6 +118,6 @@ impl InterruptedTransfers {
 /// Drops a transfer on a blocking thread, because its folder is deleted with it.
 fn drop_blocking(transfer: Option<InterruptedTransfer>) {
     if let Some(transfer) = transfer {
-        tokio::task::spawn_blocking(move || drop(transfer));
+        drop(blocking(move || drop(transfer)));
     }
 }

@@ -3,20 +3,21 @@
 
 use super::chunk::{self, FORMAT, Totals};
 use super::inbox::is_connection_failure;
-use super::metrics::{Metrics, failed};
+use super::metrics::{self, failed};
 use super::send_attempts::{FailureKind, SendAttempts};
 use super::{SendJob, SnapshotSettings};
 use crate::transport::{AddressBook, NodeIdentity, encode_parts, error_text, hello};
 use futures::StreamExt as _;
 use futures::stream::{self, Stream};
 use parking_lot::Mutex;
+use rangedb_host::{SystemRandom, blocking, catch_panic};
 use rangedb_mvcc::state::{LevelState, RangeRecord as _};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_proto::internal::v1::snapshot_part::Part;
-use rangedb_types::{NodeId, Pacer, RangeId, ReplicaId};
+use rangedb_types::{NodeId, Pacer, Random as _, RangeId, ReplicaId};
 use std::sync::Arc;
-use std::time::{Duration, Instant as StdInstant};
+use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
@@ -112,14 +113,14 @@ impl Sender {
         let range_id = job.descriptor.range_id;
         let (to_node, to_replica) = (job.to_node, job.to_replica);
         let index = job.position.index;
-        self.attempts.begin(range_id, to_replica, StdInstant::now());
+        self.attempts.begin(range_id, to_replica, Instant::now());
         let outcome = tokio::select! {
             outcome = self.run(job) => outcome,
             () = self.cancel.cancelled() => Err(SendFailure::of("the node is stopping".to_owned())),
         };
         drop(slot);
         let Err(SendFailure { reason, cause }) = outcome else {
-            Metrics::get().sent.inc();
+            metrics::SENT.inc();
             self.attempts.succeeded(to_replica);
             tracing::info!(%range_id, %to_node, %to_replica, index, "sent a snapshot");
             return true;
@@ -135,7 +136,7 @@ impl Sender {
 
     /// Records a failure for a snapshot that found no slot in the queue.
     pub async fn postpone(&self, range_id: RangeId, to_node: NodeId, to_replica: ReplicaId) {
-        self.attempts.begin(range_id, to_replica, StdInstant::now());
+        self.attempts.begin(range_id, to_replica, Instant::now());
         let reason = "too many snapshots wait to be sent";
         self.record_failure(range_id, to_node, to_replica, FailureKind::Busy, reason).await;
     }
@@ -149,11 +150,11 @@ impl Sender {
         kind: FailureKind,
         reason: &str,
     ) {
-        let now = StdInstant::now();
+        let now = Instant::now();
         let (pause, is_first) = self.attempts.failed(to_replica, kind, reason, now);
         match kind {
             FailureKind::Failed => {
-                Metrics::get().failures.with_label_values(&[failed::SEND]).inc();
+                metrics::FAILURES.with_label_values(&[failed::SEND]).inc();
                 // Single failures are expected: the receiver has not applied a split yet, was removed, or stops.
                 if self.attempts.keeps_failing(to_replica, now) {
                     tracing::warn!(%range_id, %to_node, %to_replica, reason, "a snapshot was not sent");
@@ -168,18 +169,15 @@ impl Sender {
                 tracing::debug!(%range_id, %to_node, %to_replica, reason, "a snapshot must still wait");
             }
         }
-        tokio::select! {
-            () = tokio::time::sleep(pause) => {}
-            () = self.cancel.cancelled() => {}
-        }
+        self.cancel.run_until_cancelled(tokio::time::sleep(pause)).await;
     }
 
     async fn run(&self, job: SendJob) -> Result<(), SendFailure> {
         let running = self.send_slots.acquire().await;
         let _running = running.map_err(|error| SendFailure::of(error.to_string()))?;
-        let timer = Metrics::get().send_seconds.start_timer();
+        let timer = metrics::SEND_SECONDS.start_timer();
         let job = Arc::new(job);
-        let transfer_id = rand::random::<u64>().max(1);
+        let transfer_id = SystemRandom.next_u64().max(1);
         let mut sent = self.stream(&job, transfer_id, 0).await;
         for _ in 0..RESUMPTIONS_MAX {
             let Err(SendFailure { reason, cause: FailureCause::ConnectionBroken { all_sent } }) =
@@ -194,7 +192,7 @@ impl Sender {
                 // The receiver may have the whole snapshot and be installing it.
                 Ok(0) if all_sent => break,
                 Ok(chunks) => {
-                    Metrics::get().resumed.inc();
+                    metrics::RESUMED.inc();
                     self.stream(&job, transfer_id, chunks).await
                 }
                 Err(reason) => {
@@ -252,8 +250,7 @@ impl Sender {
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
         let read_job = Arc::clone(job);
-        let reader =
-            tokio::task::spawn_blocking(move || read(&read_job, first_chunk, &parts, &stop));
+        let reader = blocking(move || read(&read_job, first_chunk, &parts, &stop));
         let stream = throttled(header, receiver, Arc::clone(&self.pacer), Arc::clone(&progress));
         let call = client.snapshot(stream);
         let receipt = tokio::select! {
@@ -270,8 +267,9 @@ impl Sender {
         };
         drop(guard);
         // The reader's error explains more than the receiver's error about an incomplete snapshot.
-        let read =
-            reader.await.map_err(|_| SendFailure::of("reading the range panicked".to_owned()))?;
+        let read = catch_panic(reader)
+            .await
+            .map_err(|_| SendFailure::of("reading the range panicked".to_owned()))?;
         let receipt = match (read, receipt) {
             (Ok(()), receipt) => receipt?.into_inner(),
             (Err(_), Err(failure)) => return Err(failure),
@@ -378,7 +376,7 @@ fn throttled(
                 if !wait.is_zero() {
                     tokio::time::sleep(wait).await;
                 }
-                Metrics::get().sent_bytes.inc_by(chunk.entries.len() as u64);
+                metrics::SENT_BYTES.inc_by(chunk.entries.len() as u64);
             }
             let ended = matches!(part.part, Some(Part::End(_)));
             *progress.lock() = TransferProgress { last: Instant::now(), ended };

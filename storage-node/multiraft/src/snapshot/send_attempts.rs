@@ -1,16 +1,15 @@
 //! The results of attempts to send a snapshot to each replica: when the next attempt may begin, and what is reported to
 //! placement.
 //!
-//! Owns: one entry for each replica that is being sent a snapshot, or recently failed to receive one. Must not know:
-//! streams, clocks (time is an argument). Invariant: the pause between consecutive failed attempts for one replica
-//! grows up to a limit.
+//! Invariant: the pause between consecutive failed attempts for one replica grows up to a limit.
 
 use parking_lot::Mutex;
 use rangedb_host::Backoff;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{RangeId, ReplicaId};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The pause after the first failure; it doubles with each further failure …
 const PAUSE_MIN: Duration = Duration::from_millis(250);
@@ -119,7 +118,6 @@ impl SendAttempts {
     }
 
     /// The report for placement, which removes a new replica that never receives its snapshot.
-    #[must_use]
     pub fn report(&self) -> Vec<wire::SnapshotAttempt> {
         self.report_at(Instant::now())
     }

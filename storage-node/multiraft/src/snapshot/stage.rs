@@ -5,7 +5,7 @@
 //! On an encrypted node each head, the entries of each chunk, and the totals are envelopes.
 
 use super::chunk::{ChunkRef, Totals, Verifier};
-use super::metrics::Metrics;
+use super::metrics;
 use rangedb_engine::{Family, Keyring};
 use rangedb_service::encryption::TRAILER_BYTES;
 use rangedb_types::RangeDescriptor;
@@ -86,7 +86,7 @@ impl Staging {
         self.sync(totals).map_err(|error| failed(&self.path, &error))?;
         let stored = file_checksum(&self.path.join(CHUNKS));
         if stored.map_err(|error| failed(&self.path, &error))? != self.written.clone().finalize() {
-            Metrics::get().damaged.inc();
+            metrics::DAMAGED.inc();
             return Err(format!("{} is damaged", self.path.display()));
         }
         self.chunks = None;
@@ -132,9 +132,6 @@ impl Drop for CompleteFolder {
 }
 
 /// Reads a staged folder and verifies all of it.
-///
-/// # Errors
-/// A description: the folder is incomplete or damaged, or the error of `each`.
 pub(super) fn read(
     path: &Path,
     range: &RangeDescriptor,

@@ -1,7 +1,7 @@
 //! The snapshot worker of a node: tasks that send snapshots, and one thread that installs them.
 
 use super::install::{self, Step};
-use super::metrics::{Metrics, failed};
+use super::metrics::{self, failed};
 use super::send::Sender;
 use super::{
     InstallDone, SendAttempts, SendDone, SendJob, SnapshotSettings, Snapshots, StagedSnapshot,
@@ -11,6 +11,7 @@ use crate::transport::{AddressBook, NodeIdentity};
 use crossbeam_channel::{Receiver, unbounded};
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
+use rangedb_host::{blocking, spawn_thread};
 use rangedb_mvcc::state::PendingInstall;
 use rangedb_types::RangeId;
 use std::path::PathBuf;
@@ -53,14 +54,11 @@ pub struct SnapshotWorker {
 }
 
 impl SnapshotWorker {
-    /// # Errors
-    /// The thread cannot be started.
     pub fn start(options: SnapshotOptions) -> Result<Arc<Self>, std::io::Error> {
+        metrics::register();
         let (jobs, receiver) = unbounded();
         let engine = Arc::clone(&options.engine);
-        let thread = std::thread::Builder::new()
-            .name("snapshot-install".to_owned())
-            .spawn(move || run(engine.as_ref(), &receiver))?;
+        let thread = spawn_thread("snapshot-install", move || run(engine.as_ref(), &receiver))?;
         let cancel = CancellationToken::new();
         let sender = Sender::new(
             options.identity,
@@ -80,7 +78,6 @@ impl SnapshotWorker {
     }
 
     /// The results of attempts to send snapshots.
-    #[must_use]
     pub fn attempts(&self) -> Arc<SendAttempts> {
         Arc::clone(self.sender.attempts())
     }
@@ -92,11 +89,10 @@ impl SnapshotWorker {
         self.tasks.wait().await;
         self.jobs.lock().take();
         let thread = self.thread.lock().take();
-        if let Some(thread) = thread {
-            let joined = tokio::task::spawn_blocking(move || thread.join()).await;
-            if !matches!(joined, Ok(Ok(()))) {
-                tracing::error!("the snapshot thread panicked");
-            }
+        if let Some(thread) = thread
+            && blocking(move || thread.join()).await.is_err()
+        {
+            tracing::error!("the snapshot thread panicked");
         }
     }
 
@@ -191,8 +187,7 @@ fn run(engine: &dyn Engine, jobs: &Receiver<InstallJob>) {
 }
 
 pub(super) fn install_one(engine: &dyn Engine, staged: &StagedSnapshot) -> Result<u64, String> {
-    let metrics = Metrics::get();
-    let timer = metrics.install_seconds.start_timer();
+    let timer = metrics::INSTALL_SECONDS.start_timer();
     let range_id = staged.descriptor.range_id;
     let result = pending_install(staged).and_then(|pending| {
         install::install(engine, &staged.path, &pending, &mut |step: Step| {
@@ -203,12 +198,12 @@ pub(super) fn install_one(engine: &dyn Engine, staged: &StagedSnapshot) -> Resul
     match &result {
         Ok(_) => {
             timer.observe_duration();
-            metrics.installed.inc();
+            metrics::INSTALLED.inc();
             stage::remove(&staged.path);
         }
         Err(_) => {
             timer.stop_and_discard();
-            metrics.failures.with_label_values(&[failed::INSTALL]).inc();
+            metrics::FAILURES.with_label_values(&[failed::INSTALL]).inc();
         }
     }
     result

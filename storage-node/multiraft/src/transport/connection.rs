@@ -1,6 +1,6 @@
 //! The task that sends the queue of one node over one stream.
 
-use super::metrics::{Metrics, dropped};
+use super::metrics::{self, dropped};
 use super::queue::{PeerQueue, Queued};
 use super::wire::{encode, hello};
 use super::{AddressBook, Attachment, NodeIdentity};
@@ -47,7 +47,7 @@ pub(super) struct OwnState {
 }
 
 /// The state of the task.
-pub(super) struct PeerLink {
+pub(super) struct PeerConnection {
     pub identity: NodeIdentity,
     pub to: NodeId,
     pub peer: Arc<PeerOutbox>,
@@ -55,11 +55,10 @@ pub(super) struct PeerLink {
     /// The addresses in `address_book`.
     pub addresses: watch::Receiver<HashMap<NodeId, String>>,
     pub own: Arc<OwnState>,
-    pub cancel: CancellationToken,
 }
 
 /// Why a stream ended.
-enum LinkEnd {
+enum StreamEnd {
     AddressChanged,
     Failed(String),
 }
@@ -86,62 +85,49 @@ impl Outage {
     }
 }
 
-impl PeerLink {
-    /// Runs until it is cancelled.
+impl PeerConnection {
+    /// Opens a stream whenever there are messages and none is open.
     pub async fn run(mut self) {
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut outage = Outage::default();
         while let Some(address) = self.wait_for_work().await {
-            let cancel = self.cancel.clone();
-            let end = tokio::select! {
-                end = self.stream(&address, &mut backoff, &mut outage) => end,
-                () = cancel.cancelled() => return,
-            };
-            let reason = match end {
-                LinkEnd::AddressChanged => {
+            let reason = match self.stream(&address, &mut backoff, &mut outage).await {
+                StreamEnd::AddressChanged => {
                     backoff.reset();
                     continue;
                 }
-                LinkEnd::Failed(reason) => reason,
+                StreamEnd::Failed(reason) => reason,
             };
             self.peer.unreachable.store(true, Ordering::Release);
             outage.log_failure(self.to, &address, &reason);
             // Raft will have sent newer messages by the time the node returns.
             let lost = self.peer.queue.clear() as u64;
-            Metrics::get().dropped.with_label_values(&[dropped::UNREACHABLE]).inc_by(lost);
+            metrics::DROPPED.with_label_values(&[dropped::UNREACHABLE]).inc_by(lost);
             if !self.pause(&mut backoff).await {
                 return;
             }
         }
     }
 
-    /// Waits for a message and for the node's address. `None` when the link must end.
+    /// Waits for a message and for the node's address. `None` when the address book is gone.
     async fn wait_for_work(&mut self) -> Option<String> {
-        let cancel = self.cancel.clone();
         loop {
-            tokio::select! {
-                () = self.peer.queue.wait_for_frame() => {}
-                () = cancel.cancelled() => return None,
-            }
+            self.peer.queue.wait_for_frame().await;
             let address = self.addresses.borrow_and_update().get(&self.to).cloned();
             if address.is_some() {
                 return address;
             }
             self.peer.queue.clear();
-            tokio::select! {
-                changed = self.addresses.changed() => changed.ok()?,
-                () = cancel.cancelled() => return None,
-            }
+            self.addresses.changed().await.ok()?;
         }
     }
 
-    /// False if the link must end.
+    /// False if the address book is gone.
     async fn pause(&mut self, backoff: &mut Backoff) -> bool {
         tokio::select! {
             () = tokio::time::sleep(backoff.pause()) => true,
             // The new address may work: try it at once.
             changed = self.addresses.changed() => changed.is_ok(),
-            () = self.cancel.cancelled() => false,
         }
     }
 
@@ -151,17 +137,16 @@ impl PeerLink {
         address: &str,
         backoff: &mut Backoff,
         outage: &mut Outage,
-    ) -> LinkEnd {
+    ) -> StreamEnd {
         let endpoint = match self.address_book.endpoint(address) {
             Ok(endpoint) => endpoint,
-            Err(error) => return LinkEnd::Failed(error.to_string()),
+            Err(error) => return StreamEnd::Failed(error.to_string()),
         };
         let channel = match endpoint.connect().await {
             Ok(channel) => channel,
-            Err(error) => return LinkEnd::Failed(error_text(&error)),
+            Err(error) => return StreamEnd::Failed(error_text(&error)),
         };
-        let metrics = Metrics::get();
-        metrics.connects.inc();
+        metrics::CONNECTS.inc();
         let connected = Connected::new(&self.peer);
         // The connection may outlive this call, and must not take frames that belong on the next stream.
         let ended = CancellationToken::new();
@@ -174,7 +159,7 @@ impl PeerLink {
         let mut is_healthy = false;
         let end = loop {
             tokio::select! {
-                ended = &mut call => break LinkEnd::Failed(match ended {
+                ended = &mut call => break StreamEnd::Failed(match ended {
                     Ok(_) => "the node ended the stream".to_owned(),
                     Err(status) => format!("{:?}: {}", status.code(), status.message()),
                 }),
@@ -188,7 +173,7 @@ impl PeerLink {
                 changed = self.addresses.changed() => {
                     let now = self.addresses.borrow_and_update().get(&self.to).cloned();
                     if changed.is_err() || now.as_deref() != Some(address) {
-                        break LinkEnd::AddressChanged;
+                        break StreamEnd::AddressChanged;
                     }
                 }
             }
@@ -218,14 +203,14 @@ struct Connected;
 impl Connected {
     fn new(peer: &PeerOutbox) -> Self {
         peer.unreachable.store(false, Ordering::Release);
-        Metrics::get().connected.inc();
+        metrics::CONNECTED.inc();
         Self
     }
 }
 
 impl Drop for Connected {
     fn drop(&mut self) {
-        Metrics::get().connected.dec();
+        metrics::CONNECTED.dec();
     }
 }
 
@@ -251,10 +236,10 @@ fn encode_frame(
             }
         }
     }
-    let (metrics, messages) = (Metrics::get(), frame.messages.len() + frame.notices.len());
-    metrics.sent.inc_by(messages as u64);
-    metrics.sent_bytes.inc_by(frame.encoded_len() as u64);
-    metrics.frame_messages.observe(messages as f64);
+    let messages = frame.messages.len() + frame.notices.len();
+    metrics::SENT.inc_by(messages as u64);
+    metrics::SENT_BYTES.inc_by(frame.encoded_len() as u64);
+    metrics::FRAME_MESSAGES.observe(messages as f64);
     frame
 }
 

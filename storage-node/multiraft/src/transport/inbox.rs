@@ -1,6 +1,6 @@
 //! Receives the Raft streams of other nodes.
 
-use super::metrics::{Metrics, dropped};
+use super::metrics::{self, dropped};
 use super::wire::{check_hello, decode_inbound, may_be_sent};
 use super::{FrameHeader, NodeIdentity, RaftReceiver};
 use futures::StreamExt as _;
@@ -24,7 +24,6 @@ pub struct RaftInbox {
 }
 
 impl RaftInbox {
-    #[must_use]
     pub fn new(
         identity: NodeIdentity,
         receiver: Arc<dyn RaftReceiver>,
@@ -43,16 +42,15 @@ impl RaftInbox {
         let header =
             FrameHeader { from, stream, support, is_stalled, disk: disk_state(frame.disk) };
         let epoch = self.receiver.receive_header(&header);
-        let metrics = Metrics::get();
-        metrics.received.inc_by((messages.len() + notices.len()) as u64);
+        metrics::RECEIVED.inc_by((messages.len() + notices.len()) as u64);
         for message in &messages {
             let inbound = decode_inbound(from, message).inspect_err(|_| {
-                metrics.dropped.with_label_values(&[dropped::MALFORMED]).inc();
+                metrics::DROPPED.with_label_values(&[dropped::MALFORMED]).inc();
             })?;
             if inbound.message.as_ref().is_none_or(may_be_sent) {
                 self.receiver.deliver(inbound.in_epoch(epoch));
             } else {
-                metrics.dropped.with_label_values(&[dropped::FORBIDDEN]).inc();
+                metrics::DROPPED.with_label_values(&[dropped::FORBIDDEN]).inc();
             }
         }
         if !notices.is_empty() {
@@ -66,9 +64,6 @@ impl RaftInbox {
     }
 
     /// Receives a stream until it ends.
-    ///
-    /// # Errors
-    /// The stream broke, or its sender is not another node of this cluster.
     pub(crate) async fn receive(
         &self,
         mut frames: Streaming<wire::RaftMessages>,

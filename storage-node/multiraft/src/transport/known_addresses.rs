@@ -1,7 +1,6 @@
 //! The last known addresses of the other nodes and of placement's members, on disk. A node that starts while placement
 //! is unavailable finds its peers with them, and a node with an outdated `--placement` setting finds placement.
 //!
-//! Owns: the file, and writing it so that a crash cannot damage it. Must not know: who changes the addresses.
 //! Invariant: nothing depends on the file; an unreadable file is treated as missing, and is replaced when placement
 //! sends the addresses again.
 
@@ -45,7 +44,7 @@ pub fn load(folder: &Path) -> KnownAddresses {
     }
 }
 
-/// Writes every change to the data folder, until `stop` is cancelled.
+/// Writes every change to the data folder, until `stop` is cancelled. A write that has begun is finished.
 pub fn persist_changes(
     book: &AddressBook,
     members: Members,
@@ -72,8 +71,7 @@ async fn follow(
             placement: members.borrow_and_update().clone(),
         };
         let folder = folder.clone();
-        let written = tokio::task::spawn_blocking(move || write(&folder, known)).await;
-        if let Err(error) = written.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
+        if let Err(error) = rangedb_host::blocking(move || write(&folder, known)).await {
             tracing::warn!(%error, "the addresses of other nodes cannot be kept on disk");
         }
     }

@@ -1,9 +1,8 @@
 //! One stream of frames to each other node. A frame has Raft messages, and what the two nodes exchange for all ranges
 //! together (`docs/leases.md`).
 //!
-//! Owns: connections, queues (bounded; a message that does not fit is dropped, and Raft sends it again), the handshake
-//! that rejects nodes of other clusters, and whether other nodes are reachable. Must not know: the meaning of a
-//! message.
+//! Queues are bounded: a message that does not fit is dropped, and Raft sends it again. The handshake rejects nodes of
+//! other clusters.
 
 mod address_book;
 mod connection;
@@ -49,13 +48,11 @@ pub struct NodeIdentity {
 
 impl NodeIdentity {
     /// The destination that calls to this node must contain.
-    #[must_use]
     pub const fn destination(self) -> Destination {
         self.destination_of(self.node_id)
     }
 
     /// The destination that calls to another node of the cluster must contain.
-    #[must_use]
     pub const fn destination_of(self, node_id: NodeId) -> Destination {
         Destination::node(self.cluster_id, node_id)
     }
@@ -119,7 +116,6 @@ pub struct Inbound {
 
 impl Inbound {
     /// Sets the epoch of a leader's message to that of its frame.
-    #[must_use]
     pub fn in_epoch(mut self, epoch: Option<SupportEpoch>) -> Self {
         let kind = self.message.as_ref().map(Message::get_msg_type);
         if matches!(kind, Some(MessageType::MsgAppend | MessageType::MsgHeartbeat)) {
@@ -129,13 +125,11 @@ impl Inbound {
     }
 
     /// Estimate of the memory that the message occupies.
-    #[must_use]
     pub fn payload_bytes(&self) -> u64 {
         wire::payload_bytes(self.message.as_ref()) as u64
     }
 
     /// True for a stale check: a replica asks whether it is still a member of its range (TiKV has the same term).
-    #[must_use]
     pub const fn is_stale_check(&self) -> bool {
         self.message.is_none() && self.removal_proof.is_none() && self.quiesce.is_none()
     }

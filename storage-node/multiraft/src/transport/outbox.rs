@@ -1,11 +1,12 @@
 //! Sends the messages of the Raft threads to other nodes.
 
-use super::connection::{OwnState, PeerLink, PeerOutbox};
-use super::metrics::{Metrics, dropped};
+use super::connection::{OwnState, PeerConnection, PeerOutbox};
+use super::metrics::{self, dropped};
 use super::queue::PeerQueue;
 use super::wire::may_be_sent;
 use super::{AddressBook, Attachment, NodeIdentity, Outbound, RaftSender};
 use parking_lot::RwLock;
+use rangedb_host::Tasks;
 use rangedb_replica::support::SupportTable;
 use rangedb_service::disk::SharedDiskState;
 use rangedb_types::NodeId;
@@ -15,7 +16,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::runtime::Handle;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// One queue and one connection task for each other node, created when there is a message for it.
 pub struct Outbox {
@@ -23,16 +23,14 @@ pub struct Outbox {
     queue_bytes_max: usize,
     addresses: Arc<AddressBook>,
     own: Arc<OwnState>,
-    links: RwLock<HashMap<NodeId, (Arc<PeerOutbox>, CancellationToken)>>,
+    connections: RwLock<HashMap<NodeId, (Arc<PeerOutbox>, CancellationToken)>>,
     runtime: Handle,
-    tasks: TaskTracker,
-    cancel: CancellationToken,
+    tasks: Tasks,
 }
 
 impl Outbox {
     /// Creates an outbox whose tasks run on `runtime` until [`Outbox::stop`]. `queue_bytes` limits the queue of each
     /// node.
-    #[must_use]
     pub fn new(
         identity: NodeIdentity,
         queue_bytes: u64,
@@ -40,20 +38,19 @@ impl Outbox {
         support: Arc<SupportTable>,
         runtime: Handle,
     ) -> Arc<Self> {
+        metrics::register();
         Arc::new(Self {
             identity,
             queue_bytes_max: usize::try_from(queue_bytes).unwrap_or(usize::MAX),
             addresses,
             own: Arc::new(OwnState { disk: Arc::default(), is_stalled: false.into(), support }),
-            links: RwLock::default(),
+            connections: RwLock::default(),
             runtime,
-            tasks: TaskTracker::new(),
-            cancel: CancellationToken::new(),
+            tasks: Tasks::default(),
         })
     }
 
     /// The disk state of this node, set by the process's disk monitor.
-    #[must_use]
     pub fn disk(&self) -> &Arc<SharedDiskState> {
         &self.own.disk
     }
@@ -71,22 +68,25 @@ impl Outbox {
             let support = &outbox.own.support;
             let mut ticks = tokio::time::interval(support.options().round_interval());
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            while outbox.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
+            loop {
+                ticks.tick().await;
                 if !outbox.own.is_stalled.load(Ordering::Relaxed) && begin_round() {
-                    let mut nodes: BTreeSet<_> = outbox.links.read().keys().copied().collect();
+                    let mut nodes: BTreeSet<_> =
+                        outbox.connections.read().keys().copied().collect();
                     nodes.extend(support.nodes());
                     nodes.into_iter().for_each(|node_id| outbox.request_frame(node_id));
                 }
             }
         };
-        self.tasks.spawn_on(rounds, &self.runtime);
+        let _runtime = self.runtime.enter();
+        self.tasks.run(rounds);
     }
 
     /// Replaces the addresses of all nodes. Streams to nodes whose address changed are reopened.
     pub fn set_addresses(&self, addresses: HashMap<NodeId, String>) {
-        // Locked until the end of this function, so that no link is created with an address that is being removed.
-        let mut links = self.links.write();
-        links.retain(|node_id, (_, cancel)| {
+        // Locked to the end, so that no connection is created with an address that is being removed.
+        let mut connections = self.connections.write();
+        connections.retain(|node_id, (_, cancel)| {
             let known = addresses.contains_key(node_id);
             if !known {
                 cancel.cancel();
@@ -98,40 +98,38 @@ impl Outbox {
 
     /// Ends all streams and waits for their tasks. Queued messages are dropped.
     pub async fn stop(&self) {
-        self.cancel.cancel();
-        self.tasks.close();
-        self.tasks.wait().await;
+        self.tasks.stop().await;
     }
 
     fn peer(&self, node_id: NodeId) -> Option<Arc<PeerOutbox>> {
-        if let Some((peer, _)) = self.links.read().get(&node_id) {
+        if let Some((peer, _)) = self.connections.read().get(&node_id) {
             return Some(Arc::clone(peer));
         }
-        let mut links = self.links.write();
-        if let Some((peer, _)) = links.get(&node_id) {
+        let mut connections = self.connections.write();
+        if let Some((peer, _)) = connections.get(&node_id) {
             return Some(Arc::clone(peer));
         }
-        // Read under the lock, so that a link exists only while its address does.
+        // Read under the lock, so that a connection exists only while its address does.
         self.addresses.get(node_id)?;
-        if self.cancel.is_cancelled() {
+        if self.tasks.cancel.is_cancelled() {
             return None;
         }
         let peer = Arc::new(PeerOutbox {
             queue: PeerQueue::new(self.queue_bytes_max),
             unreachable: AtomicBool::new(false),
         });
-        let cancel = self.cancel.child_token();
-        let link = PeerLink {
+        let task = Tasks { cancel: self.tasks.cancel.child_token(), ..self.tasks.clone() };
+        let connection = PeerConnection {
             identity: self.identity,
             to: node_id,
             peer: Arc::clone(&peer),
             address_book: Arc::clone(&self.addresses),
             addresses: self.addresses.subscribe(),
             own: Arc::clone(&self.own),
-            cancel: cancel.clone(),
         };
-        self.tasks.spawn_on(link.run(), &self.runtime);
-        links.insert(node_id, (Arc::clone(&peer), cancel));
+        let _runtime = self.runtime.enter();
+        task.run(connection.run());
+        connections.insert(node_id, (Arc::clone(&peer), task.cancel));
         Some(peer)
     }
 }
@@ -140,7 +138,7 @@ impl RaftSender for Outbox {
     fn send(&self, mut messages: Vec<Outbound>) {
         let dropped_for = |reason: &str, count: usize| {
             if count > 0 {
-                Metrics::get().dropped.with_label_values(&[reason]).inc_by(count as u64);
+                metrics::DROPPED.with_label_values(&[reason]).inc_by(count as u64);
             }
         };
         let all = messages.len();
@@ -178,7 +176,7 @@ impl RaftSender for Outbox {
     }
 
     fn is_unreachable(&self, node_id: NodeId) -> bool {
-        match self.links.read().get(&node_id) {
+        match self.connections.read().get(&node_id) {
             Some((peer, _)) => peer.unreachable.load(Ordering::Acquire),
             None => self.addresses.get(node_id).is_none(),
         }

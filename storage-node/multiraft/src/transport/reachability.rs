@@ -1,8 +1,7 @@
 //! Which of the other nodes this node can reach. Placement compares the results of all nodes.
 //!
-//! Owns: pinging a few nodes every few seconds, at the same address and with the same handshake as Raft streams. Must
-//! not know: how placement uses the results. Invariant: every node is pinged by the same number of nodes, however large
-//! the cluster is.
+//! A node pings a few others every few seconds, with the address and handshake of Raft streams. Invariant: every node
+//! is pinged by the same number of nodes, however large the cluster is.
 
 use super::connection::error_text;
 use super::wire::hello;
@@ -41,7 +40,6 @@ pub struct ReachabilityChecker {
 
 impl ReachabilityChecker {
     /// One result for each node that was pinged in the last round.
-    #[must_use]
     pub fn last_results(&self) -> Vec<wire::PeerReachability> {
         self.last.lock().clone()
     }
@@ -53,17 +51,17 @@ impl ReachabilityChecker {
         addresses: Arc<AddressBook>,
         stop: CancellationToken,
     ) {
+        stop.run_until_cancelled(self.ping_in_rounds(own, &addresses)).await;
+    }
+
+    async fn ping_in_rounds(&self, own: NodeIdentity, addresses: &AddressBook) {
         let mut changes = addresses.subscribe();
         let mut channels = Channels::new();
         loop {
             let known = changes.borrow_and_update().clone();
-            let ended = tokio::select! {
-                () = stop.cancelled() => return,
-                ended = round(own, &addresses, known, &mut channels) => ended,
-            };
+            let ended = round(own, addresses, known, &mut channels).await;
             *self.last.lock() = ended;
             tokio::select! {
-                () = stop.cancelled() => return,
                 () = tokio::time::sleep(INTERVAL) => {}
                 changed = changes.changed() => {
                     if changed.is_err() {

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 /// A proxy that forwards connections to an address, and closes each after this many bytes to it.
-async fn breaking_link(to: String, bytes_max: usize) -> SocketAddr {
+async fn breaking_proxy(to: String, bytes_max: usize) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("bound");
     tokio::spawn(async move {
@@ -44,8 +44,8 @@ async fn pass(near: TcpStream, far: TcpStream, bytes_max: usize) {
 async fn a_snapshot_is_resumed_where_its_stream_broke() {
     let pair = Pair::start(settings(), false).await;
     // The snapshot is larger than what one connection forwards.
-    let link = breaking_link(pair.address.clone(), 7 << 19).await;
-    pair.addresses.set(HashMap::from([(NodeId(2), link.to_string())]));
+    let proxy = breaking_proxy(pair.address.clone(), 7 << 19).await;
+    pair.addresses.set(HashMap::from([(NodeId(2), proxy.to_string())]));
     assert!(pair.send().await);
     assert_eq!(sum(pair.target.as_ref()), sum(pair.source.as_ref()));
     assert_eq!(pair.staged(), 0);
@@ -61,8 +61,8 @@ async fn an_interrupted_transfer_that_is_not_resumed_is_dropped() {
     };
     let pair = Pair::start(brief, false).await;
     // The largest chunk never passes, however often it is sent.
-    let link = breaking_link(pair.address.clone(), 2 << 20).await;
-    pair.addresses.set(HashMap::from([(NodeId(2), link.to_string())]));
+    let proxy = breaking_proxy(pair.address.clone(), 2 << 20).await;
+    pair.addresses.set(HashMap::from([(NodeId(2), proxy.to_string())]));
     assert!(!pair.send().await);
     timeout(LIMIT, async {
         while pair.staged() > 0 {
