@@ -1,4 +1,4 @@
-//! Entries that a replica cannot apply.
+//! Entries that a replica cannot apply: unknown ones, damaged ones, and those that would break an invariant.
 //!
 //! Such a replica stops before the entry. Its data stays at the last applied index. It keeps its log, acknowledges
 //! new entries and votes, so that the range keeps its majority, but it neither leads nor campaigns. After a restart
@@ -17,13 +17,21 @@ pub enum Halt {
     Damaged(#[from] DamagedEntry),
     #[error("its next entry merges range {right}, whose replica on this node has stopped")]
     Neighbour { right: RangeId },
+    #[error(
+        "log entry {index} would break an invariant: {rule}; keep the data folder, and report this as a bug"
+    )]
+    Invariant { index: u64, rule: &'static str },
+}
+
+impl Halt {
+    /// The assertion for replicated and stored state. A panic would end every node of the range, at every start.
+    pub const fn unless(holds: bool, index: u64, rule: &'static str) -> Result<(), Self> {
+        if holds { Ok(()) } else { Err(Self::Invariant { index, rule }) }
+    }
 }
 
 /// Separates the feature level from the rest of a command, or of the context of a replica change. The level is
 /// checked before the rest is decoded.
-///
-/// # Errors
-/// `Halt` if this release does not support the level, or if the level is missing.
 pub(super) fn split_feature_level(
     index: u64,
     data: &Bytes,

@@ -6,7 +6,7 @@
 use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
 };
-use rangedb_types::{RangeDescriptor, Replica, ReplicaRole};
+use rangedb_types::{RangeDescriptor, Replica, ReplicaId, ReplicaRole};
 
 /// The kind of change of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,9 +47,6 @@ pub struct ReplicaChange {
 }
 
 /// Computes a change of replicas.
-///
-/// # Errors
-/// The change is refused and must not be proposed.
 pub fn change_replicas(
     range: &RangeDescriptor,
     changes: &[(ReplicaChangeKind, Replica)],
@@ -71,9 +68,6 @@ pub fn change_replicas(
 }
 
 /// Computes the change that leaves a joint configuration.
-///
-/// # Errors
-/// `NotJoint` if there is none.
 pub fn leave_joint(range: &RangeDescriptor) -> Result<ReplicaChange, MembershipError> {
     if !range.is_joint() {
         return Err(MembershipError::NotJoint);
@@ -90,8 +84,34 @@ pub fn leave_joint(range: &RangeDescriptor) -> Result<ReplicaChange, MembershipE
     Ok(ReplicaChange { conf_change: ConfChangeV2::default(), replicas: replicas.collect() })
 }
 
+/// True if the functions above allow this change of Raft's configuration, and it results in `replicas`.
+pub(crate) fn is_valid_change(
+    range: &RangeDescriptor,
+    change: &ConfChangeV2,
+    replicas: &[Replica],
+) -> bool {
+    let requested = |step: &ConfChangeSingle| {
+        let id = ReplicaId(step.node_id);
+        let kind = match step.get_change_type() {
+            ConfChangeType::AddNode => ReplicaChangeKind::Promote,
+            ConfChangeType::RemoveNode => ReplicaChangeKind::Remove,
+            ConfChangeType::AddLearnerNode if range.replica(id).is_some() => {
+                ReplicaChangeKind::Demote
+            }
+            ConfChangeType::AddLearnerNode => ReplicaChangeKind::AddLearner,
+        };
+        Some((kind, *range.replicas.iter().chain(replicas).find(|it| it.replica_id == id)?))
+    };
+    let changes: Option<Vec<_>> = change.get_changes().iter().map(requested).collect();
+    let Some(changes) = changes else { return false };
+    let expected =
+        if changes.is_empty() { leave_joint(range) } else { change_replicas(range, &changes) };
+    expected.is_ok_and(|it| {
+        it.replicas == replicas && it.conf_change.get_transition() == change.get_transition()
+    })
+}
+
 /// The Raft configuration for a list of replicas.
-#[must_use]
 pub fn conf_state(replicas: &[Replica]) -> ConfState {
     let ids = |roles: &[ReplicaRole]| -> Vec<u64> {
         let of_role = replicas.iter().filter(|replica| roles.contains(&replica.role));

@@ -3,6 +3,7 @@
 use super::command::SplitPlan;
 use rangedb_types::limits::SPLIT_KEYS_MAX;
 use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, Replica, Span};
+use std::collections::BTreeSet;
 
 /// Why a split is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,10 +20,7 @@ pub enum SplitError {
     Ids { ids: usize, replicas: usize },
 }
 
-/// Checks that a leader may propose a split while `level` is active. Replicas apply any number of keys.
-///
-/// # Errors
-/// `KeyCount`.
+/// Checks that a leader may propose a split while `level` is active. Replicas do not check the upper limit.
 pub fn check_key_count(plan: &SplitPlan, level: FeatureLevel) -> Result<(), SplitError> {
     let keys_max = if level >= FeatureLevel::THIRD { SPLIT_KEYS_MAX } else { 1 };
     let keys = plan.parts.len();
@@ -33,11 +31,18 @@ pub fn check_key_count(plan: &SplitPlan, level: FeatureLevel) -> Result<(), Spli
     }
 }
 
+/// True if the ids of the new ranges and replicas differ from each other, and from those of the range that is split.
+pub(crate) fn has_new_ids(range: &RangeDescriptor, plan: &SplitPlan) -> bool {
+    let mut ranges = BTreeSet::from([range.range_id]);
+    let mut replicas: BTreeSet<_> = range.replicas.iter().map(|it| it.replica_id).collect();
+    plan.parts.iter().all(|part| {
+        ranges.insert(part.new_range_id)
+            && part.new_replica_ids.iter().all(|id| replicas.insert(*id))
+    })
+}
+
 /// Computes the parts of a range after a split: the left one, which keeps the range id, and the new ones in key order.
 /// All have the same epoch.
-///
-/// # Errors
-/// The split is refused and must have no effect.
 pub fn split(
     range: &RangeDescriptor,
     epoch: Epoch,

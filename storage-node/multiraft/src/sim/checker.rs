@@ -54,7 +54,10 @@ impl InvariantChecker {
         let replicas = running.store.cores();
         let replicas = replicas.map(|(_, core)| (core.replica_id, core.is_initialised()));
         self.removed.check(node.id, replicas).map_err(Violation::of("no replica returns"))?;
-        self.check_disk(node)
+        self.check_disk(node)?;
+        // A snapshot may move the replica past its halt, so the end of a run would not show it.
+        let halted = running.store.halted().into_iter().find(|it| it.why.contains("invariant"));
+        halted.map_or(Ok(()), |it| Err(Violation::of("no assertion halts a replica")(it.why)))
     }
 
     /// Checks the contents of a node's data engine.

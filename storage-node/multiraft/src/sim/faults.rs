@@ -28,14 +28,14 @@ impl SimCluster {
             10 => {
                 self.cut_off(at);
             }
-            11..14 => self.mend_links(),
+            11..14 => self.mend_connections(),
             14..16 => {
                 let other = self.random_node();
-                let link = (self.nodes[at].id, self.nodes[other].id);
+                let connection = (self.nodes[at].id, self.nodes[other].id);
                 if self.random.below(2) == 0 {
-                    self.streams.one_way_cuts.insert(link);
+                    self.streams.one_way_cuts.insert(connection);
                 } else {
-                    self.streams.open.remove(&link);
+                    self.streams.open.remove(&connection);
                 }
             }
             _ => self.truncate_logs(at)?,
@@ -44,7 +44,7 @@ impl SimCluster {
         Ok(())
     }
 
-    pub(super) fn mend_links(&mut self) {
+    pub(super) fn mend_connections(&mut self) {
         self.cut.clear();
         self.streams.one_way_cuts.clear();
     }

@@ -1,10 +1,13 @@
 //! Proves that the invariants detect bugs: a bug is injected, and a run must report a violation.
 
 use super::SimCluster;
-use super::regressions::LEFT;
+use super::regressions::{LEFT, RIGHT};
 use super::settings::{InjectedBugs, Plan};
-use rangedb_engine::{BatchOp, Family, WriteBatch};
+use crate::store::sim_store::load_states;
+use rangedb_engine::{BatchOp, Engine as _, Family, WriteBatch};
 use rangedb_mvcc::state::{RangeRecord as _, ReplicaTombstone};
+use rangedb_replica::INITIAL_POSITION;
+use rangedb_replica::command::{BoundaryChange, MergePlan};
 use rangedb_types::RangeId;
 use std::panic::catch_unwind;
 
@@ -81,4 +84,38 @@ fn a_clock_that_is_too_slow_for_leases_is_detected() {
     cluster.cut_off(SLOW);
     let violation = (0..ROUNDS).find_map(|_| cluster.healthy_round().err());
     assert_eq!(violation.map(|violation| violation.invariant), Some("one lease per key"));
+}
+
+/// Proposes a change in the left range, which must halt at it without storing anything of it.
+fn assert_halts(mut cluster: SimCluster, change: BoundaryChange, rule: &str) {
+    let stored = |cluster: &SimCluster| -> Vec<_> {
+        let states =
+            cluster.nodes.iter().flat_map(|it| load_states(&*it.engine.snapshot()).unwrap());
+        states.map(|state| state.descriptor).collect()
+    };
+    cluster.rounds(20);
+    let before = stored(&cluster);
+    let (at, _) = cluster.leader(LEFT).expect("it has a leader");
+    let answer = cluster.propose_boundary(at, LEFT, cluster.epoch(LEFT), change);
+    let violation = (0..ROUNDS).find_map(|_| cluster.healthy_round().err()).expect("a halt");
+    assert_eq!(violation.invariant, "no assertion halts a replica");
+    assert!(violation.text.contains(rule), "{violation:?}");
+    assert_ne!(*answer.lock(), Some(Ok(())));
+    assert_eq!(stored(&cluster), before);
+}
+
+#[test]
+fn a_merge_of_a_range_that_is_not_frozen_halts_the_replica() {
+    let cluster = SimCluster::healthy();
+    let right = cluster.leader(RIGHT).expect("it has a leader").1.descriptor();
+    let plan = MergePlan { right: (*right).clone(), freeze: INITIAL_POSITION };
+    assert_halts(cluster, BoundaryChange::Merge(plan), "only a frozen range");
+}
+
+#[test]
+fn a_split_that_would_overwrite_another_range_halts_the_replica() {
+    let mut cluster = SimCluster::healthy();
+    let mut plan = cluster.split_plan(6);
+    plan.parts[0].new_range_id = RIGHT;
+    assert_halts(cluster, BoundaryChange::Split(plan), "exists before the split");
 }

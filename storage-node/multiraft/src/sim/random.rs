@@ -29,7 +29,7 @@ impl SimCluster {
 
     /// Ends all faults and runs the cluster until it has settled.
     fn heal(&mut self) -> Result {
-        self.mend_links();
+        self.mend_connections();
         self.placement.ranges_to_merge.clear();
         for node in &self.nodes {
             if node.running.is_some() {

@@ -25,7 +25,7 @@ pub struct Streams {
     /// By sender and receiver.
     pub open: BTreeMap<(NodeId, NodeId), Stream>,
     opened: u64,
-    /// Links that are cut in one direction only, by sender and receiver.
+    /// Connections that are cut in one direction only, by sender and receiver.
     pub one_way_cuts: BTreeSet<(NodeId, NodeId)>,
     /// The number of notices that were sent.
     pub notices: u64,
@@ -72,27 +72,31 @@ impl SimCluster {
 
     /// Delivers a message. One of a broken stream may still arrive, but in no epoch.
     pub(super) fn deliver(&mut self, packet: Packet) {
-        let link = (packet.inbound.from_node, packet.to);
+        let connection = (packet.inbound.from_node, packet.to);
         let to = self.nodes.iter().find(|node| node.id == packet.to);
         let running = to.and_then(|node| node.running.as_ref());
-        let Some(running) = running.filter(|_| self.is_connected(link.0, link.1)) else { return };
-        let stream = self.streams.open.get(&link).map(|stream| stream.id);
+        let Some(running) = running.filter(|_| self.is_connected(connection.0, connection.1))
+        else {
+            return;
+        };
+        let stream = self.streams.open.get(&connection).map(|stream| stream.id);
         let header = packet.header.filter(|header| Some(header.stream) == stream);
         let epoch = header.and_then(|header| running.store.receive_header(&header));
         running.store.deliver(packet.inbound.in_epoch(epoch));
     }
 
     /// Delivers up to `count` frames of a stream, or breaks it if the receiver cannot be reached.
-    fn deliver_frames(&mut self, link: (NodeId, NodeId), count: usize) {
-        let at = self.nodes.iter().position(|node| node.id == link.1);
+    fn deliver_frames(&mut self, connection: (NodeId, NodeId), count: usize) {
+        let at = self.nodes.iter().position(|node| node.id == connection.1);
         let running = at.and_then(|at| self.nodes[at].running.as_ref());
-        let running = running.filter(|_| self.is_connected(link.0, link.1));
-        let Some(stream) = self.streams.open.get_mut(&link).filter(|it| !it.frames.is_empty())
+        let running = running.filter(|_| self.is_connected(connection.0, connection.1));
+        let Some(stream) =
+            self.streams.open.get_mut(&connection).filter(|it| !it.frames.is_empty())
         else {
             return;
         };
         let (Some(at), Some(running)) = (at, running) else {
-            self.streams.open.remove(&link);
+            self.streams.open.remove(&connection);
             return;
         };
         for Frame { header, notice } in stream.frames.drain(..count.min(stream.frames.len())) {
@@ -101,7 +105,7 @@ impl SimCluster {
             running.store.receive_notices(vec![notice]);
             // On a real stream, no message of a leader arrives after its release.
             let overtaken = self.packets.iter_mut().filter(|it| {
-                (it.inbound.from_node, it.to) == link
+                (it.inbound.from_node, it.to) == connection
                     && (it.inbound.range_id.get(), 0) == (notice.range_id, notice.commit_index)
                     && it.inbound.message.as_ref().is_some_and(|it| it.term <= notice.term)
             });
@@ -113,20 +117,20 @@ impl SimCluster {
     /// Delivers all frames and those that they cause, except to a node that is suspended.
     pub(super) fn deliver_all_frames(&mut self, suspended: Option<NodeId>) {
         for _ in 0..2 {
-            let links: Vec<_> = self.streams.open.keys().copied().collect();
-            for link in links.into_iter().filter(|(_, to)| Some(*to) != suspended) {
-                self.deliver_frames(link, usize::MAX);
+            let connections: Vec<_> = self.streams.open.keys().copied().collect();
+            for connection in connections.into_iter().filter(|(_, to)| Some(*to) != suspended) {
+                self.deliver_frames(connection, usize::MAX);
             }
         }
     }
 
     /// Delivers some frames of some streams, so that rounds and notices are late.
     pub(super) fn deliver_some_frames(&mut self) {
-        let links: Vec<_> = self.streams.open.keys().copied().collect();
-        for link in links {
+        let connections: Vec<_> = self.streams.open.keys().copied().collect();
+        for connection in connections {
             if self.random.below(5) == 0 {
                 let count = 1 + self.random.below(8) as usize;
-                self.deliver_frames(link, count);
+                self.deliver_frames(connection, count);
             }
         }
     }

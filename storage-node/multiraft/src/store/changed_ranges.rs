@@ -4,7 +4,7 @@
 //! A change costs its thread one atomic operation, and the first one also an entry in a common list. The reader that
 //! comes next passes that list on to all readers. Each of them holds a range at most once.
 
-use super::metrics::Metrics;
+use super::metrics;
 use super::{IdSet, Store};
 use parking_lot::Mutex;
 use rangedb_types::RangeId;
@@ -56,18 +56,16 @@ pub struct ReplicaChanges {
 
 impl ReplicaChanges {
     /// The ranges whose replicas may have changed, or were added or removed, since the last call, in any order.
-    #[must_use]
     pub fn take(&self) -> Vec<RangeId> {
         self.all.distribute();
         let unread = std::mem::take(&mut *self.unread.lock());
-        Metrics::get().visits.inc_by(unread.len() as u64);
+        metrics::VISITS.inc_by(unread.len() as u64);
         unread.into_iter().collect()
     }
 }
 
 impl Store {
     /// A new reader of changes of status, size or applied index. At first all replicas count as changed.
-    #[must_use]
     pub fn replica_changes(&self) -> ReplicaChanges {
         let changes = self.shared.changed_ranges.add_reader();
         let range_ids = self.range_ids();
@@ -76,7 +74,6 @@ impl Store {
     }
 
     /// At most `count_max` ranges with a replica on this node, in the order of their ids from `first` on.
-    #[must_use]
     pub fn range_ids_from(&self, first: RangeId, count_max: usize) -> Vec<RangeId> {
         self.shared.registry.read().range_ids_from(first).take(count_max).collect()
     }

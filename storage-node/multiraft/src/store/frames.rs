@@ -1,5 +1,6 @@
 //! Handles the frames of other nodes, and begins the rounds of this one (`docs/leases.md`).
 
+use super::metrics;
 use super::progress::StepCounter;
 use super::raft_task::RaftTask;
 use super::shared::Shared;
@@ -12,12 +13,10 @@ use std::sync::Arc;
 
 impl Store {
     /// The promises between this node and others.
-    #[must_use]
     pub fn support(&self) -> &SupportTable {
         &self.shared.support
     }
 
-    #[must_use]
     pub fn rounds(&self) -> Rounds {
         Rounds::new(Arc::clone(&self.shared), self.threads.steps.iter().map(|it| it.0.clone()))
     }
@@ -30,7 +29,7 @@ impl RaftReceiver for Store {
         }
         // A message that does not fit is dropped; Raft sends it again.
         if !self.raft_thread(message.range_id).deliver(message) {
-            self.shared.metrics.inbox_dropped.inc();
+            metrics::INBOX_DROPPED.inc();
         }
     }
 
@@ -74,7 +73,7 @@ impl Shared {
             self.warn_of_different_timeout(from, support.election_timeout_ms.into());
         }
         if let Some(round_trip) = frame.round_trip {
-            let metric = self.metrics.round_trip.with_label_values(&[&from.get().to_string()]);
+            let metric = metrics::ROUND_TRIP.with_label_values(&[&from.get().to_string()]);
             metric.observe(round_trip.as_secs_f64());
         }
         frame.epoch

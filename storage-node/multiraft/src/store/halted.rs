@@ -1,8 +1,6 @@
 //! The replicas of this node that have stopped applying their logs, and why (`replica::halt`).
-//!
-//! Owns: the list for reports, the log message and the gauge. Must not know: who halts a replica.
 
-use super::metrics::Metrics;
+use super::metrics;
 use parking_lot::Mutex;
 use rangedb_replica::Halt;
 use rangedb_types::{RangeId, ReplicaId};
@@ -30,19 +28,18 @@ impl HaltedReplicas {
         tracing::error!(%range_id, %replica_id, why, "a replica stopped applying its log; its data is kept as it is");
         let mut halted = self.0.lock();
         halted.insert(range_id, HaltedReplica { range_id, replica_id, why });
-        Metrics::get().halted.set(i64::try_from(halted.len()).unwrap_or(i64::MAX));
+        metrics::HALTED.set(i64::try_from(halted.len()).unwrap_or(i64::MAX));
     }
 
     /// Call when the replica was removed, or a snapshot moved it past the entry.
     pub(super) fn remove(&self, range_id: RangeId) {
         let mut halted = self.0.lock();
         if halted.remove(&range_id).is_some() {
-            Metrics::get().halted.set(i64::try_from(halted.len()).unwrap_or(i64::MAX));
+            metrics::HALTED.set(i64::try_from(halted.len()).unwrap_or(i64::MAX));
         }
     }
 
     /// The halted replicas in order of their ranges, truncated to the maximum of one report.
-    #[must_use]
     pub fn list(&self) -> Vec<HaltedReplica> {
         self.0.lock().values().take(REPORTED_MAX).cloned().collect()
     }

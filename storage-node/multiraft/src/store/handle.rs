@@ -3,7 +3,7 @@
 use super::changed_ranges::ChangeMarker;
 use super::closed_timestamps::ClosedTimestampTracker;
 use super::consistency_checks::{ChecksumResult, ConsistencyChecks};
-use super::metrics::{Metrics, WaitingProposal};
+use super::metrics::{self, WaitingProposal};
 use super::raft_task::{RaftTask, RaftTaskSender};
 use super::range_indexes::{IndexCursor, IndexVersions};
 use super::range_size::RangeSize;
@@ -140,7 +140,6 @@ impl ReplicaHandle {
 
     /// The keys that were written by the log entries above `after`, up to and including `last`, which must be applied.
     /// `None` if the log does not tell, or if it is too long. Blocks on the log.
-    #[must_use]
     pub fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys> {
         let (mut written, mut bytes, mut next) = (WrittenKeys::default(), 0, after + 1);
         while next <= last {
@@ -155,29 +154,24 @@ impl ReplicaHandle {
         Some(written)
     }
 
-    #[must_use]
     pub fn range_id(&self) -> RangeId {
         self.range_id
     }
 
-    #[must_use]
     pub fn replica_id(&self) -> ReplicaId {
         self.replica_id
     }
 
-    #[must_use]
     pub fn descriptor(&self) -> Arc<RangeDescriptor> {
         Arc::clone(&self.published.read().descriptor)
     }
 
     /// True while the replica's Raft thread is stalled: others may lead, whatever it has published.
-    #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.raft_thread.is_stalled.load(Ordering::Relaxed)
     }
 
     /// The leader as this replica knows it.
-    #[must_use]
     pub fn leader(&self) -> Option<Replica> {
         self.published.read().leader
     }
@@ -185,7 +179,6 @@ impl ReplicaHandle {
     /// `Some` only while this replica leads, has applied the first entry of its term, and is not frozen for a merge.
     /// `None` also between a change of the range's bounds and the moment at which the Raft thread handles it: the Raft
     /// thread may be writing its log, and another node may already lead the range that was split off.
-    #[must_use]
     pub fn leadership(&self) -> Option<Leadership> {
         if self.frozen.read().is_some() {
             return None;
@@ -197,14 +190,12 @@ impl ReplicaHandle {
 
     /// True while no other replica can have been elected since `term` began. Check it again after taking the engine
     /// snapshot.
-    #[must_use]
     pub fn lease_holds(&self, term: u64) -> bool {
         let published = self.published.read();
         published.lease.is_valid(term, self.clock.now())
     }
 
     /// The lease as of now.
-    #[must_use]
     pub fn lease(&self) -> Lease {
         self.published.read().lease.clone()
     }
@@ -217,9 +208,7 @@ impl ReplicaHandle {
 
     /// Confirms leadership with a quorum (ReadIndex) and waits until all entries committed before this call are
     /// applied. Then an engine snapshot is linearizable for requests that arrived before this call.
-    ///
-    /// # Errors
-    /// A read can always be retried.
+    /// The call may be repeated after an error.
     pub async fn read_index(&self) -> Result<(), ReadError> {
         let (reply, answer) = oneshot::channel();
         let reply = Box::new(move |result| {
@@ -240,7 +229,7 @@ impl ReplicaHandle {
         leadership: Leadership,
         command: WriteCommand,
     ) -> impl Future<Output = Result<(), ProposeError>> + Send + 'static {
-        Metrics::get().proposals.inc();
+        metrics::PROPOSALS.inc();
         let (reply, answer) = oneshot::channel();
         let waiting = WaitingProposal::new();
         let write = WriteProposal {
@@ -265,7 +254,6 @@ impl ReplicaHandle {
     }
 
     /// The largest commit timestamp that this replica has applied.
-    #[must_use]
     pub fn largest_commit(&self) -> Timestamp {
         Timestamp(self.largest_commit.load(Ordering::Acquire))
     }
@@ -273,32 +261,27 @@ impl ReplicaHandle {
     /// A sequence lock over the range's metadata (fences and range tombstones): odd while a write to it is being
     /// applied. Read it before and after taking the engine snapshot. Metadata cached for the generation read after may
     /// be used with that snapshot; metadata loaded from the snapshot may be cached if both readings are equal and even.
-    #[must_use]
     pub fn metadata_generation(&self) -> u64 {
         self.metadata_generation.load(Ordering::SeqCst)
     }
 
     /// The way to the fences and range tombstones of an engine snapshot that is taken after this call.
-    #[must_use]
     pub fn index_cursor(&self) -> IndexCursor {
         self.indexes.cursor()
     }
 
     /// The point at which the replica is quiescent together with replicas of the previous release. Cleared before the
     /// replica votes or sends any other message.
-    #[must_use]
     pub fn quiesce_point(&self) -> Option<QuiescePoint> {
         self.published.read().quiesce_point
     }
 
     /// The closed timestamps of the range, as far as this replica knows them.
-    #[must_use]
     pub const fn closed_timestamps(&self) -> &ClosedTimestampTracker {
         &self.closed_timestamps
     }
 
     /// Estimate of the range's data bytes, including all versions; `None` until the size is measured.
-    #[must_use]
     pub fn size_bytes(&self) -> Option<u64> {
         self.size.get()
     }
@@ -333,12 +316,10 @@ impl ReplicaHandle {
     }
 
     /// How many log entries the slowest follower is missing, as of the last tick; 0 unless this replica leads.
-    #[must_use]
     pub fn follower_lag(&self) -> u64 {
         self.published.read().follower_lag
     }
 
-    #[must_use]
     pub fn applied_index(&self) -> u64 {
         self.applied_index.load(Ordering::Acquire)
     }
@@ -362,13 +343,11 @@ impl ReplicaHandle {
         self.checks.wait(check_id, limit).await
     }
 
-    #[must_use]
     pub const fn checks(&self) -> &ConsistencyChecks {
         &self.checks
     }
 
     /// True if a snapshot moved this replica past a check's log index, so that it never computes the checksum.
-    #[must_use]
     pub fn has_skipped_check(&self, check_id: u64, index: u64) -> bool {
         // The applied index is read first: a check at or below it has already been registered.
         let applied = self.applied_index();
@@ -405,7 +384,6 @@ impl ReplicaHandle {
     }
 
     /// Set while the range is frozen, waiting to be merged into its left neighbour.
-    #[must_use]
     pub fn frozen(&self) -> Option<Freeze> {
         *self.frozen.read()
     }
@@ -416,7 +394,6 @@ impl ReplicaHandle {
         self.change_marker.mark();
     }
 
-    #[must_use]
     pub fn is_leader(&self) -> bool {
         self.published.read().is_leader
     }
@@ -436,7 +413,6 @@ impl ReplicaHandle {
         self.change_marker.mark();
     }
 
-    #[must_use]
     pub fn status(&self) -> ReplicaStatus {
         let published = self.published.read();
         ReplicaStatus {

@@ -29,15 +29,14 @@ impl LogCompaction {
         raft_threads: Arc<Vec<RaftTaskSender>>,
     ) -> Result<Self, std::io::Error> {
         let (stop, stopped) = bounded::<()>(1);
-        let thread =
-            std::thread::Builder::new().name("log-compaction".to_owned()).spawn(move || {
-                while stopped.recv_timeout(interval(&shared)) == Err(RecvTimeoutError::Timeout) {
-                    if let Err(reason) = compact_logs(&shared, &raft_threads) {
-                        shared.fail(reason);
-                        return;
-                    }
+        let thread = rangedb_host::spawn_thread("log-compaction", move || {
+            while stopped.recv_timeout(interval(&shared)) == Err(RecvTimeoutError::Timeout) {
+                if let Err(reason) = compact_logs(&shared, &raft_threads) {
+                    shared.fail(reason);
+                    return;
                 }
-            })?;
+            }
+        })?;
         Ok(Self { stop, thread })
     }
 

@@ -1,9 +1,8 @@
 //! The replicas of this node, the Raft threads that drive them, the apply threads that write their committed entries to
 //! the data engine, and the handles through which the other parts of the process use them.
 //!
-//! Owns: which replicas exist on this node and what they have applied. Must not know: gRPC, placement, the meaning of a
-//! write. Invariants: a replica belongs to one Raft thread and one apply thread for its whole life; a failed write to
-//! the log or to the data engine ends the process, unless the disk is full.
+//! Invariants: a replica belongs to one Raft thread and one apply thread for its whole life; a failed write to the log
+//! or to the data engine ends the process, unless the disk is full.
 
 mod apply_task;
 mod apply_thread;
@@ -93,9 +92,6 @@ pub struct Store {
 
 impl Store {
     /// Loads all replicas and starts the threads.
-    ///
-    /// # Errors
-    /// `Load` if data on disk is damaged; the node must not start then.
     pub fn start(options: StoreOptions) -> Result<Self, StoreError> {
         start::start(options)
     }
@@ -105,56 +101,47 @@ impl Store {
     }
 
     /// The clock that leases are measured by.
-    #[must_use]
     pub fn now(&self) -> MonotonicTime {
         self.shared.clock.now()
     }
 
     /// All initialised replicas of this node.
-    #[must_use]
     pub fn replicas(&self) -> Vec<Arc<ReplicaHandle>> {
         self.shared.registry.read().handles().map(Arc::clone).collect()
     }
 
     /// The replica of a range on this node, once it is initialised.
-    #[must_use]
     pub fn replica(&self, range_id: RangeId) -> Option<Arc<ReplicaHandle>> {
         self.shared.registry.read().get(range_id).cloned()
     }
 
     /// The ranges of this node that overlap a span.
-    #[must_use]
     pub fn overlapping(&self, span: &Span) -> Vec<RangeDescriptor> {
         let registry = self.shared.registry.read();
         registry.overlapping(span).map(|handle| (*handle.descriptor()).clone()).collect()
     }
 
     /// Notifications about the ranges that this node leads, from now on.
-    #[must_use]
     pub fn subscribe_changes(&self) -> Arc<ChangeFeed> {
         self.shared.change_feeds.subscribe()
     }
 
     /// The status of every replica. A node may have very many replicas: do not call this often.
-    #[must_use]
     pub fn statuses(&self) -> Vec<ReplicaStatus> {
         self.shared.registry.read().handles().map(|handle| handle.status()).collect()
     }
 
     /// All ranges that have a replica on this node.
-    #[must_use]
     pub fn range_ids(&self) -> Vec<RangeId> {
         self.shared.registry.read().handles().map(|handle| handle.range_id()).collect()
     }
 
     /// The number of initialised replicas.
-    #[must_use]
     pub fn replicas_count(&self) -> usize {
         self.shared.registry.read().len()
     }
 
     /// Replicas of this node that other nodes report as removed. Placement has to confirm each removal.
-    #[must_use]
     pub fn removal_candidates(&self) -> Arc<RemovalCandidates> {
         Arc::clone(&self.shared.removal_candidates)
     }
@@ -167,15 +154,11 @@ impl Store {
     }
 
     /// Notified when a change should be reported to placement.
-    #[must_use]
     pub fn changed(&self) -> Arc<Notify> {
         Arc::clone(&self.shared.changed)
     }
 
     /// Creates the first replica of the first range; durable when it returns. Idempotent.
-    ///
-    /// # Errors
-    /// `Bootstrap` if this node cannot hold the range.
     pub async fn bootstrap(&self, descriptor: RangeDescriptor) -> Result<(), StoreError> {
         let (reply, answer) = oneshot::channel();
         let done = Box::new(move |result| {
@@ -216,10 +199,7 @@ impl Store {
     }
 
     /// Splits a range that this node leads; resolves when the split is applied on this node.
-    ///
-    /// # Errors
-    /// `NotLeader` also if the range has no replica on this node; `EpochMismatch` if the plan does not match the
-    /// range's current epoch.
+    /// Fails with `NotLeader` also if the range has no replica on this node.
     pub async fn split(
         &self,
         range_id: RangeId,
@@ -233,31 +213,26 @@ impl Store {
     }
 
     /// Estimate of the bytes that garbage collection has freed on this node since it started.
-    #[must_use]
     pub fn freed_bytes(&self) -> u64 {
         self.shared.freed_bytes.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// True if proposals may use the formats of this feature level.
-    #[must_use]
     pub fn is_level_active(&self, level: rangedb_types::FeatureLevel) -> bool {
         self.shared.levels.is_active(level)
     }
 
     /// Replicas that stopped at a log entry which this release cannot apply, or because their data is damaged. The list
     /// is truncated if there are very many.
-    #[must_use]
     pub fn halted(&self) -> Vec<HaltedReplica> {
         [self.shared.halted.list(), self.shared.damaged.as_halted()].concat()
     }
 
-    #[must_use]
     pub fn damaged(&self) -> &DamagedReplicas {
         &self.shared.damaged
     }
 
     /// The checksums that replicas of this node compute from now on. A slow receiver misses the oldest ones.
-    #[must_use]
     pub fn subscribe_checksums(&self) -> broadcast::Receiver<consistency_checks::ComputedChecksum> {
         self.shared.checksums.subscribe()
     }
@@ -294,14 +269,10 @@ impl Store {
             raft_thread.send(RaftTask::Stop);
         }
         let threads = Arc::clone(&self.threads);
-        let joined = tokio::task::spawn_blocking(move || threads.join()).await;
-        if let Err(error) = joined {
-            tracing::error!(%error, "a thread of the store panicked");
-        }
+        rangedb_host::blocking(move || threads.join()).await;
     }
 
     /// True if a thread panicked, that is, if [`Self::failed`] does not report a disk failure.
-    #[must_use]
     pub fn has_panicked(&self) -> bool {
         self.shared.panicked.load(std::sync::atomic::Ordering::Acquire)
     }

@@ -2,7 +2,7 @@
 //! without a replica here looks up whether its keys are free.
 
 use super::handle::ReplicaHandle;
-use super::metrics::Metrics;
+use super::metrics;
 use rangedb_types::{RangeId, Span};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -35,19 +35,17 @@ impl Registry {
         }
     }
 
-    #[must_use]
     pub fn get(&self, range_id: RangeId) -> Option<&Arc<ReplicaHandle>> {
         self.by_id.get(&range_id)
     }
 
-    #[must_use]
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
     /// All replicas, by range id.
     pub fn handles(&self) -> impl Iterator<Item = &Arc<ReplicaHandle>> {
-        Metrics::get().visits.inc_by(self.by_id.len() as u64);
+        metrics::VISITS.inc_by(self.by_id.len() as u64);
         self.by_id.values()
     }
 

@@ -7,7 +7,6 @@ use super::closed_lists::ClosedLists;
 use super::consistency_checks::ComputedChecksum;
 use super::damaged::DamagedReplicas;
 use super::halted::HaltedReplicas;
-use super::metrics::Metrics;
 use super::peers::PeerStates;
 use super::raft_task::{RaftTask, RaftTaskSender};
 use super::recovery_task::RecoveryPoints;
@@ -58,7 +57,6 @@ pub struct Shared {
     pub peers: PeerStates,
     pub support: Arc<SupportTable>,
     pub closed_lists: ClosedLists,
-    pub metrics: &'static Metrics,
     pub logger: slog::Logger,
     /// Set before the threads start.
     pub raft_threads: OnceLock<Arc<Vec<RaftTaskSender>>>,

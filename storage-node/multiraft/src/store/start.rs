@@ -9,7 +9,7 @@ use super::damaged::DamagedReplicas;
 use super::halted::HaltedReplicas;
 use super::load::{self, LoadedReplica};
 use super::log_compaction::LogCompaction;
-use super::metrics::Metrics;
+use super::metrics;
 use super::peers::PeerStates;
 use super::progress::StepCounter;
 use super::raft_task::{RaftTask, RaftTaskSender};
@@ -84,6 +84,7 @@ pub(super) struct StoreParts {
 /// Loads all replicas and distributes them to the threads.
 pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> {
     InvalidMessage::register();
+    metrics::register();
     let shared = Arc::new(Shared {
         node_id: options.node_id,
         engine: options.engine,
@@ -104,7 +105,6 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         peers: PeerStates::default(),
         support: options.support,
         closed_lists: ClosedLists::default(),
-        metrics: Metrics::get(),
         logger: raft_logger::logger(),
         raft_threads: OnceLock::new(),
         apply_threads: OnceLock::new(),
@@ -194,7 +194,7 @@ fn spawn(
     run: impl FnOnce() -> Result<(), String> + Send + 'static,
 ) -> Result<JoinHandle<()>, StoreError> {
     let shared = Arc::clone(shared);
-    let thread = std::thread::Builder::new().name(name.clone());
+    let thread_name = name.clone();
     let body = move || match panics::catch(run) {
         Ok(Ok(())) => {}
         Ok(Err(reason)) => shared.fail(reason),
@@ -203,5 +203,5 @@ fn spawn(
             shared.fail(format!("thread {name} panicked: {panic}"));
         }
     };
-    Ok(thread.spawn(body)?)
+    Ok(rangedb_host::spawn_thread(thread_name, body)?)
 }

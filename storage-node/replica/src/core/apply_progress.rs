@@ -6,7 +6,7 @@ use crate::apply_queue::{ApplyBudget, ApplyQueue};
 use raft::eraftpb::{ConfChangeV2, Entry};
 use raft::{GetEntriesContext, StateRole, Storage as _};
 use rangedb_raft_log::LogPosition;
-use rangedb_types::{MonotonicTime, RangeDescriptor};
+use rangedb_types::{MonotonicTime, RangeDescriptor, invariant};
 use std::sync::Arc;
 
 /// The maximum size of deferred entries that are read from the log at once, unless a single entry is larger.
@@ -35,7 +35,7 @@ pub(super) struct ApplyProgress {
     pub needs_snapshot: bool,
     /// The number of ticks since the last request for that snapshot was made.
     pub snapshot_request_ticks: usize,
-    /// The next entry cannot be applied by this release, or is damaged. Only a restart or a snapshot helps.
+    /// The next entry is unknown, is damaged, or would break an invariant. Only a restart or a snapshot helps.
     pub halted: bool,
 }
 
@@ -67,27 +67,23 @@ impl ApplyProgress {
 
 impl Replica {
     /// Makes this replica share a budget with others.
-    #[must_use]
     pub fn with_apply_budget(mut self, budget: ApplyBudget) -> Self {
         self.apply.committed = self.apply.applied.index;
         self.apply.queue = ApplyQueue::new(budget);
         self
     }
 
-    #[must_use]
     pub fn applied(&self) -> LogPosition {
         self.apply.applied
     }
 
     /// True if all committed entries are applied, or if no further entry will be applied.
-    #[must_use]
     pub fn is_all_applied(&self) -> bool {
         self.is_apply_blocked()
             || (self.apply.handed_over == self.apply.applied.index && !self.has_deferred_entries())
     }
 
     /// True if committed entries stay in the log because the apply budget is exhausted, or for a pause.
-    #[must_use]
     pub fn has_deferred_entries(&self) -> bool {
         self.apply.handed_over < self.apply.committed
     }
@@ -102,9 +98,7 @@ impl Replica {
     }
 
     /// Returns deferred entries that go to the apply threads now.
-    ///
-    /// # Errors
-    /// The log cannot be read: the process must end.
+    /// After an error the process must end.
     pub fn take_deferred_entries(
         &mut self,
         now: MonotonicTime,
@@ -128,6 +122,11 @@ impl Replica {
     fn hand_over(&mut self, mut entries: Vec<Entry>) -> Vec<CommittedEntry> {
         entries.truncate(self.apply.queue.add(&entries));
         if let Some(last) = entries.last() {
+            let log = &self.node.raft.raft_log;
+            invariant!(
+                last.index <= log.committed.min(log.persisted),
+                "an entry is committed and in the log before it is applied and acknowledged"
+            );
             self.apply.handed_over = last.index;
         }
         let with_replies = |entry: Entry| {
@@ -209,13 +208,11 @@ impl Replica {
         self.tick_without_campaign();
     }
 
-    #[must_use]
     pub const fn is_halted(&self) -> bool {
         self.apply.halted
     }
 
     /// True if the replica cannot apply its next entry. It must neither lead nor campaign then.
-    #[must_use]
     pub const fn is_apply_blocked(&self) -> bool {
         self.apply.halted || self.apply.needs_snapshot
     }

@@ -7,7 +7,7 @@ use crate::options::LEASE_PROMISE_MAX;
 use raft::CAMPAIGN_TRANSFER;
 use raft::eraftpb::{Message, MessageType};
 use rangedb_raft_log::LogPosition;
-use rangedb_types::MonotonicTime;
+use rangedb_types::{MonotonicTime, invariant};
 
 /// State that restricts the votes and campaigns of this replica.
 ///
@@ -65,13 +65,31 @@ impl Replica {
             MessageType::MsgTimeoutNow => true,
             _ => return false,
         };
-        let is_silent = self.is_in_start_up_silence(now) && !self.elections.has_no_earlier_promises;
         let cannot_lead = !self.is_initialised() || self.is_apply_blocked();
-        is_silent
-            || self.is_rejoining()
+        self.must_not_vote(now)
             || (is_timeout_now && cannot_lead)
             || self.may_lack_lost_entries(message)
             || self.would_break_promise(message, now)
+    }
+
+    /// True while the replica may have forgotten a promise or an acknowledged entry.
+    fn must_not_vote(&self, now: MonotonicTime) -> bool {
+        (self.is_in_start_up_silence(now) && !self.elections.has_no_earlier_promises)
+            || self.is_rejoining()
+    }
+
+    /// The term, and the replica that has this one's vote in it.
+    pub(super) fn vote(&self) -> (u64, u64) {
+        (self.term(), self.node.raft.vote)
+    }
+
+    /// Call after raft-rs has handled a message, with the vote from before.
+    pub(super) fn assert_may_vote(&self, before: (u64, u64), now: MonotonicTime) {
+        let has_voted = self.vote() != before && self.node.raft.vote != raft::INVALID_ID;
+        invariant!(
+            !(has_voted && self.must_not_vote(now)),
+            "a replica does not vote just after a restart, or while it rejoins"
+        );
     }
 
     fn would_break_promise(&self, message: &Message, now: MonotonicTime) -> bool {

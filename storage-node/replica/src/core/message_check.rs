@@ -6,9 +6,7 @@
 //! the sender is not verified here.
 
 use super::Replica;
-use prometheus::IntCounterVec;
 use raft::eraftpb::{Message, MessageType};
-use std::sync::LazyLock;
 
 /// The maximum term and index. It is far from the end of the type, because raft-rs adds to these numbers.
 const NUMBER_MAX: u64 = u64::MAX / 2;
@@ -30,11 +28,11 @@ pub enum InvalidMessage {
 }
 
 impl InvalidMessage {
+    const ALL: [Self; 4] = [Self::Sender, Self::Term, Self::Index, Self::Entries];
+
     /// Registers the metric, so that it is exported with zeros from the start.
     pub fn register() {
-        for reason in [Self::Sender, Self::Term, Self::Index, Self::Entries] {
-            DROPPED.with_label_values(&[reason.label()]);
-        }
+        register();
     }
 
     const fn label(self) -> &'static str {
@@ -51,20 +49,15 @@ impl InvalidMessage {
     }
 }
 
-static DROPPED: LazyLock<IntCounterVec> = LazyLock::new(|| {
-    prometheus::register_int_counter_vec!(
-        "rangedb_raft_messages_refused_total",
-        "Invalid Raft messages that were dropped, by reason",
-        &["reason"]
-    )
-    .expect("the name is used once")
-});
+rangedb_types::metrics! {
+    static DROPPED: IntCounterVec("rangedb_raft_messages_refused_total", &["reason"])
+        for InvalidMessage::ALL.map(InvalidMessage::label),
+        "Invalid Raft messages that were dropped, by reason";
+}
 
 impl Replica {
     /// Checks a message against the state of this replica.
-    ///
-    /// # Errors
-    /// No correct replica of the range would send this message.
+    /// Fails only for a message that no correct replica would send.
     pub(super) fn check_message(&self, message: &Message) -> Result<(), InvalidMessage> {
         let own = self.replica_id.get();
         if message.from == raft::INVALID_ID || message.from == own || message.to != own {

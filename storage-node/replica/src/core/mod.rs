@@ -51,6 +51,7 @@ use raft::{RawNode, SnapshotStatus, StateRole};
 use rangedb_raft_log::LogPosition;
 use rangedb_types::{
     FeatureGate, MonotonicTime, NodeId, RangeDescriptor, Replica as Member, ReplicaId, ReplicaRole,
+    invariant,
 };
 use ready::PersistenceState;
 use std::sync::Arc;
@@ -85,8 +86,6 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// # Errors
-    /// raft-rs refuses the configuration or the storage.
     pub fn new(
         replica_id: ReplicaId,
         descriptor: Arc<RangeDescriptor>,
@@ -130,59 +129,50 @@ impl Replica {
     }
 
     /// Sets the feature gate that determines the level of proposed commands.
-    #[must_use]
     pub fn with_feature_gate(mut self, feature_gate: FeatureGate) -> Self {
         self.feature_gate = feature_gate;
         self
     }
 
-    #[must_use]
     pub fn descriptor(&self) -> &Arc<RangeDescriptor> {
         &self.descriptor
     }
 
     /// False until the first snapshot: the replica does not know the range's bounds and members yet.
-    #[must_use]
     pub fn is_initialised(&self) -> bool {
         !self.descriptor.replicas.is_empty()
     }
 
-    #[must_use]
     pub fn term(&self) -> u64 {
         self.node.raft.term
     }
 
-    #[must_use]
     pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
-    #[must_use]
     pub fn leader_id(&self) -> Option<ReplicaId> {
         let id = self.node.raft.leader_id;
         (id != raft::INVALID_ID).then_some(ReplicaId(id))
     }
 
-    #[must_use]
     pub fn last_index(&self) -> u64 {
         self.node.raft.raft_log.last_index()
     }
 
     /// True while log changes are written or a snapshot is installed. Nothing may be stepped then.
-    #[must_use]
     pub fn is_busy(&self) -> bool {
         self.persistence.in_flight.is_some()
     }
 
     /// Takes the data for the MsgSnapshot with this index.
-    #[must_use]
     pub fn take_snapshot(&self, index: u64) -> Option<crate::log_storage::SnapshotData> {
         self.node.store().take_snapshot(index)
     }
 
     /// Handles one event. Must not be called while `is_busy`.
     pub fn step(&mut self, input: Input, now: MonotonicTime) {
-        debug_assert!(!self.is_busy(), "nothing steps between ready and persisted");
+        invariant!(!self.is_busy(), "nothing steps between ready and persisted");
         self.wake_for(&input, now);
         match input {
             Input::Message(_) | Input::Supported { .. } | Input::Committed(_) if self.sealed => {}
@@ -313,12 +303,7 @@ impl Replica {
             || (kind == T::MsgRequestVote && message.context == raft::CAMPAIGN_TRANSFER);
         self.plan_bulk_apply(&message, now);
         let committed_before = self.node.raft.raft_log.committed;
-        match self.node.step(message) {
-            Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => {}
-            Err(error) => {
-                tracing::warn!(replica_id = %self.replica_id, %error, "raft refused a message");
-            }
-        }
+        self.step_raft(message, now);
         if kind == T::MsgAppend {
             self.check_recovery(term, committed);
         }
@@ -338,6 +323,17 @@ impl Replica {
             _ if is_transfer && self.term() >= term => self.drop_outdated_binding(),
             _ => {}
         }
+    }
+
+    fn step_raft(&mut self, message: Message, now: MonotonicTime) {
+        let vote_before = self.vote();
+        match self.node.step(message) {
+            Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => {}
+            Err(error) => {
+                tracing::warn!(replica_id = %self.replica_id, %error, "raft refused a message");
+            }
+        }
+        self.assert_may_vote(vote_before, now);
     }
 
     /// Gives the promise for a message of a leader that was stepped.

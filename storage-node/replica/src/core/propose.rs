@@ -9,7 +9,7 @@ use crate::error::ProposeError;
 use crate::membership::{self, MembershipError, ReplicaChangeKind};
 use crate::merge::merge;
 use crate::proposals::{ProposeReply, WriteProposal, reject};
-use crate::split::{check_key_count, split};
+use crate::split::{check_key_count, has_new_ids, split};
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_types::{Epoch, FeatureLevel, MonotonicTime, Replica as Member, ReplicaRole};
 
@@ -131,6 +131,9 @@ impl Replica {
             BoundaryChange::Thaw(_) if self.frozen => Ok(()),
             BoundaryChange::Thaw(_) => Err("the range is not frozen".to_owned()),
             _ if self.frozen => Err("the range is frozen for a merge".to_owned()),
+            BoundaryChange::Split(plan) if !has_new_ids(range, plan) => {
+                Err("the ids of the split are in use".to_owned())
+            }
             BoundaryChange::Split(plan) => {
                 check_key_count(plan, self.feature_gate.active()).map_err(|error| text(&error))?;
                 split(range, epoch, plan).map(|_| ()).map_err(|error| text(&error))

@@ -2,12 +2,12 @@
 
 use super::Replica;
 use crate::apply::CommittedEntry;
-use crate::command::DEFERRABLE;
+use crate::command::{BOUNDARY, DEFERRABLE};
 use crate::membership;
 use raft::Ready;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
 use rangedb_raft_log::{LogChange, LogPosition};
-use rangedb_types::{MonotonicTime, RangeDescriptor};
+use rangedb_types::{MonotonicTime, RangeDescriptor, invariant};
 use std::sync::Arc;
 
 /// The estimated overhead of an entry in the log, besides its data.
@@ -77,6 +77,7 @@ impl Replica {
             let send_now = self.route_messages(Vec::new(), now);
             return (!send_now.is_empty()).then(|| Effects { send_now, ..Effects::default() });
         }
+        let was_vote_stored = self.is_vote_stored();
         let mut ready = self.node.ready();
         self.confirm_rounds(&mut ready);
         let stored = self.node.store().hard_state();
@@ -97,6 +98,7 @@ impl Replica {
         let committed = ready.take_committed_entries();
         effects.apply = self.hand_over_committed(committed);
         let entries = ready.take_entries();
+        self.assert_lease_is_limited(&entries);
         let hard_state = ready.hs().cloned();
         let last = entries.last().map(|entry| LogPosition { index: entry.index, term: entry.term });
         let mut in_flight =
@@ -121,7 +123,25 @@ impl Replica {
             self.write_log(entries, state, &mut effects.log);
         }
         self.persistence.in_flight = Some(in_flight);
+        invariant!(
+            was_vote_stored || (effects.must_sync && effects.send_now.is_empty()),
+            "no message leaves before a new term or vote is synced"
+        );
         Some(effects)
+    }
+
+    fn is_vote_stored(&self) -> bool {
+        let stored = &self.persistence.stored_hard_state;
+        self.vote() == (stored.term, stored.vote)
+    }
+
+    fn assert_lease_is_limited(&self, appended: &[Entry]) {
+        let changes_bounds = self.leadership_established()
+            && appended.iter().any(|it| &*it.context == BOUNDARY && it.term == self.term());
+        invariant!(
+            !changes_bounds || self.leadership.lease.fixed_end.is_some(),
+            "the lease has a fixed end before a change of bounds is replicated"
+        );
     }
 
     /// A rejoining replica syncs everything, because it votes again as soon as its entries count as persisted.
@@ -178,6 +198,7 @@ impl Replica {
         let Some(in_flight) = self.persistence.in_flight.take() else {
             return Persisted::default();
         };
+        invariant!(self.is_vote_stored(), "the log has the term and vote of the deferred messages");
         let store = self.node.mut_store();
         if let Some(position) = in_flight.snapshot {
             store.reset_to(position);

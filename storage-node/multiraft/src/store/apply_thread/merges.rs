@@ -40,9 +40,6 @@ impl StalledMerges {
 
 impl ApplyThread {
     /// The plan of the merge that an entry contains, if the range will apply it.
-    ///
-    /// # Errors
-    /// The range must halt at this entry.
     pub(super) fn merge_to_apply(
         &self,
         range_id: RangeId,
@@ -129,6 +126,15 @@ impl ApplyThread {
         }
     }
 
+    /// Returns a right range that is not merged to its own apply thread.
+    fn hand_back(&self, applier: Applier) {
+        let range_id = applier.descriptor.range_id;
+        let Some(handle) = self.shared.registry.read().get(range_id).cloned() else { return };
+        let reset = handle.indexes.reset();
+        self.shared
+            .apply(range_id, ApplyTask::Register { applier, handle, reset, reservation: None });
+    }
+
     /// Applies the merge that the left range stalls at, as one durable batch, and continues with the entries after it.
     pub(super) fn apply_merge(&mut self, left: RangeId, right: &Applier) -> Result<(), String> {
         self.write()?;
@@ -136,7 +142,12 @@ impl ApplyThread {
         let Some(merge) = entries.pop_front() else { return Ok(()) };
         let Some(range) = self.ranges.get_mut(&left) else { return Ok(()) };
         let right_range = &right.descriptor;
-        range.applier.apply_merge(&merge.entry, right);
+        if let Err(halt) = range.applier.apply_merge(&merge.entry, right) {
+            // The halt answers the proposers of stalled entries.
+            self.merges.stall(left, std::iter::once(merge).chain(entries));
+            self.hand_back(right.clone());
+            return self.halt(left, &halt);
+        }
         let handle = Arc::clone(&range.handle);
         let merged = (left, range.applier.level);
         range_state::apply_merge(self.engine.as_ref(), &mut self.batch, merged, right)?;

@@ -11,6 +11,7 @@ use super::apply_task::ApplyTask;
 use super::change_feeds::ChangedKeys;
 use super::consistency_checks::{ChecksumResult, ComputedChecksum};
 use super::handle::ReplicaHandle;
+use super::metrics;
 use super::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
 use super::receive::receive;
@@ -24,7 +25,7 @@ use rangedb_raft_log::LogPosition;
 use rangedb_replica::apply::{Applier, ApplyResult, CommittedEntry, Outcome, SplitOff};
 use rangedb_replica::proposals::ProposeReply;
 use rangedb_replica::{Halt, ProposeError};
-use rangedb_types::{RangeId, SupportedLevels};
+use rangedb_types::{RangeId, SupportedLevels, invariant};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -36,7 +37,7 @@ struct AppliedRange {
     applier: Applier,
     handle: Arc<ReplicaHandle>,
     removed: bool,
-    /// The replica stopped at its next entry, which this release cannot apply.
+    /// The replica stopped at its next entry: see [`Halt`].
     halted: bool,
 }
 
@@ -89,7 +90,6 @@ pub struct ApplyThread {
 }
 
 impl ApplyThread {
-    #[must_use]
     pub fn new(
         shared: Arc<Shared>,
         tasks: Receiver<ApplyTask>,
@@ -110,9 +110,6 @@ impl ApplyThread {
     }
 
     /// Runs until it receives `Stop` or a failure must end the process.
-    ///
-    /// # Errors
-    /// A description of the failure.
     pub fn run(mut self) -> Result<(), String> {
         loop {
             self.steps.step();
@@ -165,7 +162,7 @@ impl ApplyThread {
                 self.hand_over_frozen_ranges()?;
             }
             ApplyTask::Entries { range_id, entries } => {
-                self.shared.metrics.apply_queue_shrank(&entries);
+                metrics::apply_queue_shrank(&entries);
                 self.apply(range_id, entries)?;
                 self.hand_over_frozen_ranges()?;
             }
@@ -204,7 +201,8 @@ impl ApplyThread {
             }
             if committed.is_boundary() {
                 self.write()?;
-                match self.merge_to_apply(range_id, &committed) {
+                let checked = self.check_split(range_id, &committed.entry);
+                match checked.and_then(|()| self.merge_to_apply(range_id, &committed)) {
                     Ok(None) => {}
                     Ok(Some(plan)) => {
                         self.merges.stall(range_id, std::iter::once(committed).chain(entries));
@@ -224,6 +222,17 @@ impl ApplyThread {
             }
         }
         Ok(())
+    }
+
+    /// Tries an entry on a copy of the range's state, because a split must not overwrite another range of this node.
+    fn check_split(&self, range_id: RangeId, entry: &Entry) -> Result<(), Halt> {
+        let Some(range) = self.ranges.get(&range_id) else { return Ok(()) };
+        let supported = self.shared.levels.supported();
+        let tried = range.applier.clone().apply(entry, supported, &mut WriteBatch::new());
+        let Ok((Outcome::Split(split), _)) = tried else { return Ok(()) };
+        let registry = self.shared.registry.read();
+        let are_new = split.created.iter().all(|it| registry.get(it.descriptor.range_id).is_none());
+        Halt::unless(are_new, entry.index, "no range exists before the split that creates it")
     }
 
     /// Adds an entry to the batch. `None` if the replica was removed or is halted.
@@ -321,6 +330,7 @@ impl ApplyThread {
         let Some((first, _)) = created.first() else { return Ok(()) };
         let (right, new_ranges) = (first.descriptor.range_id, created.len());
         tracing::info!(%range_id, %right, new_ranges, "the range was split");
+        invariant!(self.batch.is_empty(), "a split is written before its new replicas get logs");
         self.shared.adopt(created, handle.is_leader());
         Ok(())
     }
@@ -341,14 +351,17 @@ impl ApplyThread {
 
     /// Writes the batch, makes it visible, answers the proposals, and notifies the Raft thread.
     fn write_with(&mut self, durability: Durability) -> Result<(), String> {
+        invariant!(
+            (self.batch.is_empty() || !self.effects.is_empty())
+                && self.effects.keys().all(|range_id| self.ranges.contains_key(range_id)),
+            "data is written in one batch with the applied index that covers it"
+        );
         if self.effects.is_empty() && self.answers.is_empty() {
             return Ok(());
         }
         for (range_id, effects) in &self.effects {
-            if let Some(range) = self.ranges.get(range_id) {
-                let changed = effects.bounds_changed || !effects.changes.is_empty();
-                range_state::put(&mut self.batch, &range.applier, changed);
-            }
+            let changed = effects.bounds_changed || !effects.changes.is_empty();
+            range_state::put(&mut self.batch, &self.ranges[range_id].applier, changed);
         }
         self.engine
             .write(&self.batch, durability)
@@ -428,8 +441,7 @@ impl ApplyThread {
                 Err(error) => tracing::error!(%range_id, %error, "cannot compute a checksum"),
             }
         };
-        let spawned = std::thread::Builder::new().name("checksum".to_owned()).spawn(compute);
-        if let Err(error) = spawned {
+        if let Err(error) = rangedb_host::spawn_thread("checksum", compute) {
             tracing::warn!(%range_id, %error, "cannot start a thread for a checksum");
         }
     }

@@ -7,6 +7,7 @@
 
 use super::RaftThread;
 use crate::store::IdSet;
+use crate::store::metrics;
 use rangedb_replica::support::NodeStatus;
 use rangedb_types::{MonotonicTime, NodeId, RangeId};
 use std::collections::{BTreeMap, VecDeque};
@@ -71,7 +72,7 @@ impl RaftThread {
         self.queue_affected(now);
         self.wake_queued(now);
         let mut awake = std::mem::take(&mut self.active_replicas.active);
-        self.shared.metrics.visits.inc_by(awake.len() as u64);
+        metrics::VISITS.inc_by(awake.len() as u64);
         awake.retain(|range_id| {
             let Some(driver) = self.replicas.get_mut(range_id) else { return false };
             if !driver.core.is_quiescent() {
@@ -85,8 +86,8 @@ impl RaftThread {
         }
         self.active_replicas.active = awake;
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        self.shared.metrics.replicas.set(gauge(self.replicas.len()));
-        self.shared.metrics.active.set(gauge(self.active_replicas.active.len()));
+        metrics::REPLICAS.set(gauge(self.replicas.len()));
+        metrics::ACTIVE.set(gauge(self.active_replicas.active.len()));
     }
 
     /// If the status of a node has changed, queues the followers that are not bound any more, and the leaders that have
@@ -104,7 +105,7 @@ impl RaftThread {
         if !is_changed {
             return;
         }
-        self.shared.metrics.visits.inc_by(self.replicas.len() as u64);
+        metrics::VISITS.inc_by(self.replicas.len() as u64);
         for (range_id, driver) in self.replicas.iter().filter(|(_, it)| it.core.is_quiescent()) {
             let core = &driver.core;
             let has_follower = |node_id: &NodeId| core.descriptor().replica_on(*node_id).is_some();

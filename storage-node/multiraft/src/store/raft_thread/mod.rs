@@ -13,7 +13,7 @@ mod snapshots;
 mod splits;
 
 use super::apply_task::ApplyTask;
-use super::metrics::Metrics;
+use super::metrics;
 use super::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
 use super::receive::receive;
@@ -25,7 +25,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use rangedb_raft_log::{LogChange, LogWrite};
 use rangedb_replica::Input;
 use rangedb_replica::apply::CommittedEntry;
-use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaId};
+use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaId, invariant};
 use replica_driver::ReplicaDriver;
 use splits::PendingVotes;
 use std::sync::Arc;
@@ -70,7 +70,6 @@ pub struct RaftThread {
 }
 
 impl RaftThread {
-    #[must_use]
     pub fn new(
         shared: Arc<Shared>,
         inbox: Receiver<RaftTask>,
@@ -99,9 +98,6 @@ impl RaftThread {
     }
 
     /// Runs until it receives `Stop` or a failure must end the process.
-    ///
-    /// # Errors
-    /// A description of the failure.
     pub fn run(mut self) -> Result<(), String> {
         let tick = self.shared.settings.replica.tick;
         let mut next_tick = self.shared.clock.now() + tick;
@@ -156,7 +152,7 @@ impl RaftThread {
         if with_entries > 0 {
             self.is_concurrent = with_entries > 1;
         }
-        self.shared.metrics.inbox_drained.observe(taken as f64);
+        metrics::INBOX_DRAINED.observe(taken as f64);
         Ok(true)
     }
 
@@ -337,7 +333,7 @@ impl RaftThread {
         entries: Vec<CommittedEntry>,
     ) {
         if !entries.is_empty() {
-            Metrics::get().apply_queue_grew(&entries);
+            metrics::apply_queue_grew(&entries);
             // The apply thread ends before this one only if the process is failing; the send error is ignored.
             let _ = apply_thread.send(ApplyTask::Entries { range_id, entries });
         }
@@ -347,7 +343,7 @@ impl RaftThread {
         if log.is_empty() && !sync {
             return Ok(());
         }
-        let timer = self.shared.metrics.log_write_seconds.start_timer();
+        let timer = metrics::LOG_WRITE_SECONDS.start_timer();
         // A failed write or fsync is never retried: the state on disk is unknown afterwards.
         self.shared.log.write(log, sync).map_err(|error| error.to_string())?;
         timer.observe_duration();
@@ -386,6 +382,7 @@ impl RaftThread {
                 && driver.core.bytes_for_lagging_followers() <= driver.snapshot_bytes();
             let Some(change) = driver.core.compaction(*index, force, for_absent) else { continue };
             if let LogChange::Truncate { position, .. } = &change {
+                invariant!(position.index <= *index, "a log is cut only where its data is durable");
                 driver.core.log_compacted(*position);
             }
             log.changes.push(change);

@@ -1,6 +1,7 @@
 //! The rejoining replicas of a Raft thread. See docs/durability.md.
 
 use super::RaftThread;
+use crate::store::metrics;
 use rangedb_engine::{Durability, WriteBatch};
 use rangedb_mvcc::state::{RangeRecord as _, RejoiningReplica};
 use rangedb_types::RangeId;
@@ -13,7 +14,7 @@ impl RaftThread {
         driver.core.start_rejoining(nonce);
         self.rejoining.insert(range_id);
         let count = self.shared.rejoining.fetch_add(1, Ordering::Relaxed) + 1;
-        self.shared.metrics.rejoining.set(count.cast_signed());
+        metrics::REJOINING.set(count.cast_signed());
     }
 
     /// Removes the records of replicas that have rejoined, or no longer exist. The removal is synced, so that a later
@@ -32,7 +33,7 @@ impl RaftThread {
         self.shared.engine.write(&batch, Durability::Synced).map_err(|error| error.to_string())?;
         let ended = ended.len() as u64;
         let count = self.shared.rejoining.fetch_sub(ended, Ordering::Relaxed) - ended;
-        self.shared.metrics.rejoining.set(count.cast_signed());
+        metrics::REJOINING.set(count.cast_signed());
         self.shared.changed.notify_waiters();
         if count == 0 {
             tracing::info!("no replica is rejoining any more");

@@ -13,7 +13,7 @@ use rangedb_replica::lease::Lease;
 use rangedb_replica::{
     Effects, Input, Notice, Persisted, ProposeError, QuiescePoint, ReadError, Replica,
 };
-use rangedb_types::{MonotonicTime, NodeId, Replica as Member, ReplicaId, Span};
+use rangedb_types::{MonotonicTime, NodeId, Replica as Member, ReplicaId, Span, invariant};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
@@ -67,7 +67,6 @@ pub struct ReplicaDriver {
 }
 
 impl ReplicaDriver {
-    #[must_use]
     pub fn new(core: Replica, handle: Arc<ReplicaHandle>) -> Self {
         let span = Arc::new(core.descriptor().span.clone());
         Self {
@@ -297,6 +296,7 @@ impl ReplicaDriver {
         out: &mut Vec<Outbound>,
     ) {
         for message in messages {
+            self.assert_withdrawn(&message);
             let to_replica = ReplicaId(message.to);
             let descriptor = self.core.descriptor();
             let node = descriptor.replica(to_replica).map(|member| member.node_id);
@@ -310,6 +310,21 @@ impl ReplicaDriver {
             let support_epoch = self.core.bound_epoch(&message);
             let envelope = self.envelope(to_node, to_replica);
             out.push(Outbound { message: Some(message), support_epoch, ..envelope });
+        }
+    }
+
+    /// Checks what readers see before a message leaves that lets another replica lead.
+    fn assert_withdrawn(&self, message: &Message) {
+        match message.get_msg_type() {
+            MessageType::MsgTimeoutNow => invariant!(
+                !self.handle.lease_holds(message.term),
+                "the lease is withdrawn before the leadership is transferred"
+            ),
+            MessageType::MsgRequestVoteResponse if !message.reject => invariant!(
+                self.handle.leadership().is_none_or(|it| it.term >= message.term),
+                "the leadership is withdrawn before a vote for a successor leaves"
+            ),
+            _ => {}
         }
     }
 
