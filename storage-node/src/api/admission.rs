@@ -1,8 +1,7 @@
 //! Decides for which requests and answers the node has memory.
 //!
-//! Owns: the memory budgets of both, and the limit above which new data is refused. Must not know: how requests are
-//! executed. Invariants: a refused request was not started; requests that free memory or end transactions are never
-//! refused; an idle node accepts the largest request.
+//! Invariants: a refused request was not started; requests that free memory or end transactions are never refused; an
+//! idle node accepts the largest request.
 
 use super::metrics::REFUSED;
 use crate::memory::MemoryPlan;
@@ -27,7 +26,6 @@ pub struct Admission {
 }
 
 impl Admission {
-    #[must_use]
     pub fn new(plan: &MemoryPlan) -> Self {
         Self {
             usage: MemoryUsage::new(plan.process_limit),

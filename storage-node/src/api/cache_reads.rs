@@ -3,7 +3,7 @@
 //! Scans do not count as a use of what they return, and reads that other replicas answer are not known here.
 
 use crate::execution::keyspaces::{Eviction, Keyspace, KeyspaceTable, metrics};
-use crate::execution::read::{Get, GetResult};
+use crate::execution::read::GetResult;
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,11 +18,11 @@ pub struct CacheReads {
 impl CacheReads {
     /// Adds a get if its keys are in a key space with eviction. They are all in one, because ranges are split at the
     /// bounds of key spaces with a byte limit.
-    pub fn add(&mut self, keyspaces: &KeyspaceTable, get: &Get) {
-        if let Some(keyspace) = get.keys.first().and_then(|key| keyspaces.find(key))
+    pub fn add(&mut self, keyspaces: &KeyspaceTable, tag: u64, keys: &[Bytes]) {
+        if let Some(keyspace) = keys.first().and_then(|key| keyspaces.find(key))
             && keyspace.is_cache()
         {
-            self.gets.insert(get.tag, (keyspace, get.keys.clone()));
+            self.gets.insert(tag, (keyspace, keys.to_vec()));
         }
     }
 

@@ -86,9 +86,6 @@ impl DataOperation {
     }
 
     /// Applies the rules of key spaces to all puts: sets the default time to live, and reserves space for new data.
-    ///
-    /// # Errors
-    /// `KeyspaceFull` or `NotReady`.
     pub(super) fn apply_keyspaces(
         &mut self,
         keyspaces: &KeyspaceTable,
@@ -153,8 +150,6 @@ impl DataOperation {
     }
 }
 
-/// # Errors
-/// `Invalid` if a field is missing or invalid.
 pub(super) fn decode(
     request: wire::DataRequest,
     received_at: Instant,

@@ -1,15 +1,18 @@
 //! Dispatches the requests of a data stream to the modules that execute them, and sends back their answers.
+//!
+//! Requests that arrive during an election or while the range's bounds change are deferred for a short time, because
+//! the gateway cannot know how long it should wait and which node to try next. Their number is bounded by the requests
+//! that a stream may have in flight.
 
 use super::admission::Admission;
+use super::cache_reads::CacheReads;
 use super::decode::{DataOperation, DecodedRequest, decode};
-use super::deferred::{RETRY_PAUSES_MS, SPLIT_RETRIES_MAX, is_transient};
 use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, channel};
 use super::metrics::Kind;
 use super::traced::{self, RequestSpan};
 use super::{encode, metrics, steps};
-use crate::api::cache_reads::CacheReads;
 use crate::execution::latch::Scope;
-use crate::execution::read::{FollowerRead, Get, QueryRead, Reader, Scan};
+use crate::execution::read::{Get, QueryRead, ReadSource, Reader, Scan};
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::{TransactionExecutor, TransactionStep};
 use crate::execution::write::{
@@ -25,7 +28,7 @@ use rangedb_service::traces;
 use rangedb_types::{Epoch, RangeId, Span, Timestamp};
 use std::slice;
 use std::sync::Arc;
-use std::time::{Duration, Instant as StdInstant};
+use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -33,6 +36,14 @@ use tonic::Status;
 
 const NO_MEMORY: RequestError =
     RequestError::Overloaded("the node has no memory for this write now");
+
+/// The pauses between retries. After the last one the request is refused. An election after a split takes a few writes
+/// to disk.
+const RETRY_PAUSES_MS: [u64; 7] = [1, 2, 4, 8, 12, 20, 30];
+
+/// Retries while the right part of a split range may still be created here. It may also have been moved to other nodes
+/// long ago.
+const SPLIT_RETRIES_MAX: usize = 4;
 
 /// Dispatches data requests.
 pub struct RequestDispatcher {
@@ -53,7 +64,7 @@ pub struct RequestDispatcher {
 #[derive(Clone)]
 struct Message {
     answers: ResponseSender,
-    received_at: StdInstant,
+    received_at: Instant,
     /// Present if the message is one traced request.
     span: Option<RequestSpan>,
     /// Dropped with the last request of the message.
@@ -84,7 +95,6 @@ struct RoutedRequests {
 }
 
 impl RequestDispatcher {
-    #[must_use]
     pub fn new(
         replicas: Arc<dyn LocalReplicas>,
         states: Arc<ExecutionStates>,
@@ -157,7 +167,7 @@ impl RequestDispatcher {
         let in_flight = answers.begin_requests(requests.requests.len(), bytes, memory);
         let message = Message {
             answers: answers.clone(),
-            received_at: StdInstant::now(),
+            received_at: Instant::now(),
             span,
             _in_flight: in_flight,
         };
@@ -257,7 +267,11 @@ impl RequestDispatcher {
     ) {
         let (tag, kind) = (request.tag, request.operation.kind());
         if let Some(index) = request.replica {
-            return self.read_any_replica(request, index, message);
+            let source = self.any_replica(&request, index);
+            let started = source.and_then(|it| self.route_read(request, it, message, routed));
+            return routed
+                .answers
+                .extend(started.err().map(|it| message.answer(tag, kind, Err(it))));
         }
         if let DataOperation::CloseRanges { version, ranges } = &request.operation {
             let (version, deadline) = (*version, request.deadline);
@@ -286,63 +300,26 @@ impl RequestDispatcher {
     }
 
     /// Checks a request and routes it to the module that executes it.
-    // tidy: long because it is one table: the module of each operation.
     fn check_and_route(
         &self,
-        request: DecodedRequest,
+        mut request: DecodedRequest,
         mut target: Target,
         message: &Message,
         routed: &mut RoutedRequests,
     ) -> Result<(), RequestError> {
-        let DecodedRequest { tag, mut operation, deadline, answer_bytes_max: bytes_max, .. } =
-            request;
+        let DecodedRequest { tag, ref mut operation, deadline, .. } = request;
         let kind = operation.kind();
         if operation.adds_data() {
             target.check_disk_space()?;
             target.keyspaces =
                 operation.apply_keyspaces(&self.states.keyspaces, target.led_range())?;
         }
-        match operation {
-            DataOperation::Get { keys, at } => {
-                target.check_keys(&keys)?;
-                target.state().traffic.record_reads(&keys, at.independent);
-                let independent = at.independent;
-                let get = Get { tag, target, keys, independent, bytes_max, deadline };
-                if at.version.is_zero() {
-                    routed.cache_reads.add(&self.states.keyspaces, &get);
-                    routed.gets.push(get);
-                } else {
-                    let mut cache_reads = CacheReads::default();
-                    cache_reads.add(&self.states.keyspaces, &get);
-                    self.read(tag, kind, message, move |reader| async move {
-                        let results = [(tag, reader.get_at(get, at).await)];
-                        cache_reads.record(&results);
-                        let [(_, values)] = results;
-                        values.map(encode::values)
-                    });
-                }
-            }
-            DataOperation::Scan { span, options, at } => {
-                let inside = target.span().intersect(&span);
-                let span = inside.ok_or_else(|| target.epoch_mismatch(&span))?;
-                if !at.background {
-                    target.state().traffic.record_read(&span.start);
-                }
-                let scan = Scan { target, span, options, at, deadline };
-                self.read(tag, kind, message, move |reader| async move {
-                    let (page, version) = reader.scan(scan).await?;
-                    encode::page(page, version, bytes_max)
-                });
-            }
-            DataOperation::Query { span, options, at } => {
-                let inside = target.span().intersect(&span);
-                let span = inside.ok_or_else(|| target.epoch_mismatch(&span))?;
-                target.state().traffic.record_read(&span.start);
-                let indexes = Arc::clone(&self.states.indexes);
-                let read = QueryRead { span, options: *options, at, indexes };
-                self.read(tag, kind, message, move |reader| async move {
-                    reader.query(&target, read, deadline).await.map(encode::query_page)
-                });
+        match request.operation {
+            DataOperation::Get { .. }
+            | DataOperation::Scan { .. }
+            | DataOperation::Query { .. }
+            | DataOperation::History { .. } => {
+                return self.route_read(request, ReadSource::Leader(target), message, routed);
             }
             DataOperation::Write { operation, identity } => {
                 match operation.scope() {
@@ -365,11 +342,6 @@ impl RequestDispatcher {
                 target.check_keys(slice::from_ref(&key))?;
                 let query = CommitStatusQuery { target, key, identity, deadline };
                 routed.writes.push(((tag, kind), WriteRequest::CommitStatus(query)));
-            }
-            DataOperation::History { options, at } => {
-                self.read(tag, kind, message, move |reader| async move {
-                    reader.history(&target, options, at, deadline).await.map(encode::history)
-                });
             }
             DataOperation::CloseTimestamp { version } => {
                 self.read(tag, kind, message, move |reader| async move {
@@ -414,34 +386,76 @@ impl RequestDispatcher {
         Some((target.ok()?, Timestamp(range.after_version)))
     }
 
-    /// Executes a read that any replica may answer.
-    fn read_any_replica(&self, request: DecodedRequest, index: u64, message: &Message) {
-        let DecodedRequest { tag, range_id, operation, deadline, .. } = request;
-        let (epoch, bytes_max) = (request.epoch, request.answer_bytes_max);
-        let (replica, epoch_version) = (self.replicas.replica(range_id), epoch.version);
-        let indexes = Arc::clone(&self.states.indexes);
-        self.read(tag, operation.kind(), message, move |reader| async move {
-            let replica = replica.ok_or(RequestError::RangeNotFound(range_id))?;
-            let read = |at| FollowerRead { replica, epoch_version, index, at, bytes_max, deadline };
-            match operation {
-                DataOperation::Get { keys, at } => {
-                    reader.get_from_follower(read(at), keys).await.map(encode::values)
+    fn any_replica(
+        &self,
+        request: &DecodedRequest,
+        index: u64,
+    ) -> Result<ReadSource, RequestError> {
+        let replica = self.replicas.replica(request.range_id);
+        let replica = replica.ok_or(RequestError::RangeNotFound(request.range_id))?;
+        Ok(ReadSource::AnyReplica { replica, bounds_version: request.epoch.version, index })
+    }
+
+    /// Routes a read of a leader or a follower. Only a leader counts it as load and as a use of a cache.
+    fn route_read(
+        &self,
+        request: DecodedRequest,
+        source: ReadSource,
+        message: &Message,
+        routed: &mut RoutedRequests,
+    ) -> Result<(), RequestError> {
+        let DecodedRequest { tag, deadline, answer_bytes_max: bytes_max, .. } = request;
+        let kind = request.operation.kind();
+        match request.operation {
+            DataOperation::Get { keys, at } => {
+                let independent = at.independent;
+                if let Some(target) = source.leader() {
+                    target.check_keys(&keys)?;
+                    target.state().traffic.record_reads(&keys, independent);
                 }
-                DataOperation::Scan { span, options, at } => {
-                    let version = at.version;
-                    let page = reader.scan_from_follower(read(at), span, options).await?;
-                    encode::page(page, version, bytes_max)
+                if at.version.is_zero()
+                    && let ReadSource::Leader(target) = source
+                {
+                    routed.cache_reads.add(&self.states.keyspaces, tag, &keys);
+                    routed.gets.push(Get { tag, target, keys, independent, bytes_max, deadline });
+                    return Ok(());
                 }
-                DataOperation::History { options, at } => {
-                    reader.history_from_follower(read(at), options).await.map(encode::history)
+                let mut cache_reads = CacheReads::default();
+                if source.leader().is_some() {
+                    cache_reads.add(&self.states.keyspaces, tag, &keys);
                 }
-                DataOperation::Query { span, options, at } => {
-                    let query = QueryRead { span, options: *options, at: at.clone(), indexes };
-                    reader.query_from_follower(read(at), query).await.map(encode::query_page)
-                }
-                _ => Err(super::fields::invalid("only reads may be sent to any replica")),
+                self.read(tag, kind, message, move |reader| async move {
+                    let results =
+                        [(tag, reader.get_at(&source, keys, bytes_max, at, deadline).await)];
+                    cache_reads.record(&results);
+                    let [(_, values)] = results;
+                    values.map(encode::values)
+                });
             }
-        });
+            DataOperation::Scan { span, options, at } => {
+                let span = admit_span(&source, span, !at.background)?;
+                let scan = Scan { source, span, options, at, deadline };
+                self.read(tag, kind, message, move |reader| async move {
+                    let (page, version) = reader.scan(scan).await?;
+                    encode::page(page, version, bytes_max)
+                });
+            }
+            DataOperation::Query { span, options, at } => {
+                let span = admit_span(&source, span, true)?;
+                let indexes = Arc::clone(&self.states.indexes);
+                let read = QueryRead { span, options: *options, at, indexes };
+                self.read(tag, kind, message, move |reader| async move {
+                    reader.query(&source, read, deadline).await.map(encode::query_page)
+                });
+            }
+            DataOperation::History { options, at } => {
+                self.read(tag, kind, message, move |reader| async move {
+                    reader.history(&source, options, at, deadline).await.map(encode::history)
+                });
+            }
+            _ => return Err(super::fields::invalid("only reads may be sent to any replica")),
+        }
+        Ok(())
     }
 
     /// Executes a read in a task of its own, and sends its answer.
@@ -484,4 +498,25 @@ impl Message {
         }
         DataResponse { tag, result: Some(answer.unwrap_or_else(encode::error)) }
     }
+}
+
+/// True if the request should be retried here: this replica is about to lead, or no leader is known.
+const fn is_transient(error: &RequestError, retries: usize) -> bool {
+    match error {
+        RequestError::NotReady(_) | RequestError::NotLeader { leader: None, .. } => {
+            retries < RETRY_PAUSES_MS.len()
+        }
+        RequestError::EpochMismatch { ranges } => ranges.is_empty() && retries < SPLIT_RETRIES_MAX,
+        _ => false,
+    }
+}
+
+/// On a leader, restricts the span of a read to the range, and counts the read if it `is_load`.
+fn admit_span(source: &ReadSource, span: Span, is_load: bool) -> Result<Span, RequestError> {
+    let Some(target) = source.leader() else { return Ok(span) };
+    let inside = target.span().intersect(&span).ok_or_else(|| target.epoch_mismatch(&span))?;
+    if is_load {
+        target.state().traffic.record_read(&inside.start);
+    }
+    Ok(inside)
 }

@@ -67,8 +67,7 @@ fn change(change: Change) -> wire::NodeChange {
     }
 }
 
-/// # Errors
-/// `AnswerTooLarge` for a page of one entry that does not fit.
+/// Fails with `AnswerTooLarge` for a page of one entry that does not fit.
 pub(super) fn page(
     page: Page,
     read_version: Timestamp,

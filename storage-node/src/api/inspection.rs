@@ -1,4 +1,4 @@
-//! The `Inspection` service: the state of this node, for administrators. Must not know: what the report contains.
+//! The `Inspection` service: the state of this node, for administrators.
 
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::InspectRequest;

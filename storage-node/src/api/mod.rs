@@ -1,20 +1,16 @@
 //! The gRPC service `Node`: data requests of gateways, and maintenance calls of other nodes and of placement.
 //!
-//! Owns: decoding and encoding, flow control of data streams, and the metrics of requests. Must not know: how a request
-//! is executed.
-//!
 //! Invariants: every request of a stream is answered once; while a gateway does not read its answers, no requests are
 //! read from it; a write is completed even if its stream has ended.
 
 mod admission;
-pub mod cache_reads;
+mod cache_reads;
 mod decode;
-mod deferred;
 mod dispatcher;
 mod encode;
 mod fields;
 mod flow_control;
-pub mod inspection;
+pub(crate) mod inspection;
 pub mod metrics;
 mod notify_changes;
 #[cfg(feature = "fault-injection")]
@@ -30,6 +26,7 @@ use crate::execution::deadlock::Detector;
 use crate::execution::{RequestError, not_leader, propose_error};
 use crate::space::gc::{Abandoned, Reclaimer};
 use futures::stream::BoxStream;
+use rangedb_host::{blocking, catch_panic};
 use rangedb_multiraft::store::consistency_checks::ChecksumResult;
 use rangedb_multiraft::store::{ProposeError, ReplicaHandle, Store};
 use rangedb_multiraft::transport::{NodeIdentity, check_hello};
@@ -37,7 +34,8 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_server::Node;
 use rangedb_types::{RangeId, Span, Timestamp};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Maximum time to wait for a replica's checksum.
@@ -183,7 +181,7 @@ impl Node for NodeService {
         let indexes = request.applied_indexes.into_iter().map(|(id, index)| (RangeId(id), index));
         let is_applied = self.reclaimer.wait_until_applied(indexes).await;
         let reclaimer = Arc::clone(&self.reclaimer);
-        let compacting = tokio::task::spawn_blocking(move || reclaimer.compact(&span));
+        let compacting = catch_panic(blocking(move || reclaimer.compact(&span)));
         match compacting.await {
             Ok(Ok(())) if is_applied => Ok(Response::new(wire::CompactResponse {})),
             Ok(Ok(())) => Err(Status::unavailable("a replica has not applied the removals yet")),

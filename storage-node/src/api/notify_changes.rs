@@ -1,7 +1,6 @@
 //! Serves NotifyChanges: tells a gateway which of its spans have changed keys in ranges that this node leads.
 //!
-//! Owns: which spans a stream has, and the pace of its messages. Must not know: what has changed. Invariant: after a
-//! change of a span there is a message about it, unless the stream ends.
+//! Invariant: after a change of a span there is a message about it, unless the stream ends.
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};

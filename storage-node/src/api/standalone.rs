@@ -1,7 +1,6 @@
 //! Executes one data request without replicas, for models that choose the order of requests themselves.
 //!
-//! Owns: which requests are possible without replicas: reads, and steps of transactions. Must not know: more than
-//! [`super::RequestDispatcher`] about either.
+//! Only reads and steps of transactions are possible without replicas.
 
 use super::decode::{DataOperation, decode};
 use super::{encode, steps};
@@ -29,7 +28,6 @@ pub fn answer(
 }
 
 /// Encodes an error that the model returns itself.
-#[must_use]
 pub fn refused(error: RequestError) -> Answer {
     encode::error(error)
 }

@@ -16,8 +16,6 @@ use rangedb_types::{Span, Timestamp, TransactionId};
 use wire::transaction_state::{self, State};
 use wire::transaction_step::{self, Kind, write};
 
-/// # Errors
-/// `Invalid`.
 // tidy: long because it is one list: an arm for every kind.
 pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, RequestError> {
     let kind = step.kind.ok_or_else(|| invalid("the transaction step has no kind"))?;
@@ -108,9 +106,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
 }
 
 /// Cuts the spans of a step to the range that executes it, and checks that the range contains all of its keys.
-///
-/// # Errors
-/// A span outside the range.
+/// The error is a span outside the range.
 pub(super) fn restrict_to_range(
     mut step: TransactionStep,
     range: &Span,

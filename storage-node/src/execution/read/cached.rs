@@ -5,13 +5,14 @@
 
 use super::latest::KEYS_PER_JOB_MAX;
 use super::metrics;
-use super::reader::{Get, Reader};
+use super::reader::{Get, ReadAt, Reader};
 use super::values::GetResult;
 use crate::execution::latch::ReadKeys;
 use crate::execution::target::Target;
+use bytes::Bytes;
 use rangedb_engine::Engine;
 use rangedb_mvcc::{Page, ScanOptions, Value, bounds};
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::Span;
 use tokio::time::Instant;
 
 impl Reader {
@@ -19,7 +20,8 @@ impl Reader {
     pub(crate) fn take_cached(&self, gets: &mut Vec<Get>) -> Vec<(u64, GetResult)> {
         let (mut answers, now) = (Vec::new(), Instant::now());
         gets.retain(|get| {
-            let found = if now < get.deadline { self.get_cached(get) } else { None };
+            let read = || self.get_cached(&get.target, &get.keys, get.bytes_max, get.independent);
+            let found = if now < get.deadline { read() } else { None };
             let Some(values) = found else { return true };
             answers.push((get.tag, Ok(values)));
             false
@@ -32,7 +34,6 @@ impl Reader {
 
     /// The latest value of a key whose latch the caller holds alone, if the cache shows that the key has no intent, and
     /// that its newest record is this value, which does not expire. The result may only be used for a proposal.
-    #[must_use]
     pub fn get_latched(&self, target: &Target, key: &[u8]) -> Option<Option<Value>> {
         let generation = target.replica().metadata_generation();
         let metadata = target.state().metadata.get(generation)?;
@@ -44,13 +45,16 @@ impl Reader {
     /// The values at a version at which the range is closed, if they are also the latest ones.
     pub(crate) fn get_cached_at(
         &self,
-        get: &Get,
-        version: Timestamp,
+        target: &Target,
+        keys: &[Bytes],
+        bytes_max: usize,
+        at: &ReadAt,
     ) -> Option<Vec<Option<Value>>> {
-        let values = self.get_cached(get)?;
+        let version = at.version;
+        let values = self.get_cached(target, keys, bytes_max, at.independent)?;
         // A key without a value may have been deleted above the version.
         let is_old = |value: &Option<Value>| value.as_ref().is_some_and(|it| it.version <= version);
-        let oldest = get.target.cached_metadata()?.safe_points.of_keys(&get.keys);
+        let oldest = target.cached_metadata()?.safe_points.of_keys(keys);
         if version < oldest || !values.iter().all(is_old) {
             return None;
         }
@@ -59,19 +63,24 @@ impl Reader {
     }
 
     /// The latest values; `None` if a read thread is needed.
-    fn get_cached(&self, get: &Get) -> Option<Vec<Option<Value>>> {
-        let (target, replica) = (&get.target, get.target.replica());
-        if get.keys.len() > KEYS_PER_JOB_MAX || !replica.lease_holds(target.term()) {
+    fn get_cached(
+        &self,
+        target: &Target,
+        keys: &[Bytes],
+        bytes_max: usize,
+        independent: bool,
+    ) -> Option<Vec<Option<Value>>> {
+        let replica = target.replica();
+        if keys.len() > KEYS_PER_JOB_MAX || !replica.lease_holds(target.term()) {
             return None;
         }
         let latches = &target.state().latches;
-        let writers =
-            Some(latches.writers(ReadKeys::Listed(&get.keys))).filter(|it| it.is_empty())?;
+        let writers = Some(latches.writers(ReadKeys::Listed(keys))).filter(|it| it.is_empty())?;
         // Only the metadata of even generations is cached.
         let generation = replica.metadata_generation();
         let metadata = target.state().metadata.get(generation)?;
-        let (mut values, mut room) = (Vec::with_capacity(get.keys.len()), get.bytes_max);
-        for key in &get.keys {
+        let (mut values, mut room) = (Vec::with_capacity(keys.len()), bytes_max);
+        for key in keys {
             let value = rangedb_mvcc::get_cached(&*self.engine, &metadata.tombstones, key)?;
             // Only the oracle knows whether a value has expired.
             if value.as_ref().is_some_and(|value| value.expiry.is_some()) {
@@ -80,8 +89,7 @@ impl Reader {
             room = room.checked_sub(value.as_ref().map_or(0, |value| value.bytes.len()))?;
             values.push(value);
         }
-        let is_ordered =
-            get.independent || get.keys.len() == 1 || latches.had_no_writers_since(writers);
+        let is_ordered = independent || keys.len() == 1 || latches.had_no_writers_since(writers);
         let is_confirmed = replica.metadata_generation() == generation
             && replica.lease_holds(target.term())
             && target.is_current();

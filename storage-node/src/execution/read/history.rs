@@ -1,22 +1,17 @@
 //! Reads the history of spans: the changes between two versions.
 //!
-//! Owns: whether the log or the data is searched. Must not know: which changes there are (`rangedb_mvcc::history`).
-//!
 //! A history is a read at its last version: the range is closed there, writes in flight are awaited, and intents that
 //! may still become versions refuse it. So it is complete, and no change is added later.
 
 use super::reader::{ReadAt, Reader};
 use super::view::RangeSnapshot;
-use super::{FollowerRead, metrics};
+use super::{ReadSource, metrics};
 use crate::execution::error::RequestError;
-use crate::execution::replica::LocalReplica;
-use crate::execution::target::Target;
 use rangedb_mvcc::history::{
     HistoryPage, HistoryQuery, Position, check_settled, history_by_scan, history_of_keys,
 };
 use rangedb_mvcc::state::{AppliedState, HistoryFloor, RangeRecord as _};
 use rangedb_types::{RangeId, Span};
-use std::sync::Arc;
 use tokio::time::Instant;
 
 /// The records that one scan visits at most. The caller asks for the other keys again.
@@ -45,39 +40,20 @@ pub struct LogCursor {
 pub type HistoryResult = Result<(HistoryPage, u64), RequestError>;
 
 impl Reader {
-    /// Reads a page of the history on the leader.
-    ///
-    /// # Errors
-    /// Any error of a read.
+    /// Reads a page of the history.
     pub async fn history(
         &self,
-        target: &Target,
+        source: &ReadSource,
         options: HistoryOptions,
         at: ReadAt,
         deadline: Instant,
     ) -> HistoryResult {
-        self.await_writes(target, at.version, deadline).await?;
-        let leader = target.clone();
-        self.read_confirmed(target, deadline, move |view| {
-            let bounds = (leader.span(), leader.leadership.epoch.version);
-            read_history(view, leader.replica(), bounds, options, &at, deadline)
-        })
-        .await
-    }
-
-    /// Reads a page of the history on any replica.
-    ///
-    /// # Errors
-    /// As [`Self::get_from_follower`].
-    pub async fn history_from_follower(
-        &self,
-        request: FollowerRead,
-        options: HistoryOptions,
-    ) -> HistoryResult {
-        let (at, version, deadline) = (request.at.clone(), request.epoch_version, request.deadline);
-        let replica = Arc::clone(&request.replica);
-        self.read_from_follower(request, move |view, span| {
-            read_history(view, &*replica, (span, version), options, &at, deadline)
+        self.await_version(source, at.version, deadline).await?;
+        if let Some(target) = source.leader() {
+            target.state().timestamp_gate.assert_closed(target.term(), at.version);
+        }
+        self.read_closed(source, at.version, deadline, move |view, source, range| {
+            read_history(view, source, range, options, &at, deadline)
         })
         .await
     }
@@ -86,13 +62,14 @@ impl Reader {
 /// Blocks on the engine and on the log.
 fn read_history(
     view: &RangeSnapshot,
-    replica: &dyn LocalReplica,
-    (range, bounds_version): (&Span, u64),
+    source: &ReadSource,
+    range: &Span,
     options: HistoryOptions,
     at: &ReadAt,
     deadline: Instant,
 ) -> HistoryResult {
     let HistoryOptions { spans, position, previous_values, bytes_max, log } = options;
+    let (replica, bounds_version) = (source.replica(), source.bounds_version());
     let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
     if let Some(HistoryFloor(oldest)) = HistoryFloor::load(snapshot, replica.range_id())?
         && position.after < oldest

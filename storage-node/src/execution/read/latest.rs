@@ -7,6 +7,7 @@
 use super::cached::report_read;
 use super::metrics;
 use super::reader::{DEADLINE_PASSED, Get, ReadAt, Reader, confirm_by_quorum};
+use super::source::ReadSource;
 use super::values::{GetResult, values};
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
@@ -187,7 +188,7 @@ impl Reader {
         };
         self.close_and_await(target, version, deadline).await?;
         let at = ReadAt { version, ..ReadAt::default() };
-        self.get_at_closed(target, keys, bytes_max, at, deadline).await
+        self.get_at_closed(&ReadSource::Leader(target.clone()), keys, bytes_max, at, deadline).await
     }
 
     /// Reads values that may have expired. Only the oracle knows the time: a local clock that is late could show a
@@ -198,7 +199,9 @@ impl Reader {
             let read = async move {
                 let result = async {
                     let version = reader.timestamps.get(get.deadline).await?;
-                    reader.get_at(get, ReadAt { version, ..ReadAt::default() }).await
+                    let at = ReadAt { version, independent: get.independent, ..ReadAt::default() };
+                    let source = ReadSource::Leader(get.target);
+                    reader.get_at(&source, get.keys, get.bytes_max, at, get.deadline).await
                 }
                 .await;
                 answer(vec![(tag, result)]);

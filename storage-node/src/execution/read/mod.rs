@@ -1,8 +1,5 @@
 //! Reads: of the latest state, under the leader's lease or after a ReadIndex round, and at a timestamp.
 //!
-//! Owns: the threads that read the engine, and the rules by which a snapshot may be returned to a client. Must not
-//! know: the wire.
-//!
 //! Invariants:
 //!
 //! * A snapshot is used only if this replica was the leader after the snapshot was taken (the lease is checked again)
@@ -15,20 +12,20 @@
 
 mod cached;
 mod close_ranges;
-mod follower_read;
 mod history;
 mod latest;
 pub mod metrics;
 mod pool;
 mod query;
 mod reader;
+mod source;
 mod values;
 mod view;
 
-pub use follower_read::FollowerRead;
 pub use history::{HistoryOptions, HistoryResult, LogCursor};
 pub use pool::ReadPool;
 pub use query::{QueryOptions, QueryPage, QueryRead};
 pub use reader::{Get, LocalRead, ReadAt, Reader, Scan, ScanResult};
+pub use source::ReadSource;
 pub use values::GetResult;
 pub use view::RangeSnapshot;

@@ -1,7 +1,7 @@
 //! Threads that read the engine for requests, because the engine blocks.
 //!
-//! Owns: the threads and their bounded queue. Must not know: what a job does. Invariants: an accepted job runs, even
-//! while the pool stops, unless its caller has dropped the receiver; the queue never exceeds its limit.
+//! Invariants: an accepted job runs, even while the pool stops, unless its caller has dropped the receiver; the queue
+//! never exceeds its limit.
 
 use super::metrics;
 use crate::execution::error::RequestError;
@@ -13,8 +13,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::Instant;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// Maximum number of queued jobs per thread. A job reads at most one page or a few hundred keys; requests in a longer
 /// queue would time out.
@@ -45,7 +45,6 @@ pub struct QueueLength {
 
 impl QueueLength {
     /// The number of jobs that wait, for each thread.
-    #[must_use]
     pub fn per_thread(&self) -> usize {
         self.jobs.len() / self.threads
     }
@@ -63,18 +62,12 @@ pub struct ReadPool {
 
 impl ReadPool {
     /// Starts the threads, at least one.
-    ///
-    /// # Errors
-    /// The operating system cannot create a thread.
     pub fn start(threads: usize) -> std::io::Result<Self> {
         let metrics = QueueMetrics { length: &metrics::POOL_QUEUED, wait: &metrics::POOL_WAIT };
         Self::start_named("read", threads, metrics)
     }
 
     /// Starts the threads on which queries read their rows.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
     pub fn start_for_queries(threads: usize) -> std::io::Result<Self> {
         let metrics = QueueMetrics { length: &metrics::QUERY_QUEUED, wait: &metrics::QUERY_WAIT };
         Self::start_named("query", threads, metrics)
@@ -87,9 +80,9 @@ impl ReadPool {
         let threads = (0..count)
             .map(|number| {
                 let (jobs, begun) = (jobs.clone(), Arc::clone(&jobs_begun));
-                std::thread::Builder::new()
-                    .name(format!("{name}-{number}"))
-                    .spawn(move || work(&jobs, &begun, metrics))
+                rangedb_host::spawn_thread(format!("{name}-{number}"), move || {
+                    work(&jobs, &begun, metrics)
+                })
             })
             .collect::<Result<_, _>>()?;
         let (queue, threads) = (Mutex::new(Some(queue)), Mutex::new(threads));
@@ -97,22 +90,17 @@ impl ReadPool {
         Ok(Self { queue, threads, length, jobs_begun, metrics })
     }
 
-    #[must_use]
     pub const fn length(&self) -> &QueueLength {
         &self.length
     }
 
     /// The number of jobs that the threads have begun; `None` while no job waits.
-    #[must_use]
     pub fn progress(&self) -> Option<u64> {
         let has_work = self.queue.lock().as_ref().is_some_and(|queue| !queue.is_empty());
         has_work.then(|| self.jobs_begun.load(Ordering::Relaxed))
     }
 
     /// Queues a job.
-    ///
-    /// # Errors
-    /// `NodeOverloaded` if the queue is full, `NotReady` if the pool has stopped.
     pub fn submit(&self, job: impl FnOnce() + Send + 'static) -> Result<(), RequestError> {
         let (trace, waiting) = (TraceContext::current(), TraceSpan::step("read_queue"));
         let queued = Queued { job: Box::new(job), since: Instant::now(), trace, waiting };
@@ -126,9 +114,6 @@ impl ReadPool {
     }
 
     /// Runs a job and returns its result. The job does not begin once this future is dropped.
-    ///
-    /// # Errors
-    /// As `submit`; `Corrupt` if the job panicked.
     pub async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,

@@ -3,6 +3,7 @@
 use super::ReadPool;
 use super::cached::{report_page, report_read};
 use super::metrics;
+use super::source::ReadSource;
 use super::values::{GetResult, page, values};
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
@@ -58,13 +59,11 @@ pub struct ReadAt {
 
 impl ReadAt {
     /// The context of a read at its own version.
-    #[must_use]
     pub fn context(&self) -> ReadContext<'_> {
         self.context_at(self.version)
     }
 
     /// The context of a read at a version that was chosen for it.
-    #[must_use]
     pub fn context_at(&self, read_ts: Timestamp) -> ReadContext<'_> {
         ReadContext { read_ts, bypass: &self.bypass, reader: self.reader }
     }
@@ -72,7 +71,7 @@ impl ReadAt {
 
 /// A request for a page of a range.
 pub struct Scan {
-    pub target: Target,
+    pub source: ReadSource,
     pub span: Span,
     pub options: ScanOptions,
     pub at: ReadAt,
@@ -102,7 +101,6 @@ pub struct Reader {
 
 impl Reader {
     /// Must be called on the runtime that serves requests.
-    #[must_use]
     pub fn new(
         engine: Arc<dyn Engine>,
         pool: Arc<ReadPool>,
@@ -114,32 +112,39 @@ impl Reader {
         Arc::new(Self { engine, pool, query_pool, timestamps, tasks, runtime })
     }
 
-    /// Reads some keys at a timestamp.
-    ///
-    /// # Errors
-    /// Any error of a read.
-    pub async fn get_at(&self, get: Get, at: ReadAt) -> GetResult {
-        self.await_writes(&get.target, at.version, get.deadline).await?;
-        if let Some(values) = self.get_cached_at(&get, at.version) {
-            return Ok(values);
-        }
-        self.get_at_closed(&get.target, get.keys, get.bytes_max, at, get.deadline).await
-    }
-
-    /// Reads some keys at a timestamp at which the range is closed.
-    pub(super) async fn get_at_closed(
+    /// Reads some keys at a timestamp. The answer has at most `bytes_max` bytes of values.
+    pub async fn get_at(
         &self,
-        target: &Target,
+        source: &ReadSource,
         keys: Vec<Bytes>,
         bytes_max: usize,
         at: ReadAt,
         deadline: Instant,
     ) -> GetResult {
-        let (engine, range) = (Arc::clone(&self.engine), target.clone());
-        self.read_confirmed(target, deadline, move |view| {
+        self.await_version(source, at.version, deadline).await?;
+        if let Some(target) = source.leader()
+            && let Some(values) = self.get_cached_at(target, &keys, bytes_max, &at)
+        {
+            return Ok(values);
+        }
+        self.get_at_closed(source, keys, bytes_max, at, deadline).await
+    }
+
+    /// Reads some keys at a timestamp at which the range is closed.
+    pub(super) async fn get_at_closed(
+        &self,
+        source: &ReadSource,
+        keys: Vec<Bytes>,
+        bytes_max: usize,
+        at: ReadAt,
+        deadline: Instant,
+    ) -> GetResult {
+        let engine = Arc::clone(&self.engine);
+        self.read_closed(source, at.version, deadline, move |view, source, bounds| {
+            source.check_keys(bounds, &keys)?;
             view.check_version(at.version, &keys, &[])?;
-            if let Some(first) = keys.first() {
-                report_read(&*engine, &range, first, keys.len());
+            if let (Some(target), Some(first)) = (source.leader(), keys.first()) {
+                report_read(&*engine, target, first, keys.len());
             }
             values(view, &keys, at.context(), bytes_max)
         })
@@ -147,22 +152,19 @@ impl Reader {
     }
 
     /// Reads one page of a range.
-    ///
-    /// # Errors
-    /// Any error of a read.
     pub async fn scan(&self, scan: Scan) -> ScanResult {
-        if !scan.at.version.is_zero() {
+        let Some(target) = scan.source.leader().filter(|_| scan.at.version.is_zero()) else {
             let version = scan.at.version;
             return Ok((self.scan_at(&scan, version).await?, version));
-        }
+        };
         let keys = ReadKeys::Span(&scan.span);
-        let writers = scan.target.state().latches.writers(keys);
-        self.await_writers(&scan.target, keys, writers, scan.deadline).await?;
+        let writers = target.state().latches.writers(keys);
+        self.await_writers(target, keys, writers, scan.deadline).await?;
         // All acknowledged writes have versions at or below this one. Later pages are read at the same version and must
         // show the same state, so this page must wait for writes in flight, too.
-        let mut version = self.latest_version(&scan.target);
+        let mut version = self.latest_version(target);
         for attempt in 0..LATEST_ATTEMPTS_MAX {
-            match self.scan_latest(&scan, version, attempt == 0).await? {
+            match self.scan_latest(target, &scan, version, attempt == 0).await? {
                 Ok(page) if page.resume.is_none() || page.count == scan.options.limit => {
                     return Ok((page, version));
                 }
@@ -185,14 +187,17 @@ impl Reader {
     }
 
     async fn scan_at(&self, scan: &Scan, version: Timestamp) -> Result<Page, RequestError> {
-        let Scan { target, span, options, at, deadline } = scan;
+        let Scan { source, span, options, at, deadline } = scan;
         let (span, options, at) = (span.clone(), *options, at.clone());
-        self.await_writes(target, version, *deadline).await?;
-        let (engine, range) = (Arc::clone(&self.engine), target.clone());
-        self.read_confirmed(target, *deadline, move |view| {
+        self.await_version(source, version, *deadline).await?;
+        let engine = Arc::clone(&self.engine);
+        self.read_closed(source, version, *deadline, move |view, source, bounds| {
+            let span = source.clip(bounds, span)?;
             view.check_version(version, &[], std::slice::from_ref(&span))?;
             let page = page(view, &span, at.context_at(version), &options)?;
-            report_page(&*engine, &range, &page, &options);
+            if let Some(target) = source.leader() {
+                report_page(&*engine, target, &page, &options);
+            }
             Ok(page)
         })
         .await
@@ -206,11 +211,12 @@ impl Reader {
     /// was acknowledged before the scan began, whatever is applied later.
     async fn scan_latest(
         &self,
+        target: &Target,
         scan: &Scan,
         version: Timestamp,
         is_first: bool,
     ) -> Result<Result<Page, Option<Timestamp>>, RequestError> {
-        let Scan { target, span, options, at, deadline } = scan;
+        let Scan { span, options, at, deadline, .. } = scan;
         let (span, options, at) = (span.clone(), *options, at.clone());
         let (engine, range) = (Arc::clone(&self.engine), target.clone());
         self.close_and_await(target, version, *deadline).await?;
@@ -269,9 +275,6 @@ impl Reader {
     }
 
     /// Closes the range at `version` and waits until the writes at or below it have ended.
-    ///
-    /// # Errors
-    /// Any error of a read.
     pub async fn await_writes(
         &self,
         target: &Target,
@@ -323,9 +326,6 @@ impl Reader {
     }
 
     /// Runs `read` on the latest state of the range, confirmed by the lease or by a ReadIndex round.
-    ///
-    /// # Errors
-    /// Any error of a read, or what `read` returns.
     pub async fn read_confirmed<T: Send + 'static>(
         &self,
         target: &Target,
@@ -352,9 +352,6 @@ impl Reader {
 
     /// Runs `read` on the local state and returns whether the lease confirmed it. An unconfirmed result may only be
     /// used for a proposal, which confirms it. Everything else needs [`Self::read_confirmed`].
-    ///
-    /// # Errors
-    /// Any error of a read.
     pub async fn read_local<T: Send + 'static>(
         &self,
         target: &Target,

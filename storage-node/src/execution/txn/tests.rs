@@ -2,7 +2,7 @@ mod from_memory;
 mod links;
 
 use super::*;
-use crate::execution::read::{Get, ReadAt};
+use crate::execution::read::{ReadAt, ReadSource};
 use crate::execution::{LocalReplica as _, RequestError, resolve_target};
 use crate::testing::{EPOCH, RANGE, TestNode, until};
 use bytes::Bytes;
@@ -74,16 +74,11 @@ impl TestNode {
 
     async fn get(&self, key: &str, version: Timestamp) -> Result<Option<Bytes>, RequestError> {
         let target = resolve_target(&self.replicas, &self.states, RANGE, EPOCH, Span::all).unwrap();
-        let get = Get {
-            independent: false,
-            tag: 0,
-            target,
-            keys: vec![bytes(key)],
-            bytes_max: usize::MAX,
-            deadline: Instant::now() + SOON,
-        };
+        let (source, keys) = (ReadSource::Leader(target), vec![bytes(key)]);
         let at = ReadAt { version, ..ReadAt::default() };
-        Ok(self.reader.get_at(get, at).await?[0].clone().map(|value| value.bytes))
+        let values =
+            self.reader.get_at(&source, keys, usize::MAX, at, Instant::now() + SOON).await?;
+        Ok(values[0].clone().map(|value| value.bytes))
     }
 }
 

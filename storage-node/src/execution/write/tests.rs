@@ -4,7 +4,7 @@ mod increments;
 mod latest_reads;
 
 use super::*;
-use crate::execution::read::{Get, ReadAt};
+use crate::execution::read::{Get, ReadAt, ReadSource};
 use crate::execution::{LocalReplica as _, RequestError, Target, resolve_target};
 use crate::testing::{BEGINNING, RANGE, TestNode, until};
 use bytes::Bytes;
@@ -97,15 +97,8 @@ impl TestNode {
         let target = self.target();
         let keys = vec![Bytes::copy_from_slice(key.as_bytes())];
         let at = ReadAt { version: read_version, ..ReadAt::default() };
-        let get = Get {
-            tag: 0,
-            target,
-            keys,
-            independent: false,
-            bytes_max: usize::MAX,
-            deadline: Instant::now() + SOON,
-        };
-        let values = self.reader.get_at(get, at).await.unwrap();
+        let (source, deadline) = (ReadSource::Leader(target), Instant::now() + SOON);
+        let values = self.reader.get_at(&source, keys, usize::MAX, at, deadline).await.unwrap();
         values[0].clone().map(|value| (value.bytes, value.version))
     }
 

@@ -1,8 +1,5 @@
 //! Executes pages of queries.
 //!
-//! Owns: the threads on which they run, and how long a page may take. Must not know: what a query means
-//! (`rangedb_query`), how a plan is chosen (`rangedb_index`).
-//!
 //! A page is a read at a version like any other until it has its snapshot. Its rows are then read on the query threads,
 //! so other reads never wait behind it. The more pages wait there, the shorter each becomes, so queries take turns.
 
@@ -10,12 +7,10 @@ mod page;
 
 pub use page::{QueryOptions, QueryPage, QueryRead};
 
-use super::FollowerRead;
+use super::ReadSource;
 use super::reader::{DEADLINE_PASSED, Reader};
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
-use crate::execution::target::Target;
-use rangedb_types::Span;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -26,36 +21,19 @@ const PAGE_TIME_MAX: Duration = Duration::from_millis(100);
 const QUEUED_PER_THREAD_MAX: usize = 256;
 
 impl Reader {
-    /// Executes a page on the leader. Its span lies inside the range.
-    ///
-    /// # Errors
-    /// Any error of a read; `Invalid` if the query is.
+    /// Executes one page of a query.
     pub async fn query(
         &self,
-        target: &Target,
+        source: &ReadSource,
         read: QueryRead,
         deadline: Instant,
     ) -> Result<QueryPage, RequestError> {
-        self.await_writes(target, read.at.version, deadline).await?;
-        let view = self.read_confirmed(target, deadline, |view| Ok(view.clone())).await?;
-        self.run_page(view, read, deadline).await
-    }
-
-    /// Executes a page on any replica.
-    ///
-    /// # Errors
-    /// As [`Self::get_from_follower`]; `Invalid` if the query is.
-    pub async fn query_from_follower(
-        &self,
-        request: FollowerRead,
-        read: QueryRead,
-    ) -> Result<QueryPage, RequestError> {
-        let (span, deadline) = (read.span.clone(), request.deadline);
-        let open = move |view: &RangeSnapshot, whole: &Span| {
-            let span = whole.intersect(&span).ok_or(super::follower_read::OTHER_BOUNDS)?;
-            Ok((view.clone(), span))
-        };
-        let (view, span) = self.read_from_follower(request, open).await?;
+        let (span, version) = (read.span, read.at.version);
+        self.await_version(source, version, deadline).await?;
+        let open = self.read_closed(source, version, deadline, move |view, source, bounds| {
+            Ok((view.clone(), source.clip(bounds, span)?))
+        });
+        let (view, span) = open.await?;
         self.run_page(view, QueryRead { span, ..read }, deadline).await
     }
 

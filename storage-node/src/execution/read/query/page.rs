@@ -16,7 +16,8 @@ use rangedb_query::{Collector, Progress, Query};
 use rangedb_types::key::{SYSTEM_PREFIX, next_key};
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The rows that one page examines.
 const EXAMINED_MAX: u64 = 100_000;

@@ -1,7 +1,7 @@
 //! Reads of the latest state beside writes of the same keys.
 
 use super::*;
-use crate::execution::read::{GetResult, Scan};
+use crate::execution::read::{GetResult, ReadSource, Scan};
 use rangedb_mvcc::ScanOptions;
 use tokio::task::JoinHandle;
 
@@ -30,8 +30,9 @@ impl TestNode {
 
     async fn scan_latest_state(&self, timeout: Duration) -> Result<usize, RequestError> {
         let (target, at, deadline) = (self.target(), ReadAt::default(), Instant::now() + timeout);
+        let source = ReadSource::Leader(target);
         let scan =
-            Scan { target, span: Span::all(), options: ScanOptions::default(), at, deadline };
+            Scan { source, span: Span::all(), options: ScanOptions::default(), at, deadline };
         Ok(self.reader.scan(scan).await?.0.entries.len())
     }
 
@@ -97,7 +98,8 @@ async fn a_scan_of_several_pages_reads_at_the_present_time() {
     let version = async |limit| {
         let options = ScanOptions { limit, bytes_max: 1, ..ScanOptions::default() };
         let (target, at, deadline) = (node.target(), ReadAt::default(), Instant::now() + SOON);
-        let scan = Scan { target, span: Span::all(), options, at, deadline };
+        let source = ReadSource::Leader(target);
+        let scan = Scan { source, span: Span::all(), options, at, deadline };
         node.reader.scan(scan).await.unwrap().1
     };
     assert_eq!(version(1).await, written, "there is no later page");
@@ -149,8 +151,11 @@ async fn a_cached_get_at_a_version_returns_no_newer_value() {
         assert_eq!(node.read("a", old).await, Some(("old".into(), old)));
         assert_eq!(node.read("a", new).await, Some(("new".into(), new)));
     }
-    let (target, keys, deadline) = (node.target(), vec!["a".into()], Instant::now() + SOON);
-    let get = Get { tag: 0, target, keys, independent: false, bytes_max: usize::MAX, deadline };
-    until("the key is cached", || node.reader.get_cached_at(&get, new).is_some()).await;
-    assert_eq!(node.reader.get_cached_at(&get, old), None);
+    let (target, keys) = (node.target(), ["a".into()]);
+    let cached = |version| {
+        let at = ReadAt { version, ..ReadAt::default() };
+        node.reader.get_cached_at(&target, &keys, usize::MAX, &at)
+    };
+    until("the key is cached", || cached(new).is_some()).await;
+    assert_eq!(cached(old), None);
 }
