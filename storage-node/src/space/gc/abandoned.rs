@@ -1,7 +1,7 @@
 //! Intents and records of abandoned transactions, until a gateway fetches them.
 //!
-//! Owns: a bounded list that garbage collection fills. Must not know: how a transaction is resolved. What a gateway
-//! fetches but does not resolve is found again by a later pass.
+//! Garbage collection fills this bounded list. What a gateway fetches but does not resolve is found again by a later
+//! pass.
 
 use super::metrics;
 use bytes::Bytes;
@@ -58,7 +58,6 @@ impl Abandoned {
     }
 
     /// Removes and returns a part of the list.
-    #[must_use]
     pub fn take(&self) -> AbandonedBatch {
         let mut found = self.found.lock();
         let mut taken = AbandonedBatch::default();

@@ -1,16 +1,16 @@
 //! Garbage collection of key spaces with eviction, which replace their contents quickly and need little history.
 //!
-//! Owns: the passes, flushes and compactions that free their disk space. Must not know: what a pass does, how much space is
-//! too much (`cache_space`). Invariants: versions that a hold protects are kept; at most one range is compacted at a
-//! time.
+//! Invariants: versions that a hold protects are kept; at most one range is compacted at a time.
 
 use super::cache_space::{CacheSpace, NodeSpace, RETENTION, SpacePressure};
+use super::pass::{Pass, PassError};
+use super::{GarbageCollector, Policy, Visit};
 use crate::execution::keyspaces::{Keyspace, metrics};
-use crate::space::gc::{GarbageCollector, PassResult, let_watches_pass};
-use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use rangedb_engine::DiskUsage;
-use rangedb_multiraft::store::ReplicaHandle;
+use rangedb_host::{Tasks, blocking, catch_panic};
+use rangedb_multiraft::store::{ReplicaHandle, Store};
+use rangedb_proto::internal::v1::SafePointResponse;
 use rangedb_raft_log::RaftLogSettings;
 use rangedb_types::{RangeId, Timestamp};
 use std::collections::HashMap;
@@ -18,19 +18,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
 /// The pause between two passes over a range, and while its retention is shortened.
 const PASS_PAUSE: Duration = Duration::from_secs(2);
 const SHORT_PASS_PAUSE: Duration = Duration::from_millis(500);
 /// The pause between two measurements.
 const MEASUREMENT_PAUSE: Duration = Duration::from_millis(250);
-/// Ranges that are collected at the same time.
-const PASSES_MAX: usize = 4;
 
 /// A replica of this node whose range lies in a cache.
 #[derive(Clone)]
-struct CacheReplica {
+pub(super) struct CacheReplica {
     handle: Arc<ReplicaHandle>,
     file_bytes: u64,
     newest_version: Timestamp,
@@ -38,66 +35,127 @@ struct CacheReplica {
     space: CacheSpace,
 }
 
-/// What the loops share.
-#[derive(Default)]
-struct CacheMeasurements {
+/// The disk space of the caches, as it was measured last.
+struct CacheDisk {
+    collector: GarbageCollector,
+    raft_log_bytes: u64,
     replicas: Mutex<Vec<CacheReplica>>,
     /// A hold keeps more versions than the retention does, so waiting would free no space.
     is_held: AtomicBool,
 }
 
-/// Collects the garbage of caches on one node.
-pub struct CacheCollector {
-    collector: GarbageCollector,
-    raft_log_bytes: u64,
+pub(super) struct CachePolicy {
+    disk: Arc<CacheDisk>,
+    /// The replicas of the next round.
+    due: Vec<CacheReplica>,
+    /// The applied index of each range after a pass that left nothing for later ones.
+    finished: HashMap<RangeId, u64>,
 }
 
-impl CacheCollector {
-    #[must_use]
-    pub const fn new(collector: GarbageCollector, raft_log: &RaftLogSettings) -> Self {
-        Self { collector, raft_log_bytes: raft_log.recycled_bytes() }
+impl CachePolicy {
+    /// Starts the measurements on which the policy depends, and the flushes and compactions.
+    pub(super) fn start(
+        collector: &GarbageCollector,
+        raft_log: &RaftLogSettings,
+        tasks: &Tasks,
+    ) -> Self {
+        let disk = Arc::new(CacheDisk {
+            collector: collector.clone(),
+            raft_log_bytes: raft_log.recycled_bytes(),
+            replicas: Mutex::default(),
+            is_held: AtomicBool::new(false),
+        });
+        let measured = Arc::clone(&disk);
+        tasks.every(MEASUREMENT_PAUSE, move || Arc::clone(&measured).measure_all());
+        tasks.run(Arc::clone(&disk).limit_engine());
+        tasks.run(Arc::clone(&disk).compact_all());
+        Self { disk, due: Vec::new(), finished: HashMap::new() }
     }
+}
 
-    /// Runs until it is cancelled.
-    pub async fn run(self, stop: CancellationToken) {
-        let measured = CacheMeasurements::default();
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = self.measure_all(&measured) => {}
-            () = self.limit_engine(&measured) => {}
-            () = self.compact_all(&measured) => {}
-            () = self.collect_all(&measured) => {}
+impl Policy for CachePolicy {
+    const IS_FOR_CACHES: bool = true;
+    const PASSES_MAX: usize = 4;
+    /// With the oracle's time at the beginning of the round.
+    type Due = (CacheReplica, Timestamp);
+    /// The range's entry in `finished`.
+    type Record = Option<u64>;
+
+    async fn await_round(&mut self) {
+        let Self { disk, due, finished } = self;
+        // Left over if the last round got no safe point.
+        due.clear();
+        while due.is_empty() {
+            let is_urgent = disk.replicas.lock().iter().any(|it| it.space.retention() < RETENTION);
+            sleep(if is_urgent { SHORT_PASS_PAUSE } else { PASS_PAUSE }).await;
+            due.clone_from(&disk.replicas.lock());
+            finished.retain(|range_id, _| disk.collector.store.replica(*range_id).is_some());
+            due.retain(|it| {
+                finished.get(&it.handle.range_id()) != Some(&it.handle.applied_index())
+            });
         }
     }
 
+    fn due_ranges(&mut self, response: &SafePointResponse) -> Vec<Self::Due> {
+        let now = self.disk.collector.timestamps.latest_seen();
+        let is_held = Timestamp(response.unheld_version) < before(now, RETENTION);
+        self.disk.is_held.store(is_held, Ordering::Relaxed);
+        self.due.drain(..).map(|replica| (replica, now)).collect()
+    }
+
+    fn begin_visit(
+        &mut self,
+        (replica, now): Self::Due,
+        response: &SafePointResponse,
+    ) -> Option<Visit<Option<u64>>> {
+        let CacheReplica { handle, space, newest_version, .. } = replica;
+        // Watches of a quiet range stay at its newest version for longer than a shortened retention.
+        let shortened = before(now, space.retention()).min(newest_version);
+        let unheld = shortened.max(before(now, RETENTION)).min(Timestamp(response.unheld_version));
+        // Versions below the cluster's safe point may be removed in any range.
+        let safe_point = unheld.max(Timestamp(response.version));
+        Some(Visit { handle, safe_point, age: Some(now.since(safe_point)), record: None })
+    }
+
+    async fn collect(
+        pass: &Pass<'_>,
+        _: &Store,
+        finished: &mut Option<u64>,
+    ) -> Result<(), PassError> {
+        *finished = (!pass.run().await?.has_more_later).then(|| pass.handle.applied_index());
+        Ok(())
+    }
+
+    fn end_visit(&mut self, range_id: RangeId, finished: Option<u64>) {
+        match finished {
+            Some(applied_index) => self.finished.insert(range_id, applied_index),
+            None => self.finished.remove(&range_id),
+        };
+    }
+}
+
+impl CacheDisk {
     /// Measures the caches, and makes writes wait for disk space.
-    async fn measure_all(&self, measured: &CacheMeasurements) {
-        loop {
-            let mut caches = self.collector.states.keyspaces.all();
-            caches.retain(|keyspace| keyspace.is_cache());
-            let mut replicas = Vec::new();
-            if !caches.is_empty() {
-                let (collector, is_held) =
-                    (self.collector.clone(), measured.is_held.load(Ordering::Relaxed));
-                let raft_log_bytes = self.raft_log_bytes;
-                let measuring = tokio::task::spawn_blocking(move || {
-                    measure(&collector, &caches, raft_log_bytes, is_held)
-                });
-                replicas = measuring.await.unwrap_or_default();
-            }
-            let file_bytes: u64 = replicas.iter().map(|replica| replica.file_bytes).sum();
-            metrics::CACHE_DISK_BYTES.set(i64::try_from(file_bytes).unwrap_or(i64::MAX));
-            *measured.replicas.lock() = replicas;
-            sleep(MEASUREMENT_PAUSE).await;
+    async fn measure_all(self: Arc<Self>) {
+        let mut caches = self.collector.states.keyspaces.all();
+        caches.retain(|keyspace| keyspace.is_cache());
+        let mut replicas = Vec::new();
+        if !caches.is_empty() {
+            let (this, is_held) = (Arc::clone(&self), self.is_held.load(Ordering::Relaxed));
+            let work = move || measure(&this.collector, &caches, this.raft_log_bytes, is_held);
+            replicas = catch_panic(blocking(work)).await.unwrap_or_default();
         }
+        let file_bytes: u64 = replicas.iter().map(|replica| replica.file_bytes).sum();
+        metrics::CACHE_DISK_BYTES.set(i64::try_from(file_bytes).unwrap_or(i64::MAX));
+        *self.replicas.lock() = replicas;
     }
 
     /// Keeps the engine's log and its compactions as small as the caches need them.
-    async fn limit_engine(&self, measured: &CacheMeasurements) {
+    async fn limit_engine(self: Arc<Self>) {
         let mut is_limited = false;
         loop {
             sleep(MEASUREMENT_PAUSE).await;
-            let spaces: Vec<_> = measured.replicas.lock().iter().map(|it| it.space).collect();
+            let spaces: Vec<_> = self.replicas.lock().iter().map(|it| it.space).collect();
             let bytes_max = spaces.iter().map(|space| space.compaction_bytes_max()).min();
             if bytes_max.is_none() && !is_limited {
                 continue;
@@ -108,90 +166,22 @@ impl CacheCollector {
                 if spaces.iter().any(|space| space.needs_flush()) { engine.flush() } else { Ok(()) }
             };
             is_limited = bytes_max.is_some();
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(limit).await {
+            if let Ok(Err(error)) = catch_panic(blocking(limit)).await {
                 tracing::debug!(%error, "could not limit the disk space of the engine");
                 is_limited = true;
             }
         }
     }
 
-    /// Removes old versions, in turns.
-    async fn collect_all(&self, measured: &CacheMeasurements) {
-        // The applied index of each range after a pass that left nothing for later ones.
-        let mut finished: HashMap<RangeId, u64> = HashMap::new();
-        loop {
-            let is_urgent =
-                measured.replicas.lock().iter().any(|it| it.space.retention() < RETENTION);
-            sleep(if is_urgent { SHORT_PASS_PAUSE } else { PASS_PAUSE }).await;
-            let mut replicas = measured.replicas.lock().clone();
-            finished.retain(|range_id, _| self.collector.store.replica(*range_id).is_some());
-            replicas.retain(|it| {
-                finished.get(&it.handle.range_id()) != Some(&it.handle.applied_index())
-            });
-            if replicas.is_empty() {
-                continue;
-            }
-            let Some(response) = self.collector.safe_point().await else { continue };
-            let (ended_until, unheld) =
-                (Timestamp(response.version), Timestamp(response.unheld_version));
-            let now = self.collector.timestamps.latest_seen();
-            measured.is_held.store(unheld < before(now, RETENTION), Ordering::Relaxed);
-            let passes = stream::iter(replicas).map(|replica| {
-                // Watches of a quiet range stay at its newest version for longer than a shortened retention.
-                let shortened = before(now, replica.space.retention()).min(replica.newest_version);
-                // Versions below `ended_until` may be removed in any range.
-                let safe_point = shortened.max(before(now, RETENTION)).min(unheld).max(ended_until);
-                async move {
-                    let_watches_pass(&self.collector.store, &replica.handle, now.since(safe_point))
-                        .await;
-                    self.collect(replica.handle, safe_point, ended_until).await
-                }
-            });
-            let mut passes = std::pin::pin!(passes.buffer_unordered(PASSES_MAX));
-            while let Some((range_id, applied_index)) = passes.next().await {
-                match applied_index {
-                    Some(applied_index) => finished.insert(range_id, applied_index),
-                    None => finished.remove(&range_id),
-                };
-            }
-        }
-    }
-
-    /// Collects one range. Returns its applied index if a later pass would find nothing more.
-    async fn collect(
-        &self,
-        handle: Arc<ReplicaHandle>,
-        safe_point: Timestamp,
-        ended_until: Timestamp,
-    ) -> (RangeId, Option<u64>) {
-        let range_id = handle.range_id();
-        let Some(leadership) = handle.leadership() else { return (range_id, None) };
-        // Since the measurement, the rules may have changed, or the range may have merged with other keys.
-        if self.collector.states.keyspaces.cache_around(&handle.descriptor().span).is_none() {
-            return (range_id, None);
-        }
-        let state = self.collector.states.get_or_create(range_id, handle.replica_id());
-        let pass = self.collector.pass(&handle, &state, leadership, safe_point, ended_until);
-        match pass.await {
-            Ok(PassResult { has_more_later, .. }) => {
-                (range_id, (!has_more_later).then(|| handle.applied_index()))
-            }
-            Err(error) => {
-                tracing::debug!(%range_id, %error, "a garbage collection pass was aborted");
-                (range_id, None)
-            }
-        }
-    }
-
     /// Compacts the ranges with the most removed versions in their files, also those that other nodes lead.
-    async fn compact_all(&self, measured: &CacheMeasurements) {
+    async fn compact_all(self: Arc<Self>) {
         let mut rested_at = Instant::now();
         let mut turn = 0;
         loop {
             // Long enough for a measurement that shows the last compaction.
             sleep(MEASUREMENT_PAUSE * 2).await;
-            let is_held = measured.is_held.load(Ordering::Relaxed);
-            let mut replicas = measured.replicas.lock().clone();
+            let is_held = self.is_held.load(Ordering::Relaxed);
+            let mut replicas = self.replicas.lock().clone();
             let is_rested = Instant::now() >= rested_at;
             replicas.retain(|it| is_rested || it.space.pressure() > SpacePressure::Normal);
             let chosen = most_wasteful(&replicas)
@@ -200,7 +190,7 @@ impl CacheCollector {
             let bounds = rangedb_mvcc::bounds(&replica.handle.descriptor().span);
             let (engine, begun) = (Arc::clone(&self.collector.engine), Instant::now());
             let compact = move || engine.compact(&bounds.lower, &bounds.upper);
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(compact).await {
+            if let Ok(Err(error)) = catch_panic(blocking(compact)).await {
                 tracing::debug!(%error, "could not compact a range");
             }
             turn += 1;

@@ -4,7 +4,7 @@
 //! first one of each term, and the one that stores the counts. That is no proof, because a term may have had no leader
 //! and a write may share the entry of the counts. A range with only such entries is therefore collected within a day.
 
-use super::PassResult;
+use super::pass::PassResult;
 use rangedb_multiraft::store::{Leadership, ReplicaHandle};
 use rangedb_mvcc::state::{GcCounts, GcPosition};
 use rangedb_types::Timestamp;

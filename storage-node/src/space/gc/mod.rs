@@ -1,62 +1,51 @@
 //! Garbage collection: removes old versions of the ranges that this node leads.
 //!
-//! Owns: when a range is collected, the proposals that remove what `rangedb_mvcc::gc` finds, and the list of abandoned
-//! transactions that gateways fetch and resolve. Must not know: which versions are garbage (`rangedb_mvcc`), how a
-//! proposal is applied.
+//! The scheduler in this file runs the rounds of two policies: `caches` for key spaces with eviction, which keep little
+//! history, and `retention` for all other ranges.
 //!
 //! Invariants:
 //!
 //! * The safe point of a key is replicated before anything below it is removed, and never decreases.
 //! * The removals of a page are applied before the next page is read.
 //! * A range tombstone is removed only after a complete pass was applied.
-//! * Ranges of key spaces with eviction are left to `keyspaces::CacheCollector`, which keeps less history.
 
 mod abandoned;
-pub mod cache_space;
-pub mod caches;
+mod cache_space;
+mod caches;
 mod last_pass;
 mod metrics;
 mod pass;
 mod reclaim;
+mod retention;
 mod schedule;
 
 pub use abandoned::{Abandoned, AbandonedBatch};
-pub(crate) use pass::PassResult;
 pub use pass::Removed;
-pub use reclaim::{Reclaimer, let_watches_pass};
+pub use reclaim::Reclaimer;
 
 use crate::execution::TimestampSource;
-use crate::execution::state::{ExecutionState, ExecutionStates};
+use crate::execution::state::ExecutionStates;
 use crate::settings::ClusterSettings;
-use last_pass::{DOUBT_DELAYS, LastPass, NextPass, RangeProgress, Wait};
+use caches::CachePolicy;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use pass::{Pass, PassError};
 use rangedb_engine::Engine;
-use rangedb_host::SystemRandom;
-use rangedb_multiraft::store::{Leadership, ReplicaChanges, ReplicaHandle, Store};
+use rangedb_host::{Tasks, catch_panic};
+use rangedb_multiraft::store::{ReplicaHandle, Store};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::{SafePointRequest, SafePointResponse};
-use rangedb_types::{FeatureLevel, Random as _, Span, Timestamp};
-use schedule::Schedule;
+use rangedb_raft_log::RaftLogSettings;
+use rangedb_types::{FeatureLevel, RangeId, Timestamp};
+use reclaim::let_watches_pass;
+use retention::RetentionPolicy;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
+use tokio::time::Instant;
 
-/// The runtime setting for how long replaced versions are kept.
-pub const RETENTION: &str = "gc_retention";
-/// The runtime setting for the maximum duration of a transaction. The versions it reads are kept as long.
-const LIFETIME: &str = "transaction_lifetime_max";
-/// Minimum pause between two rounds.
-const ROUND_MIN: Duration = Duration::from_secs(1);
-/// Maximum pause between two rounds.
-const ROUND_MAX: Duration = Duration::from_secs(30);
 /// Timeout for fetching the safe point.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The engine is flushed after this many removed bytes: deletions free disk space only once they are in files.
-const FLUSH_BYTES: u64 = 16 << 20;
-/// The same once no more bytes are being removed.
-const FLUSH_REST_BYTES: u64 = 1 << 20;
 
 /// Collects garbage on one node.
 #[derive(Clone)]
@@ -70,148 +59,111 @@ pub struct GarbageCollector {
     pub abandoned: Arc<Abandoned>,
 }
 
-impl GarbageCollector {
-    /// Runs until it is cancelled.
-    pub async fn run(mut self, stop: CancellationToken) {
-        metrics::register();
-        let mut ticks = interval(ROUND_MIN);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (changes, mut schedule) = (self.store.replica_changes(), Schedule::default());
-        let (mut last, mut flushed, mut before) = (Instant::now(), 0, 0);
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                _ = ticks.tick() => {}
-            }
-            let Some(retention) = self.retention() else { continue };
-            if last.elapsed() < (retention / 4).clamp(ROUND_MIN, ROUND_MAX) {
-                continue;
-            }
-            last = Instant::now();
-            let round = self.round(&changes, &mut schedule);
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = round => {}
-            }
-            // Counts ranges with other leaders, too: their removals are also applied here.
-            let freed = self.store.freed_bytes();
-            let is_much = freed - flushed >= FLUSH_BYTES;
-            let is_rest = freed == before && freed - flushed >= FLUSH_REST_BYTES;
-            before = freed;
-            if is_much || is_rest {
-                flushed = freed;
-                self.flush().await;
-            }
-        }
-    }
+/// Which ranges are collected, when, and below which version.
+trait Policy: Send {
+    /// Whether the policy is for the ranges of caches, or for all others.
+    const IS_FOR_CACHES: bool;
+    /// Ranges that are collected at the same time.
+    const PASSES_MAX: usize;
+    /// Names a range that is due.
+    type Due: Send;
+    /// What the policy keeps about a range between its visits.
+    type Record: Send;
 
-    fn retention(&mut self) -> Option<Duration> {
-        let settings = self.settings.borrow_and_update();
-        let period = |name| parse_period(settings.get(name)?);
-        Some(period(RETENTION)?.max(period(LIFETIME)?))
-    }
+    fn await_round(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// Visits the led ranges that have changed or are due.
-    async fn round(&self, changes: &ReplicaChanges, schedule: &mut Schedule) {
-        let Some(response) = self.safe_point().await else { return };
-        let ended_until = Timestamp(response.version);
-        for range_id in schedule.begin_round(changes.take(), Instant::now(), ended_until) {
-            tokio::task::consume_budget().await;
-            let mut last = schedule.remove(range_id);
-            let Some(handle) = self.store.replica(range_id).filter(|it| it.is_leader()) else {
-                continue;
-            };
-            let span = &handle.descriptor().span;
-            // The end of a cache does not change its ranges, so they are a part of every round.
-            let is_cache = self.states.keyspaces.cache_around(span).is_some();
-            let Some(leadership) = handle.leadership().filter(|_| !is_cache) else {
-                schedule.insert(range_id, last, None);
-                continue;
-            };
-            let state = self.states.get_or_create(range_id, handle.replica_id());
-            let safe_point = safe_point_of(&response, span);
-            let pass = self.new_pass(&handle, &state, leadership, safe_point, ended_until);
-            let wait = self.visit(&pass, &mut last).await.unwrap_or_else(|error| {
-                tracing::debug!(%range_id, %error, "a garbage collection pass was aborted");
-                None
-            });
-            schedule.insert(range_id, last, wait);
-        }
-    }
+    fn due_ranges(&mut self, response: &SafePointResponse) -> Vec<Self::Due>;
 
-    /// Runs the pass if it is due, and otherwise looks for abandoned intents, which reads no versions. Returns what the
-    /// next visit waits for; `None`: the next round.
-    async fn visit(
-        &self,
+    /// `None` if the range needs no further visits.
+    fn begin_visit(
+        &mut self,
+        due: Self::Due,
+        response: &SafePointResponse,
+    ) -> Option<Visit<Self::Record>>;
+
+    /// Runs the pass if it is worth its cost. It is not called for a range that this node does not lead.
+    fn collect(
         pass: &Pass<'_>,
-        last: &mut Option<LastPass>,
-    ) -> Result<Option<Wait>, PassError> {
-        // Taken before the pass, which does not see all writes that are applied while it runs.
-        let now = RangeProgress::of(pass.handle, pass.leadership, pass.now);
-        let index = Some(now.position.applied_index);
-        let doubt_delay =
-            DOUBT_DELAYS.start + SystemRandom.jitter(DOUBT_DELAYS.end - DOUBT_DELAYS.start);
-        if last.is_none() {
-            *last = pass.load_counts().await.map(|it| LastPass::stored(it, &now, doubt_delay));
-        }
-        if let Some(last) = last
-            && let NextPass::Later(wait) = last.next_pass(&now, pass.safe_point)
-        {
-            if last.no_intents_at == index {
-                return Ok(Some(wait));
+        store: &Store,
+        record: &mut Self::Record,
+    ) -> impl Future<Output = Result<(), PassError>> + Send;
+
+    fn end_visit(&mut self, range_id: RangeId, record: Self::Record);
+}
+
+/// One range in one round.
+struct Visit<Record> {
+    handle: Arc<ReplicaHandle>,
+    safe_point: Timestamp,
+    /// The age of the safe point, if it may be so recent that watches have not passed it.
+    age: Option<Duration>,
+    record: Record,
+}
+
+impl GarbageCollector {
+    /// Each policy gets a task of its own, so that a cache never waits for the pass over a large range.
+    pub fn start(self, raft_log: &RaftLogSettings, tasks: &Tasks) {
+        metrics::register();
+        tasks.run(self.clone().schedule(CachePolicy::start(&self, raft_log, tasks)));
+        tasks.run(self.clone().schedule(RetentionPolicy::new(self)));
+    }
+
+    async fn schedule<P: Policy>(self, mut policy: P) {
+        loop {
+            policy.await_round().await;
+            let Some(response) = self.safe_point().await else { continue };
+            let mut due = policy.due_ranges(&response).into_iter();
+            let mut running = FuturesUnordered::new();
+            loop {
+                while running.len() < P::PASSES_MAX
+                    && let Some(range) = due.next()
+                {
+                    tokio::task::consume_budget().await;
+                    if let Some(visit) = policy.begin_visit(range, &response) {
+                        running.push(self.visit::<P>(visit, Timestamp(response.version)));
+                    }
+                }
+                let Some((range_id, record)) = running.next().await else { break };
+                policy.end_visit(range_id, record);
             }
-            if !pass.has_tombstones().await? {
-                last.no_intents_at = if pass.find_expired_intents().await? { None } else { index };
-                return Ok(last.no_intents_at.map(|_| wait));
-            }
         }
-        let new = LastPass::new(&pass.run().await?, &now, last.as_ref(), doubt_delay);
-        let last = last.insert(new);
-        if last.must_be_stored() && self.store.is_level_active(FeatureLevel::THIRD) {
-            pass.store_counts(&last.counts).await?;
-            last.mark_stored();
-        }
-        Ok(match last.next_pass(&now, pass.safe_point) {
-            NextPass::Later(wait) if last.no_intents_at.is_some() => Some(wait),
-            _ => None,
-        })
     }
 
     /// Transactions that began at or below `ended_until` have ended.
-    pub(crate) async fn pass(
+    async fn visit<P: Policy>(
         &self,
-        handle: &ReplicaHandle,
-        state: &ExecutionState,
-        leadership: Leadership,
-        safe_point: Timestamp,
+        visit: Visit<P::Record>,
         ended_until: Timestamp,
-    ) -> Result<PassResult, PassError> {
-        self.new_pass(handle, state, leadership, safe_point, ended_until).run().await
-    }
-
-    fn new_pass<'a>(
-        &'a self,
-        handle: &'a ReplicaHandle,
-        state: &'a ExecutionState,
-        leadership: Leadership,
-        safe_point: Timestamp,
-        ended_until: Timestamp,
-    ) -> Pass<'a> {
-        Pass {
+    ) -> (RangeId, P::Record) {
+        let Visit { handle, safe_point, age, mut record } = visit;
+        if let Some(age) = age {
+            let_watches_pass(&self.store, &handle, age).await;
+        }
+        let (range_id, leadership) = (handle.range_id(), handle.leadership());
+        // Since the range was chosen, the rules may have changed, or the range may have merged with other keys.
+        let is_cache = self.states.keyspaces.cache_around(&handle.descriptor().span).is_some();
+        let Some(leadership) = leadership.filter(|_| is_cache == P::IS_FOR_CACHES) else {
+            return (range_id, record);
+        };
+        let pass = Pass {
             engine: &self.engine,
-            handle,
-            state,
+            handle: &handle,
+            state: &self.states.get_or_create(range_id, handle.replica_id()),
             leadership,
             safe_point,
             stores_spans: self.store.is_level_active(FeatureLevel::SECOND),
             ended_until,
             now: self.timestamps.latest_seen(),
             abandoned: &self.abandoned,
+        };
+        if let Ok(Err(error)) = catch_panic(P::collect(&pass, &self.store, &mut record)).await {
+            tracing::debug!(%range_id, %error, "a garbage collection pass was aborted");
         }
+        (range_id, record)
     }
 
     /// The timestamps below which versions may be removed. Placement takes the holds into account.
-    pub(crate) async fn safe_point(&self) -> Option<SafePointResponse> {
+    async fn safe_point(&self) -> Option<SafePointResponse> {
         let fetch =
             |mut rpc: PlacementRpc| async move { rpc.safe_point(SafePointRequest {}).await };
         match self.placement.call(fetch, Instant::now() + TIMEOUT).await {
@@ -221,36 +173,5 @@ impl GarbageCollector {
                 None
             }
         }
-    }
-
-    async fn flush(&self) {
-        let engine = Arc::clone(&self.engine);
-        let flushed = tokio::task::spawn_blocking(move || engine.flush()).await;
-        if let Ok(Err(error)) = flushed {
-            tracing::warn!(%error, "could not flush the engine");
-        }
-    }
-}
-
-/// The safe point of a range: that of the cluster, or an older one of an etcd store of which it has keys.
-fn safe_point_of(response: &SafePointResponse, range: &Span) -> Timestamp {
-    let own = response.prefixes.iter().filter(|it| Span::of_prefix(&it.prefix).overlaps(range));
-    Timestamp(own.map(|it| it.version).fold(response.version, u64::min))
-}
-
-/// Parses a duration of the runtime settings, such as `90s`, `10m` or `1h`.
-fn parse_period(text: &str) -> Option<Duration> {
-    text.parse::<rangedb_service::Period>().ok().map(|period| period.0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn periods_of_runtime_settings_are_parsed() {
-        assert_eq!(parse_period("90s"), Some(Duration::from_secs(90)));
-        assert_eq!(parse_period("10m"), Some(Duration::from_secs(600)));
-        assert_eq!(parse_period("soon"), None);
     }
 }

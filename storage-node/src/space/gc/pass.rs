@@ -3,6 +3,7 @@
 use super::{Abandoned, metrics};
 use crate::execution::state::ExecutionState;
 use rangedb_engine::{Engine, Family};
+use rangedb_host::{Panicked, blocking, catch_panic};
 use rangedb_multiraft::store::{Leadership, ProposeError, ReplicaHandle};
 use rangedb_mvcc::gc::{GarbagePage, GcLimits, find_garbage, obsolete_tombstones, remaining_span};
 use rangedb_mvcc::record::LockRecord;
@@ -10,7 +11,7 @@ use rangedb_mvcc::state::{GcCounts, GcState, RangeRecord as _};
 use rangedb_mvcc::txn::{ActionError, scan_intents};
 use rangedb_mvcc::{Mutation, MvccError};
 use rangedb_proto::internal::v1 as wire;
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, invariant};
 use std::sync::Arc;
 
 /// Limits of one page: versions that are read, and records that are removed.
@@ -22,7 +23,7 @@ const REMOVALS_PER_ENTRY: usize = 500;
 
 /// Why a pass was aborted. The next round starts another one.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PassError {
+pub(super) enum PassError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error(transparent)]
@@ -31,8 +32,8 @@ pub(crate) enum PassError {
     Intents(#[from] ActionError),
     #[error("writes from before the safe point are still in flight")]
     WritesInFlight,
-    #[error("the node is stopping")]
-    Stopping,
+    #[error(transparent)]
+    Panicked(#[from] Panicked),
 }
 
 /// What a pass has removed.
@@ -46,9 +47,9 @@ pub struct Removed {
 
 /// The result of a complete pass.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct PassResult {
+pub(super) struct PassResult {
     /// A later safe point will leave more to remove.
-    pub(crate) has_more_later: bool,
+    pub(super) has_more_later: bool,
     /// The number of records that were read, and of those that will become garbage without further writes.
     pub(super) visited: usize,
     pub(super) pending: usize,
@@ -110,7 +111,7 @@ impl Pass<'_> {
                     self.replicate_safe_point(&range.span).await?;
                     is_replicated = true;
                 }
-                self.remove(page.removals, page.bytes).await?;
+                self.remove(&range.span, page.removals, page.bytes).await?;
             }
             match page.resume {
                 Some(resume) => span = remaining_span(&span, resume),
@@ -121,7 +122,7 @@ impl Pass<'_> {
         if !is_replicated && (has_obsolete_spans || !obsolete.is_empty()) {
             self.replicate_safe_point(&range.span).await?;
         }
-        self.remove(obsolete, 0).await?;
+        self.remove(&range.span, obsolete, 0).await?;
         result.has_intents = self.find_expired_intents().await?;
         result.has_more_later |= result.has_intents;
         metrics::PASSES.inc();
@@ -139,7 +140,7 @@ impl Pass<'_> {
     pub(super) async fn load_counts(&self) -> Option<GcCounts> {
         let (engine, range_id) = (Arc::clone(self.engine), self.handle.range_id());
         let load = move || GcCounts::load(&*engine.snapshot(), range_id);
-        tokio::task::spawn_blocking(load).await.ok()?.ok()?
+        catch_panic(blocking(load)).await.ok()?.ok()?
     }
 
     /// Replicates the counts of a pass. Needs feature level 3.
@@ -165,7 +166,7 @@ impl Pass<'_> {
                     page.removals.iter().filter(|removal| removal.family == Family::Write);
                 removed.versions += records.count() as u64;
                 removed.bytes += page.bytes;
-                self.remove(page.removals, page.bytes).await?;
+                self.remove(part, page.removals, page.bytes).await?;
             }
             match page.resume {
                 Some(resume) => span = remaining_span(&span, resume),
@@ -184,7 +185,7 @@ impl Pass<'_> {
             lock.start_ts <= ended_until || (!lock.pessimistic && lock.expires_at() < now)
         };
         let (range_id, cursor) = (self.handle.range_id(), self.handle.index_cursor());
-        let scan = tokio::task::spawn_blocking(move || {
+        let scan = blocking(move || {
             let snapshot = engine.snapshot();
             let tombstones = cursor.at(&*snapshot, range_id, &whole)?.tombstones;
             drop(cursor);
@@ -198,7 +199,7 @@ impl Pass<'_> {
                 || !scan_intents(&*snapshot, &whole, 1, |_| true)?.intents.is_empty();
             Ok::<_, ActionError>((expired, has_intents))
         });
-        let (expired, has_intents) = scan.await.map_err(|_| PassError::Stopping)??;
+        let (expired, has_intents) = scan.await?;
         self.abandoned.add(expired, Vec::new());
         Ok(has_intents)
     }
@@ -206,13 +207,13 @@ impl Pass<'_> {
     async fn find_garbage(&self, whole: Span, span: Span) -> Result<GarbagePage, PassError> {
         let (engine, safe_point) = (Arc::clone(self.engine), self.safe_point);
         let (range_id, cursor) = (self.handle.range_id(), self.handle.index_cursor());
-        let scan = tokio::task::spawn_blocking(move || {
+        let scan = blocking(move || {
             let snapshot = engine.snapshot();
             let tombstones = cursor.at(&*snapshot, range_id, &whole)?.tombstones;
             drop(cursor);
             find_garbage(&*snapshot, &tombstones, &span, safe_point, LIMITS)
         });
-        let page = scan.await.map_err(|_| PassError::Stopping)??;
+        let page = scan.await?;
         metrics::RECORDS_READ.inc_by(page.visited as u64);
         Ok(page)
     }
@@ -224,7 +225,7 @@ impl Pass<'_> {
     ) -> Result<(Vec<Mutation>, bool), PassError> {
         let (engine, safe_point) = (Arc::clone(self.engine), self.safe_point);
         let (range_id, cursor) = (self.handle.range_id(), self.handle.index_cursor());
-        let scan = tokio::task::spawn_blocking(move || {
+        let scan = blocking(move || {
             let indexes = cursor.at(&*engine.snapshot(), range_id, &whole);
             indexes.map(|it| {
                 (
@@ -233,14 +234,13 @@ impl Pass<'_> {
                 )
             })
         });
-        Ok(scan.await.map_err(|_| PassError::Stopping)??)
+        Ok(scan.await?)
     }
 
     async fn load_safe_points(&self) -> Result<GcState, PassError> {
         let (engine, range_id) = (Arc::clone(self.engine), self.handle.range_id());
-        let load =
-            tokio::task::spawn_blocking(move || GcState::load(&*engine.snapshot(), range_id));
-        Ok(load.await.map_err(|_| PassError::Stopping)??.unwrap_or_default())
+        let load = blocking(move || GcState::load(&*engine.snapshot(), range_id));
+        Ok(load.await?.unwrap_or_default())
     }
 
     /// Replicates the safe point for a part of the range. From then on no read of these keys starts below it. No safe
@@ -260,7 +260,17 @@ impl Pass<'_> {
         Ok(proposal.await?)
     }
 
-    async fn remove(&self, removals: Vec<Mutation>, bytes: u64) -> Result<(), PassError> {
+    async fn remove(
+        &self,
+        part: &Span,
+        removals: Vec<Mutation>,
+        bytes: u64,
+    ) -> Result<(), PassError> {
+        let proposed = self.state.proposed_safe_points.lock().of_span(part);
+        invariant!(
+            removals.is_empty() || proposed >= self.safe_point,
+            "the safe point is replicated before versions below it are removed"
+        );
         let count = removals.len() as u64;
         let entries = count.div_ceil(REMOVALS_PER_ENTRY as u64).max(1);
         let mut rest = removals.into_iter().peekable();

@@ -1,13 +1,13 @@
 //! Removes history at once, when an administrator requests it.
 //!
-//! Owns: one pass over a part of a range that this node leads. Must not know: how the version is chosen (placement
-//! does). Invariant: as in every pass, the safe point is replicated before anything below it is removed.
+//! Invariant: as in every pass, the safe point is replicated before anything below it is removed.
 
 use super::Abandoned;
 use super::pass::{Pass, PassError, Removed};
 use crate::execution::RequestError;
 use crate::execution::state::ExecutionStates;
 use rangedb_engine::Engine;
+use rangedb_host::catch_panic;
 use rangedb_multiraft::store::{ProposeError, ReplicaHandle, Store};
 use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, Span, Timestamp};
 use std::sync::Arc;
@@ -24,8 +24,9 @@ const WATCH_PAUSE: Duration = Duration::from_millis(250);
 /// How long a compaction waits for replicas that are behind their leaders.
 const APPLY_LIMIT: Duration = Duration::from_secs(20);
 
-/// Call before a safe point of this age is raised. Watches of keys that are not written may be behind it, and would end.
-pub async fn let_watches_pass(store: &Store, handle: &ReplicaHandle, age: Duration) {
+/// Call before a safe point of this age is raised. A watch of keys that are not written may lag behind that version, and
+/// would fail as too old; the notification makes it advance first.
+pub(super) async fn let_watches_pass(store: &Store, handle: &ReplicaHandle, age: Duration) {
     if age < WATCH_LAG_MAX && store.mark_changed(handle.range_id(), handle.largest_commit()) {
         sleep(WATCH_PAUSE).await;
     }
@@ -40,9 +41,7 @@ pub struct Reclaimer {
 
 impl Reclaimer {
     /// Removes the versions of the range's keys in `span` that no read at or above `version` can see.
-    ///
-    /// # Errors
-    /// `RangeNotFound`, `NotLeader`, or `NotReady` if it must be repeated. What was removed until then stays removed.
+    /// After an error, what was removed until then stays removed.
     pub async fn reclaim(
         &self,
         range_id: RangeId,
@@ -77,7 +76,7 @@ impl Reclaimer {
         };
         let limit = Instant::now() + IN_FLIGHT_LIMIT;
         loop {
-            match pass.remove_span(&part).await {
+            match catch_panic(pass.remove_span(&part)).await.map_err(PassError::from).flatten() {
                 Ok(removed) => return Ok((range, removed)),
                 Err(PassError::WritesInFlight) if Instant::now() < limit => {
                     sleep(IN_FLIGHT_PAUSE).await
@@ -102,9 +101,6 @@ impl Reclaimer {
     }
 
     /// Compacts a span to free the disk space of deleted keys. Blocks for a long time.
-    ///
-    /// # Errors
-    /// The error of the engine as text.
     pub fn compact(&self, span: &Span) -> Result<(), String> {
         self.states.indexes.reclaim(&*self.engine, span).map_err(|error| error.to_string())?;
         let bounds = rangedb_mvcc::bounds(span);

@@ -54,8 +54,8 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
-    use super::super::PassResult;
     use super::super::last_pass::RangeProgress;
+    use super::super::pass::PassResult;
     use super::*;
     use std::time::Duration;
 
