@@ -1,6 +1,5 @@
 //! Latches order the requests of one range that touch the same keys.
 //!
-//! Owns: which request may work on a key or a span of keys, in order of arrival. Must not know: time, versions, Raft.
 //! Latches exist only in the memory of the leader and are never replicated.
 //!
 //! Invariants:
@@ -19,6 +18,7 @@ pub use scope::{Mode, Part, ReadKeys, Scope};
 use super::error::RequestError;
 use parking_lot::Mutex;
 use rangedb_service::traces::TraceSpan;
+use rangedb_types::invariant;
 use smallvec::SmallVec;
 use std::sync::Arc;
 use table::{LatchTable, Ticket};
@@ -47,17 +47,11 @@ impl Latches {
     }
 
     /// Adds a latch to the queue. Never waits: see [`Latch::is_held`] and [`Latch::wait`].
-    ///
-    /// # Errors
-    /// `Overloaded` if it would have to wait while [`WAITING_MAX`] others do.
     pub fn enqueue(&self, scope: Scope, mode: Mode) -> Result<Latch, RequestError> {
         self.enqueue_all([Part { scope, mode }])
     }
 
     /// Adds a latch of several parts, which are granted together.
-    ///
-    /// # Errors
-    /// As [`Self::enqueue`].
     pub fn enqueue_all(&self, parts: impl Into<Parts>) -> Result<Latch, RequestError> {
         let parts = parts.into();
         let queued = self.table.lock().enqueue(parts.as_slice(), WAITING_MAX);
@@ -66,7 +60,6 @@ impl Latches {
     }
 
     /// The requests that may be writing these keys now.
-    #[must_use]
     pub fn writers(&self, keys: ReadKeys<'_>) -> Writers {
         let table = self.table.lock();
         Writers { last: table.last_writer(keys, Ticket::MAX), grants: table.grants() }
@@ -86,7 +79,6 @@ impl Latches {
     }
 
     /// True if the keys of `writers` cannot have been written since that moment.
-    #[must_use]
     pub fn had_no_writers_since(&self, writers: Writers) -> bool {
         writers.is_empty() && self.table.lock().grants() == writers.grants
     }
@@ -113,7 +105,6 @@ pub struct Writers {
 }
 
 impl Writers {
-    #[must_use]
     pub const fn is_empty(self) -> bool {
         self.last.is_none()
     }
@@ -133,15 +124,16 @@ pub struct Latch {
 
 impl Latch {
     /// True if no earlier latch excludes it.
-    #[must_use]
     pub fn is_held(&self) -> bool {
         self.granted.is_none()
     }
 
-    /// Waits until the latch is held.
-    ///
-    /// # Errors
-    /// `NotReady` at the deadline. The latch leaves the queue when it is dropped.
+    /// Reads without a timestamp wait only for the holders of latches, and would miss a write that has none.
+    pub fn assert_held(&self) {
+        invariant!(self.is_held(), "a write holds its latch before it requests its version");
+    }
+
+    /// Waits until the latch is held; `NotReady` at the deadline.
     pub async fn wait(&mut self, deadline: Instant) -> Result<(), RequestError> {
         let Some(granted) = self.granted.as_mut() else { return Ok(()) };
         let _span = TraceSpan::step("latch_wait");

@@ -205,3 +205,12 @@ async fn reads_wait_for_all_shared_writers_in_any_order() {
     }
     assert!(released.now_or_never().is_some());
 }
+
+#[test]
+#[should_panic(expected = "broken invariant: a write holds its latch")]
+fn a_write_whose_latch_still_waits_breaks_an_invariant() {
+    let latches = Latches::default();
+    let enqueue = || latches.enqueue(Scope::Key("a".into()), Mode::Exclusive).unwrap();
+    let (_held, waiting) = (enqueue(), enqueue());
+    waiting.assert_held();
+}

@@ -19,7 +19,7 @@
 use super::WriteFloor;
 use parking_lot::Mutex;
 use rangedb_multiraft::store::Leadership;
-use rangedb_types::{RangeId, Timestamp};
+use rangedb_types::{RangeId, Timestamp, invariant};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -78,15 +78,11 @@ impl State {
 }
 
 impl TimestampGate {
-    #[must_use]
     pub fn new(range_id: RangeId, floor: Arc<WriteFloor>) -> Self {
         Self { range_id, floor, state: Mutex::default() }
     }
 
     /// Admits a write with this timestamp. It is in flight until the returned value is dropped.
-    ///
-    /// # Errors
-    /// `BelowServedRead` or `StaleTerm`.
     pub fn begin_write(
         self: &Arc<Self>,
         term: u64,
@@ -109,9 +105,6 @@ impl TimestampGate {
 
     /// Admits a read at `version`: from now on no write gets a timestamp at or below it. If the read has to wait,
     /// it may start when the receiver resolves; an error of the receiver means that the term has ended.
-    ///
-    /// # Errors
-    /// `StaleTerm` or `Overloaded`.
     pub fn begin_read(
         &self,
         term: u64,
@@ -141,7 +134,6 @@ impl TimestampGate {
 
     /// Closes a timestamp: from now on no write gets one at or below `version`. False if such a write is still in
     /// flight, or if the term is over.
-    #[must_use]
     pub fn close(&self, term: u64, version: Timestamp) -> bool {
         let mut state = self.state.lock();
         if !state.enter_term(term) {
@@ -151,8 +143,15 @@ impl TimestampGate {
         state.in_flight.first_key_value().is_none_or(|(first, _)| *first > version)
     }
 
+    /// Asserts that no write of this term at or below `version` is in flight or can begin, unless the term is over.
+    pub fn assert_closed(&self, term: u64, version: Timestamp) {
+        let state = self.state.lock();
+        let is_closed =
+            version <= state.max_read_ts && state.in_flight.range(..=version).next().is_none();
+        invariant!(is_closed || state.term > term, "a history is read at a closed version");
+    }
+
     /// True if no write is in flight. The next one then reports the range to the [`WriteFloor`] again.
-    #[must_use]
     pub fn settle(&self) -> bool {
         let mut state = self.state.lock();
         state.is_reported = !state.in_flight.is_empty();
@@ -161,7 +160,6 @@ impl TimestampGate {
 
     /// True if an attempt with this `seen_version` must be looked up before it is applied. Call it under the latch of
     /// the write.
-    #[must_use]
     pub fn needs_lookup(&self, leadership: Leadership, seen_version: Timestamp) -> bool {
         let state = self.state.lock();
         let floor = state.lookup_floor.as_ref().filter(|floor| {
@@ -201,11 +199,11 @@ impl TimestampGate {
         if state.term != term {
             return;
         }
-        if let Some(count) = state.in_flight.get_mut(&version) {
-            *count -= 1;
-            if *count == 0 {
-                state.in_flight.remove(&version);
-            }
+        let count = state.in_flight.entry(version).or_default();
+        invariant!(*count > 0, "a write stays in flight until it ends or its term does");
+        *count -= 1;
+        if *count == 0 {
+            state.in_flight.remove(&version);
         }
         let first = state.in_flight.first_key_value().map(|(version, _)| *version);
         let may_start = |(read, _): &mut (Timestamp, _)| first.is_none_or(|first| first > *read);
@@ -228,7 +226,6 @@ pub struct InFlightWrite {
 
 impl InFlightWrite {
     /// The commit timestamp of the write.
-    #[must_use]
     pub const fn version(&self) -> Timestamp {
         self.version
     }
@@ -340,5 +337,14 @@ mod tests {
             gate.raise_lookup_floor(now, at(1_000), true);
             assert!(gate.needs_lookup(next, at(299)) && !gate.needs_lookup(next, at(300)));
         }
+    }
+
+    #[test]
+    #[should_panic(expected = "broken invariant: a history is read at a closed version")]
+    fn a_history_that_does_not_wait_for_a_write_breaks_an_invariant() {
+        let gate = gate();
+        let _write = gate.begin_write(TERM, at(5)).unwrap();
+        let _not_awaited = gate.begin_read(TERM, at(5)).unwrap();
+        gate.assert_closed(TERM, at(5));
     }
 }

@@ -1,7 +1,7 @@
 //! Proposes the mutations of a step.
 //!
-//! Owns: what happens when the outcome is settled. Must not know: what the step does. Invariant: latch and timestamp
-//! are held until then, even if the caller is dropped, and the intent table is updated before they are released.
+//! Invariant: latch and timestamp are held until the outcome is settled, even if the caller is dropped, and the intent
+//! table is updated before they are released.
 
 use super::from_memory::record_proposal;
 use crate::execution::error::RequestError;
@@ -12,7 +12,7 @@ use crate::execution::write::{PROPOSAL_TIMED_OUT, command};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_mvcc::Mutation;
-use rangedb_types::Timestamp;
+use rangedb_types::{Timestamp, invariant};
 use tokio::time::{Instant, timeout_at};
 
 /// Proposes mutations and waits for the outcome. `version` is that of the versions among them, or zero.
@@ -23,6 +23,12 @@ pub(super) async fn propose(
     held: (Option<InFlightWrite>, Latch),
     deadline: Instant,
 ) -> Result<(), RequestError> {
+    let (in_flight, latch) = &held;
+    latch.assert_held();
+    invariant!(
+        in_flight.as_ref().is_none_or(|it| it.version() == version),
+        "a step is proposed at the version that passed the timestamp gate"
+    );
     let intent_changes = record_proposal(&target, &mutations);
     let command = command::of_mutations(mutations, version)?;
     let proposed = target.replica().propose(target.leadership, command);

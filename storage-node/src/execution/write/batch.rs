@@ -68,7 +68,6 @@ enum Event {
 
 impl<Id: Copy> Batch<Id> {
     /// Queues a latch for every request, in their order.
-    #[must_use]
     pub fn new(writer: &Arc<Writer>, requests: Vec<(Id, WriteRequest)>) -> Self {
         let mut batch = Self {
             writer: Arc::clone(writer),
@@ -160,6 +159,7 @@ impl<Id: Copy> Batch<Id> {
         let mut plain = std::mem::take(&mut self.plain);
         let Some(deadline) = plain.iter().map(|plain| plain.write.deadline).min() else { return };
         metrics::PATHS.with_label_values(&["plain"]).inc_by(plain.len() as u64);
+        plain.iter().for_each(|write| write.latch.assert_held());
         let count = assign_timestamp_indexes(&mut plain);
         let writer = Arc::clone(&self.writer);
         let fetch = async move {

@@ -34,7 +34,6 @@ pub struct Writer {
 }
 
 impl Writer {
-    #[must_use]
     pub fn new(reader: Arc<Reader>) -> Arc<Self> {
         Arc::new(Self { reader })
     }
@@ -83,7 +82,8 @@ impl Writer {
         if !write.identity.retry
             && let Err(error @ RequestError::ReadOnly(_)) = check_guards(&write)
         {
-            // Says more than a failed condition. The check that counts follows the timestamp.
+            // Reports a read-only key before a failed condition. The binding check is repeated after the timestamp
+            // is fetched.
             return Err(error);
         }
         let mut decision = self.check_preconditions(&write, Timestamp::ZERO).await;
@@ -180,6 +180,7 @@ impl Writer {
         latch: Latch,
         expires: Option<Timestamp>,
     ) -> Result<Timestamp, RequestError> {
+        latch.assert_held();
         for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
             let version = self.timestamp(write.deadline).await?;
             let admitted = if expires.is_some_and(|expires| expires <= version) {

@@ -63,6 +63,7 @@ struct Prepared {
 impl<'a> Round<'a> {
     /// Answers every member. It returns when the outcome is settled at this leader.
     pub(super) async fn run(writer: &'a Writer, members: Vec<Member>, latch: Latch) {
+        latch.assert_held();
         let Some(Member { increment: Increment { target, key, .. }, .. }) = members.first() else {
             return;
         };
