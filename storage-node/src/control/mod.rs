@@ -1,4 +1,4 @@
-//! DESCRIBE THIS ROOM.
+//! The node's side of the control plane: reports to placement, and the execution of its commands.
 
 pub mod heartbeat;
 pub mod recovery;

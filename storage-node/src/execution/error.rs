@@ -113,7 +113,6 @@ pub enum RequestError {
 
 impl RequestError {
     /// The label of this error in metrics.
-    #[must_use]
     pub fn label(&self) -> &'static str {
         self.into()
     }

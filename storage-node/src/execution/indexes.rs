@@ -1,20 +1,16 @@
 //! Runs the builder of secondary indexes.
-//!
-//! Owns: its pace, the spans that it is given, and the metrics of indexes. Must not know: what a build is
-//! (`rangedb_index`).
 
 use super::walk_pause;
 use parking_lot::Mutex;
-use prometheus::{IntCounter, IntGauge, register_int_counter, register_int_gauge};
 use rangedb_engine::Engine;
+use rangedb_host::blocking;
 use rangedb_index::{Builder, IndexProgress, Indexes, Step};
 use rangedb_multiraft::store::{ReplicaChanges, Store};
 use rangedb_mvcc::MvccError;
 use rangedb_types::{DiskState, Span};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use tokio_util::sync::CancellationToken;
 
 /// How often the builds are compared with the indexes and the replicas.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
@@ -24,31 +20,15 @@ const IDLE_FACTOR: u32 = 100;
 const STEP_PAUSE_MAX: Duration = Duration::from_millis(50);
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(2);
 const ERROR_PAUSE: Duration = Duration::from_secs(10);
-const ONCE: &str = "every metric has a unique name";
 
-static BUILDS: LazyLock<IntCounter> = LazyLock::new(|| {
-    register_int_counter!(
-        "rangedb_node_index_builds_total",
-        "Builds of a secondary index for one replica that this node has completed"
-    )
-    .expect(ONCE)
-});
-
-static ENTRIES: LazyLock<IntGauge> = LazyLock::new(|| {
-    register_int_gauge!(
-        "rangedb_node_index_entries",
-        "Upper estimate of the entries of all secondary indexes on this node"
-    )
-    .expect(ONCE)
-});
-
-static WAITING: LazyLock<IntGauge> = LazyLock::new(|| {
-    register_int_gauge!(
-        "rangedb_node_index_builds_waiting",
-        "Pairs of a secondary index and a replica for which queries must scan until the index is built"
-    )
-    .expect(ONCE)
-});
+rangedb_types::metrics! {
+    static BUILDS: IntCounter("rangedb_node_index_builds_total"),
+        "Builds of a secondary index for one replica that this node has completed";
+    static ENTRIES: IntGauge("rangedb_node_index_entries"),
+        "Upper estimate of the entries of all secondary indexes on this node";
+    static WAITING: IntGauge("rangedb_node_index_builds_waiting"),
+        "Pairs of a secondary index and a replica for which queries must scan until the index is built";
+}
 
 /// Builds the indexes of one node.
 #[derive(Clone)]
@@ -59,41 +39,36 @@ pub struct IndexUpkeep {
 }
 
 impl IndexUpkeep {
-    #[must_use]
     pub fn new(store: Store, engine: Arc<dyn Engine>, indexes: Arc<Indexes>) -> Self {
         let builder = Arc::new(Mutex::new(Builder::new(engine, Arc::clone(&indexes))));
         Self { store, indexes, builder }
     }
 
-    /// Runs until it is cancelled.
-    pub async fn run(self, stop: CancellationToken) {
-        LazyLock::force(&BUILDS);
-        LazyLock::force(&ENTRIES);
-        LazyLock::force(&WAITING);
+    pub async fn run(self) {
+        register();
         let changes = self.store.replica_changes();
-        let rounds = async {
-            loop {
-                if let Err(error) = self.round(&changes).await {
-                    // The damage monitor reports what the engine has found.
-                    if !matches!(&error, MvccError::Engine(error) if error.is_corruption()) {
-                        tracing::warn!(%error, "could not build a secondary index; queries scan meanwhile");
-                    }
-                    sleep(ERROR_PAUSE).await;
+        loop {
+            if let Err(error) = self.round(&changes).await {
+                // The damage monitor reports what the engine has found.
+                if !matches!(&error, MvccError::Engine(error) if error.is_corruption()) {
+                    tracing::warn!(%error, "could not build a secondary index; queries scan meanwhile");
                 }
+                sleep(ERROR_PAUSE).await;
             }
-        };
-        stop.run_until_cancelled(rounds).await;
+        }
     }
 
     /// One review, and steps until the next one is due.
     async fn round(&self, changes: &ReplicaChanges) -> Result<(), MvccError> {
         let (_, inputs) = (changes.take(), self.review_inputs());
         let (began, mut has_worked) = (Instant::now(), false);
-        self.run_blocking(Self::review).await?;
+        let this = self.clone();
+        blocking(move || this.review()).await?;
         let review = began.elapsed();
         while !has_worked || began.elapsed() < REVIEW_INTERVAL + review {
             let step_began = Instant::now();
-            match self.run_blocking(|this| this.builder.lock().step()).await? {
+            let builder = Arc::clone(&self.builder);
+            match blocking(move || builder.lock().step()).await? {
                 Step::Idle => break,
                 Step::Built => BUILDS.inc(),
                 Step::Worked => {}
@@ -118,16 +93,6 @@ impl IndexUpkeep {
     /// What a review depends on besides the replicas.
     fn review_inputs(&self) -> (Option<Vec<u64>>, DiskState) {
         (self.indexes.defined_ids(), self.store.own_disk().state())
-    }
-
-    async fn run_blocking<T: Send + 'static>(&self, work: fn(&Self) -> T) -> T {
-        let this = self.clone();
-        match tokio::task::spawn_blocking(move || work(&this)).await {
-            Ok(result) => result,
-            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            // The runtime is shutting down.
-            Err(_) => std::future::pending().await,
-        }
     }
 
     fn review(&self) -> Result<(), MvccError> {

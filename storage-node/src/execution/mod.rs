@@ -1,15 +1,14 @@
 //! Request execution on the leader's node: how a data request becomes a proposal or an answer.
 //!
-//! Owns: the order in which a request is checked, latched, evaluated, timestamped and proposed, and the in-memory
-//! state of each range that this takes. Must not know: the wire, Raft, what a record means (`rangedb_mvcc`).
-//!
 //! The layers, each of which uses only those above it:
 //!
 //! * `error`, `replica`, `timestamps`: the errors of a request, and the traits behind which replicas and the
 //!   timestamp oracle stand;
 //! * [`latch`] and [`state`]: what orders the requests of one range;
+//! * [`keyspaces`]: default times to live and byte limits, which new data must pass;
 //! * `target`: the check that every request passes first;
-//! * [`read`], [`write`], [`txn`]: the requests themselves.
+//! * [`read`], [`write`], [`txn`]: the requests themselves;
+//! * [`closed_timestamps`], [`deadlock`], [`indexes`]: the tasks that follower reads, transactions and queries rely on.
 
 pub mod closed_timestamps;
 pub mod deadlock;
@@ -26,7 +25,7 @@ pub mod txn;
 pub mod write;
 
 pub use error::{IncrementRefusal, RequestError};
-pub use replica::{LocalReplica, LocalReplicas};
+pub use replica::{LocalReplica, LocalReplicas, walk_pause};
 pub use state::{ExecutionState, ExecutionStates};
 pub use target::{Target, not_leader, propose_error, resolve_target};
 pub use timestamps::TimestampSource;

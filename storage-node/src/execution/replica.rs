@@ -1,7 +1,4 @@
 //! The replicas of this node, as request execution sees them.
-//!
-//! Owns: the traits between request execution and the store, which tests implement with fakes. Must not know: Raft,
-//! what a request does.
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -13,6 +10,7 @@ use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, Replica, ReplicaId, Span, Timestamp};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The ranges that have a replica on this node.
 pub trait LocalReplicas: Send + Sync {
@@ -158,5 +156,24 @@ impl LocalReplica for ReplicaHandle {
 
     fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys> {
         ReplicaHandle::written_keys(self, after, last, above)
+    }
+}
+
+/// The pace of work that visits all replicas of the node.
+const REPLICAS_PER_SECOND: u64 = 2_000;
+
+/// The pause between two visits of all replicas: `shortest`, or as long as keeps the pace.
+pub fn walk_pause(shortest: Duration, replicas: usize) -> Duration {
+    shortest.max(Duration::from_millis(replicas as u64 * 1_000 / REPLICAS_PER_SECOND))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_replicas_are_not_visited_at_a_higher_rate() {
+        let seconds = |replicas| walk_pause(Duration::from_secs(5), replicas).as_secs();
+        assert_eq!([10, 10_000, 100_000].map(seconds), [5, 5, 50]);
     }
 }

@@ -1,7 +1,4 @@
 //! The check that every data request passes first.
-//!
-//! Owns: finding the replica of a request and checking its epoch, bounds and leadership. Must not know: what the
-//! request does.
 
 use super::error::RequestError;
 use super::latch::Scope;
@@ -33,9 +30,6 @@ struct Parts {
 
 /// Finds the range of a request and checks epoch and leadership. `span` returns what the request touches; it is called
 /// only for an `EpochMismatch`.
-///
-/// # Errors
-/// `RangeNotFound`, `EpochMismatch`, `NotLeader` or `NotReady`.
 pub fn resolve_target(
     replicas: &Arc<dyn LocalReplicas>,
     states: &ExecutionStates,
@@ -110,34 +104,28 @@ pub fn propose_error(
 }
 
 impl Target {
-    #[must_use]
     pub fn replica(&self) -> &dyn LocalReplica {
         &*self.parts.replica
     }
 
-    #[must_use]
     pub fn state(&self) -> &Arc<ExecutionState> {
         &self.parts.state
     }
 
-    #[must_use]
     pub fn range_id(&self) -> RangeId {
         self.parts.descriptor.range_id
     }
 
     /// The range's bounds.
-    #[must_use]
     pub fn span(&self) -> &Span {
         &self.parts.descriptor.span
     }
 
     /// The Raft term of the leadership.
-    #[must_use]
     pub const fn term(&self) -> u64 {
         self.leadership.term
     }
 
-    #[must_use]
     pub fn led_range(&self) -> LedRange {
         LedRange {
             range_id: self.range_id(),
@@ -147,23 +135,18 @@ impl Target {
     }
 
     /// Refuses keys outside the range: the sender used the descriptor of another range.
-    ///
-    /// # Errors
-    /// `EpochMismatch`.
     pub fn check_keys(&self, keys: &[Bytes]) -> Result<(), RequestError> {
         let outside = keys.iter().find(|key| !self.span().contains(key));
         outside.map_or(Ok(()), |key| Err(self.epoch_mismatch(&Span::of_key(key))))
     }
 
     /// The present metadata of the range, if it is in memory.
-    #[must_use]
     pub fn cached_metadata(&self) -> Option<Arc<RangeMetadata>> {
         self.state().metadata.get(self.replica().metadata_generation())
     }
 
     /// The metadata of the range, if it is known without the engine that no key of the scope has an intent. The caller
     /// holds the latch of the scope, and uses the result only for a proposal.
-    #[must_use]
     pub fn metadata_without_intents(&self, scope: &Scope) -> Option<Arc<RangeMetadata>> {
         let metadata = self.cached_metadata()?;
         let is_free = metadata.tombstones.intents().is_empty()
@@ -172,15 +155,12 @@ impl Target {
     }
 
     /// True if proposals may use the formats of this feature level.
-    #[must_use]
     pub fn is_level_active(&self, level: FeatureLevel) -> bool {
         self.parts.replicas.is_level_active(level)
     }
 
     /// Refuses new data while the disks of the range's replicas are full.
-    ///
-    /// # Errors
-    /// `StorageFull`, or `NotReady` if another replica could accept it as the leader.
+    /// The error is `NotReady` if another replica could accept the data as the leader.
     pub fn check_disk_space(&self) -> Result<(), RequestError> {
         match self.parts.replicas.quorum_space(&self.parts.descriptor) {
             QuorumSpace::Available => Ok(()),
@@ -192,19 +172,16 @@ impl Target {
     }
 
     /// The error that carries the current descriptors of `span`.
-    #[must_use]
     pub fn epoch_mismatch(&self, span: &Span) -> RequestError {
         RequestError::EpochMismatch { ranges: self.parts.replicas.overlapping(span) }
     }
 
     /// The error of a request whose proposal failed.
-    #[must_use]
     pub fn propose_error(&self, error: &ProposeError) -> RequestError {
         propose_error(error, self.replica(), &*self.parts.replicas, self.span())
     }
 
     /// The error of a request whose target is no longer current.
-    #[must_use]
     pub fn outdated(&self) -> RequestError {
         let descriptor = self.replica().descriptor();
         if descriptor.epoch.version == self.leadership.epoch.version {
@@ -214,7 +191,6 @@ impl Target {
     }
 
     /// True if this replica still leads in the same term and with the same bounds.
-    #[must_use]
     pub fn is_current(&self) -> bool {
         self.replica().leadership().is_some_and(|now| {
             now.term == self.leadership.term && now.epoch.version == self.leadership.epoch.version
@@ -222,9 +198,6 @@ impl Target {
     }
 
     /// Adopts the present leadership of the same range, for requests that have waited.
-    ///
-    /// # Errors
-    /// `EpochMismatch`, `NotLeader` or `NotReady`.
     pub fn refresh(&mut self) -> Result<(), RequestError> {
         if self.is_current() {
             return Ok(());

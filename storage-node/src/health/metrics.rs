@@ -1,143 +1,90 @@
 //! Metrics that are sampled periodically: those of the engine, and how far followers are behind.
-//!
-//! Owns: the sampling and these metrics. Must not know: how the values are computed.
 
 use crate::settings::Settings;
-use prometheus::{Counter, IntCounter, IntGauge, register_counter};
-use prometheus::{IntGaugeVec, register_int_counter, register_int_gauge, register_int_gauge_vec};
 use rangedb_engine::{Engine, EngineStats, MemorySpace};
-use rangedb_multiraft::store::Store;
+use rangedb_host::{Periodic, blocking};
+use rangedb_multiraft::store::{ReplicaChanges, Store};
 use rangedb_types::{DiskSpace, DiskState, RangeId};
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
 
 /// Pause between two samples.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-const ONCE: &str = "every metric has a unique name";
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
-struct Metrics {
-    stalled: Counter,
-    stalling: IntGauge,
-    pending_compaction: IntGauge,
-    compactions: IntGauge,
-    flushes: IntGauge,
-    level0_files: IntGauge,
-    memtable_bytes: IntGauge,
-    memtables: IntGauge,
-    block_cache: IntGauge,
-    block_cache_hits: IntCounter,
-    block_cache_misses: IntCounter,
-    version_cache: IntGauge,
-    iterator_moves: IntCounter,
-    memory_data: IntGauge,
-    memory_data_limit: IntGauge,
-    memory_data_state: IntGauge,
-    storage: IntGaugeVec,
-    follower_lag: IntGauge,
-    lagging_followers: IntGauge,
+rangedb_types::metrics! {
+    static STALLED: Counter("rangedb_engine_stalled_seconds_total"),
+        "Time for which writes were stalled because flushes or compactions were behind";
+    static STALLING: IntGauge("rangedb_engine_stalling"),
+        "1 while writes are slowed down or stopped because flushes or compactions are behind";
+    static PENDING_COMPACTION: IntGauge("rangedb_engine_pending_compaction_bytes"),
+        "Bytes that compactions have to rewrite";
+    static COMPACTIONS: IntGauge("rangedb_engine_running_compactions"),
+        "Compactions that run now";
+    static FLUSHES: IntGauge("rangedb_engine_running_flushes"),
+        "Flushes that run now";
+    static LEVEL0_FILES: IntGauge("rangedb_engine_level0_files"),
+        "Flushed files that are not compacted, of the column family that has most";
+    static MEMTABLE_BYTES: IntGauge("rangedb_engine_memtable_bytes"),
+        "Bytes of writes in memtables";
+    static MEMTABLES: IntGauge("rangedb_engine_memtables"),
+        "Number of memtables";
+    static BLOCK_CACHE: IntGauge("rangedb_engine_block_cache_bytes"),
+        "Memory that the block cache uses";
+    static BLOCK_CACHE_HITS: IntCounter("rangedb_engine_block_cache_hits_total"),
+        "Blocks that were found in the cache";
+    static BLOCK_CACHE_MISSES: IntCounter("rangedb_engine_block_cache_misses_total"),
+        "Blocks that were read from files";
+    static VERSION_CACHE: IntGauge("rangedb_engine_version_cache_bytes"),
+        "Memory of the cached newest versions of keys";
+    static ITERATOR_MOVES: IntCounter("rangedb_engine_iterator_moves_total"),
+        "Seeks and steps of iterators: the records that reads and background work have visited";
+    static MEMORY_DATA: IntGauge("rangedb_engine_memory_data_bytes"),
+        "Data of the memory engine";
+    static MEMORY_DATA_LIMIT: IntGauge("rangedb_engine_memory_data_limit_bytes"),
+        "The setting memory_data; 0 with other engines";
+    static MEMORY_DATA_STATE: IntGauge("rangedb_engine_memory_data_state"),
+        "How full the memory engine is, as the state of a disk: 0 normal to 4 critical";
+    static STORAGE: IntGaugeVec("rangedb_node_storage_info", &["engine", "tier", "sync", "encrypted"]),
+        "Always 1; the labels say how the node stores its data";
+    static FOLLOWER_LAG: IntGauge("rangedb_raft_follower_lag_entries"),
+        "Log entries that the slowest follower lacks, of all ranges that this node leads";
+    static LAGGING_FOLLOWERS: IntGauge("rangedb_raft_lagging_followers"),
+        "Followers that have not caught up, of all ranges that this node leads";
 }
 
-static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
-    let gauge = |name, help| register_int_gauge!(name, help).expect(ONCE);
-    let counter = |name, help| register_int_counter!(name, help).expect(ONCE);
-    Metrics {
-        stalled: register_counter!(
-            "rangedb_engine_stalled_seconds_total",
-            "Time for which writes were stalled because flushes or compactions were behind"
-        )
-        .expect(ONCE),
-        stalling: gauge(
-            "rangedb_engine_stalling",
-            "1 while writes are slowed down or stopped because flushes or compactions are behind",
-        ),
-        pending_compaction: gauge(
-            "rangedb_engine_pending_compaction_bytes",
-            "Bytes that compactions have to rewrite",
-        ),
-        compactions: gauge("rangedb_engine_running_compactions", "Compactions that run now"),
-        flushes: gauge("rangedb_engine_running_flushes", "Flushes that run now"),
-        level0_files: gauge(
-            "rangedb_engine_level0_files",
-            "Flushed files that are not compacted, of the column family that has most",
-        ),
-        memtable_bytes: gauge("rangedb_engine_memtable_bytes", "Bytes of writes in memtables"),
-        memtables: gauge("rangedb_engine_memtables", "Number of memtables"),
-        block_cache: gauge("rangedb_engine_block_cache_bytes", "Memory that the block cache uses"),
-        block_cache_hits: counter(
-            "rangedb_engine_block_cache_hits_total",
-            "Blocks that were found in the cache",
-        ),
-        block_cache_misses: counter(
-            "rangedb_engine_block_cache_misses_total",
-            "Blocks that were read from files",
-        ),
-        version_cache: gauge(
-            "rangedb_engine_version_cache_bytes",
-            "Memory of the cached newest versions of keys",
-        ),
-        iterator_moves: counter(
-            "rangedb_engine_iterator_moves_total",
-            "Seeks and steps of iterators: the records that reads and background work have visited",
-        ),
-        memory_data: gauge("rangedb_engine_memory_data_bytes", "Data of the memory engine"),
-        memory_data_limit: gauge(
-            "rangedb_engine_memory_data_limit_bytes",
-            "The setting memory_data; 0 with other engines",
-        ),
-        memory_data_state: gauge(
-            "rangedb_engine_memory_data_state",
-            "How full the memory engine is, as the state of a disk: 0 normal to 4 critical",
-        ),
-        storage: register_int_gauge_vec!(
-            "rangedb_node_storage_info",
-            "Always 1; the labels say how the node stores its data",
-            &["engine", "tier", "sync", "encrypted"]
-        )
-        .expect(ONCE),
-        follower_lag: gauge(
-            "rangedb_raft_follower_lag_entries",
-            "Log entries that the slowest follower lacks, of all ranges that this node leads",
-        ),
-        lagging_followers: gauge(
-            "rangedb_raft_lagging_followers",
-            "Followers that have not caught up, of all ranges that this node leads",
-        ),
-    }
-});
-
 /// Shows the settings that decide how the node stores its data.
-pub(super) fn show_storage(settings: &Settings, store: &Store) {
+pub fn show_storage(settings: &Settings, store: &Store) {
     let sync = if store.sync_interval().is_some() { "interval" } else { "always" };
     let encrypted = if settings.encryption.is_on() { "true" } else { "false" };
     let labels = [settings.engine.as_str(), settings.tier.label(), sync, encrypted];
-    METRICS.storage.with_label_values(&labels).set(1);
+    STORAGE.with_label_values(&labels).set(1);
 }
 
-/// Updates the metrics until cancelled.
-pub(super) async fn sample(store: Store, engine: Arc<dyn Engine>, stop: CancellationToken) {
-    LazyLock::force(&METRICS);
-    let mut ticks = interval(SAMPLE_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut before = EngineStats::default();
-    let (changes, mut lagging) = (store.replica_changes(), BTreeMap::new());
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            _ = ticks.tick() => {}
-        }
-        let engine = Arc::clone(&engine);
-        match tokio::task::spawn_blocking(move || (engine.stats(), engine.disk_usage())).await {
-            Ok((now, usage)) => {
-                usage.memory.into_iter().for_each(update_memory);
-                update_engine(&before, &now);
-                before = now;
-            }
-            Err(error) => tracing::warn!(%error, "could not read the statistics of the engine"),
-        }
-        update_followers(&store, changes.take(), &mut lagging);
+pub struct MetricSampler {
+    store: Store,
+    engine: Arc<dyn Engine>,
+    last_stats: EngineStats,
+    changes: ReplicaChanges,
+    lagging: BTreeMap<RangeId, (u64, usize)>,
+}
+
+impl MetricSampler {
+    pub fn new(store: Store, engine: Arc<dyn Engine>) -> Self {
+        register();
+        let (changes, last_stats) = (store.replica_changes(), EngineStats::default());
+        Self { store, engine, last_stats, changes, lagging: BTreeMap::new() }
+    }
+}
+
+impl Periodic for MetricSampler {
+    async fn round(&mut self) {
+        update_followers(&self.store, self.changes.take(), &mut self.lagging);
+        let engine = Arc::clone(&self.engine);
+        let (stats, usage) = blocking(move || (engine.stats(), engine.disk_usage())).await;
+        usage.memory.into_iter().for_each(update_memory);
+        update_engine(&self.last_stats, &stats);
+        self.last_stats = stats;
     }
 }
 
@@ -147,28 +94,27 @@ fn gauge(number: u64) -> i64 {
 }
 
 fn update_engine(before: &EngineStats, now: &EngineStats) {
-    let metrics = &*METRICS;
-    metrics.stalled.inc_by(now.stalled.saturating_sub(before.stalled).as_secs_f64());
-    metrics.stalling.set(now.is_stalling.into());
-    metrics.pending_compaction.set(gauge(now.pending_compaction_bytes));
-    metrics.compactions.set(gauge(now.running_compactions));
-    metrics.flushes.set(gauge(now.running_flushes));
-    metrics.level0_files.set(gauge(now.level0_files));
-    metrics.memtable_bytes.set(gauge(now.memtable_bytes));
-    metrics.memtables.set(gauge(now.memtables));
-    metrics.block_cache.set(gauge(now.block_cache_bytes));
-    metrics.version_cache.set(gauge(now.version_cache_bytes));
+    STALLED.inc_by(now.stalled.saturating_sub(before.stalled).as_secs_f64());
+    STALLING.set(now.is_stalling.into());
+    PENDING_COMPACTION.set(gauge(now.pending_compaction_bytes));
+    COMPACTIONS.set(gauge(now.running_compactions));
+    FLUSHES.set(gauge(now.running_flushes));
+    LEVEL0_FILES.set(gauge(now.level0_files));
+    MEMTABLE_BYTES.set(gauge(now.memtable_bytes));
+    MEMTABLES.set(gauge(now.memtables));
+    BLOCK_CACHE.set(gauge(now.block_cache_bytes));
+    VERSION_CACHE.set(gauge(now.version_cache_bytes));
     let grown = |now: u64, before: u64| now.saturating_sub(before);
-    metrics.block_cache_hits.inc_by(grown(now.block_cache_hits, before.block_cache_hits));
-    metrics.block_cache_misses.inc_by(grown(now.block_cache_misses, before.block_cache_misses));
-    metrics.iterator_moves.inc_by(grown(now.iterator_moves, before.iterator_moves));
+    BLOCK_CACHE_HITS.inc_by(grown(now.block_cache_hits, before.block_cache_hits));
+    BLOCK_CACHE_MISSES.inc_by(grown(now.block_cache_misses, before.block_cache_misses));
+    ITERATOR_MOVES.inc_by(grown(now.iterator_moves, before.iterator_moves));
 }
 
 fn update_memory(MemorySpace { size_bytes, used_bytes }: MemorySpace) {
     let space = DiskSpace { size_bytes, free_bytes: size_bytes.saturating_sub(used_bytes) };
-    METRICS.memory_data.set(gauge(used_bytes));
-    METRICS.memory_data_limit.set(gauge(size_bytes));
-    METRICS.memory_data_state.set(DiskState::of(space) as i64);
+    MEMORY_DATA.set(gauge(used_bytes));
+    MEMORY_DATA_LIMIT.set(gauge(size_bytes));
+    MEMORY_DATA_STATE.set(DiskState::of(space) as i64);
 }
 
 /// `lagging` has the led ranges in which a follower is behind: the entries that it lacks, and the number of followers
@@ -192,8 +138,8 @@ fn update_followers(
         };
     }
     let entries = lagging.values().map(|(entries, _)| *entries).max().unwrap_or_default();
-    METRICS.follower_lag.set(gauge(entries));
-    METRICS.lagging_followers.set(gauge(lagging.values().map(|(_, count)| *count as u64).sum()));
+    FOLLOWER_LAG.set(gauge(entries));
+    LAGGING_FOLLOWERS.set(gauge(lagging.values().map(|(_, count)| *count as u64).sum()));
 }
 
 #[cfg(test)]
@@ -202,11 +148,12 @@ mod tests {
 
     #[test]
     fn the_metric_names_are_complete() {
+        register();
         let figures = EngineStats { stalled: Duration::from_millis(1500), ..Default::default() };
-        let before = METRICS.stalled.get();
+        let before = STALLED.get();
         update_engine(&EngineStats::default(), &figures);
         update_engine(&figures, &figures);
-        assert!((METRICS.stalled.get() - before - 1.5).abs() < 1e-9, "it is counted once");
+        assert!((STALLED.get() - before - 1.5).abs() < 1e-9, "it is counted once");
         let families = prometheus::gather();
         let mut names: Vec<_> = families.iter().map(|family| family.get_name()).collect();
         let wanted = ["rangedb_raft_follower_lag_entries", "rangedb_raft_lagging_followers"];

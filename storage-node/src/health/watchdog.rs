@@ -1,12 +1,11 @@
 //! Gives the ranges of this node to other leaders while its threads are stalled (`docs/storage-node.md`).
 //!
-//! Owns: when a thread counts as stalled, and what follows. Must not know: why it is.
-//!
 //! Invariants: time counts in checks, not by a clock, so a process that is paused or gets no processor does not take
 //! itself for stalled; a thread that waits for disk space is not stalled (`docs/disk-states.md`).
 
 use crate::execution::read::ReadPool;
 use rangedb_engine::Engine;
+use rangedb_host::Periodic;
 use rangedb_multiraft::store::Store;
 use rangedb_multiraft::transport::Outbox;
 use rangedb_raft_log::RaftLog;
@@ -16,9 +15,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Heartbeats pause after this time without progress, or after one and a half election timeouts if that is longer.
 /// After twice the time, the node is stalled: the other nodes have noticed the pause by then.
 const PAUSE_AFTER_MIN: Duration = Duration::from_millis(1500);
@@ -75,38 +73,49 @@ impl ProgressHistory {
 
 /// Checks the progress of the threads.
 pub struct Watchdog {
-    pub store: Store,
-    pub engine: Arc<dyn Engine>,
-    pub log: Arc<dyn RaftLog>,
-    pub pool: Arc<ReadPool>,
-    pub outbox: Arc<Outbox>,
+    store: Store,
+    engine: Arc<dyn Engine>,
+    log: Arc<dyn RaftLog>,
+    pool: Arc<ReadPool>,
+    outbox: Arc<Outbox>,
     /// `Some` while the node is stalled.
     pub stall: watch::Sender<Option<Stall>>,
+    history: ProgressHistory,
+    until_transfer: Duration,
+}
+
+impl Periodic for Watchdog {
+    async fn round(&mut self) {
+        let pause_after = PAUSE_AFTER_MIN.max(self.store.election_timeout() * 3 / 2);
+        self.record_progress(pause_after);
+        let is_log_full = self.log.is_waiting_for_space();
+        let counts = |it: &Stall| !(is_log_full && matches!(it.thread, WatchedThread::Raft(_)));
+        let longest = self.history.stalls(pause_after).filter(counts).max_by_key(|it| it.length);
+        self.outbox.set_heartbeats_paused(is_log_full || longest.is_some());
+        let stall = longest.filter(|stall| stall.length >= 2 * pause_after);
+        self.publish(stall);
+        self.until_transfer = self.until_transfer.saturating_sub(CHECK_INTERVAL);
+        if stall.is_some() && self.until_transfer.is_zero() {
+            self.until_transfer = TRANSFER_INTERVAL;
+            self.store.transfer_leaders_from_stalled_node();
+        }
+    }
 }
 
 impl Watchdog {
-    /// Runs until it is cancelled.
-    pub async fn run(self, stop: CancellationToken) {
-        let pause_after = PAUSE_AFTER_MIN.max(self.store.election_timeout() * 3 / 2);
-        let mut history = ProgressHistory::default();
-        let mut until_transfer = Duration::ZERO;
-        while stop.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
-            self.record_progress(&mut history, pause_after);
-            let is_log_full = self.log.is_waiting_for_space();
-            let counts = |it: &Stall| !(is_log_full && matches!(it.thread, WatchedThread::Raft(_)));
-            let longest = history.stalls(pause_after).filter(counts).max_by_key(|it| it.length);
-            self.outbox.set_heartbeats_paused(is_log_full || longest.is_some());
-            let stall = longest.filter(|stall| stall.length >= 2 * pause_after);
-            self.publish(stall);
-            until_transfer = until_transfer.saturating_sub(CHECK_INTERVAL);
-            if stall.is_some() && until_transfer.is_zero() {
-                until_transfer = TRANSFER_INTERVAL;
-                self.store.transfer_leaders_from_stalled_node();
-            }
-        }
+    pub fn new(
+        store: Store,
+        engine: Arc<dyn Engine>,
+        log: Arc<dyn RaftLog>,
+        pool: Arc<ReadPool>,
+        outbox: Arc<Outbox>,
+    ) -> Self {
+        let (stall, history) = (watch::Sender::new(None), ProgressHistory::default());
+        Self { store, engine, log, pool, outbox, stall, history, until_transfer: Duration::ZERO }
     }
 
-    fn record_progress(&self, history: &mut ProgressHistory, pause_after: Duration) {
+    fn record_progress(&mut self, pause_after: Duration) {
+        let history = &mut self.history;
         // RocksDB also holds writes back when its compactions have no space.
         let is_disk_full = self.store.own_disk().state() >= DiskState::Full;
         let retries = self.engine.full_disk_retries();

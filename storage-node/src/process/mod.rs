@@ -1,10 +1,10 @@
 //! One storage node, from opening its data folder to a clean shutdown.
 //!
-//! Owns: the order in which the parts start and stop. Must not know: what they do. Invariants: no part of Raft runs
-//! before the node has its id; a store that has failed serves nothing; the engine is always closed at the end.
+//! Invariants: no part of Raft runs before the node has its id; a store that has failed serves nothing; the engine is
+//! always closed at the end.
 
+mod background;
 mod connections;
-mod failure;
 mod folder_check;
 mod open;
 mod readiness;
@@ -123,17 +123,11 @@ impl Context {
 
 /// Binds the ports, recovers the data on disk, and serves in the background. Returns once both ports listen. The node
 /// is ready later, because that takes placement.
-///
-/// # Errors
-/// One line that says what to change.
 pub async fn start(settings: Settings) -> Result<Server, StartError> {
     start_within(settings, SharedProcess::default()).await
 }
 
 /// As [`start`], in a process with other servers.
-///
-/// # Errors
-/// As [`start`].
 pub async fn start_within(
     settings: Settings,
     process: SharedProcess,
@@ -144,17 +138,11 @@ pub async fn start_within(
 }
 
 /// As [`start`], with a Raft log that the caller opens.
-///
-/// # Errors
-/// As [`start`].
 pub async fn start_with(settings: Settings, open_log: OpenLog) -> Result<Server, StartError> {
     start_at(settings, SupportedLevels::THIS_RELEASE, open_log).await
 }
 
 /// As [`start_with`], but as a release that supports these feature levels.
-///
-/// # Errors
-/// As [`start`].
 pub async fn start_at(
     settings: Settings,
     supported: SupportedLevels,
@@ -250,8 +238,8 @@ async fn register_and_run(
     failed: watch::Sender<Option<String>>,
 ) {
     context.health.set_not_ready("waiting for placement to assign an id to this node");
-    let registered = register_first(&context.link(&opened), &context.stop).await;
-    if let Err(error) = registered {
+    let registered = context.stop.run_until_cancelled(register_first(&context.link(&opened))).await;
+    if let Some(Err(error)) = registered {
         failed.send_replace(Some(error.to_string()));
         opened.close().await;
         return;
@@ -319,43 +307,36 @@ impl Running for Server {
 
 impl Server {
     /// The address of the gRPC server, with the actual port if 0 was configured.
-    #[must_use]
     pub const fn grpc_address(&self) -> SocketAddr {
         self.grpc_address
     }
 
     /// The address of metrics and health.
-    #[must_use]
     pub const fn http_address(&self) -> SocketAddr {
         self.http_address
     }
 
     /// True while the node serves requests: it is registered with placement, and its replicas have caught up.
-    #[must_use]
     pub fn is_ready(&self) -> bool {
         self.health.is_ready()
     }
 
     /// Why the node is not ready; `None` while it is.
-    #[must_use]
     pub fn not_ready_reason(&self) -> Option<String> {
         self.health.reason()
     }
 
     /// The readiness of the node.
-    #[must_use]
     pub fn health(&self) -> Health {
         self.health.clone()
     }
 
     /// The cluster's runtime settings, and every change.
-    #[must_use]
     pub fn cluster_settings(&self) -> watch::Receiver<ClusterSettings> {
         self.cluster_settings.clone()
     }
 
     /// The cluster's feature levels, as far as this node knows them.
-    #[must_use]
     pub fn levels(&self) -> FeatureGate {
         self.levels.clone()
     }
@@ -372,9 +353,6 @@ impl Server {
     }
 
     /// Stops the node: transfers its leaderships, finishes the requests in flight, and closes the store.
-    ///
-    /// # Errors
-    /// The shutdown took too long and was aborted.
     pub async fn shutdown(mut self) -> Result<(), ShutdownError> {
         // Reported as not ready first: requests are still served while leaderships are transferred.
         self.health.stop();

@@ -5,6 +5,7 @@ use crate::health::damage;
 use crate::settings::Settings;
 use crate::space::disk_monitor;
 use rangedb_engine::{Engine, EngineError, EngineKind, EngineSettings};
+use rangedb_host::{blocking, catch_panic, supplied_store};
 use rangedb_index::{IndexedEngine, Indexes};
 use rangedb_multiraft::transport::known_addresses::{self, KnownAddresses};
 use rangedb_mvcc::MvccError;
@@ -45,12 +46,8 @@ pub(super) async fn open(
     open_log: OpenLog,
 ) -> Result<Opened, StartError> {
     let settings = settings.clone();
-    let opening =
-        tokio::task::spawn_blocking(move || open_blocking(&settings, supported, open_log));
-    match opening.await {
-        Ok(opened) => opened,
-        Err(panic) => Err(StartError::Thread(std::io::Error::other(panic))),
-    }
+    let opening = catch_panic(blocking(move || open_blocking(&settings, supported, open_log)));
+    opening.await.map_err(|panic| StartError::Thread(std::io::Error::other(panic)))?
 }
 
 fn open_blocking(
@@ -74,18 +71,24 @@ fn open_blocking(
     }
     let data_dir = Arc::new(DataDir::open_for(folder, KIND, &storage, supported)?.unlock(keys)?);
     let path = data_dir.private_dir(ENGINE_DIR)?;
+    let supplied = supplied_store::<Arc<dyn Engine>>(&path);
     // The engine is created before the node gets its id. A new one would answer that no key exists.
-    if kind != EngineKind::RocksDb && data_dir.node_id().is_some() && is_empty(&path) {
+    let needs_file = supplied.is_none() && kind != EngineKind::RocksDb;
+    if needs_file && data_dir.node_id().is_some() && is_empty(&path) {
         let source = EngineError::Corruption { detail: "the engine's file is missing".to_owned() };
         return Err(StartError::Engine { path: path.display().to_string(), source });
     }
     let memory = settings.memory()?;
     let keyring = data_dir.keyring().cloned();
     let engine_settings = EngineSettings { keyring, ..settings.engine_settings(&memory) };
-    let (engine, indexes) = damage::open_engine(&data_dir.files(), kind, &path, &engine_settings)
+    let on_disk = || damage::open_engine(&data_dir.files(), kind, &path, &engine_settings);
+    let (engine, indexes) = supplied
+        .map_or_else(on_disk, Ok)
         .and_then(with_indexes)
         .map_err(|source| StartError::Engine { path: path.display().to_string(), source })?;
-    let mut log = open_log(&data_dir.private_dir(LOG_DIR)?, &settings.raft_log)?;
+    let path = data_dir.private_dir(LOG_DIR)?;
+    let supplied = supplied_store::<Arc<dyn RaftLog>>(&path);
+    let mut log = supplied.map_or_else(|| open_log(&path, &settings.raft_log), Ok)?;
     if let Some(keyring) = engine_settings.keyring {
         log = Arc::new(EncryptedLog::new(log, keyring));
     }
@@ -127,7 +130,7 @@ impl Opened {
     /// Syncs what was deferred. Call after the store has stopped.
     pub(super) async fn sync_log(&self) {
         let (data_dir, log) = (Arc::clone(&self.data_dir), Arc::clone(&self.log));
-        let syncing = tokio::task::spawn_blocking(move || unsynced::end(data_dir.path(), &*log));
+        let syncing = catch_panic(blocking(move || unsynced::end(data_dir.path(), &*log)));
         if let Err(error) = syncing.await {
             tracing::error!(%error, "syncing the raft log panicked");
         }
@@ -135,7 +138,7 @@ impl Opened {
 
     /// Closes the engine. The other parts close when they are dropped.
     pub(super) async fn close(self) {
-        let closing = tokio::task::spawn_blocking(move || self.engine.close());
+        let closing = catch_panic(blocking(move || self.engine.close()));
         match closing.await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!(%error, "could not close the engine"),

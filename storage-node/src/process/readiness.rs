@@ -2,8 +2,6 @@
 //! their leaders. A rolling restart waits for each node to be ready before it stops the next one, so no range loses its
 //! majority.
 //!
-//! Owns: which replicas still have to catch up. Must not know: how they do it.
-//!
 //! Invariants: replicas that are added later do not count, and one that has caught up once does not count again, so
 //! that readiness does not flap. Ranges without a leader delay readiness only for a while: if a whole cluster starts
 //! node by node, each waiting for the one before, its ranges cannot elect leaders earlier. Placement says whether a range

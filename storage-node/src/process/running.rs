@@ -1,38 +1,27 @@
 //! Starts and stops the parts of a node that has its id.
 
+use super::background::HealthReports;
 use super::connections::{self, PeerConnections};
-use super::failure::failure_message;
-use super::open::{ENGINE_DIR, KIND, LOG_DIR, Opened, SNAPSHOT_DIR};
+use super::open::{Opened, SNAPSHOT_DIR};
 use super::readiness::{self, LocalReplicaProgress};
 use super::{Context, StartError, folder_check, unsynced};
-use crate::api;
-use crate::api::{Admission, NodeService, RequestDispatcher, inspection};
+use crate::api::{self, Admission, NodeService, RequestDispatcher, inspection};
 use crate::control::heartbeat;
 use crate::control::heartbeat::{
     CommandHandler, Heartbeat, ManagedReplicas, Meter, PeerStatus, PlacementLinkError,
     ReplicaManager,
 };
-use crate::control::recovery::{RecoveryExecutor, points};
+use crate::control::recovery::RecoveryExecutor;
 use crate::control::split::Splitter;
-use crate::execution::closed_timestamps::ClosedTimestampSender;
-use crate::execution::deadlock::{Detector, DetectorClient, WaitForReporter};
-use crate::execution::indexes::IndexUpkeep;
-use crate::execution::keyspaces::{CacheCollector, KnownRules};
+use crate::execution::deadlock::Detector;
 use crate::execution::read::{ReadPool, Reader};
 use crate::execution::state::ExecutionStates;
-use crate::execution::txn::{TransactionExecutor, WaitForEdges};
+use crate::execution::txn::TransactionExecutor;
 use crate::execution::{LocalReplicas, TimestampSource, read, write};
-use crate::health::damage::DamageTasks;
-use crate::health::metrics;
-use crate::health::watchdog::{Stall, Watchdog};
-use crate::space::caches::KeyspaceManager;
-use crate::space::disk_monitor::DiskMonitor;
-use crate::space::expiry::ExpirySweeper;
-use crate::space::gc::{Abandoned, GarbageCollector, Reclaimer};
+use crate::space::gc::{Abandoned, Reclaimer};
 use rangedb_engine::Engine;
-use rangedb_host::Tasks;
+use rangedb_host::{Tasks, blocking, catch_panic};
 use rangedb_multiraft::merge::Merger;
-use rangedb_multiraft::removals;
 use rangedb_multiraft::service::raft_transport_service;
 use rangedb_multiraft::snapshot::{self, SnapshotInbox};
 use rangedb_multiraft::store::{Store, StoreOptions};
@@ -43,8 +32,8 @@ use rangedb_proto::internal::v1::{DataRequests, DataResponses};
 use rangedb_service::grpc::{self, ProcessKind};
 use rangedb_service::inspection::Inspector;
 use rangedb_service::server::{DirectOffer, GrpcPort, Messages};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
@@ -58,8 +47,6 @@ use tonic::{Request, Status};
 const TRANSFER_LIMIT: Duration = Duration::from_millis(2500);
 const REQUESTS_LIMIT: Duration = Duration::from_millis(1500);
 const CONNECTIONS_LIMIT: Duration = Duration::from_secs(1);
-/// How often execution states are trimmed, and those of removed ranges dropped.
-const STATE_CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A running node.
 pub(super) struct RunningNode {
@@ -74,18 +61,21 @@ pub(super) struct RunningNode {
 }
 
 /// What services and background tasks are built from.
-struct SharedParts {
-    opened: Opened,
-    connections: PeerConnections,
-    store: Store,
-    pool: Arc<ReadPool>,
-    query_pool: Arc<ReadPool>,
-    timestamps: Arc<TimestampClient>,
-    states: Arc<ExecutionStates>,
-    abandoned: Arc<Abandoned>,
+pub(super) struct SharedParts {
+    pub opened: Opened,
+    pub connections: PeerConnections,
+    pub store: Store,
+    pub pool: Arc<ReadPool>,
+    pub query_pool: Arc<ReadPool>,
+    pub timestamps: Arc<TimestampClient>,
+    pub states: Arc<ExecutionStates>,
+    pub abandoned: Arc<Abandoned>,
     /// Data requests, and the tasks they have started.
-    requests: Tasks,
-    background: Tasks,
+    pub requests: Tasks,
+    pub background: Tasks,
+    /// Background tasks that write to the engine. They are cancelled with the others, but awaited only after the engine is
+    /// closed, because a write may wait for disk space or a compaction may run until then.
+    pub engine_writers: Tasks,
 }
 
 /// Starts all parts. The data folder contains the node's id.
@@ -94,11 +84,7 @@ pub(super) async fn start_parts(
     opened: Opened,
     port: GrpcPort,
 ) -> Result<RunningNode, StartError> {
-    heartbeat::metrics::register();
-    read::metrics::register();
-    api::metrics::register();
-    std::sync::LazyLock::force(&api::metrics::KINDS);
-    write::metrics::register();
+    register_metrics();
     let connections = connections::open(context, &opened)?;
     heartbeat::metrics::NODE_ID.set(connections.identity.node_id.get().cast_signed());
     let background = Tasks::default();
@@ -119,14 +105,14 @@ pub(super) async fn start_parts(
         timestamps,
         abandoned: Arc::default(),
         requests: Tasks::default(),
+        engine_writers: Tasks { cancel: background.cancel.clone(), ..Tasks::default() },
         background,
         opened,
         connections,
     };
     let dispatcher = parts.start_execution(context)?;
-    let stalled = parts.start_monitors(context);
-    parts.start_upkeep(context);
-    let manager = parts.start_replica_manager(context);
+    let HealthReports { stalled, damage } = parts.start_health_checks(context);
+    let manager = parts.replica_manager(parts.start_control_tasks(context), damage);
 
     let (reporter, health_service) = tonic_health::server::health_reporter();
     readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
@@ -161,22 +147,30 @@ pub(super) async fn start_parts(
     Ok(RunningNode { parts, heartbeat, heartbeat_stop, grpc, grpc_stop, direct, removed })
 }
 
+fn register_metrics() {
+    heartbeat::metrics::register();
+    read::metrics::register();
+    api::metrics::register();
+    std::sync::LazyLock::force(&api::metrics::KINDS);
+    write::metrics::register();
+}
+
 impl SharedParts {
-    fn engine(&self) -> Arc<dyn Engine> {
+    pub(super) fn engine(&self) -> Arc<dyn Engine> {
         Arc::clone(&self.opened.engine)
     }
 
-    fn oracle(&self) -> Arc<dyn TimestampSource> {
+    pub(super) fn oracle(&self) -> Arc<dyn TimestampSource> {
         Arc::<TimestampClient>::clone(&self.timestamps)
     }
 
-    fn replicas(&self) -> Arc<dyn LocalReplicas> {
+    pub(super) fn replicas(&self) -> Arc<dyn LocalReplicas> {
         Arc::new(self.store.clone())
     }
 
-    /// What executes requests, and the tasks that write through it.
+    /// What executes the requests of gateways. Starts the background tasks that depend on it.
     fn start_execution(&self, context: &Context) -> Result<Arc<RequestDispatcher>, StartError> {
-        let Self { store, states, requests, background, connections, .. } = self;
+        let Self { states, requests, .. } = self;
         let reader = Reader::new(
             self.engine(),
             Arc::clone(&self.pool),
@@ -184,36 +178,9 @@ impl SharedParts {
             self.oracle(),
             requests.tracker.clone(),
         );
-        let reporter = Arc::new(WaitForReporter::default());
-        let edges = Arc::clone(&reporter) as Arc<dyn WaitForEdges>;
-        let executor = TransactionExecutor::new(Arc::clone(&reader), edges);
-        let detector = DetectorClient {
-            identity: connections.identity,
-            replicas: self.replicas(),
-            placement: Arc::clone(&context.placement),
-            addresses: Arc::clone(&connections.addresses),
-            states: Arc::clone(states),
-        };
-        background.spawn(|stop| async move { reporter.run(detector, stop).await });
-        let sweeper = ExpirySweeper {
-            store: store.clone(),
-            engine: self.engine(),
-            replicas: self.replicas(),
-            states: Arc::clone(states),
-            executor: Arc::clone(&executor),
-            timestamps: self.oracle(),
-        };
-        background.spawn(|stop| sweeper.run(stop));
-        let keyspaces = KeyspaceManager {
-            store: store.clone(),
-            engine: self.engine(),
-            replicas: self.replicas(),
-            states: Arc::clone(states),
-            executor: Arc::clone(&executor),
-            timestamps: self.oracle(),
-            known_rules: KnownRules::load(self.opened.data_dir.files(), &states.keyspaces),
-        };
-        background.spawn(|stop| keyspaces.run(stop));
+        let executor =
+            TransactionExecutor::new(Arc::clone(&reader), self.start_execution_tasks(context));
+        self.start_space_tasks(context, &executor);
         Ok(RequestDispatcher::new(
             self.replicas(),
             Arc::clone(states),
@@ -224,89 +191,13 @@ impl SharedParts {
         ))
     }
 
-    /// The tasks that observe peers, disk and threads. Returns what the watchdog finds.
-    fn start_monitors(&self, context: &Context) -> watch::Receiver<Option<Stall>> {
-        let Self { opened, store, background, .. } = self;
-        let PeerConnections { identity, addresses, outbox, reachability, .. } = &self.connections;
-        background
-            .spawn(|stop| Arc::clone(reachability).run(*identity, Arc::clone(addresses), stop));
-        metrics::show_storage(&context.settings, store);
-        background.spawn(|stop| metrics::sample(store.clone(), self.engine(), stop));
-        let disk = DiskMonitor {
-            guard: Arc::clone(&opened.disk),
-            engine: self.engine(),
-            log: Arc::clone(&opened.log),
-            store: store.clone(),
-            outbox: Arc::clone(outbox),
-            folders: [ENGINE_DIR, LOG_DIR].map(|folder| opened.data_dir.join(folder)),
-            capacity_bytes: context.settings.disk_capacity.0,
-            write_buffer_bytes: opened.write_buffer_bytes,
-            full_checks: AtomicU32::new(0),
-        };
-        background.spawn(|stop| disk.run(stop));
-        let (stall, stalled) = watch::channel(None);
-        let watchdog = Watchdog {
-            store: store.clone(),
-            engine: self.engine(),
-            log: Arc::clone(&opened.log),
-            pool: Arc::clone(&self.pool),
-            outbox: Arc::clone(outbox),
-            stall,
-        };
-        background.spawn(|stop| watchdog.run(stop));
-        stalled
-    }
-
-    /// The tasks that close timestamps and remove what is no longer needed.
-    fn start_upkeep(&self, context: &Context) {
-        let Self { store, states, background, connections, .. } = self;
-        let (identity, addresses) = (connections.identity, Arc::clone(&connections.addresses));
-        let sender = ClosedTimestampSender::new(
-            store.clone(),
-            Arc::clone(states),
-            self.oracle(),
-            identity,
-            addresses,
-        );
-        background.spawn(|stop| sender.run(stop));
-        background.spawn(|stop| trim_states(Arc::clone(states), store.clone(), stop));
-        background
-            .spawn(|stop| removals::confirm(store.clone(), Arc::clone(&context.placement), stop));
-        let collector = GarbageCollector {
-            store: store.clone(),
-            engine: self.engine(),
-            states: Arc::clone(states),
-            placement: Arc::clone(&context.placement),
-            settings: context.cluster_settings.subscribe(),
-            timestamps: self.oracle(),
-            abandoned: Arc::clone(&self.abandoned),
-        };
-        let caches = CacheCollector::new(collector.clone(), &context.settings.raft_log);
-        background.spawn(|stop| caches.run(stop));
-        background.spawn(|stop| collector.run(stop));
-        let indexes = IndexUpkeep::new(store.clone(), self.engine(), Arc::clone(&states.indexes));
-        background.spawn(|stop| indexes.run(stop));
-        background.spawn(|stop| points::keep(store.clone(), self.opened.data_dir.files(), stop));
-        if let Some(keys) = self.opened.data_dir.keys() {
-            background.spawn(|stop| Arc::clone(keys).maintain(KIND, stop));
-        }
-    }
-
     /// What executes the commands of placement.
-    fn start_replica_manager(&self, context: &Context) -> ReplicaManager {
+    fn replica_manager(
+        &self,
+        merger: Merger,
+        damage: watch::Receiver<Vec<String>>,
+    ) -> ReplicaManager {
         let Self { opened, store, states, background, .. } = self;
-        let damage = DamageTasks {
-            store: store.clone(),
-            engine: self.engine(),
-            log: Arc::clone(&opened.log),
-            folder: opened.data_dir.files(),
-            identity: self.connections.identity,
-            addresses: Arc::clone(&self.connections.addresses),
-            comparison_interval: context.settings.comparison_interval.0,
-            restart: context.restart.clone(),
-        };
-        let merger = Merger::new(store.clone(), background.tracker.clone());
-        background.spawn(|stop| merger.clone().thaw_abandoned(stop));
         ReplicaManager {
             store: store.clone(),
             changes: store.replica_changes(),
@@ -319,7 +210,7 @@ impl SharedParts {
             ),
             recovery: RecoveryExecutor::new(store, &opened.engine, states, &self.timestamps),
             merger,
-            damage: damage.spawn(&background.tracker, &background.cancel),
+            damage,
         }
     }
 
@@ -332,8 +223,7 @@ impl SharedParts {
     ) -> Routes {
         let Self { opened, store, background, .. } = self;
         let identity = self.connections.identity;
-        let detector =
-            Detector::new(self.replicas(), background.tracker.clone(), background.cancel.clone());
+        let detector = Detector::new(self.replicas(), background.clone());
         let (states, abandoned) = (Arc::clone(&self.states), Arc::clone(&self.abandoned));
         let reclaimer = Arc::new(Reclaimer { store: store.clone(), engine: self.engine(), states });
         let node = NodeService {
@@ -447,7 +337,7 @@ async fn start_store(
     let levels = opened.data_dir.levels().clone();
     let (clock, support) = (Arc::clone(&connections.clock), Arc::clone(&connections.support));
     let node_settings = context.settings.clone();
-    let starting = tokio::task::spawn_blocking(move || {
+    let starting = catch_panic(blocking(move || {
         let installed = snapshot::recover(&*engine, &staged)?;
         unsynced::begin(&node_settings, &*engine, &*log)?;
         let recovered: Vec<_> = installed.keys().copied().collect();
@@ -466,20 +356,13 @@ async fn start_store(
         .map_err(|source| StartError::Store { path, source })?;
         snapshot::finish_recovery(&*engine, recovered)?;
         Ok(store)
-    });
+    }));
     let store: Result<Store, StartError> =
         starting.await.map_err(|panic| StartError::Thread(std::io::Error::other(panic)))?;
     store.inspect(|store| {
         let mut rounds = store.rounds();
         connections.outbox.start_rounds(move || rounds.begin());
     })
-}
-
-async fn trim_states(states: Arc<ExecutionStates>, store: Store, stop: CancellationToken) {
-    let changes = store.replica_changes();
-    while timeout(STATE_CLEANUP_INTERVAL, stop.cancelled()).await.is_err() {
-        states.trim(changes.take(), |range_id| store.replica(range_id).is_some());
-    }
 }
 
 impl RunningNode {
@@ -524,6 +407,7 @@ impl RunningNode {
             timestamps,
             requests,
             background,
+            engine_writers,
             ..
         } = self.parts;
         if is_store_working {
@@ -551,10 +435,13 @@ impl RunningNode {
         background.stop().await;
         timestamps.stopped().await;
         let stop_pools = move || [pool, query_pool].iter().for_each(|pool| pool.stop());
-        if let Err(error) = tokio::task::spawn_blocking(stop_pools).await {
+        if let Err(error) = catch_panic(blocking(stop_pools)).await {
             tracing::error!(%error, "stopping the read pool panicked");
         }
         opened.close().await;
+        if timeout(CONNECTIONS_LIMIT, engine_writers.stop()).await.is_err() {
+            tracing::debug!("background work was still running after the engine was closed");
+        }
     }
 }
 
@@ -576,5 +463,29 @@ async fn finish<T>(what: &str, task: Option<JoinHandle<T>>) {
         task.abort();
         // What the task owns is dropped only when it has really ended.
         let _ = task.await;
+    }
+}
+
+/// The message about why the node ended, and what to do.
+fn failure_message(reason: &str, panicked: bool, data_dir: &Path) -> String {
+    let advice = if panicked {
+        "this is a bug in RangeDB: restart the node, and report the bug with the log".to_owned()
+    } else {
+        let folder = data_dir.display();
+        format!("check that the disk of {folder} works, then restart the node")
+    };
+    format!("{reason}; the node stopped so that no acknowledged write is lost: {advice}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_message_about_a_panic_does_not_blame_the_disk() {
+        let [disk, panic] =
+            [false, true].map(|panicked| failure_message("x", panicked, Path::new("/d")));
+        assert!(disk.contains("disk of /d works"), "{disk}");
+        assert!(!panic.contains("disk") && panic.contains("report"), "{panic}");
     }
 }

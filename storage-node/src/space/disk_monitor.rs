@@ -1,9 +1,7 @@
 //! Monitors the free space on this node's disks: see `docs/disk-states.md`.
-//!
-//! Owns: when the disks are checked, which folders count, and which components receive their state. Must not know:
-//! how those react to it.
 
 use rangedb_engine::{DiskUsage, Engine};
+use rangedb_host::{blocking, catch_panic};
 use rangedb_multiraft::store::Store;
 use rangedb_multiraft::transport::Outbox;
 use rangedb_raft_log::RaftLog;
@@ -14,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 
 /// A file in the data folder that only reserves space.
 const RESERVE_FILE: &str = "RESERVE";
@@ -23,10 +20,9 @@ const CHECKS_PER_TRANSFER: u32 = 40;
 /// The reserve of the Raft log is this part of the data folder's reserve.
 const LOG_SPARE_PART: u64 = 4;
 /// How often a memory engine that is short of memory frees the pages that snapshots have kept.
-const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
+pub const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Deletes the reserve of a data folder, so that the stores in it have space while they are opened.
-#[must_use]
 pub fn release_reserve(data_dir: &Path) -> DiskGuard {
     DiskGuard::new(Reserve::released(data_dir.join(RESERVE_FILE)))
 }
@@ -49,37 +45,27 @@ pub struct DiskMonitor {
 }
 
 impl DiskMonitor {
-    /// Runs until it is cancelled.
-    pub async fn run(self, stop: CancellationToken) {
-        let this = Arc::new(self);
-        tokio::join!(this.check_periodically(&stop), this.release_memory(&stop));
-    }
-
-    /// Only a durable commit frees pages, and a full node may get no write that causes one.
-    async fn release_memory(&self, stop: &CancellationToken) {
-        while stop.run_until_cancelled(tokio::time::sleep(RELEASE_INTERVAL)).await.is_some() {
-            if self.guard.shared_state().state() < DiskState::Low {
-                continue;
+    /// Checks the disks, with the pauses that the guard chooses.
+    pub async fn run(self: Arc<Self>) {
+        loop {
+            let monitor = Arc::clone(&self);
+            if let Err(error) = catch_panic(blocking(move || monitor.check())).await {
+                tracing::error!(%error, "could not check the disk");
             }
-            let engine = Arc::clone(&self.engine);
-            let release = move || engine.disk_usage().memory.map_or(Ok(()), |_| engine.flush());
-            let released = stop.run_until_cancelled(tokio::task::spawn_blocking(release)).await;
-            if let Some(Ok(Err(error))) = released {
-                tracing::debug!(%error, "could not free the memory of deleted data");
-            }
+            tokio::time::sleep(self.guard.interval()).await;
         }
     }
 
-    async fn check_periodically(self: &Arc<Self>, stop: &CancellationToken) {
-        loop {
-            let monitor = Arc::clone(self);
-            if let Err(error) = tokio::task::spawn_blocking(move || monitor.check()).await {
-                tracing::error!(%error, "could not check the disk");
-            }
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = tokio::time::sleep(self.guard.interval()) => {}
-            }
+    /// Flushes a memory engine that is nearly full. Only a durable commit frees pages, and a full node may get no write
+    /// that causes one.
+    pub async fn release_memory(self: Arc<Self>) {
+        if self.guard.shared_state().state() < DiskState::Low {
+            return;
+        }
+        let release =
+            move || self.engine.disk_usage().memory.map_or(Ok(()), |_| self.engine.flush());
+        if let Err(error) = blocking(release).await {
+            tracing::debug!(%error, "could not free the memory of deleted data");
         }
     }
 

@@ -1,8 +1,6 @@
 //! Removes keys whose time to live is over, from the ranges that this node leads.
 //!
-//! Owns: when the index of expiring keys is searched, and which of its entries are obsolete. Must not know: whether a
-//! key is visible, which reads decide by the expiry of its version. A removal frees the space, and is a change that
-//! watches see.
+//! A removal frees the space, and is a change that watches see.
 //!
 //! Each replica has its own index (`rangedb_mvcc::expiry`). An entry is removed when its version is no longer the newest
 //! one of its key, whatever has replaced it.
@@ -12,17 +10,16 @@ use crate::execution::txn::{StepResult, TransactionExecutor, TransactionStep};
 use crate::execution::{LocalReplicas, RequestError, TimestampSource, resolve_target};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use prometheus::{IntCounter, register_int_counter};
 use rangedb_engine::{Durability, Engine, WriteBatch};
+use rangedb_host::{blocking, catch_panic};
 use rangedb_multiraft::store::Store;
 use rangedb_mvcc::MvccError;
 use rangedb_mvcc::expiry::{ExpiredVersion, expired};
 use rangedb_mvcc::state::{DamageMark, RangeRecord as _, RangeState};
 use rangedb_types::{RangeDescriptor, Span, Timestamp};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
 
 /// How often the index is searched. Without expired keys this reads one entry.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -43,13 +40,10 @@ const LOOKAHEAD_MS: u64 = 2_000;
 /// The entry of a key without a local range is kept for this long: a snapshot may be bringing the range back.
 const ORPHAN_TIME: Duration = Duration::from_secs(3_600);
 
-static REMOVED: LazyLock<IntCounter> = LazyLock::new(|| {
-    register_int_counter!(
-        "rangedb_node_expired_keys_total",
-        "Keys that this node removed because their time to live was over"
-    )
-    .expect("every metric has a unique name")
-});
+rangedb_types::metrics! {
+    static REMOVED: IntCounter("rangedb_node_expired_keys_total"),
+        "Keys that this node removed because their time to live was over";
+}
 
 /// Removes the expired keys of one node.
 pub struct ExpirySweeper {
@@ -65,31 +59,24 @@ pub struct ExpirySweeper {
 type RangeVersions = (Option<RangeDescriptor>, Vec<ExpiredVersion>);
 
 impl ExpirySweeper {
-    /// Runs until it is cancelled.
-    pub async fn run(self, stop: CancellationToken) {
-        LazyLock::force(&REMOVED);
+    pub async fn run(self) {
+        register();
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Everything up to here was visited since the last search from the start.
         let (mut visited, mut revisit_at) = (None, Instant::now());
         loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                _ = ticks.tick() => {}
-            }
+            ticks.tick().await;
             let began = Instant::now();
             let is_revisit = began >= revisit_at;
             if is_revisit {
                 visited = None;
             }
-            let swept = tokio::select! {
-                () = stop.cancelled() => return,
-                swept = self.sweep(&mut visited) => swept,
-            };
+            let swept = catch_panic(self.sweep(&mut visited)).await;
             if is_revisit {
                 revisit_at = began + revisit_interval(began.elapsed());
             }
-            if let Err(error) = swept {
+            if let Ok(Err(error)) = swept {
                 tracing::debug!(%error, "could not remove expired keys");
             }
         }
@@ -125,7 +112,7 @@ impl ExpirySweeper {
     ) -> Result<Vec<ExpiredVersion>, RequestError> {
         let engine = Arc::clone(&self.engine);
         let find = move || expired(&*engine.snapshot(), after.as_ref(), until, limit);
-        run_blocking(find).await
+        Ok(blocking(find).await?)
     }
 
     /// Divides versions by range, and into proposals.
@@ -157,7 +144,7 @@ impl ExpirySweeper {
             tracing::trace!(range_id = %range.range_id, %error, "expired keys were left");
         }
         let (engine, is_orphan) = (Arc::clone(&self.engine), range.is_none());
-        let clean_up = move || {
+        let clean_up = move || -> Result<(), MvccError> {
             let snapshot = engine.snapshot();
             if let Some(range) = &range
                 && (RangeState::load(&*snapshot, range.range_id)?.is_none()
@@ -182,7 +169,7 @@ impl ExpirySweeper {
             }
             Ok(())
         };
-        if let Err(error) = run_blocking(clean_up).await {
+        if let Ok(Err(error)) = catch_panic(blocking(clean_up)).await {
             tracing::debug!(%error, "could not clean up the index of expiring keys");
         }
     }
@@ -208,13 +195,6 @@ impl ExpirySweeper {
 /// The time between the beginnings of two searches from the start, if the first one took `search`.
 fn revisit_interval(search: Duration) -> Duration {
     (search * REVISIT_PAUSE_FACTOR).clamp(REVISIT_INTERVAL_MIN, REVISIT_INTERVAL_MAX)
-}
-
-async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, MvccError> + Send + 'static,
-) -> Result<T, RequestError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    Ok(done.map_err(|_| RequestError::NotReady("the node is stopping"))??)
 }
 
 #[cfg(test)]

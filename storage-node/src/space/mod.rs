@@ -1,4 +1,4 @@
-//! DESCRIBE THIS ROOM.
+//! Measures the disk, and frees the space of old versions, expired keys and caches.
 
 pub mod caches;
 pub mod disk_monitor;

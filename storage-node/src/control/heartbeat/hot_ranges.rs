@@ -2,25 +2,22 @@
 //! series does not grow with the number of ranges.
 
 use super::measure::Rates;
-use prometheus::{IntGaugeVec, register_int_gauge_vec};
 use rangedb_types::RangeId;
 use std::cmp::Reverse;
 use std::collections::HashMap;
-use std::sync::LazyLock;
 
 const RANKS: [&str; 5] = ["1", "2", "3", "4", "5"];
 
-static GAUGES: LazyLock<[IntGaugeVec; 4]> = LazyLock::new(|| {
-    let gauges = [
-        ("rangedb_node_hot_range_id", "The range with this rank by requests; 0: none"),
-        ("rangedb_node_hot_range_read_rate", "Reads a second of the range with this rank"),
-        ("rangedb_node_hot_range_write_rate", "Writes a second of the range with this rank"),
-        ("rangedb_node_hot_range_byte_rate", "Bytes written a second to the range with this rank"),
-    ];
-    gauges.map(|(name, help)| {
-        register_int_gauge_vec!(name, help, &["rank"]).expect("every metric has a unique name")
-    })
-});
+rangedb_types::metrics! {
+    static ID: IntGaugeVec("rangedb_node_hot_range_id", &["rank"]),
+        "The range with this rank by requests; 0: none";
+    static READS: IntGaugeVec("rangedb_node_hot_range_read_rate", &["rank"]),
+        "Reads a second of the range with this rank";
+    static WRITES: IntGaugeVec("rangedb_node_hot_range_write_rate", &["rank"]),
+        "Writes a second of the range with this rank";
+    static BYTES: IntGaugeVec("rangedb_node_hot_range_byte_rate", &["rank"]),
+        "Bytes written a second to the range with this rank";
+}
 
 pub(super) fn update(rates: &HashMap<RangeId, Rates>) {
     let mut ranked: Vec<_> = rates.iter().map(|(id, rates)| (id.get(), *rates)).collect();
@@ -28,7 +25,7 @@ pub(super) fn update(rates: &HashMap<RangeId, Rates>) {
     for (index, rank) in RANKS.into_iter().enumerate() {
         let (id, rates) = ranked.get(index).copied().unwrap_or_default();
         let values = [id, rates.reads, rates.writes, rates.bytes_written];
-        for (gauge, value) in GAUGES.iter().zip(values) {
+        for (gauge, value) in [&ID, &READS, &WRITES, &BYTES].into_iter().zip(values) {
             gauge.with_label_values(&[rank]).set(i64::try_from(value).unwrap_or(i64::MAX));
         }
     }

@@ -11,7 +11,8 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A file in the data folder for timing a synced write. Its content has no meaning.
 const PROBE_FILE: &str = "PROBE";
@@ -112,7 +113,6 @@ impl Disk {
 }
 
 impl Meter {
-    #[must_use]
     pub fn new(
         engine: Arc<dyn Engine>,
         log: Arc<dyn RaftLog>,

@@ -1,8 +1,5 @@
 //! The connection to placement: registers the node, sends heartbeats, and executes the commands it receives.
 //!
-//! Owns: the stream, its renewal after an election, and the identity that placement assigned to the node. Must not
-//! know: Raft, requests.
-//!
 //! Invariants: the identity is on disk before it is used; heartbeats contain only what the store reports; stale
 //! commands are refused by the store; a permanent refusal (a wiped data folder, another cluster at every address) ends
 //! the process, and every other failure is retried.
@@ -21,8 +18,9 @@ pub use session::{NodeInfo, PlacementLink, PlacementLinkError};
 
 use crate::health::watchdog::Stall;
 use futures::FutureExt as _;
+use futures::future::{BoxFuture, Fuse, FusedFuture as _};
 use measure::Measurements;
-use rangedb_host::SystemRandom;
+use rangedb_host::{Panicked, SystemRandom, blocking, catch_panic};
 use rangedb_multiraft::snapshot::SendAttempts;
 use rangedb_multiraft::transport::ReachabilityChecker;
 use rangedb_proto::internal::v1 as wire;
@@ -34,7 +32,6 @@ use session::PlacementSession;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -77,7 +74,6 @@ enum SessionEnd {
 }
 
 impl Heartbeat {
-    #[must_use]
     pub fn new(
         link: PlacementLink,
         commands: CommandHandler,
@@ -91,27 +87,21 @@ impl Heartbeat {
     }
 
     /// Reports a stall as a slow disk, so that placement gives the node no leaderships.
-    #[must_use]
     pub fn with_stall(self, stall: watch::Receiver<Option<Stall>>) -> Self {
         Self { stall, ..self }
     }
 
     /// The token that ends [`Self::run`].
-    #[must_use]
     pub const fn cancel(&self) -> &CancellationToken {
         &self.cancel
     }
 
-    /// Runs until it is cancelled.
-    ///
-    /// # Errors
-    /// Placement has refused this node permanently.
+    /// Runs until placement refuses this node permanently, or until it is cancelled. A command that has begun is completed.
     pub async fn run(self) -> Result<(), PlacementLinkError> {
         let mut measurements = Measurements::default();
         loop {
-            let opened = tokio::select! {
-                () = self.cancel.cancelled() => return Ok(()),
-                opened = self.link.open() => opened,
+            let Some(opened) = self.cancel.run_until_cancelled(self.link.open()).await else {
+                return Ok(());
             };
             let end = match opened {
                 Ok(session) => {
@@ -133,7 +123,7 @@ impl Heartbeat {
                 }
                 SessionEnd::Broken(why) => tracing::debug!(why, "could not reach placement"),
             }
-            pause_before_retry(&self.cancel).await;
+            self.cancel.run_until_cancelled(pause_before_retry()).await;
         }
     }
 
@@ -147,7 +137,7 @@ impl Heartbeat {
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut measure_ticks = interval(MEASURE_INTERVAL);
         measure_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut measuring: Option<JoinHandle<Measurements>> = None;
+        let mut measuring: Fuse<BoxFuture<'_, Result<Measurements, Panicked>>> = Fuse::terminated();
         let changed = self.commands.replicas.changed();
         // Enabled again before each heartbeat is built, so that no change is missed.
         let change = changed.notified();
@@ -168,8 +158,7 @@ impl Heartbeat {
                     Ok(None) => return SessionEnd::Broken("placement ended the stream".to_owned()),
                     Err(status) => return self.session_failed(&session, &status),
                 },
-                result = join_measurement(&mut measuring), if measuring.is_some() => {
-                    measuring = None;
+                result = &mut measuring => {
                     match result {
                         Ok(result) => {
                             for (range_id, bytes) in &result.range_bytes {
@@ -182,10 +171,11 @@ impl Heartbeat {
                     }
                     false
                 }
-                _ = measure_ticks.tick(), if measuring.is_none() => {
+                _ = measure_ticks.tick(), if measuring.is_terminated() => {
                     let meter = Arc::clone(&self.meter);
                     let ranges = builder.ranges_to_measure(&*self.commands.replicas, measurements);
-                    measuring = Some(tokio::task::spawn_blocking(move || meter.measure(&ranges)));
+                    let measure = blocking(move || meter.measure(&ranges));
+                    measuring = catch_panic(measure).boxed().fuse();
                     false
                 }
                 () = &mut change, if !has_changed => {
@@ -283,40 +273,20 @@ impl Heartbeat {
     }
 }
 
-async fn join_measurement(
-    measuring: &mut Option<JoinHandle<Measurements>>,
-) -> Result<Measurements, JoinError> {
-    match measuring {
-        Some(task) => task.await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn pause_before_retry(cancel: &CancellationToken) {
-    let pause = SystemRandom.jitter(RETRY_PAUSE_MAX);
-    tokio::time::timeout(pause, cancel.cancelled()).map(|_| ()).await;
+async fn pause_before_retry() {
+    tokio::time::sleep(SystemRandom.jitter(RETRY_PAUSE_MAX)).await;
 }
 
 /// Registers for the first time, so that the node gets an id, and ends the stream again: there is no store yet to
 /// report about.
-///
-/// # Errors
-/// Placement has refused this node permanently.
-pub async fn register_first(
-    link: &PlacementLink,
-    cancel: &CancellationToken,
-) -> Result<(), PlacementLinkError> {
+pub async fn register_first(link: &PlacementLink) -> Result<(), PlacementLinkError> {
     loop {
-        let opened = tokio::select! {
-            () = cancel.cancelled() => return Ok(()),
-            opened = link.open() => opened,
-        };
-        match opened {
+        match link.open().await {
             Ok(_) => return Ok(()),
             Err(error) if error.is_final() => return Err(error),
             Err(error) => tracing::debug!(%error, "could not reach placement"),
         }
-        pause_before_retry(cancel).await;
+        pause_before_retry().await;
     }
 }
 

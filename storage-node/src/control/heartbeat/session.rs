@@ -1,6 +1,7 @@
 //! Opens the stream to placement: finds the leader, registers the node, and persists the identity it gets.
 
 use crate::control::recovery::generation;
+use rangedb_host::{blocking, catch_panic};
 use rangedb_placement_client::{
     Leader, PlacementClient, PlacementError, is_misdirected, placement_client,
 };
@@ -60,7 +61,6 @@ pub enum PlacementLinkError {
 
 impl PlacementLinkError {
     /// True if every further attempt would fail in the same way: the process must end.
-    #[must_use]
     pub const fn is_final(&self) -> bool {
         !matches!(self, Self::Unreachable(_))
     }
@@ -113,9 +113,6 @@ impl PlacementSession {
 
 impl PlacementLink {
     /// Opens a stream and registers. The identity is on disk when this returns.
-    ///
-    /// # Errors
-    /// See [`PlacementLinkError::is_final`].
     pub(super) async fn open(&self) -> Result<PlacementSession, PlacementLinkError> {
         let deadline = Instant::now() + OPEN_LIMIT;
         let leader =
@@ -220,15 +217,12 @@ impl PlacementLink {
     }
 
     /// Persists the cluster's feature levels. Returns the report that confirms it.
-    ///
-    /// # Errors
-    /// This program does not support the levels, or the disk has failed: the process must end.
     pub(super) async fn persist_levels(
         &self,
         levels: ClusterLevels,
     ) -> Result<Report, PlacementLinkError> {
         let data_dir = Arc::clone(&self.data_dir);
-        let persisted = tokio::task::spawn_blocking(move || data_dir.persist_levels(levels)).await;
+        let persisted = catch_panic(blocking(move || data_dir.persist_levels(levels))).await;
         persisted.map_err(|error| PlacementLinkError::Unreachable(error.to_string()))??;
         let target = self.data_dir.levels().cluster().target;
         Ok(Report::PersistedLevel(PersistedLevel { target: target.get().into() }))
@@ -245,10 +239,10 @@ impl PlacementLink {
             return Ok(());
         }
         let data_dir = Arc::clone(&self.data_dir);
-        let persisted = tokio::task::spawn_blocking(move || {
+        let persisted = catch_panic(blocking(move || {
             data_dir.set_cluster_id(cluster_id)?;
             data_dir.set_node_id(node_id)
-        });
+        }));
         match persisted.await {
             Ok(persisted) => Ok(persisted?),
             Err(error) => Err(PlacementLinkError::Unreachable(error.to_string())),

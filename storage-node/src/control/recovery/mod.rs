@@ -1,14 +1,14 @@
 //! A node's part in the recovery from the loss of a majority: see `docs/recovery.md`.
 //!
-//! Owns: executing placement's rounds, the survey that answers them, and the files that a recovery relies on. Must not
-//! know: which replica is chosen. Invariant: a survey lists the replicas of one snapshot of the engine, so that it
-//! misses no keys while ranges split or merge.
+//! Invariant: a survey lists the replicas of one snapshot of the engine, so that it misses no keys while ranges split
+//! or merge.
 
 pub mod generation;
 pub mod points;
 
 use crate::execution::state::ExecutionStates;
 use rangedb_engine::{Durability, Engine, Snapshot, WriteBatch};
+use rangedb_host::{blocking, catch_panic};
 use rangedb_multiraft::store::Store;
 use rangedb_multiraft::store::recovery_task::{RaftSurvey, Replacement};
 use rangedb_mvcc::TombstoneSet;
@@ -41,7 +41,6 @@ pub struct RecoveryExecutor {
 }
 
 impl RecoveryExecutor {
-    #[must_use]
     pub fn new(
         store: &Store,
         engine: &Arc<dyn Engine>,
@@ -90,11 +89,11 @@ impl RecoveryExecutor {
         for range in &round.create {
             let (engine, mut batch) = (Arc::clone(&self.engine), WriteBatch::new());
             history_floor.put(&mut batch, RangeId(range.range_id));
-            tokio::task::spawn_blocking(move || engine.write(&batch, Durability::Synced)).await??;
+            catch_panic(blocking(move || engine.write(&batch, Durability::Synced))).await??;
             self.store.bootstrap(range.try_into()?).await?;
         }
         let (raft, executor) = (self.store.survey().await?, self.clone());
-        Ok(tokio::task::spawn_blocking(move || executor.survey(&raft)).await??)
+        Ok(catch_panic(blocking(move || executor.survey(&raft))).await??)
     }
 
     /// Blocks on the engine.

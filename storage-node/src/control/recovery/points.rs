@@ -6,14 +6,13 @@
 //! While only the floors of closed timestamps rise, the points stay as they are, and a small second file has the floors.
 
 use prost::Message;
-use rangedb_host::SystemRandom;
+use rangedb_host::{SystemRandom, blocking, catch_panic};
 use rangedb_multiraft::store::{PointsSnapshot, Store};
 use rangedb_proto::internal::v1::{StoredFloors, StoredPoint, StoredPoints};
+use rangedb_service::atomic_file;
 use rangedb_service::data_dir::FolderFiles;
 use rangedb_types::{FeatureLevel, Random as _};
-use std::fs::File;
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -40,7 +39,7 @@ pub fn keep(
         loop {
             let is_last = tokio::time::timeout(WRITE_INTERVAL, stop.cancelled()).await.is_ok();
             let (store, files, before) = (store.clone(), files.clone(), written.take());
-            match tokio::task::spawn_blocking(move || update(&store, &files, before)).await {
+            match catch_panic(blocking(move || update(&store, &files, before))).await {
                 Ok(Ok(now)) => written = now,
                 Ok(Err(error)) => tracing::debug!(%error, "could not write the recovery points"),
                 Err(_) => {}
@@ -91,13 +90,7 @@ fn raise_to_floors(mut stored: StoredPoints, floors: StoredFloors) -> Vec<Stored
 }
 
 fn write(files: &FolderFiles, name: &str, content: Vec<u8>) -> io::Result<()> {
-    let path = files.folder().join(name);
-    let next = path.with_extension("next");
-    let mut file =
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(&next)?;
-    file.write_all(&files.seal(name, content))?;
-    file.sync_data()?;
-    std::fs::rename(next, path)
+    atomic_file::replace(&files.folder().join(name), &files.seal(name, content))
 }
 
 fn encode(format: u8, content: &impl Message) -> Vec<u8> {

@@ -1,7 +1,4 @@
 //! Executes placement's commands to split a range: chooses the split key if placement did not, and proposes the split.
-//!
-//! Owns: the choice of the key, and the number of concurrent splits. Must not know: how a split is applied
-//! (`rangedb-replica`, `rangedb-multiraft`), why a range is split (placement).
 
 mod split_point;
 
@@ -9,6 +6,7 @@ pub use split_point::{SplitPoint, part_sizes, split_by_size};
 
 use crate::execution::state::ExecutionStates;
 use rangedb_engine::Engine;
+use rangedb_host::{blocking, catch_panic};
 use rangedb_multiraft::store::Store;
 use rangedb_replica::command::{SplitPart, SplitPlan};
 use rangedb_types::{Epoch, RangeDescriptor, RangeId, ReplicaId};
@@ -54,7 +52,6 @@ pub struct Splitter {
 }
 
 impl Splitter {
-    #[must_use]
     pub fn new(
         store: Store,
         engine: Arc<dyn Engine>,
@@ -96,7 +93,7 @@ impl Splitter {
         }
         let splitter = self.clone();
         let at = command.at;
-        let choosing = tokio::task::spawn_blocking(move || splitter.choose_keys(&range, at));
+        let choosing = catch_panic(blocking(move || splitter.choose_keys(&range, at)));
         let (keys, sizes) = choosing.await.map_err(|error| error.to_string())??;
         let parts = keys.into_iter().zip(command.new_ids).zip(&sizes[1..]).map(
             |((key, (new_range_id, new_replica_ids)), bytes)| SplitPart {

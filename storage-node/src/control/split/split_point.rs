@@ -57,9 +57,6 @@ impl CumulativeSizes {
 
 /// The key that halves a span by the bytes of keys, versions and values. Returns only the total size if there are too
 /// few bytes, or if all belong to one key.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn split_by_size(
     snapshot: &dyn Snapshot,
     span: &Span,
@@ -79,15 +76,11 @@ pub fn split_by_size(
 }
 
 /// Moves a split key behind the system keys if it is one. Clients see the bounds of ranges, and may not name such keys.
-#[must_use]
 pub fn outside_system_keys(key: Vec<u8>) -> Vec<u8> {
     if is_system_key(&key) { prefix_end(SYSTEM_PREFIX) } else { key }
 }
 
 /// The bytes of a span before, between and after keys that lie inside it, in order.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn part_sizes(
     snapshot: &dyn Snapshot,
     span: &Span,

@@ -12,12 +12,11 @@ use futures::{StreamExt as _, stream};
 use rangedb_multiraft::store::{Leadership, ReplicaChanges, ReplicaHandle, Store};
 use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_replica::support::Support;
-use rangedb_types::{NodeId, RangeId, Timestamp};
+use rangedb_types::{NodeId, RangeId, Timestamp, invariant};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
-use tokio_util::sync::CancellationToken;
 
 /// Pause between two rounds. A closed timestamp is up to two rounds old when it is sent.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,7 +48,6 @@ struct Unconfirmed {
 }
 
 impl ClosedTimestampSender {
-    #[must_use]
     pub fn new(
         store: Store,
         states: Arc<ExecutionStates>,
@@ -70,16 +68,16 @@ impl ClosedTimestampSender {
         }
     }
 
-    /// Runs until it is cancelled.
-    pub async fn run(mut self, stop: CancellationToken) {
+    pub async fn run(mut self) {
         let mut rounds = interval(ROUND_INTERVAL);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut before, mut ages) = (None, FollowerAges::new(&self.store));
-        while stop.run_until_cancelled(rounds.tick()).await.is_some() {
+        loop {
+            rounds.tick().await;
             // No timestamp is closed while the oracle is unavailable.
             let Ok(now) = self.timestamps.get(Instant::now() + TIMEOUT).await else { continue };
             if let Some(version) = before.replace(now) {
-                stop.run_until_cancelled(self.round(version)).await;
+                self.round(version).await;
             }
             ages.update(&self.store, now);
         }
@@ -159,6 +157,10 @@ impl ClosedTimestampSender {
     }
 
     fn send(&mut self, version: Timestamp) {
+        invariant!(
+            version <= self.states.write_floor.get(),
+            "no write can get a timestamp that was sent as closed"
+        );
         for (node_id, update) in self.lists.take_updates(version) {
             self.store.send_closed_timestamps(node_id, update);
         }

@@ -1,7 +1,7 @@
 //! The deadlock detector, which runs on the node that leads the first range.
 //!
-//! Owns: the wait-for graph, and the streams on which nodes report their edges. Must not know: keys. When this node no
-//! longer leads the first range, all streams end and the graph is dropped.
+//! Each node reports its wait-for edges on a stream. When this node no longer leads the first range, all streams end
+//! and the graph is dropped.
 
 use super::first_range;
 use super::graph::WaitForGraph;
@@ -9,6 +9,7 @@ use crate::execution::LocalReplicas;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
+use rangedb_host::Tasks;
 use rangedb_proto::internal::v1::{DeadlockFound, WaitForEdge, WaitForReport};
 use rangedb_types::{NodeId, Timestamp};
 use std::collections::HashMap;
@@ -16,8 +17,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::{Status, Streaming};
 
 /// Maximum number of deadlocks that wait to be sent to one node.
@@ -32,8 +31,7 @@ type DeadlockSender = mpsc::Sender<Result<DeadlockFound, Status>>;
 pub struct Detector {
     replicas: Arc<dyn LocalReplicas>,
     state: Mutex<State>,
-    tasks: TaskTracker,
-    stop: CancellationToken,
+    tasks: Tasks,
 }
 
 #[derive(Default)]
@@ -45,13 +43,8 @@ struct State {
 }
 
 impl Detector {
-    #[must_use]
-    pub fn new(
-        replicas: Arc<dyn LocalReplicas>,
-        tasks: TaskTracker,
-        stop: CancellationToken,
-    ) -> Arc<Self> {
-        Arc::new(Self { replicas, state: Mutex::default(), tasks, stop })
+    pub fn new(replicas: Arc<dyn LocalReplicas>, tasks: Tasks) -> Arc<Self> {
+        Arc::new(Self { replicas, state: Mutex::default(), tasks })
     }
 
     /// Whether this node leads the first range.
@@ -60,8 +53,6 @@ impl Detector {
     }
 
     /// Receives the reports of one node.
-    ///
-    /// # Errors
     /// `FAILED_PRECONDITION` if this node does not lead the first range.
     pub fn serve(
         self: &Arc<Self>,
@@ -72,7 +63,7 @@ impl Detector {
         }
         let (sender, deadlocks) = mpsc::channel(FOUND_MAX);
         let detector = Arc::clone(self);
-        self.tasks.spawn(async move { detector.receive_reports(reports, sender).await });
+        self.tasks.spawn(|_| async move { detector.receive_reports(reports, sender).await });
         Ok(ReceiverStream::new(deadlocks).boxed())
     }
 
@@ -85,7 +76,8 @@ impl Detector {
         let mut leader_checks = tokio::time::interval(LEADER_CHECK_INTERVAL);
         loop {
             let report = tokio::select! {
-                () = self.stop.cancelled() => break,
+                // The stream of answers ends only when its sender is removed below.
+                () = self.tasks.cancel.cancelled() => break,
                 () = deadlocks.closed() => break,
                 _ = leader_checks.tick() => {
                     if self.leads_first_range() {

@@ -1,8 +1,8 @@
 //! The wait-for graph of all nodes, and the cycles in it.
 //!
-//! Owns: the edges. Must not know: streams, clocks. Invariants: an edge belongs to the node that reported it and is
-//! removed with it; adding an edge finds every cycle that it closes, because there was none before; the edges of a
-//! victim are removed at once, so that every cycle is resolved once.
+//! Invariants: an edge belongs to the node that reported it and is removed with it; adding an edge finds every cycle
+//! that it closes, because there was none before; the edges of a victim are removed at once, so that every cycle is
+//! resolved once.
 
 use rangedb_types::{NodeId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,7 +85,6 @@ impl WaitForGraph {
         self.edges = self.holders_of.values().map(BTreeMap::len).sum();
     }
 
-    #[must_use]
     pub const fn edges(&self) -> usize {
         self.edges
     }

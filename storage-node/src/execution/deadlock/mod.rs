@@ -1,7 +1,6 @@
 //! Detection of deadlocks between pessimistic transactions.
 //!
-//! Owns: the wait-for graph (on the node that leads the first range), and the reports of this node's edges. Must not
-//! know: intents, latches.
+//! Every node reports its wait-for edges to the node that leads the first range, which keeps the graph.
 
 mod detector;
 mod graph;

@@ -1,6 +1,4 @@
 //! Reports the wait-for edges of this node to the detector.
-//!
-//! Owns: the edges, and the stream to the detector while there are any. Must not know: keys.
 
 use super::first_range;
 use crate::execution::LocalReplicas;
@@ -18,7 +16,6 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
 /// Timeout for finding the detector and connecting to it.
@@ -82,21 +79,15 @@ pub struct DetectorClient {
 }
 
 impl WaitForReporter {
-    /// Reports edges to the current detector until cancelled.
-    pub async fn run(&self, client: DetectorClient, stop: CancellationToken) {
+    /// Reports edges to the current detector.
+    pub async fn run(self: Arc<Self>, client: DetectorClient) {
         loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = self.changed.notified() => {}
-            }
+            self.changed.notified().await;
             let mut source = LeaderSource::LocalReplica;
             while !self.state.lock().edges.is_empty() {
-                tokio::select! {
-                    () = stop.cancelled() => return,
-                    ended = self.run_stream(&client, &mut source) => if let Err(why) = ended {
-                        tracing::debug!(why, "lost the stream to the deadlock detector");
-                        tokio::time::sleep(RETRY_PAUSE).await;
-                    }
+                if let Err(why) = self.run_stream(&client, &mut source).await {
+                    tracing::debug!(why, "lost the stream to the deadlock detector");
+                    tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }
             self.state.lock().unsent.clear();

@@ -49,9 +49,6 @@ pub struct KeyspaceAdmission {
 
 impl KeyspaceAdmission {
     /// Called when no earlier attempt of a write was found. `renewed_bytes` is the size of a value that is stored again.
-    ///
-    /// # Errors
-    /// `KeyspaceFull`, or `NotReady` if a cache is short of disk space.
     pub fn confirm(&self, renewed_bytes: u64) -> Result<(), RequestError> {
         if self.reservations.is_none() {
             return Err(RequestError::KeyspaceFull);
@@ -63,9 +60,6 @@ impl KeyspaceAdmission {
 impl KeyspaceTable {
     /// Admits the puts that `collect` names. `None` if no limit concerns them. A retry into a full key space is refused
     /// later, by [`KeyspaceAdmission::confirm`], because an earlier attempt may have been applied.
-    ///
-    /// # Errors
-    /// `KeyspaceFull` or `NotReady`.
     pub fn admit(
         &self,
         range: LedRange,

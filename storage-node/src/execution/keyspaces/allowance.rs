@@ -1,8 +1,7 @@
 //! How much this node may add to one key space with a byte limit (docs/decisions/048-allowances.md).
 //!
-//! Owns: the accounting of writes from their admission until they are measured. Must not know: clocks, requests, how
-//! sizes are measured. Invariants: every admitted byte is pending or part of the growth; ranges that come or leave do
-//! not increase what may be added.
+//! A write is pending from its admission until it is measured. Invariants: every admitted byte is pending or part of
+//! the growth; ranges that come or leave do not increase what may be added.
 
 use rangedb_types::RangeId;
 use std::collections::HashMap;

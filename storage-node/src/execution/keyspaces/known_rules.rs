@@ -1,10 +1,10 @@
 //! The last known rules of key spaces, on disk. A node that starts follows them until placement sends them again, so that
 //! no put misses its time to live.
 //!
-//! Owns: the file. Must not know: what the rules mean. Invariant: nothing else depends on the file; an unreadable file is
-//! treated as missing.
+//! Invariant: nothing else depends on the file; an unreadable file is treated as missing.
 
 use crate::execution::keyspaces::{KeyspaceRule, KeyspaceTable};
+use rangedb_host::{blocking, catch_panic};
 use rangedb_service::data_dir::FolderFiles;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind};
@@ -26,7 +26,6 @@ pub struct KnownRules {
 
 impl KnownRules {
     /// Gives the stored rules to the table. The node has no allowances until placement sends them.
-    #[must_use]
     pub fn load(files: FolderFiles, table: &KeyspaceTable) -> Self {
         let stored = read(&files).unwrap_or_else(|error| {
             tracing::warn!(folder = %files.folder().display(), %error, "the rules of key spaces cannot be read; placement will send them");
@@ -37,7 +36,7 @@ impl KnownRules {
     }
 
     /// Stores the rules if they have changed.
-    pub(super) async fn store_changes(&mut self, table: &KeyspaceTable) {
+    pub async fn store_changes(&mut self, table: &KeyspaceTable) {
         let rules: Vec<_> = table.all().iter().map(|keyspace| keyspace.rule.clone()).collect();
         if rules == self.stored {
             return;
@@ -46,8 +45,8 @@ impl KnownRules {
         let files = self.files.clone();
         let write =
             move || files.replace_json(FILE, &RulesFile { format: FORMAT, keyspaces: rules });
-        let written = tokio::task::spawn_blocking(write).await;
-        if let Err(error) = written.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
+        let written = catch_panic(blocking(write)).await;
+        if let Err(error) = written.map_err(io::Error::other).flatten() {
             tracing::warn!(%error, "the rules of key spaces cannot be kept on disk");
         }
     }

@@ -1,31 +1,16 @@
-//! Key spaces: default times to live, byte limits, and caches (`docs/caching.md`).
+//! The rules of key spaces (`docs/caching.md`): default times to live, byte limits, and which key spaces are caches.
 //!
-//! Owns: the rules, what this node may add under them, eviction, and the disk space of caches. Must not know: how a
-//! limit is divided among the nodes (placement does), the wire format of requests.
-//!
-//! Requests meet this module at two calls, which return at once while the cluster has no rules:
-//! [`KeyspaceTable::admit`] for new data, and [`CacheReads`] for gets.
-//!
-//! | module | what |
-//! |---|---|
-//! | `table`, `known_rules` | the rules, in memory and on disk |
-//! | `admission`, `allowance`, `write_pacer` | whether new data is accepted |
-//! | `manager`, `live_sizes` | measure the keys and present values of each range |
-//! | `evictor`, `sampler` | remove keys; choose them |
-//! | `reads`, `recency` | which keys are read |
-//! | `collector`, `cache_space` | garbage collection and compactions of caches |
+//! New data passes [`KeyspaceTable::admit`], which returns at once while the cluster has no rules. Placement divides
+//! each limit among the nodes; `space::caches` measures the key spaces and evicts keys.
 
 mod admission;
 mod allowance;
 mod known_rules;
-mod metrics;
+pub mod metrics;
 mod recency;
 mod table;
 mod write_pacer;
 
-pub use crate::api::cache_reads::CacheReads;
-pub use crate::space::caches::KeyspaceManager;
-pub use crate::space::gc::caches::CacheCollector;
 pub use admission::{KeyspaceAdmission, NewData};
 pub use allowance::{LedRange, RangeSizes};
 pub use known_rules::KnownRules;

@@ -1,9 +1,8 @@
 //! When the keys of a key space were last read, approximately and without a write.
 //!
-//! Owns: a table of times, indexed by a hash of the key. Must not know: which keys exist. Keys that share a slot share
-//! its time, so that a key may seem to be used more recently than it was, never less. Writes need no entry, because a
-//! version has its time. The table is lost with the process, and does not move with leaderships: the times of the
-//! versions remain.
+//! The times are in a table that is indexed by a hash of the key. Keys that share a slot share its time, so that a key
+//! may seem to be used more recently than it was, never less. Writes need no entry, because a version has its time. The
+//! table is lost with the process, and does not move with leaderships: the times of the versions remain.
 //!
 //! A table belongs to a key space and not to a range, so that splits and merges keep it.
 
@@ -55,7 +54,6 @@ impl Recency {
     }
 
     /// When a key was last used, in milliseconds of the oracle: when its version was written, or later.
-    #[must_use]
     pub fn last_use_ms(&self, key: &[u8], version: Timestamp) -> u64 {
         let recorded = slot_of(&self.slots.read(), key).map_or(0, |at| at.load(Ordering::Relaxed));
         let origin_ms = self.origin_ms.get().copied().unwrap_or_default();

@@ -1,8 +1,5 @@
 //! The rules of key spaces, and what this node knows about their use.
 //!
-//! Owns: the rules as placement sent them last, finding the key space of a key, and admitting new data. Must not know:
-//! requests, how the use is measured (`manager`).
-//!
 //! Invariant: no key belongs to two key spaces, which placement guarantees.
 
 use super::allowance::{Allowance, LedRange, RangeSizes};
@@ -114,7 +111,6 @@ pub struct Keyspace {
 
 impl Keyspace {
     /// A key space without an allowance.
-    #[must_use]
     pub fn new(rule: KeyspaceRule) -> Self {
         let (span, known_since) = (Span::of_prefix(&rule.prefix), Instant::now());
         Self { span, rule, recency: Arc::default(), state: Arc::default(), known_since }
@@ -143,7 +139,6 @@ impl Keyspace {
     }
 
     /// True if keys are removed when the byte limit is reached.
-    #[must_use]
     pub fn is_cache(&self) -> bool {
         self.rule.bytes_max > 0 && self.rule.eviction != Eviction::None
     }
@@ -160,7 +155,6 @@ impl Keyspace {
     }
 
     /// The bytes that must be evicted.
-    #[must_use]
     pub fn excess_bytes(&self) -> u64 {
         let state = self.state.lock();
         let is_known = state.granted.is_some() || self.known_since.elapsed() > FIRST_ALLOWANCE_WAIT;
@@ -169,7 +163,6 @@ impl Keyspace {
     }
 
     /// The mean size of a key with its value; `None` if this node leads no range with keys.
-    #[must_use]
     pub fn mean_entry_bytes(&self) -> Option<f64> {
         let usage =
             self.state.lock().usage.filter(|usage| usage.keys > 0 && usage.live_bytes > 0)?;
@@ -186,8 +179,6 @@ impl Keyspace {
     }
 
     /// Admits a value that is stored again. It needs disk space, but no allowance.
-    ///
-    /// # Errors
     /// `NotReady` if it exceeds the write rate of a cache.
     pub fn admit_renewal(&self, bytes: u64) -> Result<(), RequestError> {
         let pacer = &mut self.state.lock().pacer;
@@ -199,13 +190,11 @@ impl Keyspace {
     }
 
     /// True if writes have recently waited for a larger allowance.
-    #[must_use]
     pub fn has_waiting_writes(&self) -> bool {
         self.state.lock().wanted_bytes() > 0
     }
 
     /// The report for placement; `None` until the key space is measured.
-    #[must_use]
     pub fn report(&self) -> Option<KeyspaceUse> {
         let state = self.state.lock();
         let KeyspaceUsage { live_bytes, disk_bytes, intent_bytes, ranges, coverage, .. } =
@@ -265,12 +254,10 @@ impl KeyspaceTable {
         self.measurement_due.notify_one();
     }
 
-    #[must_use]
     pub fn round(&self) -> u64 {
         self.round.load(Ordering::Acquire)
     }
 
-    #[must_use]
     pub fn measured_round(&self) -> u64 {
         self.measured_round.load(Ordering::Acquire)
     }
@@ -290,9 +277,7 @@ impl KeyspaceTable {
     }
 
     /// Admits `bytes` of new data to a range of a key space with a byte limit.
-    ///
-    /// # Errors
-    /// `KeyspaceFull`, or `NotReady` if evictions, compactions or a larger allowance may soon make space.
+    /// The error is `NotReady` if evictions, compactions or a larger allowance may soon make space.
     pub fn reserve(
         &self,
         keyspace: &Keyspace,
@@ -333,18 +318,15 @@ impl KeyspaceTable {
     }
 
     /// All key spaces, ordered by prefix.
-    #[must_use]
     pub fn all(&self) -> Vec<Arc<Keyspace>> {
         if self.is_empty() { Vec::new() } else { self.keyspaces.read().clone() }
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.has_rules.load(Ordering::Acquire)
     }
 
     /// The key space of a key.
-    #[must_use]
     pub fn find(&self, key: &[u8]) -> Option<Arc<Keyspace>> {
         if self.is_empty() {
             return None;
@@ -358,7 +340,6 @@ impl KeyspaceTable {
     }
 
     /// The key space that evicts and contains all keys of a span.
-    #[must_use]
     pub fn cache_around(&self, span: &Span) -> Option<Arc<Keyspace>> {
         self.find(&span.start).filter(|it| it.is_cache() && it.span.covers(span))
     }

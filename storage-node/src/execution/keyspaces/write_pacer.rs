@@ -1,4 +1,4 @@
-//! Limits the write rate of a cache that is short of disk space. Must not know: how the rate is chosen.
+//! Limits the write rate of a cache that is short of disk space.
 
 use rangedb_types::Pacer;
 use std::time::Duration;

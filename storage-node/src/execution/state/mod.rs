@@ -1,7 +1,6 @@
 //! What request execution keeps in memory for each replica of this node.
 //!
-//! Owns: the state, and when it is created and dropped. Must not know: requests. It is lost with the process and with
-//! the leadership: everything that must last is replicated.
+//! It is lost with the process and with the leadership: everything that must last is replicated.
 
 mod intent_table;
 mod lock_waits;
@@ -107,7 +106,6 @@ pub struct ExecutionStates {
 
 impl ExecutionStates {
     /// Those of a node that starts: it does not know its write guards.
-    #[must_use]
     pub fn starting(indexes: Arc<Indexes>, guarded_jobs: Arc<GuardedJobs>) -> Self {
         Self {
             indexes,
@@ -118,7 +116,6 @@ impl ExecutionStates {
 
     /// The state of this replica. A range that was removed from this node and came back has another replica, which
     /// begins with a new state.
-    #[must_use]
     pub fn get_or_create(&self, range_id: RangeId, replica_id: ReplicaId) -> Arc<ExecutionState> {
         if let Some(state) = self.states.read().get(&range_id)
             && state.replica_id == replica_id
@@ -140,7 +137,6 @@ impl ExecutionStates {
     }
 
     /// The state of a range, if it has been created.
-    #[must_use]
     pub fn get(&self, range_id: RangeId) -> Option<Arc<ExecutionState>> {
         self.states.read().get(&range_id).cloned()
     }
@@ -158,7 +154,6 @@ impl ExecutionStates {
     }
 
     /// The ranges that were used since the last call but one of [`Self::trim`].
-    #[must_use]
     pub fn recently_used(&self) -> Vec<RangeId> {
         self.used.lock().iter().copied().collect()
     }

@@ -16,7 +16,6 @@ pub struct WriteFloor {
 
 impl WriteFloor {
     /// Refuses writes at or below `version` from now on. Returns the ranges that were reported since the last call.
-    #[must_use]
     pub fn raise(&self, version: Timestamp) -> Vec<RangeId> {
         self.floor.fetch_max(version.0, Ordering::SeqCst);
         std::mem::take(&mut self.written.lock())
@@ -26,8 +25,8 @@ impl WriteFloor {
         self.written.lock().push(range_id);
     }
 
-    /// Read it after the range was reported.
-    pub(super) fn get(&self) -> Timestamp {
+    /// A write reads it after it has reported its range.
+    pub fn get(&self) -> Timestamp {
         Timestamp(self.floor.load(Ordering::SeqCst))
     }
 }

@@ -1,7 +1,6 @@
 //! Compares every checksum that a replica of this node computes with those of the range's voters.
 //!
-//! Owns: the calls to the other nodes. Must not know: who started the check, and what follows from the result. Each
-//! replica decides only about itself, so no message can order a node to discard data.
+//! Each replica decides only about itself, so no message can order a node to discard data.
 
 use super::majority::{Agreement, agreement};
 use futures::StreamExt as _;

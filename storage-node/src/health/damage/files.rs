@@ -30,9 +30,6 @@ pub(super) fn has_other_voter(range: &RangeDescriptor, own: ReplicaId) -> bool {
 
 /// Opens the engine in `path`, without the damaged files that the node has decided to remove. After a crash at any
 /// step, the next start repeats what is missing.
-///
-/// # Errors
-/// As [`rangedb_engine::open`].
 pub fn open_engine(
     folder: &FolderFiles,
     kind: EngineKind,

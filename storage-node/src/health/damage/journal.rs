@@ -1,6 +1,6 @@
 //! What a node keeps about damage across the restart of a repair.
 //!
-//! Owns: the file. Invariant: no data depends on it; an unreadable file is treated as missing.
+//! Invariant: no data depends on it; an unreadable file is treated as missing.
 
 use rangedb_service::data_dir::FolderFiles;
 use rangedb_types::Span;

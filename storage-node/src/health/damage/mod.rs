@@ -1,8 +1,7 @@
 //! Finds damaged data, has it replaced by snapshots, and reports it: see `docs/damage.md`.
 //!
-//! Owns: which replicas are marked as damaged, and when the node restarts for a repair. Must not know: how a marked
-//! replica gets its snapshot. Invariants: no data is deleted before the replicas that need it are marked durably; a
-//! replica is marked only after another node has led its range, or a majority of the voters has another checksum.
+//! Invariants: no data is deleted before the replicas that need it are marked durably; a replica is marked only after
+//! another node has led its range, or a majority of the voters has another checksum.
 
 mod comparison;
 mod files;
@@ -14,6 +13,7 @@ mod schedule;
 pub use files::open_engine;
 
 use rangedb_engine::Engine;
+use rangedb_host::{Tasks, wall_time};
 use rangedb_multiraft::store::Store;
 use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_raft_log::RaftLog;
@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// Maximum number of finished comparisons that wait for the monitor.
 const COMPARED_MAX: usize = 64;
@@ -43,26 +42,22 @@ pub struct DamageTasks {
 
 impl DamageTasks {
     /// Starts the tasks. Returns the sentences that the node reports to placement.
-    pub fn spawn(
-        self,
-        tasks: &TaskTracker,
-        stop: &CancellationToken,
-    ) -> watch::Receiver<Vec<String>> {
+    pub fn start(self, tasks: &Tasks) -> watch::Receiver<Vec<String>> {
         if !self.comparison_interval.is_zero() {
             let checks = schedule::start_checks(self.store.clone(), self.comparison_interval);
-            tasks.spawn(stop.clone().run_until_cancelled_owned(checks));
+            tasks.run(checks);
         }
         let (sender, compared) = mpsc::channel(COMPARED_MAX);
         let comparer = comparison::Comparer::new(self.identity, Arc::clone(&self.addresses));
         let comparisons = comparer.run(self.store.subscribe_checksums(), sender);
-        tasks.spawn(stop.clone().run_until_cancelled_owned(comparisons));
+        tasks.run(comparisons);
         let (report, reported) = watch::channel(Vec::new());
-        tasks.spawn(monitor::DamageMonitor::new(self, report).run(compared, stop.clone()));
+        tasks.spawn(|stop| monitor::DamageMonitor::new(self, report).run(compared, stop));
         reported
     }
 }
 
 /// The time of the machine. It only spreads work and dates reports.
 fn unix_time() -> Duration {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+    wall_time().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
 }

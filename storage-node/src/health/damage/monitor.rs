@@ -1,25 +1,24 @@
 //! Collects all damage that the node detects, starts its repair, and describes it.
 //!
-//! Owns: the counter, the journal, the sentences for operators, and the decision to restart. Must not know: how the
-//! node restarts. Invariant: what the next start has to repair is durable before the restart is requested, so every
-//! restart makes progress.
+//! Invariant: what the next start has to repair is durable before the restart is requested, so every restart makes
+//! progress.
 
 use super::comparison::Compared;
 use super::files::{affects, has_other_voter, is_replaceable};
 use super::journal::DamageJournal;
 use super::majority::Agreement;
 use super::{DamageTasks, unix_time};
-use prometheus::{IntCounter, IntGauge, register_int_counter, register_int_gauge};
 use rangedb_engine::{DamagedFile, Durability, WriteBatch};
+use rangedb_host::{SystemRandom, blocking, catch_panic};
 use rangedb_multiraft::snapshot;
 use rangedb_multiraft::store::ReplicaStatus;
 use rangedb_mvcc::state::{DamageMark, RangeRecord as _};
-use rangedb_types::{RangeId, ReplicaId, ReplicaRole};
+use rangedb_types::{Random as _, RangeId, ReplicaId, ReplicaRole};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Pause between two checks. Without damage a check reads a few numbers in memory.
@@ -31,21 +30,12 @@ const REPORT_TIME: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of files in a report, and of ranges in a sentence.
 const NAMED_MAX: usize = 10;
 
-static DETECTED: LazyLock<IntCounter> = LazyLock::new(|| {
-    register_int_counter!(
-        "rangedb_node_damage_detected_total",
-        "Wrong checksums in files of this node, and replicas that differed from others; kept across restarts"
-    )
-    .expect("every metric has a unique name")
-});
-
-static UNREPAIRABLE: LazyLock<IntGauge> = LazyLock::new(|| {
-    register_int_gauge!(
-        "rangedb_node_damage_unrepairable",
-        "1 while this node has damage that it cannot repair, and must be replaced"
-    )
-    .expect("every metric has a unique name")
-});
+rangedb_types::metrics! {
+    static DETECTED: IntCounter("rangedb_node_damage_detected_total"),
+        "Wrong checksums in files of this node, and replicas that differed from others; kept across restarts";
+    static UNREPAIRABLE: IntGauge("rangedb_node_damage_unrepairable"),
+        "1 while this node has damage that it cannot repair, and must be replaced";
+}
 
 pub(super) struct DamageMonitor {
     node: DamageTasks,
@@ -165,7 +155,7 @@ impl DamageMonitor {
             return;
         }
         let (journal, folder) = (self.journal.clone(), self.node.folder.clone());
-        match spawn_blocking(move || journal.store(&folder)).await {
+        match catch_panic(blocking(move || journal.store(&folder))).await {
             Ok(Ok(())) => self.stored = self.journal.clone(),
             // The next check tries again. The disk monitor reports a full disk.
             failure => tracing::debug!(?failure, "could not store the journal of damage"),
@@ -231,7 +221,7 @@ impl DamageMonitor {
         let may_lead =
             |id: &ReplicaId| replica.caught_up.contains(id) && !replica.down.contains(id);
         let targets = voters.map(|voter| voter.replica_id).filter(may_lead);
-        if let Some(to) = targets.min_by_key(|_| rand::random::<u32>()) {
+        if let Some(to) = targets.min_by_key(|_| SystemRandom.next_u64()) {
             self.node.store.transfer_leader(range.range_id, range.epoch, to);
         }
     }
@@ -261,7 +251,8 @@ impl DamageMonitor {
                 self.store_journal().await;
                 let (engine, mut batch) = (Arc::clone(&self.node.engine), WriteBatch::new());
                 DamageMark { replica_id }.put(&mut batch, range_id);
-                match spawn_blocking(move || engine.write(&batch, Durability::Synced)).await {
+                match catch_panic(blocking(move || engine.write(&batch, Durability::Synced))).await
+                {
                     Ok(Ok(())) => self.node.restart.cancel(),
                     // The store detects a failed engine at its next write.
                     failure => {

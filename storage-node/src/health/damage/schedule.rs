@@ -1,12 +1,13 @@
 //! Starts a consistency check of each range that this node leads, once per interval.
 //!
-//! Owns: when a range is checked. Each range has a fixed moment in the interval, which follows from its id, so the
-//! checks are spread evenly and no state has to follow the leadership. Must not know: the results.
+//! Each range has a fixed moment in the interval, which follows from its id, so the checks are spread evenly and no
+//! state has to follow the leadership.
 
 use super::unix_time;
 use crate::execution::walk_pause;
+use rangedb_host::SystemRandom;
 use rangedb_multiraft::store::{ReplicaHandle, Store};
-use rangedb_types::RangeId;
+use rangedb_types::{Random as _, RangeId};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -34,7 +35,7 @@ pub(super) async fn start_checks(store: Store, interval: Duration) {
 }
 
 async fn check(replica: &ReplicaHandle) {
-    let check_id = rand::random::<u64>().max(1);
+    let check_id = SystemRandom.next_u64().max(1);
     if replica.consistency_check(check_id).await.is_ok() {
         replica.checksum(check_id, CHECK_TIME_MAX).await;
     }

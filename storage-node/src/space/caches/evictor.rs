@@ -1,8 +1,7 @@
 //! Removes keys of one key space until enough bytes are free.
 //!
-//! Owns: the cursor of each range, and the proposals. Must not know: which entries are evicted (`sampler`), when a key
-//! space is too large. Invariant: a key is removed only if its newest version is still the one that was visited, and no
-//! transaction has locked it. `TransactionStep::RemoveValues` checks both.
+//! Invariant: a key is removed only if its newest version is still the one that was visited, and no transaction has
+//! locked it. `TransactionStep::RemoveValues` checks both.
 
 use super::live_sizes::MeasuredPart;
 use super::sampler::{Candidate, EvictionSampler, PARTS};
@@ -12,6 +11,7 @@ use crate::execution::{ExecutionStates, LocalReplicas, resolve_target};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use rangedb_engine::Engine;
+use rangedb_host::{blocking, catch_panic};
 use rangedb_mvcc::live_size::{LiveEntry, RangeContents, live_page};
 use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp};
 use std::collections::HashMap;
@@ -136,8 +136,7 @@ impl Evictor {
             });
             read.collect::<Vec<_>>()
         };
-        // The runtime is stopping if the task has failed.
-        let read = tokio::task::spawn_blocking(read).await.unwrap_or_default();
+        let read = catch_panic(blocking(read)).await.unwrap_or_default();
         let mut visited = Vec::new();
         for (range_id, result) in read {
             let cursor = self.cursors.entry(range_id).or_default();

@@ -1,6 +1,5 @@
 //! The live sizes of the ranges that this node leads, in key spaces with a byte limit.
 //!
-//! Owns: when a range is scanned, and when the Raft log tells what has changed. Must not know: what a size is used for.
 //! All calls block. Invariant: after each update, the size of a range is that in the snapshot which was taken for it,
 //! unless the range is marked as outdated.
 
@@ -15,7 +14,8 @@ use rangedb_mvcc::state::{AppliedState, RangeRecord as _, RangeState};
 use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How often the ranges of the key spaces are listed, and their sizes on disk measured.
 const LIST_INTERVAL: Duration = Duration::from_secs(1);

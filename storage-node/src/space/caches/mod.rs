@@ -1,17 +1,14 @@
 //! Keeps key spaces below their byte limits, in the ranges that this node leads.
 //!
-//! Owns: how full a key space is on this node, and when keys are evicted. Must not know: how the limit is divided among
-//! the nodes (placement does), how requests are refused.
-//!
 //! Invariants:
 //!
 //! * Nothing is evicted while the node stays within its allowance.
 //! * Keys are removed by writes of the leader, which watches see.
 //! * A round of placement is confirmed only by a measurement that began after it was adopted.
 
-pub mod evictor;
-pub mod live_sizes;
-pub mod sampler;
+mod evictor;
+mod live_sizes;
+mod sampler;
 
 use crate::execution::keyspaces::{
     Eviction, Keyspace, KeyspaceUsage, KnownRules, RangeSizes, SLOTS_TOTAL_MAX, metrics,
@@ -23,6 +20,7 @@ use futures::future::join_all;
 use live_sizes::{LiveSizes, MeasuredPart};
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
+use rangedb_host::{blocking, catch_panic};
 use rangedb_multiraft::store::Store;
 use rangedb_proto::coverage::coverage;
 use rangedb_types::{RangeDescriptor, Timestamp};
@@ -30,7 +28,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
 
 /// How often sizes are measured, and the shortest pause between two measurements while writes wait for them.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -73,8 +70,7 @@ impl OracleTime {
 }
 
 impl KeyspaceManager {
-    /// Runs until it is cancelled.
-    pub async fn run(mut self, stop: CancellationToken) {
+    pub async fn run(mut self) {
         metrics::register();
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -89,42 +85,37 @@ impl KeyspaceManager {
             executor: Arc::clone(&self.executor),
         };
         let table = Arc::clone(&self.states.keyspaces);
-        let measurements = async {
-            loop {
-                tokio::select! {
-                    _ = ticks.tick() => {}
-                    () = table.measurement_due.notified() => tokio::time::sleep(PAUSE_MIN).await,
-                }
-                let round = table.round();
-                self.known_rules.store_changes(&table).await;
-                let mut limited = table.all();
-                limited.retain(|keyspace| keyspace.rule.bytes_max > 0);
-                let now = time.now(self.timestamps.latest_seen(), Instant::now());
-                limited.iter().for_each(|keyspace| keyspace.recency.set_time(now));
-                let Some(parts) = measure(&limited, &sizes).await else { continue };
-                if table.set_measured_round(round)
-                    || limited.iter().any(|it| it.has_waiting_writes())
-                {
-                    // Sends a heartbeat at once.
-                    self.store.changed().notify_waiters();
-                }
-                let evictions = limited.iter().zip(&parts).map(|(keyspace, parts)| {
-                    let known = progress.remove(&keyspace.rule.prefix).unwrap_or_default();
-                    evict_excess(&context, keyspace, parts, known)
-                });
-                // At the same time: one that is hard to evict from must not delay the others.
-                let evictions: Vec<_> = evictions.collect();
-                progress = join_all(evictions).await.into_iter().collect();
+        loop {
+            tokio::select! {
+                _ = ticks.tick() => {}
+                () = table.measurement_due.notified() => tokio::time::sleep(PAUSE_MIN).await,
             }
-        };
-        stop.run_until_cancelled(measurements).await;
+            let round = table.round();
+            self.known_rules.store_changes(&table).await;
+            let mut limited = table.all();
+            limited.retain(|keyspace| keyspace.rule.bytes_max > 0);
+            let now = time.now(self.timestamps.latest_seen(), Instant::now());
+            limited.iter().for_each(|keyspace| keyspace.recency.set_time(now));
+            let Some(parts) = measure(&limited, &sizes).await else { continue };
+            if table.set_measured_round(round) || limited.iter().any(|it| it.has_waiting_writes()) {
+                // Sends a heartbeat at once.
+                self.store.changed().notify_waiters();
+            }
+            let evictions = limited.iter().zip(&parts).map(|(keyspace, parts)| {
+                let known = progress.remove(&keyspace.rule.prefix).unwrap_or_default();
+                evict_excess(&context, keyspace, parts, known)
+            });
+            // At the same time: one that is hard to evict from must not delay the others.
+            let evictions: Vec<_> = evictions.collect();
+            progress = join_all(evictions).await.into_iter().collect();
+        }
     }
 }
 
 /// The parts of a key space whose present size is known, ordered by range id.
 type CurrentParts = Vec<(RangeDescriptor, MeasuredPart)>;
 
-/// Measures the key spaces; `None` if the runtime is stopping.
+/// Measures the key spaces; `None` after a panic.
 async fn measure(
     keyspaces: &[Arc<Keyspace>],
     sizes: &Arc<Mutex<LiveSizes>>,
@@ -137,9 +128,7 @@ async fn measure(
             has_new_ranges |= keyspace.begin_measurement();
         }
         let (sizes, all) = (Arc::clone(sizes), keyspaces.to_vec());
-        tokio::task::spawn_blocking(move || sizes.lock().update(&all, has_new_ranges))
-            .await
-            .ok()?;
+        catch_panic(blocking(move || sizes.lock().update(&all, has_new_ranges))).await.ok()?;
     }
     let is_lru = |keyspace: &&Arc<Keyspace>| keyspace.rule.eviction == Eviction::Lru;
     let slots_max = SLOTS_TOTAL_MAX / keyspaces.iter().filter(is_lru).count().max(1);

@@ -52,7 +52,6 @@ pub struct Incrementer {
 }
 
 impl Incrementer {
-    #[must_use]
     pub fn new(writer: Arc<Writer>, tasks: TaskTracker) -> Arc<Self> {
         Arc::new(Self { writer, tasks, open: Mutex::default() })
     }
