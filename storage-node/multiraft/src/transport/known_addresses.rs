@@ -5,6 +5,7 @@
 //! sends the addresses again.
 
 use super::AddressBook;
+use rangedb_host::{blocking, catch_panic};
 use rangedb_placement_client::Members;
 use rangedb_service::atomic_file::replace_json;
 use rangedb_types::NodeId;
@@ -71,7 +72,8 @@ async fn follow(
             placement: members.borrow_and_update().clone(),
         };
         let folder = folder.clone();
-        if let Err(error) = rangedb_host::blocking(move || write(&folder, known)).await {
+        let written = catch_panic(blocking(move || write(&folder, known))).await;
+        if let Err(error) = written.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
             tracing::warn!(%error, "the addresses of other nodes cannot be kept on disk");
         }
     }
