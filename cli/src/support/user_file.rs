@@ -142,7 +142,7 @@ fn variable(name: &str) -> Option<PathBuf> {
 }
 
 /// Runs blocking work on the user's input. A panic fails only the command, so a shell keeps its open transactions.
-pub async fn blocking<T: Send + 'static>(
+pub async fn try_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
     catch_panic(blocking(work)).await.map_err(|error| Failure::other(error.to_string()))?

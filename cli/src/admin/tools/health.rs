@@ -130,7 +130,7 @@ mod tests {
             let failure = wait(Duration::from_millis(300)).await.unwrap_err();
             assert_eq!(failure.exit, Exit::Unavailable);
             health.set_ready(true);
-            server::serve(socket.listen(8).unwrap(), server::router(&health), stop.clone());
+            server::serve(socket.listen(8).unwrap().into(), server::router(&health), stop.clone());
         };
         let (waited, ()) = tokio::join!(wait(Duration::from_secs(60)), start_late);
         waited.unwrap();
