@@ -16,6 +16,7 @@ pub mod disk;
 pub mod encryption;
 pub mod http;
 pub mod inspection;
+mod log_aliases;
 mod log_metrics;
 pub mod logging;
 pub mod memory;

@@ -1,13 +1,13 @@
 //! Logs on stderr, and traces to an OpenTelemetry collector if one is configured.
 //!
-//! Owns: the process's only subscriber and its filter, which can be changed at run time. Must not know: what is logged.
-//! Invariant: `main` sets the subscriber up at most once; libraries and tests only emit events.
+//! The filter can be changed at run time. Invariant: `main` sets the subscriber up at most once; libraries and tests
+//! only emit events.
 
 use crate::log_metrics::LineCounter;
 use crate::recent_log::RecentLogLayer;
 use crate::stderr::{self, QueuedStderr};
 use crate::traces::{TRACE_ONE_IN, TraceOptions, Tracer};
-use crate::{panics, text};
+use crate::{log_aliases, panics, text};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
@@ -88,22 +88,17 @@ pub struct LogControl {
 }
 
 /// The log control of this process, or `None` if `init_from` was not called.
-#[must_use]
 pub fn control() -> Option<&'static LogControl> {
     CONTROL.get()
 }
 
 impl LogControl {
     /// The current filter.
-    #[must_use]
     pub fn filter(&self) -> String {
         self.present.lock().clone()
     }
 
     /// Sets the filter until the process ends. An empty filter restores the one that the process started with.
-    ///
-    /// # Errors
-    /// `Filter` or `TooLong`; the filter is then unchanged.
     pub fn change(&self, filter: &str) -> Result<(), LoggingError> {
         if filter.len() > FILTER_BYTES_MAX {
             return Err(LoggingError::TooLong);
@@ -141,9 +136,6 @@ impl Drop for LoggingGuard {
 
 /// Sets up logs on stderr and, if there is an endpoint, traces; an endpoint requires a tokio runtime. From then on
 /// panics are logged, too.
-///
-/// # Errors
-/// The filter or the endpoint is invalid, or logging is already set up.
 pub fn init_from(settings: &LogSettings) -> Result<LoggingGuard, LoggingError> {
     let LogSettings { format, filter, .. } = settings;
     let first = if filter.trim().is_empty() { DEFAULT_FILTER } else { filter.trim() };
@@ -178,7 +170,7 @@ pub fn init_from(settings: &LogSettings) -> Result<LoggingGuard, LoggingError> {
 
 fn parse_filter(filter: &str) -> Result<EnvFilter, LoggingError> {
     let filter = if filter.trim().is_empty() { DEFAULT_FILTER } else { filter };
-    EnvFilter::builder().parse(filter).map_err(|error| LoggingError::Filter {
+    EnvFilter::builder().parse(log_aliases::expand(filter)).map_err(|error| LoggingError::Filter {
         filter: filter.to_owned(),
         why: text::chain(&error),
     })
@@ -256,6 +248,8 @@ mod tests {
         assert!(refused.contains("loudly"), "{refused}");
         assert!(control.change(&"a,".repeat(FILTER_BYTES_MAX)).is_err());
         assert_eq!(control.filter(), "warn,rangedb_service=debug");
+        control.change("warn,rangedb_gateway::watch=debug").unwrap();
+        assert!(tracing::enabled!(target: "rangedb_gateway_core::watch", tracing::Level::DEBUG));
         control.change("").unwrap();
         assert!(!tracing::enabled!(tracing::Level::DEBUG));
         assert_eq!(control.filter(), "warn");

@@ -50,6 +50,22 @@ fn text_of(payload: &(dyn Any + Send)) -> String {
 mod tests {
     use super::*;
 
+    /// The test starts itself again as the process that ends.
+    #[test]
+    fn a_broken_invariant_ends_the_process_although_the_panic_is_caught() {
+        const CHILD: &str = "RANGEDB_TEST_BREAKS_AN_INVARIANT";
+        let is_parent = std::env::var_os(CHILD).is_none();
+        if !is_parent {
+            install_hook();
+            let _caught = catch(|| rangedb_types::invariant!(is_parent, "planted"));
+            return;
+        }
+        let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+        let output = child.arg("a_broken_invariant_ends").env(CHILD, "1").output().unwrap();
+        assert_eq!(output.status.code(), Some(1));
+        assert!(String::from_utf8_lossy(&output.stderr).contains("broken invariant: planted"));
+    }
+
     #[test]
     fn a_panic_is_reported_with_message_and_location() {
         let value = 7;
