@@ -287,6 +287,7 @@ fn apply(
         let before = applied.last_applied;
         let execute = |entry| applied.execute(entry, supported, &mut events);
         let responses: Result<Vec<_>, _> = entries.into_iter().map(execute).collect();
+        *shared.guarded_job_ids.lock() = applied.state.guarded_job_ids();
         let row = AppliedRow {
             last_applied: applied.last_applied,
             membership: applied.membership.clone(),

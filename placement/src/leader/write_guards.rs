@@ -35,7 +35,6 @@ impl PublishedGuards {
     }
 
     /// The guards, now and after every change.
-    #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<wire::WriteGuards> {
         self.guards.subscribe()
     }
@@ -45,7 +44,6 @@ impl PublishedGuards {
     }
 
     /// The nodes of the cluster that have not confirmed the guards of the state.
-    #[must_use]
     pub fn unconfirmed(&self, state: &State) -> Vec<NodeId> {
         self.publish(state);
         let revision = self.guards.borrow().revision;

@@ -48,15 +48,12 @@ pub enum UnsupportedCommand {
 }
 
 impl LoggedCommand {
-    #[must_use]
     pub const fn new(level: FeatureLevel, command: Command) -> Self {
         Self { level, command: CommandBody::Known(command) }
     }
 
     /// Returns the command if a program with these feature levels can apply it.
-    ///
-    /// # Errors
-    /// `UnsupportedCommand`. The entry must not be skipped: the member's state would differ from that of the others.
+    /// Otherwise the entry must not be skipped: the member's state would differ from that of the others.
     pub fn supported_command(
         &self,
         supported: SupportedLevels,

@@ -32,7 +32,6 @@ fn key_of(prefix: &[u8]) -> String {
 
 impl State {
     /// Versions below this one may be those of another cluster. Zero if the cluster was founded at level 1.
-    #[must_use]
     pub fn history_start(&self) -> Timestamp {
         let stored = self.meta.get(HISTORY_START);
         stored.and_then(|(json, _)| serde_json::from_str(json).ok()).unwrap_or_default()
@@ -57,7 +56,6 @@ impl State {
     }
 
     /// The version below which some key with this prefix may have lost its history by a reclaim of a prefix.
-    #[must_use]
     pub fn reclaimed_version(&self, prefix: &[u8]) -> Timestamp {
         let overlaps =
             |it: &Reclaimed| it.prefix.0.starts_with(prefix) || prefix.starts_with(&it.prefix.0);

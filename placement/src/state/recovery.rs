@@ -93,7 +93,6 @@ pub enum RecoveryChange {
 }
 
 /// The newest version at which all sources are complete: zero if one of them does not know, `None` without sources.
-#[must_use]
 pub fn rewind_version(spans: &[RecoveredSpan]) -> Option<Timestamp> {
     spans.iter().filter(|span| span.source.is_some()).map(|span| span.complete_version).min()
 }
@@ -104,28 +103,23 @@ fn refused(why: &str) -> Rejection {
 
 impl State {
     /// The present or the last recovery of ranges.
-    #[must_use]
     pub fn recovery(&self) -> Option<Recovery> {
         self.record(RECOVERY)
     }
 
-    #[must_use]
     pub fn unfinished_recovery(&self) -> Option<Recovery> {
         self.recovery().filter(|recovery| recovery.phase != RecoveryPhase::Done)
     }
 
-    #[must_use]
     pub fn power_failure(&self) -> Option<PowerFailure> {
         self.record(POWER_FAILURE)
     }
 
     /// True during a recovery of ranges or of placement: nothing is scheduled then.
-    #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.unfinished_recovery().is_some() || self.generation().awaits_survey
     }
 
-    #[must_use]
     pub fn recovered_spans(&self) -> Vec<RecoveredSpan> {
         self.meta_list(SPANS, "").filter_map(|entry| self.record(&entry.key)).collect()
     }
