@@ -197,9 +197,6 @@ impl Settings {
     }
 
     /// Checks what the types cannot express.
-    ///
-    /// # Errors
-    /// The first invalid setting, with a valid example.
     pub fn check(&self) -> Result<(), InvalidSetting> {
         let refuse =
             |name, problem: &str| Err(InvalidSetting { name, problem: problem.to_owned() });
@@ -315,7 +312,6 @@ impl Settings {
     }
 
     /// `drain_delay` of a gateway that listens on this address.
-    #[must_use]
     pub fn drain_delay_at(&self, listening: SocketAddr) -> Duration {
         let by_itself = if listening.ip().is_loopback() { Duration::ZERO } else { DRAIN_DELAY };
         self.drain_delay.map_or(by_itself, Period::get)

@@ -46,9 +46,6 @@ pub struct InProcessCluster {
 impl InProcessCluster {
     /// Starts a cluster of three nodes and `gateways` gateways, split at these keys, with merges disabled. Returns
     /// it with a client.
-    ///
-    /// # Errors
-    /// A server does not start, or a range is not split in time.
     pub async fn start_split_at(gateways: usize, keys: &[&str]) -> Result<(Self, Client)> {
         let cluster = Self::start(1, 3, gateways).await?;
         cluster.wait_until_replicated().await?;
@@ -61,18 +58,12 @@ impl InProcessCluster {
     }
 
     /// Starts the servers and waits until every gateway is ready.
-    ///
-    /// # Errors
-    /// A server does not start.
     pub async fn start(placement: usize, nodes: usize, gateways: usize) -> Result<Self> {
         let clock = Arc::new(SystemClock::new()) as Arc<dyn WallClock>;
         Self::start_with(&vec![clock; placement], nodes, gateways).await
     }
 
     /// As [`Self::start`], with one placement member per clock, which it uses as its wall clock.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
     pub async fn start_with(
         clocks: &[Arc<dyn WallClock>],
         nodes: usize,
@@ -122,9 +113,6 @@ impl InProcessCluster {
     }
 
     /// Adds and starts a storage node.
-    ///
-    /// # Errors
-    /// It does not start.
     pub async fn add_node(&mut self) -> Result<()> {
         let number = self.nodes.len() + 1;
         let settings = rangedb_storage_node::Settings {
@@ -148,9 +136,6 @@ impl InProcessCluster {
     }
 
     /// Waits until every running server is ready.
-    ///
-    /// # Errors
-    /// One is not ready in time.
     pub async fn wait_until_ready(&self) -> Result<()> {
         for gateway in &self.gateways {
             wait::until("the gateway is ready", READY_LIMIT, async || {
@@ -172,38 +157,27 @@ impl InProcessCluster {
     }
 
     /// Waits until every range has replicas on all nodes (at most three).
-    ///
-    /// # Errors
-    /// It does not happen in time.
     pub async fn wait_until_replicated(&self) -> Result<()> {
         let voters = self.nodes.iter().filter(|node| node.server.is_some()).count().min(3);
         admin::wait_until_replicated(&self.client().await?, voters).await
     }
 
     /// The addresses of the gateways.
-    #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
         self.gateways.iter().map(|gateway| gateway.grpc_address().to_string()).collect()
     }
 
     /// The HTTP addresses of the gateways.
-    #[must_use]
     pub fn http_endpoints(&self) -> Vec<String> {
         self.gateways.iter().map(|gateway| gateway.http_address().to_string()).collect()
     }
 
     /// A client of all gateways.
-    ///
-    /// # Errors
-    /// No gateway responds.
     pub async fn client(&self) -> Result<Client> {
         Ok(Client::connect(self.endpoints()).await?)
     }
 
     /// Stops the node at an index.
-    ///
-    /// # Errors
-    /// It is not running, or did not stop cleanly.
     pub async fn stop_node(&mut self, index: usize) -> Result<()> {
         let server = self.nodes[index].server.take().context("it does not run")?;
         server.shutdown().await?;
@@ -211,17 +185,11 @@ impl InProcessCluster {
     }
 
     /// Starts a stopped node again.
-    ///
-    /// # Errors
-    /// It does not start.
     pub async fn start_node(&mut self, index: usize) -> Result<()> {
         self.nodes[index].start().await
     }
 
     /// Cuts the power of all nodes at the same moment, and shuts down their servers.
-    ///
-    /// # Errors
-    /// Never at present.
     pub async fn power_off(&mut self) -> Result<()> {
         for node in &self.nodes {
             node.disk.power_off();
@@ -236,9 +204,6 @@ impl InProcessCluster {
     }
 
     /// Restores the power. `unsynced` decides what happened to unsynced writes. The nodes are not started.
-    ///
-    /// # Errors
-    /// An error of the real disk.
     pub fn power_on(&self, unsynced: Unsynced) -> Result<()> {
         for node in &self.nodes {
             node.disk.power_on(unsynced)?;
@@ -248,9 +213,6 @@ impl InProcessCluster {
 
     /// Checks the logs (a WARN or ERROR that contains none of `allowed` fails), then stops all servers, which must
     /// not log an ERROR.
-    ///
-    /// # Errors
-    /// What was found.
     pub async fn finish(self, allowed: &[&str]) -> Result<()> {
         check_logs(Threshold::Warn, allowed)?;
         for gateway in self.gateways {
@@ -274,13 +236,11 @@ fn check_logs(threshold: Threshold, allowed: &[&str]) -> Result<()> {
 
 impl Node {
     /// Its gRPC address.
-    #[must_use]
     pub fn address(&self) -> &str {
         &self.settings.listen
     }
 
     /// True if it runs and is ready.
-    #[must_use]
     pub fn is_ready(&self) -> bool {
         self.server.as_ref().is_some_and(rangedb_storage_node::Server::is_ready)
     }
@@ -301,16 +261,12 @@ impl Node {
     }
 
     /// The folder of its storage engine.
-    #[must_use]
     pub fn engine_folder(&self) -> PathBuf {
         self.settings.data_dir.join(ENGINE_FOLDER)
     }
 }
 
 /// Copies a folder recursively.
-///
-/// # Errors
-/// A file cannot be read or written.
 pub fn copy_folder(from: &Path, to: &Path) -> Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {

@@ -1,10 +1,9 @@
 //! The test harness: clusters of processes that can be killed or of servers inside one process, a workload that
 //! records every acknowledged write, and the checks of these records.
 //!
-//! Owns: how tests start a cluster, inject faults and check the result. Must not know: server internals. It uses
-//! the interfaces of administrators and applications (programs, flags, gRPC, HTTP) and the fault injection of the
-//! Raft log. Invariants: every wait has a limit; only processes started by a test are killed; a cluster that did not
-//! [`finish`](ProcessCluster::finish) keeps its folder and prints unexpected log lines.
+//! It uses the interfaces of administrators and applications (programs, flags, gRPC, HTTP) and the fault injection of
+//! the Raft log. Invariants: every wait has a limit; only processes started by a test are killed; a cluster that did
+//! not [`finish`](ProcessCluster::finish) keeps its folder and prints unexpected log lines.
 
 #![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
 
@@ -46,7 +45,6 @@ use std::time::Duration;
 
 /// The number of rounds of a test, or the size of its full run: `RANGEDB_TEST_ROUNDS`, or `default`, which fits
 /// continuous integration.
-#[must_use]
 pub fn rounds(default: usize) -> usize {
     let given = std::env::var("RANGEDB_TEST_ROUNDS").ok();
     given.and_then(|text| text.parse().ok()).unwrap_or(default)
@@ -54,29 +52,24 @@ pub fn rounds(default: usize) -> usize {
 
 /// The run time of a test with random faults: `RANGEDB_TEST_SECONDS`, or `default`, which fits continuous
 /// integration.
-#[must_use]
 pub fn seconds(default: u64) -> Duration {
     let given = std::env::var("RANGEDB_TEST_SECONDS").ok();
     Duration::from_secs(given.and_then(|text| text.parse().ok()).unwrap_or(default))
 }
 
 /// The engine of the storage nodes, unless a test chooses one: `RANGEDB_TEST_ENGINE`, or RocksDB.
-#[must_use]
 pub fn engine() -> String {
     std::env::var("RANGEDB_TEST_ENGINE").unwrap_or_else(|_| "rocksdb".to_owned())
 }
 
 /// True for a full-size run.
-#[must_use]
 pub fn full() -> bool {
     std::env::var_os("RANGEDB_TEST_ROUNDS").is_some()
 }
 
 /// Reports a part of a test that cannot run on this machine. The runner hides the output of a test that passes, so the
 /// line is also appended to the file that `RANGEDB_TEST_SKIPPED` names.
-///
-/// # Errors
-/// `CI=true`, where everything must run, or the file cannot be written.
+/// With `CI=true` it fails, because everything must run there.
 pub fn skip(why: &str) -> anyhow::Result<()> {
     let line = format!("SKIPPED in {}: {why}\n", std::thread::current().name().unwrap_or("a test"));
     anyhow::ensure!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "with CI=true: {line}");
@@ -92,7 +85,6 @@ pub fn skip(why: &str) -> anyhow::Result<()> {
 }
 
 /// Returns a seed and prints it, so that a failure can be replayed with `RANGEDB_TEST_SEED`.
-#[must_use]
 pub fn seed() -> u64 {
     let given = std::env::var("RANGEDB_TEST_SEED").ok().and_then(|text| text.parse().ok());
     let seed = given.unwrap_or_else(rand::random);

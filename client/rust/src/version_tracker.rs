@@ -44,7 +44,9 @@ impl Moment {
 
     /// The larger of the two elapsed times.
     fn age(self) -> Duration {
-        self.monotonic.elapsed().max(self.wall.elapsed().unwrap_or_default())
+        self.monotonic
+            .elapsed()
+            .max(rangedb_host::wall_time().duration_since(self.wall).unwrap_or_default())
     }
 }
 

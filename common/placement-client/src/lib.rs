@@ -1,9 +1,8 @@
 //! The client library for placement, used by storage nodes and gateways.
 //!
-//! Owns: finding placement's leader ([`PlacementClient`]) and fetching timestamps in batches ([`TimestampClient`]).
-//! Must not know: the purpose of the calls, ranges, storage. Invariants: every wait ends at the caller's deadline; a
-//! batch of timestamps serves only requests that arrived before its fetch was sent; after the first contact the client
-//! ignores members of other clusters.
+//! [`PlacementClient`] finds placement's leader, and [`TimestampClient`] fetches timestamps in batches. Invariants:
+//! every wait ends at the caller's deadline; a batch of timestamps serves only requests that arrived before its fetch
+//! was sent; after the first contact the client ignores members of other clusters.
 
 mod client;
 mod cluster_selection;

@@ -2,8 +2,6 @@
 //! program. With `RANGEDB_TEST_LEVEL_MAX` they support the levels up to that one, as an earlier release does.
 //!
 //! SIGUSR1 simulates a faulty release, which writes with its newest level before that is active.
-//!
-//! Owns: the choice of the program and the signal. Must not know: what the programs do.
 
 use anyhow::{Context as _, Result, bail};
 use rangedb_host::SystemClock;

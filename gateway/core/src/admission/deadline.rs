@@ -1,6 +1,6 @@
 //! Deadlines of calls: from the `grpc-timeout` header, or the gateway's default.
 //!
-//! Must not know: what is called. A longer timeout is reduced to the maximum.
+//! A longer timeout is reduced to the maximum.
 
 use crate::errors::Failure;
 use rangedb_service::grpc::parse_timeout;
@@ -20,17 +20,11 @@ pub const OPERATION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(100);
 
 /// The deadline of a call that arrives now.
-///
-/// # Errors
-/// `Invalid` if the header is malformed.
 pub fn for_call(metadata: &MetadataMap, default: Duration) -> Result<Instant, Failure> {
     within(metadata, default, CALL_TIMEOUT_MAX)
 }
 
 /// The deadline of a call that may take long.
-///
-/// # Errors
-/// `Invalid` if the header is malformed.
 pub fn for_long_call(metadata: &MetadataMap, default: Duration) -> Result<Instant, Failure> {
     within(metadata, default, LONG_CALL_TIMEOUT_MAX)
 }
@@ -49,7 +43,6 @@ fn within(metadata: &MetadataMap, default: Duration, max: Duration) -> Result<In
 }
 
 /// True if the caller set a deadline.
-#[must_use]
 pub fn is_given(metadata: &MetadataMap) -> bool {
     metadata.contains_key("grpc-timeout")
 }
