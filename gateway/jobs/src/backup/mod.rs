@@ -15,7 +15,6 @@ mod rewind;
 mod run;
 mod schedule;
 mod target;
-mod unguarded;
 mod worker;
 
 pub use registry::Jobs;

@@ -2,19 +2,19 @@
 //!
 //! Invariant: a rewind succeeds only after a comparison of all its keys has found no difference.
 
-use super::etcd_stores::numbered_entries;
+use super::etcd_stores::{self, numbered_entries};
 use super::registry::capacity_bytes;
 use super::run::Run;
 use super::target::{self, WhenFull};
-use super::{etcd_stores, unguarded};
 use crate::runner::scan::Entries;
 use crate::runner::{JobError, scan};
 use futures::future::ready;
 use futures::{StreamExt as _, TryStreamExt as _};
 use rangedb_backup::{Entry, EntryKind, difference};
-use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::{Eviction, Keyspace};
 use rangedb_types::{Span, Timestamp};
+
+const COMPARISONS_MAX: usize = 7;
 
 pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<String, JobError> {
     // Caches keep versions only for seconds.
@@ -52,13 +52,7 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
     changed += written;
     if written > 0 {
         run.begin_phase("comparing keys", 0);
-        if run.is_guarded() {
-            check_rewound(run, &spans, to).await?;
-        } else {
-            changed +=
-                unguarded::undo_late_writes(|| write_differences(run, &spans, to, is_rewound))
-                    .await?;
-        }
+        changed += compare_until_equal(run, &spans, to).await?;
     }
     for store in &stores {
         etcd_stores::restart_history(run, store, (to, to)).await?;
@@ -85,16 +79,18 @@ async fn write_differences(
     Ok(changed)
 }
 
-/// Fails the attempt if a key differs. Applications cannot cause that, but a late batch of a former holder of the lease can.
-async fn check_rewound(run: &Run, spans: &[Span], to: Timestamp) -> Result<(), JobError> {
-    for span in spans {
-        if let Some(Entry { key, .. }) =
-            differences(run, span, to, is_rewound).await?.try_next().await?
-        {
-            return Err(Failure::WriteConflict { key, version: run.jobs.now().await? }.into());
+/// Writes keys again until a comparison finds no difference, and returns their number. Under a write guard, only a late
+/// batch of a former holder of the lease or the default time to live of a key space causes one.
+async fn compare_until_equal(run: &Run, spans: &[Span], to: Timestamp) -> Result<u64, JobError> {
+    let mut changed = 0;
+    for _ in 0..COMPARISONS_MAX {
+        match write_differences(run, spans, to, is_rewound).await? {
+            0 => return Ok(changed),
+            keys => changed += keys,
         }
     }
-    Ok(())
+    let message = "the keys keep changing; stop the applications that write them, and rewind again";
+    Err(JobError::Refused(message.to_owned()))
 }
 
 /// The keys that only links write, in key order. Placement refuses a rewind that overlaps them, except its own after a

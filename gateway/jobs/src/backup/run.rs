@@ -186,10 +186,6 @@ impl Run {
         self.state.lock().is_guarded = true;
     }
 
-    pub(super) fn is_guarded(&self) -> bool {
-        self.state.lock().is_guarded
-    }
-
     /// How the job writes its target.
     pub(super) fn write_options(&self) -> RunOptions {
         let state = self.state.lock();

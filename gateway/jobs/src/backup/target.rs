@@ -5,7 +5,7 @@
 //! overwritten or refused as a write conflict.
 
 use super::run::{Activity, Run};
-use super::unguarded;
+use crate::closed::CLOSING_TIME;
 use crate::runner::scan::Entries;
 use crate::runner::{JobError, Retries, deadline, scan};
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use rangedb_gateway_core::transaction::{
     write_runs,
 };
 use rangedb_jobs::backup::{JobState, Task};
+use rangedb_proto::internal::v1::CheckWriteGuardsRequest;
 use rangedb_types::{Span, Timestamp};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -47,17 +48,33 @@ pub(super) enum WhenFull {
 pub(super) async fn close(run: &Run, spans: &[Span]) -> Result<(), JobError> {
     run.update(|progress| progress.closed = true);
     run.report(JobState::Running).await?;
-    if !unguarded::has_guard(run).await? {
-        unguarded::wait_for_gateways(run).await;
-        return Ok(());
+    let gateways_know = tokio::time::sleep(CLOSING_TIME);
+    if has_guard(run).await? {
+        run.set_guarded();
+        // A node that does not confirm the guard learns of it with its next timestamp, and then refuses writes.
+        await_guards(&run.jobs.placement, deadline()).await?;
+        for span in spans {
+            drain(run, span.clone()).boxed().await?;
+        }
     }
-    run.set_guarded();
-    // A node that does not confirm the guard learns of it with its next timestamp, and then refuses writes.
-    await_guards(&run.jobs.placement, deadline()).await?;
-    for span in spans {
-        drain(run, span.clone()).boxed().await?;
+    // Only gateways refuse reads and watches, and below feature level 3 also writes.
+    if !run.progress().has_written {
+        gateways_know.await;
     }
     Ok(())
+}
+
+/// True if placement has given a guard to the job, which it does from feature level 3 on.
+async fn has_guard(run: &Run) -> Result<bool, JobError> {
+    let request = CheckWriteGuardsRequest {};
+    let check =
+        run.jobs.call(request, |mut rpc, it| async move { rpc.check_write_guards(it).await });
+    match check.await {
+        Err(error) if error.refusal().is_some_and(|it| it.code() == tonic::Code::Unimplemented) => {
+            Ok(false)
+        }
+        checked => Ok(checked?.guarded_job_ids.contains(&run.job.id)),
+    }
 }
 
 /// Waits for the writes that have passed before the guard. Each range has its own time limit.

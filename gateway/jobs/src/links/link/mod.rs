@@ -1,4 +1,4 @@
-//! The side of the target: executes the links that no gateway holds.
+//! In the target cluster: claims the links that no gateway has leased, and executes them.
 
 mod backlog;
 mod copy;
