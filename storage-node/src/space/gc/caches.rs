@@ -114,7 +114,13 @@ impl Policy for CachePolicy {
         let unheld = shortened.max(before(now, RETENTION)).min(Timestamp(response.unheld_version));
         // Versions below the cluster's safe point may be removed in any range.
         let safe_point = unheld.max(Timestamp(response.version));
-        Some(Visit { handle, safe_point, age: Some(now.since(safe_point)), record: None })
+        Some(Visit {
+            handle,
+            safe_point,
+            span: None,
+            age: Some(now.since(safe_point)),
+            record: None,
+        })
     }
 
     async fn collect(

@@ -36,7 +36,7 @@ use rangedb_multiraft::store::{ReplicaHandle, Store};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::{SafePointRequest, SafePointResponse};
 use rangedb_raft_log::RaftLogSettings;
-use rangedb_types::{FeatureLevel, RangeId, Timestamp};
+use rangedb_types::{FeatureLevel, RangeId, Span, Timestamp};
 use reclaim::let_watches_pass;
 use retention::RetentionPolicy;
 use std::sync::Arc;
@@ -95,6 +95,8 @@ trait Policy: Send {
 struct Visit<Record> {
     handle: Arc<ReplicaHandle>,
     safe_point: Timestamp,
+    /// The bounds for which the safe point was chosen, if it depends on them.
+    span: Option<Span>,
     /// The age of the safe point, if it may be so recent that watches have not passed it.
     age: Option<Duration>,
     record: Record,
@@ -135,14 +137,16 @@ impl GarbageCollector {
         visit: Visit<P::Record>,
         ended_until: Timestamp,
     ) -> (RangeId, P::Record) {
-        let Visit { handle, safe_point, age, mut record } = visit;
+        let Visit { handle, safe_point, span, age, mut record } = visit;
         if let Some(age) = age {
             let_watches_pass(&self.store, &handle, age).await;
         }
         let (range_id, leadership) = (handle.range_id(), handle.leadership());
         // Since the range was chosen, the rules may have changed, or the range may have merged with other keys.
         let is_cache = self.states.keyspaces.cache_around(&handle.descriptor().span).is_some();
-        let Some(leadership) = leadership.filter(|_| is_cache == P::IS_FOR_CACHES) else {
+        let same_bounds = span.is_none_or(|span| span == handle.descriptor().span);
+        let Some(leadership) = leadership.filter(|_| same_bounds && is_cache == P::IS_FOR_CACHES)
+        else {
             return (range_id, record);
         };
         let pass = Pass {

@@ -100,8 +100,9 @@ impl Policy for RetentionPolicy {
     ) -> Option<Visit<Self::Record>> {
         let last = self.schedule.remove(range_id);
         let handle = self.node.store.replica(range_id).filter(|it| it.is_leader())?;
-        let safe_point = safe_point_of(response, &handle.descriptor().span);
-        Some(Visit { handle, safe_point, age: None, record: (last, None) })
+        let span = handle.descriptor().span.clone();
+        let safe_point = safe_point_of(response, &span);
+        Some(Visit { handle, safe_point, span: Some(span), age: None, record: (last, None) })
     }
 
     async fn collect(
