@@ -62,7 +62,7 @@ async fn all_commands_take_a_path_in_the_same_forms() -> Result<()> {
         "cli man-pages man/.; test -s man/rangedb-cli.1",
         "echo kept >a/old; ln -s a/old last.tgz; cli admin debug bundle last.tgz; tar tzf last.tgz; grep -x kept a/old",
         "cli admin debug bundle >(cat >piped.tgz); wait $!; tar tzf piped.tgz",
-        "cli admin debug bundle new/ 2>said || grep folder said; test ! -e new.next",
+        "cli admin debug bundle new/ 2>said || grep folder said; test ! -e new.new",
     ] {
         let output = shell.run(&format!("{FOLDERS}; {script}")).await?;
         wrong.extend((output.code != Some(0)).then(|| format!("{script}: {}", output.stderr)));

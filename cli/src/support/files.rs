@@ -45,28 +45,34 @@ fn write_to(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
     replace(path, content, access)
 }
 
-/// Creates the empty file that [`atomic_file::replace`] fills and renames, and so decides its permissions.
-pub fn create_temporary(path: &Path, access: Access) -> io::Result<PathBuf> {
-    let temporary = path.with_added_extension("next");
+/// Creates the empty file that [`replace`] fills and renames. It never follows a link at that name.
+pub fn create_temporary(path: &Path, access: Access) -> io::Result<(std::fs::File, PathBuf)> {
+    let temporary = path.with_added_extension("new");
     // A file that an interrupted command left could have other permissions.
     match std::fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    std::fs::OpenOptions::new()
+    let file = std::fs::OpenOptions::new()
         .write(true)
         .create_new(true)
         .mode(access.mode())
         .open(&temporary)?;
-    Ok(temporary)
+    Ok((file, temporary))
 }
 
 /// [`atomic_file::replace`] in a folder of the user.
 pub fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
-    let temporary = create_temporary(path, access)?;
-    match atomic_file::replace(path, content) {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    let (file, temporary) = create_temporary(path, access)?;
+    match atomic_file::replace_through(file, &temporary, path, content) {
         // Only the sync of the folder has failed. Some network file systems and write-only folders do not permit it.
-        Err(_) if !temporary.exists() && path.is_file() => Ok(()),
+        Err(error)
+            if matches!(error.kind(), InvalidInput | PermissionDenied | Unsupported)
+                && !temporary.exists() =>
+        {
+            Ok(())
+        }
         replaced => replaced,
     }
 }
@@ -91,7 +97,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("new/secret.key");
         std::fs::create_dir(folder.path().join("new")).unwrap();
-        std::fs::write(folder.path().join("new/secret.key.next"), "left behind").unwrap();
+        std::fs::write(folder.path().join("new/secret.key.new"), "left behind").unwrap();
         for content in [&b"one"[..], b"two"] {
             write(&path, content, Access::Owner).unwrap();
             assert_eq!(std::fs::read(&path).unwrap(), content);

@@ -95,7 +95,8 @@ impl StateFile {
     /// The state file that the user names.
     pub fn at(path: &Path, imported: &Path) -> Result<Self, Failure> {
         let state = Self { path: path.to_owned(), file: shown(imported), cluster: None };
-        let probe = files::create_temporary(path, Access::Everyone).and_then(std::fs::remove_file);
+        let probe = files::create_temporary(path, Access::Everyone)
+            .and_then(|(_, path)| std::fs::remove_file(path));
         probe.map_err(|error| Failure::usage(state.failure("cannot write", &error).message))?;
         Ok(state)
     }
