@@ -16,14 +16,15 @@ OTHER_CALLS = (
     GATEWAY + "api/(rest/|etcd|conditional|console/|inspection)",
     GATEWAY + "operations/(reclaim|verify_range|query/)",
     GATEWAY + "transaction/commit/link",
-    NODE + "service/(notify_changes|standalone)",
+    NODE + "(service|api)/(notify_changes|standalone)",
     NODE + "execution/(read/history|read/query/|write/increment/|txn/standalone|txn/guards)",
     NODE + "execution/state/(allowance|keyspaces|recency|write_pacer)",
+    NODE + "execution/(keyspaces/(?!admission)|deadlock|closed_timestamps|indexes)",
 )
 BATCH = (
     GATEWAY + r"transaction/(mod|batch|batch_size|commit|commit/\w+|commit_window|condensed_spans|digest)\.rs",
     GATEWAY + r"transaction/(intent_conflict|range_batches|resolved_primaries|restarts|status_check|steps|write)\.rs",
-    NODE + "(service/steps|execution/txn/)",
+    NODE + "((service|api)/steps|execution/txn/)",
     NODE + "execution/state/(lock_waits|recent_transactions|waiting_prewrites)",
 )
 PLAIN = (
@@ -35,7 +36,7 @@ PLAIN = (
     GATEWAY + r"(api/|admission/|dispatch/|operations/|reads/|nodes/|routing/|errors|backoff)",
     GATEWAY + r"auth/(layer|caller|authorized|needs|closed|stores|rate_limit)\.rs",
     GATEWAY + "cluster/(closed|history_start|topology)",
-    NODE + "(service/|execution/|keyspaces/admission|metric_macro)",
+    NODE + "(service/|api/|execution/|keyspaces/admission|metric_macro)",
 )
 
 

@@ -1,4 +1,4 @@
-//! The data path of the gateway. It knows no feature: the interfaces, access control, jobs and etcd's API stand on it.
+//! The data path of the gateway. The interfaces, access control, jobs and etcd's API use it; it uses none of them.
 //!
 //! The layers, from the caller to the storage nodes. Each uses only those below it:
 //! * [`watch`] follows the changes of keys for all clients that watch them;

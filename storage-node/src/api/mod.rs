@@ -1,4 +1,4 @@
-//! The gRPC service `Node`: data requests of gateways, and maintenance calls of other nodes and of placement.
+//! The gRPC service `Node`: data requests of gateways, and maintenance calls of gateways and other nodes.
 //!
 //! Invariants: every request of a stream is answered once; while a gateway does not read its answers, no requests are
 //! read from it; a write is completed even if its stream has ended.

@@ -1,4 +1,4 @@
-//! `admin backup` and `admin rewind`. Invariant: the end of a wait does not end its job.
+//! `admin backup` and `admin rewind`. A job continues when the CLI stops waiting for it.
 
 mod arguments;
 mod report;

@@ -1,4 +1,4 @@
-//! `admin etcd`: creating, listing and removing the stores of the etcd API.
+//! `admin etcd`: creating, importing, listing and removing the stores of the etcd API.
 
 mod import;
 mod source;

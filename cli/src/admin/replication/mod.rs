@@ -1,4 +1,4 @@
-//! `admin replication` (docs/replication.md). Invariant: the end of a wait does not end its link.
+//! `admin replication` (docs/replication.md). A link continues when the CLI stops waiting for it.
 
 mod arguments;
 mod credentials;

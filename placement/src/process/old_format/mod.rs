@@ -1,5 +1,5 @@
-//! Recognises a data folder of the release before feature levels. It has the same format numbers as today's, so only
-//! its records tell.
+//! Recognises a data folder of the release before feature levels. It has the same format numbers as today's, so it is
+//! recognised by its records.
 
 #[cfg(feature = "rocksdb")]
 mod records;

@@ -4,7 +4,7 @@
 //!
 //! * Nothing is evicted while the node stays within its allowance.
 //! * Keys are removed by writes of the leader, which watches see.
-//! * A round of placement is confirmed only by a measurement that began after it was adopted.
+//! * The node confirms new allowances to placement only after a measurement that began with them.
 
 mod evictor;
 mod live_sizes;
