@@ -14,8 +14,8 @@
 
 mod api;
 mod auth;
-mod process;
 mod metrics;
+mod process;
 mod query;
 mod settings;
 
