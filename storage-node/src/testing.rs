@@ -427,6 +427,14 @@ impl TestNode {
     }
 }
 
+/// A job that has answered may still hold the engine. It must not close RocksDB while the process runs its exit handlers.
+impl Drop for TestNode {
+    fn drop(&mut self) {
+        self.pool.stop();
+        self.query_pool.stop();
+    }
+}
+
 /// Waits until `done`, for at most ten seconds.
 pub async fn until(what: &str, done: impl Fn() -> bool) {
     let limit = Instant::now() + std::time::Duration::from_secs(10);
