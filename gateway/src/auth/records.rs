@@ -1,7 +1,7 @@
 //! The records of access control that a gateway has.
 //!
-//! Invariant: without a confirmation by placement within the maximum age, nobody is recognised: a gateway that is cut
-//! off would otherwise accept revoked credentials for ever.
+//! Invariant: the gateway refuses all credentials unless placement has confirmed the records within the maximum age. A
+//! gateway that is cut off would otherwise accept revoked credentials for ever.
 
 use parking_lot::RwLock;
 use rangedb_auth::{Directory, Principals};

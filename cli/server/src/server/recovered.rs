@@ -1,7 +1,7 @@
 //! Puts the placement member that `admin recover server` has created into a server's data folder.
 //!
 //! The file `recovered.json` records the exchange. Invariant: the server is unchanged until that file exists. From then
-//! on, whoever locks the folder completes the exchange.
+//! on, the next process that locks the folder completes the exchange.
 
 use super::folder::{NODE_DIR, PLACEMENT_DIR, ServerFolder, has_cluster};
 use super::role::Membership;
