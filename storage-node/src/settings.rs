@@ -347,12 +347,8 @@ impl Settings {
     }
 
     fn retain_total_bytes(&self) -> u64 {
-        let disk = || {
-            let disk = rustix::fs::statvfs(&self.data_dir).ok()?;
-            Some(disk.f_blocks.saturating_mul(disk.f_frsize))
-        };
         let disk = match self.disk_capacity.0 {
-            0 => disk().unwrap_or_default(),
+            0 => rangedb_host::disk_space(&self.data_dir).unwrap_or_default().size_bytes,
             capacity => capacity,
         };
         self.raft_retain_total.map_or(disk / RETAIN_PARTS, |bytes| bytes.0)
@@ -367,7 +363,7 @@ impl Settings {
 
     pub(crate) fn read_threads(&self) -> usize {
         match self.read_threads {
-            0 => std::thread::available_parallelism().map_or(2, |count| count.get().max(2)),
+            0 => rangedb_host::processors().max(2),
             threads => threads,
         }
     }

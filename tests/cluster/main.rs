@@ -12,7 +12,6 @@ mod etcd;
 mod forged_messages;
 mod formation;
 mod growth;
-mod host;
 mod host_names;
 mod http_clients;
 mod idempotence;

@@ -2,9 +2,9 @@
 //! dropped, which must happen before the result is printed.
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use rangedb_host::thread::JoinHandle;
 use rangedb_types::text::printable;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Work that ends sooner shows no line.

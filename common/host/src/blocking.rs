@@ -1,11 +1,9 @@
 //! Work that must not run on the threads of the async runtime.
 
-use crate::host::{current, enter};
+use crate::host::current;
 use crate::tasks::owner_token;
 use futures::FutureExt as _;
-use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
 /// Starts work that uses the disk or computes for long. It begins at once, and continues if the future is dropped.
@@ -31,31 +29,13 @@ where
 
 fn start(work: Box<dyn FnOnce() + Send>) {
     let owner = owner_token();
-    let work = on_this_host(move || {
+    let work = move || {
         work();
         drop(owner);
-    });
+    };
     match current() {
         None => drop(tokio::task::spawn_blocking(work)),
-        Some(host) => host.run_blocking(Box::new(work)),
-    }
-}
-
-/// Starts a named thread on the host of the calling one.
-pub fn spawn_thread<T: Send + 'static>(
-    name: impl Into<String>,
-    run: impl FnOnce() -> T + Send + 'static,
-) -> io::Result<JoinHandle<T>> {
-    std::thread::Builder::new().name(name.into()).spawn(on_this_host(run))
-}
-
-fn on_this_host<T>(run: impl FnOnce() -> T) -> impl FnOnce() -> T {
-    let host = current();
-    move || {
-        if let Some(host) = host {
-            enter(host);
-        }
-        run()
+        Some(host) => host.spawn_thread(Box::new(work)),
     }
 }
 

@@ -1,7 +1,8 @@
-//! A machine that takes the place of the real one, and the threads that run on it.
+//! A machine that takes the place of the real one.
 
 use crate::socket::{Listener, Socket};
 use futures::future::BoxFuture;
+use rangedb_types::DiskSpace;
 use std::any::{Any, TypeId};
 use std::cell::Cell;
 use std::io;
@@ -13,7 +14,7 @@ thread_local! {
 }
 
 /// A simulated machine. Timers and deadlines are not here: they use `tokio::time`, which the server's runtime controls.
-pub trait Host: Sync {
+pub trait Host {
     /// The clock of leases: the time since the machine started, including suspensions. It never goes back.
     fn uptime(&self) -> Duration;
 
@@ -27,14 +28,19 @@ pub trait Host: Sync {
     /// Connects to `HOST:PORT`.
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Socket>>;
 
-    /// Runs work that may block, now or later, on any thread that has the runtime's context.
-    fn run_blocking(&self, work: Box<dyn FnOnce() + Send>);
+    /// Starts a simulated thread, which has the context of the server's runtime.
+    fn spawn_thread(&self, run: Box<dyn FnOnce() + Send>);
+
+    /// Lets everything else run until `is_done` returns true, or `limit` has passed.
+    fn block_until(&self, is_done: &mut dyn FnMut() -> bool, limit: Option<Duration>);
+
+    fn disk_space(&self) -> DiskSpace;
 
     /// The store of type `kind` for a folder, such as a node's engine. With `None` the server opens the one on disk.
     fn store(&self, folder: &Path, kind: TypeId) -> Option<Box<dyn Any>>;
 }
 
-/// Runs this thread on `host` from now on, with the blocking work and the threads that it starts.
+/// Runs this thread on `host` from now on.
 pub fn enter(host: &'static dyn Host) {
     CURRENT.set(Some(host));
 }

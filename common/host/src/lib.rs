@@ -1,4 +1,4 @@
-//! What a server gets from its machine: clocks, randomness, sockets, blocking work and stores. `clippy.toml` forbids the
+//! What a server gets from its machine: clocks, randomness, sockets, threads, disks and stores. `clippy.toml` forbids the
 //! direct calls in other crates.
 //!
 //! Like a tokio runtime, a [`Host`] belongs to the threads that run a server, and is not passed from call to call. The
@@ -11,11 +11,15 @@ mod clock;
 mod host;
 pub mod net;
 mod random;
+mod resources;
 mod socket;
 mod tasks;
+pub mod thread;
 
-pub use blocking::{Panicked, blocking, catch_panic, spawn_thread};
+pub use blocking::{Panicked, blocking, catch_panic};
 pub use clock::{SkewedClock, SystemClock, wall_time};
 pub use host::{Host, enter, supplied_store};
 pub use random::{Backoff, SystemRandom};
+pub use resources::{disk_space, proc_path, processors};
 pub use tasks::{Periodic, Tasks};
+pub use thread::spawn_thread;

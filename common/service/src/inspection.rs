@@ -127,7 +127,8 @@ fn total(metric: &MetricFamily) -> Option<(String, f64)> {
 
 /// What the kernel knows about each thread. Fields that cannot be read stay empty.
 fn threads() -> String {
-    let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    let threads = rangedb_host::proc_path("/proc/self/task").and_then(|it| it.read_dir().ok());
+    let threads = threads.into_iter().flatten().flatten();
     let lines = threads.take(THREADS_MAX).map(|thread| {
         let [name, status, times, waits_in] = ["comm", "status", "schedstat", "wchan"]
             .map(|file| std::fs::read_to_string(thread.path().join(file)).unwrap_or_default());

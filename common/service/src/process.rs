@@ -62,7 +62,7 @@ pub fn fatal(reason: &str) -> ! {
 /// # Errors
 /// The threads cannot be started.
 pub fn runtime(threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
-    let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    let processors = rangedb_host::processors();
     let threads = if threads == 0 { (processors / 2).max(1) } else { threads };
     crate::open_files::raise_limit();
     tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()

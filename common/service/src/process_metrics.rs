@@ -6,6 +6,7 @@
 use parking_lot::Mutex;
 use prometheus::core::{Collector, Desc};
 use prometheus::{Counter, Gauge, IntGauge, proto};
+use rangedb_host::proc_path;
 use std::sync::Once;
 
 /// Clock ticks per second in /proc. Always 100 for user space on the Linux platforms that RangeDB supports.
@@ -92,7 +93,7 @@ impl Collector for ProcessCollector {
 /// A field of /proc/self/stat, numbered as in proc(5). The fields are counted after the process name, which may contain
 /// blanks and brackets; the first one after it is field 3.
 fn stat_field(number: usize) -> Option<f64> {
-    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    let stat = std::fs::read_to_string(proc_path("/proc/self/stat")?).ok()?;
     let (_, rest) = stat.rsplit_once(')')?;
     rest.split_whitespace().nth(number - 3)?.parse().ok()
 }
@@ -102,21 +103,21 @@ fn cpu_seconds() -> Option<f64> {
 }
 
 fn start_time_seconds() -> Option<f64> {
-    let boot = std::fs::read_to_string("/proc/stat").ok()?;
+    let boot = std::fs::read_to_string(proc_path("/proc/stat")?).ok()?;
     let boot: f64 =
         boot.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
     Some(boot + stat_field(22)? / TICKS_PER_SECOND)
 }
 
 pub(crate) fn resident_bytes() -> Option<i64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let status = std::fs::read_to_string(proc_path("/proc/self/status")?).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kibibytes: i64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     kibibytes.checked_mul(1024)
 }
 
 fn open_files() -> Option<i64> {
-    i64::try_from(std::fs::read_dir("/proc/self/fd").ok()?.count()).ok()
+    i64::try_from(std::fs::read_dir(proc_path("/proc/self/fd")?).ok()?.count()).ok()
 }
 
 #[cfg(test)]

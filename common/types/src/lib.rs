@@ -12,6 +12,7 @@ pub mod key;
 pub mod limits;
 mod metrics;
 pub mod pacer;
+pub mod planted;
 pub mod random;
 pub mod range;
 pub mod text;

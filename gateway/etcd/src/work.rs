@@ -2,9 +2,7 @@
 //! threads that serve connections.
 
 use crate::error::Error;
-use std::num::NonZero;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::available_parallelism;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
@@ -58,7 +56,7 @@ pub struct Computations(Semaphore);
 
 impl Default for Computations {
     fn default() -> Self {
-        let processors = available_parallelism().map_or(1, NonZero::get);
+        let processors = rangedb_host::processors();
         Self(Semaphore::new((processors / 2).max(RUNNING_MIN)))
     }
 }

@@ -100,7 +100,8 @@ impl AuditLog {
         let (lines, mut waiting) = mpsc::channel::<Line>(WAITING_MAX);
         let run = move || {
             let mut second = Second::default();
-            while let Some(Line { event, written }) = waiting.blocking_recv() {
+            while let Some(Line { event, written }) = rangedb_host::thread::block_on(waiting.recv())
+            {
                 let file = refusals.as_mut().filter(|_| event.is_refusal()).unwrap_or(&mut changes);
                 let result = match second.admit(&event) {
                     Some(skipped) => write(file, &event, skipped, written.is_some()),

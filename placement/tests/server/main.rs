@@ -6,7 +6,6 @@
 mod clocks;
 mod etcd_stores;
 mod failures;
-mod host;
 mod indexes;
 mod keyspaces;
 mod nodes;

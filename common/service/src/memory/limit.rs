@@ -46,8 +46,9 @@ impl MemoryLimit {
 /// The memory of the machine, or the limit of the container if that is smaller.
 #[must_use]
 pub fn available() -> u64 {
-    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| total(&text));
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let read = |path| fs::read_to_string(rangedb_host::proc_path(path)?).ok();
+    let machine = read("/proc/meminfo").and_then(|text| total(&text));
+    let groups = read("/proc/self/cgroup").unwrap_or_default();
     let limits = group_files(&groups);
     let container =
         limits.iter().filter_map(|file| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok());

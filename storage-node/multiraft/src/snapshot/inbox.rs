@@ -328,7 +328,7 @@ fn write_chunks(
     };
     check_space(&path, reserve)?;
     let mut unchecked = 0;
-    while let Some(next) = chunks.blocking_recv() {
+    while let Some(next) = rangedb_host::thread::block_on(chunks.recv()) {
         let chunk = match next {
             StagingInput::Chunk(chunk) => chunk,
             StagingInput::End(totals) => {
@@ -350,9 +350,8 @@ fn write_chunks(
 
 /// Checks the free disk space: the installation needs about as much as the staged chunks.
 fn check_space(path: &Path, reserve: u64) -> Result<(), String> {
-    let space =
-        rustix::fs::statvfs(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    let free = space.f_bavail.saturating_mul(space.f_frsize);
+    let space = rangedb_host::disk_space(path);
+    let free = space.map_err(|error| format!("{}: {error}", path.display()))?.free_bytes;
     if free < reserve {
         return Err(format!("the disk has {free} bytes left, less than the reserve of {reserve}"));
     }

@@ -65,7 +65,7 @@ fn complete(
     let Loaded { max_version, data_bytes } = loop {
         match load(engine, staged, &pending.descriptor) {
             // The old data is already deleted, so the installation must be completed.
-            Err(LoadError::Full) => std::thread::sleep(FULL_DISK_PAUSE),
+            Err(LoadError::Full) => rangedb_host::thread::sleep(FULL_DISK_PAUSE),
             Err(LoadError::Other(error)) => return Err(error),
             Ok(loaded) => break loaded,
         }

@@ -18,7 +18,6 @@ use rangedb_proto::internal::v1::snapshot_part::Part;
 use rangedb_types::{NodeId, Pacer, Random as _, RangeId, ReplicaId};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -338,9 +337,8 @@ fn read(
     parts: &mpsc::Sender<wire::SnapshotPart>,
     stop: &CancellationToken,
 ) -> Result<(), String> {
-    let runtime = Handle::current();
     let send = |this: Part| {
-        runtime.block_on(async {
+        rangedb_host::thread::block_on(async {
             tokio::select! {
                 sent = parts.send(part(this)) => sent.is_ok(),
                 () = stop.cancelled() => false,

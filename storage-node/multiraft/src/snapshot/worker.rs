@@ -11,12 +11,12 @@ use crate::transport::{AddressBook, NodeIdentity};
 use crossbeam_channel::{Receiver, unbounded};
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
+use rangedb_host::thread::JoinHandle;
 use rangedb_host::{blocking, spawn_thread};
 use rangedb_mvcc::state::PendingInstall;
 use rangedb_types::RangeId;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -172,7 +172,7 @@ impl Drop for SendReply {
 }
 
 fn run(engine: &dyn Engine, jobs: &Receiver<InstallJob>) {
-    for job in jobs {
+    while let Some(job) = rangedb_host::thread::receive(jobs) {
         match job {
             InstallJob::Install(staged, done) => done(install_one(engine, &staged)),
             InstallJob::Discard(path) => stage::remove(&path),

@@ -8,9 +8,9 @@ use super::raft_task::{RaftTask, RaftTaskSender};
 use super::shared::Shared;
 use super::{IdMap, IdSet, retention, thread_index};
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
+use rangedb_host::thread::{JoinHandle, receive_within};
 use rangedb_types::{DiskState, RangeId, ReplicaId};
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// How many times more often the logs are compacted while the disk is nearly full: the entries between two rounds
@@ -30,7 +30,7 @@ impl LogCompaction {
     ) -> Result<Self, std::io::Error> {
         let (stop, stopped) = bounded::<()>(1);
         let thread = rangedb_host::spawn_thread("log-compaction", move || {
-            while stopped.recv_timeout(interval(&shared)) == Err(RecvTimeoutError::Timeout) {
+            while receive_within(&stopped, interval(&shared)) == Err(RecvTimeoutError::Timeout) {
                 if let Err(reason) = compact_logs(&shared, &raft_threads) {
                     shared.fail(reason);
                     return;

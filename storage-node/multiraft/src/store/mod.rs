@@ -28,7 +28,6 @@ mod raft_thread;
 mod range_indexes;
 mod range_size;
 mod range_state;
-mod receive;
 mod recovery;
 pub mod recovery_task;
 mod registry;

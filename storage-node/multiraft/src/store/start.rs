@@ -23,6 +23,7 @@ use crate::transport::RaftSender;
 use crossbeam_channel::{Receiver, unbounded};
 use parking_lot::{Mutex, RwLock};
 use rangedb_engine::Engine;
+use rangedb_host::thread::JoinHandle;
 use rangedb_raft_log::{LogPosition, RaftLog};
 use rangedb_replica::support::SupportTable;
 use rangedb_replica::{ApplyBudget, InvalidMessage};
@@ -31,7 +32,6 @@ use rangedb_types::{FeatureGate, MonotonicClock, NodeId, RangeId};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::thread::JoinHandle;
 use tokio::sync::{Notify, broadcast, watch};
 
 /// The parts and settings of a store.

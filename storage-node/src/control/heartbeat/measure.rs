@@ -142,14 +142,10 @@ impl Meter {
             disk_sync: self.measure_sync_duration(),
             ..Measurements::default()
         };
-        match rustix::fs::statvfs(&self.path) {
-            Ok(disk) => {
-                let blocks = |count: u64| count.saturating_mul(disk.f_frsize);
-                let disk = Disk {
-                    used: blocks(disk.f_blocks.saturating_sub(disk.f_bfree))
-                        .saturating_sub(usage.reusable_bytes),
-                    available: blocks(disk.f_bavail) + usage.reusable_bytes,
-                };
+        match rangedb_host::disk_space(&self.path) {
+            Ok(space) => {
+                let available = space.free_bytes + usage.reusable_bytes;
+                let disk = Disk { used: space.size_bytes.saturating_sub(available), available };
                 (measurements.capacity_bytes, measurements.available_bytes) =
                     disk.share(self.disk_capacity, measurements.used_bytes);
             }

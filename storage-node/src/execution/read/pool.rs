@@ -8,11 +8,11 @@ use crate::execution::error::RequestError;
 use crossbeam_channel::{Receiver, Sender};
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntGauge};
+use rangedb_host::thread::{JoinHandle, receive};
 use rangedb_service::traces::{self, TraceContext, TraceSpan};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -148,7 +148,7 @@ impl Drop for ReadPool {
 }
 
 fn work(jobs: &Receiver<Queued>, begun: &AtomicU64, metrics: QueueMetrics) {
-    for queued in jobs {
+    while let Some(queued) = receive(jobs) {
         begun.fetch_add(1, Ordering::Relaxed);
         metrics.length.set(i64::try_from(jobs.len()).unwrap_or(i64::MAX));
         metrics.wait.observe(queued.since.elapsed().as_secs_f64());

@@ -14,13 +14,13 @@ use super::handle::ReplicaHandle;
 use super::metrics;
 use super::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
-use super::receive::receive;
 use super::shared::Shared;
 use super::{IdMap, range_state};
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use merges::StalledMerges;
 use raft::eraftpb::{ConfChangeV2, Entry};
 use rangedb_engine::{Durability, Engine, WriteBatch};
+use rangedb_host::thread::receive_within;
 use rangedb_raft_log::LogPosition;
 use rangedb_replica::apply::{Applier, ApplyResult, CommittedEntry, Outcome, SplitOff};
 use rangedb_replica::proposals::ProposeReply;
@@ -115,7 +115,7 @@ impl ApplyThread {
             self.steps.step();
             // A merge may wait for a snapshot that was discarded meanwhile.
             self.hand_over_frozen_ranges()?;
-            let task = match receive(&self.tasks, IDLE_STEP) {
+            let task = match receive_within(&self.tasks, IDLE_STEP) {
                 Ok(task) => task,
                 Err(RecvTimeoutError::Timeout) => continue,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),

@@ -16,12 +16,12 @@ use super::apply_task::ApplyTask;
 use super::metrics;
 use super::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
-use super::receive::receive;
 use super::shared::Shared;
 use super::{IdMap, IdSet, retention};
 use crate::transport::{Attachment, Outbound};
 use active_replicas::ActiveReplicas;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
+use rangedb_host::thread::receive_within;
 use rangedb_raft_log::{LogChange, LogWrite};
 use rangedb_replica::Input;
 use rangedb_replica::apply::CommittedEntry;
@@ -125,7 +125,7 @@ impl RaftThread {
     /// Handles the waiting tasks. False after `Stop`.
     fn drain(&mut self, wait: Duration) -> Result<bool, String> {
         let wait = if self.check_ready.is_empty() { wait } else { Duration::ZERO };
-        let mut next = match receive(&self.inbox, wait) {
+        let mut next = match receive_within(&self.inbox, wait) {
             Ok(task) => Some(task),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return Ok(false),
