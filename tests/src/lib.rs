@@ -18,7 +18,7 @@ pub mod etcd;
 pub mod flags;
 pub mod http;
 pub mod in_process;
-pub mod isolation;
+
 pub mod logs;
 pub mod names;
 pub mod network;
@@ -33,11 +33,11 @@ pub mod speed;
 pub mod spread;
 pub mod usage;
 pub mod wait;
-pub mod watch_history;
 pub mod workload;
 
 pub use in_process::InProcessCluster;
 pub use processes::{ProcessCluster, ServerProcess, Topology};
+pub use rangedb_judges::{isolation, watch_history};
 pub use workload::Workload;
 
 use std::io::Write as _;

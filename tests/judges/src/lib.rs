@@ -1,0 +1,4 @@
+//! Pure checkers of histories, for the simulation and for the tests of real processes.
+
+pub mod isolation;
+pub mod watch_history;

@@ -1,0 +1,71 @@
+//! What a run has done: the last events of each key, its counters, and its failure.
+
+use rangedb_sim_world::{Machine, now, trace};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Display;
+
+const EVENTS_PER_KEY: usize = 30;
+const KEYS_SHOWN_MAX: usize = 6;
+
+pub const JUDGED: &str = "operations judged";
+pub const FAULTS: &str = "faults injected";
+
+thread_local! {
+    static EVENTS: RefCell<BTreeMap<Vec<u8>, VecDeque<String>>> = RefCell::default();
+    static COUNTERS: RefCell<BTreeMap<String, u64>> = RefCell::default();
+}
+
+/// Begins a line with the simulated time and the machine.
+pub fn stamp(text: impl Display) -> String {
+    format!("{:10.6} {:12} {text}", now().as_secs_f64(), Machine::current())
+}
+
+/// Records what a client did with a key, or learned about it.
+pub fn record(key: impl AsRef<[u8]>, event: impl Display) {
+    let (key, line) = (key.as_ref(), stamp(&event));
+    trace::add(line.as_bytes());
+    tracing::debug!(key = %key.escape_ascii(), "{event}");
+    EVENTS.with_borrow_mut(|events| {
+        let events = events.entry(key.to_vec()).or_default();
+        if events.len() == EVENTS_PER_KEY {
+            events.pop_front();
+        }
+        events.push_back(line);
+    });
+}
+
+/// Prints a fault, a step of the administrator, or a phase of the run.
+pub fn announce(event: impl Display) {
+    println!("{}", stamp(event));
+}
+
+pub fn count(counter: &str, amount: u64) {
+    COUNTERS.with_borrow_mut(|counters| *counters.entry(counter.to_owned()).or_default() += amount);
+}
+
+/// Counts operations that were answered, and whose answers a judge checks.
+pub fn judged(operations: u64) {
+    count(JUDGED, operations);
+}
+
+/// Counts a rare path.
+pub fn reached(path: &str) {
+    count(path, 1);
+}
+
+pub fn counters() -> BTreeMap<String, u64> {
+    COUNTERS.with_borrow(Clone::clone)
+}
+
+/// Ends the run with the verdict of a judge, and the last events of the keys concerned.
+pub fn fail(judge: &str, keys: &[&[u8]], verdict: impl Display) -> ! {
+    for key in keys.iter().take(KEYS_SHOWN_MAX) {
+        println!("last events of {}:", key.escape_ascii());
+        EVENTS.with_borrow(|events| {
+            events.get(*key).into_iter().flatten().for_each(|event| println!("{event}"));
+        });
+    }
+    println!("FAILED {judge} at {:.6} on {}: {verdict}", now().as_secs_f64(), Machine::current());
+    rangedb_service::process::exit(1)
+}

@@ -1,0 +1,79 @@
+use crate::{Machine, network, now, run};
+use rangedb_host::net::{Socket, listen};
+use std::io::ErrorKind;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{sleep, timeout};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+async fn echo() {
+    let listener = listen("0.0.0.0:7").unwrap();
+    let (mut input, mut output) = tokio::io::split(listener.accept().await.unwrap());
+    let _ = tokio::io::copy(&mut input, &mut output).await;
+}
+
+async fn connected_server() -> (Machine, Socket) {
+    let server = Machine::new("server");
+    server.start(echo());
+    (server, network::connect(Machine::current(), "server:7".to_owned()).await.unwrap())
+}
+
+#[test]
+fn data_arrives_in_order_after_a_cut_and_after_a_pause() {
+    run(1, || async {
+        let (server, mut socket) = connected_server().await;
+        network::cut(server, Machine::current());
+        socket.write_u8(1).await.unwrap();
+        assert!(timeout(MINUTE, socket.read_u8()).await.is_err());
+        network::repair(server, Machine::current());
+        server.pause();
+        socket.write_u8(2).await.unwrap();
+        assert_eq!(socket.read_u8().await.unwrap(), 1);
+        assert!(timeout(MINUTE, socket.read_u8()).await.is_err());
+        server.resume();
+        assert_eq!(socket.read_u8().await.unwrap(), 2);
+        server.kill();
+        assert_eq!(socket.read_u8().await.unwrap_err().kind(), ErrorKind::UnexpectedEof);
+    });
+}
+
+#[test]
+fn a_machine_without_power_is_silent_and_resets_old_connections_after_its_start() {
+    run(1, || async {
+        let (server, mut socket) = connected_server().await;
+        server.power_off();
+        socket.write_u8(1).await.unwrap();
+        assert!(timeout(MINUTE, socket.read_u8()).await.is_err());
+        server.start(echo());
+        assert_eq!(socket.read_u8().await.unwrap_err().kind(), ErrorKind::ConnectionReset);
+    });
+}
+
+#[test]
+fn timers_and_threads_follow_the_clock_of_their_machine() {
+    run(1, || async {
+        let machine = Machine::new("slow");
+        machine.set_drift_ppm(-500_000);
+        machine.start(std::future::pending());
+        let slept = machine.spawn(async {
+            sleep(MINUTE).await;
+            rangedb_host::blocking(|| rangedb_host::thread::sleep(MINUTE)).await;
+        });
+        sleep(MINUTE).await;
+        machine.suspend();
+        sleep(MINUTE).await;
+        machine.resume();
+        slept.await.unwrap();
+        assert_eq!(now().as_secs(), 5 * 60);
+    });
+}
+
+#[test]
+fn the_seed_decides_the_random_numbers_of_libraries() {
+    use std::hash::{BuildHasher as _, RandomState};
+    let draw =
+        |seed| run(seed, || async { (RandomState::new().hash_one(0), rand::random::<u64>()) });
+    assert_eq!(draw(1), draw(1));
+    assert_ne!(draw(1), draw(2));
+}
