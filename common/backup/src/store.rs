@@ -48,6 +48,10 @@ fn folder_of(url: &str) -> Result<String> {
     path.into_string().map_err(|_| invalid("the folder is not UTF-8"))
 }
 
+fn local_files() -> Arc<dyn ObjectStore> {
+    Arc::new(LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true))
+}
+
 impl Store {
     /// Opens `/FOLDER`, `file:///FOLDER` or `s3://BUCKET/PATH`. S3 is configured by the `AWS_` variables of this process.
     /// Wrong environment variables give `Unavailable`, because another process may have the right ones.
@@ -60,7 +64,7 @@ impl Store {
         }
         let Some(rest) = url.strip_prefix("s3://").map(|it| it.trim_end_matches('/')) else {
             let url = folder_of(url)?;
-            let files = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
+            let files = rangedb_host::supplied_store(url.as_ref()).unwrap_or_else(local_files);
             let objects = Arc::new(PrefixStore::new(files, Path::parse(&url).map_err(invalid)?));
             return Ok(Self { url, objects });
         };
