@@ -10,6 +10,10 @@ const SLEEPS: [&str; 3] = ["thread::sleep", "time::sleep", "sleep_until("];
 
 pub fn check(source: &Source) -> Vec<Finding> {
     let mut findings = Vec::new();
+    // Simulated time costs nothing, and is the same in every run.
+    if source.path.starts_with("tests/sim/") {
+        return findings;
+    }
     for (line, code) in source.code_lines() {
         let sleeps = SLEEPS.iter().any(|sleep| code.contains(sleep)) || calls_bare_sleep(code);
         let import = code.trim_start().starts_with("use ");

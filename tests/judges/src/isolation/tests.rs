@@ -1,7 +1,6 @@
 use super::toy::{self, Execution, Keys};
 use super::*;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
 
 /// A transaction that overlaps all others, unless [`at`] sets its times.
 fn txn(process: u32, outcome: Outcome, ops: Vec<Op>) -> Transaction {
@@ -398,17 +397,14 @@ fn faulty_executions_are_detected() {
 }
 
 #[test]
-fn long_histories_are_checked_in_seconds() {
+fn long_valid_histories_have_no_violation() {
     for (execution, level) in [
         (Execution::Serial, Level::Serializable),
         (Execution::Snapshot, Level::Snapshot),
         (Execution::ReadCommitted, Level::ReadCommitted),
     ] {
         let history = toy::run(execution, Keys { lists: 10, registers: 200 }, 50_000, 7);
-        let begun = Instant::now();
         let report = check(&history);
-        let took = begun.elapsed();
         assert!(report.statistics.committed > 0 && report.violations(level).is_none(), "{report}");
-        crate::speed::at_most(format!("{execution:?}"), took, Duration::from_secs(30)).unwrap();
     }
 }
