@@ -4,15 +4,19 @@ use rangedb_sim_world::{Machine, now, trace};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
+use tokio::sync::oneshot;
 
 const EVENTS_PER_KEY: usize = 30;
 const KEYS_SHOWN_MAX: usize = 6;
+const WARNINGS_MAX: usize = 15;
 
 pub const JUDGED: &str = "operations judged";
 pub const FAULTS: &str = "faults injected";
 
 thread_local! {
+    static WAITING: RefCell<Vec<oneshot::Sender<Vec<u8>>>> = RefCell::default();
     static EVENTS: RefCell<BTreeMap<Vec<u8>, VecDeque<String>>> = RefCell::default();
+    static WARNINGS: RefCell<VecDeque<String>> = RefCell::default();
     static COUNTERS: RefCell<BTreeMap<String, u64>> = RefCell::default();
 }
 
@@ -32,6 +36,26 @@ pub fn record(key: impl AsRef<[u8]>, event: impl Display) {
             events.pop_front();
         }
         events.push_back(line);
+    });
+    for waiter in WAITING.take() {
+        let _timed_out = waiter.send(key.to_vec());
+    }
+}
+
+/// Waits for the next [`record`], and returns its key.
+pub async fn next_key() -> Vec<u8> {
+    let (sender, key) = oneshot::channel();
+    WAITING.with_borrow_mut(|waiting| waiting.push(sender));
+    key.await.expect("every waiter gets a key")
+}
+
+/// Keeps a line of a server's log for the report of a failure.
+pub fn keep_warning(line: String) {
+    WARNINGS.with_borrow_mut(|warnings| {
+        if warnings.len() == WARNINGS_MAX {
+            warnings.pop_front();
+        }
+        warnings.push_back(line);
     });
 }
 
@@ -60,6 +84,10 @@ pub fn counters() -> BTreeMap<String, u64> {
 
 /// Ends the run with the verdict of a judge, and the last events of the keys concerned.
 pub fn fail(judge: &str, keys: &[&[u8]], verdict: impl Display) -> ! {
+    let warnings = Vec::from(WARNINGS.take());
+    if !warnings.is_empty() {
+        println!("last warnings and errors of the servers:\n{}", warnings.join("\n"));
+    }
     for key in keys.iter().take(KEYS_SHOWN_MAX) {
         println!("last events of {}:", key.escape_ascii());
         EVENTS.with_borrow(|events| {

@@ -1,1 +1,38 @@
-fn main(){}
+//! Runs the real servers and the real client of whole clusters in a deterministic simulation.
+//!
+//! The seed chooses a `plan`. A `run` starts its `cluster`, and lets `work`, `faults` and an `administrator` act on it at
+//! the same time. Each kind of work has its judge, and `health` is the last one. `runner` has the commands.
+
+#[cfg(target_os = "linux")]
+mod administrator;
+#[cfg(target_os = "linux")]
+mod cluster;
+#[cfg(target_os = "linux")]
+mod counters;
+#[cfg(target_os = "linux")]
+mod faults;
+#[cfg(target_os = "linux")]
+mod health;
+#[cfg(target_os = "linux")]
+mod journal;
+#[cfg(target_os = "linux")]
+mod logs;
+#[cfg(target_os = "linux")]
+mod plan;
+#[cfg(target_os = "linux")]
+mod planted;
+#[cfg(target_os = "linux")]
+mod run;
+#[cfg(target_os = "linux")]
+mod runner;
+#[cfg(target_os = "linux")]
+mod scene;
+#[cfg(target_os = "linux")]
+mod work;
+
+fn main() -> anyhow::Result<std::process::ExitCode> {
+    #[cfg(target_os = "linux")]
+    return runner::main();
+    #[cfg(not(target_os = "linux"))]
+    anyhow::bail!("the simulation runs only on Linux: it replaces functions of its C library");
+}

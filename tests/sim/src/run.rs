@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// The work goes on after the faults until this many operations are judged.
-const OPERATIONS_MIN: u64 = 1000;
+pub const OPERATIONS_MIN: u64 = 1000;
 const WORK_BEFORE_FAULTS: Duration = Duration::from_secs(3);
 const WORK_AFTER_FAULTS: Duration = Duration::from_secs(3);
 

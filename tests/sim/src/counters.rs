@@ -1,0 +1,87 @@
+//! The rare paths of the product that a run has reached, as its own metrics and logs show them.
+
+use crate::journal;
+use prometheus::proto::{Metric, MetricFamily};
+use std::collections::BTreeMap;
+use tracing::Level;
+
+/// A path and its counter. The value of a label may follow after a blank.
+const METRICS: &[(&str, &str)] = &[
+    ("gateway: abandoned intent resolved", "rangedb_gateway_abandoned_resolved_total"),
+    ("gateway: read from any replica", "rangedb_gateway_replica_reads_total replica"),
+    ("gateway: retry after a lost request", "rangedb_gateway_retries_total lost"),
+    ("gateway: retry after an intent", "rangedb_gateway_retries_total locked"),
+    ("gateway: retry with new bounds", "rangedb_gateway_retries_total epoch_mismatch"),
+    ("gateway: retry without a timestamp", "rangedb_gateway_retries_total no_timestamp"),
+    ("gateway: link dropped an older write", "rangedb_gateway_replication_lost_writes_total"),
+    ("node: expired key removed", "rangedb_node_expired_keys_total"),
+    ("node: old version collected", "rangedb_node_gc_versions_removed_total"),
+    ("node: history from a scan", "rangedb_node_histories_total scan"),
+    ("node: index built", "rangedb_node_index_builds_total"),
+    ("node: read index", "rangedb_node_read_confirmations_total read_index"),
+    ("node: repeated write recognised", "rangedb_node_write_already_applied_total"),
+    ("node: write fenced off", "rangedb_node_write_fences_total"),
+    ("node: write overtaken by a read", "rangedb_node_write_timestamps_discarded_total"),
+    ("placement: clock rejected", "rangedb_placement_clock_rejected_total"),
+    ("placement: outcome of a proposal unknown", "rangedb_placement_proposals_total unknown"),
+    ("placement: snapshot built", "rangedb_placement_snapshots_total built"),
+    ("placement: snapshot installed", "rangedb_placement_snapshots_total installed"),
+    ("range: snapshot failed", "rangedb_snapshot_failures_total"),
+    ("range: snapshot resumed", "rangedb_snapshot_resumed_total"),
+    ("range: snapshot sent", "rangedb_snapshot_sent_total"),
+];
+
+/// A path, and how its message of level INFO or above begins.
+const MESSAGES: &[(&str, &str)] = &[
+    ("gateway: backup job repeated a step", "a backup job repeats a step"),
+    ("gateway: link needed a resync", "a link needs a resync"),
+    ("node: outdated folder recognised", "a process has an outdated copy of a data folder"),
+    ("node: pause noticed", "the process was paused"),
+    ("node: rejoined after a power cut", "no replica is rejoining any more"),
+    ("node: stalled thread noticed", "a thread makes no progress"),
+    ("placement: feature level raised", "the upgrade is finalised"),
+    ("placement: leadership handed over", "handed the leadership over"),
+    ("placement: leadership lost", "no longer serving as placement's leader"),
+    ("placement: node drained", "the node is drained"),
+    ("placement: timestamps ahead of the clock", "timestamps are ahead of the clock"),
+    ("range: install finished after a restart", "finishing an interrupted snapshot"),
+    ("range: leader transfer aborted", "aborted a leadership transfer"),
+    ("range: merge caught up by a snapshot", "requesting a snapshot: the range to merge"),
+    ("range: merge rolled back", "thawed a range whose merge was aborted"),
+    ("range: merged", "the ranges were merged"),
+    ("range: replica removed", "the replica was removed from this node"),
+    ("range: replica removed while down", "the replica was removed or merged away"),
+    ("range: split", "the range was split"),
+];
+
+/// Every ERROR is a path of its own.
+pub fn count_message(level: Level, message: &str) {
+    if let Some((path, _)) = MESSAGES.iter().find(|(_, start)| message.starts_with(start)) {
+        journal::reached(path);
+    } else if level == Level::ERROR {
+        journal::reached(&format!("logged error: {message:.80}"));
+    }
+}
+
+/// The counters of the journal, and all paths of the product, also those that were not reached.
+pub fn collect() -> BTreeMap<String, u64> {
+    let families = prometheus::gather();
+    let measured = METRICS.iter().map(|(path, counter)| (*path, total(&families, counter)));
+    let paths = measured.chain(MESSAGES.iter().map(|(path, _)| (*path, 0)));
+    let mut counters = journal::counters();
+    for (path, count) in paths {
+        *counters.entry(path.to_owned()).or_default() += count;
+    }
+    counters
+}
+
+/// The sum over all servers, which share one registry.
+fn total(families: &[MetricFamily], counter: &str) -> u64 {
+    let (name, label) = counter.split_once(' ').unwrap_or((counter, ""));
+    let has_label = |series: &&Metric| {
+        label.is_empty() || series.get_label().iter().any(|pair| pair.get_value() == label)
+    };
+    let family = families.iter().filter(|family| family.get_name() == name);
+    let series = family.flat_map(MetricFamily::get_metric).filter(has_label);
+    series.map(|series| series.get_counter().get_value() as u64).sum()
+}

@@ -1,0 +1,82 @@
+//! Proves that the simulation finds the planted bugs.
+//!
+//! Any change of the product changes what a seed does. So a recorded seed only saves time: if it no longer finds its
+//! bug, another one is searched.
+
+use super::parent::{Launch, Outcome};
+use crate::planted::{BUGS, Bug};
+use anyhow::Result;
+use clap::builder::PossibleValuesParser;
+
+const SEEDS_MAX: u64 = 300;
+
+#[derive(clap::Args)]
+pub struct Search {
+    /// The bugs; without any, all
+    #[arg(value_parser = PossibleValuesParser::new(BUGS.iter().map(|bug| bug.name)))]
+    names: Vec<String>,
+    /// Also check that the seed passes without the bug
+    #[arg(long)]
+    control: bool,
+    /// Only describe the bugs
+    #[arg(long)]
+    list: bool,
+}
+
+impl Search {
+    /// True if all bugs were found.
+    pub async fn run(&self) -> Result<bool> {
+        let is_named = |bug: &Bug| self.names.iter().any(|name| name == bug.name);
+        let mut has_passed = true;
+        for bug in BUGS.iter().filter(|bug| self.names.is_empty() || is_named(bug)) {
+            if self.list {
+                println!("{}: {}", bug.name, bug.description);
+            } else {
+                has_passed &= self.check(bug).await?;
+            }
+        }
+        Ok(has_passed)
+    }
+
+    async fn check(&self, bug: &Bug) -> Result<bool> {
+        let name = bug.name;
+        let Some(seed) = find(bug).await? else {
+            println!("{name}: NOT FOUND by {SEEDS_MAX} seeds");
+            return Ok(false);
+        };
+        let control = Launch::new(seed, &[]);
+        if self.control
+            && let Outcome::Failed(verdict) = control.run().await?
+        {
+            println!("{name}: without the bug, seed {seed} {verdict}\n  repeat with: {control}");
+            return Ok(false);
+        }
+        if seed != bug.seed {
+            println!("{name}: record seed {seed} in tests/sim/src/planted.rs");
+        }
+        Ok(true)
+    }
+}
+
+/// The first seed with which one of the bug's judges fails.
+async fn find(bug: &Bug) -> Result<Option<u64>> {
+    let (name, flags) = (bug.name, [format!("--plant={}", bug.name)]);
+    let others = (1..=SEEDS_MAX).filter(|seed| *seed != bug.seed);
+    for seed in [bug.seed].into_iter().chain(others) {
+        let launch = Launch { only_with: Some(bug.work), ..Launch::new(seed, &flags) };
+        match launch.run().await? {
+            Outcome::Failed(verdict) if is_by_judge_of(bug, &verdict) => {
+                println!("{name}: found by seed {seed}: {verdict}\n  repeat with: {launch}");
+                return Ok(Some(seed));
+            }
+            Outcome::Failed(verdict) => println!("{name}: seed {seed} fails otherwise: {verdict}"),
+            Outcome::Passed(_) => println!("{name}: seed {seed} misses it"),
+            Outcome::Skipped => {}
+        }
+    }
+    Ok(None)
+}
+
+fn is_by_judge_of(bug: &Bug, verdict: &str) -> bool {
+    verdict.split(' ').nth(1).is_some_and(|judge| bug.judges.contains(&judge))
+}

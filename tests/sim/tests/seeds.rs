@@ -1,0 +1,176 @@
+//! The seeds of `make test`. It builds without optimisation, so they are few; `rangedb-sim batch` runs many.
+
+#![cfg(target_os = "linux")]
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+const PRODUCT: [&str; 6] = ["cli", "client/rust", "common", "gateway", "placement", "storage-node"];
+
+/// What the program prints. If it fails, the test shows all of that.
+fn output_of(program: &str, arguments: &str) -> String {
+    let output = Command::new(program).args(arguments.split(' ')).current_dir(REPOSITORY).output();
+    let output = output.expect("the program starts");
+    let [printed, errors] = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it));
+    assert!(output.status.success(), "{program} {arguments}\n{printed}{errors}");
+    printed.into_owned()
+}
+
+fn simulate(arguments: &str) -> String {
+    output_of(env!("CARGO_BIN_EXE_rangedb-sim"), arguments)
+}
+
+fn trace_of(run: &str) -> String {
+    let output = simulate(&format!("run {run}"));
+    let trace = output.lines().find_map(|line| line.strip_prefix("trace "));
+    trace.expect("a run that passes prints its trace").to_owned()
+}
+
+/// The work of the seeds from 1 on. It is given, so that a change of the plans cannot drop a kind.
+const WORK: [&str; 5] =
+    ["keys,expiry", "transactions,indexes", "watches,backups", "increments,links", "locks,etcd"];
+
+fn short_run(seed: usize) -> String {
+    format!("{seed} --work={} --seconds=30", WORK[seed - 1])
+}
+
+#[test]
+fn keys_and_expiry_pass_twice_with_the_same_trace() {
+    let run = short_run(1);
+    assert_eq!(trace_of(&run), trace_of(&run), "compare two of `run {run} --print-trace`");
+}
+
+#[test]
+fn transactions_and_indexes_pass_with_the_same_trace_if_logs_are_printed() {
+    let run = short_run(2);
+    let logged = format!("{run} --log=rangedb=debug");
+    assert_eq!(trace_of(&run), trace_of(&logged), "compare `run {logged} --print-trace`");
+}
+
+#[test]
+fn watches_and_backups_pass() {
+    trace_of(&short_run(3));
+}
+
+#[test]
+fn increments_and_links_pass() {
+    trace_of(&short_run(4));
+}
+
+#[test]
+fn locks_and_etcd_pass() {
+    trace_of(&short_run(5));
+}
+
+#[test]
+fn a_batch_of_a_whole_plan_passes() {
+    let output = simulate("batch --first=6 --seeds=1");
+    assert!(output.contains("1 seeds passed"), "{output}");
+}
+
+#[test]
+fn the_seeds_have_every_kind_of_work() {
+    let help = simulate("run -h");
+    let (_, from_work) = help.split_once("--work").unwrap();
+    let kinds = between(from_work, "[possible values: ", "]").next().unwrap();
+    let tested: BTreeSet<_> = WORK.iter().flat_map(|work| work.split(',')).collect();
+    assert_eq!(tested, kinds.split(',').map(str::trim).collect());
+}
+
+macro_rules! planted_bugs {
+    ($($bug:ident,)+) => {
+        const TESTED_BUGS: &[&str] = &[$(stringify!($bug)),+];
+
+        mod finds {
+            $(#[test]
+            fn $bug() {
+                let name = stringify!($bug).replace('_', "-");
+                print!("{}", super::simulate(&format!("planted {name}")));
+            })+
+        }
+    };
+}
+
+planted_bugs! {
+    woken_leader,
+    retry_overwrites_later_write,
+    resumed_watch_misses_delete,
+    source_back_in_time,
+    lease_outlives_support,
+    late_first_attempt,
+    log_not_synced,
+    snapshot_drops_range_deletes,
+    gc_revives_deleted_key,
+    read_check_ignores_intents,
+    read_overtakes_write,
+    follower_reads_too_early,
+    index_misses_snapshot,
+    oracle_outlives_lease,
+    reader_commits_too_early,
+    watch_misses_split,
+    backup_reads_present,
+    etcd_txn_forgets_reads,
+    client_retries_without_id,
+}
+
+#[test]
+fn every_planted_bug_is_described_and_tested() {
+    let (sources, list) = (product_sources(), simulate("planted --list"));
+    let planted: BTreeSet<_> = between(&sources, "planted!(\"", "\"").map(str::to_owned).collect();
+    let described = list.lines().map(|line| line.split_once(':').unwrap().0.to_owned());
+    assert_eq!(planted, described.collect());
+    assert_eq!(planted, TESTED_BUGS.iter().map(|name| name.replace('_', "-")).collect());
+    assert!(planted.len() >= 12, "{planted:?}");
+}
+
+/// A path whose metric or message was renamed would look as if no seed reached it.
+#[test]
+fn the_product_has_the_metrics_and_messages_of_the_rare_paths() {
+    let (sources, tables) = (product_sources(), include_str!("../src/counters.rs"));
+    let signs: Vec<_> = between(tables, "\", \"", "\"").collect();
+    assert!(signs.len() >= 30, "{signs:?}");
+    for sign in signs {
+        let without_label = sign.split_inclusive("_total").next().unwrap();
+        assert!(sources.contains(&format!("\"{without_label}")), "`{sign}` is not in the product");
+    }
+}
+
+#[test]
+fn release_programs_contain_nothing_of_the_simulation() {
+    let script = include_str!("../../../deploy/build.sh");
+    let released = dependencies(between(script, "build --release ", ")").next().unwrap());
+    let simulation = dependencies("-p rangedb-sim --features=planted-bugs");
+    for part in ["rangedb-sim", "corosensei", "planted-bugs"] {
+        assert!(simulation.contains(part), "{part} has another name now");
+        assert!(!released.contains(part), "a release contains {part}");
+    }
+    let workspace = dependencies("--workspace");
+    assert!(!workspace.contains("planted-bugs"), "`cargo build --workspace` plants the bugs");
+}
+
+/// The crates that `cargo build` compiles for these packages, with their features.
+fn dependencies(packages: &str) -> String {
+    let tree = "tree --offline --locked --edges=no-dev --prefix=none --format={p},{f}";
+    let repository = fs::canonicalize(REPOSITORY).expect("the repository exists");
+    output_of(env!("CARGO"), &format!("{tree} {packages}"))
+        .replace(&*repository.to_string_lossy(), "")
+}
+
+fn between<'a>(text: &'a str, start: &'a str, end: &'a str) -> impl Iterator<Item = &'a str> {
+    text.split(start).skip(1).filter_map(move |rest| Some(rest.split_once(end)?.0))
+}
+
+fn product_sources() -> String {
+    PRODUCT.iter().map(|folder| sources_in(&Path::new(REPOSITORY).join(folder))).collect()
+}
+
+fn sources_in(path: &Path) -> String {
+    if path.extension().is_some_and(|extension| extension == "rs") {
+        return fs::read_to_string(path).expect("sources are readable");
+    }
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    entries.map(|entry| sources_in(&entry.path())).collect()
+}
