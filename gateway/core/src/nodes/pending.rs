@@ -5,13 +5,14 @@
 use super::queue::CallerId;
 use super::waiter::{RequestOutcome, RequestWaiter};
 use crate::admission::{Priority, Window, WindowClass};
-use foldhash::HashMap;
+use foldhash::fast::FixedState;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_step::Kind;
 use rangedb_proto::internal::v1::{DataRequest, NodeError, node_error};
 use rangedb_service::calls::SMALL_BYTES_MAX;
 use rangedb_types::{RangeId, invariant};
+use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -186,7 +187,8 @@ impl Load {
 /// The pending requests of a connection.
 #[derive(Default)]
 pub struct PendingTable {
-    requests: HashMap<u64, PendingRequest>,
+    /// The fixed seed makes the order in which requests fail repeatable.
+    requests: HashMap<u64, PendingRequest, FixedState>,
     last_tag: u64,
     load: Load,
 }

@@ -252,6 +252,8 @@ impl LatchTable {
             keys.for_each(|(_, queue)| queue.add_later(queued, &mut later));
             let spans = self.conflicting_spans(queued.ticket, queued.mode);
             later.extend(spans.filter(|(_, other)| other.overlaps(span)).map(|(id, _)| id));
+            // Latches wake in their order of arrival, not in that of the hash map.
+            later.sort_unstable();
         }
         later
     }

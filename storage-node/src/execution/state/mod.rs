@@ -24,12 +24,13 @@ pub use write_guards::{WriteGuard, WriteGuards};
 
 use crate::execution::keyspaces::KeyspaceTable;
 use crate::execution::latch::{Latches, Scope};
-use foldhash::{HashMap, HashSet};
+use foldhash::fast::FixedState;
 use parking_lot::{Mutex, RwLock};
 use rangedb_index::Indexes;
 use rangedb_mvcc::state::GcState;
 use rangedb_placement_client::GuardedJobs;
 use rangedb_types::{RangeId, ReplicaId, Timestamp};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -91,9 +92,9 @@ impl ExecutionState {
 /// The states of all replicas of this node. Each is created when it is first needed.
 #[derive(Default)]
 pub struct ExecutionStates {
-    states: RwLock<HashMap<RangeId, Arc<ExecutionState>>>,
+    states: RwLock<HashMap<RangeId, Arc<ExecutionState>, FixedState>>,
     /// The ranges that were used since the last call but one of `trim`.
-    used: Mutex<HashSet<RangeId>>,
+    used: Mutex<HashSet<RangeId, FixedState>>,
     /// The size of all intent tables.
     intent_bytes: Arc<AtomicUsize>,
     /// The rules of key spaces.
