@@ -139,7 +139,7 @@ impl Builder {
         let next_id = changes.next_id.as_mut()?;
         let build = Arc::new(Build::new(BuildId(*next_id), index, span));
         *next_id += 1;
-        self.indexes.table.write().insert(Arc::clone(&build));
+        self.indexes.change_table(|table| table.insert(Arc::clone(&build)));
         Some(Backfill { next: build.bounds.lower.clone(), build })
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The life of a build, and the order that keeps the invariant of the crate:
 //!
-//! 1. It enters the table. Every write holds the table's read lock until it is in the engine, so a write either adds
+//! 1. It enters the table. Every write shares the lock `writes` until it is in the engine, so a write either adds
 //!    its entries, or is in every later snapshot.
 //! 2. The backfill adds the entries of the versions in such snapshots.
 //! 3. Its record is written. A crash loses only the newest writes, so the record never survives an entry.
@@ -12,21 +12,25 @@ use crate::build::{Build, Index};
 use crate::entries::{self, FAMILY};
 use crate::review::IndexProgress;
 use crate::table::Table;
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 use rangedb_engine::{Durability, Engine, EngineError, Family, Snapshot, WriteBatch};
 use rangedb_mvcc::state::{BuildId, BuildRecord};
 use rangedb_mvcc::{MvccError, Result, SpanBounds, bounds};
-use rangedb_types::{Span, invariant};
+use rangedb_types::{Span, invariant, planted};
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::sync::{Arc, MutexGuard, PoisonError};
 
 /// The secondary indexes of one node. The default has none.
+///
+/// The two locks that are held while the engine writes are those of std: simulated threads can wait for no others.
 #[derive(Default)]
 pub struct Indexes {
-    /// Locked after `changes`. Its write lock is never held during a call of the engine.
+    /// Locked last, and never while the engine writes, so queries do not wait for a full disk.
     pub(crate) table: RwLock<Table>,
+    /// Locked after `changes`. Shared by writes, and exclusive while the table changes.
+    writes: std::sync::RwLock<()>,
     /// Held while a build is changed in the table or in the engine, and during a bulk load.
-    changes: Mutex<Changes>,
+    changes: std::sync::Mutex<Changes>,
     /// `None` until placement has sent them.
     defined: Mutex<Option<Vec<Arc<Index>>>>,
     pub(crate) progress: Mutex<Vec<IndexProgress>>,
@@ -76,7 +80,13 @@ impl Indexes {
     }
 
     pub(crate) fn lock_changes(&self) -> MutexGuard<'_, Changes> {
-        self.changes.lock()
+        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the table when no write is on its way to the engine.
+    pub(crate) fn change_table(&self, change: impl FnOnce(&mut Table)) {
+        let _no_writes = self.writes.write().unwrap_or_else(PoisonError::into_inner);
+        change(&mut self.table.write());
     }
 
     /// Finds the entries that an earlier run has left without a build, and the first free id, unless that is done.
@@ -117,11 +127,11 @@ impl Indexes {
         batch: &WriteBatch,
         durability: Durability,
     ) -> Result<(), EngineError> {
+        let _writing = self.writes.read().unwrap_or_else(PoisonError::into_inner);
         let table = self.table.read();
-        if table.indexes.is_empty() {
-            return engine.write(batch, durability);
-        }
-        let extended = entries::extend(&table, engine, batch);
+        let extended =
+            if table.indexes.is_empty() { None } else { entries::extend(&table, engine, batch) };
+        drop(table);
         engine.write(extended.as_ref().unwrap_or(batch), durability)
     }
 
@@ -143,7 +153,7 @@ impl Indexes {
             batch.delete(Family::Meta, &BuildRecord::key(*id));
         }
         engine.write(&batch, durability)?;
-        self.table.write().retain(|build| !removed.contains(&build.id));
+        self.change_table(|table| table.retain(|build| !removed.contains(&build.id)));
         changes.garbage.extend(removed);
         Ok(())
     }
@@ -157,7 +167,8 @@ impl Indexes {
     ) -> Result<(), EngineError> {
         // Held to the end, so that no backfill passes the keys before they are there.
         let mut changes = self.lock_changes();
-        self.remove(engine, &mut changes, Durability::Synced, |build| build.overlaps(loaded))?;
+        let is_stale = |it: &Build| it.overlaps(loaded) && !planted!("index-misses-snapshot");
+        self.remove(engine, &mut changes, Durability::Synced, is_stale)?;
         load()
     }
 

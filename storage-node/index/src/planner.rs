@@ -101,8 +101,7 @@ impl Indexes {
         bounds: &SpanBounds,
     ) -> Vec<(Arc<Index>, Vec<Arc<Build>>)> {
         let defined = self.defined();
-        // It does not queue behind a change of the table, which may wait for a write to a full disk.
-        let table = self.table.read_recursive();
+        let table = self.table.read();
         let stored = || table.indexes.iter().map(|own| Arc::clone(&own.index)).collect();
         let mut indexes: Vec<Arc<Index>> = defined.unwrap_or_else(stored);
         indexes.retain(|index| Span::of_prefix(&index.definition.prefix).covers(span));

@@ -7,7 +7,7 @@ use crate::machine::Machine;
 use crate::{process, random, threads};
 use libc::{c_int, c_long, c_uint, c_void};
 use std::cell::Cell;
-use std::sync::atomic::{AtomicPtr, Ordering};
+use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 use std::time::Duration;
 
 thread_local! {
@@ -69,8 +69,17 @@ unsafe extern "C" fn syscall(
         // SAFETY: the function has the arguments of the system call.
         return unsafe { getrandom(a as *mut u8, b, c as c_uint) } as c_long;
     }
-    let waits =
-        matches!(b as c_int & libc::FUTEX_CMD_MASK, libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET);
+    let command = b as c_int & libc::FUTEX_CMD_MASK;
+    // A thread may wait for a lock of std. `parking_lot` queues a thread-local record, which all coroutines share.
+    let is_lock_of_std = number == libc::SYS_futex && command == libc::FUTEX_WAIT_BITSET && d == 0;
+    if is_lock_of_std && threads::is_on_thread() {
+        // SAFETY: the first argument of this call is an aligned word that outlives the wait.
+        let word = unsafe { AtomicU32::from_ptr(a as *mut u32) };
+        let mut has_changed = || word.load(Ordering::Relaxed) != c as u32;
+        threads::block_until(&Machine::current().state().clock, &mut has_changed, None);
+        return 0;
+    }
+    let waits = matches!(command, libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET);
     // Tests in one process share the locks of libraries.
     if number == libc::SYS_futex && waits && cfg!(not(test)) && IS_SIMULATED.replace(false) {
         panic!(
