@@ -13,7 +13,6 @@ mod encrypted;
 mod engine;
 #[cfg(any(test, feature = "fault-injection"))]
 pub mod fault;
-#[cfg(any(test, feature = "fault-injection"))]
 pub mod memory;
 mod metrics;
 mod records;

@@ -4,28 +4,22 @@ use super::power::Power;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rangedb_engine::{
-    BatchOp, BulkLoader, DiskUsage, Durability, Engine, EngineError, Family, Iter, Result,
-    Snapshot, VERSION_BYTES, VerifyReport, VersionEntry, WriteBatch,
+    BulkLoader, DiskUsage, Durability, Engine, EngineError, Family, Result, Snapshot, VerifyReport,
+    WriteBatch,
 };
+use rangedb_sim_tables::Tables;
 use rangedb_types::Random;
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
-
-type Map = BTreeMap<Vec<u8>, Bytes>;
 
 /// Changes a batch before it is written, to simulate a bug.
 pub type Tamper = fn(&WriteBatch) -> WriteBatch;
 
-/// The visible contents of the engine at one moment.
-#[derive(Clone, Default)]
-struct Maps([Arc<Map>; Family::ALL.len()]);
-
 #[derive(Default)]
 struct State {
-    visible: Maps,
-    durable: Maps,
+    visible: Tables,
+    durable: Tables,
     /// Visible but unsynced writes, in order.
     pending: Vec<WriteBatch>,
 }
@@ -35,38 +29,6 @@ pub struct SimEngine {
     state: Arc<Mutex<State>>,
     power: Arc<Power>,
     tamper: Option<Tamper>,
-}
-
-impl Maps {
-    fn family(&self, family: Family) -> &Arc<Map> {
-        &self.0[family as usize - 1]
-    }
-
-    fn apply(&mut self, batch: &WriteBatch) {
-        for op in batch.iter() {
-            match op {
-                BatchOp::Put { family, key, value } => {
-                    self.change(family).insert(key.to_vec(), Bytes::copy_from_slice(value));
-                }
-                BatchOp::Delete { family, key } => {
-                    self.change(family).remove(key);
-                }
-                BatchOp::DeleteSpan { family, start, end } => {
-                    let inside = (Bound::Included(start), Bound::Excluded(end));
-                    let map = self.change(family);
-                    let keys: Vec<_> =
-                        map.range::<[u8], _>(inside).map(|(key, _)| key.clone()).collect();
-                    for key in keys {
-                        map.remove(&key);
-                    }
-                }
-            }
-        }
-    }
-
-    fn change(&mut self, family: Family) -> &mut Map {
-        Arc::make_mut(&mut self.0[family as usize - 1])
-    }
 }
 
 impl State {
@@ -128,7 +90,7 @@ impl Engine for SimEngine {
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.state.lock().visible.family(family).get(key).cloned())
+        self.state.lock().visible.get(family, key)
     }
 
     fn sync_wal(&self) -> Result<()> {
@@ -176,96 +138,6 @@ impl Engine for SimEngine {
 
     fn close(&self) -> Result<()> {
         Ok(())
-    }
-}
-
-impl Snapshot for Maps {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        Ok(self.family(family).get(key).cloned())
-    }
-
-    fn multi_get(&self, family: Family, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>> {
-        keys.iter().map(|key| Snapshot::get(self, family, key)).collect()
-    }
-
-    fn iterator(&self, family: Family, lower: &[u8], upper: &[u8]) -> Result<Box<dyn Iter + '_>> {
-        let end = if upper.is_empty() { Bound::Unbounded } else { Bound::Excluded(upper) };
-        let empty = !upper.is_empty() && lower >= upper;
-        let entries = if empty {
-            Vec::new()
-        } else {
-            self.family(family).range::<[u8], _>((Bound::Included(lower), end)).collect()
-        };
-        Ok(Box::new(Cursor { at: entries.len(), entries }))
-    }
-
-    fn first_version(&self, family: Family, seek: &[u8]) -> Result<Option<VersionEntry>> {
-        let prefix = &seek[..seek.len() - VERSION_BYTES];
-        let found = self.family(family).range::<[u8], _>((Bound::Included(seek), Bound::Unbounded));
-        let same = |(key, _): &(&Vec<u8>, &Bytes)| {
-            key.len() == seek.len() && &key[..prefix.len()] == prefix
-        };
-        Ok(found.take(1).find(same).map(|(key, value)| VersionEntry {
-            version: key[prefix.len()..].try_into().expect("its length was compared"),
-            value: value.clone(),
-        }))
-    }
-
-    fn first_versions(&self, family: Family, seeks: &[&[u8]]) -> Result<Vec<Option<VersionEntry>>> {
-        seeks.iter().map(|seek| self.first_version(family, seek)).collect()
-    }
-}
-
-/// A position among the entries of a span; invalid after the last one.
-struct Cursor<'a> {
-    entries: Vec<(&'a Vec<u8>, &'a Bytes)>,
-    at: usize,
-}
-
-impl Cursor<'_> {
-    fn move_to(&mut self, at: Option<usize>) -> Result<bool> {
-        self.at = at.unwrap_or(self.entries.len());
-        Ok(self.valid())
-    }
-}
-
-impl Iter for Cursor<'_> {
-    fn seek(&mut self, key: &[u8]) -> Result<bool> {
-        let at = self.entries.partition_point(|(other, _)| other.as_slice() < key);
-        self.move_to(Some(at))
-    }
-
-    fn seek_for_prev(&mut self, key: &[u8]) -> Result<bool> {
-        let behind = self.entries.partition_point(|(other, _)| other.as_slice() <= key);
-        self.move_to(behind.checked_sub(1))
-    }
-
-    fn seek_to_first(&mut self) -> Result<bool> {
-        self.move_to(Some(0))
-    }
-
-    fn seek_to_last(&mut self) -> Result<bool> {
-        self.move_to(self.entries.len().checked_sub(1))
-    }
-
-    fn next(&mut self) -> Result<bool> {
-        self.move_to(Some(self.at + 1))
-    }
-
-    fn prev(&mut self) -> Result<bool> {
-        self.move_to(self.at.checked_sub(1))
-    }
-
-    fn valid(&self) -> bool {
-        self.at < self.entries.len()
-    }
-
-    fn key(&self) -> &[u8] {
-        self.entries.get(self.at).map_or(&[], |(key, _)| key)
-    }
-
-    fn value(&self) -> &[u8] {
-        self.entries.get(self.at).map_or(&[], |(_, value)| value)
     }
 }
 
