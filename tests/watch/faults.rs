@@ -101,7 +101,7 @@ async fn watches_deliver_every_change_once_under_all_faults() -> Result<()> {
     let watches = timeout(ARRIVAL_LIMIT, try_join_all(watches)).await;
     let watches = watches.context("a watch does not get the last change")??;
     let watches = watches.into_iter().collect::<Result<Vec<_>>>()?;
-    check_history(&History { writes, watches, expired_by: expired_by.0 })?;
+    check_history(&History { writes, watches, expired_by: expired_by.0, gaps: Vec::new() })?;
     check_contiguous_ranges(&client).await?;
     admin::verify_replicas(&client).await?;
     cluster.finish(UNDER_FAULTS).await

@@ -71,7 +71,7 @@ async fn many_watches_get_every_change_in_little_memory() -> Result<()> {
     let records = records.context("a watch does not get its last change")??;
     println!("delivered after {:?}", begun.elapsed());
     let watches = records.into_iter().collect::<Result<Vec<_>>>()?;
-    let summary = check(&History { writes, watches, expired_by: 0 })?;
+    let summary = check(&History { writes, watches, ..History::default() })?;
     println!("{summary:?}");
     ensure!(summary.delivered >= count * PUTS_PER_PREFIX, "too few changes were delivered");
     for gateway in &mut cluster.gateways {

@@ -59,7 +59,7 @@ async fn a_watch_that_is_not_read_delays_nobody_and_goes_on_without_a_loss() -> 
     let mut stream = OpenStream::open(&other, &slow, after_version).await?;
     timeout(CATCH_UP_LIMIT, stream.receive_until(last)).await??;
     slow.streams.push(stream.record);
-    println!("{:?}", check(&History { writes, watches: vec![fast, slow], expired_by: 0 })?);
+    println!("{:?}", check(&History { writes, watches: vec![fast, slow], ..History::default() })?);
     for gateway in &mut cluster.gateways {
         let peak = usage::peak_resident_bytes(gateway.child()?.id())?;
         ensure!(peak < MEMORY_LIMIT_BYTES, "{} took {} MiB", gateway.name(), peak >> 20);

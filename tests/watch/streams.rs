@@ -81,7 +81,7 @@ impl OpenStream {
 
 /// The record of a watch that has not begun.
 pub fn watch(span: Span, previous_values: bool) -> WatchRecord {
-    WatchRecord { span, previous_values, streams: Vec::new() }
+    WatchRecord { span, previous_values, ..WatchRecord::default() }
 }
 
 /// Opens a stream from now on, and receives its first response.

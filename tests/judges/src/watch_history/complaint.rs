@@ -27,7 +27,7 @@ pub enum Complaint {
     Doubled,
     /// A change at or below the version after which the stream began.
     BeforeStart,
-    /// A change of a key that is not watched.
+    /// A change of a key, or of a kind, that is not watched.
     Outside,
     /// Versions, or the keys of one version, are not in order.
     OutOfOrder,
@@ -53,12 +53,14 @@ pub struct Violation {
     pub complaint: Complaint,
     /// The watch and its stream, if the violation is that of one.
     pub stream: Option<(usize, usize)>,
+    /// Empty if the violation is not that of one key.
+    pub key: Vec<u8>,
     detail: String,
 }
 
 impl Violation {
     pub(super) fn new(complaint: Complaint, detail: impl Into<String>) -> Self {
-        Self { complaint, stream: None, detail: detail.into() }
+        Self { complaint, stream: None, key: Vec::new(), detail: detail.into() }
     }
 
     pub(super) fn of(complaint: Complaint, change: &Change) -> Self {
@@ -73,7 +75,11 @@ impl Violation {
         let detail = format!(
             "{kind} of `{key}` (end `{end}`) at {version}, value `{value}`, {ttl_ms} ms to live, previous {previous:?}"
         );
-        Self::new(complaint, detail)
+        Self::new(complaint, detail).about(&change.key)
+    }
+
+    pub(super) fn about(self, key: &[u8]) -> Self {
+        Self { key: key.to_vec(), ..self }
     }
 
     pub(super) fn add(&mut self, detail: &str) {

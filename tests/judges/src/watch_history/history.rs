@@ -2,8 +2,9 @@
 
 use super::Violation;
 use bytes::Bytes;
-use rangedb_client::proto::{Change, WatchResponse};
+use rangedb_client::proto::{Change, ChangeKind, WatchResponse};
 use rangedb_types::Span;
+use std::ops::RangeInclusive;
 
 /// One change that a client requested.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +59,16 @@ impl StreamRecord {
 pub struct WatchRecord {
     pub span: Span,
     pub previous_values: bool,
+    pub keys_only: bool,
+    /// Empty: all.
+    pub kinds: Vec<ChangeKind>,
     pub streams: Vec<StreamRecord>,
+}
+
+impl WatchRecord {
+    pub(super) fn wants(&self, kind: ChangeKind) -> bool {
+        self.kinds.is_empty() || self.kinds.contains(&kind)
+    }
 }
 
 /// All writes, and what all watches have received.
@@ -68,10 +78,17 @@ pub struct History {
     pub watches: Vec<WatchRecord>,
     /// A key whose time to live was over at this version was removed before the watches ended. 0: not checked.
     pub expired_by: u64,
+    /// The versions that the watch of all keys has not received. In them, a write of unknown outcome may have been applied
+    /// although no watch, or only one of some of its keys, has delivered it.
+    pub gaps: Vec<RangeInclusive<u64>>,
 }
 
 impl History {
-    /// Visits every delivered change, of one watch after the other.
+    pub(super) fn has_gap(&self, versions: RangeInclusive<u64>) -> bool {
+        self.gaps.iter().any(|gap| gap.start() <= versions.end() && versions.start() <= gap.end())
+    }
+
+    /// Visits every delivered change, of one watch after the other. Puts without values identify no write, and are skipped.
     pub(super) fn try_for_each_change<'a>(
         &'a self,
         mut visit: impl FnMut(&'a Change) -> Result<(), Violation>,
@@ -79,7 +96,9 @@ impl History {
         for (watch, record) in self.watches.iter().enumerate() {
             for (number, stream) in record.streams.iter().enumerate() {
                 for change in stream.responses.iter().flat_map(|response| &response.changes) {
-                    visit(change).map_err(|violation| violation.at(watch, number))?;
+                    if !(record.keys_only && change.kind() == ChangeKind::Put) {
+                        visit(change).map_err(|violation| violation.at(watch, number))?;
+                    }
                 }
             }
         }

@@ -8,7 +8,7 @@
 //!
 //! * every put has a value of its own;
 //! * a write of unknown outcome that deletes several keys has a put, too;
-//! * one watch covers all keys for as long as there are writes.
+//! * one watch covers all keys for as long as there are writes, except in [`History::gaps`].
 
 mod complaint;
 mod history;

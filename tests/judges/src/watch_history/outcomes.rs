@@ -16,6 +16,8 @@ pub(super) struct Outcomes<'a> {
     /// The version of each write that took effect, as far as known.
     versions: Vec<Option<u64>>,
     puts: HashMap<&'a [u8], Put<'a>>,
+    /// Deletions that were delivered in a gap, and may be only a part of their writes.
+    parts: Vec<(u64, Operation)>,
 }
 
 impl<'a> Outcomes<'a> {
@@ -36,7 +38,7 @@ impl<'a> Outcomes<'a> {
             Outcome::Refused | Outcome::Unknown => None,
         };
         let versions = history.writes.iter().map(known).collect();
-        let mut outcomes = Self { writes: &history.writes, versions, puts };
+        let mut outcomes = Self { writes: &history.writes, versions, puts, parts: Vec::new() };
         // Values identify the writes, so that puts come first.
         history.try_for_each_change(|change| match change.kind() {
             ChangeKind::Put => outcomes.add_put(change),
@@ -53,6 +55,27 @@ impl<'a> Outcomes<'a> {
         let all = self.writes.iter().zip(&self.versions);
         let applied = all.filter_map(|(write, version)| Some((write, (*version)?)));
         applied.flat_map(|(write, version)| write.operations.iter().map(move |it| (version, it)))
+    }
+
+    pub(super) fn parts(&self) -> impl Iterator<Item = (u64, &Operation)> {
+        self.parts.iter().map(|(version, operation)| (*version, operation))
+    }
+
+    /// Accepts a deletion in a gap, if a write that is still unresolved contains it.
+    fn add_part(&mut self, history: &History, version: u64, part: Operation) -> bool {
+        let contains = |operation: &Operation| match (operation, &part) {
+            (Operation::DeleteRange(span), Operation::DeleteRange(part)) => span.covers(part),
+            _ => *operation == part,
+        };
+        let explains = |(write, version): (&Write, &Option<u64>)| {
+            write.outcome == Outcome::Unknown
+                && version.is_none()
+                && write.operations.iter().any(contains)
+        };
+        let is_part = history.has_gap(version..=version)
+            && self.writes.iter().zip(&self.versions).any(explains);
+        self.parts.extend(is_part.then_some((version, part)));
+        is_part
     }
 
     /// The number of writes of unknown outcome that took effect.
@@ -117,6 +140,10 @@ impl<'a> Outcomes<'a> {
             if !is_deletion || !deleted.insert((change.version, &change.key[..])) {
                 return Ok(());
             }
+            if self.add_part(history, change.version, Operation::Delete { key: change.key.clone() })
+            {
+                return Ok(());
+            }
             // Deletions of one key by writes of unknown outcome cannot be told apart, and need not be.
             let Some(at) = unresolved.get_mut(&change.key[..]).and_then(Vec::pop) else {
                 return Err(Violation::of(Complaint::NeverWritten, change));
@@ -150,7 +177,9 @@ impl<'a> Outcomes<'a> {
         for (version, parts) in delivered {
             let known = joined(deleted.remove(&version).unwrap_or_default());
             for part in joined(parts) {
-                if known.iter().any(|span| span.covers(&part)) {
+                if known.iter().any(|span| span.covers(&part))
+                    || self.add_part(history, version, Operation::DeleteRange(part.clone()))
+                {
                     continue;
                 }
                 let Some(at) = unresolved.iter().position(|(_, span)| **span == part) else {

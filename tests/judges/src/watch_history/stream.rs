@@ -31,6 +31,9 @@ pub(super) fn check(
     }
     received.check_completeness(truth)?;
     received.check_previous_values(truth)?;
+    if watch.keys_only {
+        received.check_puts_without_values(truth)?;
+    }
     Ok(received.changes.len() + received.deletions.len())
 }
 
@@ -95,7 +98,7 @@ impl<'a> Received<'a> {
             self.changes.contains_key(&at)
         };
         let is_ordered = self.last.is_none_or(|last| (last.version, &last.key[..]) < at);
-        let complaint = if !is_watched {
+        let complaint = if !is_watched || !self.watch.wants(change.kind()) {
             Some(Complaint::Outside)
         } else if is_doubled {
             Some(Complaint::Doubled)
@@ -122,16 +125,17 @@ impl<'a> Received<'a> {
     fn check_completeness(&self, truth: &Truth<'_>) -> Result<(), Violation> {
         let Some(start) = self.start else { return Ok(()) };
         let watched = &self.watch.span;
-        for (version, key) in truth.changes(start, self.complete) {
-            if watched.contains(key) && !self.changes.contains_key(&(version, key)) {
-                return Err(self.missing(version, &format!("`{}`", key.escape_ascii())));
+        for (version, key, kind) in truth.changes(start, self.complete) {
+            let is_wanted = watched.contains(key) && self.watch.wants(kind);
+            if is_wanted && !self.changes.contains_key(&(version, key)) {
+                return Err(self.missing(version, &format!("`{}`", key.escape_ascii())).about(key));
             }
         }
         for (version, spans) in truth.deletions(start, self.complete) {
             // A deletion is one change, however many ranges it has.
             let wanted = joined(spans.iter().filter_map(|span| span.intersect(watched)));
             let delivered = self.deletions.get(&version).map_or(&[][..], |spans| &spans[..]);
-            if wanted != delivered {
+            if wanted != delivered && self.watch.wants(ChangeKind::DeleteRange) {
                 let detail = format!("the deletion of {wanted:?}, of which there is {delivered:?}");
                 return Err(self.missing(version, &detail));
             }
@@ -150,11 +154,17 @@ impl<'a> Received<'a> {
         Violation::new(complaint, detail)
     }
 
+    fn check_puts_without_values(&self, truth: &Truth<'_>) -> Result<(), Violation> {
+        let mut puts = self.changes.values().filter(|change| change.kind() == ChangeKind::Put);
+        let wrong = puts.find(|put| !put.value.is_empty() || !truth.allows_put(put));
+        wrong.map_or(Ok(()), |put| Err(Violation::of(Complaint::WrongValue, put)))
+    }
+
     fn check_previous_values(&self, truth: &Truth<'_>) -> Result<(), Violation> {
         for ((version, key), change) in &self.changes {
             let found = change.previous.as_ref().map(|found| (found.version, &found.value));
             let wanted = truth.previous(key, *version).filter(|_| self.watch.previous_values);
-            if found != wanted {
+            if found != wanted && truth.is_known_before(key, *version) {
                 let mut violation = Violation::of(Complaint::WrongPrevious, change);
                 let version = wanted.map(|(version, _)| version);
                 violation.add(&format!("instead of that of version {version:?}"));

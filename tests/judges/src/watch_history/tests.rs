@@ -103,12 +103,17 @@ fn correct() -> History {
         response(20, vec![put(20, "m", "m1")]),
         response(65, vec![delete_range(40, "c", "n"), put(50, "c", "c1"), delete(60, "c")]),
     ];
-    let watch = |span, previous_values, streams| WatchRecord { span, previous_values, streams };
+    let watch = |span, previous_values, streams| WatchRecord {
+        span,
+        previous_values,
+        streams,
+        ..WatchRecord::default()
+    };
     let watches = vec![
         watch(Span::all(), true, vec![stream(5, first), stream(25, second)]),
         watch(span("c", "p"), false, vec![stream(5, middle)]),
     ];
-    History { writes, watches, expired_by: at_ms(2_000) }
+    History { writes, watches, expired_by: at_ms(2_000), gaps: Vec::new() }
 }
 
 fn changes(
@@ -130,6 +135,29 @@ fn a_correct_history_is_accepted() {
     let from_now = vec![response(20, vec![put(20, "m", "m1")]), response(30, vec![])];
     history.watches[MIDDLE].streams.push(stream(0, from_now));
     check(&history).unwrap();
+}
+
+#[test]
+fn a_watch_gets_only_its_kinds_and_may_leave_out_values() {
+    let mut history = correct();
+    let watch = &mut history.watches[MIDDLE];
+    (watch.kinds, watch.keys_only) = (vec![ChangeKind::Put], true);
+    watch.streams = vec![stream(5, vec![response(65, vec![put(20, "m", ""), put(50, "c", "")])])];
+    check(&history).unwrap();
+    changes(&mut history, MIDDLE, 0, 0).push(put(62, "e", ""));
+    assert_eq!(check(&history).unwrap_err().complaint, Complaint::WrongValue);
+}
+
+#[test]
+fn a_gap_excuses_only_what_writes_of_unknown_outcome_explain() {
+    let mut history = correct();
+    history.watches[ALL].streams.pop();
+    history.writes[3].outcome = Outcome::Unknown;
+    assert_eq!(check(&history).unwrap_err().complaint, Complaint::NeverWritten);
+    history.gaps.push(26..=u64::MAX);
+    check(&history).unwrap();
+    history.writes.push(write(Outcome::Committed(62), vec![deleting("m")]));
+    assert_eq!(check(&history).unwrap_err().complaint, Complaint::Missing);
 }
 
 type Break = fn(&mut History);
@@ -179,6 +207,7 @@ const BROKEN: &[(Complaint, &str, Break)] = &[
     (Complaint::Outside, "a key that is not watched", |it| {
         changes(it, MIDDLE, 0, 0).insert(0, put(10, "a", "a1"));
     }),
+    (Complaint::Outside, "a kind", |it| it.watches[MIDDLE].kinds = vec![ChangeKind::Put]),
     (Complaint::OutOfOrder, "versions", |it| changes(it, ALL, 1, 0).swap(0, 1)),
     (Complaint::OutOfOrder, "keys of a version", |it| {
         changes(it, ALL, 0, 2)[0] = put(20, "m", "m1");

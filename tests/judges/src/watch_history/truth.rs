@@ -4,7 +4,7 @@ use super::outcomes::Outcomes;
 use super::spans::joined;
 use super::{Complaint, History, Operation, Violation};
 use bytes::Bytes;
-use rangedb_client::proto::ChangeKind;
+use rangedb_client::proto::{Change, ChangeKind};
 use rangedb_types::{Span, Timestamp};
 use std::collections::{BTreeMap, HashMap};
 
@@ -16,8 +16,19 @@ enum Event<'a> {
     Expire,
 }
 
+impl Event<'_> {
+    const fn kind(self) -> ChangeKind {
+        match self {
+            Self::Put { .. } => ChangeKind::Put,
+            Self::Delete => ChangeKind::Delete,
+            Self::Expire => ChangeKind::Expire,
+        }
+    }
+}
+
 /// All changes.
 pub(super) struct Truth<'a> {
+    history: &'a History,
     /// Of single keys, in the order in which watches deliver them.
     changes: BTreeMap<(u64, &'a [u8]), Event<'a>>,
     /// The same, by key.
@@ -31,11 +42,11 @@ impl<'a> Truth<'a> {
     ///
     /// # Errors
     /// `SharedVersion`.
-    pub(super) fn of(history: &'a History, outcomes: &Outcomes<'a>) -> Result<Self, Violation> {
+    pub(super) fn of(history: &'a History, outcomes: &'a Outcomes<'a>) -> Result<Self, Violation> {
         let (changes, of_keys) = (BTreeMap::new(), HashMap::new());
-        let mut truth = Self { changes, of_keys, deletions: BTreeMap::new() };
+        let mut truth = Self { history, changes, of_keys, deletions: BTreeMap::new() };
         let mut deletions: BTreeMap<u64, Vec<Span>> = BTreeMap::new();
-        for (version, operation) in outcomes.applied() {
+        for (version, operation) in outcomes.applied().chain(outcomes.parts()) {
             match operation {
                 Operation::Put { key, value, ttl_ms } => {
                     truth.add(version, key, Event::Put { value, ttl_ms: *ttl_ms })?;
@@ -66,9 +77,9 @@ impl<'a> Truth<'a> {
         match self.changes.insert((version, key), event) {
             None => Ok(()),
             Some(other) => {
-                let key = key.escape_ascii();
-                let detail = format!("`{key}` at {version}: {event:?} and {other:?}");
-                Err(Violation::new(Complaint::SharedVersion, detail))
+                let detail =
+                    format!("`{}` at {version}: {event:?} and {other:?}", key.escape_ascii());
+                Err(Violation::new(Complaint::SharedVersion, detail).about(key))
             }
         }
     }
@@ -81,11 +92,32 @@ impl<'a> Truth<'a> {
         self.changes.values().filter(|event| matches!(event, Event::Expire)).count()
     }
 
-    /// The changes of single keys above `after`, up to `until`: version and key, in order.
-    pub(super) fn changes(&self, after: u64, until: u64) -> impl Iterator<Item = (u64, &'a [u8])> {
+    /// The changes of single keys above `after`, up to `until`: version, key and kind, in order.
+    pub(super) fn changes(
+        &self,
+        after: u64,
+        until: u64,
+    ) -> impl Iterator<Item = (u64, &'a [u8], ChangeKind)> {
         let first: (u64, &'a [u8]) = (after.saturating_add(1), &[]);
-        let following = self.changes.range(first..).map(|(change, _)| *change);
-        following.take_while(move |(version, _)| *version <= until)
+        let following = self
+            .changes
+            .range(first..)
+            .map(|((version, key), event)| (*version, *key, event.kind()));
+        following.take_while(move |(version, ..)| *version <= until)
+    }
+
+    /// True if a put that was delivered without its value may have happened.
+    pub(super) fn allows_put(&self, put: &Change) -> bool {
+        match self.of_keys.get(&put.key[..]).and_then(|events| events.get(&put.version)) {
+            Some(event) => matches!(event, Event::Put { ttl_ms, .. } if *ttl_ms == put.ttl_ms),
+            None => self.history.has_gap(put.version..=put.version),
+        }
+    }
+
+    /// False if a gap may hide the last change of a key below a version.
+    pub(super) fn is_known_before(&self, key: &[u8], version: u64) -> bool {
+        let last = self.of_keys.get(key).and_then(|events| events.range(..version).next_back());
+        !self.history.has_gap(last.map_or(0, |(at, _)| *at)..=version)
     }
 
     /// The deleted spans above `after`, up to `until`.
@@ -126,17 +158,20 @@ impl<'a> Truth<'a> {
             _ => false,
         };
         for ((version, key), event) in &self.changes {
-            if matches!(event, Event::Expire) && !is_expired(key, *version, *version) {
+            if matches!(event, Event::Expire)
+                && !is_expired(key, *version, *version)
+                && self.is_known_before(key, *version)
+            {
                 let before = self.last_before(key, *version);
                 let detail = format!("`{}` at {version}, after {before:?}", key.escape_ascii());
-                return Err(Violation::new(Complaint::ExpiredEarly, detail));
+                return Err(Violation::new(Complaint::ExpiredEarly, detail).about(key));
             }
         }
         for key in self.of_keys.keys() {
-            if is_expired(key, u64::MAX, expired_by) {
+            if is_expired(key, u64::MAX, expired_by) && self.is_known_before(key, expired_by) {
                 let last = self.last_before(key, u64::MAX);
                 let detail = format!("`{}`, {last:?}, at {expired_by}", key.escape_ascii());
-                return Err(Violation::new(Complaint::NotExpired, detail));
+                return Err(Violation::new(Complaint::NotExpired, detail).about(key));
             }
         }
         Ok(())

@@ -1,0 +1,76 @@
+//! Writers of every kind of change, and watches that stay, break off and go back. Each stream must deliver what
+//! `docs/watch.md` promises, or end with `VersionTooOld`.
+
+mod record;
+mod stream;
+mod watcher;
+mod writers;
+
+use crate::scene::Scene;
+use anyhow::Result;
+use futures::future::try_join_all;
+use rangedb_client::proto::ChangeKind;
+use rangedb_judges::watch_history::WatchRecord;
+use rangedb_sim_world::random;
+use rangedb_types::Span;
+use record::Record;
+use std::time::Duration;
+use tokio::time::sleep;
+use watcher::{Resume, Watcher};
+use writers::{PREFIX, QUIET_KEY, Writers};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+pub async fn run(scene: &'static Scene) -> Result<()> {
+    let record = &Record::default();
+    let writers = Writers::new(scene, record);
+    let first = writers.put_all_keys().await?;
+    // One key is watched from before its deletion, again and again, until long after that was collected.
+    let quiet = WatchRecord { span: Span::of_key(QUIET_KEY), ..WatchRecord::default() };
+    let all = WatchRecord {
+        span: Span::of_prefix(PREFIX),
+        previous_values: true,
+        ..WatchRecord::default()
+    };
+    let mut watches = vec![
+        (all, Resume::ByClient),
+        (quiet, Resume::AtFirstVersion),
+        (choose_watch(&writers), Resume::Anywhere),
+    ];
+    for _ in 0..random::number(1..=3) {
+        let resume = *random::pick(&[Resume::ByClient, Resume::AtPosition, Resume::AtPosition]);
+        watches.push((choose_watch(&writers), resume));
+    }
+    let watchers = watches.into_iter().map(|(watch, resume)| {
+        Watcher { scene, record, number: record.add_watch(watch), resume }.run(first)
+    });
+    let write = async {
+        writers.run().await?;
+        scene.eventually("expired keys are removed", async || record.check_removals()).await?;
+        record.last_version.set(Some(writers.put_all_keys().await?));
+        Ok(())
+    };
+    let check = async {
+        while scene.work_ends.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some() {
+            record.check();
+        }
+        Ok(())
+    };
+    tokio::try_join!(try_join_all(watchers), write, check)?;
+    record.conclude();
+    Ok(())
+}
+
+fn choose_watch(writers: &Writers<'_>) -> WatchRecord {
+    let span = match random::below(4) {
+        0 => Span::of_prefix(PREFIX),
+        1 => Span::of_key(&writers.any_key()),
+        _ => writers.any_span(),
+    };
+    let mut kinds =
+        vec![ChangeKind::Put, ChangeKind::Delete, ChangeKind::Expire, ChangeKind::DeleteRange];
+    let selects_kinds = random::one_in(4);
+    kinds.retain(|_| selects_kinds && random::one_in(2));
+    let (previous_values, keys_only) = (random::one_in(2), random::one_in(4));
+    WatchRecord { span, previous_values, keys_only, kinds, streams: Vec::new() }
+}
