@@ -50,6 +50,9 @@ pub struct Settings {
     /// Not a setting of files or flags.
     #[serde(skip)]
     pub deployment: Deployment,
+    /// A snapshot is built after this many log entries, and twice as many are kept. Not a setting of files or flags.
+    #[serde(skip)]
+    pub entries_per_snapshot: Option<u64>,
 }
 
 /// How a cluster was set up. Except in a `Cluster`, ranges need no more replicas than there are nodes while
@@ -85,6 +88,7 @@ impl Default for Settings {
             encryption: EncryptionSettings::default(),
             log: LogSettings::default(),
             deployment: Deployment::Cluster,
+            entries_per_snapshot: None,
         }
     }
 }
@@ -140,11 +144,13 @@ impl Settings {
     }
 
     pub(crate) fn tuning(&self) -> Tuning {
+        let (default, entries) = (Tuning::default(), self.entries_per_snapshot);
         Tuning {
             heartbeat: Duration::from(self.heartbeat_interval),
             election_timeout_min: Duration::from(self.election_timeout_min),
             election_timeout_max: Duration::from(self.election_timeout_max),
-            ..Tuning::default()
+            entries_per_snapshot: entries.unwrap_or(default.entries_per_snapshot),
+            entries_kept: entries.map_or(default.entries_kept, |entries| 2 * entries),
         }
     }
 
