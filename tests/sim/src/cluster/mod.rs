@@ -1,0 +1,182 @@
+//! A cluster of the real servers on simulated machines, which find each other by names such as `a-node-2`.
+
+pub mod admin;
+mod copies;
+mod server;
+mod settings;
+
+pub use copies::Copies;
+pub use server::{Claim, Exit, Role, Server};
+
+use crate::journal::announce;
+use crate::plan::{Plan, Shape, Work};
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use futures::future::try_join_all;
+use rangedb_client::proto::SetConfigRequest;
+use rangedb_client::{Client, Credentials, Options};
+use rangedb_sim_disk::SimDisk;
+use rangedb_sim_world::{Machine, now};
+use settings::{CLIENT_PORT, ETCD_PORT, Installation};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+
+const START_LIMIT: Duration = Duration::from_secs(30);
+const START_INTERVAL: Duration = Duration::from_millis(100);
+const SECOND_CLUSTER: Shape = Shape { members: 1, nodes: 3, gateways: 2 };
+
+pub struct Cluster {
+    pub name: &'static str,
+    pub installation: Rc<Installation>,
+    /// Held while a server is added, moved or replaced. So at most one data folder is missing at a time.
+    pub membership: Mutex<()>,
+    servers: RefCell<Vec<Rc<Server>>>,
+    split_keys: RefCell<BTreeSet<Bytes>>,
+}
+
+impl Cluster {
+    /// Returns when all servers are ready, and the first range has its replicas.
+    pub async fn start_all(plan: &Plan) -> Result<Vec<Self>> {
+        let mut clusters = vec![Self::new("a", plan.shape, plan)];
+        if plan.work.contains(&Work::Links) {
+            clusters.push(Self::new("b", SECOND_CLUSTER, plan));
+        }
+        try_join_all(clusters.iter().map(Self::found)).await?;
+        Ok(clusters)
+    }
+
+    fn new(name: &'static str, shape: Shape, plan: &Plan) -> Self {
+        let (membership, servers, split_keys) = Default::default();
+        let installation = Rc::new(Installation::new(plan));
+        let cluster = Self { name, installation, membership, servers, split_keys };
+        for _ in 0..shape.members {
+            let member = cluster.add(Role::Member);
+            cluster.installation.members.borrow_mut().insert(member.number, member.address());
+        }
+        for (role, count) in [(Role::Node, shape.nodes), (Role::Gateway, shape.gateways)] {
+            for _ in 0..count {
+                cluster.add(role);
+            }
+        }
+        cluster
+    }
+
+    async fn found(&self) -> Result<()> {
+        self.start_servers().await?;
+        let client = self.client();
+        for (name, value) in self.installation.cluster_settings() {
+            let request = SetConfigRequest { name: name.to_owned(), value, expected_version: 0 };
+            client.admin().set_config(request).await.context(name)?;
+        }
+        announce(format_args!("cluster {} is ready", self.name));
+        Ok(())
+    }
+
+    async fn start_servers(&self) -> Result<()> {
+        self.servers().iter().for_each(Server::start);
+        let (client, deadline) = (self.client(), now() + START_LIMIT);
+        let check = async || {
+            self.check_ready()?;
+            timeout(START_LIMIT, admin::check_replicated(&client)).await?
+        };
+        loop {
+            match check().await {
+                Err(_) if now() < deadline => sleep(START_INTERVAL).await,
+                result => return result,
+            }
+        }
+    }
+
+    pub fn check_ready(&self) -> Result<()> {
+        for server in self.servers() {
+            ensure!(server.is_ready(), "{server} is not ready");
+        }
+        Ok(())
+    }
+
+    /// Those that belong to it now, whether they run or not.
+    pub fn servers(&self) -> Vec<Rc<Server>> {
+        self.servers.borrow().clone()
+    }
+
+    pub fn servers_of(&self, role: Role) -> Vec<Rc<Server>> {
+        self.servers().into_iter().filter(|server| server.role == role).collect()
+    }
+
+    /// Adds a server with an empty folder, which the caller starts.
+    pub fn add(&self, role: Role) -> Rc<Server> {
+        let (machine, number) = self.new_machine(role);
+        let (host, disk) = (machine.name(), SimDisk::new(machine.name()));
+        let (installation, state) = (Rc::clone(&self.installation), Default::default());
+        self.adopt(Server { machine, role, number, host, disk, installation, state })
+    }
+
+    /// Copies a data folder to a new machine. The result does not run, and does not belong to the cluster.
+    pub fn copy(&self, original: &Server) -> Server {
+        let Server { role, number, .. } = *original;
+        let (machine, _) = self.new_machine(role);
+        let (host, disk) = (machine.name(), original.disk.copy_to(machine.name()));
+        let (installation, state) = (Rc::clone(&self.installation), Default::default());
+        Server { machine, role, number, host, disk, installation, state }
+    }
+
+    fn new_machine(&self, role: Role) -> (Machine, u64) {
+        let prefix = format!("{}-{}-", self.name, <&str>::from(role));
+        let number = Machine::all().filter(|it| it.name().starts_with(&prefix)).count() as u64 + 1;
+        (Machine::new(format!("{prefix}{number}")), number)
+    }
+
+    pub fn adopt(&self, server: Server) -> Rc<Server> {
+        let server = Rc::new(server);
+        self.servers.borrow_mut().push(Rc::clone(&server));
+        server
+    }
+
+    /// Ends a server for good. Placement is not told.
+    pub fn retire(&self, server: Claim) {
+        server.kill();
+        server.state.is_retired.set(true);
+        self.servers.borrow_mut().retain(|other| other.machine != server.machine);
+    }
+
+    /// A client of all gateways, for the calling machine. It begins with a random one.
+    pub fn client(&self) -> Client {
+        connect(self.endpoints())
+    }
+
+    /// A client of one gateway, for the calling machine. The index wraps around.
+    pub fn client_of(&self, gateway: usize) -> Client {
+        let endpoints = self.endpoints();
+        connect(vec![endpoints[gateway % endpoints.len()].clone()])
+    }
+
+    pub fn endpoints(&self) -> Vec<String> {
+        self.gateway_ports(CLIENT_PORT)
+    }
+
+    pub fn etcd_endpoints(&self) -> Vec<String> {
+        self.gateway_ports(ETCD_PORT)
+    }
+
+    fn gateway_ports(&self, port: u16) -> Vec<String> {
+        self.servers_of(Role::Gateway).iter().map(|it| format!("{}:{port}", it.host)).collect()
+    }
+
+    /// Names a key at which the administrator splits and merges ranges.
+    pub fn offer_split_key(&self, key: impl Into<Bytes>) {
+        self.split_keys.borrow_mut().insert(key.into());
+    }
+
+    pub fn split_keys(&self) -> Vec<Bytes> {
+        self.split_keys.borrow().iter().cloned().collect()
+    }
+}
+
+fn connect(endpoints: Vec<String>) -> Client {
+    Client::connect_lazy(endpoints, &Credentials::default(), Options::default())
+        .expect("the endpoints are valid")
+}

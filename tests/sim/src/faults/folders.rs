@@ -1,0 +1,105 @@
+//! Data folders that are lost, moved or copied, within what `docs/copied-folders.md` promises.
+
+use super::strike::Strike;
+use crate::administrator::Administrator;
+use crate::cluster::{Claim, Exit, Role, Server, admin};
+use crate::journal;
+use rangedb_sim_world::{network, random};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::sync::MutexGuard;
+use tokio::time::{sleep, timeout};
+
+const CALL_LIMIT: Duration = Duration::from_secs(2);
+const MEMBERSHIP_WAIT_MAX: Duration = Duration::from_secs(5);
+/// After this time the peers have seen that the original has advanced beyond its copy.
+const COPY_AGE: Duration = Duration::from_secs(3);
+const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
+
+/// Claims a node, or a member without which placement keeps its majority. `None` if that is not possible now.
+async fn claim(strike: &Strike) -> Option<(MutexGuard<'static, ()>, Claim)> {
+    let locking = timeout(MEMBERSHIP_WAIT_MAX, strike.cluster.membership.lock());
+    let membership = strike.scene.faults_end.run_until_cancelled(locking).await?.ok()?;
+    let is_member = strike.machines_of(Role::Member).len() >= 3 && random::one_in(3);
+    let victim = strike.victim_of(if is_member { Role::Member } else { Role::Node }).try_claim()?;
+    victim.is_ready().then_some((membership, victim))
+}
+
+/// The administrator replaces the server, which may take until after the end of the faults.
+pub async fn lose(strike: &Strike) {
+    let Some((membership, victim)) = claim(strike).await else { return };
+    let (server, client) = (Rc::clone(&victim), strike.cluster.client());
+    let id = async {
+        admin::check_replicated(&client).await?;
+        if server.role == Role::Node {
+            admin::node_id(&client, &server).await
+        } else {
+            Ok(server.number)
+        }
+    };
+    let Ok(Ok(id)) = timeout(CALL_LIMIT, id).await else { return };
+    victim.power_off();
+    victim.disk().wipe();
+    strike.during(&server, strike.outage()).await;
+    let administrator = Administrator::new(strike.scene, strike.cluster);
+    tokio::task::spawn_local(async move {
+        if let Err(error) = administrator.replace_lost(victim, id).await {
+            journal::fail("administrator", &[], format_args!("{error:#}"));
+        }
+        drop(membership);
+    });
+}
+
+/// The server continues on another machine. It takes its name along, as a pod does; a node may also get a new one.
+pub async fn relocate(strike: &Strike) {
+    let Some((_membership, original)) = claim(strike).await else { return };
+    let name = original.machine.name();
+    let relocation = async {
+        if random::one_in(3) {
+            original.kill()
+        } else {
+            original.stop().await
+        }
+        strike.wait(random::millis(0..=1000)).await;
+        let mut moved = strike.cluster.copy(&original);
+        if moved.role == Role::Member || random::one_in(2) {
+            moved.host = original.host;
+            network::set_name(moved.host, Some(moved.machine));
+        }
+        journal::announce(format_args!("{name} continues on {moved}, named {}", moved.host));
+        strike.cluster.retire(original);
+        strike.cluster.adopt(moved).start();
+    };
+    strike.during(name, relocation).await;
+}
+
+/// An outdated copy starts beside its original, or in its place, and must end. That is only promised while it reaches
+/// peers that know the original, so no other fault may run.
+pub async fn start_copy(strike: &Strike) {
+    let Some((_membership, original)) = claim(strike).await else { return };
+    let copy = Rc::new(strike.cluster.copy(&original));
+    sleep(COPY_AGE).await;
+    if strike.cluster.check_ready().is_err() {
+        return;
+    }
+    if random::one_in(2) {
+        strike.during(format!("{copy} starts beside {}", *original), expect_refusal(&copy)).await;
+    } else {
+        original.stop().await;
+        strike
+            .during(format!("{copy} starts instead of {}", *original), expect_refusal(&copy))
+            .await;
+        original.start();
+    }
+}
+
+async fn expect_refusal(copy: &Rc<Server>) {
+    let is_refusal =
+        |reason: &str| reason.contains("is an outdated copy") || reason.contains("is a copy of");
+    match timeout(REFUSAL_LIMIT, copy.start_unsupervised()).await {
+        Ok(Exit::Failed(reason)) if is_refusal(&reason) => {}
+        exit => {
+            journal::fail("server", &[], format_args!("the copy {copy} is not refused: {exit:?}"))
+        }
+    }
+}
