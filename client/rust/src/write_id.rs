@@ -4,7 +4,7 @@ use crate::Version;
 use bytes::Bytes;
 use rangedb_host::SystemRandom;
 use rangedb_proto::v1;
-use rangedb_types::{Random as _, RequestId};
+use rangedb_types::{Random as _, RequestId, planted};
 use std::fmt;
 
 /// Identifies a write over all its attempts. [`crate::Client::commit_status`] needs it.
@@ -25,7 +25,7 @@ impl WriteId {
 
     /// Without a seen version the write cannot be retried, and the gateway chooses its request id.
     pub(crate) fn context(&self, repeated: bool) -> v1::RequestContext {
-        if self.seen.is_zero() {
+        if self.seen.is_zero() || (planted!("client-retries-without-id") && repeated) {
             return v1::RequestContext::default();
         }
         v1::RequestContext {

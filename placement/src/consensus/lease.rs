@@ -6,7 +6,7 @@
 //! nothing, and nothing is stored. `tests/models/oracle_lease.pml` is the model, and reads the two constants.
 
 use super::leadership::Term;
-use rangedb_types::{MonotonicTime, invariant};
+use rangedb_types::{MonotonicTime, invariant, planted};
 use std::time::Duration;
 
 /// A fifth shorter than [`SUCCESSOR_WAIT`], because the rates of clocks differ. Members of other releases rely on it:
@@ -50,7 +50,8 @@ impl Lease {
 
     /// The term in which this member may hand out timestamps to the requests that arrived before `now`.
     pub(super) fn valid_term(&self, now: MonotonicTime) -> Option<Term> {
-        self.term.filter(|_| self.begins <= now && now < self.until)
+        let lasts = now < self.until || planted!("oracle-outlives-lease");
+        self.term.filter(|_| self.begins <= now && lasts)
     }
 
     /// True once for each lease, when it is time for the next round.

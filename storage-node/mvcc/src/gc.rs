@@ -10,7 +10,7 @@ use crate::key::{bounds, decode_key, encode_key, split_version, versioned_key};
 use crate::record::{WriteKind, WriteRecord};
 use crate::{Mutation, Result, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
-use rangedb_types::{Span, Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, TransactionId, planted};
 
 /// The limits of one page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,7 +158,7 @@ fn visit(
         WriteKind::CommitOnly if record.unresolved => {}
         WriteKind::Rollback | WriteKind::CommitOnly => page.removals.push(removal),
         WriteKind::Delete | WriteKind::Expire if !progress.found_visible => {
-            progress.found_visible = true;
+            progress.found_visible = !planted!("gc-revives-deleted-key");
             progress.deletion = Some((remove_or_reduce(removal, record), 0));
         }
         WriteKind::Delete | WriteKind::Expire => {

@@ -4,7 +4,7 @@
 //! majority of those are. So the rounds between nodes renew all leases without touching any: see `docs/leases.md`.
 
 use crate::support::Support;
-use rangedb_types::{MonotonicTime, ReplicaRole};
+use rangedb_types::{MonotonicTime, ReplicaRole, planted};
 use std::sync::Arc;
 
 /// Why a member of the range votes for no other leader.
@@ -29,7 +29,8 @@ pub struct Lease {
 impl Lease {
     #[must_use]
     pub fn is_valid(&self, term: u64, now: MonotonicTime) -> bool {
-        self.fixed_end.is_none_or(|end| now < end) && self.rests_on(term, |it| it.is_valid(now))
+        let counts = |it: &Arc<Support>| it.is_valid(now) || planted!("lease-outlives-support");
+        self.fixed_end.is_none_or(|end| now < end) && self.rests_on(term, counts)
     }
 
     /// True if the lease is valid for as long as all supports that `counts` accepts are, and no change of bounds is in

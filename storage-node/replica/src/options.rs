@@ -1,7 +1,7 @@
 //! The timing and the limits of a replica, and the configuration of raft-rs that follows from them.
 
 use super::log_sizer::LogBudget;
-use rangedb_types::ReplicaId;
+use rangedb_types::{ReplicaId, planted};
 use std::time::Duration;
 
 /// The longest promise. A replica that has just started does not know its earlier promises and keeps silent for this
@@ -76,7 +76,7 @@ impl ReplicaOptions {
             applied,
             max_size_per_msg: 1 << 20,
             max_inflight_msgs: 256,
-            check_quorum: true,
+            check_quorum: !planted!("lease-outlives-support"),
             pre_vote: true,
             // The library's lease-based reads are unsafe. This crate has its own lease.
             read_only_option: raft::ReadOnlyOption::Safe,

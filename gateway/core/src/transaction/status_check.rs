@@ -11,7 +11,7 @@ use bytes::Bytes;
 use rangedb_proto::internal::v1::Intent;
 use rangedb_proto::internal::v1::transaction_state::State;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Timestamp, TransactionId, planted};
 use tokio::time::Instant;
 
 /// The parameters of a status check.
@@ -140,7 +140,7 @@ impl StatusCheck<'_> {
             Some(version) => self.commit_and_resolve(&keys, version, roll_back).await,
             // A missing intent was prevented, so the commit can never be complete.
             None if rolled_back => self.roll_back().await,
-            None if pending => Ok(self.pending()),
+            None if pending && !planted!("reader-commits-too-early") => Ok(self.pending()),
             None => self.commit_and_resolve(&keys, version, roll_back).await,
         }
     }

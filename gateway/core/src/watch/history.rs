@@ -13,7 +13,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_change::Kind;
 use rangedb_proto::internal::v1::{NodeChange, NodeHistory, NodeHistoryResult, transaction_step};
-use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp};
+use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp, planted};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -378,6 +378,9 @@ impl Part {
     ) -> Vec<Self> {
         let mut parts = Vec::new();
         let mut searched = range.span.clone();
+        if planted!("watch-misses-split") {
+            searched.end.clear();
+        }
         if let Some(end) = &page.searched_end {
             searched.end = end.to_vec();
         }

@@ -13,6 +13,7 @@ use crate::records::{Envelope, LeaseRecord};
 use crate::store::{Store, until_no_conflict};
 use crate::wire::{RangeResponse, TxnResponse};
 use bytes::Bytes;
+use rangedb_types::planted;
 use tokio::task::coop::consume_budget;
 
 /// A Txn that writes at most so many single keys and leases in its branches reads them together with the keys of its
@@ -147,7 +148,11 @@ impl Attempt<'_> {
         let plan = || {
             let (writes, bytes) = path.writes(keys, &state, memory.large_bytes_max(), steps)?;
             let commit = (!writes.is_empty()).then(|| {
-                let (read_keys, read_spans) = path.reads(keys, &state, &writes);
+                let (read_keys, read_spans) = if planted!("etcd-txn-forgets-reads") {
+                    Default::default()
+                } else {
+                    path.reads(keys, &state, &writes)
+                };
                 Commit { snapshot: present.version, writes, read_keys, read_spans, conflicts }
             });
             Ok((commit, bytes))

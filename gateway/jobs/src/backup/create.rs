@@ -8,7 +8,7 @@ use rangedb_backup::{
     Archive, BackupWriter, Catalog, Manifest, MetadataFile, difference, read_state,
 };
 use rangedb_jobs::backup::Location;
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, planted};
 
 /// Ranges share a part until it has this size. An interrupted backup repeats the parts that were not finished.
 const PART_BYTES_MIN: u64 = 8 << 20;
@@ -82,7 +82,12 @@ impl Backup<'_> {
             self.run.add_done(bytes);
             return Ok(());
         }
-        let mut entries = numbered_entries(self.run, &span, self.version);
+        let version = if planted!("backup-reads-present") {
+            self.run.jobs.now().await?
+        } else {
+            self.version
+        };
+        let mut entries = numbered_entries(self.run, &span, version);
         if !self.chain.is_empty() {
             let earlier = read_state(self.archive, &self.chain, &span).err_into().boxed();
             entries = difference(earlier, entries, |earlier, present| earlier == Some(present));

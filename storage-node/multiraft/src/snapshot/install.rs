@@ -11,7 +11,7 @@ use rangedb_mvcc::state::{
 use rangedb_raft_log::LogPosition;
 use rangedb_service::advice::REPLACE_NODE;
 use rangedb_service::disk::is_full;
-use rangedb_types::{RangeDescriptor, RangeId, Timestamp};
+use rangedb_types::{RangeDescriptor, RangeId, Timestamp, planted};
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -144,6 +144,9 @@ fn load(engine: &dyn Engine, staged: &Path, range: &RangeDescriptor) -> Result<L
         if matches!(family, Family::Write | Family::RangeTombstone) {
             let (_, version) = split_version(family, key).map_err(|error| error.to_string())?;
             loaded.max_version = loaded.max_version.max(version);
+        }
+        if planted!("snapshot-drops-range-deletes") && family == Family::RangeTombstone {
+            return Ok(());
         }
         if family != Family::Meta {
             loaded.data_bytes += (key.len() + value.len()) as u64;

@@ -9,7 +9,7 @@ use crate::record::{LockRecord, WriteRecord};
 use crate::tombstone::HiddenKeys;
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::key::is_system_key;
-use rangedb_types::{Span, Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, TransactionId, planted};
 
 /// The result of a check that found no conflict.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -86,7 +86,8 @@ pub fn check_reads(
 }
 
 fn check_lock(id: TransactionId, commit_ts: Timestamp, key: &[u8], lock: LockRecord) -> Result<()> {
-    if !lock.id().matches(id) && lock.blocks_read_at(commit_ts) {
+    let blocks = lock.blocks_read_at(commit_ts) && !planted!("read-check-ignores-intents");
+    if !lock.id().matches(id) && blocks {
         return Err(ActionError::KeyLocked { key: key.to_vec(), lock: Box::new(lock) });
     }
     Ok(())

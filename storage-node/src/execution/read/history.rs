@@ -11,7 +11,7 @@ use rangedb_mvcc::history::{
     HistoryPage, HistoryQuery, Position, check_settled, history_by_scan, history_of_keys,
 };
 use rangedb_mvcc::state::{AppliedState, HistoryFloor, RangeRecord as _};
-use rangedb_types::{RangeId, Span};
+use rangedb_types::{RangeId, Span, planted};
 use tokio::time::Instant;
 
 /// The records that one scan visits at most. The caller asks for the other keys again.
@@ -80,7 +80,7 @@ fn read_history(
     let spans: Vec<Span> = spans.iter().filter_map(|span| range.intersect(span)).collect();
     // Without newer versions nothing can be missing, however old the position is.
     let has_newer = applied.max_version > position.after || position.from_key.is_some();
-    if has_newer {
+    if has_newer && !planted!("resumed-watch-misses-delete") {
         // The rest of an incomplete version is needed, too.
         let is_incomplete = position.from_key.is_some();
         let first = if is_incomplete { position.after.prev() } else { position.after };

@@ -16,7 +16,7 @@ use rangedb_engine::Engine;
 use rangedb_multiraft::store::ReadError;
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_mvcc::{Page, ReadContext, ScanOptions};
-use rangedb_types::{Span, Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, TransactionId, planted};
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
@@ -312,6 +312,7 @@ impl Reader {
         let start = target.state().timestamp_gate.begin_read(target.term(), version);
         let ended = match start {
             Ok(None) => return Ok(()),
+            Ok(Some(_)) if planted!("read-overtakes-write") => return Ok(()),
             Ok(Some(ended)) => ended,
             Err(TimestampGateError::Overloaded) => {
                 return Err(RequestError::Overloaded("too many reads wait for writes"));

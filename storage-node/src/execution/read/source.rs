@@ -10,7 +10,7 @@ use crate::execution::replica::LocalReplica;
 use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_host::Backoff;
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, planted};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -127,7 +127,7 @@ impl Reader {
                 0 => version <= replica.closed_timestamp(applied),
                 index => index <= applied,
             };
-            if !closed {
+            if !closed && !planted!("follower-reads-too-early") {
                 return Err(NOT_CLOSED);
             }
             read(&view, &own, &range.span)

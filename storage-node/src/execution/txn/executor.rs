@@ -17,7 +17,7 @@ use crate::execution::target::Target;
 use crate::execution::write::{NO_TIMESTAMP_ABOVE_READS, TIMESTAMP_ATTEMPTS_MAX};
 use bytes::Bytes;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
-use rangedb_types::{FeatureLevel, Timestamp};
+use rangedb_types::{FeatureLevel, Timestamp, planted};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -322,7 +322,9 @@ impl TransactionExecutor {
             let guarded = step.check_guards(&target.state().write_guards, evaluation.as_ref());
             let evaluation = guarded.and(evaluation);
             match step.clone().decide(evaluation, version) {
-                StepDecision::Answer(_) if !is_confirmed => must_confirm = true,
+                StepDecision::Answer(_) if !is_confirmed && !planted!("woken-leader") => {
+                    must_confirm = true
+                }
                 StepDecision::Answer(Ok(result)) => match step.undecided_read(&result) {
                     Some(read_ts) if !is_closed => {
                         self.reader.await_writes(&target, read_ts, deadline).await?;

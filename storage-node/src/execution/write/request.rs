@@ -5,7 +5,7 @@ use crate::execution::latch::{Mode, Scope};
 use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_mvcc::Condition;
-use rangedb_types::{RequestId, Span, Timestamp};
+use rangedb_types::{RequestId, Span, Timestamp, planted};
 use tokio::time::Instant;
 
 /// What a write does.
@@ -82,6 +82,12 @@ impl WriteIdentity {
 
     /// True if an earlier attempt must be searched for. Call it under the latch of the write.
     pub(super) fn needs_lookup(&self, target: &Target) -> bool {
+        if planted!("retry-overwrites-later-write") {
+            return false;
+        }
+        if planted!("late-first-attempt") {
+            return self.retry;
+        }
         self.retry
             || target.state().timestamp_gate.needs_lookup(target.leadership, self.seen_version)
     }

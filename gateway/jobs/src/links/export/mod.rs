@@ -24,7 +24,7 @@ use rangedb_proto::v1::{
     ExportPage, ExportReader, ExportedChange, HoldExportResponse, RangeRequest, ReplicationLink,
 };
 use rangedb_types::text::excerpt;
-use rangedb_types::{ClusterId, Span, Timestamp};
+use rangedb_types::{ClusterId, Span, Timestamp, planted};
 
 /// The permission and the audit log of a caller that reads the whole prefix of an export.
 #[tonic::async_trait]
@@ -79,6 +79,7 @@ fn check_history(export: &Export, history_id: u64, received: Timestamp) -> Resul
         id if id != 0 && id != export.history_id => {
             (LostHistory::Replaced, Timestamp(export.history_id))
         }
+        _ if planted!("source-back-in-time") => return Ok(()),
         _ if export.is_behind(received) => (LostHistory::PutBack, export.sent_version),
         _ => return Ok(()),
     };

@@ -25,7 +25,7 @@ use rangedb_host::thread::receive_within;
 use rangedb_raft_log::{LogChange, LogWrite};
 use rangedb_replica::Input;
 use rangedb_replica::apply::CommittedEntry;
-use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaId, invariant};
+use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaId, invariant, planted};
 use replica_driver::ReplicaDriver;
 use splits::PendingVotes;
 use std::sync::Arc;
@@ -289,7 +289,7 @@ impl RaftThread {
                 driver.discard_unwanted_snapshot(&self.shared);
                 continue;
             };
-            sync |= effects.must_sync;
+            sync |= effects.must_sync && !planted!("log-not-synced");
             if effects.must_sync_later && self.sync_due.is_none() {
                 self.sync_due = self.shared.settings.replica.sync_interval.map(|it| now + it);
             }

@@ -1,0 +1,169 @@
+//! The bugs that prove the judges. Each is a condition in the product: `git grep 'planted!("NAME")'` shows it.
+
+use crate::plan::Work;
+use anyhow::{Context as _, Result, ensure};
+
+/// A bug that the simulation must find.
+pub struct Bug {
+    pub name: &'static str,
+    pub description: &'static str,
+    /// The kind of work that exposes it.
+    pub work: Work,
+    /// A failure of another judge does not count as finding it.
+    pub judges: &'static [&'static str],
+    /// A seed that finds it.
+    pub seed: u64,
+}
+
+/// The first five are wider forms of real bugs, which more interleavings expose.
+pub const BUGS: &[Bug] = &[
+    Bug {
+        name: "woken-leader",
+        description: "a replaced leader answers steps as done, and half a transaction is committed",
+        work: Work::Transactions,
+        judges: &["transactions"],
+        seed: 1,
+    },
+    Bug {
+        name: "retry-overwrites-later-write",
+        description: "a write is applied without a search for its other attempts",
+        work: Work::Keys,
+        judges: &["keys"],
+        seed: 1,
+    },
+    Bug {
+        name: "resumed-watch-misses-delete",
+        description: "a watch resumes below the safe point, where deletes are collected",
+        work: Work::Watches,
+        judges: &["watches"],
+        seed: 1,
+    },
+    Bug {
+        name: "source-back-in-time",
+        description: "a link follows a source whose data folders were put back",
+        work: Work::Links,
+        judges: &["links"],
+        seed: 1,
+    },
+    Bug {
+        name: "lease-outlives-support",
+        description: "a leader keeps its lease after the promises of its followers have ended",
+        work: Work::Keys,
+        judges: &["keys"],
+        seed: 1,
+    },
+    Bug {
+        name: "late-first-attempt",
+        description: "a delayed first attempt is applied after its retry",
+        work: Work::Keys,
+        judges: &["keys"],
+        seed: 1,
+    },
+    Bug {
+        name: "log-not-synced",
+        description: "the Raft log is acknowledged without a sync",
+        work: Work::Keys,
+        judges: &["keys"],
+        seed: 1,
+    },
+    Bug {
+        name: "snapshot-drops-range-deletes",
+        description: "a snapshot is installed without the deletions of spans",
+        work: Work::Watches,
+        judges: &["watches", "health"],
+        seed: 1,
+    },
+    Bug {
+        name: "gc-revives-deleted-key",
+        description: "garbage collection removes a delete, and keeps the value below it",
+        work: Work::Watches,
+        judges: &["watches"],
+        seed: 1,
+    },
+    Bug {
+        name: "read-check-ignores-intents",
+        description: "the check of a transaction's reads passes intents, which allows write skew",
+        work: Work::Transactions,
+        judges: &["transactions"],
+        seed: 1,
+    },
+    Bug {
+        name: "read-overtakes-write",
+        description: "a read at a version does not wait for older writes in flight",
+        work: Work::Transactions,
+        judges: &["transactions"],
+        seed: 1,
+    },
+    Bug {
+        name: "follower-reads-too-early",
+        description: "a follower reads at a version that it has not closed",
+        work: Work::Keys,
+        judges: &["keys"],
+        seed: 1,
+    },
+    Bug {
+        name: "index-misses-snapshot",
+        description: "an index stays in use after a snapshot has replaced its keys",
+        work: Work::Indexes,
+        judges: &["indexes"],
+        seed: 1,
+    },
+    Bug {
+        name: "oracle-outlives-lease",
+        description: "a replaced leader of placement goes on handing out timestamps",
+        work: Work::Keys,
+        judges: &["keys"],
+        seed: 1,
+    },
+    Bug {
+        name: "reader-commits-too-early",
+        description: "a status check completes an async commit that lacks an intent",
+        work: Work::Transactions,
+        judges: &["transactions"],
+        seed: 1,
+    },
+    Bug {
+        name: "watch-misses-split",
+        description: "a watch takes the changes of the left part of a split for all",
+        work: Work::Watches,
+        judges: &["watches"],
+        seed: 1,
+    },
+    Bug {
+        name: "backup-reads-present",
+        description: "a backup reads the present keys instead of those of its version",
+        work: Work::Backups,
+        judges: &["backups"],
+        seed: 1,
+    },
+    Bug {
+        name: "etcd-txn-forgets-reads",
+        description: "a Txn commits although a key that it only compared has changed",
+        work: Work::Etcd,
+        judges: &["etcd"],
+        seed: 1,
+    },
+    Bug {
+        name: "client-retries-without-id",
+        description: "the client repeats a write as a new one",
+        work: Work::Increments,
+        judges: &["increments"],
+        seed: 1,
+    },
+];
+
+pub fn find(name: &str) -> Result<&'static Bug> {
+    BUGS.iter().find(|bug| bug.name == name).with_context(|| {
+        let names: Vec<_> = BUGS.iter().map(|bug| bug.name).collect();
+        format!("no planted bug is named `{name}`; use one of {}", names.join(", "))
+    })
+}
+
+/// Switches a bug on for the whole process. Call it at most once.
+pub fn plant(name: &str) -> Result<()> {
+    ensure!(
+        rangedb_types::planted::plant(find(name)?.name),
+        "this program has no planted bugs; build it with `--features planted-bugs`"
+    );
+    Ok(())
+}
