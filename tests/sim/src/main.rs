@@ -30,9 +30,15 @@ mod scene;
 #[cfg(target_os = "linux")]
 mod work;
 
-fn main() -> anyhow::Result<std::process::ExitCode> {
-    #[cfg(target_os = "linux")]
-    return runner::main();
-    #[cfg(not(target_os = "linux"))]
-    anyhow::bail!("the simulation runs only on Linux: it replaces functions of its C library");
+use std::process::ExitCode;
+
+#[cfg(target_os = "linux")]
+fn main() -> ExitCode {
+    runner::main()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn main() -> ExitCode {
+    eprintln!("the simulation runs only on Linux: it replaces functions of its C library");
+    ExitCode::FAILURE
 }

@@ -64,8 +64,6 @@ impl Batch {
                 Outcome::Skipped => unreachable!("a batch takes every plan"),
             }
         }
-        summary.print_totals(began.elapsed());
-        summary.print_paths();
         Ok(summary.failed.is_empty())
     }
 
@@ -106,6 +104,17 @@ struct Summary {
     paths: BTreeMap<String, (u64, u64)>,
 }
 
+/// So a batch that is interrupted prints its summary too.
+impl Drop for Summary {
+    fn drop(&mut self) {
+        // Printing panics once stdout is closed.
+        if !std::thread::panicking() {
+            self.print_totals();
+            self.print_paths();
+        }
+    }
+}
+
 impl Summary {
     fn add(&mut self, report: Report, real_time: Duration) {
         self.passed += 1;
@@ -121,16 +130,16 @@ impl Summary {
         }
     }
 
-    fn print_totals(&self, elapsed: Duration) {
+    fn print_totals(&self) {
         let Self { passed, failed, simulated_seconds, operations, faults, .. } = self;
-        println!("\n{passed} seeds passed in {} s", elapsed.as_secs());
+        println!("\n{passed} seeds passed, in {} s of all jobs", self.real_time.as_secs());
         if !failed.is_empty() {
             println!("{} seeds failed: {failed:?}", failed.len());
         }
         if *passed > 0 {
             let speed = simulated_seconds / self.real_time.as_secs_f64();
             println!("{operations} operations judged, {faults} faults injected");
-            println!("{simulated_seconds:.0} simulated s, {speed:.1} for each real one of a job");
+            println!("{simulated_seconds:.0} simulated s, {speed:.1} for each real one");
         }
     }
 

@@ -36,15 +36,23 @@ enum Command {
     Child(child::Child),
 }
 
-pub fn main() -> Result<ExitCode> {
-    let matches = Command::command().get_matches();
-    let has_passed = match Command::from_arg_matches(&matches)? {
-        Command::Run { seed, .. } => until_signal(run(Launch::new(seed, &run_flags(&matches))))?,
-        Command::Batch { batch, .. } => until_signal(batch.run(&run_flags(&matches)))?,
-        Command::Planted(search) => until_signal(search.run())?,
+pub fn main() -> ExitCode {
+    match execute(&Command::command().get_matches()) {
+        Ok(true) => return ExitCode::SUCCESS,
+        Ok(false) => {}
+        Err(error) => eprintln!("rangedb-sim: {error:#}"),
+    }
+    ExitCode::FAILURE
+}
+
+/// True if all runs have ended as they should.
+fn execute(matches: &ArgMatches) -> Result<bool> {
+    match Command::from_arg_matches(matches)? {
+        Command::Run { seed, .. } => until_signal(run(Launch::new(seed, &run_flags(matches)))),
+        Command::Batch { batch, .. } => until_signal(batch.run(&run_flags(matches))),
+        Command::Planted(search) => until_signal(search.run()),
         Command::Child(child) => match child.run()? {},
-    };
-    Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
 }
 
 async fn run(launch: Launch) -> Result<bool> {
