@@ -81,7 +81,9 @@ impl Administrator {
             return self.replace_member(&member).await;
         }
         if random::one_in(2) {
-            // It joins as a new node, at the address of the old one.
+            // It joins as a new node, which is refused while the old one counts as connected from its address.
+            let is_gone = async || self.check_state(id, &["suspect", "down"]).await;
+            self.step("replace the disk of node", id, is_gone).await?;
             server.start();
             drop(server);
         } else {
@@ -105,6 +107,13 @@ impl Administrator {
         self.scene
             .eventually("find a node", async || admin::node_id(&self.client, node).await)
             .await
+    }
+
+    async fn check_state(&self, node_id: u64, wanted: &[&str]) -> Result<()> {
+        let nodes = admin::nodes(&self.client).await?;
+        let node = nodes.iter().find(|it| it.node_id == node_id).context("it is not listed")?;
+        ensure!(wanted.contains(&node.state.as_str()), "{node:?}");
+        Ok(())
     }
 
     async fn drain(&self, node_id: u64) -> Result<()> {
@@ -137,11 +146,7 @@ impl Administrator {
         let node_id = self.node_id(node).await?;
         let drain = async || {
             self.client.admin().drain_node(DrainNodeRequest { node_id, dry_run: false }).await?;
-            let nodes = admin::nodes(&self.client).await?;
-            let status =
-                nodes.iter().find(|it| it.node_id == node_id).context("it is not listed")?;
-            ensure!(status.state == "drained", "{status:?}");
-            Ok(())
+            self.check_state(node_id, &["drained"]).await
         };
         self.step("empty node", format!("{node_id} on {node}"), drain).await?;
         self.retire(node).await;
