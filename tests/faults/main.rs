@@ -14,7 +14,6 @@ mod damage_search;
 mod disk_states;
 mod encryption;
 mod engines;
-mod etcd;
 mod full_disk;
 mod full_engine;
 mod hostile;

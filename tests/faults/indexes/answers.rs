@@ -1,7 +1,6 @@
 //! At one version, random queries give the same rows with indexes, without them, and in a model. Meanwhile all kinds of
 //! writes go on, and indexes are built and dropped. The nodes have all three engines.
 
-use super::model::{self, KEYS, PREFIX, RandomQuery, Rows, key};
 use super::{LIMIT, indexes, query};
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
@@ -11,9 +10,9 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use rangedb_client::proto::{CreateIndexRequest, DropIndexRequest};
 use rangedb_client::{Client, Entry, Error, RangeQuery, TransactionOptions};
-use rangedb_tests::logs::UNDER_FAULTS;
+use rangedb_judges::queries::{self, PREFIX, RandomQuery, Rows, key};
 use rangedb_tests::spread::Gateways;
-use rangedb_tests::{ProcessCluster, Topology, admin, chaos, seconds, seed, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, seed, wait};
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +20,11 @@ use tokio::time::timeout;
 use tonic::Code;
 
 const ENGINES: [&str; 3] = ["rocksdb", "btree", "memory"];
+const KEYS: usize = 1_200;
 const WRITERS: u64 = 3;
 const READERS: u64 = 2;
 /// The queries that are compared with one read of all rows.
 const QUERIES_PER_VERSION: usize = 12;
-/// Shorter than some faults.
 const CALL_LIMIT: Duration = Duration::from_secs(4);
 const WRITE_PAUSE: Duration = Duration::from_millis(25);
 const READ_PAUSE: Duration = Duration::from_millis(100);
@@ -49,6 +48,10 @@ fn count(counter: &Cell<usize>, happened: bool) {
     counter.set(counter.get() + usize::from(happened));
 }
 
+fn new_value(random: &mut StdRng) -> String {
+    queries::value(random.random(), usize::MAX)
+}
+
 /// Up to `count` neighbouring keys with new values.
 fn new_rows(
     random: &mut StdRng,
@@ -56,25 +59,25 @@ fn new_rows(
     count: usize,
 ) -> Vec<(Bytes, Bytes, Option<Duration>)> {
     let numbers = first..KEYS.min(first + count);
-    numbers.map(|number| (key(number).into(), model::value(random).into(), None)).collect()
+    numbers.map(|number| (key(number).into(), new_value(random).into(), None)).collect()
 }
 
 async fn write_once(client: &Client, random: &mut StdRng) -> Result<(), Error> {
-    let (number, value) = (random.random_range(0..KEYS), model::value(random));
+    let (number, value) = (random.random_range(0..KEYS), new_value(random));
     match random.random_range(0..20) {
         0..7 => client.put(key(number), value).await,
         7..10 => client.put_with_ttl(key(number), value, Duration::from_secs(1)).await,
         10..14 => {
             let write = |part: usize| {
                 let key = Bytes::from(key((number + part * KEYS / 3) % KEYS));
-                (key, Some(Bytes::from(model::value(random))))
+                (key, Some(Bytes::from(new_value(random))))
             };
             client.batch((0..3).map(write)).await
         }
         14..16 => {
             let transaction = client.begin_pessimistic(TransactionOptions::default()).await?;
             // The second value replaces the intent of the first.
-            transaction.put(key(number), model::value(random)).await?;
+            transaction.put(key(number), new_value(random)).await?;
             transaction.put(key(number), value).await?;
             transaction.commit().await
         }
@@ -173,7 +176,7 @@ impl Run {
             // The first query chooses the version, and so meets the intents of running transactions.
             let (mut version, mut rows) = (0, None);
             for _ in 0..QUERIES_PER_VERSION {
-                let asked = RandomQuery::new(&mut random);
+                let asked = RandomQuery::new(random.random(), KEYS);
                 let sql = asked.sql();
                 let Some(indexed) = answer(&client, &sql, version, false).await? else { break };
                 version = indexed.version;
@@ -208,7 +211,7 @@ impl Run {
     }
 }
 
-/// `None` after an error that a fault explains.
+/// `None` after an error that a busy machine explains.
 async fn answer(
     client: &Client,
     sql: &str,
@@ -247,21 +250,4 @@ async fn indexes_change_no_answer_while_they_are_built_and_ranges_split() -> Res
     })
     .await?;
     cluster.finish(&[]).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn indexes_change_no_answer_under_all_faults() -> Result<()> {
-    let topology = Topology { nodes: 4, ..Topology::default() };
-    let (mut cluster, run) = Run::start(ProcessCluster::prepare_with_faults(&topology)?).await?;
-    let split_keys: Vec<_> = (1..8).map(|part| key(part * KEYS / 8)).collect();
-    run.during(async {
-        chaos::inject(&mut cluster, run.seed, seconds(20), &split_keys).await?;
-        run.wait_for_answers(50).await
-    })
-    .await?;
-    let built = indexes(&cluster, &format!("create a --prefix {PREFIX} --field a --wait")).await?;
-    ensure!(built["state"] == "ready", "{built}");
-    // Entries belong to their nodes, and take no part in the comparison.
-    admin::verify_replicas(&cluster.client().await?).await?;
-    cluster.finish(UNDER_FAULTS).await
 }

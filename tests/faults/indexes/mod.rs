@@ -1,7 +1,6 @@
 //! Secondary indexes in clusters (`docs/indexes.md`): they change the work of a query, and never its answer.
 
 mod answers;
-mod model;
 mod plans;
 mod space;
 

@@ -1,4 +1,5 @@
 //! Pure checkers of histories, for the simulation and for the tests of real processes.
 
 pub mod isolation;
+pub mod queries;
 pub mod watch_history;

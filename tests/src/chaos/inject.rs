@@ -3,7 +3,6 @@
 use super::fault::{Counts, Fault};
 use super::ranges::change;
 use super::schedule::{Direction, Event, Schedule, Sizes, Target};
-use crate::etcd::STORE;
 use crate::network::{Link, Network};
 use crate::processes::{Process, ServerProcess};
 use crate::{ProcessCluster, admin, wait};
@@ -99,9 +98,7 @@ async fn lock_one_key_each(cluster: &ProcessCluster, gateway: usize) -> Result<(
     let ranges = ranges.context("the ranges are not listed")??;
     // Neither a workload nor another gateway uses these keys.
     let suffix = [0, u8::try_from(gateway)?];
-    let keys = ranges.iter().map(|range| [&range.start[..], &suffix].concat());
-    // A store of the etcd API refuses native writes.
-    let keys: Vec<Vec<u8>> = keys.filter(|key| !key.starts_with(STORE.as_bytes())).collect();
+    let keys: Vec<_> = ranges.iter().map(|range| [&range.start[..], &suffix].concat()).collect();
     let options =
         TransactionOptions { isolation: Isolation::Snapshot, ..TransactionOptions::default() };
     let committed = client.transact(options, |txn| {

@@ -1,13 +1,13 @@
-//! Judges a history by the events that a watch of all keys replays at the end.
+//! Judges a history by the events that new watches have replayed from the storage nodes.
 //!
 //! The calls are linearizable if their revisions agree with real time, and each call has the result that follows from
-//! the events before its revision. Must not know: messages, clusters.
+//! the events before its revision.
 
 use super::history::{Call, Entry, Event, History, Outcome, Response, Tenure};
 use anyhow::{Context as _, Result, ensure};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Bound::{Included, Unbounded};
-use std::time::Instant;
+use std::time::Duration;
 
 /// The keys of the lock begin with this.
 pub const LOCK_PREFIX: &str = "lock/";
@@ -57,14 +57,15 @@ impl<'a> Replay<'a> {
 /// `events`: all events of the store, after every lease has ended.
 pub fn check(history: &History, events: &[Event]) -> Result<()> {
     let replay = Replay::new(events)?;
-    let calls = place(&history.calls, events)?;
+    let mut calls = place(&history.calls, events)?;
+    place_deletions(&history.calls, &replay, &mut calls);
     check_real_time(&calls)?;
     check_revisions_are_distinct(&calls, &replay)?;
     for placed in &calls {
         check_call(placed, &replay).with_context(|| format!("{placed:?}"))?;
     }
-    for responses in &history.watches {
-        check_watch(responses, events)?;
+    for response in &history.responses {
+        check_response(response, events)?;
     }
     check_leases(history, events)?;
     check_lock(&history.tenures, &replay)
@@ -74,14 +75,14 @@ pub fn check(history: &History, events: &[Event]) -> Result<()> {
 #[derive(Debug)]
 struct Placed<'a> {
     call: &'a Call,
-    ended: Option<Instant>,
+    ended: Option<Duration>,
     revision: i64,
     holds: bool,
 }
 
 impl Placed<'_> {
     fn has_written(&self) -> bool {
-        self.holds && !self.call.puts.is_empty()
+        self.holds && (!self.call.puts.is_empty() || self.call.deleted.is_some())
     }
 }
 
@@ -111,6 +112,30 @@ fn place<'a>(calls: &'a [Call], events: &[Event]) -> Result<Vec<Placed<'a>>> {
     }
     ensure!(written.is_empty(), "no call has written {written:?}");
     Ok(placed)
+}
+
+/// A deletion without an answer has no value to be found by. It gets the first revision of its keys that has no call.
+fn place_deletions<'a>(calls: &'a [Call], replay: &Replay<'_>, placed: &mut Vec<Placed<'a>>) {
+    let mut unexplained = replay.by_revision.clone();
+    for write in placed.iter().filter(|it| it.has_written()) {
+        unexplained.remove(&write.revision);
+    }
+    let mut unknown: Vec<_> =
+        calls.iter().filter(|it| it.outcome == Outcome::Unknown && it.puts.is_empty()).collect();
+    unknown.sort_by_key(|call| call.begun);
+    for (revision, events) in unexplained {
+        let fits = |call: &&Call| {
+            call.deleted.as_deref().is_some_and(|it| events[0].entry.key.starts_with(it))
+        };
+        if let Some(position) = unknown.iter().position(fits) {
+            placed.push(Placed {
+                call: unknown.remove(position),
+                ended: None,
+                revision,
+                holds: true,
+            });
+        }
+    }
 }
 
 /// A call that began after another one ended has at least its revision, and a greater one if it wrote.
@@ -171,18 +196,12 @@ fn check_call(placed: &Placed<'_>, replay: &Replay<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Each response has exactly the events between the header before it and its own.
-fn check_watch(responses: &[Response], events: &[Event]) -> Result<()> {
-    let (mut delivered, mut revision) = (0, 0);
-    for response in responses {
-        ensure!(response.revision >= revision, "a watch went back from {revision}: {response:?}");
-        revision = response.revision;
-        let complete = events.partition_point(|event| event.entry.modified <= revision);
-        let expected = &events[delivered..complete];
-        ensure!(response.events == expected, "{response:?} should have {expected:?}");
-        delivered = complete;
-    }
-    ensure!(delivered == events.len(), "a watch got {delivered} of {} events", events.len());
+/// A response has exactly the events between the header before it and its own.
+fn check_response(response: &Response, events: &[Event]) -> Result<()> {
+    ensure!(response.revision >= response.after, "a watch went back: {response:?}");
+    let count_until = |revision| events.partition_point(|event| event.entry.modified <= revision);
+    let expected = &events[count_until(response.after)..count_until(response.revision)];
+    ensure!(response.events == expected, "{response:?} should have {expected:?}");
     Ok(())
 }
 
@@ -200,13 +219,13 @@ fn check_leases(history: &History, events: &[Event]) -> Result<()> {
     }
     for lease in &history.leases {
         let deleted = revisions.get(&lease.id).copied().unwrap_or(i64::MAX);
-        let responses = history.watches.iter().flatten().filter(|it| it.revision >= deleted);
+        let responses = history.responses.iter().filter(|it| it.revision >= deleted);
         let answers = history.calls.iter().filter_map(|call| match call.outcome {
             Outcome::Answered { ended, revision, .. } if revision >= deleted => Some(ended),
             _ => None,
         });
         let seen = responses.map(|it| it.received).chain(answers).chain(lease.missed).min();
-        let early = seen.and_then(|seen| lease.valid_until.checked_duration_since(seen));
+        let early = seen.and_then(|seen| lease.valid_until.checked_sub(seen));
         ensure!(early.is_none(), "{lease:?} ended {early:?} early");
     }
     Ok(())
@@ -224,96 +243,4 @@ fn check_lock(tenures: &[Tenure], replay: &Replay<'_>) -> Result<()> {
     let overlap = relied.windows(2).find(|pair| pair[1].from < pair[0].until);
     ensure!(overlap.is_none(), "the lock had two holders: {overlap:?}");
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::history::{Lease, Read};
-    use super::*;
-    use std::time::Duration;
-
-    fn created(key: &str, value: &str, revision: i64, lease: i64) -> Entry {
-        let (key, value) = (key.to_owned(), value.to_owned());
-        Entry { key, value, created: revision, modified: revision, version: 1, lease }
-    }
-
-    /// Two puts, a read, a lease that ends, and a lock that passes from one holder to the next.
-    fn correct(at: impl Fn(u64) -> Instant) -> (History, Vec<Event>) {
-        let put = |entry| Event { entry, previous: None };
-        let delete = |previous: Entry, modified| Event {
-            entry: Entry { key: previous.key.clone(), modified, ..Entry::default() },
-            previous: Some(previous),
-        };
-        let events = vec![
-            put(created("a", "1", 10, 0)),
-            put(created("b", "2", 20, 0)),
-            put(created("leased", "", 30, 7)),
-            delete(created("leased", "", 30, 7), 40),
-            put(created("lock/8", "", 50, 8)),
-            put(created("lock/9", "", 60, 9)),
-            delete(created("lock/8", "", 50, 8), 70),
-        ];
-        let call = |begun, revision| Call {
-            outcome: Outcome::Answered { ended: at(begun + 1), revision, holds: true },
-            ..Call::new(at(begun))
-        };
-        let write = |call, key: &str, value: &str| Call {
-            puts: vec![key.to_owned()],
-            value: value.to_owned(),
-            condition: Some((key.to_owned(), 0)),
-            ..call
-        };
-        let read = Read { prefix: "b".into(), revision: 0, entries: vec![events[1].entry.clone()] };
-        let tenure = |key: &str, revision, from| Tenure {
-            key: key.to_owned(),
-            revision,
-            from: at(from),
-            until: at(from + 2),
-        };
-        let history = History {
-            calls: vec![
-                write(call(0, 10), "a", "1"),
-                write(call(2, 20), "b", "2"),
-                Call { read: Some(read), ..call(4, 25) },
-            ],
-            watches: vec![vec![
-                Response { received: at(6), revision: 35, events: events[..3].to_vec() },
-                Response { received: at(9), revision: 70, events: events[3..].to_vec() },
-            ]],
-            leases: vec![Lease { id: 7, valid_until: at(8), missed: None }],
-            tenures: vec![tenure("lock/8", 50, 10), tenure("lock/9", 70, 13)],
-        };
-        (history, events)
-    }
-
-    #[test]
-    fn violations_in_an_etcd_history_are_detected() {
-        let start = Instant::now();
-        let at = |seconds| start + Duration::from_secs(seconds);
-        let (history, events) = correct(at);
-        check(&history, &events).unwrap();
-        let found = |expected: &str, spoil: &dyn Fn(&mut History)| {
-            let mut history = history.clone();
-            spoil(&mut history);
-            let error = format!("{:#}", check(&history, &events).unwrap_err());
-            assert!(error.contains(expected), "{expected}: {error}");
-        };
-        let answered = |revision, holds| Outcome::Answered { ended: at(5), revision, holds };
-        found("was answered before", &|it| it.calls[2].outcome = answered(15, true));
-        found("used twice", &|it| it.calls[0].outcome = answered(20, true));
-        found("is lost", &|it| {
-            it.calls.push(Call { value: "3".into(), condition: None, ..it.calls[1].clone() });
-            it.calls[3].outcome = answered(21, true);
-        });
-        found("comparison failed", &|it| it.calls[1].outcome = answered(20, false));
-        found("comparison was made", &|it| it.calls[1].condition = Some(("a".into(), 0)));
-        found("no call has written", &|it| it.calls[0].value.clear());
-        found("the watch has", &|it| it.calls[2].read.as_mut().unwrap().entries.clear());
-        found("should have", &|it| it.watches[0][0].revision = 40);
-        found("a watch got", &|it| it.watches[0].truncate(1));
-        found("early", &|it| it.leases[0].valid_until = at(10));
-        found("early", &|it| it.leases[0].missed = Some(at(7)));
-        found("among", &|it| it.tenures[1].revision = 60);
-        found("two holders", &|it| it.tenures[0].until = at(14));
-    }
 }

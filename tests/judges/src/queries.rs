@@ -1,13 +1,12 @@
 //! Random rows and queries, and their answers by an evaluation that shares no code with the database.
 
-use rand::Rng as _;
 use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 use rangedb_client::Entry;
 use serde_json::{Value, json};
 use std::cmp::Ordering;
 
-pub const PREFIX: &str = "r/";
-pub const KEYS: usize = 1_200;
+pub const PREFIX: &str = "indexes/";
 const FIELDS: [&str; 2] = ["a", "b.c"];
 const OPERATORS: [&str; 6] = ["=", "<", "<=", ">", ">=", "!="];
 
@@ -28,7 +27,8 @@ fn scalar(random: &mut StdRng) -> Value {
 }
 
 /// A value. Some are long, too long to be parsed for an index, or no JSON. `n` tells the writes of a key apart.
-pub fn value(random: &mut StdRng) -> String {
+pub fn value(seed: u64, padding_bytes_max: usize) -> String {
+    let random = &mut StdRng::seed_from_u64(seed);
     let n = random.random_range(0..1_000_000);
     let length = match random.random_range(0..1_000) {
         0..2 => 300_000,
@@ -37,8 +37,8 @@ pub fn value(random: &mut StdRng) -> String {
         130..160 => return json!({"a": [1], "b": 2, "n": n}).to_string(),
         _ => 0,
     };
-    json!({"a": scalar(random), "b": {"c": scalar(random)}, "n": n, "pad": "p".repeat(length)})
-        .to_string()
+    let pad = "p".repeat(padding_bytes_max.min(length));
+    json!({"a": scalar(random), "b": {"c": scalar(random)}, "n": n, "pad": pad}).to_string()
 }
 
 enum Filter {
@@ -145,6 +145,19 @@ impl Rows {
         };
         Self(entries.iter().map(row).collect())
     }
+
+    /// For each row and field, the query for its value. One of them notices if a single entry of an index is missing.
+    pub fn lookups(&self) -> Vec<RandomQuery> {
+        let lookup = |row: &Value, path: &'static str| {
+            let filter = match field(row, path) {
+                Value::Null => Filter::IsNull(path),
+                Value::Array(_) | Value::Object(_) => return None,
+                value => Filter::Compare(path, "=", value.clone()),
+            };
+            Some(RandomQuery { filter, start: PREFIX.to_owned(), limit: Some(self.0.len() + 1) })
+        };
+        self.0.iter().flat_map(|(_, row)| FIELDS.map(|path| lookup(row, path))).flatten().collect()
+    }
 }
 
 pub struct RandomQuery {
@@ -156,10 +169,12 @@ pub struct RandomQuery {
 }
 
 impl RandomQuery {
-    pub fn new(random: &mut StdRng) -> Self {
-        let start = if random.random_bool(0.2) { random.random_range(0..KEYS) } else { 0 };
+    /// A query of a table with so many keys.
+    pub fn new(seed: u64, keys: usize) -> Self {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let start = if random.random_bool(0.2) { random.random_range(0..keys) } else { 0 };
         let start = if start == 0 { PREFIX.to_owned() } else { key(start) };
-        let limit = [None, Some(3), Some(KEYS), Some(KEYS)][random.random_range(0..4_usize)];
+        let limit = [None, Some(3), Some(keys), Some(keys)][random.random_range(0..4_usize)];
         Self { filter: Filter::random(random, 2), start, limit }
     }
 

@@ -1,8 +1,6 @@
-//! What the clients of an etcd store have recorded.
-//!
-//! Owns: the records. Must not know: messages, or how the records are judged.
+//! What the clients of an etcd store have recorded. All times are true times.
 
-use std::time::Instant;
+use std::time::Duration;
 
 /// A key with its attributes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,14 +21,11 @@ pub struct Event {
 }
 
 /// How a call ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Outcome {
     /// With the revision of its header. `holds`: its comparison succeeded, or it had none.
-    Answered {
-        ended: Instant,
-        revision: i64,
-        holds: bool,
-    },
+    Answered { ended: Duration, revision: i64, holds: bool },
+    #[default]
     Unknown,
 }
 
@@ -43,51 +38,44 @@ pub struct Read {
     pub entries: Vec<Entry>,
 }
 
-/// A call of the KV service.
-#[derive(Clone, Debug)]
+impl Read {
+    pub const fn of_nothing(prefix: String) -> Self {
+        Self { prefix, revision: 0, entries: Vec::new() }
+    }
+}
+
+/// A call of the KV service. One that was refused is not recorded, so no event may stem from it.
+#[derive(Clone, Debug, Default)]
 pub struct Call {
-    pub begun: Instant,
+    pub begun: Duration,
     pub outcome: Outcome,
     /// It writes only if this key was last modified at this revision.
     pub condition: Option<(String, i64)>,
     /// The value of all its puts, which no other call uses.
     pub value: String,
     pub puts: Vec<String>,
-    /// It deletes the keys with this prefix.
+    /// It deletes the keys with this prefix. An answered call without puts has deleted at least one.
     pub deleted: Option<String>,
     pub read: Option<Read>,
 }
 
-impl Call {
-    pub fn new(begun: Instant) -> Self {
-        Self {
-            begun,
-            outcome: Outcome::Unknown,
-            condition: None,
-            value: String::new(),
-            puts: Vec::new(),
-            deleted: None,
-            read: None,
-        }
-    }
-}
-
-/// A response of a watch that continues at another gateway when its stream breaks. Without events it reports progress.
+/// A response of a watch of all keys. Without events it reports progress.
 #[derive(Clone, Debug)]
 pub struct Response {
-    pub received: Instant,
+    pub received: Duration,
+    /// The revision up to which the watch had all events before.
+    pub after: i64,
     pub revision: i64,
     pub events: Vec<Event>,
 }
 
-/// A lease that was not revoked.
 #[derive(Clone, Debug)]
 pub struct Lease {
     pub id: i64,
-    /// Its time to live after the last acknowledged renewal was sent.
-    pub valid_until: Instant,
+    /// Its time to live after the last acknowledged renewal was sent, or when its revocation was sent.
+    pub valid_until: Duration,
     /// When a call was answered that the lease does not exist.
-    pub missed: Option<Instant>,
+    pub missed: Option<Duration>,
 }
 
 /// A time in which a client may rely on holding the lock.
@@ -96,16 +84,15 @@ pub struct Tenure {
     pub key: String,
     /// Of the header of the answer to Lock.
     pub revision: i64,
-    pub from: Instant,
+    pub from: Duration,
     /// When the client sent Unlock, or the end of its lease if that was earlier.
-    pub until: Instant,
+    pub until: Duration,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct History {
     pub calls: Vec<Call>,
-    /// The responses of each watch of all keys.
-    pub watches: Vec<Vec<Response>>,
+    pub responses: Vec<Response>,
     pub leases: Vec<Lease>,
     pub tenures: Vec<Tenure>,
 }
