@@ -1,6 +1,9 @@
 //! What applications do with the clusters. Each kind of work has its own machine, prefix and judge.
 
+mod answers;
 mod backups;
+mod chain;
+mod callers;
 mod etcd;
 mod expiry;
 mod increments;

@@ -1,0 +1,197 @@
+//! Transactions of several calls, which may each go to another gateway.
+
+use super::handle::Handle;
+use super::ledger::Record;
+use super::table::{Kind, ZONES, below};
+use crate::journal;
+use crate::work::callers::{Callers, Outcome, is_refusal};
+use anyhow::{Result, bail};
+use rangedb_client::{Client, Error, SavedTransaction, TransactionOptions};
+use rangedb_judges::isolation::{Key, Op};
+use rangedb_sim_world::random;
+use std::ops::Range;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// An error of the client means that the transaction was not committed.
+pub async fn run(
+    record: &Record<'_>,
+    callers: &Callers,
+    client: &Client,
+    is_pessimistic: bool,
+) -> Result<()> {
+    let (isolation, timeout) = (record.table.isolation, random::millis(2000..=5000));
+    let options = TransactionOptions { isolation, timeout };
+    let handle = if is_pessimistic {
+        Handle::Pessimistic(client.begin_pessimistic(options).await?)
+    } else {
+        Handle::Optimistic(client.begin(options).await?)
+    };
+    let (only_zone, roams) = (random::one_in(4).then(|| below(ZONES)), random::one_in(3));
+    let mut attempt = Attempt { record, callers, handle, only_zone, roams };
+    let prepared = attempt.prepare().await;
+    if prepared.is_ok() && !random::one_in(25) {
+        return attempt.commit().await;
+    }
+    record.end(Outcome::Refused);
+    if prepared.is_ok() && random::one_in(5) {
+        journal::reached("transactions: abandoned before the commit");
+        return Ok(());
+    }
+    prepared.and(attempt.handle.roll_back().await.map_err(Into::into))
+}
+
+struct Attempt<'a> {
+    record: &'a Record<'a>,
+    callers: &'a Callers,
+    handle: Handle,
+    only_zone: Option<u32>,
+    /// Each call goes through another client.
+    roams: bool,
+}
+
+impl Attempt<'_> {
+    async fn prepare(&mut self) -> Result<()> {
+        match random::below(6) {
+            0 => self.provoke_write_skew().await?,
+            1 => self.provoke_phantom().await?,
+            _ => {
+                for _ in 0..random::number(2..=3) {
+                    self.step().await?;
+                }
+            }
+        }
+        for receipt in self.record.receipts() {
+            self.handle().put(receipt).await?;
+        }
+        // Leaders and bounds get the time to change between the locks and the commit.
+        if random::one_in(8) {
+            sleep(random::millis(0..=*random::pick(&[300, 2000]))).await;
+        }
+        Ok(())
+    }
+
+    async fn provoke_write_skew(&mut self) -> Result<()> {
+        let pair =
+            [Kind::Register.key(1, 0), Kind::Register.key(self.only_zone.map_or(2, |_| 1), 1)];
+        for key in pair {
+            self.read(key, false).await?;
+        }
+        self.write(*random::pick(&pair)).await
+    }
+
+    /// Reads a block, and fills a free slot of it or of another zone's block.
+    async fn provoke_phantom(&mut self) -> Result<()> {
+        let taken = self.read_span(self.record.table.block(self.zone() % 2)).await?;
+        let block = self.record.table.block(self.zone() % 2);
+        let slots = (block.start.0..block.end.0).map(Key);
+        let free: Vec<_> = slots.filter(|slot| !taken.contains(slot)).collect();
+        if free.is_empty() { Ok(()) } else { self.write(*random::pick(&free)).await }
+    }
+
+    async fn step(&mut self) -> Result<()> {
+        let (table, zone) = (self.record.table, self.zone());
+        let (list, register) = (table.pick_list(zone), table.pick_register(zone));
+        match random::below(9) {
+            0..4 => self.append(list).await,
+            4 => self.read(*random::pick(&[list, register]), random::one_in(4)).await.map(drop),
+            5 => self.read_span(Kind::Register.span(zone)).await.map(drop),
+            6 => self.write(register).await,
+            _ => {
+                self.read(register, random::one_in(2)).await?;
+                self.write(register).await
+            }
+        }
+    }
+
+    fn zone(&self) -> u32 {
+        self.only_zone.unwrap_or_else(|| below(ZONES))
+    }
+
+    fn handle(&mut self) -> &Handle {
+        if self.roams {
+            self.change_client();
+        }
+        &self.handle
+    }
+
+    fn change_client(&mut self) {
+        self.handle = Handle::resume(self.callers.any_client(), self.handle.save());
+    }
+
+    async fn read(&mut self, key: Key, locks: bool) -> Result<String> {
+        let name = self.record.table.name(key);
+        let value = self.handle().get(name, locks).await?;
+        journal::judged(1);
+        self.record.read(key, value.as_deref())?;
+        Ok(String::from_utf8(value.unwrap_or_default().into())?)
+    }
+
+    async fn read_span(&mut self, span: Range<Key>) -> Result<Vec<Key>> {
+        let query = self.record.table.query(&span);
+        let entries = self.handle().range(query).await?;
+        journal::judged(1);
+        self.record.read_span(span, entries.into_iter().map(|entry| (entry.key, entry.value)))
+    }
+
+    async fn write(&mut self, key: Key) -> Result<()> {
+        let write = self.record.write(key);
+        Ok(self.handle().put(write).await?)
+    }
+
+    async fn append(&mut self, key: Key) -> Result<()> {
+        let list = self.read(key, random::one_in(2)).await?;
+        let (name, element) = (self.record.table.name(key), self.record.table.new_value());
+        self.record.push(Op::Append { key, element });
+        Ok(self.handle().put((name, format!("{list} {element}"))).await?)
+    }
+
+    async fn commit(mut self) -> Result<()> {
+        // The routes of another gateway may name a leader that has not seen the locks.
+        if self.roams || random::one_in(2) {
+            self.change_client();
+        }
+        let Self { record, callers, handle, .. } = self;
+        let saved = handle.save();
+        record.note(format_args!(
+            "commits as {}, pessimistic: {}",
+            saved.id,
+            saved.locks.is_some()
+        ));
+        let patience = if random::one_in(25) { random::millis(0..=10) } else { Duration::MAX };
+        let outcome = match timeout(patience, handle.commit()).await {
+            Ok(Ok(version)) => Outcome::Applied(version),
+            Ok(Err(Error::TransactionUnknown { .. })) | Err(_) => Outcome::Unknown,
+            Ok(Err(error @ Error::Conflict { .. })) => return Err(error.into()),
+            Ok(Err(error)) => {
+                let rolled_back = Handle::resume(callers.any_client(), saved).roll_back().await;
+                return Err(rolled_back.err().filter(|it| !is_refusal(it)).unwrap_or(error).into());
+            }
+        };
+        record.end(outcome);
+        match (outcome, random::one_in(5)) {
+            _ if saved.writes.is_empty() => {}
+            (Outcome::Unknown, true) => journal::reached("transactions: abandoned in the commit"),
+            (Outcome::Unknown, false) | (_, true) => {
+                record.end(repeat_commit(callers, saved).await?)
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Two Commits that run at the same time may refuse each other, so only the status is final after an error.
+async fn repeat_commit(callers: &Callers, saved: SavedTransaction) -> Result<Outcome> {
+    let first_locked = saved.locks.as_ref().and_then(|locks| locks.primary_key.clone());
+    let (id, key) = (saved.id, first_locked.unwrap_or_else(|| saved.writes[0].0.clone()));
+    sleep(random::millis(0..=*random::pick(&[0, 2000]))).await;
+    journal::reached("transactions: a commit was repeated");
+    match Handle::resume(callers.any_client(), saved).commit().await {
+        Ok(version) => Ok(Outcome::Applied(version)),
+        Err(error) if is_refusal(&error) || matches!(error, Error::TransactionUnknown { .. }) => {
+            callers.outcome_after("", Error::TransactionUnknown { id, key }).await
+        }
+        Err(error) => bail!("a repeated commit failed with {error:?}"),
+    }
+}
