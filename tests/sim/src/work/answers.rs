@@ -1,5 +1,6 @@
 //! Which failures of a call the faults justify.
 
+use super::callers::is_refusal;
 use crate::scene::Scene;
 use anyhow::Result;
 use rangedb_client::{Client, Error, RetryAdvice, Version};
@@ -20,8 +21,8 @@ pub fn any_client(scene: &Scene) -> Client {
 /// `None` after a failure that a fault justifies.
 pub fn answer<T>(result: Result<T, Error>) -> Result<Option<T>> {
     match result {
-        Err(Error::StorageFull { .. }) => Ok(None),
-        Err(error) if error.retry_advice() != RetryAdvice::Never => Ok(None),
+        Err(error) if is_refusal(&error) => Ok(None),
+        Err(error) if error.retry_advice() == RetryAdvice::OutcomeUnknown => Ok(None),
         result => Ok(Some(result?)),
     }
 }

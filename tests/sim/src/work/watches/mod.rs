@@ -6,6 +6,7 @@ mod stream;
 mod watcher;
 mod writers;
 
+use super::callers::next_check;
 use crate::scene::Scene;
 use anyhow::Result;
 use futures::future::try_join_all;
@@ -15,7 +16,6 @@ use rangedb_sim_world::random;
 use rangedb_types::Span;
 use record::Record;
 use std::time::Duration;
-use tokio::time::sleep;
 use watcher::{Resume, Watcher};
 use writers::{PREFIX, QUIET_KEY, Writers};
 
@@ -33,7 +33,7 @@ pub async fn run(scene: &'static Scene) -> Result<()> {
         ..WatchRecord::default()
     };
     let mut watches = vec![
-        (all, Resume::ByClient),
+        (all, if random::one_in(3) { Resume::AtPosition } else { Resume::ByClient }),
         (quiet, Resume::AtFirstVersion),
         (choose_watch(&writers), Resume::Anywhere),
     ];
@@ -51,7 +51,7 @@ pub async fn run(scene: &'static Scene) -> Result<()> {
         Ok(())
     };
     let check = async {
-        while scene.work_ends.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some() {
+        while next_check(scene, CHECK_INTERVAL).await {
             record.check();
         }
         Ok(())

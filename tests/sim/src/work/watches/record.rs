@@ -88,6 +88,11 @@ impl Record {
 
     pub fn conclude(&self) {
         let Summary { resolved, expired, delivered, .. } = self.check();
+        // The first gap is the time before the watches, and the last one the future.
+        journal::count(
+            "watches: gaps in the watch of all keys",
+            self.history.borrow().gaps.len() as u64 - 2,
+        );
         journal::count("watches: changes delivered", delivered as u64);
         journal::count("watches: expiries delivered", expired as u64);
         journal::count("watches: writes of unknown outcome delivered", resolved as u64);

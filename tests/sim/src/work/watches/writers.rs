@@ -1,11 +1,12 @@
 //! Writes of every kind, in bursts.
 
 use super::record::Record;
+use crate::journal;
 use crate::scene::Scene;
-use crate::work::answers::{any_client, outcome};
+use crate::work::answers::outcome;
+use crate::work::callers::{Caller, Callers};
 use anyhow::{Result, bail};
 use bytes::Bytes;
-use futures::future::try_join_all;
 use rangedb_client::{Client, Error, Isolation, TransactionOptions, Version};
 use rangedb_judges::watch_history::{Operation, Outcome};
 use rangedb_sim_world::random;
@@ -14,14 +15,14 @@ use rangedb_types::key::{next_key, prefix_end};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::time::sleep;
 
 pub const PREFIX: &[u8] = b"watches/";
 /// It is deleted at the beginning, and not written again until the end.
 pub const QUIET_KEY: &[u8] = b"watches/quiet";
+const WRITES_PER_SECOND: u64 = 22;
 
 pub struct Writers<'a> {
-    scene: &'a Scene,
+    scene: &'static Scene,
     record: &'a Record,
     keys: Vec<Bytes>,
     /// One in this many writes deletes a span.
@@ -31,7 +32,7 @@ pub struct Writers<'a> {
 }
 
 impl<'a> Writers<'a> {
-    pub fn new(scene: &'a Scene, record: &'a Record) -> Self {
+    pub fn new(scene: &'static Scene, record: &'a Record) -> Self {
         let keys: Vec<Bytes> =
             (0..random::number(4..=24)).map(|key| format!("watches/{key:02}").into()).collect();
         for _ in 0..random::number(2..=5) {
@@ -71,19 +72,12 @@ impl<'a> Writers<'a> {
     pub async fn run(&self) -> Result<()> {
         let deletion = Operation::Delete { key: QUIET_KEY.into() };
         self.write(&self.scene.cluster().client(), vec![deletion]).await?;
-        try_join_all((0..random::number(2..=4)).map(|_| self.write_bursts())).await.map(drop)
-    }
-
-    async fn write_bursts(&self) -> Result<()> {
-        let client = &any_client(self.scene);
-        while self.scene.is_working() {
-            let burst = (0..random::number(1..=6)).map(|_| async {
-                sleep(random::millis(0..=8)).await;
-                self.write(client, self.choose()).await
-            });
-            try_join_all(burst).await?;
-            sleep(random::millis(if random::one_in(40) { 2000..=6000 } else { 0..=600 })).await;
-        }
+        let write = async |caller: &Caller| {
+            if let Err(error) = self.write(&caller.client, self.choose()).await {
+                journal::fail("watches", &[], format_args!("a write failed: {error:#}"));
+            }
+        };
+        Callers::new(self.scene).run(WRITES_PER_SECOND, write).await;
         Ok(())
     }
 
