@@ -97,11 +97,13 @@ impl Callers {
             let answer = timeout(patience, send(self.any_client(), context)).await;
             answer.ok()?.ok().map(Response::into_inner)
         };
-        let first = attempt(false, random::millis(0..=*random::pick(&[5, 1000]))).await;
+        // The network may hold the first attempt back until its retry is done.
+        let is_reordered = random::one_in(3);
+        let first = attempt(is_reordered, random::millis(0..=*random::pick(&[5, 1000]))).await;
         sleep(random::millis(0..=*random::pick(&[0, 500, 3000]))).await;
-        let second = attempt(true, Duration::from_secs(2)).await;
+        let second = attempt(!is_reordered, Duration::from_secs(2)).await;
         if let (Some(first), Some(second)) = (&first, &second) {
-            ensure!(first == second, "a write returned {first:?}, and its retry {second:?}");
+            ensure!(first == second, "the attempts of a write returned {first:?} and {second:?}");
             journal::reached("callers: a retry found its first attempt");
         }
         Ok(first.or(second))

@@ -41,6 +41,17 @@ pub async fn run(
     prepared.and(attempt.handle.roll_back().await.map_err(Into::into))
 }
 
+/// Reads two keys, writes one, and commits without a pause. Several of these at once check their reads while the others
+/// have only intents.
+pub async fn race(record: &Record<'_>, callers: &Callers, client: &Client) -> Result<()> {
+    let options = TransactionOptions { isolation: record.table.isolation, ..Default::default() };
+    let handle = Handle::Optimistic(client.begin(options).await?);
+    let mut attempt = Attempt { record, callers, handle, only_zone: None, roams: false };
+    attempt.provoke_write_skew().await?;
+    attempt.write_receipts().await?;
+    attempt.commit().await
+}
+
 struct Attempt<'a> {
     record: &'a Record<'a>,
     callers: &'a Callers,
@@ -61,12 +72,17 @@ impl Attempt<'_> {
                 }
             }
         }
-        for receipt in self.record.receipts() {
-            self.handle().put(receipt).await?;
-        }
+        self.write_receipts().await?;
         // Leaders and bounds get the time to change between the locks and the commit.
         if random::one_in(8) {
             sleep(random::millis(0..=*random::pick(&[300, 2000]))).await;
+        }
+        Ok(())
+    }
+
+    async fn write_receipts(&mut self) -> Result<()> {
+        for receipt in self.record.receipts() {
+            self.handle().put(receipt).await?;
         }
         Ok(())
     }

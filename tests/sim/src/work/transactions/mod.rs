@@ -34,6 +34,9 @@ pub async fn run(scene: &'static Scene) -> Result<()> {
     let (callers, client) = (Callers::new(scene), scene.cluster().client());
     let pessimistic_percent = *random::pick(&[10, 50, 80]);
     let transact = async |caller: &Caller| {
+        if random::one_in(20) {
+            return race(ledger, &callers, caller).await;
+        }
         let record = ledger.begin(caller.number);
         let result = if random::one_in(3) {
             single_calls::run(&record, &callers, &caller.client).await
@@ -58,6 +61,15 @@ pub async fn run(scene: &'static Scene) -> Result<()> {
         journal::reached(&format!("transactions: {:?} allowed {anomaly}", ledger.table.isolation));
     }
     Ok(())
+}
+
+async fn race(ledger: &Ledger, callers: &Callers, caller: &Caller) {
+    let rival = async || {
+        let record = ledger.begin(caller.number);
+        let result = interactive::race(&record, callers, &caller.client).await;
+        result.unwrap_or_else(|error| record_failure(&record, &error));
+    };
+    tokio::join!(rival(), rival());
 }
 
 fn record_failure(record: &Record<'_>, error: &anyhow::Error) {
