@@ -36,7 +36,7 @@ struct QueueMetrics {
     wait: &'static Histogram,
 }
 
-/// Tells the length of a queue. A job may hold it, but not the pool, which waits for its threads when it is dropped.
+/// Tells the length of a queue, without keeping its pool alive.
 #[derive(Clone)]
 pub struct QueueLength {
     jobs: Receiver<Queued>,
@@ -50,7 +50,7 @@ impl QueueLength {
     }
 }
 
-/// The pool. Dropping it stops it.
+/// Dropping it ends the threads without waiting for them, because a start that is cancelled drops it on the async runtime.
 pub struct ReadPool {
     /// `None` once stopped.
     queue: Mutex<Option<Sender<Queued>>>,
@@ -141,12 +141,6 @@ impl ReadPool {
     }
 }
 
-impl Drop for ReadPool {
-    fn drop(&mut self) {
-        self.stop();
-    }
-}
-
 fn work(jobs: &Receiver<Queued>, begun: &AtomicU64, metrics: QueueMetrics) {
     while let Some(queued) = receive(jobs) {
         begun.fetch_add(1, Ordering::Relaxed);
@@ -186,6 +180,16 @@ mod tests {
         release.send(()).unwrap();
         assert_eq!(pool.run(|| 3).await, Ok(3));
         assert_eq!(runs.iter().count(), 0);
+    }
+
+    #[test]
+    fn dropping_a_pool_does_not_wait_for_its_threads() {
+        let pool = ReadPool::start(1).unwrap();
+        let (release, gate) = mpsc::channel::<()>();
+        let limit = std::time::Duration::from_secs(60);
+        pool.submit(move || gate.recv_timeout(limit).expect("the test opens the gate")).unwrap();
+        drop(pool);
+        assert!(release.send(()).is_ok(), "the job has ended before the drop");
     }
 
     #[test]
