@@ -36,7 +36,7 @@ impl OneWay<'_> {
     pub async fn operate(&mut self) -> Result<()> {
         let (chain, both) = (self.chain, [self.source, self.standby]);
         while self.source.scene.is_working() {
-            if random::one_in(8) {
+            if random::one_in(5) {
                 // A gateway that is cut off from placement may show the middle of the copy.
                 during(chain, &[self.source], self.resync()).await?;
             }
