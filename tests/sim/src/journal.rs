@@ -1,10 +1,10 @@
 //! What a run has done: the last events of each key, its counters, and its failure.
 
+use crate::cues;
 use rangedb_sim_world::{Machine, now, trace};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
-use tokio::sync::oneshot;
 
 const EVENTS_PER_KEY: usize = 30;
 const KEYS_SHOWN_MAX: usize = 6;
@@ -14,20 +14,19 @@ pub const JUDGED: &str = "operations judged";
 pub const FAULTS: &str = "faults injected";
 
 thread_local! {
-    static WAITING: RefCell<Vec<oneshot::Sender<Vec<u8>>>> = RefCell::default();
     static EVENTS: RefCell<BTreeMap<Vec<u8>, VecDeque<String>>> = RefCell::default();
     static WARNINGS: RefCell<VecDeque<String>> = RefCell::default();
     static COUNTERS: RefCell<BTreeMap<String, u64>> = RefCell::default();
 }
 
 /// Begins a line with the simulated time and the machine.
-pub fn stamp(text: impl Display) -> String {
+pub fn log_line(text: impl Display) -> String {
     format!("{:10.6} {:12} {text}", now().as_secs_f64(), Machine::current())
 }
 
 /// Records what a client did with a key, or learned about it.
 pub fn record(key: impl AsRef<[u8]>, event: impl Display) {
-    let (key, line) = (key.as_ref(), stamp(&event));
+    let (key, line) = (key.as_ref(), log_line(&event));
     trace::add(line.as_bytes());
     tracing::debug!(key = %key.escape_ascii(), "{event}");
     EVENTS.with_borrow_mut(|events| {
@@ -37,16 +36,7 @@ pub fn record(key: impl AsRef<[u8]>, event: impl Display) {
         }
         events.push_back(line);
     });
-    for waiter in WAITING.take() {
-        let _timed_out = waiter.send(key.to_vec());
-    }
-}
-
-/// Waits for the next [`record`], and returns its key.
-pub async fn next_key() -> Vec<u8> {
-    let (sender, key) = oneshot::channel();
-    WAITING.with_borrow_mut(|waiting| waiting.push(sender));
-    key.await.expect("every waiter gets a key")
+    cues::report_operation(key);
 }
 
 /// Keeps a line of a server's log for the report of a failure.
@@ -61,7 +51,7 @@ pub fn keep_warning(line: String) {
 
 /// Prints a fault, a step of the administrator, or a phase of the run.
 pub fn announce(event: impl Display) {
-    println!("{}", stamp(event));
+    println!("{}", log_line(event));
 }
 
 pub fn count(counter: &str, amount: u64) {

@@ -3,7 +3,7 @@
 //! The subscribers of `tracing-subscriber` read clocks and create hash maps. Both can draw random numbers, so a seed
 //! would take another course as soon as its logs are switched on.
 
-use crate::{counters, journal};
+use crate::{counters, cues, journal};
 use std::fmt::{Debug, Write as _};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -47,12 +47,13 @@ impl Subscriber for Logger {
         event.record(&mut text);
         let (level, target, Text { message, fields }) =
             (*metadata.level(), metadata.target(), text);
-        let line = || journal::stamp(format_args!("{level:5} {target}: {message}{fields}"));
+        let line = || journal::log_line(format_args!("{level:5} {target}: {message}{fields}"));
         if self.is_printed(metadata) {
             println!("{}", line());
         }
         if is_observed(metadata) {
             counters::count_message(level, &message);
+            cues::report_line(&message, &fields);
             if level <= Level::WARN {
                 journal::keep_warning(line());
             }

@@ -44,6 +44,7 @@ async fn request(client: &Client, cluster: &Cluster, ranges_wanted: usize) -> Re
         (any(&ranges)?, ranges_wanted.saturating_sub(ranges.len()).min(keys.len()));
     match random::below(8) {
         _ if lacking > 3 => split_at_keys(client, &keys, lacking).await,
+        0 if lacking > 1 => split_at_keys(client, &keys, lacking).await,
         0..4 if lacking > 0 => split(client, any(&keys)?).await,
         0..5 => merge(client, range).await,
         5 | 6 => transfer_leader(client, range).await,

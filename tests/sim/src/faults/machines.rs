@@ -12,7 +12,7 @@ const DRIFT_PPM_MAX: u64 = 100_000;
 const DAY_MS: u64 = 86_400_000;
 
 /// Runs a fault on all of its victims at the same time.
-async fn on_each(strike: &Strike, victims: Vec<Claim>, effect: impl AsyncFn(Claim)) {
+async fn afflict(strike: &Strike, victims: Vec<Claim>, effect: impl AsyncFn(Claim)) {
     if !victims.is_empty() {
         let names = names(victims.iter().map(|server| server.machine));
         let effects = join_all(victims.into_iter().map(|server| effect(server)));
@@ -44,7 +44,7 @@ pub async fn end_processes(strike: &Strike) {
             server.start();
         }
     };
-    on_each(strike, victims, restart).await;
+    afflict(strike, victims, restart).await;
 }
 
 pub async fn pause(strike: &Strike) {
@@ -54,7 +54,7 @@ pub async fn pause(strike: &Strike) {
         strike.outage().await;
         server.machine.resume();
     };
-    on_each(strike, strike.claim_victims(), pause).await;
+    afflict(strike, strike.claim_victims(), pause).await;
 }
 
 /// The victim's clocks drift against those of all other servers.
@@ -123,5 +123,5 @@ pub async fn fill_disks(strike: &Strike) {
             server.start();
         }
     };
-    on_each(strike, victims, fill).await;
+    afflict(strike, victims, fill).await;
 }

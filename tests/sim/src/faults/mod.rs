@@ -10,7 +10,7 @@ use crate::scene::Scene;
 use rangedb_sim_world::random;
 use std::rc::Rc;
 use std::time::Duration;
-use strike::{Strike, Survey, wait_for_operation};
+use strike::{Strike, Survey};
 use tokio::sync::RwLock;
 use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::sleep;
@@ -40,13 +40,13 @@ async fn schedule(scene: &'static Scene, faults: &mut Vec<(Fault, JoinHandle<()>
         if survey.refresh().await.is_err() && !random::one_in(4) {
             sleep(RESPITE).await;
         }
-        let (kind, key) = (*random::pick(&kinds), wait_for_operation().await);
+        let kind = *random::pick(&kinds);
         faults.retain(|(_, task)| !task.is_finished());
         if may_overlap_itself(kind) || faults.iter().all(|(running, _)| *running != kind) {
-            let strike = survey.aim(scene, kind, key.as_deref());
+            let strike = survey.aim(scene, kind).await;
             faults.push((kind, spawn_local(inject(strike, Rc::clone(&overlap)))));
         }
-        sleep(random::millis(if random::one_in(4) { 0..=1000 } else { 1500..=4000 })).await;
+        sleep(random::millis(if random::one_in(4) { 0..=1000 } else { 1200..=3500 })).await;
     }
 }
 

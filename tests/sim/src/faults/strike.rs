@@ -1,6 +1,7 @@
 //! Chooses the victims of a fault, preferring leaders, and reports its beginning and end.
 
 use crate::cluster::{Claim, Cluster, Role, Server, admin};
+use crate::cues;
 use crate::journal::{self, announce};
 use crate::plan::Fault;
 use crate::scene::Scene;
@@ -15,7 +16,22 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 const OPERATION_WAIT_MAX: Duration = Duration::from_millis(500);
+const STEP_WAIT_MAX: Duration = Duration::from_secs(2);
 const SURVEY_LIMIT: Duration = Duration::from_millis(300);
+
+/// What servers log while a range changes.
+const STEPS: [&str; 10] = [
+    r#"kind="split""#,
+    r#"kind="merge""#,
+    r#"kind="change_voters""#,
+    r#"kind="leave_joint""#,
+    r#"kind="transfer_leader""#,
+    "the range was split",
+    "the ranges were merged",
+    "sending a snapshot",
+    "installed a snapshot",
+    "became leader",
+];
 
 /// What placement has last reported about the leaders.
 pub struct Survey {
@@ -31,8 +47,8 @@ pub struct Strike {
     pub scene: &'static Scene,
     pub cluster: &'static Cluster,
     pub kind: Fault,
-    /// The addresses of placement's leader, and of the node that leads the range of the latest operation.
-    leaders: Vec<String>,
+    /// The addresses of placement's leader, and of the node that is busy with the latest operation or step.
+    preferred: Vec<String>,
 }
 
 impl Survey {
@@ -48,21 +64,31 @@ impl Survey {
         Ok(())
     }
 
-    pub fn aim(&self, scene: &'static Scene, kind: Fault, key: Option<&[u8]>) -> Strike {
-        let node = match key.and_then(|key| self.ranges.iter().rfind(|it| &it.start[..] <= key)) {
-            Some(range) => self.nodes.iter().find(|node| node.node_id == range.leader_node_id),
-            None => self.nodes.iter().max_by_key(|node| node.leaders),
+    /// Returns at the moment at which the fault should begin.
+    pub async fn aim(&self, scene: &'static Scene, kind: Fault) -> Strike {
+        let busy = if random::one_in(3) {
+            let machine = wait_for_step().await;
+            let mut servers = self.cluster.servers().into_iter();
+            servers.find(|server| Some(server.machine) == machine).map(|server| server.address())
+        } else {
+            wait_for_operation().await.and_then(|key| self.leader_of(&key))
         };
-        let members = self.members.iter().filter(|member| member.role == "leader");
-        let leaders = members.map(|it| &it.address).chain(node.map(|it| &it.address));
-        Strike { scene, cluster: self.cluster, kind, leaders: leaders.cloned().collect() }
+        let leaders = self.members.iter().filter(|member| member.role == "leader");
+        let preferred = leaders.map(|member| member.address.clone()).chain(busy).collect();
+        Strike { scene, cluster: self.cluster, kind, preferred }
+    }
+
+    fn leader_of(&self, key: &[u8]) -> Option<String> {
+        let range = self.ranges.iter().rfind(|range| &range.start[..] <= key)?;
+        let node = self.nodes.iter().find(|node| node.node_id == range.leader_node_id)?;
+        Some(node.address.clone())
     }
 }
 
 impl Strike {
     pub fn victim_of(&self, role: Role) -> Rc<Server> {
         let servers = self.cluster.servers_of(role);
-        let leader = servers.iter().find(|server| self.leaders.contains(&server.address()));
+        let leader = servers.iter().find(|server| self.preferred.contains(&server.address()));
         Rc::clone(leader.filter(|_| !random::one_in(4)).unwrap_or_else(|| random::pick(&servers)))
     }
 
@@ -105,24 +131,35 @@ impl Strike {
         self.scene.faults_end.run_until_cancelled(sleep(time)).await;
     }
 
-    /// Waits for less than an election timeout, for more than a lease, or until a node may count as dead.
+    /// Waits for less than an election timeout, for more than a lease, or until nodes count as dead and merges are aborted.
     pub async fn outage(&self) {
         let millis = match random::below(10) {
             0..3 => 5..=1200,
             3..9 => 1200..=4000,
-            _ => 4000..=10_000,
+            _ => 4000..=14_000,
         };
         self.wait(random::millis(millis)).await;
     }
 }
 
-/// Operations take milliseconds and come in bursts, so a fault at a random time would rarely interrupt one.
+/// Returns in a burst of operations, with one of its keys.
 pub async fn wait_for_operation() -> Option<Vec<u8>> {
-    let key = timeout(OPERATION_WAIT_MAX, journal::next_key()).await.ok()?;
+    let key = timeout(OPERATION_WAIT_MAX, cues::next_operation()).await.ok()??;
     if !random::one_in(4) {
         sleep(random::millis(0..=4)).await;
     }
     Some(key)
+}
+
+/// Returns during a change of a range, with a machine that takes part.
+async fn wait_for_step() -> Option<Machine> {
+    let step = STEPS[random::below(STEPS.len())];
+    let machine = timeout(STEP_WAIT_MAX, cues::next_line(step)).await.ok()??;
+    if !random::one_in(4) {
+        sleep(random::millis(0..=8)).await;
+    }
+    journal::reached("faults: aimed at a change of a range");
+    Some(machine)
 }
 
 pub fn names(machines: impl IntoIterator<Item = Machine>) -> String {

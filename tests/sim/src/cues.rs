@@ -1,0 +1,39 @@
+//! Lets a fault wait for an operation of a client, or for a step of a server. Both take milliseconds, so a fault at a
+//! random time would rarely interrupt one.
+
+use rangedb_sim_world::Machine;
+use std::cell::RefCell;
+use tokio::sync::oneshot::{self, Sender};
+
+thread_local! {
+    static FOR_OPERATION: RefCell<Vec<Sender<Vec<u8>>>> = RefCell::default();
+    static FOR_LINE: RefCell<Option<(&'static str, Sender<Machine>)>> = RefCell::default();
+}
+
+/// Returns the key of the next event in the journal.
+pub async fn next_operation() -> Option<Vec<u8>> {
+    let (sender, key) = oneshot::channel();
+    FOR_OPERATION.with_borrow_mut(|waiters| waiters.push(sender));
+    key.await.ok()
+}
+
+/// Returns the next machine that logs this text at INFO or above. A later call cancels this one.
+pub async fn next_line(text: &'static str) -> Option<Machine> {
+    let (sender, machine) = oneshot::channel();
+    FOR_LINE.set(Some((text, sender)));
+    machine.await.ok()
+}
+
+pub fn report_operation(key: &[u8]) {
+    for waiter in FOR_OPERATION.take() {
+        let _timed_out = waiter.send(key.to_vec());
+    }
+}
+
+pub fn report_line(message: &str, fields: &str) {
+    let matches = |text: &str| message.contains(text) || fields.contains(text);
+    if let Some((_, waiter)) = FOR_LINE.with_borrow_mut(|it| it.take_if(|(text, _)| matches(text)))
+    {
+        let _timed_out = waiter.send(Machine::current());
+    }
+}
