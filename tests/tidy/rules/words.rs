@@ -68,11 +68,18 @@ pub fn check_text(text: &Text) -> Vec<Finding> {
         for mark in MARKS.iter().filter(|mark| has_word(line, mark)) {
             found(format!("{mark}: finish the work, or open an issue"));
         }
-        for place in PLACES.iter().filter(|place| line.contains(*place)) {
+        for place in PLACES.iter().filter(|place| names_place(line, place)) {
             found(format!("{place} is a place outside the project: do not name it"));
         }
     }
     findings
+}
+
+/// A folder counts only at the start of a path.
+fn names_place(line: &str, place: &str) -> bool {
+    let is_inside_path =
+        |at: usize| place.starts_with('/') && line[..at].ends_with(char::is_alphanumeric);
+    line.match_indices(place).any(|(at, _)| !is_inside_path(at))
 }
 
 #[cfg(test)]
@@ -108,6 +115,11 @@ mod tests {
 
     fn in_text(content: String) -> usize {
         check_text(&Text { path: "docs/a.md".to_owned(), content }).len()
+    }
+
+    #[test]
+    fn a_folder_of_the_project_is_no_place_outside() {
+        assert_eq!(in_text(concat!("see tests/sim/src/wo", "rk/mod.rs").to_owned()), 0);
     }
 
     #[test]
