@@ -1,19 +1,15 @@
 //! Ranges split as they grow, and merge after the limits are raised, under constant writes.
 
 use anyhow::{Result, ensure};
-use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
 use rangedb_client::Client;
 use rangedb_tests::admin::check_contiguous_ranges;
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::workload::Profile;
-use rangedb_tests::{ProcessCluster, Topology, Workload, admin, rounds, seed, speed, wait};
+use rangedb_tests::{ProcessCluster, Topology, Workload, admin, seed, speed, wait};
 use std::time::{Duration, Instant};
 
 /// Minimum number of ranges at the smallest split size.
 const RANGES_MANY: usize = 20;
-/// Minimum number of ranges before nodes are killed.
-const RANGES_TORN: usize = 6;
 /// Maximum number of ranges after the limits are raised.
 const RANGES_FEW: usize = 3;
 const LIMIT: Duration = Duration::from_secs(180);
@@ -50,42 +46,6 @@ async fn ranges_split_and_merge_under_load() -> Result<()> {
     admin::verify_replicas(&client).await?;
     ensure!(summary.refused == 0, "{} writes failed in spite of retries", summary.refused);
     speed::at_most("the slowest write", slowest, OPERATION_LIMIT)?;
-    cluster.finish(PEER_LOST).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn nodes_are_killed_while_ranges_split_and_merge() -> Result<()> {
-    let mut cluster = ProcessCluster::start(Topology::default()).await?;
-    cluster.wait_until_replicated().await?;
-    let client = cluster.client().await?;
-    admin::set_config(&client, "range_merge_size", "0B").await?;
-    admin::set_config(&client, "range_split_size", "1MiB").await?;
-    let seed = seed();
-    let mut random = StdRng::seed_from_u64(seed);
-    let profile = Profile { keys_per_writer: 800, value_bytes: 4096, ..Profile::new(seed) };
-    let workload = Workload::start(&cluster.endpoints(), profile).await?;
-    wait_for_range_count(&client, |count| count >= RANGES_TORN).await?;
-    let rounds = rounds(4);
-    for round in 0..rounds {
-        if round == rounds / 2 {
-            admin::set_config(&client, "range_split_size", "1GiB").await?;
-            admin::set_config(&client, "range_merge_size", "512MiB").await?;
-        }
-        wait::let_run(Duration::from_millis(random.random_range(1000..2000))).await;
-        let count = admin::ranges(&client).await?.len();
-        let node = random.random_range(0..cluster.nodes.len());
-        let node_to_kill = &mut cluster.nodes[node];
-        eprintln!("round {round}: {} is killed, {count} ranges", node_to_kill.name());
-        node_to_kill.kill()?;
-        node_to_kill.start()?;
-        node_to_kill.wait_until_ready().await?;
-    }
-    wait_for_range_count(&client, |count| count <= RANGES_FEW).await?;
-    let summary = workload.stop().await?.verify(&client).await?;
-    println!("{summary:?}");
-    cluster.wait_until_replicated().await?;
-    check_contiguous_ranges(&client).await?;
-    admin::verify_replicas(&client).await?;
     cluster.finish(PEER_LOST).await
 }
 

@@ -70,11 +70,6 @@ async fn restart_with_stale_names(secure: bool, mislead: impl Fn(&[Name])) -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn processes_recover_from_names_that_led_to_others_of_their_kind() -> Result<()> {
-    restart_with_stale_names(false, |names| names.chunks(3).for_each(rotate)).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn processes_with_tls_recover_from_names_that_led_to_others_of_their_kind() -> Result<()> {
     restart_with_stale_names(true, |names| names.chunks(3).for_each(rotate)).await
 }

@@ -1,13 +1,11 @@
-//! Writes through all gateways, repeated with the same request id until their outcome is known.
+//! Deletions of spans through all gateways, repeated with the same request id until their outcome is known.
 //!
 //! Owns: request ids and repetition. Must not know: what the writes are for. The SDK repeats its calls as well, but does
 //! not tell tests when.
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use rangedb_client::proto::{
-    DeleteRangeRequest, DeleteRequest, PutRequest, RequestContext, RetryAdvice,
-};
+use rangedb_client::proto::{DeleteRangeRequest, RequestContext, RetryAdvice};
 use rangedb_client::{Client, Version};
 use rangedb_proto::error::retry_advice;
 use rangedb_tests::{ProcessCluster, wait};
@@ -20,14 +18,6 @@ use tonic::Status;
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(3);
 /// Limit for a write with all of its attempts, on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
-
-/// A write of any kind.
-#[derive(Clone, Debug)]
-pub enum Write {
-    Put(PutRequest),
-    Delete(DeleteRequest),
-    DeleteRange(DeleteRangeRequest),
-}
 
 /// Identifies a write over all its attempts.
 #[derive(Clone, Debug)]
@@ -67,7 +57,11 @@ impl Callers {
     ///
     /// # Errors
     /// The outcome is still unknown when the limit is reached.
-    pub async fn write(&self, first: usize, write: Write) -> Result<Result<Version, Status>> {
+    pub async fn write(
+        &self,
+        first: usize,
+        write: DeleteRangeRequest,
+    ) -> Result<Result<Version, Status>> {
         self.write_as(first, &self.request_id(), false, &write).await
     }
 
@@ -80,7 +74,7 @@ impl Callers {
         first: usize,
         id: &RequestId,
         is_repeated: bool,
-        write: &Write,
+        write: &DeleteRangeRequest,
     ) -> Result<Result<Version, Status>> {
         let begun = Instant::now();
         for attempt in 0_usize.. {
@@ -110,19 +104,13 @@ impl Callers {
     }
 }
 
-async fn send(client: &Client, write: &Write, context: RequestContext) -> Result<Version, Status> {
-    let (mut rpc, context) = (client.key_value(), Some(context));
-    let version = match write.clone() {
-        Write::Put(put) => rpc.put(PutRequest { context, ..put }).await?.into_inner().version,
-        Write::Delete(delete) => {
-            rpc.delete(DeleteRequest { context, ..delete }).await?.into_inner().version
-        }
-        Write::DeleteRange(delete) => {
-            let delete = DeleteRangeRequest { context, ..delete };
-            rpc.delete_range(delete).await?.into_inner().version
-        }
-    };
-    Ok(Version(version))
+async fn send(
+    client: &Client,
+    write: &DeleteRangeRequest,
+    context: RequestContext,
+) -> Result<Version, Status> {
+    let request = DeleteRangeRequest { context: Some(context), ..write.clone() };
+    Ok(Version(client.key_value().delete_range(request).await?.into_inner().version))
 }
 
 /// When a value expires that was written at `version`: the end of its last millisecond.

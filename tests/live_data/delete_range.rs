@@ -1,7 +1,7 @@
 //! DeleteRange over ten ranges is atomic: every read sees all keys of the span or none, while gateways are killed in the
 //! middle of it and the ranges split and merge.
 
-use crate::calls::{Callers, Write};
+use crate::calls::Callers;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -38,9 +38,9 @@ fn key(number: usize) -> String {
     format!("{PREFIX}{number:03}")
 }
 
-fn delete_all() -> Write {
+fn delete_all() -> DeleteRangeRequest {
     let (start, end) = (PREFIX.into(), "span0".into());
-    Write::DeleteRange(DeleteRangeRequest { start, end, context: None })
+    DeleteRangeRequest { start, end, context: None }
 }
 
 #[tokio::test(flavor = "multi_thread")]

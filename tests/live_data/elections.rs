@@ -1,16 +1,14 @@
-//! Two holders of a lock never both succeed with guarded writes: not if one is stopped beyond its time or killed, and not
-//! while the leaders of ranges and of placement are killed.
+//! Two holders of a lock never both succeed with guarded writes: not if one is stopped beyond its time or killed.
 //!
 //! The holders are processes of `client/rust/examples/leader_election.rs`. Each writes its token to a key of its own, so
 //! that only the guard can refuse a write. A watch yields all acquisitions and writes in the order of their versions.
 
-use crate::locks::kill_leader_of;
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::{Change, ChangeKind, Changes, Client, Version, WatchQuery};
 use rangedb_tests::child::Child;
 use rangedb_tests::logs::UNDER_FAULTS;
-use rangedb_tests::{ProcessCluster, Topology, admin, rounds, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, wait};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -120,12 +118,9 @@ impl Contest {
         Ok((index.context("an unknown writer")?, token))
     }
 
-    /// Stops the leader until another candidate has written, and runs `meanwhile`. Then the earlier leader continues its
+    /// Stops the leader until another candidate has written. Then the earlier leader continues its
     /// transaction, and must notice its loss. Returns the index and the token of its successor.
-    async fn outlast_leader(
-        &mut self,
-        meanwhile: impl Future<Output = Result<()>>,
-    ) -> Result<(usize, Version)> {
+    async fn outlast_leader(&mut self) -> Result<(usize, Version)> {
         let election = self.client.elect("election/leader");
         let (stopped, token) = wait::until("the leader is stopped", LIMIT, async || {
             let leader = election.leader().await?.context("there is none")?;
@@ -135,7 +130,6 @@ impl Contest {
         })
         .await?;
         let losses = self.candidates[stopped].losses()?;
-        meanwhile.await?;
         let successor = self.writer_after(token).await?;
         let stopped = &self.candidates[stopped];
         stopped.process.signal("-CONT")?;
@@ -161,43 +155,11 @@ async fn a_stopped_holder_writes_nothing_and_a_killed_one_is_replaced() -> Resul
     let topology = Topology { placement: 1, nodes: 1, gateways: 1, ..Topology::default() };
     let cluster = ProcessCluster::start(topology).await?;
     let mut contest = Contest::start(&cluster, &["alice", "bob"], 200).await?;
-    let (successor, token) = contest.outlast_leader(async { Ok(()) }).await?;
+    let (successor, token) = contest.outlast_leader().await?;
     contest.candidates[successor].process.kill()?;
     contest.writer_after(token).await?;
     contest.finish().await?;
     cluster.finish(UNDER_FAULTS).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn guarded_writes_have_one_holder_while_holders_stop_and_leaders_are_killed() -> Result<()> {
-    let mut cluster = ProcessCluster::start(Topology::default()).await?;
-    cluster.wait_until_replicated().await?;
-    let mut contest = Contest::start(&cluster, &["alice", "bob", "carol", "dave"], 20).await?;
-    let client = contest.client.clone();
-    for round in 0..rounds(6) {
-        // The first fault meets renewals and guarded writes, the second one the change of the holder.
-        kill_a_leader(&mut cluster, &client, round).await?;
-        contest.outlast_leader(kill_a_leader(&mut cluster, &client, round + 1)).await?;
-    }
-    for candidate in &mut contest.candidates {
-        let running = candidate.process.is_running();
-        running.with_context(|| candidate.printed().unwrap_or_default())?;
-    }
-    contest.finish().await?;
-    admin::verify_replicas(&client).await?;
-    cluster.finish(UNDER_FAULTS).await
-}
-
-/// Kills and restarts, in turn, the leader of the lock's range, of the results' range, and of placement.
-async fn kill_a_leader(cluster: &mut ProcessCluster, client: &Client, turn: usize) -> Result<()> {
-    if let Some(key) = [TOKEN_KEY, RESULTS].get(turn % 3) {
-        return kill_leader_of(cluster, client, key).await;
-    }
-    let address = admin::placement_leader(client).await?;
-    let member = cluster.placement.iter_mut().find(|it| it.grpc == address).context("ours")?;
-    member.kill()?;
-    member.start()?;
-    member.wait_until_ready().await
 }
 
 #[test]

@@ -11,7 +11,6 @@ mod counts;
 mod delete_range;
 mod elections;
 mod limits;
-mod locks;
 mod overfill;
 mod queue;
 mod replaced;

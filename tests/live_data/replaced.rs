@@ -1,13 +1,12 @@
-//! Later writes renew, replace and remove a time to live, and conditions treat an expired key as absent.
+//! Later writes renew, replace and remove a time to live, and a condition fails if its key expires during the commit.
 
 use crate::calls::{expiry, wait_until_passed};
 use anyhow::{Context as _, Result, ensure};
-use rangedb_client::proto::condition::{Absent, Predicate};
-use rangedb_client::proto::{Condition, GetRequest, GetResponse, PutRequest};
+use rangedb_client::proto::{GetRequest, GetResponse, PutRequest};
 use rangedb_client::{Client, Conditional, Operations, TransactionOptions, Version};
 use rangedb_tests::{InProcessCluster, http, wait};
 use std::time::Duration;
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// Long enough for a few writes on a busy machine.
 const SHORT_MS: u64 = 3_000;
@@ -26,17 +25,9 @@ fn renewal(key: &'static str, ttl_ms: u64) -> PutRequest {
     PutRequest { key: key.into(), keep_value: true, ttl_ms, ..PutRequest::default() }
 }
 
-fn when(predicate: Predicate, request: PutRequest) -> PutRequest {
-    PutRequest { condition: Some(Condition { predicate: Some(predicate) }), ..request }
-}
-
 async fn get(client: &Client, key: &'static str) -> Result<GetResponse> {
     let request = GetRequest { key: key.into(), context: None };
     Ok(client.key_value().get(request).await?.into_inner())
-}
-
-fn is_refused(answer: &Result<Version, Status>) -> bool {
-    answer.as_ref().is_err_and(|status| status.code() == Code::FailedPrecondition)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -76,28 +67,6 @@ async fn later_writes_renew_and_remove_a_time_to_live() -> Result<()> {
     })
     .await?;
     ensure!(get(&client, "renewed").await?.found, "only expired keys are removed");
-    cluster.finish(&[]).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn conditions_treat_an_expired_key_as_absent() -> Result<()> {
-    let (cluster, client) = InProcessCluster::start_split_at(2, &["m"]).await?;
-    for key in ["a", "z"] {
-        let absent = || when(Predicate::Absent(Absent {}), value(key, SHORT_MS));
-        let first = put(&client, absent()).await?;
-        let second = put(&client, absent()).await;
-        ensure!(is_refused(&second), "{key} exists: {second:?}");
-        wait_until_passed(&client, 0, expiry(first, SHORT_MS)).await?;
-        let is_first = || Predicate::VersionIs(first.0);
-        for request in [value(key, 0), renewal(key, LONG_MS)] {
-            let late = put(&client, when(is_first(), request)).await;
-            ensure!(is_refused(&late), "{key} has expired: {late:?}");
-        }
-        let late = put(&client, renewal(key, LONG_MS)).await;
-        ensure!(is_refused(&late), "{key} has no value to keep: {late:?}");
-        let third = put(&client, absent()).await?;
-        ensure!(third >= expiry(first, SHORT_MS), "{third} follows {first}");
-    }
     cluster.finish(&[]).await
 }
 

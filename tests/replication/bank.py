@@ -7,10 +7,9 @@ if its ledger has every acknowledged transfer and no refused one.
 import itertools
 import random
 import threading
-import time
 
 from launcher import wait_until
-from regions import SEED, paused
+from regions import SEED
 
 ACCOUNTS, OPENING_BALANCE = 16, 1000
 CALL = {"timeout_ms": 3000}
@@ -148,14 +147,3 @@ class Cuts(Background):
         if not self.stopped.wait(generator.uniform(1, 2) * self.seconds * next(self.factors)):
             with self.wan.interruption(silently=generator.random() < 0.5):
                 self.stopped.wait(generator.uniform(0.05, 1) * self.seconds)
-
-
-def kill_for(process, seconds):
-    process.kill()
-    time.sleep(seconds)
-    process.start()
-
-
-def pause_for(process, seconds):
-    with paused(process):
-        time.sleep(seconds)

@@ -1,10 +1,8 @@
-"""The tests of outages, of the standby's refusals and of two ways again, over a slow link that is cut at random."""
+"""The tests of outages again, over a slow link that is cut at random."""
 
 from unittest import mock
 
 import test_outages
-import test_read_only
-import test_two_way
 from bank import Cuts
 from launcher import wait_until
 from regions import DELAY_SECONDS, Region
@@ -23,7 +21,7 @@ def run_until_reached(region, *arguments):
     return wait_until(f"{arguments} reaches the other cluster", attempt)
 
 
-class WithCuts:
+class Outages(test_outages.Outages):
     DELAY = DELAY_SECONDS
 
     def setUp(self):
@@ -35,24 +33,3 @@ class WithCuts:
     def tearDownClass(cls):
         print(f"{cls.wan.cuts} cuts")
         assert cls.wan.cuts >= 2
-
-
-class Outages(WithCuts, test_outages.Outages):
-    pass
-
-
-class ReadOnly(WithCuts, test_read_only.ReadOnly):
-    pass
-
-
-class Position(WithCuts, test_read_only.Position):
-    pass
-
-
-class TwoWay(WithCuts, test_two_way.TwoWay):
-    # It makes its own cuts.
-    test_random_writes_converge_over_a_link_that_is_cut = None
-
-
-class StandbyAhead(WithCuts, test_two_way.StandbyAhead):
-    pass

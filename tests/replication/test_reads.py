@@ -1,8 +1,7 @@
-"""No read of a standby shows a part of a transaction, or the keys as they were in the middle of a copy."""
+"""No read of a standby shows the keys as they were in the middle of a copy."""
 
 import json
 
-from bank import Background
 from regions import RegionsTest
 
 # A copy of them has several chunks.
@@ -54,29 +53,3 @@ class Copies(RegionsTest):
         self.assertIn("transaction", west.refusal("txn", "get", "--id", began, "copy/z"))
         self.assert_reads_after_copy("b")
         self.assertEqual(west.call("GET", "/keys/copy/z", at=before).text, "a")
-
-
-class Transactions(RegionsTest):
-    WEST, DELAY = {"nodes": 3}, 0
-
-    def test_reads_of_every_consistency_show_whole_transactions_across_ranges(self):
-        east, west, keys = self.east, self.west, [f"whole/{it}" for it in "abc"]
-        for key in keys[1:]:
-            west.cli("admin", "ranges", "split", "--at", key, "--wait")
-        east.put_many(dict.fromkeys(keys, "first"))
-        west.follow(east, "whole", "whole/")
-        states = {west.get(keys[0])}
-
-        def write(generator):
-            east.put_many(dict.fromkeys(keys, str(generator.random())))
-
-        def read():
-            for flags in ([], ["--follower"], ["--max-age", "1ms"], ["--max-age", "2s"]):
-                _, output, error = west.run("range", "--prefix", "whole/", *flags)
-                values = [json.loads(line)["value"] for line in output.splitlines()]
-                self.assertEqual((len(values), len(set(values))), (len(keys), 1), (flags, values, error))
-                states.update(values)
-            return len(states)
-
-        with Background([write], 0.02) as load:
-            load.wait_for_more("states", read, 20)

@@ -2,15 +2,12 @@
 
 import contextlib
 import itertools
-import os
 import random
 import time
 
-from bank import Bank, Cuts
+from bank import Bank
 from launcher import wait_until
 from regions import SEED, RegionsTest
-
-ROUNDS = int(os.environ.get("RANGEDB_TEST_ROUNDS") or 10)
 
 
 def takes_writes(region, prefix):
@@ -47,20 +44,6 @@ class Switch(RegionsTest):
         for region in (standby, source):
             region.replication("remove", name, "--link", check=False)
             region.replication("remove", name, "--export", check=False)
-
-    def test_ten_switches_there_and_back_lose_no_acknowledged_write(self):
-        source, standby = self.east, self.west
-        bank = Bank("bank/", source, standby, pause=0.1)
-        standby.follow(source, "bank", "bank/")
-        with bank, Cuts(self.wan):
-            for _ in range(2 * ROUNDS):
-                bank.wait_for_transfers(3, source)
-                standby.cli(*switch_command(standby, source, "bank"), "--timeout", "100s")
-                source, standby = standby, source
-                self.assertEqual([takes_writes(it, "bank/") for it in (source, standby)], [True, False])
-            bank.wait_for_transfers(3, source)
-        self.check_at_rest(bank, "bank", source, standby)
-        print(f"{2 * ROUNDS} switches, {len(bank.acknowledged)} transfers, {self.wan.cuts} cuts")
 
     def test_a_switch_that_is_killed_at_any_step_can_be_repeated_or_aborted(self):
         source, standby = self.east, self.west

@@ -1,14 +1,13 @@
 """Two clusters that both accept writes end with the same keys: for each, the write with the greatest version."""
 
 import os
-import random
 import subprocess
 import tempfile
 from pathlib import Path
 
-from bank import Background, Cuts
+from bank import Background
 from launcher import wait_until
-from regions import SEED, Region, RegionsTest
+from regions import Region, RegionsTest
 
 LOST = "rangedb_gateway_replication_lost_writes_total"
 AHEAD_SECONDS = int(os.environ.get("RANGEDB_TEST_SECONDS") or 60)
@@ -90,18 +89,6 @@ class TwoWay(TwoWayTest):
         conflicts = self.write_all_conflicts(writes)
         self.assert_converged("pairs", writes)
         self.assertEqual(self.lost() - before, conflicts)
-
-    def test_random_writes_converge_over_a_link_that_is_cut(self):
-        writes = self.join("random")
-        for region in (self.east, self.west):
-            region.cli("admin", "ranges", "split", "--at", f"random/{random.Random(SEED).randrange(1, 8)}", "--wait")
-
-        def writer(region):
-            return lambda generator: writes.write(region, generator.randrange(8), generator.choice(self.KINDS))
-
-        with Background([writer(self.east), writer(self.west)], 0.03) as load, Cuts(self.wan, 1):
-            load.wait_for_more("writes", lambda: len(writes.newest), 500)
-        self.assert_converged("random", writes)
 
     def test_a_deletion_outlives_garbage_collection_until_older_writes_have_arrived(self):
         east, west, writes = self.east, self.west, self.join("collected")

@@ -18,7 +18,6 @@ pub mod etcd;
 pub mod flags;
 pub mod http;
 pub mod in_process;
-
 pub mod logs;
 pub mod names;
 pub mod network;
@@ -37,7 +36,7 @@ pub mod workload;
 
 pub use in_process::InProcessCluster;
 pub use processes::{ProcessCluster, ServerProcess, Topology};
-pub use rangedb_judges::{isolation, watch_history};
+pub use rangedb_judges::watch_history;
 pub use workload::Workload;
 
 use std::io::Write as _;

@@ -8,8 +8,8 @@ use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rangedb_client::{
-    Client, Entry, Error, Options, PessimisticTransaction, RangeQuery, RetryAdvice,
-    SavedTransaction, Transaction, TransactionOptions, Version,
+    Client, Error, Options, PessimisticTransaction, RetryAdvice, SavedTransaction, Transaction,
+    TransactionOptions, Version,
 };
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -166,18 +166,6 @@ impl SpreadTransaction {
         match &self.handle {
             Handle::Pessimistic(txn) => txn.put(key, value).await,
             Handle::Optimistic(_) => unreachable!("handled above"),
-        }
-    }
-
-    /// Reads a span.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn range(&mut self, query: RangeQuery) -> Result<Vec<Entry>, Error> {
-        self.switch_gateway().await;
-        match &self.handle {
-            Handle::Optimistic(txn) => txn.range(query).await,
-            Handle::Pessimistic(txn) => txn.range(query).await,
         }
     }
 

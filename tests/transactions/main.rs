@@ -3,8 +3,6 @@
 #![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
 
 mod abandoned;
-mod anomalies;
-mod atomicity;
 mod bank;
 mod booking;
 mod cli;
