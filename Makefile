@@ -88,11 +88,11 @@ verify: setup-test ## Check format, lints and types
 	$(RUN_CARGO) clippy --workspace --all-targets --locked -- -D warnings
 	$(OPERATOR_CARGO) clippy $(OPERATOR) --profile operator --all-targets --locked -- -D warnings
 
-check: verify ## Lints, house rules, unit tests and simulations
+check: verify ## Lints, house rules, unit tests and simulations of single layers
 	@$(RUN_TESTS) unit
 	@$(RUN_TESTS) operator-unit
 
-test: verify ## Those, and the tests of whole clusters and of the Python and TypeScript clients
+test: verify ## Those, fixed seeds of the simulation, and the tests of whole clusters and of the Python and TypeScript clients
 	@$(RUN_TESTS) short
 	@$(RUN_TESTS) model-short
 	@$(RUN_TESTS) operator-unit
@@ -104,28 +104,32 @@ test: verify ## Those, and the tests of whole clusters and of the Python and Typ
 	@$(RUN_TESTS) python $(OR_SKIPPED)
 	@$(RUN_TESTS) typescript $(OR_SKIPPED)
 
-LONG_PARTS := remaining chaos-transactions chaos-keys queries indexes rounds engines load load-cache load-backups many-ranges blackbox replication openapi console model \
-	sim fuzz upgrade packages install without-rocksdb typescript-long etcd-stores kubernetes helm operator etcd etcd-patroni etcd-clients compose systemd
-test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part of at most 30 minutes
+LONG_PARTS := sim model remaining faults load many-ranges queries replication web etcd kubernetes fuzz upgrade packages services
+test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part, or one of its steps
 	@for part in $(or $(PART),$(LONG_PARTS)); do $(RUN_TESTS) "$$part" $(OR_SKIPPED); done
 
 upgrade-test: ## Upgrade a cluster of the previous release under load, and go back
 	@$(MAKE) --no-print-directory test-long PART=upgrade
 
 package-test: ## Use each package, and an installation from git, outside the checkout
-	@$(MAKE) --no-print-directory test-long PART="packages install"
+	@$(MAKE) --no-print-directory test-long PART="packages-use install"
 
-chaos: ## Inject faults into clusters for forty minutes and check every answer
+chaos: ## Simulate transactions, then keys and watches, on fresh seeds for forty minutes
 	@$(MAKE) --no-print-directory test-long PART="chaos-transactions chaos-keys"
 
 blackbox: ## Check watches, expiry and backups under faults from outside, over REST; RANGEDB_TEST_SECONDS, at most 300
 	@$(MAKE) --no-print-directory test-long PART=blackbox
 
 load-test: ## A minute of overload, 5,000 watches, 1,000 idle ranges, 5 GiB through a cache, backups of 1 GiB
-	@$(MAKE) --no-print-directory test-long PART="load load-cache load-backups"
+	@$(MAKE) --no-print-directory test-long PART=load
 
-sim: ## Simulate replicas and the planner on a thousand seeds, and a hundred thousand ranges
+sim: ## Simulate whole clusters on fresh seeds, then single layers; SEED=N runs one seed, ARGS adds flags or is a command
+ifeq ($(SEED)$(ARGS),)
 	@$(MAKE) --no-print-directory test-long PART=sim
+else
+	@deploy/setup.sh without-rocksdb
+	@RANGEDB_ROCKSDB=bundled $(RUN_CARGO) run --locked --profile sim -p rangedb-sim --features planted-bugs -- $(if $(SEED),run $(SEED)) $(ARGS)
+endif
 
 python-test: setup-test ## Build the Python package, and test it against a real database
 	@$(RUN_TESTS) python $(OR_SKIPPED)

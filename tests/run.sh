@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds and runs one tier or part of the tests; CONTRIBUTING.md lists them. Further arguments are for nextest.
-# Exits with 77 if the part cannot run on this machine.
+# Builds and runs one tier, part or step of the tests; CONTRIBUTING.md lists them. Further arguments are for nextest.
+# Exits with 77 if it, or one of its steps, cannot run on this machine.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
@@ -28,10 +28,32 @@ run_long() { # FILTER
     run_tests --profile long --no-capture -E "($1) & $available"
 }
 
-# The integration tests of the crates, which start no programs.
+# The integration tests of the crates, which start no programs. Those under tests/, such as the seeds, are left out.
 test_targets_of_crates() {
     git ls-files --cached --others --exclude-standard -- '*/tests/*.rs' | grep -vE '^tests/|/src/' |
         sed -nE 's#.*/tests/([^/]+)(/main)?\.rs$#--test=\1#p' | sort -u
+}
+
+# A step that cannot run on this machine does not keep the others from running.
+run_steps() { # STEP…
+    local step code skipped=()
+    for step; do
+        tests/run.sh "$step" "${nextest_arguments[@]}" || {
+            code=$?
+            [ "$code" -eq 77 ] || exit "$code"
+            skipped+=("$step")
+        }
+    done
+    [ "${#skipped[@]}" -eq 0 ] || { say "SKIPPED in $part: ${skipped[*]}" && exit 77; }
+}
+
+# The build flags are those of `make sim SEED=N`, so that it repeats a failure with the same program.
+simulate() { # ARGUMENT…
+    RANGEDB_ROCKSDB=bundled deploy/cargo.sh run --locked --profile sim -p rangedb-sim --features planted-bugs -- "$@"
+}
+
+fresh_seeds() { # ARGUMENT…
+    simulate batch --jobs "$(nproc)" --minutes "$(((${RANGEDB_TEST_SECONDS:-1200} + 59) / 60))" "$@"
 }
 
 RANGEDB_TEST_SKIPPED=$(mktemp)
@@ -52,6 +74,15 @@ fi
 
 say "=== tests: $part"
 case $part in
+    sim) run_steps sim-seeds sim-checks sim-layers ;;
+    faults) run_steps rounds engines blackbox ;;
+    load) run_steps load-clients load-cache load-backups ;;
+    queries) run_steps queries-long indexes ;;
+    web) run_steps openapi typescript-long console ;;
+    etcd) run_steps etcd-calls etcd-stores etcd-patroni etcd-clients ;;
+    kubernetes) run_steps etcd-kubernetes helm operator ;;
+    packages) run_steps packages-use install without-rocksdb ;;
+    services) run_steps compose systemd ;;
     unit)
         mapfile -t targets < <(test_targets_of_crates)
         run_tests --lib --test tidy "${targets[@]}" -E "not ($(listed remaining))"
@@ -85,19 +116,8 @@ case $part in
         # The part `model` runs the model of transactions with an optimised build.
         run_tests -E "($(listed remaining)) & not test(transaction::model) & $available"
         ;;
-    chaos-transactions)
-        build_tests dev
-        RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(every_acknowledged_commit_is_complete)
-            | test(transfers_keep_the_total_balance) | test(no_isolation_level_shows_an_anomaly_that_it_forbids)'
-        ;;
-    chaos-keys)
-        build_tests dev
-        RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(versions_order_all_writes_of_one_key)
-            | test(watches_deliver_every_change_once)'
-        ;;
     indexes)
         build_tests dev
-        RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(indexes_change_no_answer_under_all_faults)'
         RANGEDB_TEST_ROUNDS=1000000 run_long 'test(an_equality_examines_only_its_rows)'
         for engine in btree memory; do
             RANGEDB_TEST_ENGINE=$engine run_long 'test(an_equality_examines_only_its_rows) | test(overwrites_leave_an_index_bounded_and_drop)'
@@ -105,7 +125,7 @@ case $part in
         ;;
     rounds)
         build_tests dev
-        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-20} run_long '(binary(faults) & test(/^(kills|placement|power)::/))
+        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-20} run_long '(binary(faults) & test(/^(kills|power)::/))
             | (binary(faults) & test(a_copied_folder_of)) | (binary(released) & test(killed))'
         RANGEDB_TEST_ROUNDS=8 run_long 'test(after_a_power_cut_of_all_nodes_the_cluster_recovers)'
         ;;
@@ -117,7 +137,7 @@ case $part in
         RANGEDB_TEST_ENGINE=btree RANGEDB_TEST_ENCRYPTED=1 run_tests -E 'binary(faults) & test(/^(kills|power)::/)'
         RANGEDB_TEST_ENCRYPTED=1 run_tests -E "$suites | (binary(faults) & test(/^(damage|disk_states|full_disk)::/))"
         ;;
-    load)
+    load-clients)
         build_tests dev
         RANGEDB_TEST_SECONDS=60 run_long 'test(twice_the_possible_load)'
         RANGEDB_TEST_ROUNDS=5000 run_long 'test(many_watches)'
@@ -157,15 +177,11 @@ case $part in
         build_tests dev
         tests/queries/run.sh short "$programs"
         ;;
-    queries)
+    queries-long)
         build_tests dev
         tests/queries/run.sh long "$programs"
         ;;
-    kubernetes)
-        build_tests dev
-        tests/etcd/run.sh kubernetes "$programs"
-        ;;
-    etcd-port | etcd-stores | etcd-patroni | etcd-clients)
+    etcd-port | etcd-stores | etcd-patroni | etcd-clients | etcd-kubernetes)
         build_tests dev
         tests/etcd/run.sh "${part#etcd-}" "$programs"
         ;;
@@ -181,11 +197,10 @@ case $part in
         build_tests dev
         tests/etcd/run.sh compare "$programs" --calls 400 --seeds 2 --seed "${RANGEDB_TEST_SEED:-1}"
         ;;
-    etcd)
+    etcd-calls)
         build_tests dev
         tests/etcd/run.sh compare "$programs"
         tests/etcd/run.sh transactions "$programs"
-        RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(an_etcd_store_is_linearizable)'
         ;;
     etcd-large)
         build
@@ -206,7 +221,14 @@ case $part in
         tests/models/run.sh long
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} deploy/cargo.sh test --locked --profile long -p rangedb-gateway-core --lib transaction::model
         ;;
-    sim)
+    chaos-transactions) fresh_seeds --work transactions ;;
+    chaos-keys) fresh_seeds --work keys,increments,watches ;;
+    sim-seeds) fresh_seeds ;;
+    sim-checks)
+        simulate planted
+        simulate batch --jobs "$(nproc)" --seeds 6 --twice
+        ;;
+    sim-layers)
         export RANGEDB_SIM_SEEDS=${RANGEDB_SIM_SEEDS:-1000}
         RANGEDB_SIM_RANGES=100000 deploy/cargo.sh test --locked --release -p rangedb-planner --test simulation -- --nocapture
         deploy/cargo.sh test --locked --release -p rangedb-replica -p rangedb-multiraft --lib sim::
@@ -218,7 +240,7 @@ case $part in
         build_tests dev
         run_tests -E 'test(/^previous_release::/)'
         ;;
-    packages)
+    packages-use)
         deploy/setup.sh package
         deploy/package.sh
         tests/packages/run.sh packages
