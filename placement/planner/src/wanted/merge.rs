@@ -69,9 +69,10 @@ fn colocate(left: &RangeView, right: &RangeView, planner: &JobPlanner<'_>) -> Ne
         MergeStage::CatchUp => {
             NextStep::WaitLocked("every replica of both ranges must catch up first".to_owned())
         }
-        MergeStage::TransferLeader(None) => NextStep::WaitLocked(format!(
-            "range {right_id} cannot be led from the left range's leader node"
-        )),
+        MergeStage::TransferLeader(None) => planner.wait_for_successor(
+            right,
+            format!("range {right_id} cannot be led from the left range's leader node"),
+        ),
         MergeStage::TransferLeader(Some(to)) => {
             NextStep::Run { range_id: right_id, step: Step::TransferLeader { to } }
         }

@@ -120,6 +120,16 @@ impl<'a> JobPlanner<'a> {
         NextStep::Failed(why)
     }
 
+    /// Waits until a replica of the range may lead. One on a draining node never may, so the drain must go on.
+    fn wait_for_successor(&self, range: &RangeView, why: String) -> NextStep {
+        let mut nodes =
+            range.descriptor.replicas.iter().filter_map(|it| self.cluster.get(it.node_id));
+        if nodes.any(|node| node.view.draining) {
+            return NextStep::WaitUnlocked(why);
+        }
+        NextStep::WaitLocked(why)
+    }
+
     /// The next range in key order.
     fn right_of(&self, range: &RangeView) -> Option<&'a RangeView> {
         let position = self.positions.get(&range.descriptor.range_id)?;

@@ -83,7 +83,8 @@ fn transfer_vote(
     match change.next_step(cluster, range) {
         Ok(step) => NextStep::Run { range_id: range.descriptor.range_id, step },
         Err(VotersWait::Leader) => {
-            NextStep::WaitLocked(format!("node {} leads, and no other voter could", old.node_id))
+            let why = format!("node {} leads, and no other voter could", old.node_id);
+            planner.wait_for_successor(range, why)
         }
         Err(VotersWait::Majority) => {
             NextStep::WaitLocked("a majority of the voters must catch up first".to_owned())

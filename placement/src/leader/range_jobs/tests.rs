@@ -302,6 +302,17 @@ fn a_range_that_a_job_split_is_not_merged_at_once() {
 }
 
 #[test]
+fn a_merge_and_the_drain_of_its_leader_do_not_wait_for_each_other() {
+    let ranges = vec![range(RANGE, "", "m", &[1, 2, 3]), range(RIGHT, "m", "", &[2, 1, 3])];
+    let (mut view, policy) = (cluster(4, ranges), Policy::default());
+    view.nodes[0].draining = true;
+    let (mut plan, _) = rangedb_planner::plan(&view, &policy, 0);
+    let jobs = [job(Goal::Merge { right: RIGHT, version: 1 })];
+    RangeJobs::default().update_plan(&jobs, &view, &policy, &mut plan, at(Duration::ZERO));
+    assert!(plan.iter().any(|operator| operator.range_id == RANGE), "{plan:?}");
+}
+
+#[test]
 fn a_merge_brings_the_right_range_to_the_left_one_first() {
     let ranges = vec![range(RANGE, "", "m", &[1, 2, 3]), range(RIGHT, "m", "", &[5, 4, 2])];
     let mut view = cluster(5, ranges);
