@@ -6,7 +6,7 @@
 //! nothing, and nothing is stored. `tests/models/oracle_lease.pml` is the model, and reads the two constants.
 
 use super::leadership::Term;
-use rangedb_types::{MonotonicTime, invariant, planted};
+use rangedb_types::{MonotonicTime, invariant};
 use std::time::Duration;
 
 /// A fifth shorter than [`SUCCESSOR_WAIT`], because the rates of clocks differ. Members of other releases rely on it:
@@ -50,8 +50,7 @@ impl Lease {
 
     /// The term in which this member may hand out timestamps to the requests that arrived before `now`.
     pub(super) fn valid_term(&self, now: MonotonicTime) -> Option<Term> {
-        let lasts = now < self.until || planted!("oracle-outlives-lease");
-        self.term.filter(|_| self.begins <= now && lasts)
+        self.term.filter(|_| self.begins <= now && now < self.until)
     }
 
     /// True once for each lease, when it is time for the next round.

@@ -2,8 +2,8 @@
 
 use super::clock::{ClockReading, ms};
 pub use crate::state::WINDOW_MS;
-use rangedb_types::Timestamp;
 use rangedb_types::timestamp::{ALIGNMENT, LOGICAL_BITS};
+use rangedb_types::{Timestamp, planted};
 
 /// Maximum number of timestamps in one batch.
 pub const BATCH_MAX: u32 = 1 << 20;
@@ -51,6 +51,9 @@ impl Oracle {
         now: ClockReading,
     ) -> Result<Timestamp, WindowExtension> {
         let count = u64::from(count.clamp(1, BATCH_MAX));
+        if planted!("oracle-follows-clock-back") && now.now_ms < self.last_clock.now_ms {
+            (self.next, self.last_clock) = (start_of(now.now_ms), now);
+        }
         let time_ms = self.time_ms(now);
         if time_ms == now.now_ms {
             self.last_clock = now;

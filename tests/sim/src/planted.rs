@@ -26,7 +26,7 @@ pub const BUGS: &[Bug] = &[
     },
     Bug {
         name: "retry-overwrites-later-write",
-        description: "a write is applied without a search for its other attempts",
+        description: "a delayed attempt of a retried write is applied again, over later writes",
         work: Work::Keys,
         judges: &["keys"],
         seed: 1,
@@ -53,8 +53,8 @@ pub const BUGS: &[Bug] = &[
         seed: 1,
     },
     Bug {
-        name: "late-first-attempt",
-        description: "a delayed first attempt is applied after its retry",
+        name: "oracle-follows-clock-back",
+        description: "timestamps go back with the clock, or with a leader whose clock is behind",
         work: Work::Keys,
         judges: &["keys"],
         seed: 1,
@@ -63,7 +63,8 @@ pub const BUGS: &[Bug] = &[
         name: "log-not-synced",
         description: "the Raft log is acknowledged without a sync",
         work: Work::Keys,
-        judges: &["keys"],
+        // A node refuses to start with a log that ends before its data.
+        judges: &["keys", "server"],
         seed: 1,
     },
     Bug {
@@ -90,8 +91,8 @@ pub const BUGS: &[Bug] = &[
     Bug {
         name: "read-overtakes-write",
         description: "a read at a version does not wait for older writes in flight",
-        work: Work::Transactions,
-        judges: &["transactions"],
+        work: Work::Watches,
+        judges: &["watches"],
         seed: 1,
     },
     Bug {
@@ -106,13 +107,6 @@ pub const BUGS: &[Bug] = &[
         description: "an index stays in use after a snapshot has replaced its keys",
         work: Work::Indexes,
         judges: &["indexes"],
-        seed: 1,
-    },
-    Bug {
-        name: "oracle-outlives-lease",
-        description: "a replaced leader of placement goes on handing out timestamps",
-        work: Work::Keys,
-        judges: &["keys"],
         seed: 1,
     },
     Bug {

@@ -14,7 +14,7 @@ use crate::state::{Command, Response};
 use parking_lot::Mutex;
 use rangedb_host::Tasks;
 use rangedb_placement_client::LocalOracle;
-use rangedb_types::{ClusterId, MonotonicClock, Timestamp, WallClock, invariant};
+use rangedb_types::{ClusterId, MonotonicClock, Timestamp, WallClock, invariant, planted};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -224,7 +224,8 @@ impl TimestampService {
         }
         let allocated = oracle.allocate(count, now);
         if let Ok(first) = allocated {
-            invariant!(first >= current.allocated_end, "timestamps never go back");
+            let is_new = first >= current.allocated_end || planted!("oracle-follows-clock-back");
+            invariant!(is_new, "timestamps never go back");
             current.allocated_end =
                 Timestamp(first.0.saturating_add(count.clamp(1, BATCH_MAX).into()));
             self.clock.check_ahead(first, now);

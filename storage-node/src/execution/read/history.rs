@@ -49,7 +49,7 @@ impl Reader {
         deadline: Instant,
     ) -> HistoryResult {
         self.await_version(source, at.version, deadline).await?;
-        if let Some(target) = source.leader() {
+        if let Some(target) = source.leader().filter(|_| !planted!("read-overtakes-write")) {
             target.state().timestamp_gate.assert_closed(target.term(), at.version);
         }
         self.read_closed(source, at.version, deadline, move |view, source, range| {

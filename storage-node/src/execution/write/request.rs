@@ -83,9 +83,6 @@ impl WriteIdentity {
     /// True if an earlier attempt must be searched for. Call it under the latch of the write.
     pub(super) fn needs_lookup(&self, target: &Target) -> bool {
         if planted!("retry-overwrites-later-write") {
-            return false;
-        }
-        if planted!("late-first-attempt") {
             return self.retry;
         }
         self.retry
