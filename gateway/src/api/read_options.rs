@@ -49,7 +49,8 @@ pub async fn read_options(
         Some(Level::Follower(_)) => (at_version, ReadPolicy::FollowerRead),
     };
     let accepts_newer = at_version.is_zero();
-    Ok(ReadOptions { version, policy, accepts_newer, ..ReadOptions::default() })
+    let is_estimated = policy == ReadPolicy::StaleRead && version.0 > context.session_version;
+    Ok(ReadOptions { version, policy, accepts_newer, is_estimated, ..ReadOptions::default() })
 }
 
 /// Keeps a read away from the versions at which a link was copying its keys, which were no state of the source then.

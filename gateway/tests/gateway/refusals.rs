@@ -1,6 +1,6 @@
 //! Invalid requests, and the services besides the data path.
 
-use crate::fake::{Fake, client};
+use crate::fake::{Fake, Fault, client};
 use rangedb_client::proto::{
     BatchGetRequest, CommitStatusRequest, Consistency, DeleteRangeRequest, GetRequest, PutRequest,
     RangeRequest, RequestContext, consistency,
@@ -145,6 +145,22 @@ async fn health_follows_readiness() {
         let request = tonic_health::pb::HealthCheckRequest { service: service.to_owned() };
         let status = health.check(request).await.unwrap().into_inner().status();
         assert_eq!(status, tonic_health::pb::health_check_response::ServingStatus::Serving);
+    }
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stale_read_is_not_refused_for_the_gateways_estimate_of_the_time() {
+    let fake = Fake::start(1).await;
+    let server = fake.gateway(fake.settings()).await;
+    let mut rpc = client(&server).await.key_value();
+    let level = Some(consistency::Level::Stale(consistency::Stale { max_age_ms: 1000 }));
+    for (session_version, refusal) in [(0, None), (u64::MAX / 2, Some(Code::InvalidArgument))] {
+        fake.store.inject(1, vec![Fault::Invalid("the read version is in the future"); 3]);
+        let consistency = Some(Consistency { level });
+        let context = Some(RequestContext { consistency, session_version, ..Default::default() });
+        let answer = rpc.get(GetRequest { key: "k".into(), context }).await;
+        assert_eq!(answer.err().map(|status| status.code()), refusal);
     }
     server.shutdown().await.unwrap();
 }

@@ -21,6 +21,8 @@ const ERROR_VALUE_BYTES_MAX: usize = rangedb_proto::error::DETAIL_BYTES_MAX;
 
 /// How nodes of feature level 1 refuse an operation that they do not know.
 const UNKNOWN_OPERATION: &str = "the request has no operation";
+/// How the refusal of a version begins that the oracle has not reached.
+const FUTURE_VERSION: &str = "the read version is in the future";
 
 /// The result of one attempt.
 #[derive(Debug)]
@@ -138,6 +140,12 @@ fn interpret_error(
         }
         Some(Kind::Invalid(Invalid { too_old: true, oldest_version })) => {
             Failure::VersionTooOld { oldest: Timestamp(oldest_version) }
+        }
+        Some(Kind::Invalid(_))
+            if message.starts_with(FUTURE_VERSION)
+                && operation.read_options().is_some_and(|at| at.is_estimated) =>
+        {
+            return not_ready("the gateway's clock is ahead of placement's".to_owned());
         }
         Some(Kind::KeyspaceFull(_)) => Failure::KeyspaceFull { message },
         Some(Kind::ReadOnly(guard)) if guard.temporary => Failure::PrefixClosed { message },

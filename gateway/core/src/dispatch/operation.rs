@@ -55,6 +55,8 @@ pub struct ReadOptions {
     pub policy: ReadPolicy,
     /// The caller has named no version: if this one is no longer kept, the read can be repeated at a newer one.
     pub accepts_newer: bool,
+    /// The version follows from the gateway's estimate of the oracle's time, which the oracle may not have reached yet.
+    pub is_estimated: bool,
     /// Each key of a get is a read of its own, so the values need not show one version.
     pub independent: bool,
     /// A scan of a backup job, which does not count as use of the range.

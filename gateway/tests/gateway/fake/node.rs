@@ -1,6 +1,6 @@
 //! A fake storage node, which answers from the shared store.
 
-use super::store::{Fault, Store, refusal};
+use super::store::{Fault, Store, invalid, refusal};
 use futures::stream::{BoxStream, StreamExt as _};
 use rangedb_proto::internal::v1::node_server::{Node, NodeServer};
 use rangedb_proto::internal::v1::{
@@ -32,6 +32,7 @@ fn answer(store: &Store, node: u64, request: DataRequest) -> Result<Option<DataR
     let result = match store.next_fault(node) {
         None => store.serve(node, request),
         Some(Fault::Refuse(kind)) => refusal(kind),
+        Some(Fault::Invalid(message)) => invalid(message),
         Some(Fault::Break) => return Err(broken()),
         Some(Fault::ApplyAndBreak) => {
             store.serve(node, request);

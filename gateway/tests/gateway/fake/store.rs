@@ -20,6 +20,8 @@ const PROBED_RANGES_MAX: u32 = 64;
 pub enum Fault {
     /// Answers with this error.
     Refuse(Kind),
+    /// Answers that the request is invalid, with this message.
+    Invalid(&'static str),
     /// Applies it and breaks the stream.
     ApplyAndBreak,
     /// Breaks the stream.
@@ -243,10 +245,9 @@ impl Store {
                 Answer::Query(wire::NodeQueryResult::default())
             }
             // As a node of feature level 1 does.
-            Operation::Increment(_) | Operation::Query(_) => Answer::Error(wire::NodeError {
-                message: "the request has no operation".to_owned(),
-                kind: Some(Kind::Invalid(wire::node_error::Invalid::default())),
-            }),
+            Operation::Increment(_) | Operation::Query(_) => {
+                invalid("the request has no operation")
+            }
             Operation::CloseTimestamp(_) => {
                 Answer::CloseTimestamp(wire::NodeCloseTimestampResult { index: 0 })
             }
@@ -364,6 +365,11 @@ fn value(found: Option<&(Bytes, u64)>) -> wire::NodeValue {
         version: *version,
         expiry_version: 0,
     })
+}
+
+pub fn invalid(message: &str) -> Answer {
+    let kind = Some(Kind::Invalid(wire::node_error::Invalid::default()));
+    Answer::Error(wire::NodeError { message: message.to_owned(), kind })
 }
 
 pub fn refusal(kind: Kind) -> Answer {
