@@ -37,7 +37,6 @@ const MESSAGES: &[(&str, &str)] = &[
     ("gateway: link needed a resync", "a link needs a resync"),
     ("node: outdated folder recognised", "a process has an outdated copy of a data folder"),
     ("node: pause noticed", "the process was paused"),
-    ("node: rejoined after a power cut", "no replica is rejoining any more"),
     ("node: stalled thread noticed", "a thread makes no progress"),
     ("placement: feature level raised", "the upgrade is finalised"),
     ("placement: leadership handed over", "handed the leadership over"),

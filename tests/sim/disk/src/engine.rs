@@ -102,6 +102,8 @@ impl Engine for DiskEngine {
     }
 
     fn bulk_loader(&self, _: &Path) -> Result<Box<dyn BulkLoader>> {
+        // Faults wait for this line, to interrupt the installation of a snapshot.
+        tracing::info!("a bulk load begins");
         Ok(Box::new(FileLoader { store: Arc::clone(self.writable()?), files: BTreeMap::new() }))
     }
 

@@ -144,6 +144,7 @@ impl Administrator {
 
     async fn drain_and_remove(&self, node: &Rc<Server>) -> Result<()> {
         let node_id = self.node_id(node).await?;
+        self.cancel_drains().await?;
         let drain = async || {
             self.client.admin().drain_node(DrainNodeRequest { node_id, dry_run: false }).await?;
             self.check_state(node_id, &["drained"]).await

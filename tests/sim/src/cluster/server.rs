@@ -1,7 +1,7 @@
 //! One server on a machine of its own, and its supervisor. A process that ends without being asked fails the run.
 
 use super::settings::{CLIENT_PORT, Installation, PEER_PORT};
-use crate::journal::{self, announce};
+use crate::journal;
 use anyhow::Result;
 use rangedb_host::SystemClock;
 use rangedb_service::server::Running;
@@ -62,7 +62,6 @@ struct Process {
 #[derive(Debug)]
 pub enum Exit {
     Stopped,
-    NeedsRestart(String),
     Failed(String),
 }
 
@@ -114,15 +113,8 @@ impl Server {
     pub fn start(self: &Rc<Self>) {
         let (server, exit) = (Rc::clone(self), self.start_unsupervised());
         tokio::task::spawn_local(async move {
-            match exit.await {
-                Exit::Stopped => {}
-                Exit::NeedsRestart(reason) => {
-                    announce(format_args!("{server} restarts itself: {reason}"));
-                    server.start();
-                }
-                Exit::Failed(reason) => {
-                    journal::fail("server", &[], format_args!("{server} has ended: {reason}"))
-                }
+            if let Exit::Failed(reason) = exit.await {
+                journal::fail("server", &[], format_args!("{server} has ended: {reason}"));
             }
         });
     }
@@ -211,15 +203,14 @@ impl Process {
         self.is_ready
             .get_or_init(|| Box::new(move || weak.upgrade().is_some_and(|it| is_ready(&it))));
         let failure = self.sigterm.run_until_cancelled(server.failure()).await;
-        if let Some(reason) = failure.clone().filter(|_| !server.needs_restart()) {
+        if let Some(reason) = failure {
             // Without a shutdown, during which a fault could kill the process and hide the failure.
             return Ok(Exit::Failed(reason));
         }
         if Rc::into_inner(server).expect("other references are weak").stop().await.is_err() {
             journal::reached("server: a shutdown is aborted");
         }
-        let restart = failure.filter(|_| !self.sigterm.is_cancelled());
-        Ok(restart.map_or(Exit::Stopped, Exit::NeedsRestart))
+        Ok(Exit::Stopped)
     }
 }
 

@@ -74,7 +74,8 @@ pub async fn drift_clocks(strike: &Strike) {
 pub async fn jump_clock(strike: &Strike) {
     let victim = if random::one_in(3) { strike.victim() } else { strike.victim_of(Role::Member) };
     // Without a majority of correct clocks, the cluster's time may follow the jump, and then needs long to return.
-    let is_outvoted = victim.role != Role::Member || strike.machines_of(Role::Member).len() >= 3;
+    let members = strike.cluster.installation.members.borrow().len();
+    let is_outvoted = victim.role != Role::Member || members >= 3;
     let longest = *random::pick(&[1000, 5000, if is_outvoted { DAY_MS } else { 10_000 }]);
     let error_ms = signed(random::number(1..=longest));
     set_clock_error(victim.machine, error_ms);

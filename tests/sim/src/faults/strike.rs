@@ -20,7 +20,7 @@ const STEP_WAIT_MAX: Duration = Duration::from_secs(2);
 const SURVEY_LIMIT: Duration = Duration::from_millis(300);
 
 /// What servers log while a range changes.
-const STEPS: [&str; 10] = [
+const STEPS: [&str; 11] = [
     r#"kind="split""#,
     r#"kind="merge""#,
     r#"kind="change_voters""#,
@@ -29,6 +29,7 @@ const STEPS: [&str; 10] = [
     "the range was split",
     "the ranges were merged",
     "sending a snapshot",
+    "a bulk load begins",
     "installed a snapshot",
     "became leader",
 ];

@@ -25,7 +25,7 @@ pub async fn run(scene: &'static Scene) -> Result<()> {
         if random::one_in(4) {
             counter.read(&caller.client).await;
         } else {
-            counter.judge(counter.increment(scene, &callers, caller).await);
+            counter.judge(counter.increment(&callers, caller).await);
         }
     };
     callers.run(CALLS_PER_SECOND, call).await;
@@ -73,7 +73,7 @@ struct Counter {
 }
 
 impl Counter {
-    async fn increment(&self, scene: &Scene, callers: &Callers, caller: &Caller) -> Result<()> {
+    async fn increment(&self, callers: &Callers, caller: &Caller) -> Result<()> {
         let delta = 4_i64.pow(self.begun.replace(self.begun.get() + 1));
         self.possible.set(self.possible.get() | delta);
         let (counted, id) = (self.counted.get(), WriteId::new(caller.client.seen_version()));
@@ -90,9 +90,6 @@ impl Counter {
                 ensure!(version > id.seen, "the version {version} is not above {}", id.seen);
                 self.observe(sum, Some(version), counted | delta)?;
                 self.observe(sum - delta, None, counted)
-            }
-            Err(Error::NotImplemented { .. }) if scene.plan.first_level == 1 => {
-                self.settle(delta, Outcome::Refused)
             }
             Err(error) => self.settle(delta, callers.outcome_after(&self.key, error).await?),
         }

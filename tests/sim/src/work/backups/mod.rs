@@ -50,11 +50,14 @@ impl Backups {
         } else {
             self.back_up(false).await?
         }
-        while self.scene.is_working() {
+        let mut has_rewound = false;
+        while self.scene.is_working() || !has_rewound {
+            ensure!(!self.scene.is_overdue(), "no rewind has started");
             if !has_log || random::one_in(3) {
                 self.back_up(!random::one_in(3)).await?;
             }
-            self.restore(self.choose_moment().await?).await?.damage_and_rewind().await?;
+            has_rewound |=
+                self.restore(self.choose_moment().await?).await?.damage_and_rewind().await?;
         }
         if has_log {
             self.restore(self.await_whole_log().await?).await?;
@@ -83,10 +86,14 @@ impl Backups {
             bytes_per_second: 0,
         };
         let start = async || call(self.jobs.rpc().create_backup(request.clone())).await;
+        let written = self.chain.history().versions().max().unwrap_or_default();
         let job = self.scene.eventually("a backup starts", start).await?;
         // A write between the version of the backup and its scan.
         self.chain.write(self.scene.cluster(), &self.jobs.client).await?;
-        self.jobs.await_success(&job).await
+        self.jobs.await_success(&job).await?;
+        let newest = self.jobs.backups().await?.iter().map(|it| it.version).max();
+        ensure!(newest >= Some(written.0), "the backup at {newest:?} lacks the write at {written}");
+        Ok(())
     }
 
     async fn await_restorable(&self, version: Version) -> Result<()> {

@@ -84,18 +84,20 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Gives up if a fault prevents the mistake or the start of the rewind.
-    pub async fn damage_and_rewind(&self) -> Result<()> {
+    /// False if a fault prevents the mistake or the start of the rewind.
+    pub async fn damage_and_rewind(&self) -> Result<bool> {
         let (_, before) = self.read().await?;
-        let Some(head) = before.iter().find(|it| it.key == self.key(HEAD)) else { return Ok(()) };
+        let Some(head) = before.iter().find(|it| it.key == self.key(HEAD)) else {
+            return Ok(false);
+        };
         let first = Conditional::new().version_is(self.key(HEAD), head.version);
-        let Some(mistake) = self.make_mistake(first).await else { return Ok(()) };
+        let Some(mistake) = self.make_mistake(first).await else { return Ok(false) };
         let request = RewindRequest { prefix: self.prefix.clone().into(), version: mistake.0 - 1 };
         let rewind = async {
-            let Ok(job) = call(self.jobs.rpc().rewind(request)).await else { return Ok(()) };
+            let Ok(job) = call(self.jobs.rpc().rewind(request)).await else { return Ok(false) };
             let (found, expected) = (self.result_of(&job).await?, state_of(&self.prefix, &before));
             ensure!(found == expected, "{job:?} has left {found:?} instead of {expected:?}");
-            Ok(())
+            Ok(true)
         };
         tokio::select! {
             judged = rewind => judged,

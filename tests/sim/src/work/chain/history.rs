@@ -31,6 +31,11 @@ impl Moment {
     pub const fn new(cluster: &'static str, version: u64) -> Self {
         Self { cluster, version: Version(version) }
     }
+
+    /// The versions of two clusters have no order.
+    fn is_after(self, other: Self) -> bool {
+        self.cluster == other.cluster && self.version > other.version
+    }
 }
 
 #[derive(Default)]
@@ -42,7 +47,15 @@ struct Commit {
     /// Its version, or that of its reads while its outcome is unknown.
     earliest: Moment,
     is_refused: bool,
-    may_be_cleared: bool,
+    /// The numbers of the calls of `DeleteRange` that may have followed it.
+    clears: Vec<usize>,
+}
+
+/// The outcome of a `DeleteRange`.
+enum Clear {
+    Unknown,
+    Refused,
+    Applied(Moment),
 }
 
 pub struct History {
@@ -50,13 +63,12 @@ pub struct History {
     commits: Vec<Commit>,
     /// At each of these moments the keys had at least this position.
     acknowledged: Vec<(Moment, Position)>,
-    /// The calls of `DeleteRange` that may still take effect.
-    open_clears: usize,
+    clears: Vec<Clear>,
 }
 
 impl History {
     pub fn new() -> Self {
-        Self { commits: vec![Commit::default()], acknowledged: Vec::new(), open_clears: 0 }
+        Self { commits: vec![Commit::default()], acknowledged: Vec::new(), clears: Vec::new() }
     }
 
     pub const fn next_number(&self) -> usize {
@@ -64,8 +76,9 @@ impl History {
     }
 
     pub fn begin_commit(&mut self, parent: usize, state: State, earliest: Moment) {
-        let may_be_cleared = self.open_clears > 0;
-        self.commits.push(Commit { state, parent, earliest, may_be_cleared, ..Commit::default() });
+        let is_open = |number: &usize| matches!(self.clears[*number], Clear::Unknown);
+        let clears = (0..self.clears.len()).filter(is_open).collect();
+        self.commits.push(Commit { state, parent, earliest, clears, ..Commit::default() });
     }
 
     /// `applied` is `None` after a definite failure.
@@ -81,16 +94,18 @@ impl History {
         self.confirm(number)
     }
 
-    pub fn begin_clear(&mut self) {
-        self.open_clears += 1;
+    pub fn begin_clear(&mut self) -> usize {
+        let number = self.clears.len();
+        self.clears.push(Clear::Unknown);
         for commit in self.commits.iter_mut().filter(|commit| commit.child.is_none()) {
-            commit.may_be_cleared = true;
+            commit.clears.push(number);
         }
+        number
     }
 
     /// `applied` is `None` after a definite failure.
-    pub fn end_clear(&mut self, applied: Option<Moment>) {
-        self.open_clears -= 1;
+    pub fn end_clear(&mut self, number: usize, applied: Option<Moment>) {
+        self.clears[number] = applied.map_or(Clear::Refused, Clear::Applied);
         if let Some(moment) = applied {
             let position = Position { is_cleared: true, ..self.reached_at(moment) };
             self.acknowledged.push((moment, position));
@@ -111,11 +126,33 @@ impl History {
 
     /// Fails unless the chain has had this state, at `oldest` or later.
     pub fn check(&mut self, seen: &State, oldest: Position) -> Result<Position> {
+        self.check_until(seen, oldest, None)
+    }
+
+    /// Fails unless the chain had this state at a moment.
+    pub fn check_at(&mut self, seen: &State, moment: Moment) -> Result<()> {
+        self.check_until(seen, self.reached_at(moment), Some(moment)).map(drop)
+    }
+
+    fn check_until(
+        &mut self,
+        seen: &State,
+        oldest: Position,
+        until: Option<Moment>,
+    ) -> Result<Position> {
         let number: Option<usize> = seen.get(HEAD).map_or(Some(0), |head| head.parse().ok());
         let number = number.with_context(|| format!("{seen:?} is not from this history"))?;
         let is_cleared = !seen.keys().any(|key| CLEARED.contains(&key.as_str()));
-        let mut expected = self.commits[number].state.clone();
-        if is_cleared && self.commits[number].may_be_cleared {
+        let is_too_late = |at: Moment| until.is_some_and(|until| at.is_after(until));
+        let Commit { state, earliest, clears, .. } = &self.commits[number];
+        ensure!(!is_too_late(*earliest), "commit {number} is from {earliest:?}, which is later");
+        let may_be_applied = |clear: &usize| match self.clears[*clear] {
+            Clear::Unknown => true,
+            Clear::Refused => false,
+            Clear::Applied(at) => !is_too_late(at),
+        };
+        let mut expected = state.clone();
+        if is_cleared && clears.iter().any(may_be_applied) {
             expected.retain(|key, _| !CLEARED.contains(&key.as_str()));
         }
         ensure!(*seen == expected, "the keys are {seen:?}, but that commit left {expected:?}");
@@ -125,15 +162,6 @@ impl History {
             self.confirm(number)?;
         }
         Ok(position)
-    }
-
-    /// Fails unless the chain had this state at a moment.
-    pub fn check_at(&mut self, seen: &State, moment: Moment) -> Result<()> {
-        let number = self.check(seen, self.reached_at(moment))?.commit;
-        let Moment { cluster, version } = self.commits[number].earliest;
-        let is_later = cluster == moment.cluster && version > moment.version;
-        ensure!(!is_later, "commit {number} is from {version}, which is after {}", moment.version);
-        Ok(())
     }
 
     fn confirm(&mut self, number: usize) -> Result<()> {

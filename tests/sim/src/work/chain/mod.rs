@@ -85,15 +85,15 @@ impl Chain {
     }
 
     async fn clear(&self, cluster: &'static str, client: &Client) -> Result<Outcome> {
-        self.history().begin_clear();
+        let number = self.history().begin_clear();
         let (start, end) = (self.key(CLEARED.start), self.key(CLEARED.end));
         let outcome = outcome(client.delete_range(start, end).await)?;
         journal::record(self.prefix, format_args!("{cluster}: clear: {outcome:?}"));
         match outcome {
             Outcome::Committed(version) => {
-                self.history().end_clear(Some(Moment::new(cluster, version)))
+                self.history().end_clear(number, Some(Moment::new(cluster, version)))
             }
-            Outcome::Refused => self.history().end_clear(None),
+            Outcome::Refused => self.history().end_clear(number, None),
             Outcome::Unknown => {}
         }
         Ok(outcome)

@@ -126,10 +126,10 @@ impl ExpiringKey<'_> {
             let read = Read::choose(&self.timeline, present);
             let observed = read.send(random::pick(self.clients), self.key.clone()).await;
             journal::record(&self.key, format_args!("{read:?}: {observed:?}"));
-            match observed {
+            match (observed, read) {
                 // A read that has chosen its version may be delayed beyond the retention.
-                Err(Error::VersionTooOld { .. }) => Ok(None),
-                observed => answer(observed),
+                (Err(Error::VersionTooOld { .. }), Read::Range(_) | Read::GetAt(_)) => Ok(None),
+                (observed, _) => answer(observed),
             }
         });
         Ok(try_join_all(reads).await?.into_iter().flatten().collect())

@@ -177,10 +177,10 @@ impl History {
         position.with_context(|| format!("the keys had no such state at version {floor} or later"))
     }
 
-    /// The age counts in the oracle's time, which may advance at half speed.
+    /// The age counts in the oracle's time, which may advance at half the speed of a clock that is a tenth slow.
     fn stale_floor(&self, number: Number, max_age: Duration, order: &Order) -> Version {
         let Operation { begun, session, .. } = self.operations[number];
-        let reach = 2 * max_age + Duration::from_secs(1);
+        let reach = max_age * 9 / 4 + Duration::from_secs(1);
         let older = self.operations.partition_point(|other| other.begun + reach < begun);
         let own = session.and_then(|it| order.sessions.get(&it)).map(|own| own.before(number));
         order.all.before(older.saturating_sub(1)).max(own.unwrap_or_default())

@@ -4,10 +4,11 @@ use super::applications::during;
 use super::side::{NAME, Side};
 use crate::journal;
 use crate::work::chain::{Chain, call};
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use rangedb_client::proto::{
     CreateLinkRequest, FreezeExportRequest, PromoteLinkRequest, ThawExportRequest,
 };
+use rangedb_judges::watch_history::Outcome;
 use rangedb_sim_world::{now, random};
 use tokio::time::sleep;
 
@@ -45,7 +46,11 @@ impl OneWay<'_> {
         let moment = self.standby.catch_up(self.source).await?;
         let (keys, oldest) = (self.standby.keys().await?, chain.history().reached_at(moment));
         chain.history().check(&keys, oldest).context("the standby has caught up")?;
-        self.standby.verify().await
+        let is_exact = async || {
+            ensure!(self.standby.verify().await?, "the present keys were compared");
+            Ok(())
+        };
+        self.source.scene.eventually("the link is verified at one version", is_exact).await
     }
 
     async fn step(&mut self) -> Result<()> {
@@ -53,7 +58,7 @@ impl OneWay<'_> {
             0 | 1 => self.pause().await?,
             2 | 3 => self.switch().await?,
             4 => self.abort_switch().await?,
-            _ => self.standby.verify().await?,
+            _ => self.standby.verify().await.map(drop)?,
         }
         self.follow_for_a_while().await
     }
@@ -111,7 +116,7 @@ impl OneWay<'_> {
         source.follow(standby, CreateLinkRequest { start_version, ..Default::default() }).await?;
         (self.source, self.standby) = (standby, source);
         self.report("a switch ends");
-        Ok(())
+        self.await_writable().await
     }
 
     async fn abort_switch(&self) -> Result<()> {
@@ -124,7 +129,16 @@ impl OneWay<'_> {
         let thaw = async || call(self.source.rpc().thaw_export(request.clone())).await;
         self.source.scene.eventually("the source opens again", thaw).await?;
         self.report("a switch is aborted");
-        Ok(())
+        self.await_writable().await
+    }
+
+    async fn await_writable(&self) -> Result<()> {
+        let client = self.source.cluster.client();
+        let write = async || match self.chain.write(self.source.cluster, &client).await {
+            Ok(outcome @ (Outcome::Refused | Outcome::Unknown)) => bail!("{outcome:?}"),
+            judged => Ok(judged.map(drop)),
+        };
+        self.source.scene.eventually("the source takes a write", write).await?
     }
 
     pub fn report(&self, event: &str) {

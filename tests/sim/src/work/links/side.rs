@@ -130,13 +130,19 @@ impl Side {
         self.scene.eventually("both clusters have the same keys", compare).await
     }
 
-    /// With a note, the present keys of both clusters were compared, which differ by the lag.
-    pub async fn verify(&self) -> Result<()> {
+    /// False if there is a note: then the present keys of both clusters were compared, which differ by the lag.
+    pub async fn verify(&self) -> Result<bool> {
         let request = VerifyLinkRequest { name: NAME.into(), ..VerifyLinkRequest::default() };
         let verify = async || call(self.rpc().verify_link(request.clone())).await;
         let found = self.scene.eventually("the link is verified", verify).await?;
-        ensure!(found.differences.is_empty() || !found.note.is_empty(), "verify finds {found:?}");
-        Ok(())
+        if found.note.is_empty() && !found.differences.is_empty() {
+            crate::journal::fail(
+                "links",
+                &[PREFIX.as_bytes()],
+                format_args!("verify finds {found:?}"),
+            );
+        }
+        Ok(found.note.is_empty())
     }
 
     pub async fn remove_link(&self) -> Result<()> {

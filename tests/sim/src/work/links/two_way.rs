@@ -41,6 +41,11 @@ async fn operate(source: &Side, standby: &Side) -> Result<()> {
     let options = CreateLinkRequest { two_way: true, ..CreateLinkRequest::default() };
     standby.allow().await?;
     tokio::try_join!(source.follow(standby, options.clone()), standby.follow(source, options))?;
+    for side in [source, standby] {
+        let client = side.cluster.client();
+        let put = async || Ok(client.put(format!("{PREFIX}open"), side.cluster.name).await?);
+        side.scene.eventually("both clusters take writes", put).await?;
+    }
     while source.scene.is_working() {
         let (side, other) = *random::pick(&[(source, standby), (standby, source)]);
         side.catch_up(other).await?;

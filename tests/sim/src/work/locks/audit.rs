@@ -114,7 +114,11 @@ pub async fn ask_for_leaders(scene: &Scene, ledger: &Ledger) -> Result<()> {
     loop {
         sleep(random::millis(0..=1000)).await;
         let newest = ledger.newest_token();
-        if let Some(Some(leader)) = answer(election.leader().await)? {
+        let found = election.leader().await;
+        // It is a scan, whose second range may answer after the retention.
+        if !matches!(found, Err(Error::VersionTooOld { .. }))
+            && let Some(Some(leader)) = answer(found)?
+        {
             ensure!(Some(leader.token) >= newest, "{leader:?} leads after {newest:?}");
             ledger.add_holder(leader.token, leader.value)?;
             journal::judged(1);
