@@ -119,8 +119,11 @@ fn is_empty(folder: &Path) -> bool {
 }
 
 fn needs_migration(folder: &Path) -> bool {
+    // Without its file `CURRENT`, RocksDB is not asked: it would read the clock, which changes a simulated run.
     #[cfg(feature = "rocksdb")]
-    if rangedb_engine::has_old_format(&folder.join(ENGINE_DIR)) {
+    if folder.join(ENGINE_DIR).join("CURRENT").exists()
+        && rangedb_engine::has_old_format(&folder.join(ENGINE_DIR))
+    {
         return true;
     }
     is_half_migrated(folder)
