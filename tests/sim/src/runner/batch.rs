@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 const RANDOM_SEED_MAX: u64 = 1_000_000_000;
 
 #[derive(clap::Args)]
+#[group(skip)]
 pub struct Batch {
     /// The first seed [default: a random one]
     #[arg(long, value_name = "SEED")]
