@@ -2,8 +2,8 @@
 
 mod answers;
 mod backups;
-mod chain;
 mod callers;
+mod chain;
 mod etcd;
 mod expiry;
 mod increments;

@@ -34,9 +34,5 @@ async fn replicate(chain: &Chain, shared: &Side, own: &Side) -> Result<()> {
     let (source, standby) = *random::pick(&[(shared, own), (own, shared)]);
     let mut link = OneWay { chain, source, standby };
     link.start().await?;
-    if random::one_in(2) {
-        link.operate().await
-    } else {
-        two_way::run(source, standby).await
-    }
+    if random::one_in(2) { link.operate().await } else { two_way::run(source, standby).await }
 }
