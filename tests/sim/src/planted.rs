@@ -57,7 +57,7 @@ pub const BUGS: &[Bug] = &[
         description: "timestamps go back with the clock, or with a leader whose clock is behind",
         work: Work::Keys,
         judges: &["keys"],
-        seed: 1,
+        seed: 20102,
     },
     Bug {
         name: "log-not-synced",
