@@ -107,7 +107,7 @@ pub const BUGS: &[Bug] = &[
         description: "an index stays in use after a snapshot has replaced its keys",
         work: Work::Indexes,
         judges: &["indexes"],
-        seed: 1,
+        seed: 20118,
     },
     Bug {
         name: "reader-commits-too-early",
