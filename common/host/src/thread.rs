@@ -1,5 +1,5 @@
 //! Threads, and the ways in which they wait. A simulated host switches between its threads only in these waits, so a
-//! thread must hold no lock during one.
+//! thread may hold only locks of std during one, and only those that no task takes.
 
 use crate::host::{Host, current};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Select, TryRecvError};
