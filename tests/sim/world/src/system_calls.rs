@@ -134,7 +134,7 @@ unsafe extern "C" fn epoll_wait(
     0
 }
 
-/// A new runtime creates one, and whoever wakes one of its tasks writes to it.
+/// A new runtime creates one, and the wakers of its tasks write to it.
 #[unsafe(no_mangle)]
 extern "C" fn eventfd(value: c_uint, flags: c_int) -> c_int {
     let file = forward!(libc::SYS_eventfd2, value, flags);

@@ -1,7 +1,7 @@
 //! The history of the transactions, and its judges.
 //!
 //! Most transactions write a receipt in each zone that they change. Receipts are never overwritten, so they show half
-//! a transaction even if nobody reads its other writes in time.
+//! a transaction even if no client reads its other writes in time.
 
 use super::table::{Kind, Table, zone_of};
 use crate::journal;
