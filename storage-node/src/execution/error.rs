@@ -112,6 +112,11 @@ pub enum RequestError {
 }
 
 impl RequestError {
+    /// True if a write guard protects the keys.
+    pub const fn is_guarded(&self) -> bool {
+        matches!(self, Self::ReadOnly(_) | Self::Closed { .. })
+    }
+
     /// The label of this error in metrics.
     pub fn label(&self) -> &'static str {
         self.into()

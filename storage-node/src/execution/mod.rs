@@ -7,6 +7,7 @@
 //! * [`latch`] and [`state`]: what orders the requests of one range;
 //! * [`keyspaces`]: default times to live and byte limits, which new data must pass;
 //! * `target`: the check that every request passes first;
+//! * [`pipeline`]: the stages of every write, from its latch to its proposal;
 //! * [`read`], [`write`], [`txn`]: the requests themselves;
 //! * [`closed_timestamps`], [`deadlock`], [`indexes`]: the tasks that follower reads, transactions and queries rely on.
 
@@ -16,6 +17,7 @@ mod error;
 pub mod indexes;
 pub mod keyspaces;
 pub mod latch;
+pub mod pipeline;
 pub mod read;
 mod replica;
 pub mod state;

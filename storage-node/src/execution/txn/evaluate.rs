@@ -92,7 +92,7 @@ impl Evaluation {
 impl TransactionStep {
     /// Decides what follows from an evaluation. `version` is the timestamp of the writes, if the evaluation needs one.
     pub(super) fn decide(
-        self,
+        &self,
         evaluation: Result<Evaluation, RequestError>,
         version: Timestamp,
     ) -> StepDecision {
@@ -280,7 +280,7 @@ impl TransactionStep {
 
     /// The mutations and the result of an evaluation that needs a timestamp.
     fn with_timestamp(
-        self,
+        &self,
         evaluation: Evaluation,
         version: Timestamp,
     ) -> (Vec<Mutation>, StepResult) {
@@ -292,11 +292,11 @@ impl TransactionStep {
                 let is_alive = |value: &Value| value.expiry.is_none_or(|expiry| expiry > version);
                 let values = locks.iter().map(|lock| lock.value.clone().filter(is_alive)).collect();
                 let mutations =
-                    locks.into_iter().flat_map(|lock| lock.into_intent(&transaction, version));
+                    locks.into_iter().flat_map(|lock| lock.into_intent(transaction, version));
                 (mutations.collect(), StepResult::Acquired { values, version })
             }
             (Self::DeleteSpan { transaction, .. }, Evaluation::Deletion(deletion)) => {
-                let (mutations, min_commit_ts) = deletion.into_intent(&transaction, version);
+                let (mutations, min_commit_ts) = deletion.into_intent(transaction, version);
                 (mutations, StepResult::Prewritten(min_commit_ts))
             }
             (_, Evaluation::Removals(keys)) => {
@@ -309,7 +309,7 @@ impl TransactionStep {
 
     /// The mutations of prepared writes at a timestamp.
     fn timestamp_writes(
-        self,
+        &self,
         writes: Vec<PreparedWrite>,
         resume: Option<Bytes>,
         version: Timestamp,
@@ -317,15 +317,16 @@ impl TransactionStep {
         // A link makes no checks of its own.
         let lost = self.link().map(|_| writes.iter().filter(|write| write.is_check()).count());
         match self {
-            Self::Prewrite { transaction, mut secondaries, .. } => {
+            Self::Prewrite { transaction, secondaries, .. } => {
                 let min_commit_ts = writes
                     .iter()
                     .map(|write| write.min_commit_ts_at(version))
                     .max()
                     .unwrap_or(version);
                 let mutations = writes.into_iter().flat_map(|write| {
-                    let others = secondaries.take_if(|_| write.key() == transaction.primary);
-                    write.into_intent(&transaction, version, others)
+                    let others =
+                        secondaries.as_ref().filter(|_| write.key() == transaction.primary);
+                    write.into_intent(transaction, version, others.cloned())
                 });
                 let replicated = |lost| StepResult::Replicated { version: min_commit_ts, lost };
                 (
@@ -338,13 +339,13 @@ impl TransactionStep {
                     writes.iter().map(|write| write.min_commit_ts_at(version)).max();
                 let mutations = writes
                     .into_iter()
-                    .flat_map(|write| write.into_intent(&transaction, version, None));
+                    .flat_map(|write| write.into_intent(transaction, version, None));
                 let min_commit_ts = min_commit_ts.unwrap_or_default();
                 (mutations.collect(), StepResult::SpanPrewritten { min_commit_ts, resume })
             }
             Self::OnePhaseCommit { transaction, .. } | Self::CommitSpan { transaction, .. } => {
                 let versions =
-                    writes.into_iter().flat_map(|write| write.into_version(&transaction, version));
+                    writes.into_iter().flat_map(|write| write.into_version(transaction, version));
                 let replicated = |lost| StepResult::Replicated { version, lost };
                 (versions.collect(), lost.map_or(StepResult::Committed(version), replicated))
             }

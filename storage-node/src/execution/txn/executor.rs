@@ -1,21 +1,19 @@
 //! Executes the steps of transactions on the leader.
 //!
-//! Owns: latches, timestamps, waiting for locks, and the order in which a step is evaluated and proposed. Must not
-//! know: what a step writes.
+//! It chooses the latches of a step and the state on which it is evaluated, and waits for locks.
 
 use super::evaluate::{Evaluation, StepDecision};
-use super::proposal::propose;
+use super::from_memory::record_proposal;
 use super::status_checks::StatusChecks;
 use super::step::{StepResult, TransactionStep};
 use crate::execution::error::RequestError;
-use crate::execution::latch::{Latch, Mode, Scope};
+use crate::execution::latch::{Mode, Scope};
+use crate::execution::pipeline::{Latched, PROPOSAL_TIMED_OUT, Proposal, Timestamped};
 use crate::execution::read::{LocalRead, RangeSnapshot, Reader};
-use crate::execution::state::{
-    AWAITED_AGE_MAX, InFlightWrite, LockWaitGuard, TimestampGateError, WaitingPrewrite,
-};
+use crate::execution::state::{AWAITED_AGE_MAX, LockWaitGuard, WaitingPrewrite};
 use crate::execution::target::Target;
-use crate::execution::write::{NO_TIMESTAMP_ABOVE_READS, TIMESTAMP_ATTEMPTS_MAX};
 use bytes::Bytes;
+use rangedb_mvcc::Mutation;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
 use rangedb_types::{FeatureLevel, Timestamp, planted};
 use std::sync::Arc;
@@ -258,87 +256,89 @@ impl TransactionExecutor {
                 _ => unreachable!("a check of reads writes nothing"),
             };
         }
+        let (latched, from_memory) = self.latch(&mut target, &step, deadline).await?;
+        self.execute_latched(latched, &step, from_memory, deadline).await
+    }
+
+    /// Latches the keys of a step, and evaluates it from memory if that is possible.
+    async fn latch(
+        &self,
+        target: &mut Target,
+        step: &TransactionStep,
+        deadline: Instant,
+    ) -> Result<(Latched, Option<Evaluation>), RequestError> {
         let scope = step.scope().expect("a step that writes has a scope");
         if step.is_blind_commit() {
             let latch = target.state().latches.enqueue(scope.clone(), Mode::Shared)?;
-            let latch = await_latch(&mut target, latch, deadline).await?;
-            if let Some(evaluation) = step.evaluate_from_memory(&self.reader, &target, &scope) {
-                return self.propose_evaluated(target, step, evaluation, latch, deadline).await;
+            let latched = Latched::wait(target, latch, deadline).await?;
+            if let Some(evaluation) = step.evaluate_from_memory(&self.reader, target, &scope) {
+                return Ok((latched, Some(evaluation)));
             }
         }
-        let latch = acquire_latch(&mut target, &step, &scope, deadline).await?;
-        match step.evaluate_from_memory(&self.reader, &target, &scope) {
-            Some(evaluation) => {
-                self.propose_evaluated(target, step, evaluation, latch, deadline).await
-            }
-            None => Box::pin(self.execute_on_snapshot(target, step, latch, deadline)).await,
-        }
+        let latched = acquire_latch(target, step, &scope, deadline).await?;
+        Ok((latched, step.evaluate_from_memory(&self.reader, target, &scope)))
     }
 
-    /// Proposes a step that was evaluated from memory.
-    async fn propose_evaluated(
+    /// Proposes or answers a step. Without an evaluation from memory, it reads a snapshot.
+    async fn execute_latched(
         &self,
-        target: Target,
-        step: TransactionStep,
-        evaluation: Evaluation,
-        latch: Latch,
+        latched: Latched,
+        step: &TransactionStep,
+        mut from_memory: Option<Evaluation>,
         deadline: Instant,
     ) -> Result<StepResult, RequestError> {
-        let mut in_flight = None;
-        if evaluation.needs_timestamp() {
-            in_flight = Some(self.begin_write(&target, step.is_aligned(), deadline).await?);
-        }
-        let version = in_flight.as_ref().map_or(Timestamp::ZERO, InFlightWrite::version);
-        step.check_guards(&target.state().write_guards, Ok(&evaluation))?;
-        let StepDecision::Propose { mutations, version, result } =
-            step.decide(Ok(evaluation), version)
-        else {
-            unreachable!("an evaluation from memory writes, and depends on no value that expires")
-        };
-        propose(target, mutations, version, (in_flight, latch), deadline).await?;
-        Ok(result)
-    }
-
-    /// Executes a step whose latch is held, and that has to read the engine.
-    async fn execute_on_snapshot(
-        &self,
-        target: Target,
-        step: TransactionStep,
-        latch: Latch,
-        deadline: Instant,
-    ) -> Result<StepResult, RequestError> {
-        self.reader.load_intents(&target, deadline).await;
+        let target = latched.target();
         let (mut must_confirm, mut is_closed) = (false, false);
         loop {
-            let LocalRead { value: evaluation, is_confirmed } =
-                self.evaluate(&target, &step, must_confirm, deadline).await?;
-            let in_flight = match &evaluation {
-                Ok(evaluation) if evaluation.needs_timestamp() => {
-                    Some(self.begin_write(&target, step.is_aligned(), deadline).await?)
-                }
-                _ => None,
+            let LocalRead { value: evaluation, is_confirmed } = match from_memory.take() {
+                // It leads to a proposal unless a guard refuses it, so there is nothing to confirm.
+                Some(evaluation) => LocalRead { value: Ok(evaluation), is_confirmed: true },
+                None => Box::pin(self.evaluate(target, step, must_confirm, deadline)).await?,
             };
-            let version = in_flight.as_ref().map_or(Timestamp::ZERO, InFlightWrite::version);
-            let guarded = step.check_guards(&target.state().write_guards, evaluation.as_ref());
-            let evaluation = guarded.and(evaluation);
-            match step.clone().decide(evaluation, version) {
-                StepDecision::Answer(_) if !is_confirmed && !planted!("woken-leader") => {
-                    must_confirm = true
-                }
-                StepDecision::Answer(Ok(result)) => match step.undecided_read(&result) {
-                    Some(read_ts) if !is_closed => {
-                        self.reader.await_writes(&target, read_ts, deadline).await?;
-                        is_closed = true;
-                    }
-                    _ => return Ok(result),
-                },
-                StepDecision::Answer(Err(error)) => return Err(error),
+            let (decision, timestamped) = self.decide(&latched, step, evaluation, deadline).await?;
+            let answer = match decision {
+                StepDecision::Answer(answer) => answer,
                 StepDecision::Propose { mutations, version, result } => {
-                    propose(target, mutations, version, (in_flight, latch), deadline).await?;
+                    propose(latched, timestamped, mutations, version, deadline).await?;
                     return Ok(result);
                 }
+            };
+            if !is_confirmed && !planted!("woken-leader") {
+                must_confirm = true;
+                continue;
             }
+            let result = answer?;
+            let Some(read_ts) = step.undecided_read(&result).filter(|_| !is_closed) else {
+                return Ok(result);
+            };
+            Box::pin(self.reader.await_writes(target, read_ts, deadline)).await?;
+            is_closed = true;
         }
+    }
+
+    /// Decides what follows from an evaluation, at a timestamp if it needs one.
+    async fn decide(
+        &self,
+        latched: &Latched,
+        step: &TransactionStep,
+        evaluation: Result<Evaluation, RequestError>,
+        deadline: Instant,
+    ) -> Result<(StepDecision, Option<Timestamped>), RequestError> {
+        let (target, oracle) = (latched.target(), &*self.reader.timestamps);
+        let evaluation =
+            match evaluation.map_err(|it| step.refusal(it, &target.state().write_guards)) {
+                Ok(evaluation) if evaluation.needs_timestamp() => evaluation,
+                other => return Ok((step.decide(other, Timestamp::ZERO), None)),
+            };
+        let timestamped = match latched.timestamp(oracle, &(step, &evaluation), deadline).await {
+            // The latest state may show that the step is only repeated.
+            Err(error) if error.is_guarded() => {
+                return Ok((StepDecision::Answer(Err(error)), None));
+            }
+            timestamped => timestamped?,
+        };
+        target.state().recent_transactions.init_floor(target.leadership, timestamped.version());
+        Ok((step.decide(Ok(evaluation), timestamped.version()), Some(timestamped)))
     }
 
     /// Evaluates the step under its latch, on the local state unless it must be confirmed.
@@ -352,6 +352,7 @@ impl TransactionExecutor {
         let step = step.clone();
         let evaluate = move |view: &RangeSnapshot| step.evaluate(view);
         if !must_confirm {
+            self.reader.load_intents(target, deadline).await;
             return self.reader.read_local(target, deadline, evaluate).await;
         }
         let read = move |view: &RangeSnapshot| Ok(evaluate(view));
@@ -368,26 +369,24 @@ impl TransactionExecutor {
     ) -> Result<Evaluation, RequestError> {
         self.reader.read_confirmed(target, deadline, move |view| step.evaluate(view)).await
     }
+}
 
-    /// Fetches a timestamp above all served reads. It is in flight until the returned value is dropped.
-    async fn begin_write(
-        &self,
-        target: &Target,
-        is_aligned: bool,
-        deadline: Instant,
-    ) -> Result<InFlightWrite, RequestError> {
-        for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
-            let version = self.reader.timestamps.request(is_aligned, deadline).await?;
-            target.state().recent_transactions.init_floor(target.leadership, version);
-            match target.state().timestamp_gate.begin_write(target.term(), version) {
-                Ok(in_flight) => return Ok(in_flight),
-                Err(TimestampGateError::BelowServedRead) => {}
-                Err(TimestampGateError::StaleTerm | TimestampGateError::Overloaded) => {
-                    return Err(target.outdated());
-                }
-            }
-        }
-        Err(NO_TIMESTAMP_ABOVE_READS)
+/// Proposes the mutations of a step. `version` counts if it has no timestamp of its own.
+async fn propose(
+    latched: Latched,
+    timestamped: Option<Timestamped>,
+    mutations: Vec<Mutation>,
+    version: Timestamp,
+    deadline: Instant,
+) -> Result<(), RequestError> {
+    record_proposal(latched.target(), &mutations);
+    let proposal = match timestamped {
+        Some(timestamped) => Proposal::new(latched, timestamped, mutations)?,
+        None => Proposal::without_timestamp(latched, mutations, version)?,
+    };
+    match timeout_at(deadline, proposal.send()).await.map_err(|_| PROPOSAL_TIMED_OUT)? {
+        Err(RequestError::OutcomeUnknown(_)) if planted!("woken-leader") => Ok(()),
+        outcome => outcome.map(drop),
     }
 }
 
@@ -397,7 +396,7 @@ async fn acquire_latch(
     step: &TransactionStep,
     scope: &Scope,
     deadline: Instant,
-) -> Result<Latch, RequestError> {
+) -> Result<Latched, RequestError> {
     let mut waiting: Option<WaitingPrewrite> = None;
     loop {
         let latches = &target.state().latches;
@@ -405,15 +404,15 @@ async fn acquire_latch(
             Some(parts) => latches.enqueue_all(parts),
             None => latches.enqueue(scope.clone(), Mode::Exclusive),
         };
-        let latch = await_latch(target, latch?, deadline).await?;
+        let latched = Latched::wait(target, latch?, deadline).await?;
         let Some((id, until)) = wait_for_older(target, step, scope.listed(), deadline) else {
             // The next prewrites of these keys are woken, and queue behind this latch.
-            return Ok(latch);
+            return Ok(latched);
         };
         waiting = waiting.or_else(|| target.state().waiting_prewrites.enqueue(id, scope.listed()));
-        let Some(waiting) = &waiting else { return Ok(latch) };
+        let Some(waiting) = &waiting else { return Ok(latched) };
         // The intent is resolved under the same latch.
-        drop(latch);
+        drop(latched);
         let _elapsed = timeout_at(until, waiting.woken()).await;
     }
 }
@@ -438,14 +437,4 @@ fn wait_for_older(
         || state.waiting_prewrites.has_older(id, keys).then(|| now + AWAITED_AGE_MAX);
     let until = state.intents.awaited_until(target.leadership, id, keys).or_else(for_prewrite)?;
     Some((id, until))
-}
-
-async fn await_latch(
-    target: &mut Target,
-    mut latch: Latch,
-    deadline: Instant,
-) -> Result<Latch, RequestError> {
-    latch.wait(deadline).await?;
-    target.refresh()?;
-    Ok(latch)
 }

@@ -1,7 +1,7 @@
 //! Evaluates the most frequent steps without reading the engine.
 //!
 //! Owns: when the leader's memory (`IntentTable`, `RecentTransactions`, the version cache) is enough for a step, and
-//! keeping the first two up to date. Must not know: latches and timestamps, which the executor provides. Invariant: an
+//! keeping the second up to date. Must not know: latches and timestamps, which the executor provides. Invariant: an
 //! evaluation from memory equals that on a snapshot, and leads to a proposal. Refusals and repetitions are left to the
 //! snapshot.
 
@@ -9,7 +9,6 @@ use super::evaluate::Evaluation;
 use super::step::{StepResult, TransactionStep};
 use crate::execution::latch::Scope;
 use crate::execution::read::{RangeSnapshot, Reader};
-use crate::execution::state::IntentChange;
 use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_engine::Family;
@@ -132,16 +131,14 @@ fn commit_intents(
     Some(mutations)
 }
 
-/// Records the transaction of mutations that are about to be proposed. Returns their changes of intents, which are
-/// recorded when they are applied.
-pub(super) fn record_proposal(target: &Target, mutations: &[Mutation]) -> Vec<IntentChange> {
-    let of = |family| mutations.iter().filter(move |mutation| mutation.family == family);
+/// Records the transaction of mutations that are about to be proposed.
+pub(super) fn record_proposal(target: &Target, mutations: &[Mutation]) {
+    let mut records = mutations.iter().filter(|mutation| mutation.family == Family::Write);
     // The write records of a step have one start timestamp, unless they replace records, whose ids are known.
-    if let Some(record) = of(Family::Write).find_map(|mutation| mutation.value.as_ref()) {
+    if let Some(record) = records.find_map(|mutation| mutation.value.as_ref()) {
         let record = WriteRecord::decode(record).expect("the step has encoded it");
         target.state().recent_transactions.add(target.leadership, record.start_ts);
     }
-    of(Family::Lock).map(|mutation| (mutation.key.clone(), mutation.value.clone())).collect()
 }
 
 impl Reader {

@@ -6,45 +6,54 @@
 use super::evaluate::Evaluation;
 use super::step::TransactionStep;
 use crate::execution::error::RequestError;
+use crate::execution::pipeline::Evaluated;
 use crate::execution::state::WriteGuards;
 use rangedb_mvcc::txn::{AcquiredLock, WriteOp};
 
-impl TransactionStep {
-    /// Checks what the step is about to propose. The caller has fetched its timestamp.
-    pub(super) fn check_guards(
-        &self,
-        guards: &WriteGuards,
-        evaluation: Result<&Evaluation, &RequestError>,
-    ) -> Result<(), RequestError> {
-        if guards.is_empty() {
-            return Ok(());
-        }
-        let link_id = self.link().map(|link| link.id);
+impl Evaluated for (&TransactionStep, &Evaluation) {
+    fn check_guards(&self, guards: &WriteGuards) -> Result<(), RequestError> {
+        let link_id = self.0.link().map(|link| link.id);
         let check = |key: &[u8]| guards.check_key(key, link_id);
-        match (evaluation, self) {
-            (Ok(Evaluation::Writes { writes, .. }), _) => writes
+        match *self {
+            _ if guards.is_empty() => Ok(()),
+            (_, Evaluation::Writes { writes, .. }) => writes
                 .iter()
                 .filter(|write| !write.is_check() && write.prewritten().is_none())
                 .try_for_each(|write| check(write.key())),
-            (Ok(Evaluation::Locks(locks)), _) => {
+            (_, Evaluation::Locks(locks)) => {
                 locks.iter().filter_map(AcquiredLock::changed_key).try_for_each(check)
             }
-            (Ok(Evaluation::Deletion(deletion)), Self::DeleteSpan { span, .. })
+            (TransactionStep::DeleteSpan { span, .. }, Evaluation::Deletion(deletion))
                 if deletion.is_new() =>
             {
                 guards.check_span(span, link_id)
             }
-            // The client would otherwise run its transaction again for as long as the link writes the key.
+            _ => Ok(()),
+        }
+    }
+
+    fn is_aligned(&self) -> bool {
+        self.0.is_aligned()
+    }
+}
+
+impl TransactionStep {
+    /// Reports a read-only key in place of a conflict. The client would otherwise run its transaction again for as long
+    /// as the link writes the key.
+    pub(super) fn refusal(&self, error: RequestError, guards: &WriteGuards) -> RequestError {
+        let link_id = self.link().map(|link| link.id);
+        match (&error, self) {
             (
-                Err(RequestError::WriteConflict { .. }),
+                RequestError::WriteConflict { .. },
                 Self::Prewrite { writes, .. }
                 | Self::OnePhaseCommit { writes, .. }
                 | Self::Acquire { writes, .. },
             ) => writes
                 .iter()
                 .filter(|(_, write_op)| *write_op != WriteOp::Check)
-                .try_for_each(|(key, _)| check(key)),
-            _ => Ok(()),
+                .find_map(|(key, _)| guards.check_key(key, link_id).err())
+                .unwrap_or(error),
+            _ => error,
         }
     }
 }

@@ -1,14 +1,13 @@
 //! Executes the writes of one message concurrently, in one task.
 
-use super::metrics;
-use super::proposal::{Proposal, admit};
 use super::request::{CommitStatusQuery, Write};
 use super::writer::Writer;
 use crate::execution::error::RequestError;
-use crate::execution::latch::{Latch, Mode, Scope};
-use bytes::Bytes;
-use foldhash::{HashMap, HashMapExt as _};
-use futures::future::{BoxFuture, try_join_all};
+use crate::execution::latch::{Mode, Scope};
+use crate::execution::pipeline::{
+    FetchedGroup, Group, GroupMember, Latched, PROPOSAL_TIMED_OUT, Proposal, metrics,
+};
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use rangedb_types::Timestamp;
@@ -19,8 +18,6 @@ use tokio::time::{Instant, sleep_until};
 /// Steps before the proposal end at the deadline with an error of their own. Only what is still open this much later is
 /// answered as unknown.
 pub(super) const DEADLINE_GRACE: Duration = Duration::from_millis(20);
-pub(crate) const PROPOSAL_TIMED_OUT: RequestError =
-    RequestError::OutcomeUnknown("the deadline passed during the proposal");
 /// How many of the latest proposals of a batch are searched for one that a write can join.
 const OPEN_PROPOSALS_MAX: usize = 16;
 
@@ -40,20 +37,12 @@ struct RequestSlot<Id> {
     answered: bool,
 }
 
-/// A write that needs nothing but a timestamp.
-struct PlainWrite {
-    slot: usize,
-    /// The index of its timestamp: writes of the same key get different ones.
-    timestamp_index: usize,
-    write: Write,
-    latch: Latch,
-}
-
 /// Requests whose latches are queued. `Id` identifies a request to the caller.
 pub struct Batch<Id> {
     writer: Arc<Writer>,
     slots: Vec<RequestSlot<Id>>,
-    plain: Vec<PlainWrite>,
+    /// The writes that need nothing but a timestamp.
+    plain: Vec<GroupMember<Write>>,
     running: FuturesUnordered<BoxFuture<'static, Event>>,
     /// Results that have not been sent.
     answers: Vec<(Id, WriteResult)>,
@@ -62,8 +51,8 @@ pub struct Batch<Id> {
 /// The result of one future of the batch.
 enum Event {
     Done { slot: usize, result: WriteResult },
-    Settled { slots: Vec<usize>, result: WriteResult },
-    Timestamped { plain: Vec<PlainWrite>, versions: Result<Vec<Timestamp>, RequestError> },
+    Settled { slots: Vec<(usize, Timestamp)>, outcome: Result<(), RequestError> },
+    Fetched(FetchedGroup<Write>),
 }
 
 impl<Id: Copy> Batch<Id> {
@@ -102,8 +91,8 @@ impl<Id: Copy> Batch<Id> {
         let writer = Arc::clone(&self.writer);
         let running = match request {
             WriteRequest::Write(write) if latch.is_held() && self.writer.is_plain(&write) => {
-                self.plain.push(PlainWrite { slot, timestamp_index: 0, write, latch });
-                return;
+                let latched = Latched::new(&write.target, latch);
+                return self.plain.push(GroupMember { slot, write, latched });
             }
             WriteRequest::Write(write) => async move {
                 let result = writer.write(write, latch).await;
@@ -153,18 +142,14 @@ impl<Id: Copy> Batch<Id> {
         metrics::UNSETTLED.sub(unsettled);
     }
 
-    /// The latches of all plain writes are held now. So a timestamp that is fetched from here on is valid for all of
-    /// them that write different keys. The number of timestamps is the largest number of writes of one key.
     fn fetch_timestamps(&mut self) {
-        let mut plain = std::mem::take(&mut self.plain);
+        let plain = std::mem::take(&mut self.plain);
         let Some(deadline) = plain.iter().map(|plain| plain.write.deadline).min() else { return };
         metrics::PATHS.with_label_values(&["plain"]).inc_by(plain.len() as u64);
-        plain.iter().for_each(|write| write.latch.assert_held());
-        let count = assign_timestamp_indexes(&mut plain);
         let writer = Arc::clone(&self.writer);
         let fetch = async move {
-            let versions = try_join_all((0..count).map(|_| writer.timestamp(deadline))).await;
-            Event::Timestamped { plain, versions }
+            let key_of = |write: &Write| write.operation.first_key_and_size().0;
+            Event::Fetched(Group(plain).fetch(&*writer.reader.timestamps, key_of, deadline).await)
         };
         self.running.push(fetch.boxed());
     }
@@ -172,14 +157,13 @@ impl<Id: Copy> Batch<Id> {
     fn handle(&mut self, event: Event) {
         match event {
             Event::Done { slot, result } => self.answer(slot, result),
-            Event::Settled { slots, result } => {
+            Event::Settled { slots, outcome } => {
                 self.answers.reserve(slots.len());
-                slots.into_iter().for_each(|slot| self.answer(slot, result.clone()));
+                for (slot, version) in slots {
+                    self.answer(slot, outcome.clone().map(|()| Some(version)));
+                }
             }
-            Event::Timestamped { plain, versions: Ok(versions) } => self.propose(plain, &versions),
-            Event::Timestamped { plain, versions: Err(error) } => {
-                plain.into_iter().for_each(|write| self.answer(write.slot, Err(error.clone())));
-            }
+            Event::Fetched(plain) => self.propose(plain),
         }
     }
 
@@ -192,36 +176,32 @@ impl<Id: Copy> Batch<Id> {
     }
 
     /// Proposes the plain writes, in as few commands as possible.
-    fn propose(&mut self, plain: Vec<PlainWrite>, versions: &[Timestamp]) {
-        let mut proposals: Vec<(Proposal, Vec<usize>)> = Vec::new();
-        for PlainWrite { slot, timestamp_index, write, latch } in plain {
-            match admit(&write, versions[timestamp_index]) {
-                Ok(Some(admitted)) => {
-                    let mut recent = proposals.iter_mut().rev().take(OPEN_PROPOSALS_MAX);
-                    match recent.find(|(it, _)| it.accepts(&admitted, &write.target)) {
-                        Some((proposal, slots)) => {
-                            proposal.add(admitted, latch, write.target);
-                            slots.push(slot);
-                        }
-                        None => {
-                            let proposal = Proposal::new(admitted, latch, write.target);
-                            proposals.push((proposal, vec![slot]));
-                        }
+    fn propose(&mut self, plain: FetchedGroup<Write>) {
+        let mut proposals: Vec<(Vec<(usize, Timestamp)>, Proposal)> = Vec::new();
+        for (GroupMember { slot, write, latched }, admitted) in plain.admit() {
+            let Some(admitted) = admitted.transpose() else {
+                let writer = Arc::clone(&self.writer);
+                let retry = async move {
+                    let result = writer.timestamp_and_propose(write, latched, None).await;
+                    Event::Done { slot, result: result.map(Some) }
+                };
+                self.running.push(retry.boxed());
+                continue;
+            };
+            let mut recent = proposals.iter_mut().rev().take(OPEN_PROPOSALS_MAX);
+            match admitted.and_then(|timestamped| write.into_proposal(latched, timestamped)) {
+                Ok(new) => match recent.find(|(_, it)| it.accepts(&new)) {
+                    Some((slots, proposal)) => {
+                        slots.push((slot, new.version()));
+                        proposal.append(new);
                     }
-                }
-                Ok(None) => {
-                    let writer = Arc::clone(&self.writer);
-                    let retry = async move {
-                        let result = writer.timestamp_and_propose(write, latch, None).await;
-                        Event::Done { slot, result: result.map(Some) }
-                    };
-                    self.running.push(retry.boxed());
-                }
+                    None => proposals.push((vec![(slot, new.version())], new)),
+                },
                 Err(error) => self.answer(slot, Err(error)),
             }
         }
-        for (proposal, slots) in proposals {
-            let settled = proposal.send().map(|it| Event::Settled { slots, result: it.map(Some) });
+        for (slots, proposal) in proposals {
+            let settled = proposal.send().map(|it| Event::Settled { slots, outcome: it.map(drop) });
             self.running.push(settled.boxed());
         }
     }
@@ -237,18 +217,4 @@ impl<Id: Copy> Batch<Id> {
         }
         self.slots.iter().filter(|slot| !slot.answered).map(|slot| slot.deadline).min()
     }
-}
-
-/// Assigns different timestamps to the writes of one key, in their order. Returns the number of timestamps needed.
-fn assign_timestamp_indexes(plain: &mut [PlainWrite]) -> usize {
-    if plain.len() < 2 {
-        return plain.len();
-    }
-    let mut writes_of_key: HashMap<Bytes, usize> = HashMap::with_capacity(plain.len());
-    for plain in plain.iter_mut() {
-        let count = writes_of_key.entry(plain.write.operation.first_key_and_size().0).or_default();
-        plain.timestamp_index = *count;
-        *count += 1;
-    }
-    writes_of_key.into_values().max().unwrap_or(0)
 }

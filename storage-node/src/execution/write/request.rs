@@ -2,10 +2,14 @@
 
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
+use crate::execution::pipeline::{Evaluated, Latched, Proposal, Timestamped};
+use crate::execution::state::WriteGuards;
 use crate::execution::target::Target;
 use bytes::Bytes;
-use rangedb_mvcc::Condition;
+use rangedb_mvcc::{Condition, Mutation};
+use rangedb_types::limits::REQUEST_ID_LIFETIME_MS;
 use rangedb_types::{RequestId, Span, Timestamp, planted};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// What a write does.
@@ -45,6 +49,17 @@ impl WriteOperation {
             Self::Put { key, value: Some(value), .. } => (key.clone(), key.len() + value.len()),
             Self::Put { key, .. } | Self::Delete { key, .. } => (key.clone(), key.len()),
             Self::DeleteRange { span } => (Bytes::copy_from_slice(&span.start), 0),
+        }
+    }
+
+    pub(super) fn mutations(&self, version: Timestamp, request_id: RequestId) -> Vec<Mutation> {
+        match self {
+            Self::Put { key, value, ttl_ms, .. } => {
+                let value = value.as_ref().expect("a renewal has read the present value");
+                rangedb_mvcc::put(key, value, *ttl_ms, version, request_id)
+            }
+            Self::Delete { key, .. } => rangedb_mvcc::delete(key, version, request_id),
+            Self::DeleteRange { span } => rangedb_mvcc::delete_range(span, version, request_id),
         }
     }
 
@@ -89,6 +104,26 @@ impl WriteIdentity {
             || target.state().timestamp_gate.needs_lookup(target.leadership, self.seen_version)
     }
 
+    /// True if every attempt is refused from `now` on, because its fence may have expired.
+    pub(super) fn is_too_old(&self, now: Timestamp) -> bool {
+        now.since(self.seen_version) > Duration::from_millis(REQUEST_ID_LIFETIME_MS)
+    }
+
+    /// Refuses an attempt that is too old at `version`, or that its retries would not find there.
+    pub(super) fn check_version(&self, version: Timestamp) -> Result<(), RequestError> {
+        if version <= self.seen_version {
+            let message = "the seen version is in the future; use one that was returned";
+            return Err(RequestError::Invalid(message.to_owned()));
+        }
+        match (self.is_too_old(version), self.retry) {
+            (false, _) => Ok(()),
+            (true, false) => Err(RequestError::Fenced),
+            (true, true) => Err(RequestError::OutcomeUnknown(
+                "the retry is too late: the outcome of the write can no longer be found",
+            )),
+        }
+    }
+
     /// Called after a search has found no earlier attempt.
     ///
     /// # Errors
@@ -117,6 +152,28 @@ impl Write {
         match self.operation {
             WriteOperation::Put { .. } | WriteOperation::Delete { .. } if !asks => Mode::Shared,
             _ => Mode::Exclusive,
+        }
+    }
+
+    pub(super) fn into_proposal(
+        self,
+        latched: Latched,
+        timestamped: Timestamped,
+    ) -> Result<Proposal, RequestError> {
+        let version = timestamped.version();
+        self.identity.check_version(version)?;
+        let mutations = self.operation.mutations(version, self.identity.request_id);
+        Proposal::new(latched, timestamped, mutations)
+    }
+}
+
+impl Evaluated for Write {
+    fn check_guards(&self, guards: &WriteGuards) -> Result<(), RequestError> {
+        match &self.operation {
+            WriteOperation::Put { key, .. } | WriteOperation::Delete { key, .. } => {
+                guards.check_key(key, None)
+            }
+            WriteOperation::DeleteRange { span } => guards.check_span(span, None),
         }
     }
 }

@@ -233,8 +233,9 @@ async fn a_first_attempt_that_arrives_after_a_merge_is_not_applied_again() {
     let identity = first(9, node.oracle.now());
     // The retry was applied by the leader of the range that has since been merged into this one.
     let version = node.oracle.now();
-    let write = command::of_write(&put("k", "1", Condition::None), &again(identity), version);
-    node.replica.propose(node.target().leadership, write.unwrap()).await.unwrap();
+    let mutations = put("k", "1", Condition::None).mutations(version, identity.request_id);
+    let write = crate::execution::pipeline::command(mutations, version);
+    node.replica.propose(node.target().leadership, write).await.unwrap();
     node.replica.change_bounds();
     node.put("k", "2").await;
     assert_eq!(node.write(put("k", "1", Condition::None), identity).await, Ok(version));

@@ -1,28 +1,21 @@
 //! Executes single writes and commit status queries.
 
-use super::proposal::{Proposal, admit, check_guards, is_too_old};
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
-use super::{command, metrics};
 use crate::execution::error::RequestError;
 use crate::execution::latch::Latch;
+use crate::execution::pipeline::{Evaluated as _, Latched, Proposal, metrics};
 use crate::execution::read::{RangeSnapshot, Reader};
 use crate::execution::state::RangeMetadata;
 use bytes::Bytes;
 use rangedb_engine::Snapshot;
 use rangedb_mvcc::txn::{intents_below, load_intent};
 use rangedb_mvcc::{
-    ConditionError, DeleteRangeProgress, TombstoneSet, check_condition, current_value,
+    ConditionError, DeleteRangeProgress, TombstoneSet, check_condition, current_value, fence,
     find_delete_range, find_request,
 };
 use rangedb_types::{RequestId, Span, Timestamp};
 use std::sync::Arc;
-use tokio::time::Instant;
 
-/// Attempts to get a timestamp above all served reads. Each one is newer than the one before, so even a second attempt
-/// is rare.
-pub(crate) const TIMESTAMP_ATTEMPTS_MAX: usize = 16;
-pub(crate) const NO_TIMESTAMP_ABOVE_READS: RequestError =
-    RequestError::NotReady("newer reads were served before every timestamp of the write");
 /// Maximum number of fences of one range. Each expires after ten minutes.
 const FENCES_MAX: usize = 100_000;
 /// Expired fences that are removed with each new fence.
@@ -64,23 +57,16 @@ impl Writer {
         metadata.is_some_and(|metadata| !is_fenced(&metadata, identity.request_id))
     }
 
-    /// Fetches a timestamp that no other call gets. It is valid for any number of writes of different keys whose
-    /// latches are already held.
-    pub(super) async fn timestamp(&self, deadline: Instant) -> Result<Timestamp, RequestError> {
-        let _timer = metrics::TIMESTAMP_WAIT.start_timer();
-        self.reader.timestamps.get(deadline).await
-    }
-
     /// Executes a write whose latch is queued.
     pub(super) async fn write(
         &self,
         mut write: Write,
-        mut latch: Latch,
+        latch: Latch,
     ) -> Result<Timestamp, RequestError> {
-        wait_for_latch(&mut latch, write.deadline).await?;
-        write.target.refresh()?;
+        let latched = Latched::wait(&mut write.target, latch, write.deadline).await?;
         if !write.identity.retry
-            && let Err(error @ RequestError::ReadOnly(_)) = check_guards(&write)
+            && let Err(error @ RequestError::ReadOnly(_)) =
+                write.check_guards(&write.target.state().write_guards)
         {
             // Reports a read-only key before a failed condition. The binding check is repeated after the timestamp
             // is fetched.
@@ -88,7 +74,7 @@ impl Writer {
         }
         let mut decision = self.check_preconditions(&write, Timestamp::ZERO).await;
         if let Ok(WriteDecision::TimeNeeded) = decision {
-            let now = self.timestamp(write.deadline).await?;
+            let now = self.reader.timestamps.get(write.deadline).await?;
             decision = self.check_preconditions(&write, now).await;
         }
         let (mut expires, mut renewed_bytes) = (None, 0);
@@ -109,12 +95,12 @@ impl Writer {
                 metrics::ALREADY_APPLIED.inc();
                 return Ok(version);
             }
-            Err(error) => return self.refuse(write, latch, error).await,
+            Err(error) => return self.refuse(write, latched, error).await,
         }
         if let Some(admission) = &write.target.keyspaces {
             admission.confirm(renewed_bytes)?;
         }
-        self.timestamp_and_propose(write, latch, expires).await
+        self.timestamp_and_propose(write, latched, expires).await
     }
 
     /// Checks whether an earlier attempt was applied, whether the request is fenced off, and whether the condition
@@ -154,75 +140,64 @@ impl Writer {
     async fn refuse(
         &self,
         write: Write,
-        latch: Latch,
+        latched: Latched,
         error: RequestError,
     ) -> Result<Timestamp, RequestError> {
-        let may_change = matches!(
-            error,
-            RequestError::ConditionFailed { .. }
-                | RequestError::ReadOnly(_)
-                | RequestError::Closed { .. }
-        );
+        let may_change =
+            error.is_guarded() || matches!(error, RequestError::ConditionFailed { .. });
         if !(may_change && write.identity.retry) {
             return Err(error);
         }
         let (key, _) = write.operation.first_key_and_size();
         let Write { target, identity, deadline, .. } = write;
         let query = CommitStatusQuery { target, key, identity, deadline };
-        self.commit_status_latched(query, latch).await?.ok_or(error)
+        self.commit_status_latched(query, latched).await?.ok_or(error)
     }
 
-    /// Fetches a timestamp for a write and proposes it. Latch and timestamp are held until the outcome is settled.
+    /// Fetches a timestamp for a write and proposes it.
     /// `expires`: the write depends on a value that is gone at this timestamp.
     pub(super) async fn timestamp_and_propose(
         &self,
         write: Write,
-        latch: Latch,
+        latched: Latched,
         expires: Option<Timestamp>,
     ) -> Result<Timestamp, RequestError> {
-        latch.assert_held();
-        for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
-            let version = self.timestamp(write.deadline).await?;
-            let admitted = if expires.is_some_and(|expires| expires <= version) {
+        let timestamped = latched.timestamp(&*self.reader.timestamps, &write, write.deadline).await;
+        let unexpired = timestamped.and_then(|it| match expires {
+            Some(expiry) if expiry <= it.version() => {
                 Err(RequestError::ConditionFailed { current: None })
-            } else {
-                admit(&write, version)
-            };
-            match admitted {
-                Ok(Some(admitted)) => {
-                    let Write { target, identity, .. } = write;
-                    let gate = &target.state().timestamp_gate;
-                    gate.raise_lookup_floor(target.leadership, version, identity.retry);
-                    return Proposal::new(admitted, latch, target).send().await;
-                }
-                Ok(None) => {}
-                Err(error) => return self.refuse(write, latch, error).await,
             }
-        }
-        Err(NO_TIMESTAMP_ABOVE_READS)
+            _ => Ok(it),
+        });
+        let timestamped = match unexpired {
+            Ok(timestamped) => timestamped,
+            Err(error) => return self.refuse(write, latched, error).await,
+        };
+        let Write { target, identity, .. } = &write;
+        let gate = &target.state().timestamp_gate;
+        gate.raise_lookup_floor(target.leadership, timestamped.version(), identity.retry);
+        write.into_proposal(latched, timestamped)?.send().await
     }
 
     /// Whether a request was committed. If it was not, it never will be.
     pub(super) async fn commit_status(
         &self,
         mut query: CommitStatusQuery,
-        mut latch: Latch,
+        latch: Latch,
     ) -> Result<Option<Timestamp>, RequestError> {
-        wait_for_latch(&mut latch, query.deadline).await?;
-        query.target.refresh()?;
-        self.commit_status_latched(query, latch).await
+        let latched = Latched::wait(&mut query.target, latch, query.deadline).await?;
+        self.commit_status_latched(query, latched).await
     }
 
     /// As `commit_status`, under the latch of the key.
     async fn commit_status_latched(
         &self,
         query: CommitStatusQuery,
-        latch: Latch,
+        latched: Latched,
     ) -> Result<Option<Timestamp>, RequestError> {
         let CommitStatusQuery { target, key, identity, deadline } = query;
-        let WriteIdentity { request_id, seen_version, .. } = identity;
         // Fetched before the check: fences that have expired by this timestamp are not needed by later attempts.
-        let now = self.timestamp(deadline).await?;
+        let now = self.reader.timestamps.get(deadline).await?;
         let evaluate = move |view: &RangeSnapshot| evaluate_status(view, &key, identity, now);
         // Most answers need no proposal, so they need a confirmed leader.
         let expired = match self.reader.read_confirmed(&target, deadline, evaluate).await? {
@@ -230,27 +205,16 @@ impl Writer {
             CommitStatus::Fenced => return Ok(None),
             CommitStatus::Undecided { expired } => expired,
         };
-        if is_too_old(now, seen_version) {
+        if identity.is_too_old(now) {
             // Every later attempt is refused by its age.
             return Ok(None);
         }
-        let fence = command::of_fence(target.range_id(), request_id, now, &expired);
+        let mut mutations = vec![fence::fence(target.range_id(), identity.request_id, now)];
+        mutations.extend(expired.into_iter().map(|id| fence::remove_fence(target.range_id(), id)));
         metrics::FENCES.inc();
-        let proposed = target.replica().propose(target.leadership, fence).await;
-        drop(latch);
-        proposed.map(|()| None).map_err(|error| target.propose_error(&error))
+        Proposal::without_timestamp(latched, mutations, Timestamp::ZERO)?.send().await?;
+        Ok(None)
     }
-}
-
-pub(super) async fn wait_for_latch(
-    latch: &mut Latch,
-    deadline: Instant,
-) -> Result<(), RequestError> {
-    if latch.is_held() {
-        return Ok(());
-    }
-    let _timer = metrics::LATCH_WAIT.start_timer();
-    latch.wait(deadline).await
 }
 
 pub(super) fn is_fenced(metadata: &RangeMetadata, request_id: RequestId) -> bool {

@@ -211,7 +211,7 @@ async fn an_evaluation_from_memory_equals_that_on_a_snapshot() {
         }
         let (target, now) = (target(&node), node.oracle.now());
         let step = random_step(&mut random, &ids, now);
-        let proposal = |evaluation| match step.clone().decide(evaluation, now) {
+        let proposal = |evaluation| match step.decide(evaluation, now) {
             StepDecision::Propose { mutations, version, result } => {
                 Ok((mutations, version, result))
             }

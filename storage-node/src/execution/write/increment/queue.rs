@@ -4,9 +4,11 @@ use super::request::{Increment, IncrementResult};
 use super::round::{Member, Round};
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Latch, Mode, NOT_GRANTED_IN_TIME, Scope};
-use crate::execution::write::batch::{DEADLINE_GRACE, PROPOSAL_TIMED_OUT};
+use crate::execution::pipeline::{Latched, PROPOSAL_TIMED_OUT};
+use crate::execution::target::Target;
+use crate::execution::write::batch::DEADLINE_GRACE;
 use crate::execution::write::request::CommitStatusQuery;
-use crate::execution::write::writer::{Writer, wait_for_latch};
+use crate::execution::write::writer::Writer;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rangedb_service::traces;
@@ -97,7 +99,7 @@ impl Incrementer {
                 let latch = target.state().latches.enqueue(scope, Mode::Exclusive)?;
                 let members = Members::default();
                 open.insert(key.clone(), Arc::clone(&members));
-                (members, Some(latch))
+                (members, Some((latch, target.clone())))
             }
         };
         let (reply, result) = oneshot::channel();
@@ -105,18 +107,26 @@ impl Incrementer {
         let at = joined.len();
         joined.push(Some(Member { increment, reply }));
         drop((joined, open));
-        if let Some(latch) = latch {
-            let round = Arc::clone(self).run_round(key, Arc::clone(&members), latch);
+        if let Some((latch, target)) = latch {
+            let round = Arc::clone(self).run_round(key, Arc::clone(&members), target, latch);
             self.tasks.spawn(traces::follow(round));
         }
         Ok(Place { members, at, result })
     }
 
-    async fn run_round(self: Arc<Self>, key: RoundKey, members: Members, mut latch: Latch) {
-        let granted = wait_for_latch(&mut latch, Instant::now() + LATCH_WAIT_MAX).await;
+    async fn run_round(
+        self: Arc<Self>,
+        key: RoundKey,
+        members: Members,
+        mut target: Target,
+        latch: Latch,
+    ) {
+        // Each member holds its own reservation, and may leave.
+        target.keyspaces = None;
+        let granted = Latched::wait(&mut target, latch, Instant::now() + LATCH_WAIT_MAX).await;
         let members = self.close(&key, &members);
         match granted {
-            Ok(()) => Round::run(&self.writer, members, latch).await,
+            Ok(latched) => Round::run(&self.writer, key.key, members, latched).await,
             Err(error) => members.into_iter().for_each(|member| member.answer(Err(error.clone()))),
         }
     }

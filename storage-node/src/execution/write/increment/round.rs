@@ -3,16 +3,12 @@
 use super::request::{Increment, IncrementResult, Incremented};
 use super::sums::Sums;
 use crate::execution::error::{IncrementRefusal, RequestError};
-use crate::execution::latch::{Latch, Scope};
+use crate::execution::latch::Scope;
+use crate::execution::pipeline::{Evaluated, Latched, Proposal, Timestamped, metrics};
 use crate::execution::read::RangeSnapshot;
-use crate::execution::state::{InFlightWrite, RangeMetadata};
-use crate::execution::target::Target;
-use crate::execution::write::proposal::{begin_write, check_age, check_seen_before};
+use crate::execution::state::{RangeMetadata, WriteGuards};
 use crate::execution::write::request::WriteIdentity;
-use crate::execution::write::writer::{
-    NO_TIMESTAMP_ABOVE_READS, TIMESTAMP_ATTEMPTS_MAX, Writer, check_intent, is_fenced,
-};
-use crate::execution::write::{command, metrics};
+use crate::execution::write::writer::{Writer, check_intent, is_fenced};
 use bytes::Bytes;
 use rangedb_mvcc::counter::{EarlierAttempt, find_requests};
 use rangedb_mvcc::record::Receipt;
@@ -38,7 +34,7 @@ impl Member {
 /// Increments of one key whose latch is held.
 pub(super) struct Round<'a> {
     writer: &'a Writer,
-    target: Target,
+    latched: Latched,
     key: Bytes,
     /// Those without an answer, in the order of their arrival.
     members: Vec<Member>,
@@ -57,21 +53,27 @@ struct Stored {
 struct Prepared {
     value: Option<Value>,
     metadata: Arc<RangeMetadata>,
-    in_flight: InFlightWrite,
+    timestamped: Timestamped,
+}
+
+impl Evaluated for Round<'_> {
+    fn check_guards(&self, guards: &WriteGuards) -> Result<(), RequestError> {
+        guards.check_key(&self.key, None)
+    }
 }
 
 impl<'a> Round<'a> {
     /// Answers every member. It returns when the outcome is settled at this leader.
-    pub(super) async fn run(writer: &'a Writer, members: Vec<Member>, latch: Latch) {
-        latch.assert_held();
-        let Some(Member { increment: Increment { target, key, .. }, .. }) = members.first() else {
-            return;
-        };
-        let (target, key) = (target.clone(), key.clone());
-        let mut round = Self { writer, target, key, members };
+    pub(super) async fn run(
+        writer: &'a Writer,
+        key: Bytes,
+        members: Vec<Member>,
+        latched: Latched,
+    ) {
+        let mut round = Self { writer, latched, key, members };
         while let Some(deadline) = round.members.iter().map(|it| it.increment.deadline).min() {
             match round.prepare(deadline).await {
-                Ok(Some(prepared)) => return round.propose(prepared, latch).await,
+                Ok(Some(prepared)) => return round.propose(prepared).await,
                 Ok(None) => {}
                 Err(error) => {
                     // A member that has run out of time does not fail those with more.
@@ -95,9 +97,8 @@ impl<'a> Round<'a> {
 
     /// Reads the key, answers repeated attempts, and fetches the timestamp. `None` if no member is left.
     async fn prepare(&mut self, deadline: Instant) -> Result<Option<Prepared>, RequestError> {
-        self.target.refresh()?;
         let needs_lookup = |it: WriteIdentity| {
-            it.needs_lookup(&self.target).then_some((it.request_id, it.seen_version))
+            it.needs_lookup(self.latched.target()).then_some((it.request_id, it.seen_version))
         };
         let lookups: Vec<_> =
             self.members.iter().map(|it| needs_lookup(it.increment.identity)).collect();
@@ -105,7 +106,7 @@ impl<'a> Round<'a> {
         let key = self.key.clone();
         let read = move |view: &RangeSnapshot| read_stored(view, &key, &requests);
         let Stored { earlier, value, metadata } =
-            self.writer.reader.read_confirmed(&self.target, deadline, read).await?;
+            self.writer.reader.read_confirmed(self.latched.target(), deadline, read).await?;
         if !earlier.is_empty() {
             let safe_point = Scope::Key(self.key.clone()).safe_point(&metadata.safe_points);
             let (mut lookups, mut earlier) = (lookups.into_iter(), earlier.into_iter());
@@ -120,20 +121,16 @@ impl<'a> Round<'a> {
             return Ok(None);
         }
         let value = value?;
-        for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
-            let version = self.writer.timestamp(deadline).await?;
-            if let Some(in_flight) = begin_write(&self.target, version)? {
-                return Ok(Some(Prepared { value, metadata, in_flight }));
-            }
-        }
-        Err(NO_TIMESTAMP_ABOVE_READS)
+        let oracle = &*self.writer.reader.timestamps;
+        let timestamped = self.latched.timestamp(oracle, &*self, deadline).await?;
+        Ok(Some(Prepared { value, metadata, timestamped }))
     }
 
-    async fn propose(self, prepared: Prepared, latch: Latch) {
-        let Self { target, key, members, .. } = self;
-        let Prepared { value, metadata, in_flight } = prepared;
-        let (version, is_active) =
-            (in_flight.version(), target.is_level_active(FeatureLevel::SECOND));
+    async fn propose(self, prepared: Prepared) {
+        let Self { latched, key, members, .. } = self;
+        let Prepared { value, metadata, timestamped } = prepared;
+        let (target, version) = (latched.target(), timestamped.version());
+        let is_active = target.is_level_active(FeatureLevel::SECOND);
         let mut sums = Sums::new(value.as_ref(), version);
         let results: Vec<_> = members
             .iter()
@@ -143,13 +140,11 @@ impl<'a> Round<'a> {
         if let Some(mutation) = sums.mutation(&key) {
             let has_retry = members.iter().any(|it| it.increment.identity.retry);
             target.state().timestamp_gate.raise_lookup_floor(target.leadership, version, has_retry);
-            let command = command::of_mutations(vec![mutation], version)
+            let proposal = Proposal::new(latched, timestamped, vec![mutation])
                 .expect("a key and the receipts of a round are far smaller than an entry");
             metrics::INCREMENT_ROUNDS.inc();
-            let proposed = target.replica().propose(target.leadership, command).await;
-            outcome = proposed.map_err(|error| target.propose_error(&error));
+            outcome = proposal.send().await.map(drop);
         }
-        drop((in_flight, latch));
         for (member, result) in members.into_iter().zip(results) {
             member.answer(match (result, &outcome) {
                 (Ok(value), Ok(())) => Ok(Incremented { value, version }),
@@ -196,14 +191,12 @@ fn add(
     version: Timestamp,
     is_active: bool,
 ) -> Result<i64, RequestError> {
-    let Increment { target, key, delta, ttl_ms, identity, .. } = increment;
+    let Increment { target, delta, ttl_ms, identity, .. } = increment;
     let request_id = identity.request_id;
     if let Some(value) = sums.of_request(request_id) {
         return Ok(value);
     }
-    check_age(identity, version)?;
-    check_seen_before(identity, version)?;
-    target.state().write_guards.check_key(key, None)?;
+    identity.check_version(version)?;
     // Before the fence, which may be there because of this refusal if its first answer was lost.
     let sum = if is_active { sums.with(*delta) } else { Err(IncrementRefusal::LevelInactive) };
     let value = sum.map_err(RequestError::IncrementRefused)?;

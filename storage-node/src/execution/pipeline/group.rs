@@ -1,0 +1,72 @@
+//! Fetches the timestamps of many latched writes at once. Writes of different keys share one.
+
+use super::latched::{Evaluated, Latched, Timestamped, fetch};
+use crate::execution::error::RequestError;
+use crate::execution::timestamps::TimestampSource;
+use bytes::Bytes;
+use foldhash::{HashMap, HashMapExt as _};
+use futures::future::try_join_all;
+use rangedb_types::Timestamp;
+use smallvec::{SmallVec, smallvec};
+use tokio::time::Instant;
+
+/// Writes of one key each, in the order of their arrival.
+pub struct Group<W>(pub Vec<GroupMember<W>>);
+
+pub struct GroupMember<W> {
+    /// Identifies the write to the caller.
+    pub slot: usize,
+    pub write: W,
+    pub latched: Latched,
+}
+
+/// A group with its timestamps. No write can join it, because its latch would be younger than they are.
+pub struct FetchedGroup<W> {
+    members: Vec<GroupMember<W>>,
+    /// For each member, the index of its version.
+    indexes: SmallVec<[usize; 4]>,
+    versions: Result<Vec<Timestamp>, RequestError>,
+}
+
+impl<W: Evaluated> Group<W> {
+    /// Fetches a timestamp for each aligned write, and for the others as many as one key has writes.
+    pub async fn fetch(
+        self,
+        oracle: &dyn TimestampSource,
+        key_of: fn(&W) -> Bytes,
+        deadline: Instant,
+    ) -> FetchedGroup<W> {
+        let members = self.0;
+        let aligned = members.iter().filter(|it| it.write.is_aligned()).count();
+        let mut indexes: SmallVec<[usize; 4]> = smallvec![0; members.len()];
+        if members.len() > 1 {
+            let (mut next_aligned, mut next_of_key) = (0, HashMap::with_capacity(members.len()));
+            for (GroupMember { write, .. }, index) in members.iter().zip(&mut indexes) {
+                let next = if write.is_aligned() {
+                    &mut next_aligned
+                } else {
+                    next_of_key.entry(key_of(write)).or_insert(aligned)
+                };
+                *index = *next;
+                *next += 1;
+            }
+        }
+        let count = indexes.iter().max().map_or(0, |last| last + 1);
+        let versions = try_join_all((0..count).map(|at| fetch(oracle, at < aligned, deadline)));
+        FetchedGroup { members, indexes, versions: versions.await }
+    }
+}
+
+impl<W: Evaluated> FetchedGroup<W> {
+    /// Passes each write through guards and gate. One that gets `None` continues with [`Latched::timestamp`].
+    pub fn admit(
+        self,
+    ) -> impl Iterator<Item = (GroupMember<W>, Result<Option<Timestamped>, RequestError>)> {
+        let Self { members, indexes, versions } = self;
+        members.into_iter().zip(indexes).map(move |(member, index)| {
+            let versions = versions.as_ref().map_err(Clone::clone);
+            let admitted = versions.and_then(|it| member.latched.admit(&member.write, it[index]));
+            (member, admitted)
+        })
+    }
+}

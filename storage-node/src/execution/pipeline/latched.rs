@@ -1,0 +1,111 @@
+//! From a latch to a timestamp that has passed the write guards and the timestamp gate.
+
+use super::metrics;
+use crate::execution::error::RequestError;
+use crate::execution::latch::Latch;
+use crate::execution::state::{InFlightWrite, TimestampGateError, WriteGuards};
+use crate::execution::target::Target;
+use crate::execution::timestamps::TimestampSource;
+use rangedb_types::Timestamp;
+use tokio::time::Instant;
+
+/// Attempts to get a timestamp above all served reads. Each one is newer than the one before, so even a second attempt
+/// is rare.
+const TIMESTAMP_ATTEMPTS_MAX: usize = 16;
+
+/// A write that was evaluated under its latch, and needs a timestamp.
+pub trait Evaluated: Sync {
+    /// Refuses the write if a guard protects a key that it changes.
+    fn check_guards(&self, guards: &WriteGuards) -> Result<(), RequestError>;
+
+    /// True if its timestamp must be aligned. Such a timestamp is never shared.
+    fn is_aligned(&self) -> bool {
+        false
+    }
+}
+
+/// A latch that is held, and the leadership under which its write is evaluated and proposed.
+pub struct Latched {
+    _latch: Latch,
+    /// Also holds what the write has reserved in key spaces.
+    target: Target,
+}
+
+/// The timestamp of a latched write. It is in flight until this is dropped.
+pub struct Timestamped(InFlightWrite);
+
+impl Latched {
+    /// For a latch that was granted at once.
+    pub fn new(target: &Target, latch: Latch) -> Self {
+        latch.assert_held();
+        Self { _latch: latch, target: target.clone() }
+    }
+
+    /// Waits for a queued latch. The target adopts the leadership under which it is granted.
+    pub async fn wait(
+        target: &mut Target,
+        mut latch: Latch,
+        deadline: Instant,
+    ) -> Result<Self, RequestError> {
+        if !latch.is_held() {
+            let _timer = metrics::LATCH_WAIT.start_timer();
+            latch.wait(deadline).await?;
+        }
+        target.refresh()?;
+        Ok(Self::new(target, latch))
+    }
+
+    pub const fn target(&self) -> &Target {
+        &self.target
+    }
+
+    /// Fetches a timestamp above all served reads. The latch outlasts a refusal, so that a fence can follow.
+    pub async fn timestamp(
+        &self,
+        oracle: &dyn TimestampSource,
+        write: &impl Evaluated,
+        deadline: Instant,
+    ) -> Result<Timestamped, RequestError> {
+        for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
+            let version = fetch(oracle, write.is_aligned(), deadline).await?;
+            if let Some(timestamped) = self.admit(write, version)? {
+                return Ok(timestamped);
+            }
+        }
+        Err(RequestError::NotReady("newer reads were served before every timestamp of the write"))
+    }
+
+    /// Passes guards and gate with a timestamp that was fetched under this latch. `None` if a read was served at or
+    /// above it: the write needs a newer one.
+    pub(super) fn admit(
+        &self,
+        write: &impl Evaluated,
+        version: Timestamp,
+    ) -> Result<Option<Timestamped>, RequestError> {
+        let state = self.target.state();
+        write.check_guards(&state.write_guards)?;
+        match state.timestamp_gate.begin_write(self.target.term(), version) {
+            Ok(in_flight) => Ok(Some(Timestamped(in_flight))),
+            Err(TimestampGateError::BelowServedRead) => {
+                metrics::TIMESTAMPS_DISCARDED.inc();
+                Ok(None)
+            }
+            Err(_) => Err(self.target.outdated()),
+        }
+    }
+}
+
+impl Timestamped {
+    pub const fn version(&self) -> Timestamp {
+        self.0.version()
+    }
+}
+
+pub(super) async fn fetch(
+    oracle: &dyn TimestampSource,
+    is_aligned: bool,
+    deadline: Instant,
+) -> Result<Timestamp, RequestError> {
+    let _timer = metrics::TIMESTAMP_WAIT.start_timer();
+    oracle.request(is_aligned, deadline).await
+}

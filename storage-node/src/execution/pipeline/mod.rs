@@ -1,0 +1,21 @@
+//! The one way from a latch to a proposal, for puts, deletions, increments, fences and steps of transactions. Each of
+//! them supplies only its evaluation. The value of a stage can be made only with that of the stage before:
+//!
+//! 1. [`Latched`]: the latch is held under one leadership. The store refuses the proposal under any other, so all
+//!    stages belong to one term. The write is evaluated at this stage, because its keys cannot change.
+//! 2. [`Timestamped`]: a timestamp was fetched under the latch, so it is above every version of the keys, and reads
+//!    without a timestamp wait for the write (invariant 26). Then the write has passed the write guards (invariant 28)
+//!    and the timestamp gate. A [`Group`] of writes shares the fetch.
+//! 3. [`Proposal`], and `Proposed` once it is sent: it owns latch and timestamp until the outcome is settled at this
+//!    leader, even if the caller is dropped or its deadline passes.
+
+mod group;
+mod latched;
+pub mod metrics;
+mod proposal;
+
+pub(super) use group::{FetchedGroup, Group, GroupMember};
+pub(super) use latched::{Evaluated, Latched, Timestamped};
+#[cfg(test)]
+pub(super) use proposal::command;
+pub(super) use proposal::{PROPOSAL_TIMED_OUT, Proposal};

@@ -1,0 +1,157 @@
+//! Proposes the mutations of latched writes, and settles the outcome.
+
+use super::latched::{Latched, Timestamped};
+use crate::execution::error::RequestError;
+use crate::execution::state::IntentChange;
+use crate::execution::target::Target;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use rangedb_engine::Family;
+use rangedb_multiraft::store::ProposeError;
+use rangedb_mvcc::Mutation;
+use rangedb_proto::internal::v1 as wire;
+use rangedb_types::Timestamp;
+use rangedb_types::limits::RAFT_ENTRY_BYTES_MAX;
+use smallvec::{SmallVec, smallvec};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+/// The keys and values of one write. The rest of a Raft entry is left for their encoding.
+const WRITE_BYTES_MAX: usize = RAFT_ENTRY_BYTES_MAX - (1 << 10);
+/// Writes are combined up to this size, far below that of a Raft entry.
+const COMBINED_BYTES_MAX: usize = 256 << 10;
+
+pub const PROPOSAL_TIMED_OUT: RequestError =
+    RequestError::OutcomeUnknown("the deadline passed during the proposal");
+
+/// Writes of one range and leadership, which are proposed as one command.
+pub struct Proposal {
+    mutations: Vec<Mutation>,
+    /// The largest commit timestamp among the mutations, or zero.
+    version: Timestamp,
+    bytes: usize,
+    held: Held,
+}
+
+/// What a proposal keeps until its outcome is settled.
+struct Held {
+    /// Never empty.
+    writes: SmallVec<[(Option<Timestamped>, Latched); 1]>,
+    intent_changes: Vec<IntentChange>,
+}
+
+/// Resolves with the version of a proposal that was sent. If it is dropped earlier, a task settles the outcome.
+pub struct Proposed {
+    version: Timestamp,
+    unsettled: Option<(BoxFuture<'static, Result<(), ProposeError>>, Held)>,
+}
+
+impl Proposal {
+    /// Of a write at its timestamp. `Invalid` if it does not fit in a Raft entry.
+    pub fn new(
+        latched: Latched,
+        timestamped: Timestamped,
+        mutations: Vec<Mutation>,
+    ) -> Result<Self, RequestError> {
+        let mut proposal = Self::without_timestamp(latched, mutations, timestamped.version())?;
+        proposal.held.writes[0].0 = Some(timestamped);
+        Ok(proposal)
+    }
+
+    /// Of mutations that make no new change of a key, such as fences and resolutions of intents. Neither guards nor
+    /// the gate apply. `version` is the largest commit timestamp among them, or zero.
+    pub fn without_timestamp(
+        latched: Latched,
+        mutations: Vec<Mutation>,
+        version: Timestamp,
+    ) -> Result<Self, RequestError> {
+        let bytes = mutations.iter().map(Mutation::byte_size).sum();
+        if bytes > WRITE_BYTES_MAX {
+            return Err(RequestError::Invalid(format!(
+                "the write has {bytes} bytes; a write may have {WRITE_BYTES_MAX} bytes"
+            )));
+        }
+        let held = Held { writes: smallvec![(None, latched)], intent_changes: Vec::new() };
+        Ok(Self { mutations, version, bytes, held })
+    }
+
+    pub const fn version(&self) -> Timestamp {
+        self.version
+    }
+
+    /// True if `other` may be appended.
+    pub fn accepts(&self, other: &Self) -> bool {
+        let (target, other_target) = (self.held.target(), other.held.target());
+        target.range_id() == other_target.range_id()
+            && target.leadership == other_target.leadership
+            && self.bytes + other.bytes <= COMBINED_BYTES_MAX
+    }
+
+    pub fn append(&mut self, other: Self) {
+        self.version = self.version.max(other.version);
+        self.bytes += other.bytes;
+        self.mutations.extend(other.mutations);
+        self.held.writes.extend(other.held.writes);
+    }
+
+    /// Proposes at once, also if the result is never polled.
+    pub fn send(self) -> Proposed {
+        let Self { mutations, version, mut held, .. } = self;
+        let intents = mutations.iter().filter(|it| it.family == Family::Lock);
+        held.intent_changes.extend(intents.map(|it| (it.key.clone(), it.value.clone())));
+        let target = held.target();
+        let outcome = target.replica().propose(target.leadership, command(mutations, version));
+        Proposed { version, unsettled: Some((outcome, held)) }
+    }
+}
+
+impl Held {
+    fn target(&self) -> &Target {
+        self.writes[0].1.target()
+    }
+
+    /// Updates the intent table, and then releases timestamps and latches.
+    fn settle(mut self, outcome: Result<(), ProposeError>) -> Result<(), RequestError> {
+        let changes = std::mem::take(&mut self.intent_changes);
+        let target = self.target();
+        let outcome = outcome.map_err(|error| target.propose_error(&error));
+        let intents = &target.state().intents;
+        match &outcome {
+            Ok(()) => intents.apply(target.leadership, changes),
+            Err(RequestError::OutcomeUnknown(_)) => intents.invalidate(target.leadership),
+            Err(_) => {}
+        }
+        outcome
+    }
+}
+
+impl Future for Proposed {
+    type Output = Result<Timestamp, RequestError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let (outcome, _) = self.unsettled.as_mut().expect("a future is not polled after its end");
+        let outcome = ready!(outcome.poll_unpin(context));
+        let (_, held) = self.unsettled.take().expect("it was just polled");
+        Poll::Ready(held.settle(outcome).map(|()| self.version))
+    }
+}
+
+impl Drop for Proposed {
+    fn drop(&mut self) {
+        // Without a runtime the node has stopped serving.
+        if let Some((outcome, held)) = self.unsettled.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(outcome.map(|outcome| held.settle(outcome)));
+        }
+    }
+}
+
+pub fn command(mutations: Vec<Mutation>, version: Timestamp) -> wire::WriteCommand {
+    let mutations = mutations.into_iter().map(|mutation| wire::Mutation {
+        family: mutation.family.number(),
+        key: mutation.key,
+        value: mutation.value,
+    });
+    wire::WriteCommand { mutations: mutations.collect(), commit_version: version.0, freed_bytes: 0 }
+}
