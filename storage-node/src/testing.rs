@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, Family, WriteBatch};
 use rangedb_multiraft::store::{
-    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadError, WrittenKeys,
+    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, ReadError, WrittenKeys,
 };
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_proto::internal::v1::WriteCommand;
@@ -57,6 +57,8 @@ pub struct FakeReplica {
     applied_index: AtomicU64,
     /// True while no later feature level is active.
     pub is_at_first_level: AtomicBool,
+    /// True if proposals that are held count as committed, as with a stalled engine.
+    pub commits_held: AtomicBool,
     pub read_index_rounds: AtomicUsize,
     pub proposals: AtomicUsize,
     /// Notified at every proposal.
@@ -92,6 +94,7 @@ impl FakeReplica {
             largest_commit: AtomicU64::new(0),
             applied_index: AtomicU64::new(0),
             is_at_first_level: AtomicBool::new(false),
+            commits_held: AtomicBool::new(false),
             read_index_rounds: AtomicUsize::new(0),
             proposals: AtomicUsize::new(0),
             proposed: Notify::new(),
@@ -247,6 +250,25 @@ impl LocalReplica for FakeReplica {
         drop(consensus);
         self.proposed.notify_waiters();
         async move { outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown)) }.boxed()
+    }
+
+    fn propose_until_committed(
+        &self,
+        leadership: Leadership,
+        write: WriteCommand,
+        barrier: ReadBarrier,
+    ) -> BoxFuture<'static, Result<(), ProposeError>> {
+        let version = write.commit_version;
+        let outcome = self.propose(leadership, write).inspect(|_| drop(barrier));
+        if !self.has_held_proposals() {
+            return outcome.boxed();
+        }
+        let settled = tokio::spawn(outcome);
+        if self.commits_held.load(Ordering::SeqCst) {
+            self.largest_commit.fetch_max(version, Ordering::SeqCst);
+            return async { Ok(()) }.boxed();
+        }
+        settled.map(|it| it.unwrap_or(Err(ProposeError::Stopping))).boxed()
     }
 
     fn applied_index(&self) -> u64 {

@@ -7,6 +7,9 @@ use futures::FutureExt as _;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::Thread;
 use std::time::Duration;
 
 /// A thread of the host. Dropping the handle lets it run on.
@@ -77,6 +80,37 @@ pub fn receive_within<T>(channel: &Receiver<T>, limit: Duration) -> Result<T, Re
             let selected = select.select_timeout(limit).map_err(|_| RecvTimeoutError::Timeout)?;
             selected.recv(channel).map_err(|_| RecvTimeoutError::Disconnected)
         }
+    }
+}
+
+/// Wakes one thread without a lock. A channel wakes its receiver while it holds one, so a receiver that preempts the
+/// sender sleeps a second time, on that lock.
+#[derive(Debug, Default)]
+pub struct Wakeup {
+    is_notified: AtomicBool,
+    waiter: OnceLock<Thread>,
+}
+
+impl Wakeup {
+    /// Ends the present wait, or else the next one.
+    pub fn notify(&self) {
+        if !self.is_notified.swap(true, Ordering::SeqCst)
+            && let Some(waiter) = self.waiter.get()
+        {
+            waiter.unpark();
+        }
+    }
+
+    /// Waits for a notification, at most for `limit`. It may return early. Always call it from the same thread.
+    pub fn wait(&self, limit: Duration) {
+        let mut take = || self.is_notified.swap(false, Ordering::SeqCst);
+        if let Some(host) = current() {
+            return host.block_until(&mut take, Some(limit));
+        }
+        self.waiter.get_or_init(std::thread::current);
+        // A wait of zero consumes the token that the notification has left.
+        std::thread::park_timeout(if take() { Duration::ZERO } else { limit });
+        take();
     }
 }
 

@@ -11,6 +11,9 @@ use std::collections::VecDeque;
 /// Receives the result of a proposal.
 pub type ProposeReply = Box<dyn FnOnce(Result<(), ProposeError>) + Send>;
 
+/// Called before the [`ProposeReply`] if a write is committed and certain to be applied. It need not be called.
+pub type CommitReply = Box<dyn FnOnce() + Send>;
+
 /// A write that is not in the log yet.
 pub struct WriteProposal {
     /// The term of the leadership under which the write was evaluated.
@@ -19,19 +22,33 @@ pub struct WriteProposal {
     pub command: WriteCommand,
     pub size_bytes: usize,
     pub reply: ProposeReply,
+    pub on_commit: Option<CommitReply>,
+}
+
+/// The replies to the proposers of one entry.
+#[derive(Default)]
+pub struct EntryReplies {
+    pub on_outcome: Vec<ProposeReply>,
+    pub on_commit: Vec<CommitReply>,
+}
+
+impl From<ProposeReply> for EntryReplies {
+    fn from(reply: ProposeReply) -> Self {
+        Self { on_outcome: vec![reply], on_commit: Vec::new() }
+    }
 }
 
 /// An entry of this leader that is not applied yet.
 struct PendingEntry {
     index: u64,
     term: u64,
-    replies: Vec<ProposeReply>,
+    replies: EntryReplies,
 }
 
 /// The proposals of one replica.
 ///
-/// Invariant: every reply is called exactly once: with the result of its entry, or with an error when the entry was
-/// replaced, leadership ended, or the replica stopped.
+/// Invariant: every [`ProposeReply`] is called exactly once: with the result of its entry, or with an error when the
+/// entry was replaced, leadership ended, or the replica stopped.
 #[derive(Default)]
 pub struct ProposalQueue {
     /// Writes that arrived since the last entry was proposed.
@@ -51,13 +68,13 @@ impl ProposalQueue {
     }
 
     /// Adds an entry that was appended to the log. Within a term, indexes only increase.
-    pub fn add_entry(&mut self, index: u64, term: u64, replies: Vec<ProposeReply>) {
+    pub fn add_entry(&mut self, index: u64, term: u64, replies: EntryReplies) {
         self.entries.push_back(PendingEntry { index, term, replies });
     }
 
     /// Takes the replies of a committed entry. Entries that were replaced by those of another term are answered as
     /// unknown.
-    pub fn take_replies(&mut self, index: u64, term: u64) -> Vec<ProposeReply> {
+    pub fn take_replies(&mut self, index: u64, term: u64) -> EntryReplies {
         while let Some(entry) = self.entries.front() {
             if entry.index > index {
                 break;
@@ -68,7 +85,12 @@ impl ProposalQueue {
             }
             reject(entry.replies, &ProposeError::OutcomeUnknown);
         }
-        Vec::new()
+        EntryReplies::default()
+    }
+
+    /// No entry that is in the log now is answered at its commit.
+    pub fn drop_commit_replies(&mut self) {
+        self.entries.iter_mut().for_each(|entry| entry.replies.on_commit.clear());
     }
 
     /// Answers all entries as unknown, because leadership ended.
@@ -86,8 +108,8 @@ impl ProposalQueue {
 }
 
 /// Answers all with the same error.
-pub fn reject(replies: Vec<ProposeReply>, error: &ProposeError) {
-    for reply in replies {
+pub fn reject(replies: EntryReplies, error: &ProposeError) {
+    for reply in replies.on_outcome {
         reply(Err(error.clone()));
     }
 }
@@ -106,13 +128,17 @@ mod tests {
             Box::new(move |result| log.lock().push((id, result)))
         };
         let mut proposals = ProposalQueue::default();
-        proposals.add_entry(5, 2, vec![reply(1)]);
-        proposals.add_entry(6, 2, vec![reply(2), reply(3)]);
-        proposals.add_entry(7, 2, vec![reply(4)]);
-        assert!(proposals.take_replies(4, 2).is_empty());
-        assert!(proposals.take_replies(5, 3).is_empty(), "replaced by another leader's entry");
+        proposals.add_entry(5, 2, reply(1).into());
+        let on_outcome = vec![reply(2), reply(3)];
+        proposals.add_entry(6, 2, EntryReplies { on_outcome, on_commit: Vec::new() });
+        proposals.add_entry(7, 2, reply(4).into());
+        assert!(proposals.take_replies(4, 2).on_outcome.is_empty());
+        assert!(
+            proposals.take_replies(5, 3).on_outcome.is_empty(),
+            "replaced by another leader's entry"
+        );
         assert_eq!(log.lock().pop(), Some((1, Err(ProposeError::OutcomeUnknown))));
-        assert_eq!(proposals.take_replies(6, 2).len(), 2);
+        assert_eq!(proposals.take_replies(6, 2).on_outcome.len(), 2);
         proposals.fail_entries();
         assert_eq!(log.lock().pop(), Some((4, Err(ProposeError::OutcomeUnknown))));
         assert!(proposals.is_empty());

@@ -80,6 +80,7 @@ mod tests {
                 .collect(),
             commit_version: *version,
             freed_bytes: 0,
+            is_background: false,
         };
         let data = encode_writes(FeatureLevel::FIRST, 1, writes.iter().map(command).collect());
         Entry { index, data: data.into(), ..Entry::default() }

@@ -3,8 +3,8 @@
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_multiraft::store::{
-    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadError, ReplicaHandle, Store,
-    WrittenKeys,
+    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, ReadError, ReplicaHandle,
+    Store, WrittenKeys,
 };
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_service::traces::TraceSpan;
@@ -50,6 +50,14 @@ pub trait LocalReplica: Send + Sync {
         &self,
         leadership: Leadership,
         write: WriteCommand,
+    ) -> BoxFuture<'static, Result<(), ProposeError>>;
+
+    /// May resolve before the write is applied. The replica keeps `barrier` until the outcome is settled.
+    fn propose_until_committed(
+        &self,
+        leadership: Leadership,
+        write: WriteCommand,
+        barrier: ReadBarrier,
     ) -> BoxFuture<'static, Result<(), ProposeError>>;
 
     fn largest_commit(&self) -> Timestamp;
@@ -132,6 +140,17 @@ impl LocalReplica for ReplicaHandle {
     ) -> BoxFuture<'static, Result<(), ProposeError>> {
         let span = TraceSpan::step("replicate");
         ReplicaHandle::propose(self, leadership, write).inspect(|_| drop(span)).boxed()
+    }
+
+    fn propose_until_committed(
+        &self,
+        leadership: Leadership,
+        write: WriteCommand,
+        barrier: ReadBarrier,
+    ) -> BoxFuture<'static, Result<(), ProposeError>> {
+        let span = TraceSpan::step("replicate");
+        let answer = ReplicaHandle::propose_until_committed(self, leadership, write, barrier);
+        answer.inspect(|_| drop(span)).boxed()
     }
 
     fn largest_commit(&self) -> Timestamp {

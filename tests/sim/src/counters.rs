@@ -9,17 +9,25 @@ use tracing::Level;
 const METRICS: &[(&str, &str)] = &[
     ("gateway: abandoned intent resolved", "rangedb_gateway_abandoned_resolved_total"),
     ("gateway: read from any replica", "rangedb_gateway_replica_reads_total replica"),
+    ("gateway: resolver took a step", "rangedb_gateway_resolver_steps_total"),
+    ("gateway: resolver returned a step", "rangedb_gateway_retries_total unresolved"),
+    ("gateway: restored batch confirmed by checksums", "rangedb_gateway_restore_checksums_total"),
     ("gateway: retry after a lost request", "rangedb_gateway_retries_total lost"),
     ("gateway: retry after an intent", "rangedb_gateway_retries_total locked"),
     ("gateway: retry with new bounds", "rangedb_gateway_retries_total epoch_mismatch"),
     ("gateway: retry without a timestamp", "rangedb_gateway_retries_total no_timestamp"),
+    ("gateway: spans reserved", "rangedb_gateway_span_reservations_total granted"),
+    ("gateway: spans not reserved", "rangedb_gateway_span_reservations_total refused"),
     ("gateway: link dropped an older write", "rangedb_gateway_replication_lost_writes_total"),
+    ("node: conditional write of etcd", "rangedb_node_write_aligned_total"),
+    ("node: credit lowered", "rangedb_node_credit_reductions_total"),
     ("node: expired key removed", "rangedb_node_expired_keys_total"),
     ("node: old version collected", "rangedb_node_gc_versions_removed_total"),
     ("node: history from a scan", "rangedb_node_histories_total scan"),
     ("node: index built", "rangedb_node_index_builds_total"),
     ("node: read index", "rangedb_node_read_confirmations_total read_index"),
     ("node: repeated write recognised", "rangedb_node_write_already_applied_total"),
+    ("node: write answered at its commit", "rangedb_store_answered_at_commit_total"),
     ("node: write fenced off", "rangedb_node_write_fences_total"),
     ("node: write overtaken by a read", "rangedb_node_write_timestamps_discarded_total"),
     ("placement: clock rejected", "rangedb_placement_clock_rejected_total"),
@@ -40,6 +48,7 @@ const MESSAGES: &[(&str, &str)] = &[
     ("node: stalled thread noticed", "a thread makes no progress"),
     ("placement: feature level raised", "the upgrade is finalised"),
     ("placement: leadership handed over", "handed the leadership over"),
+    ("placement: leader outside the preferred region", "handing the leadership to the preferred"),
     ("placement: leadership lost", "no longer serving as placement's leader"),
     ("placement: node drained", "the node is drained"),
     ("placement: timestamps ahead of the clock", "timestamps are ahead of the clock"),
@@ -72,6 +81,10 @@ pub fn collect() -> BTreeMap<String, u64> {
         *counters.entry(path.to_owned()).or_default() += count;
     }
     counters
+}
+
+pub fn metric(counter: &str) -> u64 {
+    total(&prometheus::gather(), counter)
 }
 
 /// The sum over all servers, which share one registry.

@@ -132,12 +132,23 @@ impl SimCluster {
             value: value.map(|value| value.to_be_bytes().to_vec().into()),
         };
         let (ends, time) = (Arc::clone(&self.clients.ends), Arc::clone(&self.clients.time));
+        let (answer, answered) = std::sync::mpsc::channel();
         let write = WriteProposal {
             term: leadership.term,
             epoch_version: leadership.epoch.version,
-            command: WriteCommand { mutations: vec![mutation], commit_version: id, freed_bytes: 0 },
+            command: WriteCommand {
+                mutations: vec![mutation],
+                commit_version: id,
+                freed_bytes: 0,
+                is_background: false,
+            },
             size_bytes: 64,
+            on_commit: Some(Box::new(move || answer.send(()).expect("the outcome follows"))),
             reply: Box::new(move |result| {
+                assert!(
+                    result.is_ok() || answered.try_recv().is_err(),
+                    "a write was answered at its commit, and then {result:?}"
+                );
                 ends.lock().push((id, key, result, time.fetch_add(1, Ordering::SeqCst)));
             }),
         };

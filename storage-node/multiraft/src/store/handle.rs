@@ -2,6 +2,7 @@
 
 use super::changed_ranges::ChangeMarker;
 use super::closed_timestamps::ClosedTimestampTracker;
+use super::commit_answer::{CommitAnswer, ReadBarrier};
 use super::consistency_checks::{ChecksumResult, ConsistencyChecks};
 use super::metrics::{self, WaitingProposal};
 use super::raft_task::{RaftTask, RaftTaskSender};
@@ -15,14 +16,14 @@ use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::BoundaryChange;
 use rangedb_replica::lease::Lease;
 use rangedb_replica::membership::ReplicaChangeKind;
-use rangedb_replica::proposals::WriteProposal;
+use rangedb_replica::proposals::{CommitReply, WriteProposal};
 use rangedb_replica::{Input, ProposeError, QuiescePoint, ReadError, WrittenKeys};
 use rangedb_types::{
     Epoch, MonotonicClock, RangeDescriptor, RangeId, Replica, ReplicaId, Timestamp,
 };
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -80,7 +81,10 @@ pub struct ReplicaHandle {
     clock: Arc<dyn MonotonicClock>,
     published: RwLock<PublishedState>,
     applied_index: AtomicU64,
-    largest_commit: AtomicU64,
+    /// The apply thread must wake the Raft thread for its notice. It reads this after it has queued the notice, and the
+    /// Raft thread checks its queue after it has set this, so one of them sees the other.
+    pub(super) awaits_applied: AtomicBool,
+    largest_commit: Arc<AtomicU64>,
     metadata_generation: AtomicU64,
     pub(super) indexes: IndexVersions,
     size: RangeSize,
@@ -126,7 +130,8 @@ impl ReplicaHandle {
                 follower_lag: 0,
             }),
             applied_index: AtomicU64::new(0),
-            largest_commit: AtomicU64::new(0),
+            awaits_applied: AtomicBool::new(true),
+            largest_commit: Arc::default(),
             metadata_generation: AtomicU64::new(0),
             indexes: IndexVersions::default(),
             size: RangeSize::default(),
@@ -180,7 +185,8 @@ impl ReplicaHandle {
     /// `None` also between a change of the range's bounds and the moment at which the Raft thread handles it: the Raft
     /// thread may be writing its log, and another node may already lead the range that was split off.
     pub fn leadership(&self) -> Option<Leadership> {
-        if self.frozen.read().is_some() {
+        if self.frozen.read().is_some() || self.raft_thread.has_apply_ended.load(Ordering::Acquire)
+        {
             return None;
         }
         let published = self.published.read();
@@ -229,8 +235,43 @@ impl ReplicaHandle {
         leadership: Leadership,
         command: WriteCommand,
     ) -> impl Future<Output = Result<(), ProposeError>> + Send + 'static {
-        metrics::PROPOSALS.inc();
         let (reply, answer) = oneshot::channel();
+        let accepted = self.send_write(leadership, command, None, move |result| {
+            // The caller may have timed out; the write is replicated anyway.
+            let _ = reply.send(result);
+        });
+        async move {
+            accepted?;
+            answer.await.unwrap_or(Err(ProposeError::OutcomeUnknown))
+        }
+    }
+
+    /// As [`Self::propose`], but the future may resolve as soon as the write is committed and certain to be applied.
+    /// `barrier` is dropped when the write is applied or has failed, on any thread.
+    pub fn propose_until_committed(
+        &self,
+        leadership: Leadership,
+        command: WriteCommand,
+        barrier: ReadBarrier,
+    ) -> impl Future<Output = Result<(), ProposeError>> + Send + 'static {
+        let (reply, answer) = CommitAnswer::new(barrier);
+        let version = Timestamp(command.commit_version);
+        let on_commit = Some(reply.on_commit(Arc::clone(&self.largest_commit), version));
+        let accepted = self.send_write(leadership, command, on_commit, |it| reply.settle(it));
+        async move {
+            accepted?;
+            answer.await.map_or(Err(ProposeError::OutcomeUnknown), |(result, _barrier)| result)
+        }
+    }
+
+    fn send_write(
+        &self,
+        leadership: Leadership,
+        command: WriteCommand,
+        on_commit: Option<CommitReply>,
+        reply: impl FnOnce(Result<(), ProposeError>) + Send + 'static,
+    ) -> Result<(), ProposeError> {
+        metrics::PROPOSALS.inc();
         let waiting = WaitingProposal::new();
         let write = WriteProposal {
             term: leadership.term,
@@ -239,21 +280,15 @@ impl ReplicaHandle {
             command,
             reply: Box::new(move |result| {
                 drop(waiting);
-                // The caller may have timed out; the write is replicated anyway.
-                let _ = reply.send(result);
+                reply(result);
             }),
+            on_commit,
         };
         let task = RaftTask::Replica { range_id: self.range_id, input: Input::Propose(write) };
-        let accepted = self.raft_thread.try_send(task);
-        async move {
-            if !accepted {
-                return Err(ProposeError::Overloaded);
-            }
-            answer.await.unwrap_or(Err(ProposeError::OutcomeUnknown))
-        }
+        self.raft_thread.try_send(task).then_some(()).ok_or(ProposeError::Overloaded)
     }
 
-    /// The largest commit timestamp that this replica has applied.
+    /// The largest commit timestamp that this replica has applied or acknowledged.
     pub fn largest_commit(&self) -> Timestamp {
         Timestamp(self.largest_commit.load(Ordering::Acquire))
     }
@@ -438,7 +473,7 @@ impl ReplicaHandle {
         self.change_marker.mark();
     }
 
-    /// Publishes that applied entries are visible in the engine. Must be called before the proposals are answered.
+    /// Publishes that applied entries are visible in the engine. Must be called before the proposals are settled.
     pub(super) fn publish_applied(
         &self,
         index: u64,

@@ -27,6 +27,8 @@ rangedb_types::metrics! {
         "Time to write (and sync) the log entries of all ready ranges in one batch";
     pub static PROPOSALS: IntCounter("rangedb_node_proposals_total"),
         "Commands proposed to Raft by the leaders on this node; plain writes that arrive together are one";
+    pub static ANSWERED_AT_COMMIT: IntCounter("rangedb_store_answered_at_commit_total"),
+        "Commands that were answered when their entry was committed, before it was applied";
     pub static PROPOSALS_WAITING: IntGauge("rangedb_store_waiting_proposals"),
         "Commands proposed to Raft by the leaders on this node and not applied yet";
     pub static APPLY_QUEUE_ENTRIES: IntGauge("rangedb_store_apply_queue_entries"),

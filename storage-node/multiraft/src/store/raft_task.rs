@@ -1,10 +1,10 @@
 //! Tasks for the Raft threads, and their bounded senders.
 
 use super::recovery_task::RecoveryTask;
+use super::task_queue::TaskSender;
 use super::{IdMap, IdSet};
 use crate::snapshot::{DeliveryDone, StagedSnapshot};
 use crate::transport::Inbound;
-use crossbeam_channel::Sender;
 use raft::eraftpb::ConfChangeV2;
 use rangedb_proto::internal::v1::RangeNotice;
 use rangedb_raft_log::LogPosition;
@@ -127,19 +127,27 @@ impl RaftTask {
 /// threads are limited by the work that caused them.
 #[derive(Clone)]
 pub struct RaftTaskSender {
-    sender: Sender<RaftTask>,
+    sender: TaskSender<RaftTask>,
     waiting: Arc<AtomicUsize>,
     /// The budget for messages from other nodes.
     inbox: ByteBudget,
     /// The thread has taken no step for longer than an election timeout.
     pub(super) is_stalled: Arc<AtomicBool>,
+    /// Its apply thread has ended, so the engine may lack acknowledged writes.
+    pub(super) has_apply_ended: Arc<AtomicBool>,
 }
 
 impl RaftTaskSender {
     #[must_use]
-    pub fn new(sender: Sender<RaftTask>, inbox_bytes: u64) -> Self {
+    pub fn new(sender: TaskSender<RaftTask>, inbox_bytes: u64) -> Self {
         let inbox = ByteBudget::new(inbox_bytes);
-        Self { sender, waiting: Arc::new(AtomicUsize::new(0)), inbox, is_stalled: Arc::default() }
+        Self {
+            sender,
+            waiting: Arc::new(AtomicUsize::new(0)),
+            inbox,
+            is_stalled: Arc::default(),
+            has_apply_ended: Arc::default(),
+        }
     }
 
     /// Sends a message from another node. False if the budget is exhausted; Raft sends the message again.
@@ -168,8 +176,19 @@ impl RaftTaskSender {
 
     /// Sends a task from the store's own threads: never rejected while the thread runs.
     pub fn send(&self, task: RaftTask) -> bool {
+        let is_queued = self.enqueue(task);
+        self.wake();
+        is_queued
+    }
+
+    /// As [`Self::send`], but the task waits until the thread is woken, or until its next tick.
+    pub(super) fn enqueue(&self, task: RaftTask) -> bool {
         self.waiting.fetch_add(1, Ordering::Relaxed);
-        self.sender.send(task).is_ok()
+        self.sender.enqueue(task).is_ok()
+    }
+
+    pub(super) fn wake(&self) {
+        self.sender.wake();
     }
 
     pub(super) fn count_taken(&self) {

@@ -81,7 +81,7 @@ mod tests {
             epoch: Epoch::default(),
             replicas: Vec::new(),
         };
-        let (sender, _inbox) = crossbeam_channel::unbounded();
+        let (sender, _inbox) = crate::store::task_queue::task_queue();
         let change_marker = ChangeMarker::new(Arc::default(), RangeId(range_id));
         let clock = Arc::new(ManualClock::new(0));
         let raft_thread = RaftTaskSender::new(sender, 1 << 20);

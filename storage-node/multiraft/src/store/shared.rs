@@ -14,10 +14,10 @@ use super::registry::Registry;
 use super::removal_candidates::RemovalCandidates;
 use super::settings::StoreSettings;
 use super::span_reservations::SpanReservations;
+use super::task_queue::TaskSender;
 use super::{IdSet, thread_index};
 use crate::snapshot::Snapshots;
 use crate::transport::RaftSender;
-use crossbeam_channel::Sender;
 use parking_lot::{Mutex, RwLock};
 use rangedb_engine::Engine;
 use rangedb_raft_log::RaftLog;
@@ -61,7 +61,7 @@ pub struct Shared {
     /// Set before the threads start.
     pub raft_threads: OnceLock<Arc<Vec<RaftTaskSender>>>,
     /// Set before the threads start.
-    pub apply_threads: OnceLock<Vec<Sender<ApplyTask>>>,
+    pub apply_threads: OnceLock<Vec<TaskSender<ApplyTask>>>,
     pub halted: HaltedReplicas,
     pub damaged: DamagedReplicas,
     pub checksums: broadcast::Sender<ComputedChecksum>,

@@ -48,7 +48,7 @@ impl SimStore {
         raft_thread.steps.step();
         let mut worked = !raft_thread.check_ready.is_empty();
         for _ in 0..tasks_max {
-            let Ok(task) = raft_thread.inbox.try_recv() else { break };
+            let Some(task) = raft_thread.inbox.take() else { break };
             raft_thread.sender.count_taken();
             raft_thread.handle(task)?;
             worked = true;
@@ -67,7 +67,7 @@ impl SimStore {
         let thread = &mut self.pairs[pair].1;
         let mut worked = false;
         for _ in 0..tasks_max {
-            let Ok(task) = thread.tasks.try_recv() else { break };
+            let Some(task) = thread.tasks.take() else { break };
             thread.handle(task)?;
             worked = true;
         }

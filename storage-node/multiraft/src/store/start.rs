@@ -17,10 +17,10 @@ use super::raft_thread::RaftThread;
 use super::recovery_task::RecoveryPoints;
 use super::settings::StoreSettings;
 use super::shared::Shared;
+use super::task_queue::{TaskReceiver, task_queue};
 use super::{Store, StoreError, raft_logger, thread_index};
 use crate::snapshot::Snapshots;
 use crate::transport::RaftSender;
-use crossbeam_channel::{Receiver, unbounded};
 use parking_lot::{Mutex, RwLock};
 use rangedb_engine::Engine;
 use rangedb_host::thread::JoinHandle;
@@ -127,15 +127,14 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         let index = thread_index(replica.applier.descriptor.range_id, count);
         parts[index].push(replica);
     }
-    // The channels are unbounded; their senders limit them: see `RaftTaskSender` and `ApplyBudget`.
     let (raft_threads, inboxes): (Vec<_>, Vec<_>) = (0..count)
         .map(|_| {
-            let (sender, inbox) = unbounded();
+            let (sender, inbox) = task_queue();
             (RaftTaskSender::new(sender, shared.settings.inbox_bytes), inbox)
         })
         .unzip();
     shared.raft_threads.get_or_init(|| Arc::new(raft_threads));
-    let (apply_threads, apply_tasks): (Vec<_>, Vec<_>) = (0..count).map(|_| unbounded()).unzip();
+    let (apply_threads, apply_tasks): (Vec<_>, Vec<_>) = (0..count).map(|_| task_queue()).unzip();
     shared.apply_threads.get_or_init(|| apply_threads);
     let tasks = inboxes.into_iter().zip(apply_tasks);
     let pairs = parts.into_iter().zip(tasks).enumerate();
@@ -167,7 +166,7 @@ pub fn start(options: StoreOptions) -> Result<Store, StoreError> {
 fn pair(
     shared: &Arc<Shared>,
     index: usize,
-    (inbox, apply_tasks): (Receiver<RaftTask>, Receiver<ApplyTask>),
+    (inbox, apply_tasks): (TaskReceiver<RaftTask>, TaskReceiver<ApplyTask>),
     loaded: Vec<LoadedReplica>,
 ) -> Result<(RaftThread, ApplyThread), StoreError> {
     let apply_threads = shared.apply_threads.get().expect("set before the threads are created");

@@ -14,6 +14,8 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 /// The maximum size of the unapplied part of a replica's log. If it is exceeded, a leader rejects writes, and a
 /// follower ignores appends.
 pub const UNAPPLIED_BYTES_MAX: u64 = 64 << 20;
+/// A larger entry is answered when it is applied, because its requests account for its memory until their answers.
+const ANSWERED_AT_COMMIT_BYTES_MAX: usize = 16 << 10;
 
 /// How far this replica has applied its log.
 ///
@@ -83,6 +85,16 @@ impl Replica {
             || (self.apply.handed_over == self.apply.applied.index && !self.has_deferred_entries())
     }
 
+    /// False if `Input::Applied` may wait for the next input or tick: on a leader with at most one entry to apply, on
+    /// which no read and no change of the range depends.
+    pub fn awaits_applied(&self) -> bool {
+        !self.leadership_established()
+            || self.apply.committed > self.apply.applied.index + 1
+            || !self.reads.is_empty()
+            || self.leadership.pending_boundary_change.is_some()
+            || self.node.raft.has_pending_conf()
+    }
+
     /// True if committed entries stay in the log because the apply budget is exhausted, or for a pause.
     pub fn has_deferred_entries(&self) -> bool {
         self.apply.handed_over < self.apply.committed
@@ -131,7 +143,12 @@ impl Replica {
         }
         let with_replies = |entry: Entry| {
             let replies = self.proposals.take_replies(entry.index, entry.term);
-            CommittedEntry { entry, replies }
+            // Only an earlier entry can make this one fail, and those that are applied were checked in `handle_applied`.
+            let is_next = entry.index == self.apply.applied.index + 1;
+            if is_next && entry.data.len() <= ANSWERED_AT_COMMIT_BYTES_MAX {
+                replies.on_commit.into_iter().for_each(|reply| reply());
+            }
+            CommittedEntry { entry, replies: replies.on_outcome }
         };
         entries.into_iter().map(with_replies).collect()
     }
@@ -165,6 +182,10 @@ impl Replica {
             }
         }
         let is_changed = !Arc::ptr_eq(&self.descriptor, &descriptor);
+        if self.frozen || descriptor.epoch.version != self.descriptor.epoch.version {
+            // The writes behind this change are refused when they are applied.
+            self.proposals.drop_commit_replies();
+        }
         self.descriptor = descriptor;
         if !changes.is_empty() || is_changed {
             self.update_followers();

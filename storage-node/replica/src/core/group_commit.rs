@@ -4,23 +4,33 @@
 //! previous entry is uncommitted. If several writers are active, they wait as long again as that entry took: in this
 //! time the writers that it has answered send their next writes. A single writer never waits.
 //!
+//! A background write, which resolves intents, also waits for the next write of a client, for twice the time of a commit.
+//! That write would otherwise queue behind its entry. It waits only while such writes usually arrive: a client that needs
+//! the same keys sends none until the intents are resolved.
+//!
 //! Invariant: no write waits longer than [`crate::ReplicaOptions::batch_delay`], or once the entry is full.
 
 use rangedb_types::MonotonicTime;
 use std::time::Duration;
 
-/// With this many proposals in and behind an entry, more are expected. A single client makes two at a time: the end of
-/// one transaction overlaps the beginning of the next.
+/// With this many proposals in and behind an entry, more are expected. A single client may make two at a time: the end
+/// of one transaction overlaps the beginning of the next. Background writes are not counted.
 const CONCURRENT_PROPOSALS_MIN: usize = 3;
-/// Beyond either size, a larger entry saves little. Removals are not counted: most accompany the commit of an intent.
+/// Beyond either size, a larger entry saves little. Removals and the records of background writes are not counted:
+/// most belong to the commit of an intent, which was counted.
 const FULL_PUTS: usize = 128;
 pub(super) const FULL_BYTES: usize = 256 << 10;
+/// Background writes wait while the credit is positive. It rises by one when a client's write meets one of them, and
+/// falls by the penalty when they have waited in vain.
+const CREDIT_MAX: i8 = 16;
+const PENALTY: i8 = 8;
 
 /// The entry that was proposed last, until it is committed.
 #[derive(Clone, Copy)]
 struct Uncommitted {
     index: u64,
     proposed_at: MonotonicTime,
+    delay_max: Duration,
     proposals: usize,
 }
 
@@ -33,33 +43,103 @@ pub(super) struct GroupCommit {
     proposals: usize,
     puts: usize,
     bytes: usize,
+    /// Until when the background writes wait for that of a client; `None` if there are none.
+    background_until: Option<MonotonicTime>,
+    background_wait: Duration,
+    credit: i8,
+    /// Several writers were active at the last commit. An entry of only background writes does not end that.
+    is_concurrent: bool,
 }
 
 impl GroupCommit {
-    pub fn add(&mut self, puts: usize, bytes: usize) {
-        self.proposals += 1;
-        self.puts += puts;
+    pub fn add(&mut self, puts: usize, bytes: usize, is_background: bool, now: MonotonicTime) {
+        if is_background {
+            let wait = if self.credit > 0 { self.background_wait } else { Duration::ZERO };
+            self.background_until.get_or_insert(now + wait);
+        } else {
+            let is_behind_background = self.uncommitted.is_some_and(|entry| entry.proposals == 0);
+            if is_behind_background || self.background_until.is_some() {
+                self.credit = CREDIT_MAX.min(self.credit + 1);
+            }
+            self.proposals += 1;
+            self.puts += puts;
+        }
         self.bytes += bytes;
     }
 
     /// True if the waiting writes are to be proposed now.
     pub fn is_due(&mut self, committed: u64, now: MonotonicTime) -> bool {
         if let Some(entry) = self.uncommitted.take_if(|entry| entry.index <= committed) {
-            let is_concurrent = entry.proposals + self.proposals >= CONCURRENT_PROPOSALS_MIN;
+            let is_concurrent = entry.proposals + self.proposals >= CONCURRENT_PROPOSALS_MIN
+                || (entry.proposals == 0 && self.is_concurrent);
+            self.is_concurrent = is_concurrent;
             let pause = if is_concurrent { now.since(entry.proposed_at) } else { Duration::ZERO };
             self.closed_until = self.closed_until.min(now + pause);
+            let wait = entry.delay_max.min(2 * now.since(entry.proposed_at));
+            self.background_wait = if is_concurrent { Duration::ZERO } else { wait };
         }
-        now >= self.closed_until || self.puts >= FULL_PUTS || self.bytes >= FULL_BYTES
+        self.deadline().is_none_or(|due| now >= due)
+            || self.puts >= FULL_PUTS
+            || self.bytes >= FULL_BYTES
     }
 
     /// Records that the waiting writes were taken, and that the log now ends at `index`.
     pub fn record_proposed(&mut self, index: u64, now: MonotonicTime, delay_max: Duration) {
-        let uncommitted = Some(Uncommitted { index, proposed_at: now, proposals: self.proposals });
-        *self = Self { uncommitted, closed_until: now + delay_max, ..Self::default() };
+        let proposals = std::mem::take(&mut self.proposals);
+        if proposals == 0 && self.credit > 0 {
+            self.credit -= PENALTY;
+        }
+        self.uncommitted = Some(Uncommitted { index, proposed_at: now, delay_max, proposals });
+        self.closed_until = now + delay_max;
+        (self.puts, self.bytes, self.background_until) = (0, 0, None);
     }
 
     /// When the waiting writes are due at the latest; `None` if there are none.
     pub fn deadline(&self) -> Option<MonotonicTime> {
-        (self.proposals > 0).then_some(self.closed_until)
+        if self.proposals > 0 {
+            return Some(self.closed_until);
+        }
+        self.background_until.map(|until| until.max(self.closed_until))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const COMMIT: Duration = Duration::from_millis(1);
+
+    /// Proposes the waiting writes when they are due, and returns how long they have waited.
+    fn propose(group: &mut GroupCommit, now: &mut MonotonicTime) -> Duration {
+        let due = group.deadline().unwrap().max(*now);
+        assert!(group.is_due(0, *now) == (due == *now) && group.is_due(0, due));
+        group.record_proposed(1, due, 10 * COMMIT);
+        due.since(std::mem::replace(now, due))
+    }
+
+    fn commit(group: &mut GroupCommit, now: &mut MonotonicTime) {
+        *now = *now + COMMIT;
+        group.is_due(1, *now);
+    }
+
+    #[test]
+    fn background_writes_wait_for_a_client_only_while_its_writes_follow_them() {
+        let (group, now) = (&mut GroupCommit::default(), &mut MonotonicTime::default());
+        group.add(1, 1, true, *now);
+        assert_eq!(propose(group, now), Duration::ZERO);
+        group.add(1, 1, false, *now);
+        commit(group, now);
+        for _ in 0..20 {
+            assert_eq!(propose(group, now), Duration::ZERO, "a single client never waits");
+            commit(group, now);
+            group.add(1, 1, true, *now);
+            assert!(!group.is_due(1, *now));
+            group.add(1, 1, false, *now);
+        }
+        for wait in [0, 2, 2, 0, 0] {
+            assert_eq!(propose(group, now), wait * COMMIT);
+            commit(group, now);
+            group.add(1, 1, true, *now);
+        }
     }
 }

@@ -182,9 +182,10 @@ impl Replica {
             }
             Input::Committed(position) => self.force_commit(position),
             Input::Release { term } => self.release(term),
-            Input::Propose(write) => {
+            Input::Propose(mut write) => {
+                let is_background = std::mem::take(&mut write.command.is_background);
                 let puts = write.command.mutations.iter().filter(|it| it.value.is_some());
-                self.group_commit.add(puts.count(), write.size_bytes);
+                self.group_commit.add(puts.count(), write.size_bytes, is_background, now);
                 self.proposals.add_write(write);
             }
             Input::Read(reply) => self.add_read(reply),

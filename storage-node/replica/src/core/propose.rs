@@ -8,7 +8,7 @@ use crate::command::{
 use crate::error::ProposeError;
 use crate::membership::{self, MembershipError, ReplicaChangeKind};
 use crate::merge::merge;
-use crate::proposals::{ProposeReply, WriteProposal, reject};
+use crate::proposals::{EntryReplies, ProposeReply, WriteProposal, reject};
 use crate::split::{check_key_count, has_new_ids, split};
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_types::{Epoch, FeatureLevel, MonotonicTime, Replica as Member, ReplicaRole};
@@ -33,7 +33,7 @@ impl Replica {
         }
         let is_overloaded = self.is_overloaded();
         let mut batch = Vec::new();
-        let (mut replies, mut bytes) = (Vec::new(), 0);
+        let (mut replies, mut bytes) = (EntryReplies::default(), 0);
         for write in writes {
             if let Err(error) = self.check_write(&write, is_overloaded) {
                 (write.reply)(Err(error));
@@ -47,7 +47,8 @@ impl Replica {
             }
             bytes += write.size_bytes;
             batch.push(write.command);
-            replies.push(write.reply);
+            replies.on_outcome.push(write.reply);
+            replies.on_commit.extend(write.on_commit);
         }
         if !batch.is_empty() {
             self.propose_batch(batch, replies);
@@ -56,7 +57,7 @@ impl Replica {
     }
 
     /// Proposes writes as one entry. A leader that syncs every write lets no follower defer its sync.
-    fn propose_batch(&mut self, writes: Vec<WriteCommand>, replies: Vec<ProposeReply>) {
+    fn propose_batch(&mut self, writes: Vec<WriteCommand>, replies: EntryReplies) {
         let level = self.feature_gate.active();
         let may_defer = self.options.sync_interval.is_some()
             && level >= FeatureLevel::SECOND
@@ -92,7 +93,7 @@ impl Replica {
             return;
         }
         let (level, version) = (self.feature_gate.active(), self.descriptor.epoch.version);
-        self.propose(&[], encode_check(level, version, check_id), vec![reply]);
+        self.propose(&[], encode_check(level, version, check_id), reply.into());
     }
 
     /// Proposes a change of the range's bounds. It has an entry of its own, so that all earlier writes were
@@ -116,7 +117,7 @@ impl Replica {
         } else {
             let before = self.last_index();
             let data = encode_boundary(self.feature_gate.active(), epoch, change);
-            self.propose(BOUNDARY, data, vec![reply]);
+            self.propose(BOUNDARY, data, reply.into());
             if self.last_index() > before {
                 self.leadership.pending_boundary_change = Some(self.last_index());
             }
@@ -151,7 +152,7 @@ impl Replica {
         }
     }
 
-    fn propose(&mut self, context: &[u8], data: Vec<u8>, replies: Vec<ProposeReply>) {
+    fn propose(&mut self, context: &[u8], data: Vec<u8>, replies: EntryReplies) {
         match self.node.propose(context.to_vec(), data) {
             Ok(()) => self.proposals.add_entry(self.last_index(), self.term(), replies),
             Err(_) if self.node.raft.lead_transferee.is_some() => {

@@ -13,19 +13,21 @@ const BUDGET: u64 = 4 << 10;
 const WRITES: u64 = 500;
 
 impl Cluster {
-    fn propose_large(&mut self, id: u64, value: u64, bytes: usize) {
+    pub(super) fn propose_large(&mut self, id: u64, value: u64, bytes: usize) {
         let results = Arc::clone(&self.results);
         let reply = Box::new(move |result| results.lock().push((value, result)));
         let mut command = write_of(value);
         command.mutations[0].key = vec![b'k'; bytes].into();
         let term = self.replica(id).term();
-        let write = WriteProposal { term, epoch_version: 1, command, size_bytes: bytes, reply };
+        let on_commit = Some(self.commit_reply(value));
+        let write =
+            WriteProposal { term, epoch_version: 1, command, size_bytes: bytes, reply, on_commit };
         self.step(id, Input::Propose(write));
         self.deliver_all();
     }
 
     /// Ends the stall of a node's engine.
-    fn resume(&mut self, id: u64) {
+    pub(super) fn resume(&mut self, id: u64) {
         let now = self.now;
         let node = self.nodes.get_mut(&id).expect("a node of the cluster");
         let waiting = node.stalled.take().expect("it stalls");

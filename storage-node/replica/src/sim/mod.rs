@@ -4,6 +4,7 @@
 //! between the nodes, and thus no lease: the simulation of whole nodes in `multiraft` has both.
 
 mod batching;
+mod commit_answers;
 mod disk;
 mod engine_stalls;
 mod guards;
@@ -19,7 +20,7 @@ use self::disk::SimDisk;
 use super::apply::{Applier, CommittedEntry, Outcome};
 use super::log_storage::{LogStorage, SnapshotData, SnapshotSource};
 use super::membership::conf_state;
-use super::proposals::WriteProposal;
+use super::proposals::{CommitReply, WriteProposal};
 use super::support::{StreamId, SupportTable};
 use super::{INITIAL_POSITION, Input, Notice, Replica, ReplicaOptions};
 use crate::error::ProposeError;
@@ -75,6 +76,7 @@ struct Cluster {
     network: Vec<Message>,
     now: MonotonicTime,
     results: WriteResults,
+    answered_at_commit: Arc<Mutex<Vec<u64>>>,
     /// Running nodes exchange frames as the previous release does, so that idle ranges become quiescent.
     has_frames: bool,
     /// Zero unless a test sets it: most tests expect effects without a passage of time.
@@ -100,7 +102,12 @@ fn write_of(value: u64) -> WriteCommand {
         key: vec![b'k'; 9].into(),
         value: Some(value.to_be_bytes().to_vec().into()),
     };
-    WriteCommand { mutations: vec![mutation], commit_version: value, freed_bytes: 0 }
+    WriteCommand {
+        mutations: vec![mutation],
+        commit_version: value,
+        freed_bytes: 0,
+        is_background: false,
+    }
 }
 
 impl Cluster {
@@ -116,6 +123,7 @@ impl Cluster {
             network: Vec::new(),
             now: MonotonicTime(Duration::from_secs(100)),
             results: WriteResults::default(),
+            answered_at_commit: Arc::default(),
             has_frames: false,
             batch_delay: Duration::ZERO,
             deferring: Vec::new(),
@@ -219,8 +227,14 @@ impl Cluster {
             command: write_of(value),
             size_bytes: 32,
             reply: Box::new(move |result| results.lock().push((value, result))),
+            on_commit: Some(self.commit_reply(value)),
         };
         self.step(id, Input::Propose(write));
+    }
+
+    fn commit_reply(&self, value: u64) -> CommitReply {
+        let answered = Arc::clone(&self.answered_at_commit);
+        Box::new(move || answered.lock().push(value))
     }
 
     /// Processes the effects of one node until there are none.

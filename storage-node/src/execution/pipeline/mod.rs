@@ -7,14 +7,14 @@
 //!    without a timestamp wait for the write (invariant 26). Then the write has passed the write guards (invariant 28)
 //!    and the timestamp gate. A [`Group`] of writes shares the fetch.
 //! 3. [`Proposal`], and `Proposed` once it is sent: it owns latch and timestamp until the outcome is settled at this
-//!    leader, even if the caller is dropped or its deadline passes.
+//!    leader, even if the caller is dropped, its deadline passes, or it is answered at the commit.
 
 mod group;
 mod latched;
 pub mod metrics;
 mod proposal;
 
-pub(super) use group::{FetchedGroup, Group, GroupMember};
+pub(super) use group::{Group, GroupMember};
 pub(super) use latched::{Evaluated, Latched, Timestamped};
 #[cfg(test)]
 pub(super) use proposal::command;

@@ -30,6 +30,7 @@ pub struct Proposal {
     /// The largest commit timestamp among the mutations, or zero.
     version: Timestamp,
     bytes: usize,
+    is_background: bool,
     held: Held,
 }
 
@@ -72,7 +73,12 @@ impl Proposal {
             )));
         }
         let held = Held { writes: smallvec![(None, latched)], intent_changes: Vec::new() };
-        Ok(Self { mutations, version, bytes, held })
+        Ok(Self { mutations, version, bytes, is_background: false, held })
+    }
+
+    /// No client waits for it, so it may wait for the entry of the range's next write.
+    pub fn in_background(self) -> Self {
+        Self { is_background: true, ..self }
     }
 
     pub const fn version(&self) -> Timestamp {
@@ -96,12 +102,33 @@ impl Proposal {
 
     /// Proposes at once, also if the result is never polled.
     pub fn send(self) -> Proposed {
-        let Self { mutations, version, mut held, .. } = self;
+        let Self { mutations, version, is_background, mut held, .. } = self;
         let intents = mutations.iter().filter(|it| it.family == Family::Lock);
         held.intent_changes.extend(intents.map(|it| (it.key.clone(), it.value.clone())));
         let target = held.target();
-        let outcome = target.replica().propose(target.leadership, command(mutations, version));
+        let command = wire::WriteCommand { is_background, ..command(mutations, version) };
+        let outcome = target.replica().propose(target.leadership, command);
         Proposed { version, unsettled: Some((outcome, held)) }
+    }
+
+    /// As [`Self::send`], but it may resolve before the writes are applied, if all their readers wait for their latches or
+    /// timestamps. The replica keeps those until then (`docs/decisions/078-answer-at-the-commit.md`).
+    pub fn send_until_committed(
+        self,
+    ) -> impl Future<Output = Result<Timestamp, RequestError>> + Send {
+        let is_version = |it: &Mutation| matches!(it.family, Family::Write | Family::Data);
+        let is_awaited_by_reads = self.mutations.iter().all(is_version)
+            && self.held.writes.iter().all(|(timestamped, _)| timestamped.is_some());
+        if !is_awaited_by_reads {
+            return self.send().left_future();
+        }
+        let Self { mutations, version, held, .. } = self;
+        let (target, command) = (held.target().clone(), command(mutations, version));
+        let answer =
+            target.replica().propose_until_committed(target.leadership, command, Box::new(held));
+        answer
+            .map(move |it| it.map(|()| version).map_err(|error| target.propose_error(&error)))
+            .right_future()
     }
 }
 
@@ -153,5 +180,10 @@ pub fn command(mutations: Vec<Mutation>, version: Timestamp) -> wire::WriteComma
         key: mutation.key,
         value: mutation.value,
     });
-    wire::WriteCommand { mutations: mutations.collect(), commit_version: version.0, freed_bytes: 0 }
+    wire::WriteCommand {
+        mutations: mutations.collect(),
+        commit_version: version.0,
+        freed_bytes: 0,
+        is_background: false,
+    }
 }

@@ -4,6 +4,7 @@
 
 use super::evaluate::{Evaluation, StepDecision};
 use super::from_memory::record_proposal;
+use super::resolutions::execute_resolutions;
 use super::status_checks::StatusChecks;
 use super::step::{StepResult, TransactionStep};
 use crate::execution::error::RequestError;
@@ -13,6 +14,7 @@ use crate::execution::read::{LocalRead, RangeSnapshot, Reader};
 use crate::execution::state::{AWAITED_AGE_MAX, LockWaitGuard, WaitingPrewrite};
 use crate::execution::target::Target;
 use bytes::Bytes;
+use futures::FutureExt as _;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
 use rangedb_types::{FeatureLevel, Timestamp, planted};
@@ -93,6 +95,9 @@ impl TransactionExecutor {
             return Err(RequestError::NotReady("links need feature level 2"));
         }
         // Rare paths are boxed: the future of every step is moved with the size of its largest one.
+        if let TransactionStep::Resolutions(steps) = step {
+            return Box::pin(execute_resolutions(&self.reader, target, steps, deadline)).await;
+        }
         if let TransactionStep::Acquire { .. } = step {
             return Box::pin(self.acquire(target, step, deadline)).await;
         }
@@ -299,7 +304,7 @@ impl TransactionExecutor {
             let answer = match decision {
                 StepDecision::Answer(answer) => answer,
                 StepDecision::Propose { mutations, version, result } => {
-                    propose(latched, timestamped, mutations, version, deadline).await?;
+                    propose(step, latched, timestamped, mutations, version, deadline).await?;
                     return Ok(result);
                 }
             };
@@ -373,6 +378,7 @@ impl TransactionExecutor {
 
 /// Proposes the mutations of a step. `version` counts if it has no timestamp of its own.
 async fn propose(
+    step: &TransactionStep,
     latched: Latched,
     timestamped: Option<Timestamped>,
     mutations: Vec<Mutation>,
@@ -384,7 +390,11 @@ async fn propose(
         Some(timestamped) => Proposal::new(latched, timestamped, mutations)?,
         None => Proposal::without_timestamp(latched, mutations, version)?,
     };
-    match timeout_at(deadline, proposal.send()).await.map_err(|_| PROPOSAL_TIMED_OUT)? {
+    let proposed = match step {
+        TransactionStep::OnePhaseCommit { .. } => proposal.send_until_committed().left_future(),
+        _ => proposal.send().right_future(),
+    };
+    match timeout_at(deadline, proposed).await.map_err(|_| PROPOSAL_TIMED_OUT)? {
         Err(RequestError::OutcomeUnknown(_)) if planted!("woken-leader") => Ok(()),
         outcome => outcome.map(drop),
     }

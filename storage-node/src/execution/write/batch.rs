@@ -5,7 +5,7 @@ use super::writer::Writer;
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
 use crate::execution::pipeline::{
-    FetchedGroup, Group, GroupMember, Latched, PROPOSAL_TIMED_OUT, Proposal, metrics,
+    Group, GroupMember, Latched, PROPOSAL_TIMED_OUT, Proposal, metrics,
 };
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -52,7 +52,7 @@ pub struct Batch<Id> {
 enum Event {
     Done { slot: usize, result: WriteResult },
     Settled { slots: Vec<(usize, Timestamp)>, outcome: Result<(), RequestError> },
-    Fetched(FetchedGroup<Write>),
+    Fetched(Group<Write>),
 }
 
 impl<Id: Copy> Batch<Id> {
@@ -108,7 +108,7 @@ impl<Id: Copy> Batch<Id> {
         self.running.push(running);
     }
 
-    /// Executes the batch. It returns when the outcome of every write is settled at this leader, but every request is
+    /// Executes the batch. It returns when every write is committed or has failed at this leader, but every request is
     /// answered by its deadline. `answer` receives every id once.
     pub async fn run(mut self, mut answer: impl FnMut(Vec<(Id, WriteResult)>)) {
         let unsettled = i64::try_from(self.slots.len()).unwrap_or(i64::MAX);
@@ -149,7 +149,7 @@ impl<Id: Copy> Batch<Id> {
         let writer = Arc::clone(&self.writer);
         let fetch = async move {
             let key_of = |write: &Write| write.operation.first_key_and_size().0;
-            Event::Fetched(Group(plain).fetch(&*writer.reader.timestamps, key_of, deadline).await)
+            Event::Fetched(Group::fetch(plain, &*writer.reader.timestamps, key_of, deadline).await)
         };
         self.running.push(fetch.boxed());
     }
@@ -176,7 +176,7 @@ impl<Id: Copy> Batch<Id> {
     }
 
     /// Proposes the plain writes, in as few commands as possible.
-    fn propose(&mut self, plain: FetchedGroup<Write>) {
+    fn propose(&mut self, plain: Group<Write>) {
         let mut proposals: Vec<(Vec<(usize, Timestamp)>, Proposal)> = Vec::new();
         for (GroupMember { slot, write, latched }, admitted) in plain.admit() {
             let Some(admitted) = admitted.transpose() else {
@@ -201,7 +201,9 @@ impl<Id: Copy> Batch<Id> {
             }
         }
         for (slots, proposal) in proposals {
-            let settled = proposal.send().map(|it| Event::Settled { slots, outcome: it.map(drop) });
+            let settled = proposal
+                .send_until_committed()
+                .map(|it| Event::Settled { slots, outcome: it.map(drop) });
             self.running.push(settled.boxed());
         }
     }

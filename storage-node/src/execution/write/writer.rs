@@ -51,6 +51,7 @@ impl Writer {
                 current
                     .filter(|it| condition.holds(it.as_ref()))
                     .and_then(|_| target.cached_metadata())
+                    .filter(|metadata| !may_outlive_store(metadata, operation, identity))
             }
             _ => None,
         };
@@ -117,7 +118,12 @@ impl Writer {
         }
         self.reader.load_intents(target, *deadline).await;
         let (operation, identity) = (operation.clone(), *identity);
+        // No get precedes a creation of the etcd API, so its check loads the version cache.
+        let cache = identity.is_aligned.then(|| (Arc::clone(&self.reader), target.clone()));
         let evaluate = move |view: &RangeSnapshot| {
+            if let Some((reader, target)) = &cache {
+                reader.report_check(target, &operation.first_key_and_size().0);
+            }
             evaluate_preconditions(view, &operation, &identity, lookup, now)
         };
         if is_blind {
@@ -176,7 +182,7 @@ impl Writer {
         let Write { target, identity, .. } = &write;
         let gate = &target.state().timestamp_gate;
         gate.raise_lookup_floor(target.leadership, timestamped.version(), identity.retry);
-        write.into_proposal(latched, timestamped)?.send().await
+        write.into_proposal(latched, timestamped)?.send_until_committed().await
     }
 
     /// Whether a request was committed. If it was not, it never will be.
@@ -221,6 +227,21 @@ pub(super) fn is_fenced(metadata: &RangeMetadata, request_id: RequestId) -> bool
     metadata.fences.get(request_id).is_some()
 }
 
+/// True for a write of the etcd API whose store may have been removed after its gateway checked it.
+fn may_outlive_store(
+    metadata: &RangeMetadata,
+    operation: &WriteOperation,
+    identity: &WriteIdentity,
+) -> bool {
+    if !identity.is_aligned {
+        return false;
+    }
+    let (key, _) = operation.first_key_and_size();
+    // Tombstones below the safe point may have been collected.
+    identity.seen_version < metadata.safe_points.highest(|span| span.contains(&key))
+        || metadata.tombstones.hides(&key, identity.seen_version, Timestamp::MAX)
+}
+
 /// The result of the preconditions.
 enum WriteDecision {
     /// The write must be proposed.
@@ -246,6 +267,10 @@ fn evaluate_preconditions(
     now: Timestamp,
 ) -> Result<WriteDecision, RequestError> {
     let RangeSnapshot { snapshot, metadata, .. } = view;
+    if may_outlive_store(metadata, operation, identity) {
+        // `Writer::refuse` searches for the earlier attempts of a retry.
+        return Err(RequestError::ConditionFailed { current: None });
+    }
     let mut decision = WriteDecision::Propose;
     if lookup {
         let earlier = find_earlier(&**snapshot, &metadata.tombstones, operation, identity)?;

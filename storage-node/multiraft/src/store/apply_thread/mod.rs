@@ -1,7 +1,7 @@
 //! The apply threads, which write committed entries to the data engine.
 //!
 //! An apply thread owns the applied state of its ranges. It writes the waiting entries of many ranges as one batch,
-//! with the state of each range in the same batch as its data, makes the batch visible, and only then answers the
+//! with the state of each range in the same batch as its data, makes the batch visible, and only then settles the
 //! proposals.
 
 mod merges;
@@ -15,12 +15,11 @@ use super::metrics;
 use super::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
 use super::shared::Shared;
+use super::task_queue::TaskReceiver;
 use super::{IdMap, range_state};
-use crossbeam_channel::{Receiver, RecvTimeoutError};
 use merges::StalledMerges;
 use raft::eraftpb::{ConfChangeV2, Entry};
 use rangedb_engine::{Durability, Engine, WriteBatch};
-use rangedb_host::thread::receive_within;
 use rangedb_raft_log::LogPosition;
 use rangedb_replica::apply::{Applier, ApplyResult, CommittedEntry, Outcome, SplitOff};
 use rangedb_replica::proposals::ProposeReply;
@@ -79,7 +78,7 @@ fn apply_one(
 pub struct ApplyThread {
     shared: Arc<Shared>,
     engine: Arc<dyn Engine>,
-    pub(super) tasks: Receiver<ApplyTask>,
+    pub(super) tasks: TaskReceiver<ApplyTask>,
     raft_thread: RaftTaskSender,
     ranges: IdMap<RangeId, AppliedRange>,
     merges: StalledMerges,
@@ -92,7 +91,7 @@ pub struct ApplyThread {
 impl ApplyThread {
     pub fn new(
         shared: Arc<Shared>,
-        tasks: Receiver<ApplyTask>,
+        tasks: TaskReceiver<ApplyTask>,
         raft_thread: RaftTaskSender,
     ) -> Self {
         Self {
@@ -115,22 +114,15 @@ impl ApplyThread {
             self.steps.step();
             // A merge may wait for a snapshot that was discarded meanwhile.
             self.hand_over_frozen_ranges()?;
-            let task = match receive_within(&self.tasks, IDLE_STEP) {
-                Ok(task) => task,
-                Err(RecvTimeoutError::Timeout) => continue,
-                Err(RecvTimeoutError::Disconnected) => return Ok(()),
-            };
+            let Some(task) = self.tasks.take_within(IDLE_STEP) else { continue };
             if !self.handle(task)? {
                 return Ok(());
             }
-            while self.batch.byte_size() < BATCH_BYTES_TARGET {
-                match self.tasks.try_recv() {
-                    Ok(task) => {
-                        if !self.handle(task)? {
-                            return Ok(());
-                        }
-                    }
-                    Err(_) => break,
+            while self.batch.byte_size() < BATCH_BYTES_TARGET
+                && let Some(task) = self.tasks.take()
+            {
+                if !self.handle(task)? {
+                    return Ok(());
                 }
             }
             self.write()?;
@@ -402,8 +394,17 @@ impl ApplyThread {
                 reply(result.clone());
             }
         }
-        self.raft_thread.send(RaftTask::Applied(notices));
+        self.notify_applied(notices);
         Ok(())
+    }
+
+    /// Wakes the Raft thread only if a replica awaits its notice.
+    fn notify_applied(&self, notices: Vec<AppliedNotice>) {
+        let handles: Vec<_> = notices.iter().map(|it| &self.ranges[&it.range_id].handle).collect();
+        self.raft_thread.enqueue(RaftTask::Applied(notices));
+        if handles.iter().any(|handle| handle.awaits_applied.load(Ordering::SeqCst)) {
+            self.raft_thread.wake();
+        }
     }
 
     /// Deletes the data of a removed replica and writes its tombstone.
@@ -444,5 +445,12 @@ impl ApplyThread {
         if let Err(error) = rangedb_host::spawn_thread("checksum", compute) {
             tracing::warn!(%range_id, %error, "cannot start a thread for a checksum");
         }
+    }
+}
+
+impl Drop for ApplyThread {
+    /// Withdraws all leaderships from readers before the barriers of unapplied writes are dropped.
+    fn drop(&mut self) {
+        self.raft_thread.has_apply_ended.store(true, Ordering::Release);
     }
 }

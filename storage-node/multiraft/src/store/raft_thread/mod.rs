@@ -17,11 +17,10 @@ use super::metrics;
 use super::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
 use super::shared::Shared;
+use super::task_queue::{TaskReceiver, TaskSender};
 use super::{IdMap, IdSet, retention};
 use crate::transport::{Attachment, Outbound};
 use active_replicas::ActiveReplicas;
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
-use rangedb_host::thread::receive_within;
 use rangedb_raft_log::{LogChange, LogWrite};
 use rangedb_replica::Input;
 use rangedb_replica::apply::CommittedEntry;
@@ -43,9 +42,9 @@ const GATHER_YIELDS: u32 = 3;
 /// One Raft thread.
 pub struct RaftThread {
     shared: Arc<Shared>,
-    pub(super) inbox: Receiver<RaftTask>,
+    pub(super) inbox: TaskReceiver<RaftTask>,
     pub(super) sender: RaftTaskSender,
-    apply_thread: Sender<ApplyTask>,
+    apply_thread: TaskSender<ApplyTask>,
     pub(super) replicas: IdMap<RangeId, ReplicaDriver>,
     /// Ranges whose replicas may be ready.
     pub(super) check_ready: IdSet<RangeId>,
@@ -72,9 +71,9 @@ pub struct RaftThread {
 impl RaftThread {
     pub fn new(
         shared: Arc<Shared>,
-        inbox: Receiver<RaftTask>,
+        inbox: TaskReceiver<RaftTask>,
         sender: RaftTaskSender,
-        apply_thread: Sender<ApplyTask>,
+        apply_thread: TaskSender<ApplyTask>,
     ) -> Self {
         Self {
             shared,
@@ -125,11 +124,7 @@ impl RaftThread {
     /// Handles the waiting tasks. False after `Stop`.
     fn drain(&mut self, wait: Duration) -> Result<bool, String> {
         let wait = if self.check_ready.is_empty() { wait } else { Duration::ZERO };
-        let mut next = match receive_within(&self.inbox, wait) {
-            Ok(task) => Some(task),
-            Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => return Ok(false),
-        };
+        let mut next = self.inbox.take_within(wait);
         let (mut taken, mut gathered, mut with_entries) = (0, 0, 0);
         while let Some(task) = next {
             self.sender.count_taken();
@@ -140,13 +135,13 @@ impl RaftThread {
             self.handle(task)?;
             self.steps.step();
             taken += 1;
-            next = if taken < DRAIN_MAX { self.inbox.try_recv().ok() } else { None };
+            next = if taken < DRAIN_MAX { self.inbox.take() } else { None };
             let expects_more = with_entries > usize::from(!self.is_concurrent);
             if next.is_none() && expects_more && taken < GATHER_TASKS && gathered < GATHER_YIELDS {
                 // Threads that are about to propose run first, so that their entries share this fsync.
                 gathered += 1;
                 std::thread::yield_now();
-                next = self.inbox.try_recv().ok();
+                next = self.inbox.take();
             }
         }
         if with_entries > 0 {
@@ -328,7 +323,7 @@ impl RaftThread {
     }
 
     fn send_entries(
-        apply_thread: &Sender<ApplyTask>,
+        apply_thread: &TaskSender<ApplyTask>,
         range_id: RangeId,
         entries: Vec<CommittedEntry>,
     ) {

@@ -16,6 +16,7 @@ use rangedb_replica::{
 use rangedb_types::{MonotonicTime, NodeId, Replica as Member, ReplicaId, Span, invariant};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Maximum number of inputs that are deferred while a snapshot is installed; others are dropped, and Raft sends them
 /// again.
@@ -236,6 +237,7 @@ impl ReplicaDriver {
     /// Publishes the state to the handle.
     fn publish(&mut self, shared: &Shared) {
         let core = &self.core;
+        self.handle.awaits_applied.store(core.awaits_applied(), Ordering::SeqCst);
         let now = RaftStatus {
             leader: core.leader_id().and_then(|id| core.descriptor().replica(id).copied()),
             is_leader: core.is_leader(),

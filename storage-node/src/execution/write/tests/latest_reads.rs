@@ -77,6 +77,34 @@ async fn reads_wait_for_writes_of_their_keys_that_have_a_version() {
 }
 
 #[tokio::test]
+async fn nothing_overtakes_a_write_that_is_acknowledged_and_not_applied() {
+    let node = TestNode::start();
+    node.put("b", "old").await;
+    node.replica.hold_proposals();
+    node.replica.commits_held.store(true, Ordering::SeqCst);
+    let version = node.put("a", "new").await;
+    assert_eq!((node.state().latches.len(), node.state().timestamp_gate.in_flight()), (1, 1));
+    let other_keys = Scan {
+        source: ReadSource::Leader(node.target()),
+        span: Span::of_key(b"b"),
+        options: ScanOptions::default(),
+        at: ReadAt::default(),
+        deadline: Instant::now() + SOON,
+    };
+    let release = async {
+        assert!(node.get_latest(&["a"], SHORT).await.is_err());
+        node.replica.release_proposals();
+    };
+    let (got, scanned, other, ()) = tokio::join!(
+        node.get_latest(&["a"], SOON),
+        node.scan_latest_state(SOON),
+        node.reader.scan(other_keys),
+        release,
+    );
+    assert_eq!((found(got), scanned, other.unwrap().1), (vec![true], Ok(2), version));
+}
+
+#[tokio::test]
 async fn reads_do_not_wait_for_writes_that_cannot_reach_the_oracle() {
     let node = Arc::new(TestNode::start());
     node.put("b", "old").await;
