@@ -24,6 +24,7 @@ OTHER_CALLS = (
 BATCH = (
     GATEWAY + r"transaction/(mod|batch|batch_size|commit|commit/\w+|commit_window|condensed_spans|digest)\.rs",
     GATEWAY + r"transaction/(intent_conflict|range_batches|resolved_primaries|restarts|status_check|steps|write)\.rs",
+    GATEWAY + "dispatch/resolver",
     NODE + "((service|api)/steps|execution/txn/)",
     NODE + "execution/state/(lock_waits|recent_transactions|waiting_prewrites)",
 )

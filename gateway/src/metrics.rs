@@ -80,6 +80,8 @@ mod tests {
             "rangedb_gateway_replication_lost_writes_total",
             "rangedb_gateway_request_seconds",
             "rangedb_gateway_requests_total",
+            "rangedb_gateway_resolver_steps_total",
+            "rangedb_gateway_restore_checksums_total",
             "rangedb_gateway_retries_total",
             "rangedb_gateway_route_fetches_total",
             "rangedb_gateway_route_hits_total",

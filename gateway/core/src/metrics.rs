@@ -14,10 +14,14 @@ rangedb_types::metrics! {
     static DURATIONS: HistogramVec("rangedb_gateway_request_seconds", &["method"], duration_buckets()),
         "From receipt to answer; a Range counts until its last page.";
     /// An alert uses `overloaded`, so that series exists before its first event.
+    pub static RESOLVER_STEPS: IntCounter("rangedb_gateway_resolver_steps_total"),
+        "Steps of decided transactions that were passed to the resolver of a range.";
     pub static RETRIES: IntCounterVec("rangedb_gateway_retries_total", &["reason"]) for ["overloaded"],
         "Repeated attempts.";
     static REFUSALS: IntCounterVec("rangedb_gateway_refused_total", &["priority"]),
         "Requests that were refused because a storage node or the gateway is overloaded.";
+    pub static RESERVATIONS: IntCounterVec("rangedb_gateway_span_reservations_total", &["result"]) for ["granted", "refused"],
+        "Attempts of transactions that asked to reserve their spans after several conflicts.";
     pub static REPLICA_READS: IntCounterVec("rangedb_gateway_replica_reads_total", &["answered_by"]),
         "Stale and follower reads, by the kind of replica that answered.";
     pub static WATCHES: IntGauge("rangedb_gateway_watches"),
@@ -59,7 +63,7 @@ rangedb_types::metrics! {
 }
 
 // These series are resolved once, so that a request makes no lookup by label.
-pub(crate) static REFUSED: LazyLock<[IntCounter; Priority::ALL.len()]> =
+pub static REFUSED: LazyLock<[IntCounter; Priority::ALL.len()]> =
     LazyLock::new(|| Priority::ALL.map(|priority| REFUSALS.with_label_values(&[priority.into()])));
 static METHODS: LazyLock<Vec<CallSeries>> =
     LazyLock::new(|| Method::iter().map(|method| CallSeries::of(method.name())).collect());

@@ -17,7 +17,7 @@ use futures::future::{BoxFuture, join};
 use rangedb_etcd::api::{EtcdListener, EtcdParts};
 use rangedb_etcd::stores::Stores;
 use rangedb_gateway_core::cluster::{Cluster, FeatureLevelSync};
-use rangedb_gateway_core::dispatch::Dispatcher;
+use rangedb_gateway_core::dispatch::{Dispatcher, Resolvers};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::nodes::Nodes;
 use rangedb_gateway_core::routing::Routes;
@@ -176,14 +176,15 @@ async fn start_server(
         process.direct,
     );
     let timestamps = TimestampClient::start(Arc::clone(&placement), background.cancel.clone());
+    let levels = FeatureGate::new(supported, ClusterLevels::default());
     let dispatcher = dispatcher(
         &settings,
         &security,
         &placement,
         &timestamps,
-        &operations,
-        &background,
+        (&operations, &background),
         &memory,
+        &levels,
     );
 
     let health = Health::new();
@@ -267,7 +268,6 @@ async fn start_server(
     let http_calls =
         HttpCalls { entrance, hosts: hosts.clone(), open: TaskTracker::new(), stop: stop.clone() };
     let (failed, failure) = watch::channel(None);
-    let levels = FeatureGate::new(supported, ClusterLevels::default());
     rangedb_gateway_jobs::start(&jobs, &address, &background.tracker, &stop);
     let served_store = etcd.as_ref().map(|etcd| (etcd.settings.prefix.clone(), etcd.url.clone()));
     let creation = Vec::from_iter(etcd.as_ref().map(|etcd| etcd.creation.clone()));
@@ -282,6 +282,7 @@ async fn start_server(
             )),
             dispatcher,
             watches,
+            levels: levels.clone(),
             address: address.clone(),
             calls: Tasks { tracker: http_calls.open.clone(), cancel: stop.clone() },
             health: process_health.clone(),
@@ -358,9 +359,9 @@ fn dispatcher(
     security: &Security,
     placement: &Arc<PlacementClient>,
     timestamps: &Arc<TimestampClient>,
-    operations: &TaskTracker,
-    background: &Tasks,
+    (operations, background): (&TaskTracker, &Tasks),
     memory: &CallMemory,
+    levels: &FeatureGate,
 ) -> Arc<Dispatcher> {
     let nodes = Nodes::new(
         settings.stall_timeout.get(),
@@ -378,6 +379,7 @@ fn dispatcher(
         open_queries: 0.into(),
         attempt_timeout: settings.attempt_timeout.get(),
         new_intent_resolver: intent_resolver,
+        resolvers: Resolvers::new(levels.clone()),
         tasks: operations.clone(),
         cancel: background.cancel.clone(),
     })

@@ -86,6 +86,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             push_above: optional_version(states.push_above),
         },
         Kind::Resolve(resolve) => decode_resolve(resolve)?,
+        Kind::Resolutions(all) => decode_resolutions(all.steps)?,
         Kind::Renew(renew) => TransactionStep::Renew {
             id: id(renew.id)?,
             primary: key(renew.primary)?,
@@ -98,6 +99,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             keys: check.keys,
             spans: spans(&check.spans)?,
         },
+        Kind::Reserve(_) => unreachable!("it is decoded as an operation of its own"),
         Kind::CheckIntents(check) => TransactionStep::CheckIntents {
             span: span(&check.start, &check.end)?,
             version: version(check.version)?,
@@ -140,6 +142,17 @@ fn decode_resolve(resolve: transaction_step::Resolve) -> Result<TransactionStep,
         return Ok(TransactionStep::Resolve { id, span, commit_ts });
     }
     Ok(TransactionStep::ResolveKeys { id, keys: keys(resolve.keys)?, commit_ts })
+}
+
+fn decode_resolutions(steps: Vec<wire::TransactionStep>) -> Result<TransactionStep, RequestError> {
+    let is_resolution = |step: &wire::TransactionStep| match &step.kind {
+        Some(Kind::Resolve(resolve)) => !resolve.keys.is_empty(),
+        kind => matches!(kind, Some(Kind::Commit(_) | Kind::MarkResolved(_))),
+    };
+    if steps.is_empty() || !steps.iter().all(is_resolution) {
+        return Err(invalid("resolutions consist of commits, resolutions of keys, and marks"));
+    }
+    steps.into_iter().map(decode).collect::<Result<_, _>>().map(TransactionStep::Resolutions)
 }
 
 fn version(version: u64) -> Result<Timestamp, RequestError> {
@@ -244,6 +257,7 @@ pub(super) fn encode_result(step: StepResult) -> Answer {
             result.values = values.into_iter().map(super::encode::value).collect();
         }
         StepResult::Resolved(resume) | StepResult::Checked(resume) => result.resume = resume,
+        StepResult::Skipped(steps) => result.skipped = steps.iter().map(|at| *at as u64).collect(),
         StepResult::Marked => result.more_marked = true,
         StepResult::Removed(_) | StepResult::Done => {}
     }
@@ -301,6 +315,21 @@ pub(super) fn encode_abandoned(batch: AbandonedBatch) -> wire::TakeAbandonedInte
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn resolutions_contain_no_other_steps() {
+        let step = |kind| wire::TransactionStep { kind: Some(kind) };
+        let id = Some(TransactionId::new(Timestamp(1)).into());
+        let resolve = |keys| {
+            step(Kind::Resolve(transaction_step::Resolve { id, keys, ..Default::default() }))
+        };
+        let steps = vec![resolve(vec!["a".into()])];
+        assert!(decode_resolutions(steps.clone()).is_ok());
+        let nested = step(Kind::Resolutions(transaction_step::Resolutions { steps }));
+        for steps in [Vec::new(), vec![resolve(Vec::new())], vec![nested]] {
+            assert!(matches!(decode_resolutions(steps), Err(RequestError::Invalid(_))));
+        }
+    }
 
     #[test]
     fn a_step_is_restricted_to_its_range() {

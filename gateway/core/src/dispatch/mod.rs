@@ -14,6 +14,7 @@ mod interpret;
 mod operation;
 mod replica_reads;
 mod request;
+mod resolver;
 
 pub use attempt_failures::AttemptFailures;
 pub use execution::{Execution, Retry, RetryReason};
@@ -22,6 +23,8 @@ pub use operation::{
     KeyBound, Operation, QueryPage, ReadOptions, ReadPolicy, TransactionStep, detached,
     first_attempt,
 };
+pub(crate) use resolver::Resolution;
+pub use resolver::Resolvers;
 
 use crate::admission::Origin;
 use crate::cluster::Cluster;
@@ -66,6 +69,7 @@ pub struct Dispatcher {
     /// Time limit of one attempt.
     pub attempt_timeout: Duration,
     pub new_intent_resolver: NewIntentResolver,
+    pub resolvers: Resolvers,
     /// Owns the work that continues after a call has been answered, such as resolving intents.
     pub tasks: TaskTracker,
     /// Cancels the tasks that may be interrupted.

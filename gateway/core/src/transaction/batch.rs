@@ -1,7 +1,6 @@
 //! Batches: writes that depend on nothing, committed at one version.
 
 use super::commit::commit_batch;
-use super::resolved_primaries::ResolvedPrimaries;
 use super::restarts::Restarts;
 use super::write::Write;
 use crate::dispatch::Dispatcher;
@@ -27,7 +26,6 @@ const ID_AGE_MAX: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub struct Batches {
     ids: BatchIds,
-    pub(super) resolved: ResolvedPrimaries,
 }
 
 /// Transaction ids that are fetched ahead, so that most batches do not wait for the oracle before they begin.
@@ -101,8 +99,7 @@ pub async fn write_all(
         };
         let id = id.map_err(|failure| restarts.failure(failure))?;
         let is_first = !std::mem::replace(&mut is_retry, true);
-        let done =
-            commit_batch(dispatcher, batches, id, Arc::clone(&writes), restarts.yields, deadline);
+        let done = commit_batch(dispatcher, id, Arc::clone(&writes), restarts.yields, deadline);
         match done.await {
             // A safe point was raised to the present after the id was fetched.
             Err(Failure::TransactionTooOld) if is_first => restarts.at_once(),

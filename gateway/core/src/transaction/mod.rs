@@ -21,7 +21,7 @@ mod outcome;
 mod pessimistic;
 mod range_batches;
 mod read_set;
-mod resolved_primaries;
+mod reservation;
 mod restarts;
 mod runs;
 mod status_check;
@@ -44,6 +44,9 @@ pub use outcome::{decide_outcome, resolve_failed_commit, roll_back};
 pub use pessimistic::{acquire, commit_pessimistic, renew, roll_back_pessimistic};
 pub use range_batches::Keyed;
 pub use read_set::ReadSet;
+pub use reservation::{
+    MayWrite, ReservationGuard, ReservationPlan, SpanReservation, begin_attempt,
+};
 pub use runs::{RUN_BYTES_MAX, RUN_KEYS_MAX, RunOptions, write_runs};
 pub use token::{Isolation, PessimisticState, Token, TokenSigner, sign_token_again};
 pub use write::{Write, WriteOp};

@@ -8,7 +8,7 @@ use super::outcome::resolve_failed_commit;
 use super::range_batches::{for_each_batch, for_each_range};
 use super::read_set::{ReadCheck, ReadSet};
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use super::steps::{commit_primary, execute_step, mark_resolved, single_key_step};
+use super::steps::{commit_primary, execute_step, mark_in_background, single_key_step};
 use super::token::{PessimisticState, Token};
 use super::write::Write;
 use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
@@ -359,7 +359,7 @@ impl PessimisticCommitter<'_> {
                 committer.resolve_spans(version).await?;
                 match version {
                     Some(version) => {
-                        mark_resolved(&dispatcher, committer.id(), &primary, version, deadline).await
+                        mark_in_background(&dispatcher, committer.id(), &primary, version, deadline).await
                     }
                     None => Ok(()),
                 }

@@ -129,6 +129,16 @@ pub(super) async fn first_batch<T: Keyed>(
     Batcher::new(dispatcher, deadline).next_batch(items, &all, limits).await
 }
 
+/// The indexes of all items, in small batches.
+pub(super) async fn small_batches<T: Keyed>(
+    dispatcher: &Dispatcher,
+    items: &[T],
+    deadline: Instant,
+) -> Result<Vec<Vec<usize>>, Failure> {
+    let all: Vec<_> = (0..items.len()).collect();
+    Batcher::new(dispatcher, deadline).all_batches(items, &all).await
+}
+
 /// True for large writes, which are sent in small batches, one at a time.
 pub(super) fn is_large<T: Keyed>(items: &[T], wanted: &[usize]) -> bool {
     if !T::IS_WRITTEN {

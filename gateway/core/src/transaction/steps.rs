@@ -2,7 +2,8 @@
 
 use super::condensed_spans::CondensedSpans;
 use super::range_batches::{for_each_batch, for_each_range};
-use crate::dispatch::{Dispatcher, Execution, KeyBound, Operation, TransactionStep};
+use super::write::Write;
+use crate::dispatch::{Dispatcher, Execution, KeyBound, Operation, Resolution, TransactionStep};
 use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_proto::internal::v1 as wire;
@@ -10,6 +11,7 @@ use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_state::State;
 use rangedb_proto::internal::v1::{Intent, TransactionStepResult};
 use rangedb_types::{Timestamp, TransactionId};
+use std::sync::Arc;
 use tokio::time::Instant;
 use wire::transaction_step::{self, Kind};
 
@@ -53,16 +55,8 @@ pub(super) async fn commit_primary(
     spans: &CondensedSpans,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    let (keys, commit_version) = (vec![key.clone()], version.0);
-    let kind = Kind::Commit(transaction_step::Commit {
-        id: Some(id.into()),
-        commit_version,
-        keys,
-        unresolved: true,
-        secondaries: Vec::new(),
-        intent_spans: spans.to_wire(),
-    });
-    match execute_step(dispatcher, single_key_step(key, kind), deadline).await {
+    let step = commit(id, (key, &[]), version, spans);
+    match execute_step(dispatcher, step.into(), deadline).await {
         Ok(_) => Ok(version),
         Err(Failure::AlreadyCommitted { version }) => Ok(version),
         Err(failure) => Err(failure),
@@ -72,32 +66,46 @@ pub(super) async fn commit_primary(
 /// [`commit_primary`] for an async commit, together with some `secondaries` of its range, which are sorted
 /// and follow it. Returns how many of those were committed: all or none.
 pub(super) async fn commit_primary_with(
-    dispatcher: &Dispatcher,
+    dispatcher: &Arc<Dispatcher>,
     id: TransactionId,
-    (primary, secondaries): (&Bytes, Vec<Bytes>),
+    (primary, secondaries): (&Bytes, &[Write]),
     version: Timestamp,
     spans: &CondensedSpans,
     deadline: Instant,
 ) -> Result<usize, Failure> {
     let count = secondaries.len();
-    let upper = KeyBound::Included(secondaries.last().unwrap_or(primary).clone());
+    let step = || commit(id, (primary, secondaries), version, spans);
+    if dispatcher.try_resolve(step(), deadline).await {
+        return Ok(count);
+    }
+    match Box::pin(execute_step(dispatcher, step().into(), deadline)).await {
+        Ok(result) if result.secondaries_committed => Ok(count),
+        Ok(_) | Err(Failure::AlreadyCommitted { .. }) => Ok(0),
+        Err(Failure::SeveralRanges) => {
+            Box::pin(commit_primary(dispatcher, id, primary, version, spans, deadline))
+                .await
+                .map(|_| 0)
+        }
+        Err(failure) => Err(failure),
+    }
+}
+
+fn commit(
+    id: TransactionId,
+    (primary, secondaries): (&Bytes, &[Write]),
+    version: Timestamp,
+    spans: &CondensedSpans,
+) -> Resolution {
     let kind = Kind::Commit(transaction_step::Commit {
         id: Some(id.into()),
         commit_version: version.0,
         keys: vec![primary.clone()],
         unresolved: true,
-        secondaries,
+        secondaries: secondaries.iter().map(|write| write.key.clone()).collect(),
         intent_spans: spans.to_wire(),
     });
-    let step = TransactionStep { first: primary.clone(), upper, kind };
-    match execute_step(dispatcher, step, deadline).await {
-        Ok(result) if result.secondaries_committed => Ok(count),
-        Ok(_) | Err(Failure::AlreadyCommitted { .. }) => Ok(0),
-        Err(Failure::SeveralRanges) => {
-            commit_primary(dispatcher, id, primary, version, spans, deadline).await.map(|_| 0)
-        }
-        Err(failure) => Err(failure),
-    }
+    let last = secondaries.last().map_or(primary, |write| &write.key);
+    Resolution { first: primary.clone(), last: last.clone(), kind }
 }
 
 /// Rolls back one key permanently.
@@ -186,6 +194,24 @@ pub(super) async fn mark_resolved(
     version: Timestamp,
     deadline: Instant,
 ) -> Result<(), Failure> {
+    execute_step(dispatcher, mark(id, primary, version).into(), deadline).await.map(|_| ())
+}
+
+/// [`mark_resolved`], through the resolver of the range.
+pub(super) async fn mark_in_background(
+    dispatcher: &Arc<Dispatcher>,
+    id: TransactionId,
+    primary: &Bytes,
+    version: Timestamp,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    if dispatcher.try_resolve(mark(id, primary, version), deadline).await {
+        return Ok(());
+    }
+    Box::pin(mark_resolved(dispatcher, id, primary, version, deadline)).await
+}
+
+pub(super) fn mark(id: TransactionId, primary: &Bytes, version: Timestamp) -> Resolution {
     let commit_version = version.0;
     let kind = Kind::MarkResolved(transaction_step::MarkResolved {
         id: Some(id.into()),
@@ -193,7 +219,7 @@ pub(super) async fn mark_resolved(
         primary: primary.clone(),
         more: Vec::new(),
     });
-    execute_step(dispatcher, single_key_step(primary, kind), deadline).await.map(|_| ())
+    Resolution { first: primary.clone(), last: primary.clone(), kind }
 }
 
 /// The transaction that an intent belongs to.

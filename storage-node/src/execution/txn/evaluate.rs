@@ -180,6 +180,7 @@ impl TransactionStep {
                 Ok(Evaluation::Deletion(deletion))
             }
             Self::RemoveValues { values } => removable(view, values).map(Evaluation::Removals),
+            Self::Resolutions(_) => unreachable!("each of them is evaluated by itself"),
             Self::MarkResolved { primaries } => {
                 let mut mutations = Vec::new();
                 for (primary, id, commit_ts) in primaries {

@@ -22,6 +22,16 @@ pub fn execute(
     confirm: &dyn Fn() -> Result<(), RequestError>,
     oracle: &mut dyn FnMut() -> Timestamp,
 ) -> Result<(StepResult, Vec<Mutation>), RequestError> {
+    if let TransactionStep::Resolutions(steps) = step {
+        let (mut all, mut skipped) = (Vec::new(), Vec::new());
+        for (at, step) in steps.into_iter().enumerate() {
+            match execute(view, step, confirm, oracle) {
+                Ok((_, mutations)) if !mutations.is_empty() => all.extend(mutations),
+                _ => skipped.push(at),
+            }
+        }
+        return Ok((StepResult::Skipped(skipped), all));
+    }
     if let TransactionStep::CheckStatus { query, .. } = &mut step {
         query.now = oracle();
     }

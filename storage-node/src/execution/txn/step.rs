@@ -65,6 +65,8 @@ pub enum TransactionStep {
         /// Each with its transaction and its version.
         primaries: Vec<(Bytes, TransactionId, Timestamp)>,
     },
+    /// Independent steps of decided transactions: `Commit`, `ResolveKeys` and `MarkResolved`. Not empty.
+    Resolutions(Vec<Self>),
     Rollback {
         id: TransactionId,
         keys: Vec<Bytes>,
@@ -173,6 +175,8 @@ pub enum StepResult {
     Removed(usize),
     /// All primaries are marked as resolved.
     Marked,
+    /// The indexes of the resolutions that were not executed.
+    Skipped(Vec<usize>),
     Done,
 }
 
@@ -261,8 +265,10 @@ impl TransactionStep {
             Self::CheckStatus { query, .. } => Scope::Key(Bytes::copy_from_slice(&query.primary)),
             Self::Renew { primary, .. } => Scope::Key(primary.clone()),
             Self::MarkResolved { primaries } => {
-                Scope::keys(primaries.iter().map(|(key, ..)| key.clone()).collect())
+                Scope::keys(primaries.iter().map(|(key, _, at)| mark_latch(key, *at)).collect())
             }
+            // Each of them has its own latch.
+            Self::Resolutions(_) => return None,
             Self::Resolve { span, .. } | Self::DeleteSpan { span, .. } => Scope::Span(span.clone()),
             Self::RemoveValues { values } => {
                 Scope::keys(values.iter().map(|(key, _)| key.clone()).collect())
@@ -282,6 +288,9 @@ impl TransactionStep {
             | Self::DeleteSpan { span, .. } => span.clone(),
             Self::RemoveValues { values } => span_of_keys(values.iter().map(|(key, _)| key)),
             Self::CheckStatus { query, .. } => Span::of_key(&query.primary),
+            Self::Resolutions(steps) => {
+                steps.iter().map(Self::span).reduce(union).expect("there is a step")
+            }
             Self::Renew { primary, .. } => Span::of_key(primary),
             Self::MarkResolved { primaries } => span_of_keys(primaries.iter().map(|(key, ..)| key)),
             Self::Prewrite { writes, .. }
@@ -330,6 +339,12 @@ impl TransactionStep {
             _ => 0,
         }
     }
+}
+
+/// What the mark of a primary's version latches. It changes nothing that reads and writes of the key depend on, so it only
+/// has to exclude other marks of that version: after one of those, garbage collection may remove the record.
+fn mark_latch(primary: &[u8], version: Timestamp) -> Bytes {
+    [primary, &[0], &version.0.to_be_bytes()].concat().into()
 }
 
 /// The smallest span that contains all of the keys.

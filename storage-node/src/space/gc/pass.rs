@@ -293,5 +293,10 @@ fn command(mutations: Vec<Mutation>, freed_bytes: u64) -> wire::WriteCommand {
         key: mutation.key,
         value: mutation.value,
     });
-    wire::WriteCommand { mutations: mutations.collect(), commit_version: 0, freed_bytes }
+    wire::WriteCommand {
+        mutations: mutations.collect(),
+        commit_version: 0,
+        freed_bytes,
+        is_background: false,
+    }
 }

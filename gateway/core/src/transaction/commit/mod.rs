@@ -5,7 +5,6 @@ mod resolution;
 
 pub(super) use link::{LinkCommit, commit_for_link};
 
-use super::batch::Batches;
 use super::commit_window::CommitWindow;
 use super::condensed_spans::CondensedSpans;
 use super::outcome::resolve_failed_commit;
@@ -36,20 +35,18 @@ pub(super) const INTENT_LIFETIME: Duration = Duration::from_secs(3);
 /// Time limit for resolving intents in the background. Transactions that encounter the remaining ones resolve them.
 pub(super) const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Up to about this size, a value is written again when its intent is resolved.
-pub(super) const INLINE_BYTES_MAX: usize = 1 << 10;
+const INLINE_BYTES_MAX: usize = 1 << 10;
 
 /// Commits writes that depend on nothing, as the transaction `id`. Makes a single attempt. `writes` must be sorted by
 /// key, without duplicates, and not empty. `yields`: how many earlier attempts have yielded to other transactions.
 pub(super) async fn commit_batch(
     dispatcher: &Arc<Dispatcher>,
-    batches: &Arc<Batches>,
     id: Timestamp,
     writes: Arc<Vec<Write>>,
     yields: usize,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
     let committer = Committer {
-        batches: Some(Arc::clone(batches)),
         waits_for_older: yields < YIELDS_MAX,
         ..Committer::blind(dispatcher, id, writes, deadline)
     };
@@ -104,11 +101,11 @@ pub async fn commit_aligned(
 /// After `OutcomeUnknown` the deletion may have been applied; after any other failure it was not.
 pub async fn delete_span(
     dispatcher: &Arc<Dispatcher>,
+    id: Timestamp,
     (start, end): (Bytes, Bytes),
     identity: WriteIdentity,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    let id = dispatcher.timestamp(deadline).await?;
     // The primary must be a key: the smallest one, if the span begins before all keys.
     let key = if start.is_empty() { Bytes::from_static(&[0]) } else { start.clone() };
     let writes = Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]);
@@ -187,8 +184,6 @@ struct Committer {
     reads: Option<Arc<ReadSet>>,
     writes: Arc<Vec<Write>>,
     deletion: Option<Arc<SpanDeletion>>,
-    /// Present for a batch.
-    batches: Option<Arc<Batches>>,
     /// An async commit waits for older transactions on the nodes, and therefore never for a younger one.
     waits_for_older: bool,
     /// The commit timestamp is aligned.
@@ -214,7 +209,6 @@ impl Committer {
             reads: None,
             writes,
             deletion: None,
-            batches: None,
             waits_for_older: false,
             is_aligned: false,
             link: None,

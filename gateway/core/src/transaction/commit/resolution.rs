@@ -1,13 +1,15 @@
-//! Resolves the intents of a commit after the client has its answer.
+//! Resolves the intents of a commit after the client has its answer: the primary, then the other keys, then the
+//! primary's mark. Each stage begins when the one before was answered.
 
-use super::{CLEAN_UP_TIMEOUT, Committer, INLINE_BYTES_MAX};
+use super::{ASYNC_KEYS_MAX, CLEAN_UP_TIMEOUT, Committer, INLINE_BYTES_MAX};
+use crate::dispatch::Resolution;
 use crate::errors::Failure;
-use crate::transaction::range_batches::{Keyed, first_batch, for_each_batch_paced};
-use crate::transaction::resolved_primaries::ResolvedPrimary;
+use crate::transaction::range_batches::{Keyed, first_batch, for_each_batch_paced, small_batches};
 use crate::transaction::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use crate::transaction::steps::{commit_primary_with, mark_resolved, resolve, resolve_span};
+use crate::transaction::steps::{commit_primary_with, mark_in_background, resolve, resolve_span};
 use crate::transaction::write::Write;
 use bytes::Bytes;
+use futures::future::join_all;
 use rangedb_types::Timestamp;
 use tokio::time::Instant;
 
@@ -43,8 +45,8 @@ impl Committer {
             // and then only the primary shows that the transaction was committed.
             CommitState::AllPrewritten(version) => {
                 let in_range = first_batch(dispatcher, &self.writes, *deadline).await?;
-                let others = self.writes[1..in_range].iter().map(|write| write.key.clone());
-                let (keys, spans) = ((self.primary(), others.collect()), self.intent_spans());
+                let (keys, spans) =
+                    ((self.primary(), &self.writes[1..in_range]), self.intent_spans());
                 let with =
                     commit_primary_with(dispatcher, *id, keys, version, &spans, *deadline).await?;
                 self.resolve_committed(1 + with, version).await
@@ -75,16 +77,7 @@ impl Committer {
     /// keeps its version. The writes before the index `from` are resolved already.
     async fn resolve_committed(&self, from: usize, version: Timestamp) -> Result<(), Failure> {
         self.resolve_secondaries(from, Some(version)).await?;
-        let Self { dispatcher, id, deadline, .. } = self;
-        let Some(batches) = &self.batches else {
-            return mark_resolved(dispatcher, *id, self.primary(), version, *deadline).await;
-        };
-        // A copy does not keep the whole request in memory.
-        let key = Bytes::copy_from_slice(self.primary());
-        batches
-            .resolved
-            .mark(dispatcher, ResolvedPrimary { key, id: *id, version }, *deadline)
-            .await
+        mark_in_background(&self.dispatcher, self.id, self.primary(), version, self.deadline).await
     }
 
     async fn resolve_secondaries(
@@ -97,10 +90,22 @@ impl Committer {
             let keys = part.iter().map(|at| others[*at].key().clone()).collect();
             resolve(self.id, keys, version)
         };
-        let all = (0..others.len()).collect();
         let (dispatcher, is_paced) = (&self.dispatcher, self.link.is_none());
+        let left = if others.len() <= ASYNC_KEYS_MAX {
+            let parts = small_batches(dispatcher, &others, self.deadline).await?;
+            let mut queued = Vec::with_capacity(parts.len());
+            for part in &parts {
+                let [first, last] = [0, part.len() - 1].map(|at| others[part[at]].key().clone());
+                let step = Resolution { first, last, kind: step(part) };
+                queued.push(dispatcher.try_resolve(step, self.deadline));
+            }
+            let results = join_all(queued).await.into_iter().zip(parts);
+            results.filter(|(is_executed, _)| !is_executed).flat_map(|(_, part)| part).collect()
+        } else {
+            (0..others.len()).collect()
+        };
         let done =
-            for_each_batch_paced(dispatcher, &others, all, is_paced, self.deadline, &step).await;
+            for_each_batch_paced(dispatcher, &others, left, is_paced, self.deadline, &step).await;
         let deleted = self.deletion.as_ref().map(|it| it.spans.clone()).unwrap_or_default();
         for span in deleted {
             Box::pin(resolve_span(&self.dispatcher, self.id, span, version, self.deadline)).await?;

@@ -2,7 +2,7 @@
 
 use super::client::{ClientState, Log, greatest_acknowledged, key};
 use crate::cluster::Cluster;
-use crate::dispatch::Dispatcher;
+use crate::dispatch::{Dispatcher, Resolvers};
 use crate::nodes::{Connection, Nodes, RequestOutcome};
 use crate::routing::Routes;
 use crate::transaction::intent_resolver;
@@ -13,7 +13,8 @@ use rangedb_proto::internal::v1::{DataRequest, node_error};
 use rangedb_service::calls::CallMemory;
 use rangedb_service::{Bytes, MemoryLimit, MemoryUsage};
 use rangedb_types::{
-    Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span, Timestamp,
+    ClusterLevels, Epoch, FeatureGate, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId,
+    ReplicaRole, Span, SupportedLevels, Timestamp,
 };
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::atomic::Ordering;
@@ -97,6 +98,8 @@ impl Gateway {
         let listed = connections.iter().map(|connection| (connection.node, &connection.connection));
         let nodes = Nodes::manual(listed);
         self.connections.extend(connections);
+        let supported = SupportedLevels::THIS_RELEASE;
+        let levels = ClusterLevels { target: supported.max, active: supported.max };
         Arc::new(Dispatcher {
             cluster,
             routes,
@@ -106,6 +109,7 @@ impl Gateway {
             open_queries: 0.into(),
             attempt_timeout: ATTEMPT_TIMEOUT,
             new_intent_resolver: intent_resolver,
+            resolvers: Resolvers::new(FeatureGate::new(supported, levels)),
             tasks: self.tasks.clone(),
             cancel: self.end.clone(),
         })

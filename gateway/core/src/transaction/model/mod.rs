@@ -17,6 +17,7 @@ mod gateway;
 mod leaders;
 mod node;
 mod pessimistic;
+mod resolver_tests;
 mod scenario;
 mod store;
 mod tests;

@@ -56,6 +56,8 @@ pub(super) enum InjectedBug {
     IntentSpanLost,
     /// Prewrites take any timestamp, also for an aligned transaction.
     PrewriteIgnoresAlignment,
+    /// Only the first of the steps that a resolver sends together is executed, and none is reported as skipped.
+    LaterResolutionsLost,
 }
 
 /// An answer, and the changes that it requires.
@@ -110,6 +112,12 @@ impl Node<'_> {
         let Some(operation) = &mut request.operation else {
             return self.answer_correctly(&store, &request, oracle);
         };
+        if let Operation::TransactionStep(step) = operation
+            && let Some(Kind::Resolutions(all)) = &mut step.kind
+            && bug == InjectedBug::LaterResolutionsLost
+        {
+            all.steps.truncate(1);
+        }
         let mut sent = || self.sent;
         match (bug, kind_of(operation)) {
             (InjectedBug::NoRollbackRecords, _) => {
@@ -230,9 +238,13 @@ pub(super) fn may_propose(request: &DataRequest) -> bool {
     !matches!(step.kind, Some(Kind::CheckReads(_)) | None)
 }
 
+/// Of the steps of a resolver, the first one.
 fn kind_of(operation: &mut Operation) -> Option<&mut Kind> {
     match operation {
-        Operation::TransactionStep(step) => step.kind.as_mut(),
+        Operation::TransactionStep(step) => match step.kind.as_mut()? {
+            Kind::Resolutions(all) => all.steps[0].kind.as_mut(),
+            kind => Some(kind),
+        },
         _ => None,
     }
 }
@@ -284,9 +296,17 @@ pub(super) fn describe(request: &DataRequest) -> String {
             Some(Kind::CheckReads(it)) => format!("check_reads {}", names(&it.keys)),
             Some(Kind::Renew(it)) => format!("renew {}", text(&it.primary)),
             Some(Kind::MarkResolved(it)) => format!("mark_resolved {}", text(&it.primary)),
+            Some(Kind::Resolutions(it)) => {
+                let steps = it.steps.iter().cloned().map(|step| {
+                    let operation = Some(Operation::TransactionStep(step));
+                    describe(&DataRequest { operation, ..DataRequest::default() })
+                });
+                format!("[{}]", steps.collect::<Vec<_>>().join(", "))
+            }
             Some(Kind::PrewriteSpan(it)) => format!("prewrite_span {}", text(&it.start)),
             Some(Kind::CommitSpan(it)) => format!("commit_span {}", text(&it.start)),
             Some(Kind::DeleteSpan(it)) => format!("delete_span {}", text(&it.start)),
+            Some(Kind::Reserve(_)) => "reserve".to_owned(),
             Some(Kind::CheckIntents(it)) => format!("check_intents {}", text(&it.start)),
             None => "nothing".to_owned(),
         },
@@ -317,6 +337,7 @@ pub(super) fn outcome(answer: &Answer) -> String {
             if result.version != 0 {
                 words.push(format!("@{}", short(result.version)));
             }
+            words.extend(result.skipped.iter().map(|at| format!("skipped {at}")));
             if words.is_empty() { "done".to_owned() } else { words.join(", ") }
         }
         Answer::Error(error) => match &error.kind {

@@ -31,6 +31,8 @@ pub(super) struct Scenario {
     pub(super) name: &'static str,
     pub(super) ranges: Ranges,
     pub(super) clients: Vec<Script>,
+    /// So many clients, from the first on, call the same gateway. With more than one, no gateway may crash.
+    pub(super) at_first_gateway: usize,
     /// How long a client waits for an answer.
     pub(super) client_timeout: Duration,
     pub(super) bounds: Bounds,
@@ -43,6 +45,9 @@ pub(super) struct Scenario {
 impl Scenario {
     /// The keys that are read and written at the end of a run. `aa` lies in the range of `a`.
     pub(super) fn keys(&self) -> Keys {
+        if self.at_first_gateway > 1 {
+            return &["a", "aa", "ab", "b", "ba", "bb"];
+        }
         let has_three = self.clients.iter().any(|script| script.writes().contains(&"aa"));
         if has_three { &["a", "aa", "b"] } else { &["a", "b"] }
     }

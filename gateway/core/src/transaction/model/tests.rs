@@ -147,6 +147,7 @@ fn scenario(name: &'static str, ranges: Ranges, clients: &[Script]) -> Scenario 
         name,
         ranges,
         clients: clients.to_vec(),
+        at_first_gateway: 1,
         client_timeout: LONG_TIMEOUT,
         bounds: NO_FAULTS,
         bug: None,
@@ -229,6 +230,22 @@ fn guarantees_hold_under_several_faults() {
     all_hold(EVERYTHING, LONG_TIMEOUT, 100, 0);
     all_hold(EVERYTHING_MOVES, LONG_TIMEOUT, 150, 0);
     all_hold(EVERYTHING, SHORT_TIMEOUT, 100, 0);
+}
+
+/// The steps of two batches wait in a resolver while that of the third is on its way.
+#[test]
+fn guarantees_hold_if_transactions_share_a_resolver() {
+    let clients = [BATCH, Script::WriteAll(&["aa", "ba"]), Script::WriteAll(&["ab", "bb"]), READ];
+    let shared = scenario("three batches of one gateway, and a reader", Ranges::Two, &clients);
+    let shared = Scenario { at_first_gateway: 3, ..shared };
+    for bounds in [NO_FAULTS, LOSS, LONG, CHANGE] {
+        let scenario = Scenario { bounds, ..shared.clone() };
+        if let Err(violation) = explore_randomly(&scenario, 1, 100 * times()) {
+            panic!("{bounds:?}: {violation}");
+        }
+    }
+    let faulty = Scenario { bug: Some(InjectedBug::LaterResolutionsLost), ..shared };
+    assert!(explore_randomly(&faulty, 1, 100).is_err(), "no request had several steps");
 }
 
 /// The optimizations of the search hide no violation that an exact search finds.

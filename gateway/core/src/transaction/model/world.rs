@@ -117,9 +117,12 @@ impl World {
             world.store.apply(&put);
         }
         world.shared = world.oracle();
-        for script in &scenario.clients {
-            let client = world.add_gateway(script.calls_two());
-            let number = client.number;
+        let mut shared = None;
+        for (number, script) in scenario.clients.iter().enumerate() {
+            let mut client = world.add_gateway(script.calls_two());
+            if number < scenario.at_first_gateway {
+                client.dispatcher = Arc::clone(shared.get_or_insert(client.dispatcher));
+            }
             world.gateways[number].client = Some(tokio::spawn(client.run(*script)));
         }
         world

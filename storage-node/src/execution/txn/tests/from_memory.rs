@@ -103,6 +103,37 @@ async fn one_step_marks_the_primaries_of_several_transactions() {
 }
 
 #[tokio::test]
+async fn resolutions_share_a_proposal_and_skip_what_would_wait_or_change_nothing() {
+    let node = warm_node().await;
+    let ids = [(); 5].map(|()| node.oracle.now());
+    for (id, key) in ids.into_iter().zip(["c", "d", "e", "f", "g"]) {
+        node.execute(prewrite(blind(id, key), &[key], true)).await.unwrap();
+    }
+    let at = node.oracle.now();
+    node.execute(commit(ids[0], &["c"], at)).await.unwrap();
+    let held = Scope::keys(vec![bytes("c"), bytes("d")]);
+    let _latch = node.state().latches.enqueue(held, crate::execution::latch::Mode::Exclusive);
+    let primaries = vec![(bytes("c"), TransactionId::new(ids[0]), at)];
+    let steps = vec![
+        TransactionStep::MarkResolved { primaries },
+        commit(ids[1], &["d"], at),
+        commit(ids[2], &["e"], at),
+        resolve(ids[3], &["f"], Some(at)),
+        resolve(ids[4], &["g"], None),
+        commit(ids[4], &["h"], at),
+        resolve(ids[3], &["i"], Some(at)),
+    ];
+    let before = node.replica.proposals.load(Ordering::SeqCst);
+    let result = node.execute(TransactionStep::Resolutions(steps)).await;
+    assert_eq!(result, Ok(StepResult::Skipped(vec![1, 5, 6])));
+    assert_eq!(node.replica.proposals.load(Ordering::SeqCst), before + 1);
+    let late = |id, key| node.execute(prewrite(blind(id, key), &[key], true));
+    assert_eq!(late(ids[2], "e").await, Err(RequestError::Committed { version: at }));
+    assert_eq!(late(ids[3], "f").await, Err(RequestError::Committed { version: at }));
+    assert_eq!(late(ids[4], "g").await, Err(RequestError::Aborted));
+}
+
+#[tokio::test]
 async fn batches_share_their_keys_but_neither_a_version_nor_an_id() {
     let node = warm_node().await;
     let (first, second) = (node.oracle.now(), node.oracle.now());

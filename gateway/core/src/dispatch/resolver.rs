@@ -1,0 +1,135 @@
+//! The resolver of a range sends the waiting steps of all decided transactions as one step, and the next ones when that
+//! is answered (`docs/transactions.md`).
+//!
+//! It orders nothing: a caller adds a step only after those on which it depends were executed. It handles no failure
+//! either: the caller sends the step again by itself, which is safe because steps are idempotent.
+
+use super::{Dispatcher, Execution, KeyBound, Operation, TransactionStep};
+use crate::metrics;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rangedb_proto::internal::v1 as wire;
+use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_service::traces::TraceContext;
+use rangedb_types::{FeatureGate, FeatureLevel, RangeId};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use wire::transaction_step::{Kind, Resolutions};
+
+/// A queue whose steps reach either size is sent at once.
+const WAITING_MAX: usize = 256;
+const WAITING_BYTES_MAX: usize = 64 << 10;
+
+/// The resolvers of one gateway.
+pub struct Resolvers {
+    levels: FeatureGate,
+    /// A range has a queue exactly while a task serves it.
+    queues: Mutex<BTreeMap<RangeId, Queue>>,
+}
+
+/// A `Commit`, a `Resolve` of given keys, or a `MarkResolved`, with its smallest and its largest key.
+pub(crate) struct Resolution {
+    pub(crate) first: Bytes,
+    pub(crate) last: Bytes,
+    pub(crate) kind: Kind,
+}
+
+#[derive(Default)]
+struct Queue {
+    steps: Vec<Resolution>,
+    /// One for each step. It is dropped unless the step was executed.
+    waiters: Vec<oneshot::Sender<()>>,
+    bytes: usize,
+    /// That of the first step.
+    deadline: Option<Instant>,
+}
+
+impl Resolvers {
+    pub fn new(levels: FeatureGate) -> Self {
+        Self { levels, queues: Mutex::default() }
+    }
+
+    /// The waiting steps of a range. Removes its queue if there are none.
+    fn take(&self, range_id: RangeId) -> Option<Queue> {
+        let mut queues = self.queues.lock();
+        let queue = queues.remove(&range_id).filter(|queue| !queue.steps.is_empty())?;
+        queues.insert(range_id, Queue::default());
+        Some(queue)
+    }
+}
+
+impl From<Resolution> for TransactionStep {
+    fn from(Resolution { first, last, kind }: Resolution) -> Self {
+        Self { first, upper: KeyBound::Included(last), kind }
+    }
+}
+
+impl Dispatcher {
+    /// Passes a step to the resolver of its range. True if it was executed; otherwise the caller has to send it.
+    pub(crate) async fn try_resolve(self: &Arc<Self>, step: Resolution, deadline: Instant) -> bool {
+        // A trace would show the steps of other calls.
+        let is_traced = TraceContext::current().is_some();
+        if is_traced || !self.resolvers.levels.is_active(FeatureLevel::THIRD) {
+            return false;
+        }
+        let Some(route) = self.routes.cached_at(&step.first) else { return false };
+        let executed = self.enqueue_resolution(route.descriptor.range_id, step, deadline);
+        let is_executed = executed.await.is_ok();
+        metrics::RESOLVER_STEPS.inc();
+        if !is_executed {
+            metrics::RETRIES.with_label_values(&["unresolved"]).inc();
+        }
+        is_executed
+    }
+
+    fn enqueue_resolution(
+        self: &Arc<Self>,
+        range_id: RangeId,
+        step: Resolution,
+        deadline: Instant,
+    ) -> oneshot::Receiver<()> {
+        let (waiter, executed) = oneshot::channel();
+        let bytes = step.kind.encoded_len();
+        let mut queues = self.resolvers.queues.lock();
+        let queue = queues.entry(range_id).or_insert_with(|| {
+            self.spawn_background(Arc::clone(self).run_resolver(range_id));
+            Queue::default()
+        });
+        queue.steps.push(step);
+        queue.waiters.push(waiter);
+        queue.bytes += bytes;
+        queue.deadline.get_or_insert(deadline);
+        if queue.steps.len() >= WAITING_MAX || queue.bytes >= WAITING_BYTES_MAX {
+            let (dispatcher, full) = (Arc::clone(self), std::mem::take(queue));
+            self.spawn_background(async move { dispatcher.send_resolutions(full).await });
+        }
+        executed
+    }
+
+    async fn run_resolver(self: Arc<Self>, range_id: RangeId) {
+        loop {
+            // The transactions that were answered by the same message add their steps first.
+            tokio::task::yield_now().await;
+            let Some(queue) = self.resolvers.take(range_id) else { return };
+            self.send_resolutions(queue).await;
+        }
+    }
+
+    async fn send_resolutions(&self, Queue { steps, waiters, deadline, .. }: Queue) {
+        let first = steps.iter().map(|step| &step.first).min().cloned();
+        let last = steps.iter().map(|step| &step.last).max().cloned();
+        let (Some(first), Some(last), Some(deadline)) = (first, last, deadline) else { return };
+        let steps = steps.into_iter().map(|step| wire::TransactionStep { kind: Some(step.kind) });
+        let kind = Kind::Resolutions(Resolutions { steps: steps.collect() });
+        let step = TransactionStep { first, upper: KeyBound::Included(last), kind };
+        let execution = Execution::new(Instant::now(), deadline, true);
+        let done = self.execute(&Operation::TransactionStep(step), execution).await;
+        let Ok(Answer::TransactionStep(result)) = done.map(|done| done.answer) else { return };
+        for (_, waiter) in (0..).zip(waiters).filter(|(at, _)| !result.skipped.contains(at)) {
+            // The caller may have been cancelled; the send error is ignored.
+            let _ = waiter.send(());
+        }
+    }
+}
