@@ -10,9 +10,7 @@ use rangedb_types::Timestamp;
 use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 
-/// Writes of one key each, in the order of their arrival.
-pub struct Group<W>(pub Vec<GroupMember<W>>);
-
+/// A write of one key.
 pub struct GroupMember<W> {
     /// Identifies the write to the caller.
     pub slot: usize,
@@ -20,8 +18,8 @@ pub struct GroupMember<W> {
     pub latched: Latched,
 }
 
-/// A group with its timestamps. No write can join it, because its latch would be younger than they are.
-pub struct FetchedGroup<W> {
+/// Writes in the order of their arrival, and timestamps that were fetched under all their latches.
+pub struct Group<W> {
     members: Vec<GroupMember<W>>,
     /// For each member, the index of its version.
     indexes: SmallVec<[usize; 4]>,
@@ -31,12 +29,11 @@ pub struct FetchedGroup<W> {
 impl<W: Evaluated> Group<W> {
     /// Fetches a timestamp for each aligned write, and for the others as many as one key has writes.
     pub async fn fetch(
-        self,
+        members: Vec<GroupMember<W>>,
         oracle: &dyn TimestampSource,
         key_of: fn(&W) -> Bytes,
         deadline: Instant,
-    ) -> FetchedGroup<W> {
-        let members = self.0;
+    ) -> Self {
         let aligned = members.iter().filter(|it| it.write.is_aligned()).count();
         let mut indexes: SmallVec<[usize; 4]> = smallvec![0; members.len()];
         if members.len() > 1 {
@@ -53,11 +50,9 @@ impl<W: Evaluated> Group<W> {
         }
         let count = indexes.iter().max().map_or(0, |last| last + 1);
         let versions = try_join_all((0..count).map(|at| fetch(oracle, at < aligned, deadline)));
-        FetchedGroup { members, indexes, versions: versions.await }
+        Self { members, indexes, versions: versions.await }
     }
-}
 
-impl<W: Evaluated> FetchedGroup<W> {
     /// Passes each write through guards and gate. One that gets `None` continues with [`Latched::timestamp`].
     pub fn admit(
         self,

@@ -20,6 +20,8 @@ rangedb_types::metrics! {
     /// Attempts that an earlier attempt had already applied.
     pub static ALREADY_APPLIED: IntCounter("rangedb_node_write_already_applied_total"),
         "Attempts that were answered with the result of an earlier attempt";
+    pub static ALIGNED: IntCounter("rangedb_node_write_aligned_total"),
+        "Conditional writes of the etcd API that were proposed";
     pub static FENCES: IntCounter("rangedb_node_write_fences_total"),
         "Requests that were fenced off";
     pub static INCREMENT_ROUNDS: IntCounter("rangedb_node_write_increment_rounds_total"),

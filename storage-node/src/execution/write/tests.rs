@@ -1,3 +1,4 @@
+mod aligned;
 mod cached_conditions;
 mod guards;
 mod increments;
@@ -522,7 +523,7 @@ async fn a_write_that_exceeds_a_log_entry_is_refused_with_the_limit() {
 }
 
 #[tokio::test]
-async fn plain_writes_of_a_message_share_a_proposal_unless_they_have_the_same_key() {
+async fn plain_writes_of_a_message_share_a_proposal_and_keep_their_versions() {
     let node = TestNode::start();
     let seen = node.put("c", "first").await;
     let before = node.replica.proposals.load(Ordering::SeqCst);
@@ -531,7 +532,9 @@ async fn plain_writes_of_a_message_share_a_proposal_unless_they_have_the_same_ke
         .map(|(id, key, value)| node.work(put(key, value, Condition::None), first(id, seen), SOON));
     let results = node.run(work.into()).await;
     assert!(results.iter().all(Result::is_ok), "{results:?}");
-    assert_eq!(node.replica.proposals.load(Ordering::SeqCst), before + 2);
+    assert_eq!(node.replica.proposals.load(Ordering::SeqCst), before + 1);
+    assert!(results[0].as_ref().unwrap() < results[2].as_ref().unwrap());
+    assert_eq!(results[2], Ok(Some(node.replica.largest_commit())));
     for (key, value) in [("d", "3"), ("e", "2"), ("f", "4")] {
         assert_eq!(node.value(key).await.as_deref(), Some(value));
     }
@@ -554,4 +557,25 @@ async fn renewals_in_a_cache_wait_for_disk_space() {
     let second = node.write(renew.clone(), first(2, version)).await;
     assert!(matches!(second, Err(RequestError::NotReady(_))), "{second:?}");
     assert_eq!(node.write(renew, again(identity)).await, Ok(version));
+}
+
+#[tokio::test]
+async fn a_proposal_keeps_its_latch_and_timestamp_when_its_caller_is_dropped() {
+    for operation in [
+        put("d", "1", Condition::None),
+        WriteOperation::DeleteRange { span: Span::of_prefix(b"d") },
+    ] {
+        let node = TestNode::start();
+        let (seen, state) = (node.put("c", "first").await, Arc::clone(node.target().state()));
+        node.replica.hold_proposals();
+        tokio::select! {
+            biased;
+            () = node.replica.proposed.notified() => {}
+            result = node.write(operation, first(1, seen)) => panic!("answered early: {result:?}"),
+        }
+        assert_eq!((state.latches.len(), state.timestamp_gate.in_flight()), (1, 1));
+        node.replica.release_proposals();
+        until("the latch is released", || state.latches.is_empty()).await;
+        assert_eq!(state.timestamp_gate.in_flight(), 0);
+    }
 }
