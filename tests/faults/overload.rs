@@ -6,7 +6,7 @@
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::processes::MEMORY_LIMIT_BYTES;
-use rangedb_tests::{ProcessCluster, Topology, admin, child, seconds, speed, usage, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, child, etcd, seconds, speed, usage, wait};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -21,18 +21,19 @@ const ADMIN_CALL_MAX: Duration = Duration::from_secs(5);
 const SERVED_PERCENT_MIN: f64 = 25.0;
 /// How much longer a call may take after the overload than before, on a busy machine.
 const SLOWER_MAX: f64 = 10.0;
+/// The share of the earlier rate that must be reached again.
+const RECOVERED_PERCENT_MIN: f64 = 50.0;
 /// Rising loads that are tried until one is too much.
 const LOADS_MAX: usize = 5;
 
-/// Runs the load generator, and returns its report.
-async fn bench(cluster: &ProcessCluster, time: Duration, load: &[&str]) -> Result<Value> {
-    let (endpoints, length) = (cluster.endpoints().join(","), time.as_secs().to_string());
-    // With small values the gateway and the generator, which share the processors, are the limit, not the nodes.
-    let value = ["--value-size", "8192"];
-    let common =
-        ["--endpoints", &endpoints, "--output", "json", "bench", "put", "--seconds", &length];
-    let arguments: Vec<String> =
-        common.iter().chain(&value).chain(load).map(|word| (*word).to_owned()).collect();
+/// With small values the gateway and the generator, which share the processors, are the limit, not the nodes.
+const PUTS: &str = "put --value-size 8192";
+
+/// Runs the load generator, and returns its report. `work` names its command and its endpoint.
+async fn bench(work: &str, time: Duration, load: &[&str]) -> Result<Value> {
+    let line = format!("--output json bench {work} --seconds {}", time.as_secs());
+    let arguments: Vec<_> =
+        line.split(' ').chain(load.iter().copied()).map(str::to_owned).collect();
     let output = child::run("rangedb-cli", &arguments, time + GENERATOR_LIMIT).await?;
     ensure!(output.code == Some(0), "{arguments:?}: {output:?}");
     eprintln!("{load:?}: {}{}", output.stdout, output.stderr);
@@ -66,21 +67,47 @@ fn administrator(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn twice_the_possible_load_is_refused_early_and_the_rest_is_served() -> Result<()> {
+async fn twice_the_possible_load_of_puts_is_served_or_refused() -> Result<()> {
+    let cluster = start().await?;
+    overload(&format!("{PUTS} --endpoints {}", cluster.endpoints()[0]), cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn twice_the_possible_load_of_batches_is_served_or_refused() -> Result<()> {
+    let cluster = start().await?;
+    overload(&format!("batch --keys 20000 --endpoints {}", cluster.endpoints()[0]), cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn twice_the_possible_load_of_etcd_puts_is_served_or_refused() -> Result<()> {
+    let mut cluster = start().await?;
+    etcd::serve(&mut cluster).await?;
+    let mut arguments =
+        cluster.gateways[0].arguments.iter().skip_while(|it| *it != "--etcd-listen");
+    let address = arguments.nth(1).context("no etcd port")?;
+    let work = format!("{PUTS} --target etcd --endpoints {address}");
+    overload(&work, cluster).await
+}
+
+async fn start() -> Result<ProcessCluster> {
     let node_settings = format!("memory_limit = \"{MEMORY_LIMIT_BYTES}\"\n");
     let topology = Topology { placement: 1, nodes: 3, gateways: 1, node_settings, secure: false };
-    let mut cluster = ProcessCluster::start(topology).await?;
+    let cluster = ProcessCluster::start(topology).await?;
     cluster.wait_until_replicated().await?;
+    Ok(cluster)
+}
+
+async fn overload(work: &str, mut cluster: ProcessCluster) -> Result<()> {
     let short = Duration::from_secs(3);
     let one_client = ["--clients", "1"];
-    let before = bench(&cluster, short, &one_client).await?;
-    let peak = bench(&cluster, short, &["--clients", "256"]).await?;
+    let before = bench(work, short, &one_client).await?;
+    let peak = bench(work, short, &["--clients", "256"]).await?;
     let errors = number(&peak, "/errors")?;
     speed::check(errors == 0.0, format!("{errors} errors with 256 clients"))?;
     // Clients that wait for answers may not reach the limit.
     let closed_loop = number(&peak, "/ops_per_second")?;
     let rate = format!("{:.0}", closed_loop * 2.0);
-    let open_loop = number(&bench(&cluster, short, &["--rate", &rate]).await?, "/ops_per_second")?;
+    let open_loop = number(&bench(work, short, &["--rate", &rate]).await?, "/ops_per_second")?;
     let mut peak = closed_loop.max(open_loop);
 
     let stop = CancellationToken::new();
@@ -88,7 +115,7 @@ async fn twice_the_possible_load_is_refused_early_and_the_rest_is_served() -> Re
     let mut overload = Value::Null;
     for _ in 0..LOADS_MAX {
         let rate = format!("{:.0}", peak * 2.0);
-        overload = bench(&cluster, seconds(10), &["--rate", &rate]).await?;
+        overload = bench(work, seconds(10), &["--rate", &rate]).await?;
         if number(&overload, "/open_loop/refused")? > 0.0 {
             break;
         }
@@ -103,7 +130,7 @@ async fn twice_the_possible_load_is_refused_early_and_the_rest_is_served() -> Re
     speed::check(percent >= SERVED_PERCENT_MIN, format!("{percent:.0} % of {peak:.0} a second"))?;
     // An admitted call that is served too slowly times out.
     let failed = number(&overload, "/open_loop/failed")?;
-    speed::check(failed == 0.0, format!("{failed} calls failed without a refusal"))?;
+    ensure!(failed == 0.0, "{failed} calls failed without a refusal");
     ensure!(number(&overload, "/open_loop/refused")? > 0.0, "no overload: {overload}");
     speed::at_most(
         format!("the slowest of {calls} administrative calls"),
@@ -115,10 +142,17 @@ async fn twice_the_possible_load_is_refused_early_and_the_rest_is_served() -> Re
         ensure!(bytes < MEMORY_LIMIT_BYTES, "{} had {} MiB", server.name(), bytes >> 20);
     }
 
-    let after = bench(&cluster, short, &one_client).await?;
+    let after = bench(work, short, &one_client).await?;
     ensure!(number(&after, "/errors")? == 0.0, "{after}");
     let median = |report: &Value| number(report, "/latency_us/p50");
     let (before, after) = (median(&before)?, median(&after)?);
     speed::check(after <= before * SLOWER_MAX, format!("a put: {after} µs, before {before} µs"))?;
+    let again = bench(work, short, &["--clients", "256"]).await?;
+    ensure!(number(&again, "/errors")? == 0.0, "{again}");
+    let percent = number(&again, "/ops_per_second")? / closed_loop * 100.0;
+    speed::check(
+        percent >= RECOVERED_PERCENT_MIN,
+        format!("afterwards {percent:.0} % of the rate"),
+    )?;
     cluster.finish(PEER_LOST).await
 }

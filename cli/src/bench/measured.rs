@@ -34,6 +34,8 @@ pub struct Measured {
     pub unsent: u64,
     /// The longest time that an operation was sent after its scheduled time.
     pub delay_max: Duration,
+    /// The latencies of an open loop without those delays.
+    pub sent_latency: Option<Histogram<u64>>,
     pub cpu_seconds: Option<f64>,
 }
 
@@ -66,6 +68,14 @@ impl Measured {
         self.delay_max = self.delay_max.max(delay);
     }
 
+    /// Records an operation of an open loop that waited for `delay` in the generator, and then was served in `latency`.
+    pub fn record_sent(&mut self, delay: Duration, latency: Option<Duration>) {
+        self.delay_max = self.delay_max.max(delay);
+        if let Some(latency) = latency {
+            self.sent_latency.get_or_insert_with(histogram).saturating_record(micros(latency));
+        }
+    }
+
     /// The number of successful operations in the measured time.
     pub fn operations(&self) -> u64 {
         self.latencies.values().map(Histogram::len).sum()
@@ -88,6 +98,10 @@ impl Measured {
     fn merge(&mut self, other: Self) {
         for (operation, part) in other.latencies {
             let sum = self.latencies.entry(operation).or_insert_with(histogram);
+            sum.add(part).expect("all histograms have the same bounds");
+        }
+        if let Some(part) = other.sent_latency {
+            let sum = self.sent_latency.get_or_insert_with(histogram);
             sum.add(part).expect("all histograms have the same bounds");
         }
         self.conflicts += other.conflicts;

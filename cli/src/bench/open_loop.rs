@@ -2,9 +2,10 @@
 //!
 //! Owns: the schedule. Must not know: protocols. Invariants: a latency counts from the scheduled time, so a server that
 //! stalls cannot hide it; the number of unanswered operations is bounded, and the operations that could not be sent are
-//! counted.
+//! counted. The time that an operation waits in the generator is also reported apart.
 
 use super::load::Load;
+use super::target::Target;
 use super::workload::Caller;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
@@ -15,6 +16,8 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 /// Maximum number of unanswered operations.
 const UNANSWERED_MAX: u32 = 65_536;
+/// The calls that a gateway accepts on one connection. More would wait unseen in the gRPC library.
+const CALLS_PER_CONNECTION: usize = 1_024;
 /// Operations that are due at the same tick are sent together.
 const TICK: Duration = Duration::from_millis(1);
 /// After this many operations in a row, other tasks run.
@@ -24,6 +27,7 @@ const SENT_IN_A_ROW: usize = 64;
 /// from its start on are measured.
 pub(super) async fn run(rate: u32, load: Arc<Load>) {
     let unanswered = Arc::new(Semaphore::new(UNANSWERED_MAX as usize));
+    let connections: Vec<_> = load.workload.targets.iter().map(places).collect();
     let mut random = SmallRng::from_os_rng();
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -51,18 +55,32 @@ pub(super) async fn run(rate: u32, load: Arc<Load>) {
         }
         let Some(permit) = permit else { continue };
         let caller = Caller::new(number, SmallRng::from_rng(&mut random));
-        tokio::spawn(execute(Arc::clone(&load), caller, at, permit));
+        let connection = Arc::clone(&connections[number % connections.len()]);
+        tokio::spawn(execute(Arc::clone(&load), caller, at, connection, permit));
     }
     // The timeout of the operations limits this wait.
     let _all_answered = unanswered.acquire_many(UNANSWERED_MAX).await;
+}
+
+fn places(target: &Target) -> Arc<Semaphore> {
+    let is_stream = matches!(target, Target::Stream(_) | Target::EchoStream(_));
+    Arc::new(Semaphore::new(if is_stream { UNANSWERED_MAX as usize } else { CALLS_PER_CONNECTION }))
 }
 
 async fn execute(
     load: Arc<Load>,
     mut caller: Caller,
     at: Instant,
+    connection: Arc<Semaphore>,
     _unanswered: OwnedSemaphorePermit,
 ) {
+    let has_to_wait = connection.available_permits() == 0;
+    let _place = connection.acquire().await;
+    let sent = Instant::now();
+    if has_to_wait && sent >= load.end {
+        load.recorder.part(caller.number).unsent += u64::from(at >= load.start);
+        return;
+    }
     let operation = load.workload.mixture.choose(&mut caller.random);
     let answer = load.workload.execute(operation, &mut caller).await;
     let (now, mut measured) = (Instant::now(), load.recorder.part(caller.number));
@@ -70,6 +88,7 @@ async fn execute(
         measured.unmeasured += u64::from(answer.is_ok());
         return;
     }
+    measured.record_sent(sent - at, answer.is_ok().then(|| now - sent));
     measured.late += u64::from(answer.is_ok() && now >= load.end);
     measured.record(operation, answer, now - at);
 }

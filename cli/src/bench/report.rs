@@ -67,16 +67,19 @@ struct OpenLoopJson {
     unsent: u64,
     /// The longest time that an operation was sent too late.
     delay_max_us: u64,
+    /// Of served operations, without their wait in the load generator.
+    sent_latency_us: Option<LatencyJson>,
 }
 
 impl OpenLoopJson {
     fn lines(&self) -> Vec<String> {
-        let Self { rate, offered, refused, failed, unsent, delay_max_us } = self;
+        let Self { rate, offered, refused, failed, unsent, delay_max_us, sent_latency_us } = self;
         let mut lines = vec![
             format!("offered              {offered} ({rate} a second)"),
             format!("refused              {refused}"),
             format!("failed               {failed}"),
         ];
+        lines.extend(sent_latency_us.iter().map(|it| format!("p99 once sent, µs    {}", it.p99)));
         if *unsent > 0 || *delay_max_us > DELAY_MAX_US {
             lines.push(format!(
                 "warning: the load generator could not keep up: {unsent} operations were not sent, others up to {} ms \
@@ -183,6 +186,7 @@ impl Report {
                 failed: measured.errors - measured.refused,
                 unsent: measured.unsent,
                 delay_max_us: micros(measured.delay_max),
+                sent_latency_us: measured.sent_latency.as_ref().map(LatencyJson::new),
             }),
             client_cpu_seconds: measured.cpu_seconds.map(|cpu| (cpu * 100.0).round() / 100.0),
         }
@@ -246,6 +250,7 @@ mod tests {
         assert!(report.text().contains("p999") && json["open_loop"].is_null());
 
         let arguments = LoadArguments { rate: Some(700), ..arguments };
+        measured.record_sent(Duration::from_secs(3), Some(Duration::from_micros(40)));
         let counts =
             Measured { offered: 1_010, late: 500, refused: 3, errors: 5, unsent: 5, ..measured };
         let report = Report::new(gets, &counts, &arguments, &["h:1".to_owned()]);
@@ -255,6 +260,7 @@ mod tests {
         for (field, value) in [("offered", 1_010), ("refused", 3), ("failed", 2), ("unsent", 5)] {
             assert_eq!(counts[field], value, "{field}");
         }
+        assert!(counts["delay_max_us"] == 3_000_000 && counts["sent_latency_us"]["max"] == 40);
         assert!(report.text().contains("could not keep up"), "{}", report.text());
     }
 }

@@ -16,6 +16,7 @@ pub mod disk;
 pub mod encryption;
 pub mod http;
 pub mod inspection;
+pub mod load_limit;
 mod log_aliases;
 mod log_metrics;
 pub mod logging;

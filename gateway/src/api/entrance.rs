@@ -1,20 +1,26 @@
 //! What every call passes before its service, over gRPC and HTTP: its caller is recognised, it gets a place and
-//! memory, and its trace begins.
+//! memory, and its trace begins. Under overload it is refused here, before its request is decoded.
 
 use crate::auth::{AuditEvent, Auth, Caller, Outcome};
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::response::Response;
-use rangedb_gateway_core::admission::{CallPlace, CallPlaces, Origin, Priority};
+use futures::StreamExt as _;
+use rangedb_gateway_core::admission::{CallPlace, CallPlaces, OpenCalls, Origin, Priority};
 use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::metrics::REFUSED;
 use rangedb_service::calls::{ADMINISTRATION, CallAccount, CallLimits, Protocol};
 use rangedb_service::grpc::ConnectionInfo;
 use rangedb_service::traces;
+use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
+
+const KEY_VALUE: &str = "/rangedb.v1.KeyValue";
+const ETCD: &str = "/etcdserverpb.KV";
 
 /// Limits of a request that needs no identity.
 const ANONYMOUS_BYTES_MAX: usize = 16 << 10;
@@ -31,6 +37,8 @@ pub struct Entrance {
     identified: CallPlaces,
     /// Shared out by address.
     anonymous: CallPlaces,
+    reads: Arc<OpenCalls>,
+    writes: Arc<OpenCalls>,
 }
 
 /// What differs between gRPC and HTTP.
@@ -49,6 +57,8 @@ impl Entrance {
             limits,
             identified: CallPlaces::new(all - anonymous),
             anonymous: CallPlaces::new(anonymous),
+            reads: Arc::default(),
+            writes: Arc::default(),
         }
     }
 
@@ -74,12 +84,35 @@ impl Entrance {
         };
         let (origin, place) = admitted?;
         let call = self.limits.begin(&mut request, interface.protocol)?;
+        let counted =
+            match self.open_calls(request.uri().path()).map_or(Ok(None), |it| it.admit(origin)) {
+                Ok(counted) => counted,
+                Err(refusal) => {
+                    REFUSED[origin.priority as usize].inc();
+                    discard(request.into_body()).await;
+                    return Err(refusal.into());
+                }
+            };
         // Only known callers can have their calls traced.
         let mut response = CallAccount::default()
             .scope(origin.scope(traces::serve_call(request, !is_open, service)))
             .await;
+        if let Some(counted) = counted {
+            // Only an error has its status in the head.
+            counted.end(!response.headers().contains_key(Status::GRPC_STATUS));
+        }
         call.finish(&mut response, (place, held));
         Ok(response)
+    }
+
+    /// `None` for streams, and for calls that end transactions, keep leases or administer.
+    fn open_calls(&self, path: &str) -> Option<&OpenCalls> {
+        match path.rsplit_once('/')? {
+            (KEY_VALUE, "Get" | "BatchGet") | (ETCD, "Range") => Some(&self.reads),
+            (KEY_VALUE, "Put" | "Delete" | "Increment" | "Batch" | "Conditional")
+            | (ETCD, "Put" | "DeleteRange" | "Txn") => Some(&self.writes),
+            _ => None,
+        }
     }
 
     /// Receives the whole request first: an outsider must not hold memory by a request that never ends.
@@ -130,5 +163,15 @@ impl Entrance {
         let place = place.map(|place| place.ok_or(Failure::Overloaded)).transpose()?;
         request.extensions_mut().insert(caller);
         Ok((origin, place))
+    }
+}
+
+/// Drops the request of a refused call as it arrives. `h2` closes a connection after too many frames for ended calls.
+async fn discard(body: Body) {
+    let (mut frames, mut bytes) = (body.into_data_stream(), 0);
+    while bytes <= MESSAGE_BYTES_MAX
+        && let Some(Ok(frame)) = frames.next().await
+    {
+        bytes += frame.len();
     }
 }

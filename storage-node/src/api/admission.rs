@@ -3,13 +3,17 @@
 //! Invariants: a refused request was not started; requests that free memory or end transactions are never refused; an
 //! idle node accepts the largest request.
 
+use super::credit::CreditController;
 use super::metrics::REFUSED;
 use crate::memory::MemoryPlan;
+use parking_lot::Mutex;
 use prost::Message as _;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::transaction_step::Kind;
 use rangedb_service::memory::{ByteBudget, MemoryUsage, Reservation};
+use std::sync::Arc;
+use tokio::time::Instant;
 
 /// Percentage of the memory limit above which new data is refused.
 const NEW_DATA_PERCENT_MAX: u64 = 75;
@@ -17,12 +21,13 @@ const NEW_DATA_PERCENT_MAX: u64 = 75;
 /// write batch and a write buffer.
 const GROWTH: u64 = 6;
 
-/// The memory budgets of requests and answers.
+/// The memory budgets of requests and answers, and the credit of the streams.
 #[derive(Clone, Debug)]
 pub struct Admission {
     usage: MemoryUsage,
     requests: ByteBudget,
     answers: ByteBudget,
+    pub(super) credit: Arc<Mutex<CreditController>>,
 }
 
 impl Admission {
@@ -31,6 +36,7 @@ impl Admission {
             usage: MemoryUsage::new(plan.process_limit),
             requests: ByteBudget::new(plan.requests),
             answers: ByteBudget::new(plan.answers),
+            credit: Arc::new(Mutex::new(CreditController::new(Instant::now()))),
         }
     }
 
@@ -43,6 +49,7 @@ impl Admission {
             usage: MemoryUsage::new(limit.expect("large enough")),
             requests: ByteBudget::new(u64::MAX),
             answers: ByteBudget::new(u64::MAX),
+            credit: Arc::new(Mutex::new(CreditController::new(Instant::now()))),
         }
     }
 

@@ -9,6 +9,7 @@ use super::cache_reads::CacheReads;
 use super::decode::{DataOperation, DecodedRequest, decode};
 use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, channel};
 use super::metrics::Kind;
+use super::reservations::RESERVED;
 use super::traced::{self, RequestSpan};
 use super::{encode, metrics, steps};
 use crate::execution::latch::Scope;
@@ -309,6 +310,9 @@ impl RequestDispatcher {
     ) -> Result<(), RequestError> {
         let DecodedRequest { tag, ref mut operation, deadline, .. } = request;
         let kind = operation.kind();
+        if target.state().reservation.refuses(|reserved| operation.is_excluded_by(reserved)) {
+            return Err(RESERVED);
+        }
         if operation.adds_data() {
             target.check_disk_space()?;
             target.keyspaces =
@@ -348,6 +352,11 @@ impl RequestDispatcher {
                     let closed = reader.close_timestamp(&target, version, deadline).await;
                     closed.map(encode::closed_timestamp)
                 });
+            }
+            DataOperation::Reserve(step) => {
+                self.read(tag, kind, message, move |reader| async move {
+                    step.execute(&reader, &target, deadline).await
+                })
             }
             DataOperation::CloseRanges { .. } => unreachable!("it has no single target"),
             DataOperation::TransactionStep(step) => {
@@ -432,11 +441,14 @@ impl RequestDispatcher {
                     values.map(encode::values)
                 });
             }
-            DataOperation::Scan { span, options, at } => {
+            DataOperation::Scan { span, options, at, checksum_only } => {
                 let span = admit_span(&source, span, !at.background)?;
                 let scan = Scan { source, span, options, at, deadline };
                 self.read(tag, kind, message, move |reader| async move {
                     let (page, version) = reader.scan(scan).await?;
+                    if checksum_only {
+                        return Ok(encode::page_checksum(page, version));
+                    }
                     encode::page(page, version, bytes_max)
                 });
             }
@@ -464,14 +476,18 @@ impl RequestDispatcher {
         F: Future<Output = Result<Answer, RequestError>> + Send + 'static,
     {
         let (message, answer) = (message.clone(), read(Arc::clone(&self.reader)));
-        self.spawn(answer.map(move |it| message.answers.send(vec![message.answer(tag, kind, it)])));
+        self.spawn(answer.map(move |it| message.send(vec![message.answer(tag, kind, it)])));
     }
 }
 
 impl Message {
+    fn send(&self, answers: Vec<DataResponse>) {
+        self.answers.send_executed(answers, self.received_at);
+    }
+
     fn answer_all<T>(&self, results: Vec<Tagged<T>>, kind: Kind, encode: fn(T) -> Answer) {
         let answer = |(tag, result): Tagged<T>| self.answer(tag, kind, result.map(encode));
-        self.answers.send(results.into_iter().map(answer).collect());
+        self.send(results.into_iter().map(answer).collect());
     }
 
     fn answer_writes(&self, results: Vec<((u64, Kind), WriteResult)>) {
@@ -482,7 +498,7 @@ impl Message {
             };
             self.answer(tag, kind, answer)
         });
-        self.answers.send(answers.collect());
+        self.send(answers.collect());
     }
 
     /// Counts an answer and encodes it.

@@ -4,14 +4,17 @@
 //! both together exceed one limit, no message is read from the stream, and HTTP/2 flow control slows down the gateway.
 //!
 //! While a stream owes answers it sends signs of life, so that the gateway can tell a slow request from a silent node.
+//! Every message carries the stream's [`Credit`], and signs of life go on until that has no limit.
 
 use super::admission::Admission;
+use super::credit::Credit;
 use super::metrics;
 use crate::execution::RequestError;
 use futures::Stream;
 use prost::Message as _;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{DataResponse, DataResponses};
+use rangedb_service::load_limit::REQUEST_OVERHEAD_BYTES;
 use rangedb_service::memory::Reservation;
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -20,13 +23,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
-use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use tonic::Status;
 
 /// Maximum bytes of the requests in flight and the unsent answers of one stream.
 const STREAM_BYTES_MAX: usize = 64 << 20;
-/// What a request counts besides its encoded size. This also limits their number.
-const REQUEST_OVERHEAD_BYTES: usize = 4 << 10;
 /// Maximum answers in one message, and the size from which on no more are added.
 const MESSAGE_ANSWERS_MAX: usize = 1024;
 const MESSAGE_BYTES_TARGET: usize = 1 << 20;
@@ -84,6 +85,12 @@ struct QueuedResponse {
 }
 
 impl ResponseSender {
+    /// Queues the answers to requests that were executed. Their latency determines the credit.
+    pub(super) fn send_executed(&self, answers: Vec<DataResponse>, received: Instant) {
+        self.admission.credit.lock().record_answers(&answers, received, Instant::now());
+        self.send(answers);
+    }
+
     /// Queues answers to be sent.
     pub(super) fn send(&self, answers: Vec<DataResponse>) {
         let answers: Vec<_> = answers.into_iter().map(|response| self.reserve(response)).collect();
@@ -119,7 +126,8 @@ impl ResponseSender {
         memory: Reservation,
     ) -> Arc<InFlightRequests> {
         let bytes = bytes + requests * REQUEST_OVERHEAD_BYTES;
-        self.usage.bytes.fetch_add(bytes, Ordering::AcqRel);
+        let before = self.usage.bytes.fetch_add(bytes, Ordering::AcqRel);
+        self.admission.credit.lock().update(before + bytes, Instant::now());
         metrics::IN_FLIGHT.add(i64::try_from(requests).unwrap_or(i64::MAX));
         let usage = Arc::clone(&self.usage);
         Arc::new(InFlightRequests { usage, requests, bytes, _memory: memory })
@@ -152,6 +160,7 @@ pub(super) fn channel(admission: Admission) -> (ResponseSender, ResponseStream) 
         taken: VecDeque::new(),
         signs_of_life,
         has_sent_sign: false,
+        granted: Credit::default(),
     };
     (ResponseSender { usage, admission, queue }, stream)
 }
@@ -166,6 +175,7 @@ pub struct ResponseStream {
     signs_of_life: Interval,
     /// The first sign is sent in any case: it tells the gateway to expect them.
     has_sent_sign: bool,
+    granted: Credit,
 }
 
 impl ResponseStream {
@@ -188,15 +198,24 @@ impl ResponseStream {
         self.usage.release(bytes);
         metrics::ANSWERS_PER_MESSAGE.observe(responses.len() as f64);
         let pressure_percent = Some(self.admission.pressure_percent());
-        DataResponses { responses, pressure_percent, is_sign_of_life: false }
+        DataResponses { responses, pressure_percent, ..self.grant() }
+    }
+
+    /// A message with only the credit.
+    fn grant(&mut self) -> DataResponses {
+        let bytes = self.usage.bytes.load(Ordering::Acquire);
+        self.granted = self.admission.credit.lock().update(bytes, Instant::now());
+        let Credit { all: credit_bytes, batch: batch_credit_bytes } = self.granted;
+        DataResponses { credit_bytes, batch_credit_bytes, ..DataResponses::default() }
     }
 
     fn poll_sign_of_life(&mut self, context: &mut Context<'_>) -> Poll<DataResponses> {
         loop {
             ready!(self.signs_of_life.poll_tick(context));
             let is_first = !std::mem::replace(&mut self.has_sent_sign, true);
-            if is_first || self.usage.bytes.load(Ordering::Acquire) > 0 {
-                let sign = DataResponses { is_sign_of_life: true, ..DataResponses::default() };
+            let is_limited = self.granted != Credit::default();
+            if is_first || is_limited || self.usage.bytes.load(Ordering::Acquire) > 0 {
+                let sign = DataResponses { is_sign_of_life: true, ..self.grant() };
                 return Poll::Ready(sign);
             }
         }
@@ -261,6 +280,22 @@ mod tests {
         assert!(has_sign().await && has_sign().await);
         drop(owed);
         assert!(!has_sign().await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_answers_lower_the_credit_and_an_idle_stream_gets_it_back() {
+        let (answers, mut stream) = channel();
+        let owed = answers.begin_requests(4_096, 0, Reservation::default());
+        for credit in [0, 8] {
+            let received = Instant::now();
+            tokio::time::advance(Duration::from_secs(2)).await;
+            answers.send_executed((0..100).map(written).collect(), received);
+            assert_eq!(stream.next().await.unwrap().unwrap().credit_bytes >> 20, credit);
+        }
+        drop(owed);
+        let mut signs = stream.take(30).map(|sign| sign.unwrap().credit_bytes);
+        assert_ne!(signs.next().await, Some(0));
+        assert!(signs.any(|credit| async move { credit == 0 }).await);
     }
 
     #[tokio::test]

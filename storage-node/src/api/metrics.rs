@@ -46,6 +46,8 @@ rangedb_types::metrics! {
         "Answers in one message";
     pub static REQUESTS_PER_MESSAGE: Histogram("rangedb_node_requests_per_message_count", buckets(1.0, 2.0, 11)),
         "Requests in one message";
+    pub static CREDIT_REDUCTIONS: IntCounter("rangedb_node_credit_reductions_total"),
+        "Times that a queue made the node lower the credit of gateways";
     pub static REFUSED: IntCounterVec("rangedb_node_refused_for_memory_total", &["what"]) for ["request", "answer"],
         "Requests that were not started, and answers that were not sent, because of memory_limit";
 }

@@ -5,6 +5,7 @@
 
 mod admission;
 mod cache_reads;
+mod credit;
 mod decode;
 mod dispatcher;
 mod encode;
@@ -13,6 +14,7 @@ mod flow_control;
 pub(crate) mod inspection;
 pub mod metrics;
 mod notify_changes;
+mod reservations;
 #[cfg(feature = "fault-injection")]
 pub mod standalone;
 mod steps;

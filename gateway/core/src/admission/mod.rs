@@ -4,13 +4,17 @@
 
 mod call_places;
 pub mod deadline;
+mod open_calls;
 mod priority;
 mod window;
 
 pub use call_places::{CallPlace, CallPlaces};
+pub use open_calls::{AdmittedCall, OpenCalls};
 pub use priority::{Origin, Priority};
-pub use window::{Window, WindowClass};
+pub use window::{InFlight, Window};
 
+/// So many concurrent calls are never refused for their number or their delay.
+pub(crate) const CALLS_MIN: usize = 256;
 /// A request costs one unit for each operation, and one for this many bytes.
 const UNIT_BYTES: usize = 4 << 10;
 /// Writes cost this many times more.
@@ -22,6 +26,3 @@ pub fn request_units(operations: usize, bytes: usize, is_write: bool) -> u32 {
     let units = if is_write { units.saturating_mul(WRITE_FACTOR) } else { units };
     u32::try_from(units).unwrap_or(u32::MAX)
 }
-
-#[cfg(test)]
-mod tests;

@@ -4,52 +4,17 @@
 
 use super::queue::CallerId;
 use super::waiter::{RequestOutcome, RequestWaiter};
-use crate::admission::{Priority, Window, WindowClass};
+use crate::admission::{InFlight, Priority};
 use foldhash::fast::FixedState;
+use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation;
-use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_step::Kind;
-use rangedb_proto::internal::v1::{DataRequest, NodeError, node_error};
-use rangedb_service::calls::SMALL_BYTES_MAX;
 use rangedb_types::{RangeId, invariant};
 use std::collections::HashMap;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// Reads whose answers may be larger take turns in a connection.
 pub const SMALL_ANSWER_BYTES_MAX: u64 = 256 << 10;
-
-/// What the round trip of a request says about its node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RoundTrip {
-    /// It takes long only if the node is overloaded.
-    Measured(WindowClass),
-    /// The request is large, and takes long by itself.
-    Ignored,
-    /// The request may wait for locks or for the threads of queries, or must not wait in the gateway. It does not count
-    /// as in flight, so it takes no place from others.
-    Unlimited,
-}
-
-impl RoundTrip {
-    pub fn of_request(request: &DataRequest, priority: Priority, cost_bytes: usize) -> Self {
-        match &request.operation {
-            _ if priority == Priority::System => Self::Unlimited,
-            Some(Operation::TransactionStep(step))
-                if matches!(step.kind, Some(Kind::Acquire(_))) =>
-            {
-                Self::Unlimited
-            }
-            Some(Operation::Query(_)) => Self::Unlimited,
-            _ if cost_bytes as u64 > SMALL_BYTES_MAX => Self::Ignored,
-            Some(Operation::Get(_)) => Self::Measured(WindowClass::Read),
-            Some(Operation::Put(_) | Operation::Delete(_) | Operation::Increment(_)) => {
-                Self::Measured(WindowClass::Write)
-            }
-            _ => Self::Ignored,
-        }
-    }
-}
 
 /// A request to be sent over a connection.
 pub struct Submission {
@@ -61,6 +26,25 @@ pub struct Submission {
 }
 
 impl Submission {
+    /// False if the request may wait for locks or for the threads of queries, or must not wait in the gateway. It then
+    /// takes no place from others.
+    fn uses_credit(&self) -> bool {
+        self.priority != Priority::System
+            && !matches!(self.step(), Some(Kind::Acquire(_)))
+            && !matches!(self.request.operation, Some(Operation::Query(_)))
+    }
+
+    pub(super) const fn is_prewrite(&self) -> bool {
+        matches!(self.step(), Some(Kind::Prewrite(_)))
+    }
+
+    const fn step(&self) -> Option<&Kind> {
+        match &self.request.operation {
+            Some(Operation::TransactionStep(step)) => step.kind.as_ref(),
+            _ => None,
+        }
+    }
+
     /// The limit of the answer if it is large enough to delay others on the stream; otherwise 0.
     pub const fn large_answer_bytes(&self) -> u64 {
         let bytes = self.request.answer_bytes_max;
@@ -78,10 +62,10 @@ pub struct PendingRequest {
     /// The range whose leader the request needs.
     pub range_id: Option<RangeId>,
     priority: Priority,
-    round_trip: RoundTrip,
+    uses_credit: bool,
     /// Present until the request is passed to the stream.
     request: Option<DataRequest>,
-    /// When the request was passed to the stream, or queued if it has not been.
+    /// When the request was queued.
     pub since: Instant,
     pub waiter: RequestWaiter,
     pub expires: Instant,
@@ -108,41 +92,6 @@ impl PendingRequest {
             (Some(_), false) => (self.waiter, RequestOutcome::NotSent),
         }
     }
-
-    /// Records what the answer says about the load of the node. Errors are not measured: some are immediate, and others
-    /// take long without any load.
-    pub fn record_answer(&self, window: &mut Window, answer: Option<&Answer>, now: Instant) {
-        let is_comparable = match answer {
-            Some(Answer::Error(it)) if is_refused_by_node(it) => return window.record_refusal(now),
-            Some(Answer::Error(_)) => false,
-            Some(Answer::Get(page)) => {
-                let bytes: usize = page.values.iter().map(|value| value.value.len()).sum();
-                bytes as u64 <= SMALL_BYTES_MAX
-            }
-            _ => true,
-        };
-        match self.round_trip {
-            RoundTrip::Measured(class) if is_comparable => {
-                window.record_answer(class, now.saturating_duration_since(self.since), now);
-            }
-            _ => window.record_unmeasured(now),
-        }
-    }
-
-    /// Records that the request expired.
-    pub fn record_timeout(&self, window: &mut Window, now: Instant) {
-        if let (None, RoundTrip::Measured(class)) = (&self.request, self.round_trip) {
-            window.record_answer(class, Duration::MAX, now);
-        }
-    }
-}
-
-/// True if the whole node is overloaded, and not only a range.
-const fn is_refused_by_node(error: &NodeError) -> bool {
-    matches!(
-        error.kind,
-        Some(node_error::Kind::Overloaded(node_error::Overloaded { whole_node: true }))
-    )
 }
 
 /// The sums over all pending requests.
@@ -153,9 +102,9 @@ pub struct Load {
     /// All requests in flight.
     pub sent: usize,
     /// Requests in flight that the window limits.
-    pub in_flight: usize,
+    pub in_flight: InFlight,
     /// The part of `in_flight` with [`Priority::Batch`].
-    pub in_flight_batch: usize,
+    pub in_flight_batch: InFlight,
     /// See [`Submission::large_answer_bytes`]; only of requests that were sent.
     pub large_answer_bytes: u64,
 }
@@ -165,9 +114,11 @@ impl Load {
         self.sent += usize::from(pending.is_sent());
         if !pending.is_sent() {
             self.queued_bytes += pending.cost_bytes;
-        } else if pending.round_trip != RoundTrip::Unlimited {
-            self.in_flight += 1;
-            self.in_flight_batch += usize::from(pending.priority == Priority::Batch);
+        } else if pending.uses_credit {
+            self.in_flight.add(pending.cost_bytes);
+            if pending.priority == Priority::Batch {
+                self.in_flight_batch.add(pending.cost_bytes);
+            }
             self.large_answer_bytes += pending.large_answer_bytes;
         }
     }
@@ -176,9 +127,11 @@ impl Load {
         self.sent -= usize::from(pending.is_sent());
         if !pending.is_sent() {
             self.queued_bytes -= pending.cost_bytes;
-        } else if pending.round_trip != RoundTrip::Unlimited {
-            self.in_flight -= 1;
-            self.in_flight_batch -= usize::from(pending.priority == Priority::Batch);
+        } else if pending.uses_credit {
+            self.in_flight.remove(pending.cost_bytes);
+            if pending.priority == Priority::Batch {
+                self.in_flight_batch.remove(pending.cost_bytes);
+            }
             self.large_answer_bytes -= pending.large_answer_bytes;
         }
     }
@@ -203,11 +156,10 @@ impl PendingTable {
     }
 
     /// Takes a request out to pass it to the stream.
-    pub fn send(&mut self, tag: u64, now: Instant) -> Option<DataRequest> {
+    pub fn send(&mut self, tag: u64) -> Option<DataRequest> {
         let pending = self.requests.get_mut(&tag).filter(|it| !it.is_sent())?;
         self.load.remove(pending);
         let request = pending.request.take();
-        pending.since = now;
         self.load.add(pending);
         request
     }
@@ -215,11 +167,12 @@ impl PendingTable {
     /// Adds a request, and returns its tag.
     pub fn insert(&mut self, submission: Submission, waiter: RequestWaiter, now: Instant) -> u64 {
         let large_answer_bytes = submission.large_answer_bytes();
+        let uses_credit = submission.uses_credit();
         let Submission { priority, request, expires, cost_bytes, .. } = submission;
         let pending = PendingRequest {
             range_id: needs_leader(&request).then_some(RangeId(request.range_id)),
             priority,
-            round_trip: RoundTrip::of_request(&request, priority, cost_bytes),
+            uses_credit,
             request: Some(request),
             since: now,
             waiter,
@@ -250,7 +203,7 @@ impl PendingTable {
     pub fn take_if(&mut self, ends: impl Fn(&PendingRequest) -> bool) -> Vec<PendingRequest> {
         let Load { sent, in_flight, .. } = self.load;
         invariant!(
-            in_flight <= sent && sent <= self.len(),
+            in_flight.requests <= sent && sent <= self.len(),
             "only pending requests hold places in the window"
         );
         let ended = self.requests.extract_if(|_, pending| ends(pending));
@@ -268,6 +221,8 @@ impl PendingTable {
 mod tests {
     use super::super::waiter::oneshot_waiter;
     use super::*;
+    use rangedb_proto::internal::v1::TransactionStep;
+    use std::time::Duration;
 
     fn insert(table: &mut PendingTable, expires: Instant) -> u64 {
         let submission = Submission {
@@ -281,7 +236,7 @@ mod tests {
     }
 
     fn in_flight(table: &PendingTable) -> (usize, usize) {
-        (table.load().in_flight, table.load().in_flight_batch)
+        (table.load().in_flight.requests, table.load().in_flight_batch.requests)
     }
 
     #[test]
@@ -289,7 +244,7 @@ mod tests {
     fn a_request_that_vanishes_without_an_outcome_breaks_an_invariant() {
         let (mut table, now) = (PendingTable::default(), Instant::now());
         let tag = insert(&mut table, now);
-        table.send(tag, now);
+        table.send(tag);
         table.requests.clear();
         table.take_if(|_| false);
     }
@@ -324,8 +279,8 @@ mod tests {
         let now = Instant::now();
         let tags: Vec<_> = (0..3).map(|_| insert(&mut table, now)).collect();
         assert_eq!(in_flight(&table), (0, 0));
-        assert!(table.send(tags[0], now).is_some() && table.send(tags[0], now).is_none());
-        assert!(table.send(tags[1], now).is_some());
+        assert!(table.send(tags[0]).is_some() && table.send(tags[0]).is_none());
+        assert!(table.send(tags[1]).is_some());
         assert_eq!(in_flight(&table), (2, 2));
         table.remove(tags[0]);
         assert_eq!(in_flight(&table), (1, 1));
@@ -334,23 +289,17 @@ mod tests {
     }
 
     #[test]
-    fn only_small_requests_without_locks_are_measured() {
-        use rangedb_proto::internal::v1::{NodeGet, NodeScan, TransactionStep, transaction_step};
-        let of = |operation, priority, bytes| {
+    fn requests_that_may_wait_for_long_use_no_credit() {
+        let uses_credit = |operation, priority| {
             let request = DataRequest { operation: Some(operation), ..DataRequest::default() };
-            RoundTrip::of_request(&request, priority, bytes)
+            let (caller, expires) = (CallerId::default(), Instant::now());
+            Submission { caller, priority, request, expires, cost_bytes: 1 }.uses_credit()
         };
-        let get = || Operation::Get(NodeGet::default());
-        let measured = RoundTrip::Measured(WindowClass::Read);
-        assert_eq!(of(get(), Priority::Normal, 100), measured);
-        assert_eq!(of(get(), Priority::Normal, 1 << 20), RoundTrip::Ignored);
-        assert_eq!(of(get(), Priority::System, 100), RoundTrip::Unlimited);
-        let scan = Operation::Scan(NodeScan::default());
-        assert_eq!(of(scan, Priority::Normal, 100), RoundTrip::Ignored);
-        let query = Operation::Query(rangedb_proto::internal::v1::NodeQuery::default());
-        assert_eq!(of(query, Priority::Normal, 100), RoundTrip::Unlimited);
-        let kind = Some(Kind::Acquire(transaction_step::Acquire::default()));
-        let acquire = Operation::TransactionStep(TransactionStep { kind });
-        assert_eq!(of(acquire, Priority::Normal, 100), RoundTrip::Unlimited);
+        let step = |kind| Operation::TransactionStep(TransactionStep { kind: Some(kind) });
+        assert!(uses_credit(Operation::Scan(Default::default()), Priority::Normal));
+        assert!(uses_credit(step(Kind::Prewrite(Default::default())), Priority::Normal));
+        assert!(!uses_credit(step(Kind::Rollback(Default::default())), Priority::System));
+        assert!(!uses_credit(step(Kind::Acquire(Default::default())), Priority::Normal));
+        assert!(!uses_credit(Operation::Query(Default::default()), Priority::Normal));
     }
 }

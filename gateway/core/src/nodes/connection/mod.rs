@@ -22,7 +22,7 @@ use super::liveness::Liveness;
 use super::pending::{PendingRequest, PendingTable, Submission, needs_leader};
 use super::queue::FairQueue;
 use super::waiter::{RequestOutcome, RequestWaiter, complete_all};
-use crate::admission::{Priority, Window};
+use crate::admission::{CALLS_MIN, Priority, Window};
 use crate::backoff::Backoff;
 use crate::metrics;
 use futures::task::AtomicWaker;
@@ -49,6 +49,8 @@ const MESSAGE_BYTES_SOFT_MAX: usize = 512 << 10;
 const ANSWER_BYTES_MAX: usize = 1 << 30;
 /// While large answers of this size are due, no further one is requested.
 const LARGE_ANSWERS_BYTES: u64 = VALUE_BYTES_MAX as u64;
+/// Prewrites wait longer than other requests, because a refusal wastes those to other ranges.
+const PREWRITE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often expired requests are removed.
 const SWEEP_PERIOD: Duration = Duration::from_millis(20);
 /// Time limit for connecting and opening the stream.
@@ -118,7 +120,7 @@ impl Connection {
             stream: 0,
             table: PendingTable::default(),
             queues: Default::default(),
-            window: Window::new(Instant::now()),
+            window: Window::default(),
             is_held_back: false,
             gauges: [0; 4],
             liveness: Liveness::default(),
@@ -290,13 +292,10 @@ impl Connection {
         let now = Instant::now();
         let is_held_back = {
             let mut state = self.state.lock();
-            if let Some(percent) = message.pressure_percent {
-                state.window.record_pressure(percent);
-            }
+            state.window.record_message(&message);
             for response in message.responses {
                 // The request may have expired before its answer arrived.
                 if let Some(pending) = state.table.remove(response.tag) {
-                    pending.record_answer(&mut state.window, response.result.as_ref(), now);
                     ended.push((pending.waiter, RequestOutcome::Answered(response.result)));
                 }
             }
@@ -328,7 +327,6 @@ impl Connection {
         self.update_gauges(&mut state);
         let is_silent = state.liveness.is_silent(now);
         let mut expired = state.table.take_if(|it| it.expires <= now);
-        expired.iter().for_each(|it| it.record_timeout(&mut state.window, now));
         if expired.iter().any(PendingRequest::is_sent) {
             state.liveness.record_unanswered();
         }
@@ -354,6 +352,7 @@ impl Connection {
             state.stream += 1;
             state.queues = Default::default();
             state.liveness = Liveness::default();
+            state.window = Window::default();
             state.is_held_back = false;
             let was_up = std::mem::take(&mut state.up);
             let ended = state.table.take_all();
@@ -396,10 +395,18 @@ fn would_wait_too_long(state: &mut State, submission: &Submission, now: Instant)
     }
     let [queue, _] = &state.queues[priority as usize];
     let (callers, (waiting, first)) = (queue.callers(), queue.of_caller(caller));
+    let requests = state.table.load().in_flight.requests + waiting * callers;
+    if waiting == 0 || (priority == Priority::Normal && requests < CALLS_MIN) {
+        return false;
+    }
     // The first one may have expired in the queue.
     let since = first.and_then(|tag| state.table.get_mut(tag).map(|pending| pending.since));
     let wait = since.map_or(Duration::MAX, |since| now.saturating_duration_since(since));
-    state.window.refuses(waiting, callers, wait, expires.saturating_duration_since(now))
+    let time_left = expires.saturating_duration_since(now);
+    if submission.is_prewrite() {
+        return wait >= PREWRITE_WAIT_MAX.min(time_left);
+    }
+    state.window.refuses(waiting, callers, wait, time_left)
 }
 
 /// Removes the tags of ended requests from the queues, if they are many.
@@ -422,11 +429,11 @@ fn next_tag(state: &mut State) -> Option<u64> {
     if let Some(tag) = pop(system) {
         return Some(tag);
     }
-    if load.in_flight >= state.window.limit() {
+    if !state.window.has_place(load.in_flight) {
         return None;
     }
     let next = pop(normal);
-    if next.is_some() || load.in_flight_batch >= state.window.batch_limit() {
+    if next.is_some() || !state.window.has_batch_place(load.in_flight_batch) {
         return next;
     }
     pop(batch)
@@ -439,7 +446,7 @@ fn to_i64(bytes: usize) -> i64 {
 /// Removes the requests of the next message from the queues. From here on they count as sent. Requests whose caller is
 /// gone are dropped, and their waiters added to `abandoned`.
 fn drain(state: &mut State, abandoned: &mut Vec<RequestWaiter>, now: Instant) -> Vec<DataRequest> {
-    let queued = state.table.len() - state.table.load().in_flight;
+    let queued = state.table.len() - state.table.load().sent;
     let mut requests = Vec::with_capacity(queued.min(MESSAGE_REQUESTS_MAX));
     let mut bytes = 0;
     state.is_held_back = false;
@@ -455,12 +462,10 @@ fn drain(state: &mut State, abandoned: &mut Vec<RequestWaiter>, now: Instant) ->
             continue;
         }
         bytes += pending.cost_bytes;
-        requests.extend(state.table.send(tag, now).map(|request| DataRequest { tag, ..request }));
+        requests.extend(state.table.send(tag).map(|request| DataRequest { tag, ..request }));
     }
     if !requests.is_empty() {
         state.liveness.record_request(now);
     }
-    let load = state.table.load();
-    state.window.record_in_flight(load.in_flight, load.in_flight_batch);
     requests
 }

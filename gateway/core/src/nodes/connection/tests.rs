@@ -2,6 +2,7 @@ use super::super::pending::Load;
 use super::super::queue::CallerId;
 use super::super::waiter::oneshot_waiter;
 use super::*;
+use rangedb_service::load_limit::REQUEST_OVERHEAD_BYTES;
 use tokio::sync::oneshot::Receiver;
 
 const CALL: CallerId = CallerId::Call(1);
@@ -36,6 +37,52 @@ fn submit_with(
     (answers.len(), answers)
 }
 
+/// Grants credit for so many small requests, and a quarter of it to batch requests.
+fn grant(connection: &Connection, requests: usize) {
+    let credit_bytes = (requests * REQUEST_OVERHEAD_BYTES) as u64;
+    let batch_credit_bytes = credit_bytes / 4;
+    connection.receive(DataResponses { credit_bytes, batch_credit_bytes, ..Default::default() });
+}
+
+#[test]
+fn large_requests_use_more_credit_and_those_of_a_closed_loop_wait_for_it() {
+    let (connection, now) = (Connection::manual(), Instant::now());
+    grant(&connection, 400);
+    let mut answers = Vec::new();
+    for _ in 0..CALLS_MIN + 10 {
+        let (waiter, answer) = oneshot_waiter();
+        let submission = Submission {
+            caller: CALL,
+            priority: Priority::Normal,
+            request: DataRequest::default(),
+            expires: now + Duration::from_secs(60),
+            cost_bytes: 9 * REQUEST_OVERHEAD_BYTES,
+        };
+        connection.submit([(submission, waiter)], now);
+        connection.take_sent();
+        answers.push(answer);
+    }
+    let state = connection.state.lock();
+    assert_eq!((state.table.load().sent, state.table.len()), (40, CALLS_MIN));
+    drop(answers);
+}
+
+#[test]
+fn batch_requests_get_what_the_others_and_the_memory_of_the_node_leave() {
+    let connection = Connection::manual();
+    connection.receive(DataResponses { pressure_percent: Some(60), ..Default::default() });
+    let (_, _batch) = submit_with(&connection, STREAM, (Priority::Batch, 0), 400);
+    assert_eq!(connection.take_sent().len(), 16);
+    connection.receive(DataResponses { pressure_percent: Some(0), ..Default::default() });
+    grant(&connection, 400);
+    assert_eq!(connection.take_sent().len(), 84);
+    let (_, _normal) = submit(&connection, STREAM, 400);
+    assert_eq!(connection.take_sent().len(), 300);
+    // As a node of the previous release does.
+    grant(&connection, 0);
+    assert_eq!(connection.take_sent().len(), 400);
+}
+
 #[test]
 fn a_flood_of_a_pipeline_does_not_get_calls_refused() {
     let connection = Connection::manual();
@@ -59,12 +106,7 @@ fn an_overloaded_node_gets_fewer_requests_and_calls_are_refused_early() {
     let (_, _answers) = submit(&connection, CALL, 400);
     let sent = connection.take_sent();
     assert_eq!(sent.len(), 400);
-    {
-        let mut state = connection.state.lock();
-        let now = Instant::now();
-        (0..10).for_each(|_| state.window.record_refusal(now + Duration::from_secs(1)));
-        assert_eq!(state.window.limit(), 300);
-    }
+    grant(&connection, 300);
     let (first, _first) = submit(&connection, CALL, 1);
     assert!(first == 1 && connection.take_sent().is_empty(), "it waits for a place");
     let (waiting, _waiting) = submit(&connection, CALL, 400);
@@ -76,7 +118,7 @@ fn an_overloaded_node_gets_fewer_requests_and_calls_are_refused_early() {
     // The window has places again after it is a part emptier.
     sent.iter().take(150).for_each(|it| connection.end(it.tag, RequestOutcome::TimedOut));
     assert_eq!(connection.take_sent().len(), 50);
-    assert_eq!(connection.state.lock().table.load().in_flight, 300);
+    assert_eq!(connection.state.lock().table.load().in_flight.requests, 300);
 }
 
 #[test]
@@ -84,11 +126,7 @@ fn a_flooding_caller_does_not_use_the_turns_of_others() {
     let connection = Connection::manual();
     let (_, _answers) = submit(&connection, CALL, 400);
     connection.take_sent();
-    {
-        let mut state = connection.state.lock();
-        let now = Instant::now();
-        (0..10).for_each(|_| state.window.record_refusal(now + Duration::from_secs(1)));
-    }
+    grant(&connection, 300);
     let (_, _first) = submit(&connection, CALL, 1);
     connection.take_sent();
     let (waiting, _waiting) = submit(&connection, CALL, 400);

@@ -1,0 +1,52 @@
+"""The service at twice the capacity, and afterwards. Each kind of work has a new cluster with the default settings."""
+
+from __future__ import annotations
+
+from bulk import add
+from rates import KEYS
+from results import Record, Results
+from settings import Settings
+from systems import System, started
+
+# With smaller values the load generator and the gateway are the limit, not the nodes.
+PUTS = "put --value-size 8KiB"
+ETCD_PUTS = "etcd's puts"
+WORK = {"puts": PUTS, "batches": "batch", ETCD_PUTS: PUTS}
+CLIENTS = 256
+
+
+def run(settings: Settings, results: Results) -> None:
+    for name in settings.rangedb_systems * settings.bulk_rounds:
+        for work in WORK:
+            is_etcd = work == ETCD_PUTS
+            with results.attempt(f"the overload of {name} by {work}"), started(name, settings, is_etcd) as system:
+                overload(system.through_etcd_port() if is_etcd else system, work, results)
+
+
+def overload(system: System, work: str, results: Results) -> None:
+    """The phases follow each other without a pause, so that each has the compactions of the one before."""
+    seconds = system.settings.overload_seconds
+
+    def bench(*load: object) -> Record:
+        return system.bench(*WORK[work].split(), "--keys", KEYS, *load)
+
+    # The warm-up fills the engine: an empty one is faster than it can stay.
+    capacity = bench("--clients", CLIENTS, "--warmup", seconds / 3, "--seconds", seconds / 3)["ops_per_second"]
+    report = bench("--rate", max(1, round(2 * capacity)), "--seconds", seconds)
+    after = bench("--clients", CLIENTS, "--seconds", seconds / 3)["ops_per_second"]
+    counts = report["open_loop"]
+    sent_latency = counts.get("sent_latency_us") or report["latency_us"]
+    for title, figure, unit in [
+        ("the capacity", capacity, "a second"),
+        ("served, of the capacity", percent(report["ops_per_second"], capacity), "%"),
+        ("99th percentile of served calls", report["latency_us"]["p99"] / 1e6, "s"),
+        ("the same without the wait in the generator", sent_latency["p99"] / 1e6, "s"),
+        ("calls neither served nor refused", percent(counts["failed"], counts["offered"]), "%"),
+        ("calls that the generator could not send", percent(counts["unsent"], counts["offered"]), "%"),
+        ("rate afterwards, of the capacity", percent(after, capacity), "%"),
+    ]:
+        add(results, system, f"{work} at twice the capacity for {seconds:g} s: {title}", figure, unit)
+
+
+def percent(part: float, whole: float) -> float:
+    return 100 * part / max(1, whole)

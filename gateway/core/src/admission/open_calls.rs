@@ -1,0 +1,123 @@
+//! Limits the calls in progress while even the fastest of them is late.
+//!
+//! The credit of nodes does not cover this: no node sees a queue in the gateway, and a call with several steps must be
+//! refused before its first one.
+//!
+//! Invariant: a caller with less than an equal share of the limit is not refused.
+
+use super::{CALLS_MIN, Origin, Priority};
+use crate::errors::Failure;
+use parking_lot::Mutex;
+use rangedb_service::load_limit::{LoadBounds, LoadLimit};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const BOUNDS: LoadBounds = LoadBounds {
+    min: CALLS_MIN,
+    max: 1 << 20,
+    target: Duration::from_millis(100),
+    unloaded_max: Duration::from_secs(1),
+};
+
+/// The open calls of one kind.
+pub struct OpenCalls(Mutex<CallCounts>);
+
+struct CallCounts {
+    limit: LoadLimit,
+    all: usize,
+    /// No entry is zero.
+    by_caller: BTreeMap<u64, usize>,
+}
+
+/// Counts as open until it is dropped.
+pub struct AdmittedCall<'a> {
+    calls: &'a OpenCalls,
+    caller: u64,
+    began: Instant,
+    is_served: bool,
+}
+
+impl Default for OpenCalls {
+    fn default() -> Self {
+        let limit = LoadLimit::new(BOUNDS, Instant::now());
+        Self(Mutex::new(CallCounts { limit, all: 0, by_caller: BTreeMap::new() }))
+    }
+}
+
+impl OpenCalls {
+    /// Admits or refuses a call. Batch calls are not counted, because they wait for all others.
+    pub fn admit(&self, origin: Origin) -> Result<Option<AdmittedCall<'_>>, Failure> {
+        let (Origin { priority, caller }, began) = (origin, Instant::now());
+        let CallCounts { limit, all, by_caller } = &mut *self.0.lock();
+        let (limit, is_batch) = (limit.update(*all, began), priority == Priority::Batch);
+        let has_share = || by_caller.get(&caller).is_some_and(|it| it * by_caller.len() >= limit);
+        if *all >= limit && (is_batch || has_share()) {
+            return Err(Failure::Overloaded);
+        }
+        if is_batch {
+            return Ok(None);
+        }
+        *all += 1;
+        *by_caller.entry(caller).or_default() += 1;
+        Ok(Some(AdmittedCall { calls: self, caller, began, is_served: false }))
+    }
+}
+
+impl AdmittedCall<'_> {
+    /// Only a call that is served is measured: some errors are immediate, and others take long without any load.
+    pub fn end(mut self, is_served: bool) {
+        self.is_served = is_served;
+    }
+}
+
+impl Drop for AdmittedCall<'_> {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        let mut counts = self.calls.0.lock();
+        counts.limit.record_answers(self.is_served.into(), now - self.began, now);
+        counts.all -= 1;
+        match counts.by_caller.get_mut(&self.caller) {
+            Some(open) if *open > 1 => *open -= 1,
+            _ => drop(counts.by_caller.remove(&self.caller)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn admit(calls: &OpenCalls, caller: u64, count: usize) -> Vec<AdmittedCall<'_>> {
+        let origin = Origin { caller, priority: Priority::Normal };
+        (0..count).filter_map(|_| calls.admit(origin).ok()?).collect()
+    }
+
+    async fn after_slow_calls(is_served: bool) -> OpenCalls {
+        let calls = OpenCalls::default();
+        for _ in 0..8 {
+            let open = admit(&calls, 1, 1_000);
+            tokio::time::advance(Duration::from_secs(3)).await;
+            open.into_iter().for_each(|call| call.end(is_served));
+        }
+        calls
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_calls_are_limited_and_each_caller_keeps_a_share() {
+        let calls = after_slow_calls(true).await;
+        let batch = Origin { caller: 3, priority: Priority::Batch };
+        let (first, second) = (admit(&calls, 1, 1_000), admit(&calls, 2, 1_000));
+        assert!((CALLS_MIN..300).contains(&first.len()), "{}", first.len());
+        assert_eq!(second.len(), first.len() / 2);
+        assert!(calls.admit(batch).is_err());
+        drop((first, second));
+        assert!(calls.admit(batch).is_ok() && calls.0.lock().by_caller.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_that_fail_slowly_do_not_limit_others() {
+        let calls = after_slow_calls(false).await;
+        assert_eq!(admit(&calls, 1, 5_000).len(), 5_000);
+    }
+}

@@ -1,0 +1,47 @@
+//! Many writers on a cluster that becomes slow: nodes lower their credit, the gateway refuses calls, and both end.
+
+use super::setup::{self, delay_links};
+use crate::counters;
+use anyhow::{Result, ensure};
+use futures::future::try_join_all;
+use rangedb_client::{Client, Error};
+use std::time::Duration;
+use tokio::time::sleep;
+
+const WRITERS: usize = 600;
+const REFUSED: &str = "rangedb_gateway_refused_total";
+
+pub async fn run() -> Result<()> {
+    let cluster = setup::start(&setup::plan()).await?;
+    let client = cluster.client();
+    delay_links(|_, _| Duration::from_millis(5));
+    write(&client, "before", 16, 20).await?;
+    delay_links(|_, _| Duration::from_millis(75));
+    write(&client, "slow", WRITERS, 5).await?;
+    let refused = counters::metric(REFUSED);
+    let reductions = counters::metric("rangedb_node_credit_reductions_total");
+    println!("{refused} refusals, {reductions} reductions of credit");
+    ensure!(refused > 0 && reductions > 0, "the delay was not noticed");
+    // The links stay slow, as those to a distant region.
+    write(&client, "few", 16, 8).await?;
+    sleep(Duration::from_secs(3)).await;
+    write(&client, "distant", WRITERS, 4).await?;
+    ensure!(counters::metric(REFUSED) == refused, "calls are refused without a queue");
+    Ok(())
+}
+
+/// Each put must be served, or be refused without an effect.
+async fn write(client: &Client, prefix: &str, writers: usize, puts: usize) -> Result<()> {
+    let writers = (0..writers).map(async |writer| {
+        for number in 0..puts {
+            let key = format!("{prefix}/{writer}/{number}");
+            match client.put(key.clone(), "value").await {
+                Ok(_) => {}
+                Err(Error::Overloaded { .. }) => ensure!(client.get(key).await?.is_none()),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        anyhow::Ok(())
+    });
+    try_join_all(writers).await.map(drop)
+}
