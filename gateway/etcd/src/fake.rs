@@ -1,6 +1,6 @@
 //! A backend in memory, for tests. It keeps all versions, checks commits as storage nodes do, and records its calls.
 
-use crate::backend::{Backend, ChangeStream, Commit, Follow, Record, Scan};
+use crate::backend::{Backend, ChangeStream, Commit, ConditionalWrite, Follow, Record, Scan};
 use crate::call::Call;
 use crate::error::Error;
 use crate::keys::{KeySpan, Keys};
@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
+use rangedb_gateway_core::transaction::{ReservationGuard, ReservationPlan};
 use rangedb_service::calls::CallMemory;
 use rangedb_service::memory::{MemoryLimit, MemoryUsage};
 use rangedb_types::Timestamp;
@@ -38,6 +39,7 @@ pub struct Data {
     /// One for each of the next commits.
     pub faults: VecDeque<Fault>,
     pub is_placement_down: bool,
+    pub lacks_conditional_writes: bool,
 }
 
 pub struct Fake {
@@ -126,6 +128,14 @@ impl Backend for Fake {
         })
     }
 
+    fn reserve<'a>(
+        &'a self,
+        call: &'a Call,
+        _: ReservationPlan,
+    ) -> BoxFuture<'a, Result<(Timestamp, ReservationGuard), Error>> {
+        Box::pin(async move { Ok((self.timestamp(call).await?, ReservationGuard::default())) })
+    }
+
     fn newest_timestamp(&self) -> Timestamp {
         self.data.lock().now
     }
@@ -175,6 +185,27 @@ impl Backend for Fake {
         commit: Commit,
     ) -> BoxFuture<'a, Result<Timestamp, Error>> {
         self.answer("commit", |data| data.commit(commit))
+    }
+
+    fn has_conditional_writes(&self) -> bool {
+        !self.data.lock().lacks_conditional_writes
+    }
+
+    fn write_if<'a>(
+        &'a self,
+        _: &'a Call,
+        ConditionalWrite { write, expected, .. }: ConditionalWrite,
+    ) -> BoxFuture<'a, Result<Option<Timestamp>, Error>> {
+        self.answer("write_if", |data| {
+            let current = data.read(&KeySpan::of_key(&write.key), Timestamp::ZERO).pop();
+            if current.map(|it| it.version) != expected {
+                return Ok(None);
+            }
+            match data.commit(Commit::at(data.now, vec![write])) {
+                Err(Error::Conflict) => Ok(None),
+                done => done.map(Some),
+            }
+        })
     }
 
     fn follow(&self, _: Follow) -> ChangeStream {

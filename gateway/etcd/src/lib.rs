@@ -7,7 +7,7 @@
 //! * `backend` reads, commits and watches those keys through the gateway's core.
 //! * [`stores`] creates and removes stores.
 //!
-//! Invariant: every write is a transaction that commits at a revision of its own.
+//! Invariant: every write commits at a revision of its own.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
@@ -34,7 +34,8 @@ mod work;
 mod write_queues;
 
 pub use backend::{
-    Backend, Change, ChangeBatch, ChangeKind, ChangeStream, Commit, Follow, Record, Scan, Write,
+    Backend, Change, ChangeBatch, ChangeKind, ChangeStream, Commit, ConditionalWrite, Follow,
+    Record, Scan, Write,
 };
 pub use call::{Access, Call, Caller};
 pub use error::Error;

@@ -166,7 +166,7 @@ fn condition(condition: Option<v1::Condition>) -> Result<Option<WriteCondition>,
         Some(Predicate::Absent(_)) => Ok(write_condition::Predicate::Absent(true)),
         None => Err(Failure::invalid("condition.predicate", "the condition has no predicate")),
     };
-    Ok(Some(WriteCondition { predicate: Some(predicate?) }))
+    Ok(Some(WriteCondition { predicate: Some(predicate?), aligned: false }))
 }
 
 /// Checks the bounds of a span. It may include system keys: reads do not return them.

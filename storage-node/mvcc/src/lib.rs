@@ -35,7 +35,7 @@ pub use condition::{
 pub use error::MvccError;
 pub use fence::FenceSet;
 pub use key::{FamilySpan, SpanBounds, bounds};
-pub use read::{ReadContext, Value, get, get_cached, multi_get};
+pub use read::{ReadContext, Value, get, get_cached, get_cached_version, multi_get};
 pub use scan::{COUNT_PER_PAGE, Entry, Page, ScanOptions, check_no_intents, scan};
 pub use state::replicated_spans;
 pub use tombstone::{TombstoneSet, tombstone_span, tombstones_for_split};

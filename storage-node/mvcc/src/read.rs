@@ -79,6 +79,26 @@ pub fn get_cached(
     tombstones: &TombstoneSet,
     key: &[u8],
 ) -> Option<Option<Value>> {
+    read_cached(engine, tombstones, key, None)
+}
+
+/// As [`get_cached`], but also for a long value, whose bytes are left out.
+#[must_use]
+pub fn get_cached_version(
+    engine: &dyn Engine,
+    tombstones: &TombstoneSet,
+    key: &[u8],
+) -> Option<Option<Value>> {
+    read_cached(engine, tombstones, key, Some(Bytes::new()))
+}
+
+/// `if_long` stands for a value that is not in its record.
+fn read_cached(
+    engine: &dyn Engine,
+    tombstones: &TombstoneSet,
+    key: &[u8],
+    if_long: Option<Bytes>,
+) -> Option<Option<Value>> {
     let newest = engine.cached_version(&encode_key(key))?;
     if tombstones.intent_over(key).is_some() {
         return None;
@@ -90,8 +110,8 @@ pub fn get_cached(
         return Some(None);
     }
     record.check_readable().ok()?;
-    let short = record.short_value.filter(|_| record.kind == WriteKind::Put)?;
-    Some(Some(Value { bytes: entry.value.slice_ref(short), version, expiry: record.expiry }))
+    let bytes = record.short_value.map(|short| entry.value.slice_ref(short)).or(if_long)?;
+    (record.kind == WriteKind::Put).then_some(Some(Value { bytes, version, expiry: record.expiry }))
 }
 
 /// Fails if an intent that deletes a whole span blocks the read of a key.

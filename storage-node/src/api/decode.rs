@@ -2,9 +2,11 @@
 
 use super::fields::{invalid, key, span};
 use super::metrics::Kind;
+use super::reservations::{ReserveStep, excludes_step};
 use crate::execution::RequestError;
 use crate::execution::keyspaces::{KeyspaceAdmission, KeyspaceTable, LedRange};
 use crate::execution::read::{HistoryOptions, LogCursor, QueryOptions, ReadAt};
+use crate::execution::state::ReservedSpans;
 use crate::execution::txn::{TransactionStep, span_of_keys};
 use crate::execution::write::{WriteIdentity, WriteOperation};
 use bytes::Bytes;
@@ -14,6 +16,7 @@ use rangedb_mvcc::txn::WriteOp;
 use rangedb_mvcc::{Condition, ScanOptions};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_request::Operation;
+use rangedb_proto::internal::v1::transaction_step;
 use rangedb_proto::internal::v1::write_condition::Predicate;
 use rangedb_types::limits::PAGE_BYTES_MAX;
 use rangedb_types::{Epoch, RangeId, RequestId, Span, Timestamp};
@@ -45,11 +48,12 @@ pub(super) struct DecodedRequest {
 #[derive(Debug)]
 pub(super) enum DataOperation {
     Get { keys: Vec<Bytes>, at: ReadAt },
-    Scan { span: Span, options: ScanOptions, at: ReadAt },
+    Scan { span: Span, options: ScanOptions, at: ReadAt, checksum_only: bool },
     Write { operation: WriteOperation, identity: WriteIdentity },
     Increment { key: Bytes, delta: i64, ttl_ms: u64, identity: WriteIdentity },
     CommitStatus { key: Bytes, identity: WriteIdentity },
     TransactionStep(TransactionStep),
+    Reserve(ReserveStep),
     CloseTimestamp { version: Timestamp },
     CloseRanges { version: Timestamp, ranges: Vec<wire::node_close_ranges::Range> },
     History { options: HistoryOptions, at: ReadAt },
@@ -66,7 +70,7 @@ impl DataOperation {
             Self::Write { operation: WriteOperation::DeleteRange { .. }, .. } => Kind::DeleteRange,
             Self::Increment { .. } => Kind::Increment,
             Self::CommitStatus { .. } => Kind::CommitStatus,
-            Self::TransactionStep(_) => Kind::TransactionStep,
+            Self::TransactionStep(_) | Self::Reserve(_) => Kind::TransactionStep,
             Self::CloseTimestamp { .. } => Kind::CloseTimestamp,
             Self::CloseRanges { .. } => Kind::CloseRanges,
             Self::History { .. } => Kind::History,
@@ -116,6 +120,15 @@ impl DataOperation {
         })
     }
 
+    /// True for a write that has to wait for the end of this reservation.
+    pub(super) fn is_excluded_by(&self, reserved: &ReservedSpans) -> bool {
+        match self {
+            Self::Write { .. } | Self::Increment { .. } => reserved.overlaps(&self.span()),
+            Self::TransactionStep(step) => excludes_step(reserved, step),
+            _ => false,
+        }
+    }
+
     const fn is_read_at_version(&self) -> bool {
         match self {
             Self::Get { at, .. }
@@ -140,7 +153,9 @@ impl DataOperation {
             | Self::Increment { key, .. }
             | Self::CommitStatus { key, .. } => Span::of_key(key),
             Self::TransactionStep(step) => step.span(),
-            Self::CloseTimestamp { .. } | Self::CloseRanges { .. } => Span::all(),
+            Self::CloseTimestamp { .. } | Self::CloseRanges { .. } | Self::Reserve(_) => {
+                Span::all()
+            }
             Self::History { options, .. } => match options.spans.as_slice() {
                 [first, .., last] => Span { start: first.start.clone(), end: last.end.clone() },
                 [only] => only.clone(),
@@ -179,7 +194,7 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
     Ok(match operation {
         Operation::Get(get) => decode_get(get)?,
         Operation::Put(put) => DataOperation::Write {
-            identity: identity(put.identity)?,
+            identity: conditional_identity(put.identity, put.condition)?,
             operation: WriteOperation::Put {
                 key: key(put.key)?,
                 value: (!put.keep_value).then_some(put.value),
@@ -192,7 +207,7 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
                 key: key(delete.key)?,
                 condition: condition(delete.condition),
             },
-            identity: identity(delete.identity)?,
+            identity: conditional_identity(delete.identity, delete.condition)?,
         },
         Operation::Increment(increment) => DataOperation::Increment {
             key: key(increment.key)?,
@@ -207,6 +222,7 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
         Operation::Scan(scan) => DataOperation::Scan {
             span: span(&scan.start, &scan.end)?,
             options: scan_options(&scan),
+            checksum_only: scan.checksum_only,
             at: ReadAt {
                 background: scan.background,
                 ..read_at(scan.read_version, scan.bypass, scan.reader)
@@ -219,6 +235,9 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
             ),
             key: status.key,
         },
+        Operation::TransactionStep(wire::TransactionStep {
+            kind: Some(transaction_step::Kind::Reserve(step)),
+        }) => DataOperation::Reserve(ReserveStep::decode(&step)?),
         Operation::TransactionStep(step) => {
             DataOperation::TransactionStep(super::steps::decode(step)?)
         }
@@ -238,7 +257,8 @@ fn decode_get(get: wire::NodeGet) -> Result<DataOperation, RequestError> {
         return Err(invalid("the request has no keys"));
     }
     let at = read_at(get.read_version, get.bypass, get.reader);
-    Ok(DataOperation::Get { keys: get.keys, at: ReadAt { independent: get.independent, ..at } })
+    let at = ReadAt { independent: get.independent, is_past: get.is_past, ..at };
+    Ok(DataOperation::Get { keys: get.keys, at })
 }
 
 fn decode_history(history: wire::NodeHistory) -> Result<DataOperation, RequestError> {
@@ -316,7 +336,15 @@ pub(super) fn identity(
         seen_version: Timestamp(identity.seen_version),
         retry: identity.retry,
         search_kept_only: identity.search_kept_only,
+        is_aligned: false,
     })
+}
+
+fn conditional_identity(
+    of: Option<wire::WriteIdentity>,
+    condition: Option<wire::WriteCondition>,
+) -> Result<WriteIdentity, RequestError> {
+    Ok(WriteIdentity { is_aligned: condition.is_some_and(|it| it.aligned), ..identity(of)? })
 }
 
 fn scan_options(scan: &wire::NodeScan) -> ScanOptions {

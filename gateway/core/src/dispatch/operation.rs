@@ -57,6 +57,8 @@ pub struct ReadOptions {
     pub accepts_newer: bool,
     /// The version follows from the gateway's estimate of the oracle's time, which the oracle may not have reached yet.
     pub is_estimated: bool,
+    /// The oracle is known to have reached the version, which saves the node of a get a timestamp.
+    pub is_past: bool,
     /// Each key of a get is a read of its own, so the values need not show one version.
     pub independent: bool,
     /// A scan of a backup job, which does not count as use of the range.
@@ -221,13 +223,14 @@ impl Operation {
         let bypass = |at: ReadOptions| at.bypass.into_iter().map(Into::into).collect();
         match self.clone() {
             Self::Get { keys, at } => {
-                let (independent, bypass) = (at.independent, bypass(at));
+                let (independent, is_past, bypass) = (at.independent, at.is_past, bypass(at));
                 WireOperation::Get(wire::NodeGet {
                     keys,
                     read_version,
                     bypass,
                     reader,
                     independent,
+                    is_past,
                 })
             }
             Self::Put(put, of) => WireOperation::Put(wire::NodePut { identity: sent(of), ..put }),

@@ -70,6 +70,7 @@ impl EtcdListener {
         let backend = NativeBackend {
             dispatcher: Arc::clone(dispatcher),
             hub: Arc::clone(&parts.watches),
+            levels: parts.levels.clone(),
             prefix: prefix.clone(),
         };
         let store = Arc::new(Store::new(Arc::new(backend), prefix.clone(), settings.limits));

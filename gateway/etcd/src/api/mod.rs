@@ -30,6 +30,7 @@ use rangedb_host::Tasks;
 use rangedb_service::Health;
 use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::PortService;
+use rangedb_types::FeatureGate;
 use std::sync::Arc;
 use tonic::codegen::Service as _;
 use tonic::service::Routes;
@@ -43,6 +44,7 @@ pub struct EtcdParts {
     pub access: Box<dyn AccessControl>,
     pub dispatcher: Arc<Dispatcher>,
     pub watches: Arc<Hub>,
+    pub levels: FeatureGate,
     /// The advertised address of the gateway, which is its name as a member.
     pub address: String,
     /// The port counts as one of these. Their cancellation ends streams, and calls that wait for a lock.

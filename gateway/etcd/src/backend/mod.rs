@@ -12,6 +12,7 @@ use crate::keys::KeySpan;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use rangedb_gateway_core::transaction::{ReservationGuard, ReservationPlan};
 use rangedb_service::calls::{CallMemory, CallReservation};
 use rangedb_types::Timestamp;
 use std::time::Duration;
@@ -86,6 +87,16 @@ impl Commit {
     }
 }
 
+/// A write of one key outside of transactions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConditionalWrite {
+    pub write: Write,
+    /// The version that the key must have; `None`: it must be absent.
+    pub expected: Option<Timestamp>,
+    /// A recent timestamp of the oracle. The condition also fails if a span with the key was deleted above it.
+    pub seen: Timestamp,
+}
+
 /// Which changes are followed.
 #[derive(Debug)]
 pub struct Follow {
@@ -137,6 +148,13 @@ pub trait Backend: Send + Sync {
     /// A new timestamp of the oracle.
     fn timestamp<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Timestamp, Error>>;
 
+    /// As [`Self::timestamp`], for the snapshot of a commit. If possible, other writers wait until the guard is dropped.
+    fn reserve<'a>(
+        &'a self,
+        call: &'a Call,
+        plan: ReservationPlan,
+    ) -> BoxFuture<'a, Result<(Timestamp, ReservationGuard), Error>>;
+
     /// The newest timestamp that this gateway has got from the oracle; zero before the first.
     fn newest_timestamp(&self) -> Timestamp;
 
@@ -165,6 +183,17 @@ pub trait Backend: Send + Sync {
         call: &'a Call,
         commit: Commit,
     ) -> BoxFuture<'a, Result<Timestamp, Error>>;
+
+    /// True if [`Self::write_if`] may be called.
+    fn has_conditional_writes(&self) -> bool;
+
+    /// Writes at the version of a revision, and returns that version. After `Timeout` the outcome is unknown; after
+    /// `None` and all other errors nothing was written or will be.
+    fn write_if<'a>(
+        &'a self,
+        call: &'a Call,
+        write: ConditionalWrite,
+    ) -> BoxFuture<'a, Result<Option<Timestamp>, Error>>;
 
     /// The changes of a span, which are read while the stream is polled.
     fn follow(&self, follow: Follow) -> ChangeStream;

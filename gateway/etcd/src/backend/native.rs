@@ -1,18 +1,26 @@
 //! Timestamps, reads and commits for one store.
 
-use crate::{Backend, Call, ChangeStream, Commit, Error, Follow, KeySpan, Record, Scan};
+use crate::{
+    Backend, Call, ChangeStream, Commit, ConditionalWrite, Error, Follow, KeySpan, Record, Scan,
+};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation, ReadOptions};
+use rangedb_gateway_core::dispatch::{
+    Dispatcher, Execution, Operation, ReadOptions, first_attempt,
+};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{PageDeadline, RangeQuery, RangeReader, batch_get};
-use rangedb_gateway_core::transaction::{ReadSet, Write, WriteOp, commit_aligned};
+use rangedb_gateway_core::transaction::{
+    ReadSet, ReservationGuard, ReservationPlan, Write, WriteOp, begin_attempt, commit_aligned,
+};
 use rangedb_gateway_core::watch::Hub;
+use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
-use rangedb_proto::internal::v1::{NodeEntry, NodeValue};
+use rangedb_proto::internal::v1::write_condition::Predicate;
+use rangedb_proto::internal::v1::{NodeDelete, NodeEntry, NodePut, NodeValue, WriteCondition};
 use rangedb_service::calls::CallMemory;
-use rangedb_types::Timestamp;
 use rangedb_types::limits::BATCH_BYTES_MAX;
+use rangedb_types::{FeatureGate, FeatureLevel, Random as _, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -28,21 +36,29 @@ const RECORD_OVERHEAD_BYTES: u64 = 256;
 const PART_KEYS_MAX: usize = 4096;
 /// As in a native transaction.
 const WRITES_MAX: usize = 1_000_000;
+/// After this time without placement, the store may have changed unnoticed, so every write begins with a timestamp.
+const PLACEMENT_SILENCE_MAX: Duration = Duration::from_secs(2);
 
 pub struct NativeBackend {
     pub dispatcher: Arc<Dispatcher>,
     pub hub: Arc<Hub>,
+    pub levels: FeatureGate,
     pub prefix: Bytes,
 }
 
 impl NativeBackend {
+    fn at(&self, version: Timestamp) -> ReadOptions {
+        let is_past = !version.is_zero() && version <= self.newest_timestamp();
+        ReadOptions { version, is_past, ..ReadOptions::default() }
+    }
+
     async fn get_one(
         &self,
         call: &Call,
         key: &Bytes,
         version: Timestamp,
     ) -> Result<Vec<NodeValue>, Failure> {
-        let operation = Operation::Get { keys: vec![key.clone()], at: at(version) };
+        let operation = Operation::Get { keys: vec![key.clone()], at: self.at(version) };
         let execution = Execution::new(Instant::now(), call.deadline, false);
         let answered = self.dispatcher.execute(&operation, execution).await?;
         call.hold(answered.reservation);
@@ -63,7 +79,8 @@ impl NativeBackend {
         let mut values = Vec::new();
         while values.len() < keys.len() {
             let part = &keys[values.len()..keys.len().min(values.len() + part_keys)];
-            match batch_get(&self.dispatcher, part, at(version), call.deadline, false, 0).await {
+            match batch_get(&self.dispatcher, part, self.at(version), call.deadline, false, 0).await
+            {
                 Ok((mut found, reservation)) => {
                     call.hold(reservation);
                     values.append(&mut found);
@@ -80,7 +97,7 @@ impl NativeBackend {
 
     fn reader(&self, call: &Call, query: RangeQuery, version: Timestamp) -> RangeReader {
         let dispatcher = Arc::clone(&self.dispatcher);
-        RangeReader::new(dispatcher, query, at(version), PageDeadline::Until(call.deadline))
+        RangeReader::new(dispatcher, query, self.at(version), PageDeadline::Until(call.deadline))
     }
 
     async fn read_span(&self, call: &Call, scan: Scan) -> Result<Vec<Record>, Error> {
@@ -138,6 +155,16 @@ impl Backend for NativeBackend {
         Box::pin(async move { self.dispatcher.timestamp(call.deadline).await.map_err(Error::from) })
     }
 
+    fn reserve<'a>(
+        &'a self,
+        call: &'a Call,
+        plan: ReservationPlan,
+    ) -> BoxFuture<'a, Result<(Timestamp, ReservationGuard), Error>> {
+        Box::pin(
+            async move { Ok(begin_attempt(&self.dispatcher, Some(plan), call.deadline).await?) },
+        )
+    }
+
     fn newest_timestamp(&self) -> Timestamp {
         self.dispatcher.timestamps.latest_seen()
     }
@@ -187,6 +214,33 @@ impl Backend for NativeBackend {
         Box::pin(self.commit_once(call, commit))
     }
 
+    fn has_conditional_writes(&self) -> bool {
+        self.levels.is_active(FeatureLevel::THIRD)
+            && self.placement_silence() < PLACEMENT_SILENCE_MAX
+    }
+
+    fn write_if<'a>(
+        &'a self,
+        call: &'a Call,
+        write: ConditionalWrite,
+    ) -> BoxFuture<'a, Result<Option<Timestamp>, Error>> {
+        Box::pin(async move {
+            let execution = Execution::new(Instant::now(), call.deadline, false);
+            let answered = self.dispatcher.execute(&to_operation(write), execution).await;
+            let version = match answered.map(|it| it.answer) {
+                Ok(Answer::Write(written)) => Timestamp(written.version),
+                Ok(_) => return Err(Failure::unexpected_answer().into()),
+                // Before a node refuses a retry in these ways, it fences off the earlier attempts.
+                Err(Failure::ConditionFailed { .. } | Failure::Fenced { .. }) => return Ok(None),
+                // The condition was not checked, and a creation of a key that exists needs no space.
+                Err(Failure::StorageFull { .. }) => return Ok(None),
+                Err(failure) => return Err(failure.into()),
+            };
+            self.dispatcher.timestamps.observe(version);
+            Ok(Some(version))
+        })
+    }
+
     fn follow(&self, follow: Follow) -> ChangeStream {
         super::changes::follow(&self.hub, follow)
     }
@@ -200,8 +254,18 @@ impl Backend for NativeBackend {
     }
 }
 
-fn at(version: Timestamp) -> ReadOptions {
-    ReadOptions { version, ..ReadOptions::default() }
+/// The dispatcher repeats the operation with this identity, so it is applied at most once.
+fn to_operation(ConditionalWrite { write, expected, seen }: ConditionalWrite) -> Operation {
+    let request_id = Bytes::copy_from_slice(&SystemRandom.next_id().to_be_bytes());
+    let (key, identity) = (write.key, first_attempt(request_id, seen));
+    let predicate = expected.map_or(Predicate::Absent(true), |it| Predicate::VersionIs(it.0));
+    let condition = Some(WriteCondition { predicate: Some(predicate), aligned: true });
+    match write.value {
+        Some(value) => {
+            Operation::Put(NodePut { key, value, condition, ..NodePut::default() }, identity)
+        }
+        None => Operation::Delete(NodeDelete { key, condition, identity: None }, identity),
+    }
 }
 
 fn query(KeySpan { start, end }: KeySpan) -> RangeQuery {

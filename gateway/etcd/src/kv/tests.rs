@@ -64,6 +64,7 @@ fn first_put_of(store: &Store, key: &[u8]) -> Fault {
 #[tokio::test]
 async fn calls_of_kubernetes_take_one_read_and_at_most_one_commit() {
     let (store, fake) = fake::store();
+    fake.data.lock().lacks_conditional_writes = true;
     let revision = write(&store, put("a")).await;
     let (then, otherwise) = (Request::RequestPut(put("a")), Request::RequestRange(range("a", "")));
     let update = txn(vec![unchanged("a", "", revision)], vec![then], vec![otherwise]);
@@ -74,6 +75,50 @@ async fn calls_of_kubernetes_take_one_read_and_at_most_one_commit() {
     assert_eq!(fake.take_calls(), ["timestamp", "get"]);
     assert_eq!(read(&store, range("a", "")).await.kvs[0].version, 2);
     assert_eq!(fake.take_calls(), ["timestamp", "get"]);
+}
+
+#[tokio::test]
+async fn a_txn_of_one_key_takes_a_timestamp_only_if_it_does_not_write() {
+    let (store, fake) = fake::store();
+    store.revisions(&call()).await.unwrap();
+    let run = async |revision, then: &Request, succeeds: bool, calls: &[&str]| {
+        let otherwise = vec![Request::RequestRange(range("a", ""))];
+        let request = txn(vec![unchanged("a", "", revision)], vec![then.clone()], otherwise);
+        fake.take_calls();
+        let response = store.txn(&call(), request).await.unwrap();
+        assert_eq!((response.succeeded, &fake.take_calls()[..]), (succeeds, calls));
+        response.header.unwrap().revision
+    };
+    let update = Request::RequestPut(put("a"));
+    let created = run(0, &update, true, &["write_if"]).await;
+    let updated = run(created, &update, true, &["get", "write_if"]).await;
+    let other = write(&store, put("b")).await;
+    assert_eq!(fake.take_calls(), ["get", "write_if"]);
+    assert_eq!(run(0, &update, false, &["write_if", "timestamp", "get"]).await, other);
+    assert_eq!(run(created, &update, false, &["get", "timestamp", "get"]).await, other);
+    let stored = read(&store, range("a", "")).await.kvs.remove(0);
+    assert_eq!(
+        (stored.create_revision, stored.mod_revision, stored.version),
+        (created, updated, 2)
+    );
+    let delete = DeleteRangeRequest { key: "a".into(), ..DeleteRangeRequest::default() };
+    run(updated, &Request::RequestDeleteRange(delete), true, &["get", "write_if"]).await;
+    assert_eq!(read(&store, range("a", "")).await.count, 0);
+}
+
+#[tokio::test]
+async fn a_put_is_a_transaction_if_it_is_overtaken_or_concerns_a_lease() {
+    let (store, fake) = fake::store();
+    let lease = LeaseRecord { ttl_seconds: 9, revoking: false }.encode();
+    fake.data.lock().write([(store.keys.lease(LeaseId(7)), Some(lease))]);
+    fake.data.lock().faults.push_back(first_put_of(&store, b"a"));
+    write(&store, put("a")).await;
+    assert!(fake.take_calls().ends_with(&["write_if", "timestamp", "get", "commit"]));
+    write(&store, PutRequest { lease: 7, ..put("a") }).await;
+    assert_eq!(fake.take_calls(), ["timestamp", "get", "commit"]);
+    write(&store, put("a")).await;
+    assert_eq!(fake.take_calls(), ["get", "timestamp", "get", "commit"]);
+    assert_eq!(read(&store, range("a", "")).await.kvs[0].version, 4);
 }
 
 #[tokio::test]
@@ -117,10 +162,13 @@ async fn a_txn_is_evaluated_again_if_something_that_it_has_read_changes() {
 
 #[tokio::test]
 async fn a_write_with_an_unknown_outcome_is_not_repeated() {
-    let (store, fake) = fake::store();
-    fake.data.lock().faults.push_back(Fault::AnswerLost);
-    assert_eq!(store.put(&call(), put("a")).await, Err(Error::Timeout));
-    assert_eq!(read(&store, range("a", "")).await.kvs[0].version, 1);
+    for is_transaction in [false, true] {
+        let (store, fake) = fake::store();
+        fake.data.lock().lacks_conditional_writes = is_transaction;
+        fake.data.lock().faults.push_back(Fault::AnswerLost);
+        assert_eq!(store.put(&call(), put("a")).await, Err(Error::Timeout));
+        assert_eq!(read(&store, range("a", "")).await.kvs[0].version, 1);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,6 +13,7 @@ use crate::records::{Envelope, LeaseRecord};
 use crate::store::{Store, until_no_conflict};
 use crate::wire::{RangeResponse, TxnResponse};
 use bytes::Bytes;
+use rangedb_gateway_core::transaction::{ReservationGuard, ReservationPlan};
 use rangedb_types::planted;
 use tokio::task::coop::consume_budget;
 
@@ -110,11 +111,18 @@ impl Store {
             permitted.map(|()| program.only_written_key())
         };
         let turn = match self.computations.run_until(call.deadline, parts, check).await? {
-            Some(key) => Some(self.write_queues.wait_for_turn(key, call.deadline).await?),
+            Some(key) => {
+                let turn = self.write_queues.wait_for_turn(key, call.deadline).await?;
+                if let Some(response) = self.try_conditional_write(call, program, key).await? {
+                    return Ok(response);
+                }
+                drop(call.take_memory());
+                Some(turn)
+            }
             None => None,
         };
         let done = until_no_conflict(call, |conflicts| async move {
-            let present = self.present(call, program.is_serializable_read()).await?;
+            let (present, _reserved) = self.begin_attempt(call, program, conflicts).await?;
             Attempt { store: self, call, program, parts, present }.run(conflicts).await
         })
         .await;
@@ -126,6 +134,36 @@ impl Store {
         }
         done
     }
+
+    /// The snapshot of an attempt, and after several conflicts the reservation of its spans.
+    async fn begin_attempt(
+        &self,
+        call: &Call,
+        program: &Program,
+        conflicts: usize,
+    ) -> Result<(Present, ReservationGuard), Error> {
+        let Some(plan) = reservation_plan(call, program, conflicts) else {
+            let present = self.present(call, program.is_serializable_read()).await?;
+            return Ok((present, ReservationGuard::default()));
+        };
+        let revisions = self.revisions(call).await?;
+        let (version, reserved) = self.backend.reserve(call, plan).await?;
+        Ok((Present { revisions, version }, reserved))
+    }
+}
+
+fn reservation_plan(call: &Call, program: &Program, conflicts: usize) -> Option<ReservationPlan> {
+    let spans = || {
+        let mut spans = Vec::new();
+        program.visit(&mut |part| {
+            spans.extend(part.access().map(|(_, it)| (it.start.clone(), it.end.clone())))
+        });
+        spans
+    };
+    ReservationPlan::after(conflicts, spans, &|start, end| {
+        let [start, end] = [start, end].map(Bytes::copy_from_slice);
+        call.caller.as_ref().is_none_or(|caller| caller.writes_all(&KeySpan { start, end }))
+    })
 }
 
 impl Attempt<'_> {

@@ -33,13 +33,19 @@ impl Reader {
     }
 
     /// The latest value of a key whose latch the caller holds alone, if the cache shows that the key has no intent, and
-    /// that its newest record is this value, which does not expire. The result may only be used for a proposal.
+    /// that its newest record is this value, which does not expire. The result may only be used for a proposal,
+    /// and lacks the bytes of a long value.
     pub fn get_latched(&self, target: &Target, key: &[u8]) -> Option<Option<Value>> {
         let generation = target.replica().metadata_generation();
         let metadata = target.state().metadata.get(generation)?;
-        let value = rangedb_mvcc::get_cached(&*self.engine, &metadata.tombstones, key)?;
+        let value = rangedb_mvcc::get_cached_version(&*self.engine, &metadata.tombstones, key)?;
         let expires = value.as_ref().is_some_and(|value| value.expiry.is_some());
         (!expires && target.replica().metadata_generation() == generation).then_some(value)
+    }
+
+    /// Reports that a write has read its key. Blocks on the engine.
+    pub fn report_check(&self, target: &Target, key: &[u8]) {
+        report_read(&*self.engine, target, key, 1);
     }
 
     /// The values at a version at which the range is closed, if they are also the latest ones.

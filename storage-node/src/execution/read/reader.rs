@@ -51,6 +51,8 @@ pub struct ReadAt {
     pub bypass: Vec<TransactionId>,
     /// The start timestamp of the pessimistic transaction that reads; zero if there is none.
     pub reader: Timestamp,
+    /// The sender of a get knows that the oracle has reached the version.
+    pub is_past: bool,
     /// See [`Get::independent`].
     pub independent: bool,
     /// A scan of a backup job, which does not count as load of the range.
@@ -121,7 +123,10 @@ impl Reader {
         at: ReadAt,
         deadline: Instant,
     ) -> GetResult {
-        self.await_version(source, at.version, deadline).await?;
+        match source.leader().filter(|_| at.is_past) {
+            Some(target) => self.close_and_await(target, at.version, deadline).await?,
+            None => self.await_version(source, at.version, deadline).await?,
+        }
         if let Some(target) = source.leader()
             && let Some(values) = self.get_cached_at(target, &keys, bytes_max, &at)
         {

@@ -2,7 +2,7 @@
 
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
-use crate::execution::pipeline::{Evaluated, Latched, Proposal, Timestamped};
+use crate::execution::pipeline::{Evaluated, Latched, Proposal, Timestamped, metrics};
 use crate::execution::state::WriteGuards;
 use crate::execution::target::Target;
 use bytes::Bytes;
@@ -86,13 +86,15 @@ pub struct WriteIdentity {
     pub retry: bool,
     /// True if the write is applied although an earlier attempt may have been collected.
     pub search_kept_only: bool,
+    /// A conditional write of the etcd API, whose aligned timestamp becomes its revision.
+    pub is_aligned: bool,
 }
 
 impl WriteIdentity {
     /// The identity of a first attempt.
     #[must_use]
     pub const fn first(request_id: RequestId, seen_version: Timestamp) -> Self {
-        Self { request_id, seen_version, retry: false, search_kept_only: false }
+        Self { request_id, seen_version, retry: false, search_kept_only: false, is_aligned: false }
     }
 
     /// True if an earlier attempt must be searched for. Call it under the latch of the write.
@@ -162,6 +164,9 @@ impl Write {
     ) -> Result<Proposal, RequestError> {
         let version = timestamped.version();
         self.identity.check_version(version)?;
+        if self.identity.is_aligned {
+            metrics::ALIGNED.inc();
+        }
         let mutations = self.operation.mutations(version, self.identity.request_id);
         Proposal::new(latched, timestamped, mutations)
     }
@@ -175,6 +180,10 @@ impl Evaluated for Write {
             }
             WriteOperation::DeleteRange { span } => guards.check_span(span, None),
         }
+    }
+
+    fn is_aligned(&self) -> bool {
+        self.identity.is_aligned
     }
 }
 

@@ -4,6 +4,7 @@ use super::history::{Call, Entry, Outcome, Read};
 use super::store::{Caller, Failure, entry, prefix_range, revision_between};
 use crate::journal;
 use anyhow::{Result, bail, ensure};
+use bytes::Bytes;
 use rangedb_etcd::wire::compare::{CompareResult, CompareTarget, TargetUnion};
 use rangedb_etcd::wire::{self, request_op::Request};
 use rangedb_sim_world::{now, random};
@@ -13,6 +14,8 @@ use tokio::time::sleep;
 /// No key is the prefix of another.
 pub const GROUPS: [&str; 4] = ["key/a", "key/b", "key/c", "key/d"];
 const KEYS_PER_GROUP: usize = 2;
+/// Keys outside the groups, which are read and deleted without a `range_end`.
+const SINGLE_KEYS: [&str; 2] = ["key/e0", "key/e1"];
 /// Two Txns, each of which compares the key that the other one writes.
 const WRITE_SKEW: [[&str; 2]; 2] = [["key/a0", "key/c0"], ["key/c0", "key/a0"]];
 
@@ -21,6 +24,11 @@ pub async fn use_keys(caller: Caller<'_>) -> Result<()> {
     while caller.store.goes_on(5).await {
         for _ in 0..random::number(0..=3) {
             call_once(caller).await?;
+        }
+        // Calls of one key meet in the middle of the second.
+        sleep(Duration::from_millis(500_u32.saturating_sub(now().subsec_millis()).into())).await;
+        for _ in 0..random::number(0..=3) {
+            use_single_key(caller).await?;
         }
         sleep(Duration::from_secs(now().as_secs() + 1) - now()).await;
     }
@@ -48,6 +56,20 @@ async fn call_once(caller: Caller<'_>) -> Result<()> {
             read(caller, "key/", past).await.map(drop)
         }
         _ => read(caller, "", 0).await.map(drop),
+    }
+}
+
+/// The calls that become conditional writes, and a transaction that they meet.
+async fn use_single_key(caller: Caller<'_>) -> Result<()> {
+    let key = *random::pick(&SINGLE_KEYS);
+    let value = format!("{:x}", random::number(0..=u64::MAX));
+    let put = Call { puts: vec![key.into()], value, ..Call::default() };
+    match random::below(10) {
+        0..=2 => write(caller, put).await,
+        3..=4 => write(caller, Call { condition: Some((key.into(), 0)), ..put }).await,
+        5..=6 => write_if_unchanged(caller, key, put).await,
+        7..=8 => write(caller, Call { deleted: Some(key.into()), ..Call::default() }).await,
+        _ => write(caller, Call { puts: vec!["key/b0".into(), key.into()], ..put }).await,
     }
 }
 
@@ -102,7 +124,7 @@ async fn send(caller: Caller<'_>, call: &mut Call) -> Result<Outcome, Failure> {
 
 /// Reads the keys with a prefix at a revision; with 0, at the present one.
 pub async fn read(caller: Caller<'_>, prefix: &str, revision: i64) -> Result<Option<Vec<Entry>>> {
-    let (store, (key, range_end)) = (caller.store, prefix_range(prefix));
+    let (store, (key, range_end)) = (caller.store, key_or_prefix(prefix));
     let (begun, compacted) = (now(), store.compacted.get());
     let request = wire::RangeRequest { key, range_end, revision, ..Default::default() };
     let answer = match caller.attempt(caller.kv().range(request)).await {
@@ -140,8 +162,14 @@ pub fn put(key: &str, value: &str, lease: i64) -> Request {
 }
 
 fn delete(prefix: &str) -> Request {
-    let (key, range_end) = prefix_range(prefix);
+    let (key, range_end) = key_or_prefix(prefix);
     Request::RequestDeleteRange(wire::DeleteRangeRequest { key, range_end, prev_kv: false })
+}
+
+/// `key` and `range_end` of a request.
+fn key_or_prefix(prefix: &str) -> (Bytes, Bytes) {
+    let (key, range_end) = prefix_range(prefix);
+    (key, if SINGLE_KEYS.contains(&prefix) { Bytes::new() } else { range_end })
 }
 
 fn is_modified_at(key: &str, revision: i64) -> wire::Compare {

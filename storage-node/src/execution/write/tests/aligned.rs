@@ -1,0 +1,61 @@
+//! The conditional writes and the gets of the etcd API.
+
+use super::*;
+
+fn aligned(request_id: u128, seen_version: Timestamp) -> WriteIdentity {
+    WriteIdentity { is_aligned: true, ..first(request_id, seen_version) }
+}
+
+fn create(key: &str) -> WriteOperation {
+    put(key, "new", Condition::Absent)
+}
+
+fn cache_all(node: &TestNode) {
+    let all = rangedb_mvcc::bounds(node.target().span());
+    node.engine.cache_versions(&all.lower, &all.upper, 1_000).unwrap();
+}
+
+#[tokio::test]
+async fn aligned_writes_of_one_message_need_no_read_thread_and_share_no_timestamp() {
+    let node = TestNode::start();
+    let long = node.put("c", &"v".repeat(4096)).await;
+    cache_all(&node);
+    node.pool.stop();
+    let writes = vec![
+        node.work(create("d"), aligned(1, long), SOON),
+        node.work(create("e"), first(2, long), SOON),
+        node.work(put("c", "2", Condition::VersionIs(long)), aligned(3, long), SOON),
+    ];
+    let results = node.run(writes).await;
+    let [Ok(Some(d)), Ok(Some(e)), Ok(Some(c))] = results[..] else { panic!("{results:?}") };
+    assert!(c.is_aligned() && d.is_aligned() && c != d && e != c && e != d, "{results:?}");
+}
+
+#[tokio::test]
+async fn a_retry_finds_its_aligned_version_and_a_late_creation_does_not_outlive_its_store() {
+    let node = TestNode::start();
+    let seen = node.put("c", "1").await;
+    let created = node.write(create("d"), aligned(1, seen)).await.unwrap();
+    assert!(created.is_aligned());
+    let removal = WriteOperation::DeleteRange { span: node.target().span().clone() };
+    let removed = node.write(removal, first(2, seen)).await.unwrap();
+    assert_eq!(node.value("d").await, None);
+    cache_all(&node);
+    for identity in [aligned(3, seen), again(aligned(3, seen))] {
+        let late = node.write(create("e"), identity).await;
+        assert_eq!(late, Err(RequestError::ConditionFailed { current: None }));
+    }
+    assert_eq!(node.write(create("d"), again(aligned(1, seen))).await, Ok(created));
+    assert!(node.write(create("e"), aligned(4, removed)).await.unwrap().is_aligned());
+}
+
+#[tokio::test]
+async fn a_get_at_a_version_that_is_known_to_be_past_needs_no_timestamp() {
+    let node = TestNode::start();
+    let written = node.put("c", "1").await;
+    node.oracle.set_unavailable(true);
+    let at = ReadAt { version: Timestamp(written.0 + 100), is_past: true, ..ReadAt::default() };
+    let (source, deadline) = (ReadSource::Leader(node.target()), Instant::now() + SOON);
+    let values = node.reader.get_at(&source, vec!["c".into()], usize::MAX, at, deadline).await;
+    assert_eq!(values.unwrap()[0].as_ref().map(|it| it.version), Some(written));
+}
