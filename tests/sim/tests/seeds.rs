@@ -2,7 +2,7 @@
 
 #![cfg(target_os = "linux")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -78,6 +78,42 @@ fn the_seeds_have_every_kind_of_work() {
     let kinds = between(from_work, "[possible values: ", "]").next().unwrap();
     let tested: BTreeSet<_> = WORK.iter().flat_map(|work| work.split(',')).collect();
     assert_eq!(tested, kinds.split(',').map(str::trim).collect());
+}
+
+/// Each kind of write with its round trips.
+fn round_trips(scenario: &str) -> BTreeMap<String, u8> {
+    let output = simulate(&format!("run 1 --scenario={scenario}"));
+    let row = |line: &str| {
+        let mut cells = line.strip_prefix("| ")?.split(" | ");
+        Some((cells.next()?.to_owned(), cells.next()?.parse().ok()?))
+    };
+    output.lines().filter_map(row).collect()
+}
+
+#[test]
+fn writes_have_the_round_trips_of_the_manual_and_those_of_etcd_fewer_than_at_level_2() {
+    let manual = fs::read_to_string(format!("{REPOSITORY}/docs/life-of-a-write.md")).unwrap();
+    let [newest, previous] = ["round-trips", "round-trips-at-previous-level"].map(round_trips);
+    assert_eq!(newest.len(), 5);
+    for (write, count) in &newest {
+        assert!(manual.contains(&format!("\n| {write} | {count} |")), "{newest:?}");
+        assert!(!write.starts_with("etcd") || *count < previous[write], "{newest:?} {previous:?}");
+    }
+}
+
+#[test]
+fn under_load_a_batch_over_three_ranges_costs_at_most_four_proposals() {
+    trace_of("1 --scenario=proposals");
+}
+
+#[test]
+fn a_write_from_the_preferred_region_crosses_regions_once_also_after_an_outage() {
+    trace_of("1 --scenario=regions");
+}
+
+#[test]
+fn a_delay_of_all_writes_causes_refusals_and_distance_alone_does_not() {
+    trace_of("1 --scenario=overload");
 }
 
 /// The bugs that the product once had. `make sim` looks for all planted ones.
