@@ -40,6 +40,10 @@ struct Args {
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
 
+    /// Region of this member, for the cluster setting leader_region
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
+
     #[command(flatten)]
     encryption: EncryptionArgs,
 

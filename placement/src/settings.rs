@@ -33,6 +33,8 @@ pub struct Settings {
     pub peers: Vec<String>,
     /// The address at which others reach this member, if it differs from `listen`.
     pub advertise: Option<String>,
+    /// The region of this member, named as in the `locality` of storage nodes. Only `leader_region` uses it.
+    pub region: String,
     /// Folder with the certificates of this process. Switches on TLS, and callers must prove who they are.
     pub certs_dir: Option<PathBuf>,
     /// Permits addresses that other machines can reach without certificates.
@@ -78,6 +80,7 @@ impl Default for Settings {
             http_listen: "127.0.0.1:8280".to_owned(),
             peers: Vec::new(),
             advertise: None,
+            region: String::new(),
             certs_dir: None,
             insecure: false,
             heartbeat_interval: Period(tuning.heartbeat),

@@ -31,6 +31,9 @@ struct StatusJson {
     /// Ranges with a replica outside their tier, and those among them that cannot move.
     misplaced: u64,
     misplaced_blocked: u64,
+    /// Empty if no region is preferred.
+    leader_region: String,
+    leader_region_notes: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -71,6 +74,8 @@ impl StatusJson {
             power_failures: status.power_failures.clone(),
             misplaced: status.misplaced_ranges,
             misplaced_blocked: status.misplaced_ranges_blocked,
+            leader_region: status.leader_region.clone(),
+            leader_region_notes: status.leader_region_notes.clone(),
             operators: status.operators.iter().map(operator).collect(),
             pending: status
                 .pending
@@ -106,6 +111,9 @@ fn text(json: &StatusJson, status: &ClusterStatusResponse) -> String {
             3,
             format!("tiers      {all} with a replica in the other tier ({blocked} blocked)"),
         );
+    }
+    if !json.leader_region_notes.is_empty() {
+        parts.push(format!("\nLEADER REGION\n{}", json.leader_region_notes.join("\n")));
     }
     if !status.backup_warnings.is_empty() {
         parts.push(format!("\nBACKUPS\n{}", status.backup_warnings.join("\n")));
@@ -166,6 +174,8 @@ mod tests {
             power_failures: vec!["p".into()],
             misplaced_ranges: 2,
             misplaced_ranges_blocked: 1,
+            leader_region: "r".into(),
+            leader_region_notes: vec!["n".into()],
         };
         let json = StatusJson::new(&status);
         assert_eq!(
@@ -176,7 +186,8 @@ mod tests {
                 r#""nodes":1,"nodes_up":1,"ranges":1,"under_replicated":1,"#,
                 r#""operators":[{"range_id":1,"description":"w","reason":"y","what":"w","why":"y"}],"#,
                 r#""pending":[{"reason":"too few nodes","why":"too few nodes"}],"damage":["d"],"#,
-                r#""power_failures":["p"],"misplaced":2,"misplaced_blocked":1}"#
+                r#""power_failures":["p"],"misplaced":2,"misplaced_blocked":1,"#,
+                r#""leader_region":"r","leader_region_notes":["n"]}"#
             )
         );
         let text = text(&json, &status);

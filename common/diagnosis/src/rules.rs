@@ -234,6 +234,9 @@ impl<'a> Diagnoses<'a> {
             );
             self.add(Note, "setting", problem, &remedy);
         }
+        let remedy = "nodes of other regions lead only what that region cannot; `admin config set leader_region ''` \
+            ends the preference (docs/regions.md)";
+        self.add_sentences(Note, "leader_region", &cluster.status.leader_region_notes, remedy);
     }
 
     fn check_resources(

@@ -178,6 +178,7 @@ fn each_fault_is_found_by_its_rule_only() {
         ("logged_error", |it| it.report("g1").last_error = Some("a thread panicked".into())),
         ("clock", |it| it.report("p2").clock_ms += 6000),
         ("clock", |it| it.report("p2").clock_ms -= 6000),
+        ("leader_region", |it| it.facts().status.leader_region_notes.push("east leads".into())),
         ("setting", |it| {
             it.facts().settings.push(ConfigEntry { warning: "even".into(), ..Default::default() })
         }),

@@ -36,6 +36,13 @@ impl Locality {
     }
 }
 
+/// The nodes among which leaders and load are balanced.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct LeaderGroup {
+    pub(crate) tier: Tier,
+    pub(crate) preferred: bool,
+}
+
 /// A node with its counts after all moves in progress and all operators of this plan.
 pub(crate) struct Node<'a> {
     pub(crate) view: &'a NodeView,
@@ -53,6 +60,10 @@ pub(crate) struct Node<'a> {
 }
 
 impl Node<'_> {
+    pub(crate) const fn group(&self) -> LeaderGroup {
+        LeaderGroup { tier: self.view.tier, preferred: self.view.preferred }
+    }
+
     pub(crate) fn is_up(&self) -> bool {
         self.view.liveness == Liveness::Up
     }
@@ -207,6 +218,14 @@ impl<'a> Cluster<'a> {
         self.nodes.iter().filter(move |node| node.view.tier == tier)
     }
 
+    pub(crate) fn in_group(&self, group: LeaderGroup) -> impl Iterator<Item = &Node<'a>> {
+        self.nodes.iter().filter(move |node| node.group() == group)
+    }
+
+    pub(crate) fn is_preferred(&self, node_id: NodeId) -> bool {
+        self.get(node_id).is_some_and(|node| node.view.preferred)
+    }
+
     /// The tier that the replicas of a range belong on.
     pub(crate) fn tier_of(&self, range: &RangeView) -> Tier {
         if self.has_cold_nodes && !self.has_hot_nodes {
@@ -228,6 +247,11 @@ impl<'a> Cluster<'a> {
     /// True if the node is not in the tier of the range.
     pub(crate) fn is_misplaced(&self, range: &RangeView, node: &Node<'_>) -> bool {
         node.view.tier != self.tier_of(range)
+    }
+
+    /// True for a cold node and a hot range.
+    pub(crate) fn is_too_cold(&self, range: &RangeView, node: &Node<'_>) -> bool {
+        node.view.tier == Tier::Cold && self.is_misplaced(range, node)
     }
 
     pub(crate) fn has_misplaced_replica(&self, range: &RangeView) -> bool {

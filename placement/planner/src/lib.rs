@@ -8,8 +8,8 @@
 //! stopped.
 //!
 //! Urgent work comes first and uses the budget for moves first: joint configurations are left, replicas repaired,
-//! nodes drained, started merges completed, ranges split and merged, replicas spread over zones and racks and
-//! moved to their tier, and last the load is balanced within each tier.
+//! nodes drained, started merges completed, ranges split, leaders moved to the preferred region, ranges merged, replicas
+//! spread over zones and racks and moved to their tier, and last the load is balanced within each tier.
 
 mod balance;
 mod budget;
@@ -24,6 +24,7 @@ mod merge_pairs;
 mod operator;
 mod plan_builder;
 pub mod recovery;
+mod region;
 mod replica_checker;
 mod split;
 mod spread;
@@ -65,9 +66,11 @@ fn add_needed_steps(plan: &mut PlanBuilder<'_>) {
     drain::drain(plan);
     merge::resume_merges(plan);
     split::split(plan);
+    region::move_leaders(plan);
     merge::start_merges(plan);
     spread::spread(plan);
     tiers::move_misplaced(plan);
+    region::add_replicas(plan);
 }
 
 /// Orders ranges with lost replicas before all others, those with the fewest healthy replicas first.

@@ -59,6 +59,8 @@ struct RemovalScore {
     /// Not in the tier of the range.
     misplaced: bool,
     disk_low: bool,
+    /// False for the only replica in the preferred region.
+    is_dispensable: bool,
     /// False for the newest replica of a busy range: it may have been added for load, whatever the counts are.
     is_counted: bool,
     replicas_on_node: usize,
@@ -97,6 +99,7 @@ fn removal_score(
     let is_newest = members.iter().all(|other| other.replica_id <= member.replica_id);
     // Half of the load that starts a move keeps it going, and a new leader has not measured its load yet.
     let is_busy = range.requests() >= BUSY_REQUESTS_MIN / 2 || range.leader_cooldown;
+    let is_preferred = |replica: &&Replica| cluster.is_preferred(replica.node_id);
     RemovalScore {
         lost: cluster.is_lost(member.node_id),
         unreachable: member.role == ReplicaRole::Voter && range.down.contains(&member.replica_id),
@@ -106,6 +109,7 @@ fn removal_score(
         overlap: locality_overlap(cluster, members, member.node_id, Some(index)),
         misplaced: node.is_some_and(|node| cluster.is_misplaced(range, node)),
         disk_low: !is_newest && node.is_some_and(Node::is_low_on_space),
+        is_dispensable: !is_preferred(&member) || members.iter().filter(is_preferred).count() > 1,
         is_counted: !(is_newest && is_busy),
         replicas_on_node: node
             .map_or(0, |node| node.replicas.saturating_sub(usize::from(is_newest))),

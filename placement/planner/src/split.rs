@@ -68,7 +68,9 @@ fn other_node_can_take_load(plan: &PlanBuilder<'_>, range: &RangeView) -> bool {
             Some(replica) => cluster.could_lead(range, replica),
             None => node.may_lead() && node.can_receive_replicas(),
         };
-        can_lead && node.requests.saturating_add(part) < leader.requests
+        can_lead
+            && node.view.preferred == leader.view.preferred
+            && node.requests.saturating_add(part) < leader.requests
     })
 }
 

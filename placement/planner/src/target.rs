@@ -11,6 +11,8 @@ use rangedb_types::{NodeId, Replica, ReplicaRole, Tier};
 struct Score {
     overlap: LocalityOverlap,
     misplaced: bool,
+    /// The range would have no replica in the preferred region.
+    lacks_preferred: bool,
     replicas_on_node: usize,
     tie_breaker: u64,
     node_id: NodeId,
@@ -24,9 +26,12 @@ pub(crate) fn best_node(
     stay: &[Replica],
     allowed: impl Fn(&Node<'_>) -> bool,
 ) -> Option<NodeId> {
+    let has_preferred =
+        stay.iter().any(|it| cluster.is_preferred(it.node_id) && !cluster.is_lost(it.node_id));
     let score = |node: &&Node<'_>| Score {
         overlap: locality_overlap(cluster, stay, node.view.node_id, None),
         misplaced: cluster.is_misplaced(range, node),
+        lacks_preferred: !has_preferred && !node.view.preferred,
         replicas_on_node: node.replicas,
         tie_breaker: node.tie_breaker,
         node_id: node.view.node_id,
@@ -86,8 +91,12 @@ pub(crate) fn best_leader(
         .filter(|voter| cluster.could_lead(range, voter))
         .min_by_key(|voter| {
             let node = cluster.get(voter.node_id).expect("only a known node could lead");
-            let misplaced = cluster.is_misplaced(range, node);
-            (misplaced, node.leaders, node.requests, node.tie_breaker, voter.node_id)
+            let place = (
+                cluster.is_too_cold(range, node),
+                !node.view.preferred,
+                cluster.is_misplaced(range, node),
+            );
+            (place, node.leaders, node.requests, node.tie_breaker, voter.node_id)
         })
         .copied()
 }

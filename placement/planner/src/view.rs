@@ -28,6 +28,10 @@ pub struct NodeView {
     pub accepts_replicas: bool,
     /// Has just restarted and is behind: it gets no leaderships yet.
     pub catching_up: bool,
+    /// It is in the region that is preferred for leaders.
+    pub preferred: bool,
+    /// It is preferred, but was away a moment ago: no leaderships come from other regions yet.
+    pub just_returned: bool,
     pub region: String,
     pub zone: String,
     pub rack: String,
@@ -55,6 +59,8 @@ impl NodeView {
             draining: false,
             accepts_replicas: true,
             catching_up: false,
+            preferred: false,
+            just_returned: false,
             region: String::new(),
             zone: String::new(),
             rack: String::new(),

@@ -128,10 +128,15 @@ impl PlacementAdmin for Services {
         let (operators, mut pending) = convert::operators(&leader);
         pending.extend(seats::pending(&seats::list(self, &leader)));
         let (cluster_id, misplaced) = (self.consensus.cluster_id(), leader.misplaced());
+        let nodes = convert::nodes(&leader);
+        let region = self.consensus.read(State::leader_region).unwrap_or_default();
+        let notes = super::leader_region::notes(&region, self.consensus.region(), &nodes);
         Ok(Response::new(wire::ClusterStatusResponse {
             cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
             placement: self.members(),
-            nodes: convert::nodes(&leader),
+            nodes,
+            leader_region: region,
+            leader_region_notes: notes,
             backup_warnings: self.consensus.read(crate::leader::backup_warnings),
             replication_warnings: self.consensus.read(crate::leader::replication_warnings),
             ranges: self.consensus.read(State::range_count) as u64,
@@ -294,6 +299,9 @@ impl PlacementAdmin for Services {
         let name = setting_name(&name).to_owned();
         let value = super::setting_value::stored_form(&name, &value);
         super::setting_value::check_safe(&leader, &name, &value)?;
+        if name == settings::LEADER_REGION {
+            super::leader_region::check_known(&value, &convert::nodes(&leader))?;
+        }
         let command = Command::SetConfig { name, value, expected_version };
         match self.propose(command).await? {
             CommandResponse::Config(view) => {

@@ -205,6 +205,8 @@ fn imports(state: &State, source: &State, with_secrets: bool) -> Vec<Command> {
     let is_default = |name: &str| state.setting(name).is_some_and(|own| own.version == 0);
     let mut changed: Vec<_> =
         source.settings().filter(|it| it.version > 0 && is_default(&it.name)).collect();
+    // The regions of the source say nothing about this cluster.
+    changed.retain(|it| it.name != settings::LEADER_REGION);
     // The merge size must stay below the split size after every single command.
     let split_size = |state: &State| state.bytes_setting(settings::RANGE_SPLIT_SIZE);
     let grows = split_size(source) > split_size(state);

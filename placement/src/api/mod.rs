@@ -15,6 +15,7 @@ mod holds;
 mod indexes;
 pub mod inspection;
 mod keyspaces;
+mod leader_region;
 mod levels;
 mod lookup;
 mod meta_watch;

@@ -1,5 +1,5 @@
 //! The stream of timestamps. The task of the call itself reads a request, allocates its batch and writes the response,
-//! one request at a time: clients have only one in flight.
+//! one request at a time: clients have several in flight only while the lease serves them without a wait.
 
 use super::status::timestamp_status;
 use super::{CALL_TIMEOUT, ResponseStream, Services, not_leader};
@@ -50,7 +50,8 @@ async fn respond(
     let parents = traces.iter().take(TRACES_MAX).filter_map(|trace| TraceContext::decode(trace));
     let _spans: Vec<_> = parents.map(|parent| trace_span(parent, count)).collect();
     let started = Instant::now();
-    let first = match services.timestamps.batch_under_lease(count) {
+    let leased = services.timestamps.batch_under_lease(count);
+    let first = match leased {
         Some(first) => Ok(first),
         // Boxed, so that the usual case moves a small future.
         None => Box::pin(after_round(services, count, started + CALL_TIMEOUT)).await,
@@ -64,6 +65,7 @@ async fn respond(
         first,
         count,
         guarded_job_ids: services.consensus.guarded_job_ids(),
+        is_under_lease: leased.is_some(),
     })
 }
 

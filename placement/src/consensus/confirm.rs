@@ -8,15 +8,16 @@ use super::core::Core;
 use super::error::LeadershipError;
 use super::leadership::Term;
 use super::lease::Lease;
+use super::lease_keeper::LeaseKeeper;
 use super::metrics::ROUNDS;
-use super::types::{EffectiveMembership, Vote};
+use super::types::Vote;
 use super::vote_check::{VoteCheck, VoteChecker};
 use openraft::error::{CheckIsLeaderError, RaftError};
 use parking_lot::Mutex;
 use rangedb_host::SystemClock;
 use rangedb_types::{FeatureLevel, MonotonicClock as _};
 use std::sync::Arc;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 /// Maximum number of callers that one round serves. Further ones wait for a place in the queue.
@@ -28,6 +29,7 @@ type Caller = Option<oneshot::Sender<Result<Term, LeadershipError>>>;
 pub(super) struct Confirmer {
     callers: mpsc::Sender<Caller>,
     lease: Arc<Mutex<Lease>>,
+    start_keeper: Arc<Notify>,
     clock: SystemClock,
 }
 
@@ -38,13 +40,25 @@ impl Confirmer {
         let (lease, clock) = (Arc::<Mutex<Lease>>::default(), SystemClock::new());
         let checker = VoteChecker::new(Arc::clone(&core));
         let rounds = Rounds { checker, verified: None, lease: Arc::clone(&lease), clock };
-        (Self { callers, lease, clock }, run(core, rounds, queue))
+        let keeper = LeaseKeeper {
+            core: Arc::clone(&core),
+            lease: Arc::clone(&lease),
+            start: Arc::default(),
+            clock,
+        };
+        let confirmer = Self { callers, lease, start_keeper: Arc::clone(&keeper.start), clock };
+        (confirmer, async move {
+            tokio::join!(run(core, rounds, queue), keeper.run());
+        })
     }
 
     /// The term of the lease, if it holds now. Starts the round that renews it when that is due.
     pub(super) fn leased_term(&self) -> Option<Term> {
         let mut lease = self.lease.lock();
         let now = self.clock.now();
+        if lease.record_request(now) {
+            self.start_keeper.notify_one();
+        }
         let term = lease.valid_term(now)?;
         if lease.take_renewal(now) {
             // The callers in a full queue cause a round, too.
@@ -123,7 +137,7 @@ impl Rounds {
         let mut lease = self.lease.lock();
         lease.record_round(term, self.clock.now());
         if may_lease {
-            lease.renew(began);
+            lease.renew(term, began, self.clock.now());
         }
         Ok(term)
     }
@@ -132,7 +146,7 @@ impl Rounds {
     /// Everything answered in this term was applied here before, so later rounds only check that no other leader was
     /// elected.
     async fn ask_quorum(&mut self, core: &Core) -> Result<Term, LeadershipError> {
-        let (vote, membership) = vote_and_membership(core).await?;
+        let (vote, membership) = core.leading_vote_and_membership().await?;
         if self.verified != Some(vote) {
             linearizable_round(core, vote).await?;
             self.verified = Some(vote);
@@ -154,18 +168,6 @@ fn not_leader(core: &Core) -> LeadershipError {
     LeadershipError::NotLeader { address: core.leader_address() }
 }
 
-/// The vote by which this member leads, and the membership.
-async fn vote_and_membership(
-    core: &Core,
-) -> Result<(Vote, Arc<EffectiveMembership>), LeadershipError> {
-    let (vote, membership) =
-        core.vote_and_membership().await.map_err(|_| LeadershipError::Stopped)?;
-    if !vote.committed || vote.leader_id.voted_for() != Some(core.own.id) {
-        return Err(not_leader(core));
-    }
-    Ok((vote, membership))
-}
-
 /// Runs openraft's own round. Votes never go back: if the vote is the same before and after the round, the round
 /// succeeded under it.
 async fn linearizable_round(core: &Core, before: Vote) -> Result<(), LeadershipError> {
@@ -179,5 +181,9 @@ async fn linearizable_round(core: &Core, before: Vote) -> Result<(), LeadershipE
         }
         Err(RaftError::Fatal(_)) => return Err(LeadershipError::Stopped),
     }
-    if vote_and_membership(core).await?.0 == before { Ok(()) } else { Err(not_leader(core)) }
+    if core.leading_vote_and_membership().await?.0 == before {
+        Ok(())
+    } else {
+        Err(not_leader(core))
+    }
 }

@@ -1,6 +1,6 @@
 //! The state that the tasks of one running member share.
 
-use super::error::Failure;
+use super::error::{Failure, LeadershipError};
 use super::identity::Identity;
 use super::leadership::{Leadership, Term};
 use super::network::Network;
@@ -41,6 +41,8 @@ pub(super) struct Core {
     pub(super) network: Network,
     pub(super) tuning: Tuning,
     pub(super) newest_vote: NewestVote,
+    /// A handover is in it while it runs, and proposals wait until it is empty: a candidate needs the whole log.
+    pub(super) handovers: TaskTracker,
     /// The calls that wait for openraft. Closed once shutdown has begun.
     calls: TaskTracker,
     started: Instant,
@@ -60,7 +62,10 @@ impl Core {
         store: Store,
         newest_vote: NewestVote,
     ) -> Self {
+        let handovers = TaskTracker::new();
+        handovers.close();
         Self {
+            handovers,
             own,
             raft,
             shared,
@@ -112,6 +117,18 @@ impl Core {
             let _cancelled = reply.send((*state.vote_ref(), membership));
         });
         answer.await.map_err(|_| Fatal::Stopped)
+    }
+
+    /// The vote by which this member leads, and the membership.
+    pub(super) async fn leading_vote_and_membership(
+        &self,
+    ) -> Result<(Vote, Arc<EffectiveMembership>), LeadershipError> {
+        let (vote, membership) =
+            self.vote_and_membership().await.map_err(|_| LeadershipError::Stopped)?;
+        if !vote.committed || vote.leader_id.voted_for() != Some(self.own.id) {
+            return Err(LeadershipError::NotLeader { address: self.leader_address() });
+        }
+        Ok((vote, membership))
     }
 
     /// Records that the member must stop. Only the first reason is kept.

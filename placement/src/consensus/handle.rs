@@ -43,6 +43,8 @@ pub struct Options {
     pub advertise: String,
     /// The address on which it listens, for messages.
     pub listen: String,
+    /// Empty if it has none.
+    pub region: String,
     /// True in a [`crate::Deployment::Dev`].
     pub is_dev: bool,
     /// The cluster exists, so this member never forms a quorum, even if `peers` has no other member.
@@ -78,6 +80,7 @@ impl Consensus {
             mut peers,
             advertise,
             listen,
+            region,
             is_dev,
             joins,
             security,
@@ -92,7 +95,7 @@ impl Consensus {
         data_dir.set_node_id(NodeId(id.get()))?;
         let path = data_dir.private_dir(super::DATABASE_DIR)?;
         let had_cluster = data_dir.cluster_id().is_some();
-        let own = Arc::new(Identity::new(id, peers, Arc::clone(&data_dir)));
+        let own = Arc::new(Identity::new(id, peers, region, Arc::clone(&data_dir)));
         let store_id = own.store_id;
         let supported = own.levels().supported();
         let store = StoreOptions::of(&data_dir);
@@ -243,6 +246,11 @@ impl Consensus {
     /// This member's id.
     pub fn id(&self) -> PlacementId {
         self.core.own.id
+    }
+
+    /// This member's region; empty if it has none.
+    pub(crate) fn region(&self) -> &str {
+        &self.core.own.region
     }
 
     /// The feature levels that this member supports.

@@ -2,13 +2,14 @@
 //!
 //! A follower refuses its vote while its leader's lease lasts, but neither the leader nor a candidate does, and of two
 //! candidates in one term the one with the higher id gets the vote of the other. So the leader asks followers to
-//! campaign, in the order of their ids, until they are a majority with it. The last one wins at once.
+//! campaign, in the order of their ids, until they are a majority with it. The last one wins at once. If the wanted
+//! successors are too few for that, other followers campaign first, and the successors in a higher term.
 //!
 //! These are ordinary elections, so safety does not depend on this module. If it fails, `pre_vote` follows.
 
 use super::core::Core;
 use super::handle::Consensus;
-use super::types::Vote;
+use super::types::Campaign;
 use rangedb_types::PlacementId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,13 +24,14 @@ impl Consensus {
     pub(crate) async fn hand_over(&self, successors: BTreeSet<PlacementId>) {
         let (core, voters) = (Arc::clone(&self.core), self.voters());
         let Ok(call) = core.begin_call() else { return };
-        let successors =
-            successors.into_iter().filter(|id| *id != core.own.id && voters.contains(id));
-        let successors: Vec<_> = successors.collect();
+        let needed = voters.len() / 2;
+        let followers = voters.into_iter().filter(|id| *id != core.own.id);
+        let (successors, others): (Vec<_>, Vec<_>) =
+            followers.partition(|id| successors.contains(id));
         // The caller may be cancelled when this member stops leading, which the first candidate already causes.
         let handing = tokio::spawn(async move {
             let _call = call;
-            hand_over(&core, &successors, voters.len() / 2).await;
+            hand_over(&core, &successors, &others, needed).await;
         });
         // The task has no result.
         let _ = handing.await;
@@ -37,27 +39,34 @@ impl Consensus {
 }
 
 /// `needed` is the number of followers that are a majority with the leader.
-async fn hand_over(core: &Core, successors: &[PlacementId], needed: usize) {
+async fn hand_over(core: &Core, successors: &[PlacementId], others: &[PlacementId], needed: usize) {
     if successors.is_empty() || !core.leadership().is_leader || !core.has_live_leader() {
         return;
     }
+    let _holds_proposals = core.handovers.token();
     let mut metrics = core.raft.metrics();
-    let complete = |metrics: &openraft::RaftMetrics<_, _>| -> Vec<PlacementId> {
-        let matched =
-            |id: &PlacementId| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index);
-        successors.iter().copied().filter(|id| matched(id) == metrics.last_log_index).collect()
-    };
-    let enough = metrics.wait_for(|metrics| complete(metrics).len() >= needed);
+    let complete =
+        |metrics: &openraft::RaftMetrics<_, _>, ids: &[PlacementId]| -> Vec<PlacementId> {
+            let matched =
+                |id: &PlacementId| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index);
+            ids.iter().copied().filter(|id| matched(id) == metrics.last_log_index).collect()
+        };
+    let enough = metrics.wait_for(|metrics| {
+        let ready = complete(metrics, successors).len();
+        ready > 0 && ready + complete(metrics, others).len() >= needed
+    });
     if !timeout(STEP_TIMEOUT, enough).await.is_ok_and(|found| found.is_ok()) {
         return;
     }
-    let (vote, candidates) = {
+    let (vote, successors, mut others) = {
         let metrics = metrics.borrow();
-        (metrics.vote, complete(&metrics))
+        (metrics.vote, complete(&metrics, successors), complete(&metrics, others))
     };
+    others.truncate(needed.saturating_sub(successors.len().max(1)));
     let mut campaigning = 0;
-    for id in candidates {
-        campaigning += usize::from(ask_to_campaign(core, id, &vote).await.is_some());
+    for id in others.iter().chain(&successors) {
+        let campaign = Campaign { vote, skips_term: !others.is_empty() && !others.contains(id) };
+        campaigning += usize::from(ask_to_campaign(core, *id, &campaign).await.is_some());
         let elected = metrics.wait_for(|it| it.current_leader.is_some_and(|id| id != core.own.id));
         if campaigning >= needed && timeout(STEP_TIMEOUT, elected).await.is_ok() {
             tracing::info!("handed the leadership over");
@@ -67,9 +76,9 @@ async fn hand_over(core: &Core, successors: &[PlacementId], needed: usize) {
 }
 
 /// `None` if the member does not answer, or runs a release without this call.
-async fn ask_to_campaign(core: &Core, id: PlacementId, vote: &Vote) -> Option<()> {
+async fn ask_to_campaign(core: &Core, id: PlacementId, campaign: &Campaign) -> Option<()> {
     let mut client = core.network.client(&core.address_of(id)?).ok()?;
-    let payload = serde_json::to_vec(vote).ok()?.into();
+    let payload = serde_json::to_vec(campaign).ok()?.into();
     let request = core.network.request(core.network.envelope(id, core.store_of(id)?, payload));
     timeout(STEP_TIMEOUT, client.campaign(request)).await.ok()?.ok().map(drop)
 }

@@ -21,6 +21,8 @@ pub(super) struct Identity {
     pub(super) store_id: StoreId,
     /// The configured addresses of the members, this one included.
     pub(super) peers: BTreeMap<PlacementId, String>,
+    /// Empty if it has none.
+    pub(super) region: String,
     data_dir: Arc<DataDir>,
 }
 
@@ -53,9 +55,10 @@ impl Identity {
     pub(super) fn new(
         id: PlacementId,
         peers: BTreeMap<PlacementId, String>,
+        region: String,
         data_dir: Arc<DataDir>,
     ) -> Self {
-        Self { id, store_id: StoreId(data_dir.store_id()), peers, data_dir }
+        Self { id, store_id: StoreId(data_dir.store_id()), peers, region, data_dir }
     }
 
     pub(super) fn cluster_id(&self) -> Option<ClusterId> {
@@ -142,7 +145,7 @@ mod tests {
         if let Some(cluster) = cluster {
             data_dir.set_cluster_id(ClusterId(cluster)).unwrap();
         }
-        (folder, Identity::new(PlacementId(2), BTreeMap::new(), Arc::new(data_dir)))
+        (folder, Identity::new(PlacementId(2), BTreeMap::new(), String::new(), Arc::new(data_dir)))
     }
 
     fn message(to: &Identity) -> wire::ConsensusRequest {

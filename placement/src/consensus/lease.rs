@@ -17,6 +17,11 @@ pub(super) const SUCCESSOR_WAIT: Duration = Duration::from_millis(200);
 /// A request renews a lease of which less than this is left. Without requests it ends.
 const RENEW_BEFORE: Duration = Duration::from_millis(100);
 
+/// After a round of at least this length the quorum counts as distant: `lease_keeper` renews the lease, until there
+/// has been no request for [`KEEP_FOR`].
+const LONG_ROUND: Duration = Duration::from_millis(20);
+const KEEP_FOR: Duration = Duration::from_secs(2);
+
 /// The lease of one member.
 #[derive(Debug, Default)]
 pub(super) struct Lease {
@@ -26,6 +31,8 @@ pub(super) struct Lease {
     begins: MonotonicTime,
     until: MonotonicTime,
     is_renewing: bool,
+    is_quorum_distant: bool,
+    kept_until: MonotonicTime,
 }
 
 impl Lease {
@@ -37,10 +44,28 @@ impl Lease {
         }
     }
 
-    /// Renews the lease by the round that was recorded last, which had not begun before `began`.
-    pub(super) fn renew(&mut self, began: MonotonicTime) {
-        self.until = began + LEASE_LENGTH;
-        self.is_renewing = false;
+    /// Renews the lease by a round that had not begun before `began`, if its term is the one recorded last.
+    pub(super) fn renew(&mut self, term: Term, began: MonotonicTime, now: MonotonicTime) {
+        if self.term == Some(term) {
+            self.until = self.until.max(began + LEASE_LENGTH);
+            self.is_renewing = false;
+            self.is_quorum_distant = now.since(began) >= LONG_ROUND;
+        }
+    }
+
+    /// Records a request for timestamps. True if the keeper has to start.
+    pub(super) fn record_request(&mut self, now: MonotonicTime) -> bool {
+        self.is_quorum_distant && std::mem::replace(&mut self.kept_until, now + KEEP_FOR) <= now
+    }
+
+    /// True while the keeper renews the lease.
+    pub(super) fn is_kept(&self, now: MonotonicTime) -> bool {
+        now < self.kept_until
+    }
+
+    /// Lets no request start the keeper before the next renewal.
+    pub(super) fn stop_keeping(&mut self) {
+        (self.is_quorum_distant, self.kept_until) = Default::default();
     }
 
     /// How long a leader before the last recorded round may still have a lease.
@@ -55,7 +80,9 @@ impl Lease {
 
     /// True once for each lease, when it is time for the next round.
     pub(super) fn take_renewal(&mut self, now: MonotonicTime) -> bool {
-        self.until.since(now) < RENEW_BEFORE && !std::mem::replace(&mut self.is_renewing, true)
+        !self.is_kept(now)
+            && self.until.since(now) < RENEW_BEFORE
+            && !std::mem::replace(&mut self.is_renewing, true)
     }
 }
 
@@ -69,7 +96,7 @@ mod tests {
 
     fn round(lease: &mut Lease, term: u64, began_ms: u64, ended_ms: u64) {
         lease.record_round(Term(term), at(ended_ms));
-        lease.renew(at(began_ms));
+        lease.renew(Term(term), at(began_ms), at(ended_ms));
     }
 
     #[test]
@@ -111,6 +138,27 @@ mod tests {
         round(&mut lease, 1, 1_000, 1_000);
         lease.record_round(Term(2), at(1_010));
         assert!((1_010..2_000).all(|ms| lease.valid_term(at(ms)).is_none()));
+    }
+
+    #[test]
+    fn an_overtaken_round_shortens_no_lease_and_one_of_another_term_renews_none() {
+        let mut lease = Lease::default();
+        round(&mut lease, 2, 0, 80);
+        round(&mut lease, 2, 1_000, 1_080);
+        for (term, began) in [(2, 950), (1, 1_050), (3, 1_050)] {
+            lease.renew(Term(term), at(began), at(1_090));
+        }
+        assert_eq!([1_159, 1_160].map(|ms| lease.valid_term(at(ms))), [Some(Term(2)), None]);
+    }
+
+    #[test]
+    fn a_lease_is_kept_only_after_a_request_and_if_the_quorum_is_distant() {
+        let mut lease = Lease::default();
+        round(&mut lease, 1, 0, 1);
+        assert!(!lease.record_request(at(10)) && !lease.is_kept(at(10)));
+        round(&mut lease, 1, 100, 130);
+        assert!(lease.record_request(at(200)) && !lease.record_request(at(300)));
+        assert!(lease.is_kept(at(2_299)) && !lease.is_kept(at(2_300)));
     }
 
     #[test]

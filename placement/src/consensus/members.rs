@@ -203,13 +203,21 @@ impl Consensus {
         &self,
         ids: impl IntoIterator<Item = PlacementId>,
     ) -> BTreeSet<PlacementId> {
+        self.regions_of(ids).await.into_iter().map(|(id, _)| id).collect()
+    }
+
+    /// The [`Self::responding_members`] with their regions.
+    pub(crate) async fn regions_of(
+        &self,
+        ids: impl IntoIterator<Item = PlacementId>,
+    ) -> Vec<(PlacementId, String)> {
         let (own, others): (BTreeSet<_>, _) = ids.into_iter().partition(|id| *id == self.id());
         let others = others.into_iter().filter_map(|id| Some((id, self.core.address_of(id)?)));
         let answers = self.core.network.probe_all(Vec::from_iter(others), PROBE_TIMEOUT).await;
         let responding = answers.into_iter().filter_map(|(id, answer)| {
-            answer.filter(|answer| self.core.is_member(id, answer)).map(|_| id)
+            answer.filter(|answer| self.core.is_member(id, answer)).map(|it| (id, it.region))
         });
-        responding.chain(own).collect()
+        responding.chain(own.into_iter().map(|id| (id, self.region().to_owned()))).collect()
     }
 
     /// Refuses voters of which no majority runs: the change could be neither completed nor undone.

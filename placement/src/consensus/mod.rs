@@ -19,6 +19,7 @@ mod handover;
 mod identity;
 mod leadership;
 mod lease;
+mod lease_keeper;
 mod log_store;
 mod member_clocks;
 mod members;

@@ -14,6 +14,8 @@ pub(super) async fn propose(
     command: Command,
     deadline: Instant,
 ) -> Result<(Response, Term), ProposeError> {
+    let handed_over = tokio::time::timeout_at(deadline, core.handovers.wait()).await;
+    handed_over.map_err(|_| ProposeError::NotLeader { address: None })?;
     let call = core.begin_call().map_err(|_| ProposeError::Stopped)?;
     let logged = LoggedCommand::new(core.own.levels().active(), command);
     let raft = core.raft.clone();

@@ -5,7 +5,7 @@ use super::error::Failure;
 use super::metrics::REFUSED;
 use super::state_machine::{self, OpenError};
 use super::store::Store;
-use super::types::{Entry, RaftError, SnapshotMeta, StorageError, TypeConfig};
+use super::types::{Campaign, Entry, RaftError, SnapshotMeta, StorageError, TypeConfig};
 use crate::state::SnapshotError;
 use futures::future::ready;
 use futures::stream::{self, BoxStream};
@@ -198,6 +198,7 @@ impl ConsensusService for Service {
             levels: Some(self.core.own.joinable_levels().into()),
             persisted_level: self.core.own.levels().cluster().target.get().into(),
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
+            region: self.core.own.region.clone(),
         }))
     }
 
@@ -239,7 +240,7 @@ impl ConsensusService for Service {
         &self,
         request: Request<wire::ConsensusRequest>,
     ) -> Result<Response<wire::ConsensusResponse>, Status> {
-        let leaders_vote: super::types::Vote = self.open(request).await?;
+        let Campaign { vote: leaders_vote, skips_term } = self.open(request).await?;
         let stopped = |_| Status::unavailable("this member is stopping");
         let _call = self.core.begin_call().map_err(stopped)?;
         // A late call must not depose a later leader.
@@ -248,7 +249,9 @@ impl ConsensusService for Service {
             return Err(Status::aborted("this member does not campaign"));
         }
         super::metrics::CAMPAIGNS.inc();
-        self.core.raft.trigger().elect().await.map_err(stopped)?;
+        for _ in 0..=u8::from(skips_term) {
+            self.core.raft.trigger().elect().await.map_err(stopped)?;
+        }
         self.respond(&())
     }
 

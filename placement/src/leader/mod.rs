@@ -14,6 +14,7 @@ mod power_failure;
 pub mod range_jobs;
 mod recovery;
 mod recovery_progress;
+mod region;
 mod replication;
 mod seats;
 mod sessions;
@@ -34,6 +35,7 @@ pub use upgrade::{Process, Upgrade};
 
 use crate::consensus::{Consensus, Term};
 use crate::metrics::{IS_LEADER, LEADER_TERMS};
+use crate::oracle::TimestampService;
 use crate::settings::Deployment;
 use crate::state::State;
 use rangedb_host::{SystemClock, Tasks};
@@ -55,6 +57,7 @@ pub type CurrentLeaderState = watch::Receiver<Option<Arc<LeaderState>>>;
 /// Runs a leadership term whenever this member leads, until cancelled.
 pub(crate) async fn run(
     consensus: Arc<Consensus>,
+    timestamps: Arc<TimestampService>,
     clock: SystemClock,
     deployment: Deployment,
     current: watch::Sender<Option<Arc<LeaderState>>>,
@@ -79,7 +82,7 @@ pub(crate) async fn run(
             () = cancel.cancelled() => {}
             _ = leadership.wait_for(|now| !now.is_leader || now.term != term) => {}
             // After a panic of the loops the term goes on, so that timestamps and lookups are still served.
-            Ok(()) = tasks.run(run_loops(leader)) => {}
+            Ok(()) = tasks.run(run_loops(leader, Arc::clone(&timestamps))) => {}
         }
         current.send_replace(None);
         tasks.stop().await;
@@ -110,10 +113,11 @@ async fn next_term(consensus: &Consensus) -> Option<Term> {
 }
 
 /// Returns when one of the leader's loops finds that leadership is lost.
-async fn run_loops(leader: Arc<LeaderState>) {
+async fn run_loops(leader: Arc<LeaderState>, timestamps: Arc<TimestampService>) {
     tokio::select! {
         () = control_loop::run(&leader) => {}
         () = recovery::run(&leader) => {}
+        () = region::run(&leader, &timestamps) => {}
         () = seats::run(&leader) => {}
     }
 }

@@ -188,6 +188,7 @@ async fn start_member(
         peers,
         advertise: advertise.clone(),
         listen: grpc_address.to_string(),
+        region: settings.region.trim().to_owned(),
         is_dev: settings.deployment == Deployment::Dev,
         joins: process.cluster_id.is_some(),
         security: security.clone(),
@@ -201,8 +202,9 @@ async fn start_member(
     let timestamps = TimestampService::start(consensus.clone(), wall, Arc::new(clock));
     let (leader_state, current_leader) = watch::channel(None);
     let (deployment, stop) = (settings.deployment, tasks.cancel.clone());
-    let leading =
-        tokio::spawn(leader::run(consensus.clone(), clock, deployment, leader_state, stop));
+    let terms =
+        leader::run(consensus.clone(), timestamps.clone(), clock, deployment, leader_state, stop);
+    let leading = tokio::spawn(terms);
     tasks.run(disk.watch());
     if let Some(keys) = keys {
         tasks.spawn(|stop| keys.maintain(NAME, stop));

@@ -332,6 +332,11 @@ impl State {
         settings::parse_period(&self.setting_text(settings::COLD_AFTER)).filter(|it| !it.is_zero())
     }
 
+    /// The setting `leader_region`; `None` if no region is preferred.
+    pub fn leader_region(&self) -> Option<String> {
+        Some(self.setting_text(settings::LEADER_REGION)).filter(|region| !region.is_empty())
+    }
+
     /// One entry of the metadata.
     pub fn meta(&self, key: &str) -> Option<MetaEntry> {
         self.meta.get(key).map(|(value, revision)| MetaEntry {

@@ -26,6 +26,9 @@ pub const REPLICA_MOVES: &str = "replica_moves_per_node";
 /// How long a range must be idle before it moves to the cold tier; zero: never.
 pub const COLD_AFTER: &str = "cold_after";
 
+/// The region that is preferred for leaders; empty: none.
+pub const LEADER_REGION: &str = "leader_region";
+
 /// How long versions are kept after they were replaced.
 pub const GC_RETENTION: &str = "gc_retention";
 /// The longest duration of a transaction.
@@ -35,6 +38,7 @@ enum Kind {
     Integer { min: u64, max: u64 },
     Period { min: Duration, max: Duration },
     Bytes { min: u64, max: u64 },
+    Text,
 }
 
 struct Setting {
@@ -57,6 +61,12 @@ const SETTINGS: &[Setting] = &[
         default: "10m",
         kind: Kind::Period { min: Duration::from_secs(10), max: Duration::from_secs(30 * 86_400) },
         description: "how long versions are kept after they were replaced or deleted; 10s to 720h",
+    },
+    Setting {
+        name: LEADER_REGION,
+        default: "",
+        kind: Kind::Text,
+        description: "the region that leads placement and all ranges while it can; that of a storage node, or '' (none)",
     },
     Setting {
         name: NODE_DEAD_AFTER,
@@ -110,7 +120,8 @@ const SETTINGS: &[Setting] = &[
 
 /// Settings that need a feature level above the first. They keep their defaults, which match the behaviour of earlier
 /// releases, until that level is active.
-const LEVEL_GATED: &[(&str, FeatureLevel)] = &[(COLD_AFTER, FeatureLevel::SECOND)];
+const LEVEL_GATED: &[(&str, FeatureLevel)] =
+    &[(COLD_AFTER, FeatureLevel::SECOND), (LEADER_REGION, FeatureLevel::THIRD)];
 
 /// Checks whether a setting may be changed while this feature level is active.
 ///
@@ -183,9 +194,10 @@ pub(super) fn validation_error(name: &str, value: &str) -> Option<String> {
             parse_period(value).map(|period| (min..=max).contains(&period) || is_never(period))
         }
         Kind::Bytes { min, max } => parse_bytes(value).map(|bytes| (min..=max).contains(&bytes)),
+        Kind::Text => Some(true),
     };
     match (allowed, &setting.kind) {
-        (Some(true), _) => None,
+        (Some(true), _) | (_, Kind::Text) => None,
         (Some(false), _) => Some(format!("out of bounds ({})", setting.description)),
         (None, Kind::Integer { .. }) => Some("expected a whole number".to_owned()),
         (None, Kind::Period { .. }) => Some("expected a duration such as 90s, 5m or 1h".to_owned()),
@@ -306,6 +318,7 @@ mod tests {
         let check = |name, active| check_level_in(&newer, name, FeatureLevel(active));
         assert_eq!(check("next", 1), Err(FeatureLevel(2)));
         assert_eq!((check("next", 2), check(GC_RETENTION, 1)), (Ok(()), Ok(())));
+        assert_eq!(check_level(LEADER_REGION, FeatureLevel::SECOND), Err(FeatureLevel::THIRD));
         assert!(LEVEL_GATED.iter().all(|(name, _)| find(name).is_some()));
     }
 

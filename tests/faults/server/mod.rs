@@ -2,6 +2,7 @@
 
 mod diagnosis;
 mod recovery;
+mod regions;
 mod seats;
 mod stale_names;
 

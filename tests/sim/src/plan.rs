@@ -114,6 +114,8 @@ pub struct Plan {
     pub retention: Duration,
     /// The feature level at the start: the newest one, or the one before.
     pub first_level: u16,
+    /// The servers of each role are in so many regions in turn; 0: they have none.
+    pub regions: u64,
 }
 
 impl Plan {
@@ -141,7 +143,13 @@ impl Plan {
             is_whole: *overrides == Overrides::default(),
             retention: Duration::from_secs(*random::pick(&[10, 15, 30])),
             first_level: NEWEST_LEVEL - u16::from(is_upgraded),
+            regions: *random::pick(&[0, 0, 0, 0, 0, 0, 2, 3, 4]),
         }
+    }
+
+    /// The region of the server with this number.
+    pub fn region_of(&self, number: u64) -> Option<String> {
+        number.checked_rem(self.regions).map(|region| format!("region-{region}"))
     }
 }
 
@@ -182,9 +190,12 @@ fn names<T: Copy + Into<&'static str>>(kinds: &[T]) -> String {
 
 impl fmt::Display for Plan {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { shape, limits, first_level, retention, fault_time, .. } = self;
+        let Self { shape, limits, first_level, retention, fault_time, regions, .. } = self;
         let Shape { members, nodes, gateways } = shape;
-        writeln!(formatter, "servers: members {members}, nodes {nodes}, gateways {gateways}")?;
+        writeln!(
+            formatter,
+            "servers: members {members}, nodes {nodes}, gateways {gateways}, regions {regions}"
+        )?;
         writeln!(formatter, "settings: level {first_level}, retention {retention:?}, {limits:?}")?;
         writeln!(formatter, "work: {}", names(&self.work))?;
         write!(formatter, "faults for {fault_time:?}: {}", names(&self.faults))

@@ -228,7 +228,7 @@ fn compose(
         listen: address.clone(),
         advertise: Some(address),
         placement: members.values().cloned().collect(),
-        locality: settings.locality.clone().unwrap_or(settings.storage_node.locality.clone()),
+        locality: settings.locality(),
         tier: settings.tier.unwrap_or(settings.storage_node.tier),
         certs_dir: certs_dir.clone(),
         ..settings.storage_node.clone()

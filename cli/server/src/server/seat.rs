@@ -66,6 +66,7 @@ impl Seat {
             listen: address.clone(),
             advertise: Some(address),
             peers: peers.iter().map(|(id, address)| format!("{id}={address}")).collect(),
+            region: common.region(),
             certs_dir: common.certs_dir.clone(),
             deployment,
             memory_limit: common.placement.memory_limit.or(self.memory.placement),

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 const PEER_ADDRESS: &str = "127.0.0.1:8281";
 
 /// All settings; the flags describe them. `server` sets the addresses, data folders, certificates and log settings of
-/// the parts itself and ignores values for them, except `gateway.advertise`.
+/// the parts itself and ignores values for them, except `gateway.advertise`. The member has the region of the node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
@@ -97,6 +97,17 @@ impl Settings {
             format!("server-{}", address.replace(['[', ']'], "").replace(':', "-"))
         });
         self.data_dir.clone().unwrap_or_else(|| PathBuf::from("data").join(name))
+    }
+
+    pub fn locality(&self) -> String {
+        self.locality.as_ref().unwrap_or(&self.storage_node.locality).clone()
+    }
+
+    /// The region of the node, which is also that of the member. The node reports an invalid locality.
+    pub fn region(&self) -> String {
+        let node =
+            rangedb_storage_node::Settings { locality: self.locality(), ..Default::default() };
+        node.locality().unwrap_or_default().region
     }
 
     /// The addresses in `--peers` and `--join` without the own one, each once, in their order.

@@ -6,18 +6,22 @@ use super::TimestampClient;
 use super::queue::{Batch, LocalOracle, Queue, Waiter};
 use crate::client::{Leader, PlacementClient, placement_client};
 use rangedb_host::Backoff;
-use rangedb_proto::internal::v1::TimestampBatch;
+use rangedb_proto::internal::v1::{TimestampBatch, TimestampRequest};
 use rangedb_types::Timestamp;
+use std::pin::Pin;
 use std::sync::{Arc, Weak};
+use std::task::{Poll, ready};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 use tracing::{debug, warn};
 
 /// If a fetch takes longer, the stream is considered broken.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause between two fetches from a distant oracle. It spreads those in flight over the round trip.
+const FETCH_SPACING: Duration = Duration::from_millis(5);
 /// An idle client fetches one timestamp at this interval.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(120);
 /// After this time without a leader, cancelled waiters are removed before the search continues.
@@ -59,11 +63,7 @@ impl Fetcher {
     }
 
     async fn open_stream(&self, leader: &Leader) -> Result<Streaming<TimestampBatch>, Status> {
-        let client = Arc::clone(&self.client);
-        let stream = client.queue.lock().stream;
-        let requests = futures::stream::poll_fn(move |context| {
-            client.queue.lock().poll_fetch(stream, context.waker(), || client.clock.now())
-        });
+        let requests = requests(Arc::clone(&self.client));
         let mut rpc = placement_client(leader.channel.clone());
         let opened = timeout(FETCH_TIMEOUT, rpc.timestamps(requests)).await;
         let batches = opened.map_err(|_| Status::unavailable("the stream did not open"))??;
@@ -134,7 +134,8 @@ impl Fetcher {
     /// Distributes a batch to the waiters of its fetch. Remaining timestamps are discarded: they must not serve
     /// requests that arrived after the fetch was sent.
     fn distribute(&self, batch: TimestampBatch) {
-        let Some(fetch) = self.client.queue.lock().take_fetch(batch.tag) else {
+        let now = self.client.clock.now();
+        let Some(fetch) = self.client.queue.lock().take_fetch(&batch, now) else {
             warn!(tag = batch.tag, "discarded an unexpected batch of timestamps");
             return;
         };
@@ -150,4 +151,20 @@ impl Fetcher {
         }
         Queue::wake_writer(queue);
     }
+}
+
+/// The fetches of the stream that is opened next.
+fn requests(client: Arc<TimestampClient>) -> impl futures::Stream<Item = TimestampRequest> + Send {
+    let stream = client.queue.lock().stream;
+    let mut pause: Option<Pin<Box<Sleep>>> = None;
+    futures::stream::poll_fn(move |context| {
+        if let Some(timer) = &mut pause {
+            ready!(timer.as_mut().poll(context));
+            pause = None;
+        }
+        let mut queue = client.queue.lock();
+        let request = ready!(queue.poll_fetch(stream, context.waker(), || client.clock.now()));
+        pause = queue.is_oracle_distant().then(|| Box::pin(sleep(FETCH_SPACING)));
+        Poll::Ready(request)
+    })
 }

@@ -1,15 +1,20 @@
-//! The requests for timestamps that wait, and the one fetch that is in flight.
+//! The requests for timestamps that wait, and the fetches that are in flight.
 //!
-//! Invariants: the waiters of a fetch were in the queue before the fetch was sent. There is a fetch only while a stream
-//! is open.
+//! A near oracle gets one fetch at a time, so batches grow with the load. A distant one gets several, so that a request
+//! does not wait for the round trip of an earlier fetch before its own.
+//!
+//! Invariants: the waiters of a fetch were in the queue before the fetch was sent. There are fetches only while a stream
+//! is open, and their responses arrive in order.
 
 use parking_lot::MutexGuard;
-use rangedb_proto::internal::v1::TimestampRequest;
+use rangedb_proto::internal::v1::{TimestampBatch, TimestampRequest};
 use rangedb_service::traces::TraceContext;
 use rangedb_types::timestamp::ALIGNMENT;
 use rangedb_types::{ClusterId, MonotonicTime, Timestamp};
+use std::collections::VecDeque;
 use std::sync::Weak;
 use std::task::{Poll, Waker};
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// Maximum number of requests in one fetch.
@@ -18,6 +23,11 @@ const WAITERS_MAX: usize = 10_000;
 const TIMESTAMPS_MAX: u64 = 1 << 20;
 /// Maximum number of traces that continue in placement with one fetch.
 const TRACES_MAX: usize = 64;
+/// The oracle counts as distant after [`DISTANT_AFTER`] consecutive round trips of at least this length.
+const LONG_ROUND_TRIP: Duration = Duration::from_millis(10);
+const DISTANT_AFTER: u8 = 8;
+/// Maximum number of fetches in flight to a distant oracle.
+const FETCHES_MAX: usize = 16;
 
 /// The oracle of a placement member that runs in the same process as its client.
 pub trait LocalOracle: Send + Sync {
@@ -71,7 +81,7 @@ impl Batch {
     }
 }
 
-/// A request to placement that has no response yet. There is one at a time, so batches grow with the load.
+/// A request to placement that has no response yet.
 pub(crate) struct Fetch {
     tag: u64,
     pub(crate) sent: MonotonicTime,
@@ -90,7 +100,10 @@ pub(crate) struct Queue {
     is_open: bool,
     /// The task that writes the requests of that stream, while it waits.
     writer: Option<Waker>,
-    fetch: Option<Fetch>,
+    /// Oldest first.
+    fetches: VecDeque<Fetch>,
+    /// How many of the stream's last fetches took long, although the oracle answered at once.
+    long_round_trips: u8,
     last_tag: u64,
 }
 
@@ -100,20 +113,22 @@ impl Queue {
         (self.is_open, self.local) = (true, local);
     }
 
-    /// Ends the stream. The waiters of its fetch wait for the next one.
+    /// Ends the stream. The waiters of its fetches wait for the next one.
     pub(crate) fn close(&mut self) {
         (self.is_open, self.local) = (false, None);
         self.stream += 1;
-        let unserved = self.fetch.take().map(|fetch| fetch.waiters);
-        self.requeue(unserved.unwrap_or_default());
+        self.requeue(Vec::new());
+        self.fetches.clear();
+        self.long_round_trips = 0;
         if let Some(writer) = self.writer.take() {
             writer.wake();
         }
     }
 
-    /// Puts waiters back to the front of the queue, and removes all whose deadline has passed.
+    /// Puts waiters back to the front of the queue, and removes all whose deadline has passed. Those of the fetches in
+    /// flight follow them, so that none is overtaken.
     pub(crate) fn requeue(&mut self, mut waiters: Vec<Waiter>) {
-        waiters.append(&mut self.waiters);
+        waiters.extend(self.drain());
         waiters.retain(|waiter| !waiter.sender.is_closed());
         self.waiters = waiters;
     }
@@ -129,7 +144,12 @@ impl Queue {
     }
 
     fn is_fetch_due(&self) -> bool {
-        self.is_open && self.fetch.is_none() && !self.waiters.is_empty()
+        let fetches_max = if self.is_oracle_distant() { FETCHES_MAX } else { 1 };
+        self.is_open && self.fetches.len() < fetches_max && !self.waiters.is_empty()
+    }
+
+    pub(crate) const fn is_oracle_distant(&self) -> bool {
+        self.long_round_trips >= DISTANT_AFTER
     }
 
     /// The next request of a stream: one fetch for all that waits. `None` once the stream is closed.
@@ -161,42 +181,51 @@ impl Queue {
         let traces = traces.take(TRACES_MAX).map(TraceContext::encode).collect();
         self.last_tag += 1;
         let tag = self.last_tag;
-        self.fetch = Some(Fetch { tag, sent: now(), waiters });
+        self.fetches.push_back(Fetch { tag, sent: now(), waiters });
         Poll::Ready(Some(TimestampRequest { tag, count, traces }))
     }
 
     /// The number of timestamps for all waiters and one further request, if they fit into one batch.
     pub(crate) fn count_with_one_more(&self, is_aligned: bool) -> Option<u32> {
-        let in_flight = self.fetch.as_ref().map_or(&[][..], |fetch| &fetch.waiters);
-        if in_flight.len() + self.waiters.len() >= WAITERS_MAX {
+        let lists = self.fetches.iter().map(|fetch| &fetch.waiters).chain([&self.waiters]);
+        if lists.clone().map(Vec::len).sum::<usize>() >= WAITERS_MAX {
             return None;
         }
-        let earlier = in_flight.iter().chain(&self.waiters).map(|waiter| waiter.is_aligned);
+        let earlier = lists.flatten().map(|waiter| waiter.is_aligned);
         let count: u64 = earlier.chain([is_aligned]).map(needed_timestamps).sum();
         u32::try_from(count).ok().filter(|_| count <= TIMESTAMPS_MAX)
     }
 
-    /// Takes all waiters, oldest first. The response to the fetch in flight then serves none.
+    /// Takes all waiters, oldest first. The responses to the fetches in flight then serve none.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = Waiter> {
-        let in_flight = self.fetch.iter_mut().flat_map(|fetch| fetch.waiters.drain(..));
+        let in_flight = self.fetches.iter_mut().flat_map(|fetch| fetch.waiters.drain(..));
         in_flight.chain(self.waiters.drain(..))
     }
 
-    /// When the fetch in flight was sent.
+    /// When the oldest fetch in flight was sent.
     pub(crate) fn fetch_sent(&self) -> Option<MonotonicTime> {
-        self.fetch.as_ref().map(|fetch| fetch.sent)
+        self.fetches.front().map(|fetch| fetch.sent)
     }
 
-    /// Takes the fetch in flight, if it has this tag.
-    pub(crate) fn take_fetch(&mut self, tag: u64) -> Option<Fetch> {
-        self.fetch.take_if(|fetch| fetch.tag == tag)
+    /// Takes the oldest fetch in flight, if this is its response, and records its round trip.
+    pub(crate) fn take_fetch(
+        &mut self,
+        batch: &TimestampBatch,
+        now: MonotonicTime,
+    ) -> Option<Fetch> {
+        let sent = self.fetches.front().filter(|fetch| fetch.tag == batch.tag)?.sent;
+        let is_long = batch.is_under_lease && now.since(sent) >= LONG_ROUND_TRIP;
+        self.long_round_trips = if is_long { self.long_round_trips.saturating_add(1) } else { 0 };
+        if self.long_round_trips == DISTANT_AFTER {
+            tracing::debug!("the oracle is distant; fetches of timestamps overlap");
+        }
+        self.fetches.pop_front()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     /// The next fetch of a queue with these requests, and how many of them it serves.
     fn fetch_for(requests: &[bool]) -> (u32, usize) {
@@ -207,6 +236,51 @@ mod tests {
         let polled = queue.poll_fetch(0, Waker::noop(), || MonotonicTime(Duration::ZERO));
         let Poll::Ready(Some(request)) = polled else { panic!("a fetch is due") };
         (request.count, requests.len() - queue.waiters.len())
+    }
+
+    /// Adds a request, and returns the tag of the fetch that is sent for it at once.
+    fn send(queue: &mut Queue) -> Option<u64> {
+        queue.waiters.push(Waiter { sender: oneshot::channel().0, trace: None, is_aligned: false });
+        match queue.poll_fetch(queue.stream, Waker::noop(), MonotonicTime::default) {
+            Poll::Ready(request) => request.map(|request| request.tag),
+            Poll::Pending => None,
+        }
+    }
+
+    fn after_round_trips(round_trips_ms: &[u64], is_under_lease: bool) -> Queue {
+        let mut queue = Queue::default();
+        queue.open(None);
+        for ms in round_trips_ms {
+            let tag = send(&mut queue).unwrap();
+            let batch = TimestampBatch { tag, is_under_lease, ..TimestampBatch::default() };
+            queue.take_fetch(&batch, MonotonicTime(Duration::from_millis(*ms))).unwrap();
+        }
+        queue
+    }
+
+    #[test]
+    fn fetches_overlap_only_if_the_oracle_is_distant() {
+        let sent = |mut queue: Queue| (0..100).filter_map(|_| send(&mut queue)).count();
+        assert_eq!(sent(after_round_trips(&[60; 8], true)), FETCHES_MAX);
+        assert_eq!(sent(after_round_trips(&[1; 8], true)), 1);
+        assert_eq!(sent(after_round_trips(&[60, 60, 60, 60, 1, 60, 60, 60, 60], true)), 1);
+        assert_eq!(sent(after_round_trips(&[60; 8], false)), 1, "each needs a quorum round");
+    }
+
+    #[test]
+    fn the_waiters_of_all_fetches_keep_their_order_when_the_stream_ends() {
+        let mut queue = after_round_trips(&[60; 8], true);
+        let answers = [(); 3].map(|()| {
+            let (sender, answer) = oneshot::channel();
+            queue.waiters.push(Waiter { sender, trace: None, is_aligned: false });
+            send(&mut queue).unwrap();
+            answer
+        });
+        queue.close();
+        assert!(queue.fetch_sent().is_none() && !queue.is_oracle_distant());
+        let mut batch = Batch::new(Timestamp(1), 3);
+        assert!(queue.drain().all(|waiter| batch.serve(waiter).is_none()));
+        assert_eq!(answers.map(|mut answer| answer.try_recv().unwrap().0), [1, 2, 3]);
     }
 
     #[test]

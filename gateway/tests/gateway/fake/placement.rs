@@ -85,6 +85,7 @@ impl Placement for FakePlacement {
                     first,
                     count: request.count,
                     guarded_job_ids: Vec::new(),
+                    is_under_lease: false,
                 })
             })
             .take_until(self.cancel.clone().cancelled_owned());

@@ -26,8 +26,11 @@ const TARGETS_MAX: usize = 16;
 impl LoadBalancer<'_, '_> {
     /// Starts at most one move for each of these nodes.
     pub(super) fn move_busy_replicas(&mut self, sources: &[usize]) {
-        let members =
-            self.plan.cluster.in_tier(self.tier).filter(|node| node.takes_part_in_balancing());
+        let members = self
+            .plan
+            .cluster
+            .in_tier(self.group.tier)
+            .filter(|node| node.takes_part_in_balancing());
         let counts = EvenSpread::of(members.map(|node| node.replicas as u64));
         let overloaded = self.percent_of_mean(OVERLOADED_PERCENT);
         // The load of a copy does not count on its node yet.
@@ -111,7 +114,11 @@ impl LoadBalancer<'_, '_> {
     fn may_move(&self, index: usize, from: usize) -> bool {
         let range = self.plan.range(index);
         let nodes = &self.plan.cluster.nodes;
-        let is_cool = |to: usize| nodes[to].may_lead() && self.is_worth(index, from, to);
+        let is_cool = |to: usize| {
+            nodes[to].may_lead()
+                && nodes[to].view.preferred == self.group.preferred
+                && self.is_worth(index, from, to)
+        };
         range.busy_for >= BUSY_FOR_MIN
             && !range.leader_pinned
             && range.descriptor.replicas.len() == self.plan.replication_factor()
@@ -133,7 +140,7 @@ impl LoadBalancer<'_, '_> {
     ) -> impl Iterator<Item = usize> + use<> {
         let cluster = &self.plan.cluster;
         let mut nodes: Vec<usize> = candidates(cluster, self.plan.range(index))
-            .filter(|node| node.view.tier == self.tier)
+            .filter(|node| node.group() == self.group)
             .filter(|node| node.may_lead() && node.has_room_for_balancing())
             .filter_map(|node| cluster.index(node.view.node_id))
             .filter(|to| !taken.contains(to) && self.is_worth(index, from, *to))
@@ -154,7 +161,7 @@ impl LoadBalancer<'_, '_> {
         let left = removed.first().and_then(|removed| cluster.get(removed.node_id));
         left.is_some_and(|left| {
             left.view.node_id != to.view.node_id
-                && left.view.tier == self.tier
+                && left.view.tier == self.group.tier
                 && !counts.is_under(left.replicas.saturating_sub(1))
                 && !counts.is_over(to.replicas + 1)
         })

@@ -2,16 +2,17 @@
 //! balanced stays where it is.
 
 use super::EvenSpread;
+use crate::cluster::{LeaderGroup, Node};
 use crate::plan_builder::PlanBuilder;
-use rangedb_types::{Replica, ReplicaRole, Tier};
+use rangedb_types::{Replica, ReplicaRole};
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 /// Maximum number of nodes for which a path is searched: each search scans all ranges.
 const PATH_SEARCHES_MAX: usize = 3;
 
-pub(super) fn balance(plan: &mut PlanBuilder<'_>, tier: Tier) {
-    let leaders = || plan.cluster.in_tier(tier).filter(|node| node.may_lead());
+pub(super) fn balance(plan: &mut PlanBuilder<'_>, group: LeaderGroup) {
+    let leaders = || plan.cluster.in_group(group).filter(|node| node.may_lead());
     let even = EvenSpread::of(leaders().map(|node| node.leaders as u64));
     if !leaders().any(|node| even.is_over(node.leaders) || even.is_under(node.leaders)) {
         return;
@@ -21,8 +22,7 @@ pub(super) fn balance(plan: &mut PlanBuilder<'_>, tier: Tier) {
         ranges.sort_by_cached_key(|index| (plan.range(*index).requests(), *index));
     }
     let nodes = &plan.cluster.nodes;
-    let mut sources: Vec<_> =
-        (0..led.len()).filter(|node| nodes[*node].view.tier == tier).collect();
+    let mut sources: Vec<_> = (0..led.len()).filter(|node| nodes[*node].group() == group).collect();
     sources.sort_unstable_by_key(|node| (Reverse(nodes[*node].leaders), nodes[*node].tie_breaker));
     let mut received = vec![0; led.len()];
     let mut any = false;
@@ -80,7 +80,7 @@ pub(super) fn led_ranges(plan: &PlanBuilder<'_>) -> Vec<Vec<usize>> {
 /// True if some node has few enough leaders to receive one from this node.
 fn has_target(plan: &PlanBuilder<'_>, even: EvenSpread, from: usize) -> bool {
     let from = &plan.cluster.nodes[from];
-    let mut nodes = plan.cluster.in_tier(from.view.tier);
+    let mut nodes = plan.cluster.in_group(from.group());
     nodes.any(|node| node.may_lead() && should_move(even, from.leaders, node.leaders))
 }
 
@@ -151,7 +151,7 @@ fn transfer_each_on_path(
     }
 }
 
-/// Voters in the leader's tier that could lead instead, with the indices of their nodes; none if the range must not
+/// Voters in the leader's group that could lead instead, with the indices of their nodes; none if the range must not
 /// change its leader now.
 pub(super) fn possible_leaders(plan: &PlanBuilder<'_>, index: usize) -> Vec<(Replica, usize)> {
     let range = plan.range(index);
@@ -164,7 +164,7 @@ pub(super) fn possible_leaders(plan: &PlanBuilder<'_>, index: usize) -> Vec<(Rep
         return Vec::new();
     }
     let leader = range.leader.and_then(|node_id| plan.cluster.get(node_id));
-    let tier = leader.map(|node| node.view.tier).unwrap_or_default();
+    let group = leader.map(Node::group).unwrap_or_default();
     range
         .descriptor
         .with_role(ReplicaRole::Voter)
@@ -172,6 +172,6 @@ pub(super) fn possible_leaders(plan: &PlanBuilder<'_>, index: usize) -> Vec<(Rep
             Some(voter.node_id) != range.leader && plan.cluster.could_lead(range, voter)
         })
         .filter_map(|voter| plan.cluster.index(voter.node_id).map(|node| (*voter, node)))
-        .filter(|(_, node)| plan.cluster.nodes[*node].view.tier == tier)
+        .filter(|(_, node)| plan.cluster.nodes[*node].group() == group)
         .collect()
 }

@@ -5,8 +5,9 @@
 
 use super::leaders::{led_ranges, possible_leaders};
 use super::{EvenSpread, TRANSFERS_PER_NODE_MAX};
+use crate::cluster::LeaderGroup;
 use crate::plan_builder::PlanBuilder;
-use rangedb_types::{Replica, Tier};
+use rangedb_types::Replica;
 use std::cmp::Reverse;
 
 /// Minimum load per node, in requests per second, that justifies a transfer.
@@ -21,7 +22,7 @@ const COLD_MAX: usize = 64;
 
 pub(super) struct LoadBalancer<'a, 'p> {
     pub(super) plan: &'p mut PlanBuilder<'a>,
-    pub(super) tier: Tier,
+    pub(super) group: LeaderGroup,
     counts: EvenSpread,
     pub(super) mean: u64,
     hot: u64,
@@ -35,8 +36,8 @@ pub(super) struct LoadBalancer<'a, 'p> {
 /// The index of a range, and its next leader.
 pub(super) type Transfer = (usize, Replica);
 
-pub(super) fn balance(plan: &mut PlanBuilder<'_>, tier: Tier) {
-    let leaders = || plan.cluster.in_tier(tier).filter(|node| node.may_lead());
+pub(super) fn balance(plan: &mut PlanBuilder<'_>, group: LeaderGroup) {
+    let leaders = || plan.cluster.in_group(group).filter(|node| node.may_lead());
     let counts = EvenSpread::of(leaders().map(|node| node.leaders as u64));
     let load = EvenSpread::of(leaders().map(|node| node.requests));
     let mean = load.total / load.nodes.max(1);
@@ -50,7 +51,7 @@ pub(super) fn balance(plan: &mut PlanBuilder<'_>, tier: Tier) {
         ranges.sort_by_cached_key(|index| (Reverse(plan.range(*index).requests()), *index));
     }
     let followed = followed_ranges(plan, hot);
-    LoadBalancer { plan, tier, counts, mean, hot, gain, led, followed }.spread();
+    LoadBalancer { plan, group, counts, mean, hot, gain, led, followed }.spread();
 }
 
 fn percent_of(mean: u64, percent: u64) -> u64 {
@@ -79,7 +80,7 @@ impl LoadBalancer<'_, '_> {
     fn spread(&mut self) {
         let nodes = &self.plan.cluster.nodes;
         let mut sources: Vec<_> = (0..nodes.len())
-            .filter(|node| nodes[*node].view.tier == self.tier && nodes[*node].requests > self.hot)
+            .filter(|node| nodes[*node].group() == self.group && nodes[*node].requests > self.hot)
             .collect();
         sources.sort_unstable_by_key(|node| {
             (Reverse(nodes[*node].requests), nodes[*node].tie_breaker)

@@ -1,10 +1,12 @@
-//! Balances healthy ranges within each tier: the counts of replicas and of leaders, then the load.
+//! Balances healthy ranges within each tier: the counts of replicas and of leaders, then the load. Leaders and
+//! load are balanced inside and outside the preferred region separately.
 
 mod busy_replicas;
 mod leaders;
 mod load;
 mod replicas;
 
+use crate::cluster::LeaderGroup;
 use crate::plan_builder::PlanBuilder;
 use rangedb_types::Tier;
 
@@ -65,7 +67,9 @@ impl EvenSpread {
 pub(crate) fn balance(plan: &mut PlanBuilder<'_>) {
     for tier in Tier::ALL {
         replicas::balance(plan, tier);
-        leaders::balance(plan, tier);
-        load::balance(plan, tier);
+        for group in [true, false].map(|preferred| LeaderGroup { tier, preferred }) {
+            leaders::balance(plan, group);
+            load::balance(plan, group);
+        }
     }
 }

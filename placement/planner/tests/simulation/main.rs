@@ -9,6 +9,7 @@ mod injected_bugs;
 mod invariants;
 mod large;
 mod random_faults;
+mod regions;
 mod scale;
 mod tiers;
 mod world;

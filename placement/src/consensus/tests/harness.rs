@@ -123,6 +123,7 @@ impl Quorum {
             peers,
             advertise: address.clone(),
             listen: address.clone(),
+            region: String::new(),
             is_dev: false,
             joins: false,
             security: grpc::Security::default(),

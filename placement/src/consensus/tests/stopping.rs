@@ -76,3 +76,27 @@ async fn a_leader_hands_over_while_the_followers_grant_it_a_lease() {
         quorum.shutdown().await;
     }
 }
+
+/// The successor has the lowest id, so in one term it would lose against the other candidate that a majority needs.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_of_five_hands_over_to_one_chosen_member() {
+    let (quorum, deadline) = (Quorum::formed(1..=5).await, soon());
+    let chosen = if quorum.leader().await == 1 { 2 } else { 1 };
+    loop {
+        let leader = quorum.leader().await;
+        if leader == chosen {
+            break quorum.shutdown().await;
+        }
+        assert!(tokio::time::Instant::now() < deadline, "member {chosen} is elected");
+        let leader = quorum.consensus(leader);
+        // A new leader refuses its vote for the time of a lease.
+        let elected_at = leader.core.raft.with_raft_state(|it| it.vote_last_modified()).await;
+        if elected_at
+            .unwrap()
+            .is_some_and(|at| at.elapsed() > leader.core.tuning.election_timeout_max)
+        {
+            leader.hand_over([chosen.into()].into()).await;
+        }
+        super::harness::pause().await;
+    }
+}

@@ -66,6 +66,7 @@ fn move_goal(range: &RangeView, view: &ClusterView, counts: &mut Counts) -> Opti
     let from = nodes.max_by_key(|node_id| (counts.replicas(*node_id), *node_id))?;
     let fits = |node: &&NodeView| can_move(range, from, node.node_id, view).is_ok();
     let targets = view.nodes.iter().filter(fits).map(|node| node.node_id);
+    let targets = targets.filter(|to| !leaves_preferred_region(from, *to, view));
     let to = targets.min_by_key(|node_id| (counts.replicas(*node_id), *node_id))?;
     if counts.replicas(from) < counts.replicas(to) + 2 || worsens_zone_spread(range, from, to, view)
     {
@@ -73,6 +74,11 @@ fn move_goal(range: &RangeView, view: &ClusterView, counts: &mut Counts) -> Opti
     }
     Counts::change_node(&mut counts.replicas, from, to);
     Some(Goal::Move { from, to })
+}
+
+fn leaves_preferred_region(from: NodeId, to: NodeId, view: &ClusterView) -> bool {
+    let is_preferred = |id| view.nodes.iter().any(|node| node.preferred && node.node_id == id);
+    is_preferred(from) && !is_preferred(to)
 }
 
 /// True if fewer replicas of the range would be alone in their zone after the move.
@@ -91,7 +97,8 @@ fn worsens_zone_spread(range: &RangeView, from: NodeId, to: NodeId, view: &Clust
 fn transfer_goal(range: &RangeView, view: &ClusterView, counts: &mut Counts) -> Option<Goal> {
     let from = range.leader?;
     let nodes = range.descriptor.replicas.iter().map(|replica| replica.node_id);
-    let able = nodes.filter(|node_id| *node_id != from);
+    let able =
+        nodes.filter(|node_id| *node_id != from && !leaves_preferred_region(from, *node_id, view));
     let able = able.filter(|node_id| can_transfer(range, *node_id, view).is_ok());
     let to = able.min_by_key(|node_id| (counts.leaders(*node_id), *node_id))?;
     if counts.leaders(from) < counts.leaders(to) + 2 {

@@ -78,6 +78,7 @@ impl LeaderState {
                 members,
                 has_all_reports: now.since(self.since) >= REPORT_LIFETIME,
                 replication_factor: state.replication_factor(),
+                leader_region: state.leader_region(),
             }
         })
     }

@@ -46,6 +46,7 @@ pub(crate) struct Roster {
     /// False while a new leader may not have heard from every running server.
     pub(crate) has_all_reports: bool,
     pub(crate) replication_factor: usize,
+    pub(crate) leader_region: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -147,7 +148,8 @@ impl Roster {
         index < self.vacant() && node.is_some_and(|node| is_there(node) || !self.has_all_reports)
     }
 
-    /// The servers that could take a seat and have no offer, the best first: away from the members that stay, and hot.
+    /// The servers that could take a seat and have no offer, the best first: away from the members that stay, in the
+    /// preferred region, and hot.
     pub(crate) fn candidates(&self) -> Vec<&NodeFacts> {
         let has_offer = |node: &NodeFacts| {
             self.seats.offers.iter().any(|offer| offer.node_id == node.record.node_id)
@@ -169,7 +171,14 @@ impl Roster {
             let own = &node.record.locality;
             let in_region = seated.iter().filter(|it| it.region == own.region);
             let in_zone = in_region.clone().filter(|it| it.zone == own.zone);
-            (in_zone.count(), in_region.count(), !node.record.tier.is_hot(), node.record.node_id)
+            let is_outside = self.leader_region.as_ref() != Some(&own.region);
+            (
+                in_zone.count(),
+                in_region.count(),
+                is_outside,
+                !node.record.tier.is_hot(),
+                node.record.node_id,
+            )
         });
         candidates
     }
@@ -268,6 +277,7 @@ mod tests {
             members: (1..=members).map(member).collect(),
             nodes: (1..=servers).map(node).collect(),
             has_all_reports: true,
+            leader_region: None,
             replication_factor: 3,
         }
     }

@@ -93,7 +93,7 @@ impl View {
 
     /// All nodes that were not removed.
     pub fn node_views(&self, state: &State, now: MonotonicTime) -> Vec<NodeView> {
-        let dead_after = state.node_dead_after();
+        let (dead_after, leader_region) = (state.node_dead_after(), state.leader_region());
         state
             .nodes()
             .filter(|node| node.state != NodeState::Removed)
@@ -104,8 +104,11 @@ impl View {
                     liveness = Liveness::Suspect;
                 }
                 let stats = self.stats(node.node_id);
+                let preferred = leader_region.as_ref() == Some(&node.locality.region);
                 NodeView {
                     liveness,
+                    preferred,
+                    just_returned: preferred && self.has_just_returned(node.node_id, now),
                     problem: self.problem(node, now, dead_after),
                     draining: matches!(node.state, NodeState::Draining | NodeState::Drained),
                     accepts_replicas: node.state == NodeState::Active,

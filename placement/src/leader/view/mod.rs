@@ -35,6 +35,8 @@ use usage::Usage;
 
 /// A node without a heartbeat for this long is suspect: it gets no new replicas or leaderships.
 pub const SUSPECT_AFTER: Duration = Duration::from_secs(3);
+/// How long a node or member of the preferred region must be back before it gets leaderships from other regions.
+pub const STEADY_AFTER: Duration = Duration::from_secs(10);
 /// The leader of a range is unknown if its node has sent no heartbeat for this long.
 pub const LEADER_STALE_AFTER: Duration = Duration::from_secs(10);
 
@@ -73,6 +75,8 @@ struct ReportedNode {
     /// True if the node had an earlier session, in which it may have reported leaderships.
     is_reconnected: bool,
     last_heartbeat_at: MonotonicTime,
+    /// When it last connected again, or ended a silence that had made it suspect.
+    returned_at: Option<MonotonicTime>,
     stats: NodeStats,
     /// The target feature level that the node has persisted, as reported on this stream.
     persisted_level: Option<FeatureLevel>,
@@ -199,10 +203,13 @@ impl View {
     /// Registers a node's new stream. Reports of its earlier streams are ignored from now on.
     pub fn connected(&mut self, node_id: NodeId, session: SessionId, now: MonotonicTime) {
         let stats = self.nodes.get(&node_id).map(|node| node.stats).unwrap_or_default();
+        let is_reconnected = self.nodes.contains_key(&node_id);
+        let was_away = is_reconnected || now.since(self.since) >= SUSPECT_AFTER;
         let node = ReportedNode {
             session: Some(session),
             full_report_received: false,
-            is_reconnected: self.nodes.contains_key(&node_id),
+            is_reconnected,
+            returned_at: was_away.then_some(now),
             last_heartbeat_at: now,
             stats,
             persisted_level: None,
@@ -245,6 +252,9 @@ impl View {
         else {
             return Ok(Vec::new());
         };
+        if now.since(node.last_heartbeat_at) >= SUSPECT_AFTER {
+            node.returned_at = Some(now);
+        }
         node.last_heartbeat_at = now;
         let disk_before = node.stats.disk;
         node.stats = NodeStats {
@@ -381,6 +391,11 @@ impl View {
 
     pub fn stats(&self, node_id: NodeId) -> NodeStats {
         self.nodes.get(&node_id).map(|node| node.stats).unwrap_or_default()
+    }
+
+    fn has_just_returned(&self, node_id: NodeId, now: MonotonicTime) -> bool {
+        let returned_at = self.nodes.get(&node_id).and_then(|node| node.returned_at);
+        returned_at.is_some_and(|at| now.since(at) < STEADY_AFTER)
     }
 
     pub fn is_connected(&self, node_id: NodeId) -> bool {

@@ -258,3 +258,14 @@ fn a_malformed_heartbeat_changes_nothing() {
     );
     assert_eq!(view.range(RANGE), None);
 }
+
+#[test]
+fn a_node_has_just_returned_after_a_silence_or_a_new_stream_but_not_for_a_new_leader() {
+    let (mut view, node) = (View::new(at(0)), NodeId(1));
+    view.connected(node, SessionId(1), at(1));
+    assert!(!view.has_just_returned(node, at(1)));
+    view.heartbeat(node, SessionId(1), &heartbeat(Vec::new()), at(5)).unwrap();
+    assert!(view.has_just_returned(node, at(14)) && !view.has_just_returned(node, at(15)));
+    view.connected(node, SessionId(2), at(20));
+    assert!(view.has_just_returned(node, at(29)));
+}

@@ -51,6 +51,7 @@ impl Installation {
             listen: listen(PEER_PORT),
             http_listen: listen(HTTP_PORT),
             peers: peers.iter().map(|(id, address)| format!("{id}={address}")).collect(),
+            region: self.plan.region_of(id).unwrap_or_default(),
             insecure: true,
             memory_limit: MEMORY_LIMIT,
             entries_per_snapshot: Some(self.plan.limits.entries_per_snapshot),
@@ -58,13 +59,23 @@ impl Installation {
         }
     }
 
-    pub(super) fn node(&self, address: String, folder: &str) -> rangedb_storage_node::Settings {
+    pub(super) fn node(
+        &self,
+        number: u64,
+        address: String,
+        folder: &str,
+    ) -> rangedb_storage_node::Settings {
         rangedb_storage_node::Settings {
             data_dir: folder.into(),
             engine: "btree".to_owned(),
             listen: listen(PEER_PORT),
             http_listen: listen(HTTP_PORT),
             advertise: Some(address),
+            locality: self
+                .plan
+                .region_of(number)
+                .map(|it| format!("region={it}"))
+                .unwrap_or_default(),
             placement: self.placement(),
             insecure: true,
             memory_limit: MEMORY_LIMIT,

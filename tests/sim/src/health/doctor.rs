@@ -35,7 +35,8 @@ pub async fn check(cluster: &Cluster, client: &Client, facts: ClusterFacts) -> R
         processes.push(inspect(&cluster.client_of(index), Addressee::gateway(address)).await);
     }
     let mut found = diagnose(&Survey { taken, cluster: Ok(facts), processes, cut_off: Vec::new() });
-    // This note only describes what the seed has chosen.
+    // These notes only describe what the seed has chosen.
+    found.retain(|diagnosis| diagnosis.rule != "leader_region");
     if cluster.servers_of(Role::Member).len() < 3 {
         found.retain(|diagnosis| diagnosis.rule != "few_members");
     }

@@ -1,0 +1,50 @@
+//! What placement's leader does for itself while `leader_region` is set (`docs/regions.md`): it hands over to a member
+//! of that region, and keeps the oracle ready. The planner moves the leaders of ranges.
+
+use super::state::LeaderState;
+use super::view::STEADY_AFTER;
+use crate::oracle::TimestampService;
+use crate::state::State;
+use rangedb_types::PlacementId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::sleep;
+
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs for as long as the leadership term.
+pub(super) async fn run(leader: &LeaderState, timestamps: &TimestampService) {
+    // The possible successors, and since when each has been one in every round.
+    let mut fit_since = BTreeMap::new();
+    loop {
+        sleep(ROUND_INTERVAL).await;
+        let Some(region) = leader.consensus.read(State::leader_region) else {
+            fit_since.clear();
+            continue;
+        };
+        // Keeps the lease and the window, so that the first write after a pause does not wait for other regions.
+        let _unused = timestamps.batch_under_lease(1);
+        let (fit, now) = (successors(leader, &region).await, leader.now());
+        fit_since.retain(|id, _| fit.contains(id));
+        let is_steady =
+            |id: &PlacementId| now.since(*fit_since.entry(*id).or_insert(now)) >= STEADY_AFTER;
+        let steady: BTreeSet<_> = fit.into_iter().filter(is_steady).collect();
+        if !steady.is_empty() {
+            tracing::info!(region, "handing the leadership to the preferred region");
+            leader.consensus.hand_over(steady).await;
+            fit_since.clear();
+        }
+    }
+}
+
+/// The voters in the region that respond, have caught up and are not being removed; none if this member is to stay.
+async fn successors(leader: &LeaderState, region: &str) -> BTreeSet<PlacementId> {
+    let consensus = &leader.consensus;
+    if consensus.region() == region || consensus.read(State::is_recovering) {
+        return BTreeSet::new();
+    }
+    let voters =
+        leader.roster_in_motion().map_or_else(|| consensus.voters(), |it| it.staying_voters());
+    let regions = consensus.regions_of(&voters & &consensus.caught_up_members()).await;
+    regions.into_iter().filter(|(_, own)| own == region).map(|(id, _)| id).collect()
+}
