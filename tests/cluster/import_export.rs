@@ -235,6 +235,21 @@ async fn an_import_is_written_in_runs_that_a_watch_a_count_and_an_export_see() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_large_import_is_sorted_on_disk_or_says_why_not() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let shell = Shell::new(&cluster.endpoints())?;
+    for (value, script, notice) in [
+        ("a", "TMPDIR=missing cli import a.tsv", "cannot sort in missing"),
+        ("b", "mkdir sort; TMPDIR=sort cli import a.tsv; rmdir sort", "writing the sorted records"),
+    ] {
+        shell.write("a.tsv", shuffled_lines(1_100, &value.repeat(4 << 10)) + "k/000000\tlast\n")?;
+        let output = shell.succeeds(&format!("{script}; cli import a.tsv --verify")).await?;
+        ensure!(output.stderr.contains(notice), "{output:?}");
+    }
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_import_keeps_to_the_rules_of_a_key_space() -> Result<()> {
     const BYTES_MAX: usize = 2 << 20;
     let cluster = InProcessCluster::start(1, 1, 1).await?;

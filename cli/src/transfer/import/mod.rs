@@ -1,9 +1,9 @@
 //! `import`: writes all records of a file, or verifies that they are stored.
-//!
-//! Invariant: records are skipped only if this cluster has acknowledged them.
 
+mod importer;
 mod preview;
 mod resume;
+mod sort_file;
 mod source;
 mod verify;
 mod window;
@@ -14,23 +14,28 @@ use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::output::{Output, OutputFormat};
 use crate::support::user_file::{self, shown, try_blocking};
+use importer::{Importer, SortSpace};
 use indicatif::{ProgressBar, ProgressStyle};
 use preview::Preview;
-use rangedb_cli_formats::{ReadOptions, excerpt};
-use resume::{Digest, StateFile};
+use rangedb_cli_formats::ReadOptions;
+use resume::{Progress, StateFile};
 use serde::Serialize;
-use source::{Skipped, Source};
+use source::Source;
 use std::path::PathBuf;
 use tokio::time::Instant;
-use window::{WINDOW_BYTES_MAX, WINDOW_BYTES_MIN, Windows};
+use window::{WINDOW_BYTES_MAX, WINDOW_BYTES_MIN};
+use write::RunWriter;
 
 const IN_FLIGHT_MAX: i64 = 4096;
+/// A smaller file has too few windows to gain from a sort on disk.
+const SORTED_FILE_BYTES_MIN: u64 = 4 << 20;
 
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "An interrupted import continues where it stopped if it is started again. The file \
                         FILE.import-state (or --resume-file) stores the progress \
-                        until the import is complete."
+                        until the import is complete. A large file whose keys are out of order is sorted first, in \
+                        TMPDIR or /var/tmp."
 )]
 pub struct ImportArguments {
     /// File or pipe to import, also compressed with gzip or zstd; - means stdin
@@ -61,6 +66,13 @@ pub struct ImportArguments {
     in_flight: Option<u32>,
 }
 
+impl ImportArguments {
+    /// `None` for a pipe.
+    fn file_bytes(&self) -> Option<u64> {
+        self.file.metadata().ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len())
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct ImportedJson {
     /// Number of acknowledged records, including those of earlier runs.
@@ -79,8 +91,7 @@ pub async fn run(arguments: ImportArguments, options: &Options) -> Result<(), Fa
             "a file that ends with .partial is not complete; --format imports it all the same";
         return Err(Failure::usage(why));
     }
-    let metadata = arguments.file.metadata().ok().filter(std::fs::Metadata::is_file);
-    let bar = progress_bar(metadata.map(|metadata| metadata.len()));
+    let bar = progress_bar(arguments.file_bytes());
     let result = match Source::open(&arguments.file, &arguments.read, &bar).await {
         Ok(source) if arguments.dry_run => dry_run(source, options, &bar).await,
         Ok(source) if arguments.verify => verify(source, options, &bar).await,
@@ -120,37 +131,6 @@ async fn state_file(
     Ok(Some(state))
 }
 
-/// Skips the records that an earlier run has imported. Returns their number and their digest.
-async fn resume(
-    source: Source,
-    state: Option<&StateFile>,
-    database: &Database,
-) -> Result<(Source, u64, Digest), Failure> {
-    let (Some(state), Some(done)) = (state, state.map_or(Ok(None), StateFile::load)?) else {
-        return Ok((source, 0, Digest::default()));
-    };
-    let (records, is_same_cluster) =
-        (done.records, done.cluster.is_some() && done.cluster == state.cluster);
-    let (source, skipped) = source.skip(done).await?;
-    let Skipped { digest, samples } = skipped.ok_or_else(|| {
-        state.refusal("belongs to another file, or the records that were imported have changed")
-    })?;
-    // Without both ids, only the data can show that this is the cluster of the earlier run. Some of the keys may have
-    // expired or changed since.
-    let (sampled, mut different) = (samples.len(), 0);
-    for (key, value) in samples.into_iter().filter(|_| !is_same_cluster) {
-        let stored = database.get_many(vec![key.clone()]).await?.pop().flatten();
-        different += usize::from(stored.is_none_or(|stored| Digest::of(&stored) != value));
-        if 2 * different > sampled {
-            let key = excerpt(&key);
-            let why =
-                format!("may belong to another cluster: `{key}` is not stored as in the file");
-            return Err(state.refusal(&why));
-        }
-    }
-    Ok((source, records, digest))
-}
-
 async fn write(
     source: Source,
     arguments: &ImportArguments,
@@ -159,31 +139,25 @@ async fn write(
 ) -> Result<(), Failure> {
     let started = Instant::now();
     let database = Database::open(options).await?;
-    let state = state_file(arguments, &database).await?;
-    let (source, resumed_at, digest) = resume(source, state.as_ref(), &database).await?;
-    if resumed_at > 0 {
-        bar.suspend(|| eprintln!("rangedb-cli: resuming after record {resumed_at}"));
-    }
     let in_flight = arguments.in_flight.map(|count| count as usize);
-    let window_bytes = if in_flight.is_some() { WINDOW_BYTES_MIN } else { WINDOW_BYTES_MAX };
-    let windows = Windows::new(source.read(), resumed_at, digest, window_bytes);
-    let (mut records, write) =
-        (resumed_at, |window| write::write_window(&database, window, in_flight));
-    let result = write::write_all(windows, &mut records, state.as_ref(), write).await;
+    let may_sort = in_flight.is_none() && arguments.file_bytes() >= Some(SORTED_FILE_BYTES_MIN);
+    let mut importer = Importer {
+        store: RunWriter { database: &database, in_flight },
+        state: state_file(arguments, &database).await?,
+        bar: bar.clone(),
+        window_bytes: if in_flight.is_some() { WINDOW_BYTES_MIN } else { WINDOW_BYTES_MAX },
+        sort_space: may_sort.then(SortSpace::from_environment),
+        done: Progress::default(),
+        resumed: 0,
+    };
+    let windows = importer.resume(source).await?;
+    let result = importer.write_all(windows).await;
     bar.finish_and_clear();
-    if let Err(failure) = result {
-        let kept = match &state {
-            Some(state) => {
-                format!("; run the command again to resume ({})", shown(state.path()))
-            }
-            None => "; use --resume-file to make imports resumable".to_owned(),
-        };
-        let message = format!("{failure}; the first {records} records were imported{kept}");
-        return Err(Failure::new(failure.exit, message));
-    }
-    if let Some(state) = &state {
+    result.map_err(|failure| with_progress(&failure, &importer.done, importer.state.as_ref()))?;
+    if let Some(state) = &importer.state {
         state.remove()?;
     }
+    let (records, resumed_at) = (importer.done.records, importer.resumed);
     let seconds = started.elapsed().as_secs_f64();
     if options.output == OutputFormat::Json {
         let mut output = Output::default();
@@ -193,6 +167,20 @@ async fn write(
     let rate = (records - resumed_at) as f64 / seconds.max(1e-9);
     eprintln!("rangedb-cli: {records} records imported ({seconds:.1} s, {rate:.0} a second)");
     Ok(())
+}
+
+/// Adds to an error how far the import got, and how it continues.
+fn with_progress(failure: &Failure, done: &Progress, state: Option<&StateFile>) -> Failure {
+    let sorted = done.section.as_ref().map_or_else(String::new, |section| {
+        format!(", and {} more in key order", section.written.records)
+    });
+    let kept = match state {
+        Some(state) => format!("run the command again to resume ({})", shown(state.path())),
+        None => "use --resume-file to make imports resumable".to_owned(),
+    };
+    let records = done.records;
+    let message = format!("{failure}; the first {records} records were imported{sorted}; {kept}");
+    Failure::new(failure.exit, message)
 }
 
 async fn verify(source: Source, options: &Options, bar: &ProgressBar) -> Result<(), Failure> {

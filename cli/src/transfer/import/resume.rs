@@ -1,7 +1,7 @@
 //! The progress of an interrupted import.
 //!
-//! Invariants: it includes only acknowledged records, and none after an unacknowledged one; it names the cluster that
-//! acknowledged them, and the file by a digest of these records, so that a later line may be mended.
+//! Invariants: it includes only acknowledged records, and none that is written after an unacknowledged one; it names
+//! the cluster that acknowledged them, and the file by a digest of these records, so that a later line may be mended.
 
 use crate::support::exit::Failure;
 use crate::support::files::{self, Access};
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use twox_hash::XxHash64;
 
 /// A larger file is not a state file.
-const STATE_BYTES_MAX: u64 = 128 << 10;
+const STATE_BYTES_MAX: u64 = 256 << 10;
 
 /// A hash of bytes, or of a sequence of records. It is stored, so it never changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,6 +59,19 @@ pub struct Progress {
     /// The name of the imported file, for people.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     file: Option<String>,
+    /// The records after these, while they are written in key order. The release `49b7c6a0` refuses a state with it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub section: Option<Box<Section>>,
+}
+
+/// Consecutive records of the file that were sorted on disk.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Section {
+    /// Number of records from the start of the file to the end of the section.
+    pub end: u64,
+    /// The progress in the sorted records, as if they were a file.
+    pub written: Progress,
 }
 
 impl Progress {
@@ -71,6 +84,10 @@ impl Progress {
             digest: Some(digest.to_hex()),
             ..Self::default()
         }
+    }
+
+    pub fn with_section(&self, section: Option<Section>) -> Self {
+        Self { section: section.map(Box::new), ..self.clone() }
     }
 
     /// True if the last acknowledged record had this key, and all of them have this digest.

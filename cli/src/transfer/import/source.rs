@@ -73,31 +73,43 @@ impl Source {
         .await
     }
 
-    /// Starts reading. The thread ends when the receiver is dropped.
-    pub fn read(mut self) -> Batches {
-        let (sender, receiver) = mpsc::channel(BATCHES_AHEAD_MAX);
-        let _detached = rangedb_host::blocking(move || {
-            let failure = loop {
-                let (batch, failure) = next_batch(&mut self.records);
-                // The send fails if the receiver was dropped.
-                if batch.is_empty() || sender.blocking_send(Ok(batch)).is_err() || failure.is_some()
-                {
-                    break failure;
-                }
-            };
-            for note in self.records.notes() {
+    /// Starts reading. At the end it prints the notes about the file.
+    pub fn read(self) -> Batches {
+        read(self.records, move |records| {
+            for note in records.notes() {
                 self.bar.suspend(|| eprintln!("rangedb-cli: {note}"));
             }
-            if let Some(failure) = failure {
-                let _ = sender.blocking_send(Err(failure));
-            }
-        });
-        receiver
+        })
     }
 }
 
+/// Reads records on a thread, which ends when the receiver is dropped. It calls `finish` before the channel ends.
+pub fn read<R, E>(mut records: R, finish: impl FnOnce(R) + Send + 'static) -> Batches
+where
+    R: Iterator<Item = Result<Record, E>> + Send + 'static,
+    E: Into<Failure>,
+{
+    let (sender, receiver) = mpsc::channel(BATCHES_AHEAD_MAX);
+    let _detached = rangedb_host::blocking(move || {
+        let failure = loop {
+            let (batch, failure) = next_batch(&mut records);
+            // The send fails if the receiver was dropped.
+            if batch.is_empty() || sender.blocking_send(Ok(batch)).is_err() || failure.is_some() {
+                break failure;
+            }
+        };
+        finish(records);
+        if let Some(failure) = failure {
+            let _ = sender.blocking_send(Err(failure.into()));
+        }
+    });
+    receiver
+}
+
 /// Reads the next batch, and the error that ended it early.
-fn next_batch(records: &mut Records) -> (Vec<Record>, Option<Failure>) {
+fn next_batch<E>(
+    records: &mut impl Iterator<Item = Result<Record, E>>,
+) -> (Vec<Record>, Option<E>) {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     while batch.len() < BATCH_RECORDS_MAX && bytes < BATCH_BYTES {
         match records.next() {
@@ -105,14 +117,18 @@ fn next_batch(records: &mut Records) -> (Vec<Record>, Option<Failure>) {
                 bytes += record.value.len();
                 batch.push(record);
             }
-            Some(Err(error)) => return (batch, Some(error.into())),
+            Some(Err(error)) => return (batch, Some(error)),
             None => break,
         }
     }
     (batch, None)
 }
 
-fn skip(records: &mut Records, done: &Progress) -> Result<Option<Skipped>, Failure> {
+/// As [`Source::skip`], for any records.
+pub fn skip<E>(
+    records: &mut impl Iterator<Item = Result<Record, E>>,
+    done: &Progress,
+) -> Result<Option<Skipped>, E> {
     let mut skipped = Skipped::default();
     let spacing = done.records.div_ceil(SAMPLES_MAX);
     for left in (0..done.records).rev() {

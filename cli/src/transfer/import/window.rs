@@ -1,13 +1,15 @@
 //! Sorts the records of a source in windows of bounded size.
 //!
 //! Invariants: a window has consecutive records of the file, and of each key the last one; one window is read while
-//! another one is written, and no more are in memory.
+//! another one is consumed, and no more are in memory.
 
 use super::resume::{Digest, Progress};
 use super::source::Batches;
 use crate::support::exit::Failure;
 use crate::support::user_file::try_blocking;
+use bytes::Bytes;
 use rangedb_cli_formats::Record;
+use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -24,14 +26,19 @@ pub struct Window {
     pub records: Vec<Record>,
     /// The progress of the import once they are written.
     pub progress: Progress,
+    /// No key in the file was smaller than the one before it.
+    pub was_in_order: bool,
 }
 
 /// The windows of a source.
 pub struct Windows {
     source: Batches,
-    /// The number and the digest of the records before the next window.
+    /// The number, the digest and the last key of the records that were read.
     records: u64,
     digest: Digest,
+    last_key: Bytes,
+    /// The windows that were read and not consumed.
+    ready: VecDeque<Window>,
     next_bytes: usize,
     bytes_max: usize,
     /// The error of the source, which follows the records before it.
@@ -40,25 +47,63 @@ pub struct Windows {
 
 impl Windows {
     /// `source` begins after `done` records, which have `digest`.
-    pub const fn new(source: Batches, done: u64, digest: Digest, bytes_max: usize) -> Self {
-        let next_bytes = WINDOW_BYTES_MIN;
-        Self { source, records: done, digest, next_bytes, bytes_max, failure: None }
+    pub fn new(source: Batches, done: u64, digest: Digest, bytes_max: usize) -> Self {
+        let (last_key, ready, next_bytes) = (Bytes::new(), VecDeque::new(), WINDOW_BYTES_MIN);
+        Self {
+            source,
+            records: done,
+            digest,
+            last_key,
+            ready,
+            next_bytes,
+            bytes_max,
+            failure: None,
+        }
     }
 
-    /// The next window; `None` at the end of the file.
-    /// An error of the source comes after all records before it.
-    pub async fn next(&mut self) -> Result<Option<Window>, Failure> {
+    /// Passes windows to `take` until the source ends or fails, or `take` gives one back. That one stays the next.
+    pub async fn consume(
+        &mut self,
+        mut take: impl AsyncFnMut(Window) -> Result<Option<Window>, Failure>,
+    ) -> Result<(), Failure> {
+        self.read_ahead().await?;
+        while let Some(window) = self.ready.pop_front() {
+            if let (Some(window), ()) = tokio::try_join!(take(window), self.read_ahead())? {
+                self.ready.push_front(window);
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// True if [`Self::consume`] has left windows.
+    pub fn has_more(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Returns the error that has ended the source.
+    pub fn finish(self) -> Result<(), Failure> {
+        self.failure.map_or(Ok(()), Err)
+    }
+
+    async fn read_ahead(&mut self) -> Result<(), Failure> {
+        if self.has_more() {
+            return Ok(());
+        }
         let records = self.collect().await;
-        let Some(last_key) = records.last().map(|record| record.key.clone()) else {
-            return self.failure.take().map_or(Ok(None), Err);
-        };
+        let Some(last) = records.last() else { return Ok(()) };
+        let key_before = std::mem::replace(&mut self.last_key, last.key.clone());
         self.records += records.len() as u64;
         let before = self.digest;
-        let (digest, records) =
-            try_blocking(move || Ok((records.iter().fold(before, Digest::with), sorted(records))))
-                .await?;
+        let (digest, was_in_order, records) = try_blocking(move || {
+            let keys = std::iter::once(&key_before).chain(records.iter().map(|it| &it.key));
+            Ok((records.iter().fold(before, Digest::with), keys.is_sorted(), sorted(records)))
+        })
+        .await?;
         self.digest = digest;
-        Ok(Some(Window { records, progress: Progress::new(self.records, &last_key, digest) }))
+        let progress = Progress::new(self.records, &self.last_key, digest);
+        self.ready.push_back(Window { records, progress, was_in_order });
+        Ok(())
     }
 
     async fn collect(&mut self) -> Vec<Record> {
