@@ -7,6 +7,8 @@
 
 #![allow(clippy::all, reason = "generated code")]
 
+#[cfg(feature = "server")]
+pub mod checksum;
 pub mod codec;
 #[cfg(feature = "server")]
 pub mod convert;

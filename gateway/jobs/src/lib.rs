@@ -4,9 +4,9 @@
 pub mod backup;
 mod closed;
 pub mod links;
+pub mod metrics;
 mod runner;
 
-pub use links::metrics;
 pub use runner::{JobError, LocalCluster};
 
 use rangedb_host::Tasks;

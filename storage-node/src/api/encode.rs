@@ -88,7 +88,19 @@ pub(super) fn page(
         resume: page.resume,
         read_version: read_version.0,
         count: page.count as u64,
+        checksum: None,
     }))
+}
+
+pub(super) fn page_checksum(page: Page, read_version: Timestamp) -> Answer {
+    let entries = page.entries.iter().map(|entry| (&entry.key, &entry.value));
+    Answer::Scan(wire::NodeScanResult {
+        entries: Vec::new(),
+        resume: page.resume,
+        read_version: read_version.0,
+        count: page.count as u64,
+        checksum: Some(rangedb_proto::checksum::of_entries(entries)),
+    })
 }
 
 pub(super) fn query_page(page: QueryPage) -> Answer {

@@ -144,6 +144,18 @@ async fn the_pages_of_a_scan_show_one_version() {
 }
 
 #[tokio::test]
+async fn a_scan_returns_a_checksum_in_the_place_of_its_entries() {
+    let node = TestNode::start();
+    let mut gateway = Gateway::connect(&node);
+    gateway.ask(["c", "d", "e"].map(|key| put(&node, key, "1")).to_vec()).await;
+    let scan = wire::NodeScan { limit: 2, checksum_only: true, ..Default::default() };
+    let Answer::Scan(page) = gateway.one(Operation::Scan(scan)).await else { panic!("a page") };
+    let expected = rangedb_proto::checksum::of_entries([("c", "1"), ("d", "1")]);
+    assert_eq!((page.count, page.checksum), (2, Some(expected)));
+    assert!(page.entries.is_empty() && page.resume.is_some());
+}
+
+#[tokio::test]
 async fn no_other_request_waits_for_the_threads_of_queries() {
     let node = TestNode::start();
     let (mut queries, mut others) = (Gateway::connect(&node), Gateway::connect(&node));

@@ -8,12 +8,14 @@ mod etcd_stores;
 mod log_history;
 mod metadata_log;
 mod metadata_restore;
+mod read_back;
 mod registry;
 mod requests;
 mod restore;
 mod rewind;
 mod run;
 mod schedule;
+mod spread;
 mod target;
 mod worker;
 

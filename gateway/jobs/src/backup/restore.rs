@@ -5,11 +5,13 @@
 
 use super::registry::Jobs;
 use super::run::Run;
+use super::spread::{self, Slice};
 use super::target::{self, WhenFull};
 use super::{etcd_stores, metadata_restore};
 use crate::runner::{JobError, scan};
 use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::future::join;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use rangedb_backup::{
     Archive, Catalog, ChangeLog, ChangeSet, DataFile, Entry, EntryKind, LogChanges, LogFile,
@@ -20,8 +22,9 @@ use rangedb_jobs::backup::Restore;
 use rangedb_types::limits::check_key;
 use rangedb_types::{Span, Timestamp};
 
-/// Files that are read or written at the same time.
+/// Files that are read or written at the same time: consecutive ones, and those of all slices together.
 const CONCURRENT_FILES_MAX: usize = 3;
+const ALL_CONCURRENT_FILES_MAX: usize = 6;
 /// Changes are combined until they use this much memory, so that a key that changes often is written rarely.
 const CHANGES_BYTES_MAX: u64 = 16 << 20;
 
@@ -53,16 +56,9 @@ pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobErro
     };
     let restorer =
         Restorer { run, task, archive, chain, log, source: Span::of_prefix(&task.prefix) };
-    let (into, is_untouched) = (Span::of_prefix(&task.into), !run.progress().has_written);
-    if is_untouched {
+    if !run.progress().has_written {
         restorer.check_files().await?;
     }
-    target::close(run, std::slice::from_ref(&into)).await?;
-    if is_untouched {
-        check_empty(&run.jobs, &task.into).await?;
-        run.begin_phase("writing keys", run.progress().done_bytes);
-    }
-    target::begin_writing(run).await?;
     restorer.write_backups().await?;
     let logged = restorer.replay_log().await?;
     let mut lines = vec![format!("restored version {}", task.to)];
@@ -71,6 +67,7 @@ pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobErro
             "NO KEYS were restored: the backup has none with this prefix at that moment".into(),
         );
     }
+    let into = Span::of_prefix(&task.into);
     if run.jobs.caches().await?.iter().any(|cache| cache.overlaps(&into)) {
         lines.push(
             "the target has key spaces that evict; they may have removed restored keys".into(),
@@ -150,20 +147,75 @@ impl Restorer<'_> {
         }
     }
 
-    /// Files are numbered through all backups. Those of one backup have different keys, so their order does not matter.
+    async fn close_target(&self) -> Result<(), JobError> {
+        let run = self.run;
+        target::close(run, &[Span::of_prefix(&self.task.into)]).await?;
+        if !run.progress().has_written {
+            check_empty(&run.jobs, &self.task.into).await?;
+            run.begin_phase("writing keys", run.progress().done_bytes);
+        }
+        target::begin_writing(run).await
+    }
+
+    /// Closes the target and writes the data files, which are numbered through all backups. Those of one backup have
+    /// different keys, so their order does not matter. The ranges of a group are prepared during the step before it.
     async fn write_backups(&self) -> Result<(), JobError> {
-        let mut files_before = 0;
-        for backup in &self.chain {
-            let files = data_files(&self.archive, backup, &self.source)
-                .zip(stream::iter(files_before + 1..));
-            let written = files.map(|(file, number)| self.write_file(file, number));
-            let mut written = written.buffered(CONCURRENT_FILES_MAX).boxed();
-            while let Some(number) = written.try_next().await? {
-                self.run.update(|it| it.restored_files = it.restored_files.max(number));
-                files_before = number;
+        let no_backup = || JobError::Refused("the job names no backup".to_owned());
+        let (full, incremental) = self.chain.split_first().ok_or_else(no_backup)?;
+        let group_size = spread::group_size(&self.run.jobs).await?;
+        let list_files = || data_files(&self.archive, full, &self.source);
+        let slices = spread::slices(list_files, &self.source, group_size).await?;
+        let (restored, mut step) =
+            (self.run.progress().restored_files, self.close_target().boxed());
+        for group in slices.chunks(group_size) {
+            if group.iter().any(|slice| slice.files.end > restored) {
+                let spans = group.iter().map(|slice| self.target_span(&slice.span)).collect();
+                join(step, spread::prepare_ranges(&self.run.jobs, spans)).await.0?;
+                step = self.write_group(full, group).boxed();
             }
         }
+        step.await?;
+        let mut files = slices.last().map_or(0, |slice| slice.files.end);
+        for backup in incremental {
+            files = self.write_files(backup, &self.source, files, CONCURRENT_FILES_MAX).await?;
+        }
         Ok(())
+    }
+
+    async fn write_group(&self, backup: &Manifest, group: &[Slice]) -> Result<(), JobError> {
+        let each = (ALL_CONCURRENT_FILES_MAX / group.len()).clamp(1, CONCURRENT_FILES_MAX);
+        let writes: Vec<_> = group
+            .iter()
+            .map(|it| self.write_files(backup, &it.span, it.files.start, each))
+            .collect();
+        let mut written = stream::iter(writes).buffered(ALL_CONCURRENT_FILES_MAX).boxed();
+        while let Some(number) = written.try_next().await? {
+            self.run.update(|it| it.restored_files = it.restored_files.max(number));
+        }
+        Ok(())
+    }
+
+    /// Writes the files of a span, and returns the number of the last one.
+    async fn write_files(
+        &self,
+        backup: &Manifest,
+        span: &Span,
+        files_before: u64,
+        concurrent: usize,
+    ) -> Result<u64, JobError> {
+        let files = data_files(&self.archive, backup, span).zip(stream::iter(files_before + 1..));
+        let written = files.map(|(file, number)| self.write_file(file, number));
+        let (mut written, mut last) = (written.buffered(concurrent).boxed(), files_before);
+        while let Some(number) = written.try_next().await? {
+            // The progress must not pass an unfinished file of an earlier slice.
+            self.run.update(|progress| {
+                if (files_before..number).contains(&progress.restored_files) {
+                    progress.restored_files = number;
+                }
+            });
+            last = number;
+        }
+        Ok(last)
     }
 
     async fn write_file(

@@ -4,17 +4,15 @@
 //! over writes the keys of all unfinished batches again, above that snapshot. So a late batch of its predecessor is either
 //! overwritten or refused as a write conflict.
 
+use super::read_back;
 use super::run::{Activity, Run};
 use crate::closed::CLOSING_TIME;
 use crate::runner::scan::Entries;
-use crate::runner::{JobError, Retries, deadline, scan};
-use bytes::Bytes;
+use crate::runner::{JobError, Retries, deadline};
 use futures::future::ready;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{Entry, EntryKind};
-use rangedb_gateway_core::dispatch::ReadOptions;
-use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::reads::{batch_get, ttl_ms};
+use rangedb_gateway_core::reads::ttl_ms;
 use rangedb_gateway_core::routing::KeyPosition;
 use rangedb_gateway_core::transaction::{
     Keyed as _, RUN_BYTES_MAX, RUN_KEYS_MAX, Write, WriteOp, await_earlier_writes, await_guards,
@@ -203,46 +201,10 @@ async fn write_batch(
 async fn commit_and_compare(run: &Run, writes: &[Write]) -> Result<(), JobError> {
     let (dispatcher, snapshot) = (&run.jobs.dispatcher, run.timestamp_in_lease().await?);
     let version = write_runs(dispatcher, snapshot, writes, run.write_options(), deadline()).await?;
-    if writes.len() > SMALL_BATCH_KEYS_MAX && is_whole_span(run, writes, version).await {
+    // A rewind writes only differences, so its batches rarely have all keys of their spans.
+    let is_restore = matches!(run.job.task, Task::Restore(_));
+    if is_restore && read_back::span_matches(dispatcher, writes, version).await {
         return Ok(());
     }
-    let keys: Vec<Bytes> = writes.iter().map(|write| write.key.clone()).collect();
-    let at = ReadOptions { version, ..ReadOptions::default() };
-    let (values, _memory) = match batch_get(dispatcher, &keys, at, deadline(), true, 0).await {
-        // A cache keeps versions only for seconds. The batch is written again.
-        Err(Failure::VersionTooOld { .. }) => return Err(Failure::TransactionTooOld.into()),
-        read => read?,
-    };
-    let stored = values
-        .into_iter()
-        .map(|it| if it.found { WriteOp::Put(it.value) } else { WriteOp::Delete });
-    if !stored.eq(writes.iter().map(|write| write.write_op.clone())) {
-        let message = format!("keys that were written at version {version} read back differently");
-        return Err(Failure::Corrupt { message }.into());
-    }
-    Ok(())
-}
-
-/// True if the span of a batch has exactly its puts, as after a full backup. One scan costs much less than a get for each
-/// key. False at the first difference, and if the scan fails.
-async fn is_whole_span(run: &Run, writes: &[Write], version: Timestamp) -> bool {
-    let [first, .., last] = writes else { return false };
-    let span = Span { start: first.key.to_vec(), end: Span::of_key(&last.key).end };
-    let mut reader = scan::reader(&run.jobs, &span, version);
-    let puts = writes.iter().filter_map(|write| match &write.write_op {
-        WriteOp::Put(value) => Some((&write.key, value)),
-        WriteOp::Delete | WriteOp::Check => None,
-    });
-    let mut puts = puts.collect::<Vec<_>>().into_iter();
-    loop {
-        match reader.next_page().await {
-            Ok(Some((page, _memory))) => {
-                if !page.entries.iter().all(|it| puts.next() == Some((&it.key, &it.value))) {
-                    return false;
-                }
-            }
-            Ok(None) => return puts.next().is_none(),
-            Err(_) => return false,
-        }
-    }
+    Ok(read_back::compare_keys(dispatcher, writes, version).await?)
 }

@@ -11,7 +11,6 @@ mod error;
 mod export;
 mod keys;
 mod link;
-pub mod metrics;
 mod position;
 mod registry;
 mod remote;

@@ -1,8 +1,8 @@
 //! Reads and replaces the position of a link.
 
 use super::error::LinkError;
-use super::metrics::LOST_WRITES;
 use super::registry::Replication;
+use crate::metrics::LOST_WRITES;
 use crate::runner::deadline;
 use bytes::Bytes;
 use futures::FutureExt as _;

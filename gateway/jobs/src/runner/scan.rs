@@ -32,13 +32,6 @@ fn query(span: &Span) -> RangeQuery {
     }
 }
 
-/// Reads from leaders, without retries of its own.
-pub fn reader(cluster: &LocalCluster, span: &Span, version: Timestamp) -> RangeReader {
-    let at = ReadOptions { version, ..ReadOptions::default() };
-    let deadline = PageDeadline::PerPage(PAGE_TIMEOUT);
-    RangeReader::new(Arc::clone(&cluster.dispatcher), query(span), at, deadline)
-}
-
 /// Reads from followers that have closed the version, and otherwise from leaders.
 fn pages(
     cluster: &LocalCluster,
