@@ -24,6 +24,8 @@ const ZERO_FILL_BYTES: usize = 256 << 10;
 
 /// No zeros follow a write of this size: for such writes, writing everything twice costs more than the journal.
 const LARGE_WRITE_BYTES: usize = 64 << 10;
+/// Nor do they follow this many small writes after it, such as commit indexes between large entries.
+const WRITES_AFTER_LARGE: u8 = 8;
 
 static ZEROS: [u8; ZERO_FILL_BYTES] = [0; ZERO_FILL_BYTES];
 
@@ -112,11 +114,13 @@ pub(super) struct ZeroFillWriter<W> {
     written: usize,
     /// The end of the preallocated space.
     allocated: usize,
+    /// The number of further small writes that no zeros follow.
+    writes_without_zeros: u8,
 }
 
 impl<W: Write + Seek> ZeroFillWriter<W> {
     const fn new(inner: W, spare: Arc<Reserve>) -> Self {
-        Self { inner, spare, offset: 0, written: 0, allocated: 0 }
+        Self { inner, spare, offset: 0, written: 0, allocated: 0, writes_without_zeros: 0 }
     }
 
     /// Writes data of the log. If the disk is full, the spare file is shrunk to make space.
@@ -154,7 +158,9 @@ impl<W: Write + Seek> Write for ZeroFillWriter<W> {
         let count = self.write_log(bytes)?;
         self.offset += count;
         if count >= LARGE_WRITE_BYTES {
-            self.written = self.written.max(self.offset);
+            self.writes_without_zeros = WRITES_AFTER_LARGE;
+        } else if self.writes_without_zeros > 0 {
+            self.writes_without_zeros -= 1;
         } else if self.offset > self.written {
             self.write_zeros()?;
         }
@@ -276,6 +282,18 @@ mod tests {
         file.allocate(0, ALLOCATED).expect("it allocates");
         file.write_all(&vec![7; LARGE_WRITE_BYTES]).expect("it writes");
         assert_eq!(file.inner.writes, [(0, LARGE_WRITE_BYTES)]);
+    }
+
+    #[test]
+    fn small_writes_are_followed_by_zeros_only_after_the_large_ones_have_ended() {
+        let mut file = ZeroFillWriter::new(RecordingFile::default(), no_spare());
+        file.allocate(0, ALLOCATED).expect("it allocates");
+        for size in [LARGE_WRITE_BYTES, 50, 50].repeat(10) {
+            file.write_all(&vec![7; size]).expect("it writes");
+        }
+        assert_eq!(file.inner.writes.len(), 30);
+        (0..WRITES_AFTER_LARGE).for_each(|_| file.write_all(&[7; 50]).expect("it writes"));
+        assert!(file.inner.writes.iter().any(|(_, count)| *count == ZERO_FILL_BYTES));
     }
 
     #[test]
