@@ -5,13 +5,17 @@ The store has several ranges and two gateways, each with little memory.
 
 import concurrent.futures
 import contextlib
+import random
+import re
+import threading
 import unittest
 
 from compare import Server
 from harness import STORE, Cluster
-from launcher import scratch_folder
+from launcher import WAIT_SECONDS, fetch, scratch_folder
 
 CLIENTS = 6
+WRITERS = 16
 ROUNDS = 20
 MEBIBYTE = bytes(1 << 20)
 RESOURCE_EXHAUSTED = 8
@@ -35,7 +39,7 @@ class Transactions(unittest.TestCase):
         settings.write_text('memory_limit = "384MiB"\nrequest_timeout = "60s"\n')
         cls.cluster = stack.enter_context(Cluster(folder, "--config", settings, nodes=1))
         cls.cluster.cli("admin", "config", "set", "range_merge_size", "0B")
-        for key in ("kseat/2", "kseat/4", "kmany/1", "l"):
+        for key in ("kbusy/07", "kbusy/14", "kseat/2", "kseat/4", "kmany/1", "l"):
             cls.cluster.split_at(STORE + key)
 
     def setUp(self):
@@ -113,6 +117,42 @@ class Transactions(unittest.TestCase):
         self.assertNotIn("kvs", self.call("kv/range", {"key": b"written"}))
         self.assertEqual(len(self.call("kv/range", prefix(b"large/") | {"keys_only": True})["kvs"]), len(keys))
         self.assertEqual(self.call("kv/deleterange", prefix(b"large/"))["deleted"], len(keys))
+
+    def reservations(self):
+        """How many attempts have asked the first gateway for one."""
+        metrics = fetch(f"http://{self.cluster.http[0]}/metrics")
+        return sum(map(int, re.findall(r"^rangedb_gateway_span_reservations_total\S* (\d+)", metrics, re.MULTILINE)))
+
+    def test_a_busy_prefix_is_read_and_deleted_and_its_writers_go_on(self):
+        keys = [b"busy/%04d" % number for number in range(2000)]
+        for at in range(0, len(keys), 125):
+            self.call("kv/txn", {"success": puts(keys[at : at + 125])})
+        started, done = threading.Barrier(WRITERS + 1, timeout=WAIT_SECONDS), threading.Event()
+
+        def write(count):
+            server, is_last = Server(self.cluster.endpoints[1]), False
+            self.addCleanup(server.connection.close)
+            started.wait()
+            while not is_last:
+                is_last = done.is_set()
+                answer = server.call("kv/txn", {"success": puts(random.sample(keys, count))})
+                self.assertEqual(answer["status"], 200, answer)
+
+        def within_ten_attempts(path, request):
+            before, answer = self.reservations(), self.call(path, request)
+            # All but the first three attempts ask for a reservation.
+            self.assertLessEqual(3 + self.reservations() - before, 10)
+            return answer
+
+        with concurrent.futures.ThreadPoolExecutor(WRITERS) as pool, contextlib.ExitStack() as stack:
+            stack.callback(done.set)
+            writers = pool.map(write, [1, 3] * (WRITERS // 2))
+            started.wait()
+            all_exist = [prefix(b"busy/") | {"target": "VERSION", "result": "GREATER", "version": 0}]
+            read = within_ten_attempts("kv/txn", {"compare": all_exist, "success": puts(keys[:1])})
+            self.assertTrue(read["succeeded"])
+            self.assertEqual(within_ten_attempts("kv/deleterange", prefix(b"busy/"))["deleted"], len(keys))
+        list(writers)
 
     def test_bounds_longer_than_any_key_are_served(self):
         long = b"long/" + bytes(100_000)

@@ -51,6 +51,7 @@ async fn only_permitted_calls_are_served() -> Result<()> {
     report.add("queries", queries::check(&cluster).await);
     report.add("cursors", attacks::cursors(&cluster).await);
     report.add("transactions of others", transactions::check(&cluster).await);
+    report.add("reservations", transactions::reservations(&cluster).await);
     report.add("invented transaction ids", transactions::invented_ids(&cluster).await);
     report.add("forged tokens", forged::check(&cluster).await);
     report.add("client certificates", forged::certificates(&cluster).await);

@@ -7,7 +7,7 @@ use futures::stream;
 use rangedb_client::proto::transaction_write::WriteOp;
 use rangedb_client::proto::{
     AcquireRequest, BatchGetRequest, BeginRequest, CommitRequest, CommitStatusRequest, GetRequest,
-    RangeRequest, RenewRequest, RequestContext, RollbackRequest, TakeSnapshotRequest,
+    RangeRequest, ReadSpan, RenewRequest, RequestContext, RollbackRequest, TakeSnapshotRequest,
     TransactionReads, TransactionWrite,
 };
 use rangedb_tests::ProcessCluster;
@@ -101,6 +101,39 @@ pub async fn invented_ids(cluster: &ProcessCluster) -> Result<()> {
     let get = GetRequest { key: WRITTEN.into(), context: None };
     let found = caller.key_value().get(caller.request(get)).await?.into_inner();
     ensure!(found.version == version, "the write of version {version} is gone: {found:?}");
+    Ok(())
+}
+
+/// Asks for reservations. A range has one at a time, so each grant also shows that the one before was released.
+///
+/// # Errors
+/// Keys were reserved without the permission to write them, or a reservation has outlasted its transaction.
+pub async fn reservations(cluster: &ProcessCluster) -> Result<()> {
+    let admin = cluster.caller(0).await?;
+    let user = limited(&admin, "reserver", &[("write", b"own/"), ("read", b"seen/")]).await?;
+    let reserve = async |start: &'static str, end: &'static str| {
+        let reserve = vec![ReadSpan { start: start.into(), end: end.into() }];
+        let request = BeginRequest { lost_attempts: 3, reserve, ..BeginRequest::default() };
+        let begun = user.transactions().begin(user.request(request)).await?.into_inner();
+        anyhow::Ok(begun.reserved.then_some(begun.token))
+    };
+    for (start, end) in [("seen/", "seen0"), ("private/", "private0"), ("own/", ""), ("z", "a")] {
+        ensure!(reserve(start, end).await?.is_none(), "{start} to {end} was reserved");
+    }
+    let mut token = reserve("own/", "own0").await?.context("its own keys are not reserved")?;
+    for writes in [Some(vec![write("own/1")]), None, Some(Vec::new())] {
+        if let Some(writes) = writes {
+            user.transactions().commit(user.request(stream::iter([commit(token, writes)]))).await?;
+        } else {
+            user.transactions()
+                .rollback(user.request(RollbackRequest { token, key: Bytes::new() }))
+                .await?;
+        }
+        token = reserve("own/", "own0").await?.context("the last reservation is still held")?;
+    }
+    user.transactions()
+        .rollback(user.request(RollbackRequest { token, key: Bytes::new() }))
+        .await?;
     Ok(())
 }
 

@@ -19,3 +19,4 @@ mod pessimistic;
 mod reclaim;
 mod refusals;
 mod spread;
+mod starvation;

@@ -1,7 +1,8 @@
 // Runs transactions until they commit. Owns: retries after conflicts, and the outcome of a commit whose answer was lost.
 // Must not know: what they read and write. Invariant: a function runs again only if its last run can never commit.
 
-import { toMs } from "./data.js";
+import { type Begun, begin, release } from "./begin.js";
+import { type Span, toMs } from "./data.js";
 import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
 import { type CallOptions, type Gateways, readVersion } from "./gateways.js";
 import { type Commit, type Transaction, TransactionRun } from "./transaction.js";
@@ -49,18 +50,15 @@ export async function transact<Returned, Result>(
   const totalMs = toMs(timeoutMs, "timeoutMs", TIMER_MS_MAX);
   const deadline = now() + totalMs;
   const options = { timeoutMs: Math.min(totalMs, gateways.timeoutMs), signal };
-  const body = JSON.stringify({ isolation, timeout_ms: Math.min(Math.max(totalMs, LIFETIME_MS_MIN), LIFETIME_MS_MAX) });
-  const read = (response: Response): Promise<{ token: string; id: string }> => response.json();
-  for (let pauseMs = PAUSE_MS_FIRST; ; pauseMs = Math.min(pauseMs * 2, PAUSE_MS_MAX)) {
+  const settings = { isolation, timeout_ms: Math.min(Math.max(totalMs, LIFETIME_MS_MIN), LIFETIME_MS_MAX) };
+  let transaction: TransactionRun | undefined;
+  const spans = (): Span[] => transaction?.spans(isolation === "serializable") ?? [];
+  for (let losses = 0; ; losses++) {
+    let begun: Begun | undefined;
     try {
-      const { token, id } = await gateways.call(
-        { method: "POST", path: "/transactions", body, read },
-        gateways.limit(options),
-      );
-      const transaction = new TransactionRun(gateways, {
-        ...options,
-        at: isolation === "read_committed" ? undefined : id,
-      });
+      begun = await begin(gateways, settings, { losses, spans }, options);
+      const { token, id } = begun;
+      transaction = new TransactionRun(gateways, { ...options, at: isolation === "read_committed" ? undefined : id });
       let returned: Returned;
       try {
         returned = await work.run(transaction);
@@ -69,11 +67,12 @@ export async function transact<Returned, Result>(
       }
       const content = transaction.toCommit();
       const result = (version: bigint): Result => work.result(returned, version);
-      if (!content) return result(BigInt(id));
+      if (!content) return await release(gateways, begun).then(() => result(BigInt(id)));
       if (isolation !== "serializable") content.reads = [];
       return await commit(gateways, token, content, result, options);
     } catch (error) {
-      const waitMs = pauseMs * between(0.5, 1);
+      await release(gateways, begun);
+      const waitMs = Math.min(PAUSE_MS_FIRST * 2 ** losses, PAUSE_MS_MAX) * between(0.5, 1);
       if (!(error instanceof ConflictError) || now() + waitMs >= deadline) throw error;
       await pause(waitMs, [signal, gateways.closed]);
     }

@@ -7,6 +7,7 @@ import {
   compare,
   contains,
   type Data,
+  fromBase64,
   type Span,
   toBase64,
   toKey,
@@ -130,6 +131,12 @@ export class TransactionRun implements Transaction {
       end_base64: toBase64(end),
     }));
     return sorted[0] && { writes, reads: [...keys, ...spans], primary: sorted[0][0] };
+  }
+
+  /** The spans in which the run could have a conflict. */
+  spans(withReads: boolean): Span[] {
+    const keys = [...new Set([...this.#writes.keys(), ...(withReads ? this.#keysRead : [])])].map(fromBase64);
+    return [...keys.map((key) => ({ start: key, end: append(key, "\0") })), ...(withReads ? this.#spansRead : [])];
   }
 
   #checkOpen(): void {

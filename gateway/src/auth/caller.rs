@@ -277,6 +277,12 @@ impl Caller {
         }
     }
 
+    /// True if the caller may write all keys of a span; an empty `end` is unbounded. False is no refusal, and is not audited.
+    pub fn writes_all(&self, start: &[u8], end: &[u8]) -> bool {
+        self.may_in_span(Action::Write, start, End::from_wire(end)).is_ok()
+            && check_not_reserved(start).is_ok()
+    }
+
     /// Checks that the caller is an administrator of the whole cluster.
     pub fn may_administer(&self) -> Result<(), Failure> {
         self.may_in_span(Action::Admin, b"", End::Unbounded)

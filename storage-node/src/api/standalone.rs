@@ -60,6 +60,7 @@ fn attempt(
         DataOperation::Scan { .. }
         | DataOperation::Query { .. }
         | DataOperation::Write { .. }
+        | DataOperation::Reserve(_)
         | DataOperation::Increment { .. }
         | DataOperation::CommitStatus { .. }
         | DataOperation::CloseTimestamp { .. }

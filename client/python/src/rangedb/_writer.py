@@ -6,12 +6,13 @@ Owns: the outcome of writes after a lost response, and the retries of transactio
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import random
 import secrets
 import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Union
 
 from rangedb._data import Data, Duration, in_seconds
@@ -30,6 +31,9 @@ _SEEN_AGE_MAX = 2.0
 # Minimum and maximum pause in seconds before a transaction is run again.
 _RETRY_PAUSE_FIRST = 0.002
 _RETRY_PAUSE_LONGEST = 0.2
+# Gateways reserve the spans of a transaction only after this many lost attempts.
+_LOSSES_MIN = 3
+_RELEASE_TIMEOUT = 1.0
 # Minimum and maximum lifetime of a transaction in seconds; between them it is the timeout of `transact`.
 _LIFETIME = 60.0
 _LIFETIME_MAX = 600.0
@@ -81,22 +85,20 @@ class Writer:
         timeout = in_seconds(limit, "timeout")
         deadline = time.monotonic() + timeout
         lifetime = min(max(timeout, _LIFETIME), _LIFETIME_MAX)
-        pause = _RETRY_PAUSE_FIRST
+        pause, losses = _RETRY_PAUSE_FIRST, 0
+        transaction: AsyncTransaction | None = None
         while True:
             try:
-                begun = await self._begin(isolation, lifetime)
+                reserve = transaction._spans_to_reserve() if transaction and losses >= _LOSSES_MIN else []
+                begun = await self._begin(isolation, lifetime, losses, reserve)
                 transaction = AsyncTransaction(self.gateways, self.timeout, begun, isolation == "serializable")
-                try:
-                    result = await call_function(run, transaction)
-                finally:
-                    transaction._close()
-                return result, await self._commit(transaction)
+                return await self._run_once(run, transaction, begun)
             except Conflict:
                 wait = pause * random.uniform(0.5, 1.0)
                 if time.monotonic() + wait >= deadline:
                     raise
             await self.gateways.runtime.sleep(wait)
-            pause = min(pause * 2, _RETRY_PAUSE_LONGEST)
+            pause, losses = min(pause * 2, _RETRY_PAUSE_LONGEST), losses + 1
 
     async def commit_status(self, unknown: OutcomeUnknown) -> int | None:
         request = wire.CommitStatusRequest.FromString(unknown.status_request)
@@ -147,8 +149,34 @@ class Writer:
                 self._seen = (version, time.monotonic())
         return version
 
-    async def _begin(self, isolation: Isolation, lifetime: float) -> transactions.BeginResponse:
-        request = transactions.BeginRequest(isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000))
+    async def _run_once(
+        self, run: Function[Result], transaction: AsyncTransaction, begun: transactions.BeginResponse
+    ) -> tuple[Result, int]:
+        try:
+            try:
+                result = await call_function(run, transaction)
+            finally:
+                transaction._close()
+            if not transaction._writes:
+                await self._release(begun)
+            return result, await self._commit(transaction)
+        except Exception:
+            await self._release(begun)
+            raise
+
+    async def _release(self, begun: transactions.BeginResponse) -> None:
+        """Ends the reservation of an attempt that may have sent no Commit. After a failure it expires."""
+        if begun.reserved:
+            request = transactions.RollbackRequest(token=begun.token)
+            with contextlib.suppress(RangeDBError):
+                await self.gateways.unary(lambda it: it.transactions.Rollback, request, _RELEASE_TIMEOUT)
+
+    async def _begin(
+        self, isolation: Isolation, lifetime: float, losses: int = 0, reserve: Sequence[transactions.ReadSpan] = ()
+    ) -> transactions.BeginResponse:
+        request = transactions.BeginRequest(
+            isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000), lost_attempts=losses, reserve=reserve
+        )
         begun: transactions.BeginResponse
         begun = await self.gateways.unary(lambda it: it.transactions.Begin, request, self.timeout)
         self._record_version(begun.id)

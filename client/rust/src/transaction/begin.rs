@@ -7,7 +7,7 @@ use crate::error::{Error, classify_status};
 use crate::{Client, Version};
 use bytes::Bytes;
 use rangedb_proto::v1::transactions_client::TransactionsClient;
-use rangedb_proto::v1::{self, BeginRequest};
+use rangedb_proto::v1::{self, BeginRequest, BeginResponse};
 use std::time::Duration;
 
 /// Isolation levels of transactions, described in `docs/consistency.md`. Weaker levels are faster but permit anomalies:
@@ -37,24 +37,32 @@ impl Client {
         options: TransactionOptions,
         pessimistic: bool,
     ) -> Result<(Bytes, Version), Error> {
-        let request = BeginRequest {
-            isolation: match options.isolation {
-                Isolation::ReadCommitted => v1::Isolation::ReadCommitted,
-                Isolation::Snapshot => v1::Isolation::Snapshot,
-                Isolation::Serializable => v1::Isolation::Serializable,
-            }
-            .into(),
-            pessimistic,
-            timeout_ms: u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX),
-        };
+        let begun = self.send_begin(begin_request(options, pessimistic)).await?;
+        Ok((begun.token, Version(begun.id)))
+    }
+
+    pub(super) async fn send_begin(&self, request: BeginRequest) -> Result<BeginResponse, Error> {
         let begun = self.repeat(|gateway, time| {
-            let (mut rpc, request) = (transactions(gateway), timed(request, time));
+            let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
             async move { rpc.begin(request).await.map_err(classify_status) }
         });
         let begun = begun.await.map_err(|end| end.error)?.into_inner();
-        let id = Version(begun.id);
-        self.record_version(id);
-        Ok((begun.token, id))
+        self.record_version(Version(begun.id));
+        Ok(begun)
+    }
+}
+
+pub(super) fn begin_request(options: TransactionOptions, pessimistic: bool) -> BeginRequest {
+    BeginRequest {
+        isolation: match options.isolation {
+            Isolation::ReadCommitted => v1::Isolation::ReadCommitted,
+            Isolation::Snapshot => v1::Isolation::Snapshot,
+            Isolation::Serializable => v1::Isolation::Serializable,
+        }
+        .into(),
+        pessimistic,
+        timeout_ms: u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX),
+        ..BeginRequest::default()
     }
 }
 

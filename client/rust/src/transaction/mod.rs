@@ -5,6 +5,7 @@
 
 mod begin;
 mod commit;
+mod lost_attempts;
 mod optimistic;
 mod overlay;
 mod pessimistic;

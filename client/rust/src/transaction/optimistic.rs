@@ -11,7 +11,7 @@ use std::ops::Deref;
 /// and writes are methods of [`TransactionScope`]. A dropped transaction needs no cleanup.
 #[derive(Debug)]
 pub struct Transaction {
-    scope: TransactionScope,
+    pub(super) scope: TransactionScope,
 }
 
 impl Deref for Transaction {

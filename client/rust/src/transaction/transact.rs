@@ -1,6 +1,7 @@
 //! Runs transactions and retries them after conflicts.
 
 use super::begin::{Isolation, TransactionOptions};
+use super::lost_attempts::LostAttempts;
 use super::optimistic::Transaction;
 use super::scope::TransactionScope;
 use crate::{Client, Error, Version};
@@ -46,7 +47,8 @@ impl RetrySchedule {
 
 impl Client {
     /// Runs a transaction and commits it. After a conflict it runs again, until [`TransactionOptions::timeout`] (by
-    /// default a minute). Side effects of `run` may therefore happen more than once.
+    /// default a minute). Side effects of `run` may therefore happen more than once. After several conflicts, other writers
+    /// of its keys wait for a run, for a few seconds at most.
     ///
     /// ```no_run
     /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
@@ -128,21 +130,21 @@ impl Client {
         } else {
             options.timeout
         });
+        let mut attempts = LostAttempts::default();
         loop {
             let timeout = schedule.time_left();
-            let txn = self.begin(TransactionOptions { timeout, ..options }).await?;
+            let txn = attempts.begin(self, TransactionOptions { timeout, ..options }).await?;
             let done = run(txn.share()).await;
-            let error = match done {
+            let (is_lost, result) = match done {
                 Ok(value) => match txn.commit().await {
-                    Ok(_) => return Ok(value),
-                    Err(error @ Error::Conflict { .. }) => error.into(),
-                    Err(error) => return Err(error.into()),
+                    Ok(_) => (false, Ok(value)),
+                    Err(error) => (matches!(error, Error::Conflict { .. }), Err(error.into())),
                 },
-                Err(error) if txn.has_conflict() => error,
-                Err(error) => return Err(error),
+                Err(error) => (txn.has_conflict(), Err(error)),
             };
-            if !schedule.next().await {
-                return Err(error);
+            attempts.release(self).await;
+            if !is_lost || !schedule.next().await {
+                return result;
             }
         }
     }
@@ -159,13 +161,12 @@ impl Client {
         R: Future<Output = Result<T, Error>>,
     {
         let mut schedule = RetrySchedule::new(self.options().timeout);
+        let mut attempts = LostAttempts::default();
         loop {
-            let error = match run(self.begin(options).await?).await {
-                Err(error @ Error::Conflict { .. }) => error,
-                done => return done,
-            };
-            if !schedule.next().await {
-                return Err(error);
+            let result = run(attempts.begin(self, options).await?).await;
+            attempts.release(self).await;
+            if !matches!(result, Err(Error::Conflict { .. })) || !schedule.next().await {
+                return result;
             }
         }
     }

@@ -4,6 +4,7 @@
 //! It is an optimistic transaction: all keys are read at one version, and the commit also checks that the keys it only
 //! read have not changed since. So everything takes effect at the commit timestamp.
 
+use super::reservation::{MayWrite, ReservationPlan, begin_attempt};
 use super::restarts::Restarts;
 use super::{Write, WriteOp, commit_at_snapshot};
 use crate::dispatch::{Dispatcher, ReadOptions};
@@ -13,6 +14,7 @@ use bytes::Bytes;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_types::Timestamp;
+use rangedb_types::key::next_key;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,11 +83,13 @@ impl Conditional {
     pub async fn run(
         self,
         dispatcher: &Arc<Dispatcher>,
+        may_write: MayWrite<'_>,
         deadline: Instant,
     ) -> Result<ConditionalResult, Failure> {
         let mut restarts = Restarts::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX, deadline);
         loop {
-            match self.try_once(dispatcher, restarts.yields, deadline).await {
+            let plan = ReservationPlan::after(restarts.losses, || self.spans(), may_write);
+            match self.try_once(dispatcher, plan, restarts.yields, deadline).await {
                 // Another transaction committed first.
                 Err(
                     failure @ (Failure::WriteConflict { .. }
@@ -102,10 +106,11 @@ impl Conditional {
     async fn try_once(
         &self,
         dispatcher: &Arc<Dispatcher>,
+        plan: Option<ReservationPlan>,
         yields: usize,
         deadline: Instant,
     ) -> Result<ConditionalResult, Failure> {
-        let id = dispatcher.timestamp(deadline).await?;
+        let (id, _reserved) = begin_attempt(dispatcher, plan, deadline).await?;
         let (found, mut reservation) = self.read(dispatcher, id, deadline).await?;
         let succeeded = self.conditions.iter().all(|(key, predicate)| predicate.holds(&found[key]));
         let branch = if succeeded { &self.then } else { &self.otherwise };
@@ -125,6 +130,12 @@ impl Conditional {
             values: branch.gets.iter().map(of).collect(),
             reservation,
         })
+    }
+
+    /// A span for each key that either branch depends on.
+    fn spans(&self) -> Vec<(Bytes, Bytes)> {
+        let all = [&self.then, &self.otherwise].into_iter().flat_map(|it| self.with_checks(it));
+        all.map(|write| (write.key.clone(), next_key(&write.key).into())).collect()
     }
 
     /// Reads all keys of the call at one version.

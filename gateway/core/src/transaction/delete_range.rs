@@ -4,6 +4,7 @@
 //! range, so a repeated call finds what an earlier one has done.
 
 use super::commit::delete_span;
+use super::reservation::{ReservationPlan, begin_attempt};
 use super::restarts::Restarts;
 use crate::dispatch::{Dispatcher, Execution, Operation};
 use crate::errors::Failure;
@@ -41,7 +42,7 @@ pub async fn delete_range(
         let deleted = if is_in_one {
             delete_in_one(dispatcher, span, identity.clone(), deadline).await
         } else {
-            delete_span(dispatcher, span, identity.clone(), deadline).await
+            delete_in_several(dispatcher, span, identity.clone(), restarts.losses, deadline).await
         };
         match deleted {
             // The ranges have changed, or another transaction was in the way. Nothing was deleted.
@@ -70,6 +71,19 @@ fn final_failure(identity: WriteIdentity, failure: Failure) -> Failure {
         return Failure::outcome_unknown(identity);
     }
     failure
+}
+
+async fn delete_in_several(
+    dispatcher: &Arc<Dispatcher>,
+    span: (Bytes, Bytes),
+    identity: WriteIdentity,
+    losses: usize,
+    deadline: Instant,
+) -> Result<Timestamp, Failure> {
+    // The caller may write all that it deletes.
+    let plan = ReservationPlan::after(losses, || vec![span.clone()], &|_, _| true);
+    let (id, _reserved) = begin_attempt(dispatcher, plan, deadline).await?;
+    delete_span(dispatcher, id, span, identity, deadline).await
 }
 
 async fn delete_in_one(

@@ -11,16 +11,22 @@ use futures::future::{BoxFuture, FutureExt as _};
 use rangedb_proto::internal::v1::Intent;
 use rangedb_proto::internal::v1::transaction_step::Kind;
 use rangedb_types::{Timestamp, TransactionId};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
 const PAUSE_FIRST: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// The deletion of a span ends its attempt when so many younger transactions have overtaken it in one range. Waiting for
+/// them may never end, and only a lost attempt leads to a reservation.
+const OVERTAKEN_MAX: usize = 4;
 
 /// The intents that one operation encounters until its deadline.
 struct IntentConflicts {
     deadline: Instant,
     backoff: Backoff,
+    /// See [`OVERTAKEN_MAX`].
+    overtaken_by: BTreeSet<Timestamp>,
 }
 
 /// Creates the resolver of an operation that ends at this deadline.
@@ -30,7 +36,11 @@ pub fn intent_resolver(deadline: Instant) -> Box<dyn IntentResolver> {
 
 impl IntentConflicts {
     const fn new(deadline: Instant) -> Self {
-        Self { deadline, backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX) }
+        Self {
+            deadline,
+            backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX),
+            overtaken_by: BTreeSet::new(),
+        }
     }
 
     async fn try_resolve(
@@ -39,6 +49,9 @@ impl IntentConflicts {
         operation: &mut Operation,
         intent: &Intent,
     ) -> Result<(), Failure> {
+        if self.is_overtaken_too_often(operation, intent) {
+            return Err(Failure::key_locked(intent));
+        }
         let read_ts = match operation.read_options_mut() {
             Some(at) => {
                 if at.version.is_zero() {
@@ -67,6 +80,17 @@ impl IntentConflicts {
             TransactionOutcome::RolledBack => None,
         };
         resolve_intent(dispatcher, intent, version, self.deadline).await
+    }
+
+    fn is_overtaken_too_often(&mut self, operation: &Operation, intent: &Intent) -> bool {
+        if let Operation::TransactionStep(step) = operation
+            && let Kind::DeleteSpan(delete) = &step.kind
+            && delete.transaction.as_ref().is_some_and(|own| own.link.is_none())
+            && !must_yield(operation, intent)
+        {
+            self.overtaken_by.insert(transaction_of(intent).start_ts);
+        }
+        self.overtaken_by.len() >= OVERTAKEN_MAX
     }
 
     async fn wait(&mut self, intent: &Intent) -> Result<(), Failure> {

@@ -15,6 +15,8 @@ pub(super) struct Restarts {
     deadline: Instant,
     /// The attempts that gave way to a transaction that was still running.
     pub yields: usize,
+    /// The attempts that ended in any conflict.
+    pub losses: usize,
 }
 
 impl Restarts {
@@ -27,6 +29,7 @@ impl Restarts {
             attempt_began,
             deadline,
             yields: 0,
+            losses: 0,
         }
     }
 
@@ -39,6 +42,7 @@ impl Restarts {
 
     /// As [`Self::after`], for a caller that has something to do before it pauses.
     pub fn pause_for(&mut self, conflict: Failure) -> Result<Duration, Failure> {
+        self.losses += 1;
         self.yields +=
             usize::from(matches!(conflict, Failure::KeyLocked { .. } | Failure::Aborted));
         let (failure, pause) = (self.failure(conflict), self.backoff.pause());

@@ -4,6 +4,7 @@
 //! secret, so a token of another cluster, or a modified one, is refused.
 
 use super::condensed_spans::CondensedSpans;
+use super::reservation::SpanReservation;
 use crate::errors::Failure;
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -40,6 +41,8 @@ pub struct Token {
     pub owner: String,
     /// Present in pessimistic transactions.
     pub pessimistic: Option<PessimisticState>,
+    /// Only an optimistic transaction may have one.
+    pub reservation: Option<SpanReservation>,
 }
 
 /// The state of a pessimistic transaction.
@@ -140,7 +143,8 @@ pub fn sign_token_again(secret: &[u8], token: &[u8]) -> Option<Bytes> {
 
 fn signed(key: &hmac::Key, token: &Token) -> Bytes {
     let state = token.pessimistic.clone().unwrap_or_default();
-    let spans = state.spans.as_slice().iter().cloned();
+    let reservation = token.reservation.as_ref();
+    let spans = reservation.map_or(&state.spans, |it| &it.spans).as_slice().iter().cloned();
     let message = TransactionToken {
         id: token.id.0,
         isolation: match token.isolation {
@@ -158,6 +162,7 @@ fn signed(key: &hmac::Key, token: &Token) -> Bytes {
         write_bytes: state.write_bytes,
         spans: spans.map(|(start, end)| TokenSpan { start, end }).collect(),
         owner: token.owner.clone(),
+        reservation: reservation.map_or(0, |it| it.id.0),
     };
     let mut bytes = vec![FORMAT];
     bytes.extend(message.encode_to_vec());
@@ -190,6 +195,10 @@ fn verified(key: &hmac::Key, token: &[u8]) -> Option<Token> {
         default_isolation: message.default_isolation,
         timeout: Duration::from_millis(message.timeout_ms),
         owner: message.owner,
+        reservation: (message.reservation != 0).then(|| SpanReservation {
+            id: Timestamp(message.reservation),
+            spans: state.spans.clone(),
+        }),
         pessimistic: message.pessimistic.then_some(state),
     })
 }
@@ -208,10 +217,14 @@ mod tests {
             timeout: Duration::from_secs(60),
             owner: format!("user:{}", "u".repeat(64)),
             pessimistic: None,
+            reservation: None,
         };
         assert_eq!(verified(&key(1), &signed(&key(1), &token)), Some(token.clone()));
         let mut spans = CondensedSpans::default();
         (0..40_u8).for_each(|number| spans.add(&[number * 5; 300]));
+        let reservation = Some(SpanReservation { id: Timestamp(12_344), spans: spans.clone() });
+        let reserved = Token { reservation, ..token.clone() };
+        assert_eq!(verified(&key(1), &signed(&key(1), &reserved)), Some(reserved));
         let primary = Bytes::from(vec![7; crate::transaction::pessimistic::PRIMARY_BYTES_MAX]);
         let state = PessimisticState {
             primary,

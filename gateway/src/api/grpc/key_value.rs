@@ -429,11 +429,13 @@ impl KeyValue for KeyValueService {
     ) -> Result<Response<ConditionalResponse>, Status> {
         self.unary(Method::Conditional, request, |request, deadline| async move {
             let memory = RequestMemory::new(&request, &self.dispatcher);
-            let conditional = conditional::from_wire(request.into_inner())?;
+            let (caller, request) = request.into_parts();
+            let conditional = conditional::from_wire(request)?;
             let dispatcher = Arc::clone(&self.dispatcher);
             let done = async move {
                 let _until_done = memory;
-                conditional.run(&dispatcher, deadline).await
+                let may_write = |start: &[u8], end: &[u8]| caller.writes_all(start, end);
+                conditional.run(&dispatcher, &may_write, deadline).await
             };
             let outcome = self.dispatcher.run_to_completion(done).await?;
             let (answer, reservation) = conditional::to_wire(outcome, &self.dispatcher.timestamps);

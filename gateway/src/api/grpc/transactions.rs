@@ -15,9 +15,9 @@ use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::Method;
 use rangedb_gateway_core::transaction::{
-    CommitInput, Isolation, PessimisticState, ReadSet, RunOptions, Token, TokenSigner, Write,
-    acquire, commit, commit_pessimistic, renew, resolve_failed_commit, roll_back,
-    roll_back_pessimistic, write_runs,
+    CommitInput, Isolation, PessimisticState, ReadSet, ReservationGuard, ReservationPlan,
+    RunOptions, Token, TokenSigner, Write, acquire, begin_attempt, commit, commit_pessimistic,
+    renew, resolve_failed_commit, roll_back, roll_back_pessimistic, write_runs,
 };
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::v1::transactions_server::Transactions;
@@ -85,7 +85,8 @@ impl TransactionsService {
             let message = format!("the timeout may be at most {} s", TIMEOUT_MAX.as_secs());
             return Err(Failure::invalid("timeout_ms", message));
         }
-        let id = self.dispatcher.timestamp(deadline).await?;
+        let plan = reservation_plan(&request, &caller);
+        let (id, reserved) = begin_attempt(&self.dispatcher, plan, deadline).await?;
         let token = Token {
             id,
             isolation,
@@ -93,9 +94,11 @@ impl TransactionsService {
             timeout,
             owner: caller.owner(),
             pessimistic: request.pessimistic.then(PessimisticState::default),
+            reservation: reserved.keep(),
         };
+        let reserved = token.reservation.is_some();
         let token = self.tokens.sign(&token, deadline).await?;
-        Ok(BeginResponse { token, id: id.0 })
+        Ok(BeginResponse { token, id: id.0, reserved })
     }
 
     /// Commits like [`Transactions::commit`], for a transport without streams: one message contains everything.
@@ -154,6 +157,7 @@ impl TransactionsService {
         deadline: Instant,
     ) -> Result<CommitResponse, Failure> {
         let token = own_token(&self.tokens, &received.token, caller, deadline).await?;
+        let _reserved = ReservationGuard::new(&self.dispatcher, token.reservation.clone());
         if !matches!(token.isolation, Isolation::Snapshot) || token.pessimistic.is_some() {
             let message = "a Commit that is not atomic needs an optimistic transaction with snapshot isolation";
             return Err(Failure::invalid("token", message));
@@ -176,6 +180,7 @@ impl TransactionsService {
         deadline: Instant,
     ) -> Result<CommitResponse, Failure> {
         let token = own_token(&self.tokens, &received.token, caller, deadline).await?;
+        let reserved = ReservationGuard::new(&self.dispatcher, token.reservation.clone());
         let reads = self.reads_to_check(&token, received.reads)?;
         let is_first = received.is_first;
         let (writes, reads, digest) = received.writes.sorted_with_digest(reads).await?;
@@ -201,7 +206,7 @@ impl TransactionsService {
         let dispatcher = Arc::clone(&self.dispatcher);
         let wanted = CommitInput { writes, digest, reads, is_first };
         let committing = async move {
-            let _until_committed = memory;
+            let _until_committed = (memory, reserved);
             commit(&dispatcher, &token, now, wanted, deadline).await
         };
         let version = self.dispatcher.run_to_completion(committing).await?;
@@ -372,6 +377,7 @@ impl TransactionsService {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let (caller, request) = request.into_parts();
         let mut token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
+        let _reserved = ReservationGuard::new(&self.dispatcher, token.reservation.take());
         if !request.key.is_empty() {
             validation::key("key", &request.key)?;
         }
@@ -389,6 +395,12 @@ impl TransactionsService {
         roll_back(&self.dispatcher, TransactionId::new(token.id), &request.key, deadline).await?;
         Ok(RollbackResponse {})
     }
+}
+
+fn reservation_plan(request: &BeginRequest, caller: &Caller) -> Option<ReservationPlan> {
+    let losses = if request.pessimistic { 0 } else { request.lost_attempts as usize };
+    let spans = || request.reserve.iter().map(|it| (it.start.clone(), it.end.clone())).collect();
+    ReservationPlan::after(losses, spans, &|start, end| caller.writes_all(start, end))
 }
 
 /// Receives the messages of a Commit; fails as soon as a limit is exceeded.

@@ -20,11 +20,13 @@ use rangedb_proto::v1::transactions_server::Transactions as _;
 use rangedb_proto::v1::{
     BeginRequest, CommitRequest, Isolation, ReadSpan, RollbackRequest, TransactionReads,
 };
-use rangedb_types::key::prefix_end;
+use rangedb_types::key::{next_key, prefix_end};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use utoipa::ToSchema;
+
+const RESERVED_SPANS_MAX: usize = 10_000;
 
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -35,6 +37,12 @@ pub struct BeginJson {
     /// The time until the commit; 60 s by default.
     #[schema(maximum = 600000)]
     timeout_ms: Option<u64>,
+    /// For a transaction that is run again: how many of its attempts have ended in a conflict.
+    #[schema(maximum = 65535)]
+    lost_attempts: Option<u16>,
+    /// What the last attempt has read and written. The gateway may reserve it against other writers.
+    #[schema(max_items = 10000)]
+    reserve: Option<Vec<ReadJson>>,
 }
 
 /// `serializable` by default.
@@ -53,6 +61,9 @@ struct BegunJson {
     token: String,
     /// Also the version of the transaction's snapshot.
     id: VersionNumber,
+    /// Present if other writers wait for the transaction. Commit it even if it has no writes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reserved: Option<bool>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -163,10 +174,13 @@ pub async fn begin(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
         isolation: isolation.into(),
         pessimistic: false,
         timeout_ms: wanted.timeout_ms.unwrap_or_default(),
+        lost_attempts: wanted.lost_attempts.unwrap_or_default().into(),
+        reserve: spans_to_reserve(wanted.reserve.unwrap_or_default())?,
     };
     let begun = rest.transactions.begin(call.request(message)).await?.into_inner();
     let token = encode_base64(&begun.token);
-    Ok(Json(BegunJson { token, id: VersionNumber(begun.id) }).into_response())
+    let reserved = begun.reserved.then_some(true);
+    Ok(Json(BegunJson { token, id: VersionNumber(begun.id), reserved }).into_response())
 }
 
 /// Commits all writes, or none. Repeated with the same body, it returns the result of the first attempt.
@@ -198,6 +212,16 @@ pub async fn roll_back(
     let message = wanted.into_request()?;
     rest.transactions.rollback(call.request(message)).await?;
     Ok(Json(DoneJson {}).into_response())
+}
+
+fn spans_to_reserve(list: Vec<ReadJson>) -> Result<Vec<ReadSpan>, Failure> {
+    if list.len() > RESERVED_SPANS_MAX {
+        let message = format!("name at most {RESERVED_SPANS_MAX} keys and spans");
+        return Err(Failure::invalid("reserve", message));
+    }
+    let TransactionReads { keys, spans } = reads(list)?;
+    let keys = keys.into_iter().map(|key| ReadSpan { end: next_key(&key).into(), start: key });
+    Ok(keys.chain(spans).collect())
 }
 
 fn reads(list: Vec<ReadJson>) -> Result<TransactionReads, Failure> {

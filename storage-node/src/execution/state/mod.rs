@@ -6,6 +6,7 @@ mod intent_table;
 mod lock_waits;
 mod range_metadata;
 mod recent_transactions;
+mod reservation;
 mod timestamp_gate;
 mod traffic;
 mod waiting_prewrites;
@@ -16,6 +17,7 @@ pub use intent_table::{AWAITED_AGE_MAX, IntentChange, IntentLoad, IntentTable};
 pub use lock_waits::{LockWaitGuard, LockWaitQueues};
 pub use range_metadata::{RangeMetadata, RangeMetadataCache};
 pub use recent_transactions::RecentTransactions;
+pub use reservation::{ReservationSlot, ReservedSpans};
 pub use timestamp_gate::{InFlightWrite, TimestampGate, TimestampGateError};
 pub use traffic::{Traffic, TrafficTotals};
 pub use waiting_prewrites::{WaitingPrewrite, WaitingPrewrites};
@@ -44,6 +46,7 @@ pub struct ExecutionState {
     pub recent_transactions: RecentTransactions,
     pub lock_waits: LockWaitQueues,
     pub waiting_prewrites: WaitingPrewrites,
+    pub reservation: ReservationSlot,
     pub traffic: Traffic,
     /// The safe points that were proposed here, whatever the bounds were. Later proposals never carry smaller ones.
     pub proposed_safe_points: Mutex<GcState>,
@@ -74,6 +77,7 @@ impl ExecutionState {
             recent_transactions: RecentTransactions::default(),
             lock_waits: LockWaitQueues::default(),
             waiting_prewrites: WaitingPrewrites::default(),
+            reservation: ReservationSlot::default(),
             traffic: Traffic::default(),
             proposed_safe_points: Mutex::default(),
             settled: Mutex::default(),

@@ -380,6 +380,7 @@ impl Client {
             default_isolation: false,
             timeout: Duration::from_secs(60),
             owner: String::new(),
+            reservation: None,
             pessimistic: None,
         };
         let reads = (how == CommitMode::Serializable)

@@ -54,6 +54,7 @@ impl Client {
             default_isolation: false,
             timeout,
             owner: String::new(),
+            reservation: None,
             pessimistic: state,
         };
         for call in calls {

@@ -6,7 +6,11 @@ use super::table::{Kind, ZONES, below};
 use crate::journal;
 use crate::work::callers::{Callers, Outcome, is_refusal};
 use anyhow::{Result, bail};
-use rangedb_client::{Client, Error, SavedTransaction, TransactionOptions};
+use rangedb_client::proto::transactions_client::TransactionsClient;
+use rangedb_client::proto::{self, BeginRequest, ReadSpan};
+use rangedb_client::{
+    Client, Error, Isolation, SavedTransaction, Transaction, TransactionOptions, Version,
+};
 use rangedb_judges::isolation::{Key, Op};
 use rangedb_sim_world::random;
 use std::ops::Range;
@@ -24,6 +28,10 @@ pub async fn run(
     let options = TransactionOptions { isolation, timeout };
     let handle = if is_pessimistic {
         Handle::Pessimistic(client.begin_pessimistic(options).await?)
+    } else if random::one_in(10)
+        && let Some(txn) = begin_reserved(record, client).await
+    {
+        Handle::Optimistic(txn)
     } else {
         Handle::Optimistic(client.begin(options).await?)
     };
@@ -39,6 +47,32 @@ pub async fn run(
         return Ok(());
     }
     prepared.and(attempt.handle.roll_back().await.map_err(Into::into))
+}
+
+/// Begins as `transact` does after three conflicts. Without a Commit, the reservation is that of a holder that has died.
+async fn begin_reserved(record: &Record<'_>, client: &Client) -> Option<Transaction> {
+    let (table, isolation) = (record.table, record.table.isolation);
+    let level = match isolation {
+        Isolation::ReadCommitted => proto::Isolation::ReadCommitted,
+        Isolation::Snapshot => proto::Isolation::Snapshot,
+        Isolation::Serializable => proto::Isolation::Serializable,
+    };
+    let spans = [below(ZONES), below(ZONES)].map(|zone| {
+        let span = Kind::Register.span(zone);
+        ReadSpan { start: table.name(span.start).into(), end: table.name(span.end).into() }
+    });
+    let request = BeginRequest {
+        isolation: level.into(),
+        lost_attempts: 3,
+        reserve: spans.into(),
+        timeout_ms: 5000,
+        ..Default::default()
+    };
+    let mut rpc = TransactionsClient::new(client.channel());
+    let begun =
+        timeout(client.options().timeout, rpc.begin(request)).await.ok()?.ok()?.into_inner();
+    let (token, id) = (begun.token, Version(begun.id));
+    Some(client.resume(SavedTransaction { token, id, isolation, ..Default::default() }))
 }
 
 /// Reads two keys, writes one, and commits without a pause. Several of these at once check their reads while the others

@@ -1,0 +1,185 @@
+//! Reserves the spans of a transaction that has lost several attempts, so that the next one meets no other writer
+//! (`docs/transactions.md`). The commit checks as much as without it, so a failure here only costs time.
+//!
+//! Ranges are reserved in key order, so reservations never wait for each other in a cycle.
+
+mod plan;
+
+pub use plan::{MayWrite, ReservationPlan};
+
+use super::condensed_spans::CondensedSpans;
+use super::steps::{single_key_step, transaction_of};
+use crate::backoff::Backoff;
+use crate::dispatch::{Dispatcher, Execution, Operation};
+use crate::errors::Failure;
+use crate::metrics;
+use bytes::Bytes;
+use rangedb_proto::internal::v1::TransactionStepResult;
+use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::transaction_state::State;
+use rangedb_proto::internal::v1::transaction_step::{Kind, Reserve, Span};
+use rangedb_types::Timestamp;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long a reservation waits for its turn in a range.
+const TURN_WAIT_MS: u32 = 1500;
+/// How long it waits for the transactions that have intents in its spans, and the pauses between its checks.
+const INTENTS_WAIT_MAX: Duration = Duration::from_millis(1500);
+const PAUSE_FIRST: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// Maximum number of those transactions that are admitted.
+const ADMITTED_MAX: usize = 1024;
+/// Ranges beyond this number are not reserved.
+const RANGES_MAX: usize = 256;
+/// Nodes have ended the reservation by then.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// What is needed to release a reservation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SpanReservation {
+    pub(super) id: Timestamp,
+    pub(super) spans: CondensedSpans,
+}
+
+impl SpanReservation {
+    async fn release(self, dispatcher: Arc<Dispatcher>) {
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        let mut left = self.spans.to_wire();
+        while !left.is_empty() && Instant::now() < deadline {
+            let step = Reserve { id: self.id.0, ..Reserve::default() };
+            if let Err(error) = in_first_range(&dispatcher, &mut left, step, deadline).await {
+                return tracing::debug!(%error, "a reservation is left to expire");
+            }
+        }
+    }
+}
+
+/// Releases its reservation, if it has one, in the background when it is dropped.
+#[derive(Default)]
+#[must_use]
+pub struct ReservationGuard(Option<(Arc<Dispatcher>, SpanReservation)>);
+
+impl ReservationGuard {
+    pub fn new(dispatcher: &Arc<Dispatcher>, reservation: Option<SpanReservation>) -> Self {
+        Self(reservation.map(|it| (Arc::clone(dispatcher), it)))
+    }
+
+    /// Leaves the release to a later call.
+    pub fn keep(mut self) -> Option<SpanReservation> {
+        self.0.take().map(|(_, reservation)| reservation)
+    }
+}
+
+impl Drop for ReservationGuard {
+    fn drop(&mut self) {
+        if let Some((dispatcher, reservation)) = self.0.take()
+            && tokio::runtime::Handle::try_current().is_ok()
+        {
+            dispatcher.spawn_background(reservation.release(Arc::clone(&dispatcher)));
+        }
+    }
+}
+
+/// Fetches the id of an attempt, which is also its snapshot. With a plan, up to half of the time is used to reserve.
+pub async fn begin_attempt(
+    dispatcher: &Arc<Dispatcher>,
+    plan: Option<ReservationPlan>,
+    deadline: Instant,
+) -> Result<(Timestamp, ReservationGuard), Failure> {
+    if let Some(plan) = plan {
+        let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        let begun = Box::pin(begin_reserved(dispatcher, plan, until)).await;
+        let result = if begun.is_some() { "granted" } else { "refused" };
+        metrics::RESERVATIONS.with_label_values(&[result]).inc();
+        if let Some(begun) = begun {
+            return Ok(begun);
+        }
+    }
+    Ok((dispatcher.timestamp(deadline).await?, ReservationGuard::default()))
+}
+
+async fn begin_reserved(
+    dispatcher: &Arc<Dispatcher>,
+    plan: ReservationPlan,
+    deadline: Instant,
+) -> Option<(Timestamp, ReservationGuard)> {
+    let id = dispatcher.timestamp(deadline).await.ok()?;
+    let mut condensed = CondensedSpans::default();
+    plan.spans.iter().for_each(|(start, end)| condensed.add_span(start, end));
+    let guard = ReservationGuard::new(dispatcher, Some(SpanReservation { id, spans: condensed }));
+    let mut step = Reserve {
+        id: id.0,
+        spans: plan.spans.into_iter().map(|(start, end)| Span { start, end }).collect(),
+        admitted: Vec::new(),
+        wait_ms: if plan.waits_for_turn { TURN_WAIT_MS } else { 0 },
+    };
+    let mut pending = in_all_ranges(dispatcher, &step, deadline).await?;
+    step.wait_ms = 0;
+
+    // A transaction with intents in the spans may need further ones before it can end.
+    let now = Instant::now();
+    let until = now + INTENTS_WAIT_MAX.min(deadline.saturating_duration_since(now) / 2);
+    let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+    while !pending.is_empty() && Instant::now() < until {
+        if step.admitted == pending {
+            sleep(backoff.pause()).await;
+        }
+        step.admitted = pending;
+        pending = in_all_ranges(dispatcher, &step, deadline).await?;
+    }
+
+    let attempt = dispatcher.timestamp(deadline).await.ok()?;
+    pending.push(attempt.0);
+    in_all_ranges(dispatcher, &Reserve { admitted: pending, ..step }, deadline).await?;
+    Some((attempt, guard))
+}
+
+/// Returns the transactions that have intents in the spans; `None` if a range is not reserved.
+async fn in_all_ranges(
+    dispatcher: &Dispatcher,
+    step: &Reserve,
+    deadline: Instant,
+) -> Option<Vec<u64>> {
+    let (mut left, mut pending) = (step.spans.clone(), Vec::new());
+    for _ in 0..RANGES_MAX {
+        let result = in_first_range(dispatcher, &mut left, step.clone(), deadline).await;
+        let result =
+            result.inspect_err(|error| tracing::debug!(%error, "could not reserve a range"));
+        for state in result.ok().filter(|result| result.reserved)?.states {
+            if let Some(State::Intent(intent)) = state.state {
+                pending.push(transaction_of(&intent).start_ts.0);
+            }
+        }
+        pending.sort_unstable();
+        pending.dedup();
+        pending.truncate(ADMITTED_MAX);
+        if left.is_empty() {
+            break;
+        }
+    }
+    Some(pending)
+}
+
+/// Executes the step in the range in which `left` begins, and removes the keys of that range from `left`.
+async fn in_first_range(
+    dispatcher: &Dispatcher,
+    left: &mut Vec<Span>,
+    step: Reserve,
+    deadline: Instant,
+) -> Result<TransactionStepResult, Failure> {
+    let operation =
+        Operation::TransactionStep(single_key_step(&left[0].start, Kind::Reserve(step)));
+    let answered =
+        dispatcher.execute(&operation, Execution::new(Instant::now(), deadline, true)).await?;
+    let range_end = Bytes::copy_from_slice(&answered.route.descriptor.span.end);
+    left.retain(|span| !range_end.is_empty() && (span.end.is_empty() || span.end > range_end));
+    if let Some(next) = left.first_mut().filter(|next| next.start < range_end) {
+        next.start = range_end;
+    }
+    match answered.answer {
+        Answer::TransactionStep(result) => Ok(result),
+        _ => Err(Failure::unexpected_answer()),
+    }
+}

@@ -1,0 +1,111 @@
+//! Decides whether an attempt of a transaction reserves, and which spans. Pure.
+
+use crate::transaction::read_set::ReadSet;
+use bytes::Bytes;
+
+/// A transaction reserves when it has lost this many attempts.
+const LOSSES_MIN: usize = 3;
+/// A transaction of at most so many single keys usually loses against its like, where reservations would only add steps.
+/// It reserves after every `SMALL_LOSSES` lost attempts, and does not wait for its turn.
+const SMALL_KEYS_MAX: usize = 16;
+const SMALL_LOSSES: usize = 12;
+/// Limits of the spans of a reservation, and of the size of their bounds.
+const SPANS_MAX: usize = 128;
+const BYTES_MAX: usize = 64 << 10;
+
+/// Whether the caller may write all keys from a start to an exclusive end; an empty end is unbounded.
+pub type MayWrite<'a> = &'a (dyn Fn(&[u8], &[u8]) -> bool + Sync);
+
+/// What an attempt reserves.
+#[derive(Debug)]
+pub struct ReservationPlan {
+    /// Disjoint, in key order, and not empty.
+    pub(super) spans: Vec<(Bytes, Bytes)>,
+    pub(super) waits_for_turn: bool,
+}
+
+impl ReservationPlan {
+    /// The plan after so many lost attempts. `spans` returns what the transaction reads and writes, in any order.
+    pub fn after(
+        losses: usize,
+        spans: impl FnOnce() -> Vec<(Bytes, Bytes)>,
+        may_write: MayWrite<'_>,
+    ) -> Option<Self> {
+        if losses < LOSSES_MIN {
+            return None;
+        }
+        let mut spans = spans();
+        spans.retain(|(start, end)| (end.is_empty() || start < end) && may_write(start, end));
+        let spans = ReadSet { keys: Vec::new(), spans }.sorted().with_merged_spans().spans;
+        let is_small = spans.len() <= SMALL_KEYS_MAX
+            && spans.iter().all(|(start, end)| end.strip_suffix(&[0]) == Some(&start[..]));
+        if is_small && !losses.is_multiple_of(SMALL_LOSSES) {
+            return None;
+        }
+        let longest = spans.iter().map(|(start, end)| start.len() + end.len()).max()?;
+        let count = (BYTES_MAX / longest.max(1)).min(SPANS_MAX);
+        (count > 0)
+            .then(|| Self { spans: joined(spans, count, may_write), waits_for_turn: !is_small })
+    }
+}
+
+/// At most `count` spans. The gaps whose bounds have the longest common prefix are closed first, because they probably
+/// contain few keys. A gap that the caller may not write stays open, and the last spans are dropped if too many do.
+fn joined(
+    mut spans: Vec<(Bytes, Bytes)>,
+    count: usize,
+    may_write: MayWrite<'_>,
+) -> Vec<(Bytes, Bytes)> {
+    let mut gaps: Vec<(usize, usize)> = Vec::new();
+    for (at, pair) in spans.windows(2).enumerate() {
+        if may_write(&pair[0].0, &pair[1].1) {
+            gaps.push((pair[0].1.iter().zip(&pair[1].0).take_while(|(a, b)| a == b).count(), at));
+        }
+    }
+    gaps.sort_unstable();
+    for (_, at) in gaps.into_iter().rev().take(spans.len().saturating_sub(count)) {
+        spans[at].1 = spans[at + 1].1.clone();
+    }
+    let mut spans = ReadSet { keys: Vec::new(), spans }.with_merged_spans().spans;
+    spans.truncate(count);
+    spans
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keys(prefix: &str, count: usize) -> Vec<(Bytes, Bytes)> {
+        let span = |at| (format!("{prefix}{at:04}").into(), format!("{prefix}{at:04}\0").into());
+        (0..count).map(span).collect()
+    }
+
+    #[test]
+    fn small_transactions_reserve_rarely_and_do_not_wait() {
+        let waits = |losses, spans: Vec<(Bytes, Bytes)>| {
+            ReservationPlan::after(losses, || spans, &|_, _| true).map(|plan| plan.waits_for_turn)
+        };
+        for large in [keys("a", SMALL_KEYS_MAX + 1), vec![("a".into(), "".into())]] {
+            assert_eq!(
+                [2, 3, 4].map(|it| waits(it, large.clone())),
+                [None, Some(true), Some(true)]
+            );
+        }
+        let small = [0, 3, 12, 13, 24].map(|it| waits(it, keys("a", 1)));
+        assert_eq!(small, [None, None, Some(false), None, Some(false)]);
+        assert_eq!(waits(12, vec![("b".into(), "a".into())]), None);
+        assert_eq!(waits(12, vec![(vec![1; BYTES_MAX].into(), "a".into())]), None);
+    }
+
+    #[test]
+    fn many_keys_are_joined_only_where_the_caller_may_write() {
+        let denied = &b"a1999"[..];
+        let may_write = |start: &[u8], end: &[u8]| end <= denied || start > denied;
+        let all = [keys("z", 2), keys("a", 3000)].concat();
+        let spans = ReservationPlan::after(3, || all.clone(), &may_write).unwrap().spans;
+        let covers =
+            |key: &[u8]| spans.iter().any(|(start, end)| (&start[..]..&end[..]).contains(&key));
+        assert_eq!(spans.len(), SPANS_MAX);
+        assert!(all.iter().all(|(key, _)| covers(key) == (key != denied)) && !covers(b"m"));
+    }
+}
