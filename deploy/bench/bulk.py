@@ -1,4 +1,4 @@
-"""Restore, import, count and export, and the service under overload. Each round has a new cluster with the default
+"""Restore, import, count and export. Each round has a new cluster with the default
 settings. A figure counts only if the cluster has all records afterwards."""
 
 from __future__ import annotations
@@ -8,16 +8,13 @@ import random
 import time
 from pathlib import Path
 
-from rates import KEYS, wait_until_quiet
+from rates import wait_until_quiet
 from results import Record, Results
 from settings import BenchError, Settings, say
 from systems import System, started
 
-RECORD_VALUE_BYTES = 100
+RECORD_VALUE_BYTES = 256
 RESTORED_VALUE_BYTES = 64 << 10
-# With smaller values the load generator and the gateway are the limit, not the nodes.
-OVERLOAD_VALUE_BYTES = 8 << 10
-CAPACITY_SECONDS = 3
 # A call that is too slow for the usual timeout is measured too.
 PATIENT = ("--timeout", "10m")
 
@@ -31,12 +28,6 @@ def run(settings: Settings, results: Results) -> None:
             for records in settings.records:
                 with results.attempt(f"{records} records of {name}"):
                     import_count_export(system, results, records)
-
-
-def run_overload(settings: Settings, results: Results) -> None:
-    for name in settings.rangedb_systems * settings.bulk_rounds:
-        with results.attempt(f"the overload of {name}"), started(name, settings) as system:
-            overload(system, results)
 
 
 def add(results: Results, system: System, title: str, figure: float, unit: str) -> None:
@@ -101,21 +92,3 @@ def import_count_export(system: System, results: Results, count: int) -> None:
     path.unlink()
     check_count("the export", exported["records"], count)
     add(results, system, f"export of {count:,} keys", seconds, "s")
-
-
-def overload(system: System, results: Results) -> None:
-    def put(seconds: float, *load: object) -> Record:
-        wait_until_quiet([system])
-        return system.bench("put", "--keys", KEYS, "--value-size", OVERLOAD_VALUE_BYTES, "--seconds", seconds, *load)
-
-    seconds = system.settings.overload_seconds
-    short = min(CAPACITY_SECONDS, seconds)
-    capacity = put(short, "--clients", 256)["ops_per_second"]
-    # Clients that wait for answers may not reach the limit.
-    capacity = max(capacity, put(short, "--rate", round(2 * capacity))["ops_per_second"])
-    report = put(seconds, "--rate", round(2 * capacity))
-    counts, title = report["open_loop"], f"twice the capacity for {seconds:g} s"
-    add(results, system, f"{title}: served, of the capacity", 100 * report["ops_per_second"] / capacity, "%")
-    add(results, system, f"{title}: 99th percentile of served calls", report["latency_us"]["p99"] / 1e6, "s")
-    lost = 100 * (counts["failed"] + counts["unsent"]) / max(1, counts["offered"])
-    add(results, system, f"{title}: calls neither served nor refused", lost, "%")

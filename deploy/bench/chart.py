@@ -28,7 +28,7 @@ def svg(all_rows: list[Comparison], columns: dict[str, str]) -> str:
     """`columns` has the title of each system, and at most as many as there are colours."""
     row_height = ROW_GAP + (BAR_HEIGHT + 1) * len(columns)
     rows = [row for row in all_rows if row.ratios]
-    powers = [math.log2(max(ratio, RATIO_MIN)) for row in rows for ratio in row.ratios.values()]
+    powers = [math.log2(max(ratio.median, RATIO_MIN)) for row in rows for ratio in row.ratios.values()]
     lowest, highest = min(-1, math.floor(min(powers))), max(1, math.ceil(max(powers)))
     bottom = TOP + row_height * len(rows)
 
@@ -49,7 +49,7 @@ def svg(all_rows: list[Comparison], columns: dict[str, str]) -> str:
         parts.append(text(LEFT - 10, y + row_height / 2, f"{row.title}, {clients}", "end"))
         for place, system in enumerate(columns):
             if system in row.ratios:
-                ratio, top = row.ratios[system], y + place * (BAR_HEIGHT + 1)
+                ratio, top = row.ratios[system].median, y + place * (BAR_HEIGHT + 1)
                 start, end = sorted((x_of(1), x_of(ratio)))
                 parts.append(box(start, top, end - start, BAR_HEIGHT, (LOSS_COLOURS if ratio < 1 else COLOURS)[place]))
                 parts.append(text(end + 5, top + BAR_HEIGHT - 1, ratio_text(ratio)))

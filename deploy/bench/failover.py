@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager, suppress
 
 import rates
 import splits
-from ranges import add_figure, name_of, shortened
+from ranges import add_figure, name_of, with_fixed_ranges
 from results import Results
 from settings import REPOSITORY, BenchError, Settings
 from systems import Layout, System, http_address, started, wait_until_ready
@@ -54,7 +54,7 @@ FAULTS = {"killed": killed, "paused": paused, "cut off": cut_off}
 
 
 def run(settings: Settings, results: Results) -> None:
-    settings, links = shortened(settings), Links()
+    settings, links = with_fixed_ranges(settings), Links()
     layout = Layout(start_proxy=links.start_proxy, pids=links.pids)
     with results.attempt("the failovers"), started("separate", settings, layout=layout) as system:
         rates.fix_ranges(system)
@@ -62,7 +62,7 @@ def run(settings: Settings, results: Results) -> None:
         splits.wait_until_even(system)
         for what, fault in FAULTS.items():
             gaps = []
-            for _ in range(settings.rounds):
+            for _ in range((settings.rounds + 1) // 2):
                 write(system)
                 name = leader(system)
                 times = write(system, 0)[-1:]

@@ -37,8 +37,12 @@ def run(settings: Settings, results: Results) -> None:
 
 
 def load(system: System, work: str, *flags: object) -> Record:
-    wait_until_quiet([system])
-    return system.bench(work, "--no-fill", "--seconds", system.settings.seconds, *flags)
+    """The report of the round with the median rate."""
+    reports = []
+    for _ in range(system.settings.rounds):
+        wait_until_quiet([system])
+        reports.append(system.bench(work, "--no-fill", "--seconds", system.settings.seconds, *flags))
+    return sorted(reports, key=lambda report: report["ops_per_second"])[len(reports) // 2]
 
 
 def rate(system: System, work: str, *flags: object) -> float:

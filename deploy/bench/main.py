@@ -9,12 +9,14 @@ from pathlib import Path
 
 import bulk
 import chart
+import defaults
 import etcd_api
 import failover
 import growth
 import instructions
 import many_ranges
 import nodes
+import overload
 import queries
 import ranges
 import rates
@@ -22,7 +24,7 @@ import replication
 import storage
 import tables
 from results import Results
-from settings import REPOSITORY, BenchError, Settings, say
+from settings import REPOSITORY, BenchError, Settings, check_known, say
 
 PAGE = REPOSITORY / "docs/benchmarks.md"
 CHART = PAGE.with_suffix(".svg")
@@ -38,8 +40,9 @@ PARTS = {
     "failover": failover.run,
     "many-ranges": many_ranges.run,
     "etcd-api": etcd_api.run,
+    "defaults": defaults.run,
     "bulk": bulk.run,
-    "overload": bulk.run_overload,
+    "overload": overload.run,
     "instructions": instructions.run,
     "storage": storage.run,
     "growth": growth.run,
@@ -49,6 +52,8 @@ PARTS = {
 
 
 def run(settings: Settings, results: Results) -> None:
+    rows = [*rates.usual_rows(settings), *rates.YCSB, *ranges.ROWS, *etcd_api.ROWS, etcd_api.WATCH, *defaults.ROWS]
+    check_known("ROWS", settings.rows, [row.name for row in rows])
     for part in settings.parts:
         PARTS[part](settings, results)
     show(settings, results)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import rates
 import splits
-from ranges import shortened
+from ranges import with_fixed_ranges
 from rates import KEYS, Row
 from results import Results
 from settings import Settings, say
@@ -20,7 +20,7 @@ ROWS = [Row("nodes-put", "put", 64, "put"), Row("nodes-get", "get", 64, "get")]
 
 
 def run(settings: Settings, results: Results) -> None:
-    settings = shortened(settings)
+    settings = with_fixed_ranges(settings)
     for name, factor in FACTORS.items():
         say(f"starting {name}")
         layout = Layout(nodes=3 * factor, gateways=factor)

@@ -9,11 +9,10 @@ from dataclasses import replace
 
 import rates
 import splits
-from processes import processors
 from rates import KEYS, Row
-from results import Results
+from results import Record, Results
 from settings import Settings, say
-from systems import System, etcd_version, started
+from systems import System, started
 
 PART = "ranges"
 # The part of the results that has single figures about many ranges.
@@ -41,29 +40,21 @@ def add_figure(results: Results, title: str, figure: float) -> None:
     say(f"{title}: {figure:,.2f}")
 
 
-def shortened(settings: Settings) -> Settings:
-    """Fewer and shorter rounds than those of the part `rates`: by default three of one second."""
-    rounds, seconds = (settings.rounds + 1) // 2, round(settings.seconds / 3, 2)
-    return replace(settings, rounds=rounds, seconds=seconds, split_by_load=False)
+def with_fixed_ranges(settings: Settings) -> Settings:
+    return replace(settings, split_by_load=False)
 
 
 def run(settings: Settings, results: Results) -> None:
-    settings = shortened(settings)
-    rows = [row for row in ROWS if row.name in settings.rows] or ROWS
+    settings, counts = with_fixed_ranges(settings), {name_of(it): it for it in settings.ranges}
+
+    def checked_count(system: System) -> Record:
+        if system.name in counts:
+            splits.check_count(system, counts[system.name])
+        return {"ranges": counts.get(system.name)}
+
     with ExitStack() as stack:
-        systems, counts = start_all(settings, results, stack), {name_of(it): it for it in settings.ranges}
-        version = etcd_version(settings) if any(system.name == "etcd" for system in systems) else None
-        conditions = {"processors": processors(), "etcd_version": version, "split_by_load": False}
-        for number in range(settings.rounds):
-            for row in rows:
-                for system in rates.in_turn(row, systems, number):
-                    with results.attempt(f"{row.name} of {system.name}"):
-                        rates.wait_until_quiet(systems)
-                        figures = rates.measure(row, system) | conditions
-                        if system.name in counts:
-                            splits.check_count(system, counts[system.name])
-                        results.add(PART, row.name, system.name, ranges=counts.get(system.name), **figures)
-                        say(f"round {number + 1}, {row.name}, {system.name}: {rates.summary(figures)}")
+        systems = start_all(settings, results, stack)
+        rates.measure_rounds(PART, rates.selected(ROWS, settings), systems, settings, results, checked_count)
 
 
 def start_all(settings: Settings, results: Results, stack: ExitStack) -> list[System]:

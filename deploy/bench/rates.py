@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from processes import processors
 from results import Record, Results
-from settings import Settings, check_known, say
+from settings import BenchError, Settings, say
 from systems import System, etcd_version, is_replicated, started
 
 T = TypeVar("T")
@@ -47,6 +48,7 @@ ROWS = [
     Row("update-64", "read, then write if unchanged", 64, "update"),
     Row("batch-1", "batch of 10 puts", 1, "batch"),
     Row("batch-64", "batch of 10 puts", 64, "batch"),
+    Row("spread-1", "batch of 10 puts, three ranges", 1, "batch --prefix /spread/"),
     Row("spread-64", "batch of 10 puts, three ranges", 64, "batch --prefix /spread/"),
     Row("scan-64", "scan of 100 keys", 64, "scan"),
     Row("watch", "from a write's answer to its event", 1, "watch"),
@@ -61,11 +63,14 @@ CEILINGS = [
 YCSB = [Row(f"ycsb-{letter}", f"YCSB {letter.upper()}", 64, f"ycsb {letter}") for letter in "abcdef"]
 
 
-def chosen_rows(settings: Settings) -> list[Row]:
-    usual = [row for clients in settings.clients for work in ("put", "get") for row in puts_or_gets(work, clients)]
-    usual = (usual or ROWS) + CEILINGS
-    check_known("ROWS", settings.rows, [row.name for row in usual + YCSB])
-    return [row for row in usual + YCSB if row.name in settings.rows] or usual
+def usual_rows(settings: Settings) -> list[Row]:
+    rows = [row for clients in settings.clients for work in ("put", "get") for row in puts_or_gets(work, clients)]
+    return (rows or ROWS) + CEILINGS
+
+
+def selected(rows: list[Row], settings: Settings, further: list[Row] | None = None) -> list[Row]:
+    """All rows of a part, unless some of them or of its further ones are chosen."""
+    return [row for row in rows + (further or []) if row.name in settings.rows] or rows
 
 
 def start_all(names: list[str], settings: Settings, results: Results, stack: ExitStack) -> list[System]:
@@ -82,7 +87,7 @@ def start_all(names: list[str], settings: Settings, results: Results, stack: Exi
 
 
 def prepare(system: System) -> None:
-    if system.name in system.settings.rangedb_systems:
+    if system.settings.is_tuned and system.name in system.settings.rangedb_systems:
         fix_ranges(system)
         for key in SPLIT_KEYS:
             system.cli("admin", "ranges", "split", "--at", key, "--wait", "--timeout", "60s")
@@ -103,20 +108,38 @@ def fill(system: System) -> None:
 
 
 def run(settings: Settings, results: Results) -> None:
-    rows = chosen_rows(settings)
+    rows = selected(usual_rows(settings), settings, YCSB)
     has_ceilings = any(row in CEILINGS for row in rows)
     with ExitStack() as stack:
         systems = start_all(settings.systems + ["echo"] * has_ceilings, settings, results, stack)
-        version = etcd_version(settings) if any(system.name == "etcd" for system in systems) else None
-        conditions = {"processors": processors(), "etcd_version": version, "split_by_load": settings.split_by_load}
-        measurements = [(number, row) for number in range(settings.rounds) for row in rows]
         # Large values come last. They would make the files of every system much larger for all other rows.
-        for number, row in sorted(measurements, key=lambda it: it[1].name == "large-16"):
+        for is_large in (False, True):
+            measure_rounds(
+                "rates", [it for it in rows if (it.name == "large-16") == is_large], systems, settings, results
+            )
+
+
+def measure_rounds(
+    part: str,
+    rows: list[Row],
+    systems: list[System],
+    settings: Settings,
+    results: Results,
+    inspect: Callable[[System], Record] = lambda _: {},
+) -> None:
+    """In a round the systems follow each other within seconds, so that they meet the machine in the same state.
+    `inspect` adds to the record of each measurement."""
+    version = etcd_version(settings) if any(system.name == "etcd" for system in systems) else None
+    conditions = {"processors": processors(), "etcd_version": version, "split_by_load": settings.split_by_load}
+    for number in range(settings.rounds):
+        for row in rows:
             for system in in_turn(row, systems, number):
                 with results.attempt(f"{row.name} of {system.name}"):
                     wait_until_quiet(systems)
-                    figures = measure(row, system)
-                    results.add("rates", row.name, system.name, round=number + 1, **conditions, **figures)
+                    figures = measure(row, system) | inspect(system)
+                    if not figures["ops_per_second"]:
+                        raise BenchError("no operation has ended in the time of a round")
+                    results.add(part, row.name, system.name, round=number + 1, **conditions, **figures)
                     say(f"round {number + 1}, {row.name}, {system.name}: {summary(figures)}")
 
 

@@ -6,8 +6,9 @@ from __future__ import annotations
 
 import json
 import statistics
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
@@ -48,6 +49,28 @@ class Results:
         """The measurements of one run; by default of the last one that has any."""
         found = [record for record in self.records if (record["row"], record["system"]) == (row, system)]
         return [record for record in found if record["run"] == (run or found[-1]["run"])]
+
+
+@dataclass(frozen=True)
+class Ratio:
+    """The median and the quartiles of the ratios of single rounds. A slow minute hardly changes those."""
+
+    low: float
+    median: float
+    high: float
+
+    @staticmethod
+    def of(rounds: list[Record], base: list[Record], figure: Callable[[Record], float]) -> Ratio | None:
+        """None if no round of a run has both measurements."""
+
+        def by_round(records: list[Record]) -> dict[tuple[str, int], float]:
+            return {(it["run"], it.get("round", place)): figure(it) for place, it in enumerate(records, 1)}
+
+        divisors = by_round(base)
+        ratios = [value / divisors[key] for key, value in by_round(rounds).items() if divisors.get(key)]
+        if not ratios:
+            return None
+        return Ratio(*(statistics.quantiles(ratios, method="inclusive") if len(ratios) > 1 else ratios * 3))
 
 
 def median(rounds: list[Record], figure: str) -> float:

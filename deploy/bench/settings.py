@@ -11,7 +11,7 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[2]
 SYSTEMS = ("separate", "server", "etcd")
 PARTS = (
-    *("rates", "ranges", "nodes", "failover", "etcd-api", "bulk", "overload"),
+    *("rates", "ranges", "nodes", "failover", "etcd-api", "defaults", "bulk", "overload"),
     *("instructions", "storage", "growth", "queries", "replication"),
 )
 # Run only if they are chosen.
@@ -57,6 +57,8 @@ class Settings:
     replication_keys: int
     replication_seconds: float
     etcd: str
+    # If not, all systems run with their default settings.
+    is_tuned: bool = True
 
     @staticmethod
     def from_environment() -> Settings:
@@ -69,7 +71,7 @@ class Settings:
                 parts=chosen("PARTS", PARTS, FURTHER_PARTS),
                 rows=words("ROWS", ""),
                 clients=[int(word) for word in words("CLIENTS", "")],
-                rounds=int(text("ROUNDS", "5")),
+                rounds=int(text("ROUNDS", "9")),
                 seconds=float(text("SECONDS", "3")),
                 value_bytes=int(text("VALUE", "256")),
                 split_by_load=text("SPLIT_BY_LOAD", "no") != "no",

@@ -8,6 +8,7 @@ import os
 import random
 import secrets
 import shutil
+import statistics
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -140,6 +141,9 @@ class Server:
             self.add(keys, "puts of one client with `--sync interval`, a second", self.rate(keys, ONE_CLIENT))
 
     def rate(self, keys: int, arguments: str) -> float:
+        return statistics.median(self.rate_of_round(keys, arguments) for _ in range(self.system.settings.rounds))
+
+    def rate_of_round(self, keys: int, arguments: str) -> float:
         seconds = self.system.settings.storage_seconds
         size = ["--keys", keys, "--value-size", VALUE_BYTES, "--prefix", PREFIX, "--no-fill"]
         report = self.system.bench(*arguments.split(), *size, "--seconds", seconds, "--warmup", seconds / 5)

@@ -179,7 +179,7 @@ def start_etcd(settings: Settings, processes: Processes) -> list[str]:
             *[program, "--name", name, "--data-dir", processes.data / name, "--initial-cluster", cluster],
             *["--listen-client-urls", f"http://{client}", "--advertise-client-urls", f"http://{client}"],
             *["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer],
-            *["--quota-backend-bytes", ETCD_QUOTA_BYTES, "--log-level", "error"],
+            *(["--quota-backend-bytes", ETCD_QUOTA_BYTES, "--log-level", "error"] if settings.is_tuned else []),
         )
     wait_until_ready(processes, clients, "/health")
     return clients

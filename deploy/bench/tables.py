@@ -7,13 +7,14 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from operator import itemgetter
 
+import defaults
 import etcd_api
 import growth
 import nodes
 import ranges
 import replication
 from rates import CEILINGS, ROWS
-from results import Record, Results, median
+from results import Ratio, Record, Results, median
 from settings import STORAGE_CONFIGURATIONS
 
 COLUMNS = {"separate": "separate processes", "server": "three `server`"}
@@ -38,11 +39,11 @@ class Comparison:
     clients: int
     rounds: dict[str, list[Record]]
     # Relative to etcd in the same run.
-    ratios: dict[str, float]
+    ratios: dict[str, Ratio]
 
 
 def comparisons(results: Results, part: str = "rates", columns: Collection[str] = COLUMNS) -> list[Comparison]:
-    usual = [row.name for row in ROWS + etcd_api.ROWS + ranges.ROWS]
+    usual = [row.name for row in ROWS + etcd_api.ROWS + defaults.ROWS + ranges.ROWS]
     others = {"watch", etcd_api.WATCH.name, *(row.name for row in CEILINGS)}
     stored = [name for name in results.rows(part) if name not in others]
     found = []
@@ -55,8 +56,8 @@ def comparisons(results: Results, part: str = "rates", columns: Collection[str] 
         for system in rounds.keys() & columns:
             last = rounds[system][-1]
             etcd = results.rounds(last["etcd_row"], "etcd", last["run"])
-            if etcd and median(etcd, "ops_per_second") > 0:
-                ratios[system] = median(rounds[system], "ops_per_second") / median(etcd, "ops_per_second")
+            if ratio := Ratio.of(rounds[system], etcd, itemgetter("ops_per_second")):
+                ratios[system] = ratio
         last = next(iter(rounds.values()))[-1]
         found.append(Comparison(last["title"], last["clients"], rounds, ratios))
     return found
@@ -81,6 +82,10 @@ def ratio_text(ratio: float) -> str:
     return number(min(ratio, 0.99) if ratio < 1 else ratio)
 
 
+def with_spread(ratio: Ratio, emphasis: str = "") -> str:
+    return f" ({emphasis}{ratio_text(ratio.median)}{emphasis}, {ratio_text(ratio.low)} to {ratio_text(ratio.high)})"
+
+
 def rate(row: Comparison, system: str) -> str:
     rounds = row.rounds.get(system)
     if not rounds:
@@ -88,7 +93,7 @@ def rate(row: Comparison, system: str) -> str:
     text = f"{median(rounds, 'ops_per_second'):,.0f}"
     if system in row.ratios:
         ratio = row.ratios[system]
-        text += f" (**{ratio_text(ratio)}**)" if ratio < 1 else f" ({ratio_text(ratio)})"
+        text += with_spread(ratio, "**" if ratio.median < 1 else "")
     errors = sum(record["errors"] for record in rounds)
     return f"{text}, {errors:,} errors" if errors else text
 
@@ -182,6 +187,13 @@ def etcd_api_section(results: Results) -> dict[str, str]:
     return {caption: table(["work", "clients", "etcd", *COLUMNS.values()], cells)}
 
 
+def defaults_section(results: Results) -> dict[str, str]:
+    rows, systems = comparisons(results, defaults.PART), ("etcd", *COLUMNS)
+    cells = [[row.title, str(row.clients), *(rate(row, system) for system in systems)] for row in rows]
+    caption = f"With the default settings of all systems. {method(rows)}\nOperations a second:"
+    return {caption: table(["work", "clients", "etcd", *COLUMNS.values()], cells)}
+
+
 def range_columns(results: Results) -> list[str]:
     """The numbers of ranges in the last run."""
     records = [record for record in results.records if record["part"] == ranges.PART and record["ranges"]]
@@ -191,11 +203,10 @@ def range_columns(results: Results) -> list[str]:
 
 def growing(groups: list[list[Record]], figure: Callable[[Record], float]) -> list[str]:
     """The median of each group, and in brackets relative to that of the group before it in the same run."""
-    medians = [statistics.median(map(figure, rounds)) if rounds else None for rounds in groups]
-    cells = [NOTHING if value is None else number(value) for value in medians]
-    for index, (before, value) in enumerate(zip(medians, medians[1:]), 1):
-        if before and value is not None and groups[index - 1][-1]["run"] == groups[index][-1]["run"]:
-            cells[index] += f" ({value / before:.2f})"
+    cells = [number(statistics.median(map(figure, rounds))) if rounds else NOTHING for rounds in groups]
+    for index, (before, rounds) in enumerate(zip(groups, groups[1:]), 1):
+        if ratio := Ratio.of(rounds, before, figure):
+            cells[index] += with_spread(ratio)
     for index, rounds in enumerate(groups):
         errors = sum(record["errors"] for record in rounds)
         cells[index] += f", {errors:,} errors" if errors else ""
@@ -250,6 +261,7 @@ def markdown(results: Results) -> str:
         "Median and 99th percentile of the latency, in ms:": table(head, latencies),
         "Processor time for each operation, in µs:": table(["work", "clients", *KINDS], times),
         **etcd_api_section(results),
+        **defaults_section(results),
         "Other work:": other_work(results),
         "One `server` with each way to store data, and values of 100 bytes:": storage(results),
         **growth_section(results),
