@@ -1,7 +1,8 @@
 //! Runs the real servers and the real client of whole clusters in a deterministic simulation.
 //!
 //! The seed chooses a `plan`. A `run` starts its `cluster`, and lets `work`, `faults` and an `administrator` act on it at
-//! the same time. Each kind of work has its judge, and `health` is the last one. `runner` has the commands.
+//! the same time. Each kind of work has its judge, and `health` is the last one. The `scenarios` are fixed runs that
+//! count. `runner` has the commands.
 
 #[cfg(target_os = "linux")]
 mod administrator;
@@ -27,6 +28,8 @@ mod planted;
 mod run;
 #[cfg(target_os = "linux")]
 mod runner;
+#[cfg(target_os = "linux")]
+mod scenarios;
 #[cfg(target_os = "linux")]
 mod scene;
 #[cfg(target_os = "linux")]

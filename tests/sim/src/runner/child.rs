@@ -1,6 +1,7 @@
 //! The process in which one seed runs.
 
 use crate::plan::{Overrides, Plan, Work};
+use crate::scenarios::Scenario;
 use crate::{counters, journal, logs, planted, run};
 use anyhow::{Result, ensure};
 use rangedb_service::process::exit;
@@ -24,6 +25,9 @@ const SECONDS_MIN: f64 = 60.0;
 pub struct RunOptions {
     #[command(flatten)]
     overrides: Overrides,
+    /// Run a fixed scenario instead of a plan
+    #[arg(long, conflicts_with = "Overrides")]
+    scenario: Option<Scenario>,
     /// Switch on a bug of `planted --list`
     #[arg(long, value_name = "BUG")]
     plant: Option<String>,
@@ -68,12 +72,17 @@ impl Child {
         if self.only_with.is_some_and(|work| !plan.work.contains(&work)) {
             return EXIT_CODE_SKIPPED;
         }
-        println!("seed {}\n{}", self.seed, plan.to_string().trim_end());
         if self.options.print_trace {
             trace::print();
         }
-        let (work, is_whole) = (plan.work.clone(), plan.is_whole);
-        run::run(plan).await;
+        let (work, is_whole) =
+            (plan.work.clone(), plan.is_whole && self.options.scenario.is_none());
+        if let Some(scenario) = self.options.scenario {
+            scenario.run().await;
+        } else {
+            println!("seed {}\n{}", self.seed, plan.to_string().trim_end());
+            run::run(plan).await;
+        }
         let report = Report::of_this_run(&work);
         if is_whole && !report.is_substantial() {
             journal::fail("progress", &[], format_args!("too little has happened: {report}"));
