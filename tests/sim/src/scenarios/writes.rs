@@ -8,7 +8,8 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use rangedb_client::Client;
-use rangedb_client::proto::CreateEtcdStoreRequest;
+use rangedb_client::proto::transaction_write::WriteOp;
+use rangedb_client::proto::{BatchRequest, CreateEtcdStoreRequest, TransactionWrite};
 use rangedb_etcd::wire::compare::{CompareTarget, TargetUnion};
 use rangedb_etcd::wire::{self, kv_client::KvClient, request_op::Request};
 use rangedb_sim_world::random;
@@ -36,6 +37,10 @@ pub async fn count_round_trips(first_level: u16) -> Result<()> {
     sleep(Duration::from_secs(2)).await;
     print_row("put", async |_| Ok(client.put("x/key", "value").await.map(drop)?)).await?;
     print_row("batch over three ranges", async |_| write_batch(&client).await).await?;
+    print_row("transaction over three ranges", async |_| {
+        Ok(client.batch(random_keys().map(|key| (key, Some("value".into())))).await.map(drop)?)
+    })
+    .await?;
     let mut revisions = Vec::new();
     print_row("etcd: creation", async |key| {
         revisions.push(compare_and_put(&mut etcd, key, 0).await?);
@@ -86,11 +91,16 @@ async fn start(plan: &Plan) -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Random keys, some in each range.
-async fn write_batch(client: &Client) -> Result<()> {
+/// Some in each range.
+fn random_keys() -> impl Iterator<Item = Bytes> {
     let key = |range| Bytes::from(format!("{range}{}", random::below(KEYS_PER_RANGE)));
-    let keys: BTreeSet<_> = RANGES.into_iter().cycle().take(KEYS_PER_BATCH).map(key).collect();
-    client.batch(keys.into_iter().map(|key| (key, Some(Bytes::from("value"))))).await?;
+    RANGES.into_iter().cycle().take(KEYS_PER_BATCH).map(key).collect::<BTreeSet<_>>().into_iter()
+}
+
+async fn write_batch(client: &Client) -> Result<()> {
+    let put =
+        |key| TransactionWrite { key, write_op: Some(WriteOp::Put("value".into())), ttl_ms: 0 };
+    client.key_value().batch(BatchRequest { writes: random_keys().map(put).collect() }).await?;
     Ok(())
 }
 
