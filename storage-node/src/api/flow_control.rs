@@ -288,7 +288,7 @@ mod tests {
         let owed = answers.begin_requests(4_096, 0, Reservation::default());
         for credit in [0, 8] {
             let received = Instant::now();
-            tokio::time::advance(Duration::from_secs(2)).await;
+            tokio::time::advance(Duration::from_secs(3)).await;
             answers.send_executed((0..100).map(written).collect(), received);
             assert_eq!(stream.next().await.unwrap().unwrap().credit_bytes >> 20, credit);
         }

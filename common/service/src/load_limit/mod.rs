@@ -17,6 +17,9 @@ pub const CREDIT_BYTES_MAX: usize = 256 << 20;
 /// An interval ends as soon as its answers allow a conclusion, within these bounds.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// Above this latency without a queue, the target grows in proportion: a request to a distant quorum may just miss a
+/// round trip of others.
+const DISTANT: Duration = Duration::from_millis(100);
 const ANSWERS_MIN: u32 = 8;
 /// Fewer slow requests at a time are no queue: they take long by themselves.
 const QUEUE_LENGTH_MIN: u32 = 16;
@@ -96,19 +99,24 @@ impl LoadLimit {
     }
 
     fn is_conclusive(&self, length: Duration) -> bool {
-        let Observations { answers, shortest, .. } = self.interval;
+        let Observations { load, answers, shortest, .. } = self.interval;
         // Little's law.
         let is_queue = shortest.saturating_mul(answers) >= length * QUEUE_LENGTH_MIN;
-        answers >= ANSWERS_MIN && (is_queue || shortest <= self.unloaded + self.bounds.target)
+        let has_no_queue = load < self.bounds.min || shortest <= self.unloaded + self.target();
+        answers >= ANSWERS_MIN && (is_queue || has_no_queue)
+    }
+
+    fn target(&self) -> Duration {
+        self.bounds.target.mul_f64(self.unloaded.div_duration_f64(DISTANT).max(1.0))
     }
 
     /// Ends an interval. Returns the time until answers show the effect.
     fn adjust(&mut self) -> Duration {
-        let LoadBounds { min, target, unloaded_max, .. } = self.bounds;
+        let LoadBounds { min, unloaded_max, .. } = self.bounds;
         let Observations { load, answers, shortest, sum, .. } = self.interval;
         let load = load.min(self.value);
         self.unloaded = (sum / answers).min(if load > min { self.unloaded } else { unloaded_max });
-        let delay = shortest.saturating_sub(self.unloaded);
+        let (delay, target) = (shortest.saturating_sub(self.unloaded), self.target());
         let is_late = delay > target && load >= min;
         if std::mem::replace(&mut self.was_late, is_late) && is_late {
             let is_far_above = shortest > (self.unloaded + target) * 2;

@@ -86,7 +86,9 @@ fn only_a_queue_that_all_requests_pass_lowers_the_limit() {
     assert_eq!(lowest_limit(3_000, one_slow_range), BOUNDS.max);
     let distant_quorum = |millis| if millis % 700 == 0 { (1, 2) } else { (10, 300) };
     assert_eq!(lowest_limit(3_000, distant_quorum), BOUNDS.max);
-    let few_long_scans = |millis| (u32::from(millis % 100 == 0), 900);
+    let missed_round_trips = |millis| (10, if millis % 2_000 < 1_000 { 300 } else { 500 });
+    assert_eq!(lowest_limit(3_000, missed_round_trips), BOUNDS.max);
+    let few_long_scans = |millis| (u32::from(millis % 100 == 0), 1_200);
     assert_eq!(lowest_limit(3_000, few_long_scans), BOUNDS.max);
     let election = |millis| match millis {
         1_000..2_500 => (0, 0),

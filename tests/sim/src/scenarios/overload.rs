@@ -14,9 +14,9 @@ const REFUSED: &str = "rangedb_gateway_refused_total";
 pub async fn run() -> Result<()> {
     let cluster = setup::start(&setup::plan()).await?;
     let client = cluster.client();
-    delay_links(|_, _| Duration::from_millis(5));
+    delay_links(|_, _| Duration::from_millis(4));
     write(&client, "before", 16, 20).await?;
-    delay_links(|_, _| Duration::from_millis(75));
+    delay_links(|_, _| Duration::from_millis(45));
     write(&client, "slow", WRITERS, 5).await?;
     let refused = counters::metric(REFUSED);
     let reductions = counters::metric("rangedb_node_credit_reductions_total");
