@@ -105,12 +105,12 @@ async fn a_sorted_import_writes_each_key_once_and_in_order() {
 
 #[tokio::test]
 async fn acknowledged_windows_are_not_sent_again() {
-    for (space, writes) in [(0, 2_000), (1, KEYS)] {
+    for space in [0, 1] {
         let it = Fixture::new();
-        let (text, space) = (shuffled_twice(), &it.spaces()[space]);
+        let (text, space) = (lines(919, "last"), &it.spaces()[space]);
         assert_eq!(it.import(&text, space.clone(), 700).await.unwrap_err().exit, Exit::Unavailable);
-        assert_eq!(it.import(&text, space.clone(), ALL).await, Ok((2_000, 512)));
-        assert_eq!(it.written.take().len(), writes - 512);
+        assert_eq!(it.import(&text, space.clone(), ALL).await, Ok((1_000, 512)));
+        assert_eq!(it.written.take().len(), KEYS - 512);
         assert!(it.has_all_with("last"));
     }
 }
