@@ -15,7 +15,7 @@ mod status_checks;
 mod step;
 
 pub use executor::{TransactionExecutor, WaitForEdges};
-pub use step::{ReadSet, StepResult, TransactionStep, span_of_keys};
+pub use step::{ReadSet, StepResult, TransactionStep, mark_latch, span_of_keys};
 
 #[cfg(test)]
 mod tests;

@@ -342,8 +342,10 @@ impl TransactionStep {
 }
 
 /// What the mark of a primary's version latches. It changes nothing that reads and writes of the key depend on, so it only
-/// has to exclude other marks of that version: after one of those, garbage collection may remove the record.
-fn mark_latch(primary: &[u8], version: Timestamp) -> Bytes {
+/// has to exclude other marks of that version, after which garbage collection may remove the record, and its reduction to
+/// a commit-only record.
+#[must_use]
+pub fn mark_latch(primary: &[u8], version: Timestamp) -> Bytes {
     [primary, &[0], &version.0.to_be_bytes()].concat().into()
 }
 

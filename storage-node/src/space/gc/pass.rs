@@ -1,11 +1,14 @@
 //! One garbage collection pass over one range.
 
 use super::{Abandoned, metrics};
+use crate::execution::latch::{Latch, Latches, Mode, Scope};
 use crate::execution::state::ExecutionState;
+use crate::execution::txn::mark_latch;
 use rangedb_engine::{Engine, Family};
 use rangedb_host::{Panicked, blocking, catch_panic};
 use rangedb_multiraft::store::{Leadership, ProposeError, ReplicaHandle};
 use rangedb_mvcc::gc::{GarbagePage, GcLimits, find_garbage, obsolete_tombstones, remaining_span};
+use rangedb_mvcc::key::{decode_key, split_version};
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::state::{GcCounts, GcState, RangeRecord as _};
 use rangedb_mvcc::txn::{ActionError, scan_intents};
@@ -13,6 +16,8 @@ use rangedb_mvcc::{Mutation, MvccError};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{Span, Timestamp, invariant};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Limits of one page: versions that are read, and records that are removed.
 const LIMITS: GcLimits = GcLimits { versions_max: 20_000, removals_max: 2_000 };
@@ -20,6 +25,8 @@ const LIMITS: GcLimits = GcLimits { versions_max: 20_000, removals_max: 2_000 };
 const INTENTS_MAX: usize = 1024;
 /// Removals in one proposal.
 const REMOVALS_PER_ENTRY: usize = 500;
+/// How long a proposal waits for the marks of its primaries.
+const MARKS_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Why a pass was aborted. The next round starts another one.
 #[derive(Debug, thiserror::Error)]
@@ -283,8 +290,39 @@ impl Pass<'_> {
     }
 
     async fn propose(&self, mutations: Vec<Mutation>, freed_bytes: u64) -> Result<(), PassError> {
-        Ok(self.handle.propose(self.leadership, command(mutations, freed_bytes)).await?)
+        let latch = exclude_marks(&self.state.latches, &mutations).await?;
+        let proposed = self.handle.propose(self.leadership, command(mutations, freed_bytes));
+        let Some(latch) = latch else { return Ok(proposed.await?) };
+        // The latch is held until the outcome is known, also if the pass is cancelled.
+        let settled = tokio::spawn(async move {
+            let outcome = proposed.await;
+            drop(latch);
+            outcome
+        });
+        Ok(settled.await.map_err(|_| PassError::WritesInFlight)??)
     }
+}
+
+/// Latches the versions that these mutations reduce to commit-only records. A `MarkResolved` writes back the record that
+/// it has read, and would so bring back a value whose deletion is removed.
+async fn exclude_marks(
+    latches: &Latches,
+    mutations: &[Mutation],
+) -> Result<Option<Latch>, PassError> {
+    let mut keys = Vec::new();
+    for mutation in mutations {
+        if mutation.family == Family::Write && mutation.value.is_some() {
+            let (encoded, version) = split_version(Family::Write, &mutation.key)?;
+            keys.push(mark_latch(&decode_key(Family::Write, encoded)?, version));
+        }
+    }
+    if keys.is_empty() {
+        return Ok(None);
+    }
+    let queued = latches.enqueue(Scope::keys(keys), Mode::Exclusive);
+    let mut latch = queued.map_err(|_| PassError::WritesInFlight)?;
+    latch.wait(Instant::now() + MARKS_WAIT_MAX).await.map_err(|_| PassError::WritesInFlight)?;
+    Ok(Some(latch))
 }
 
 fn command(mutations: Vec<Mutation>, freed_bytes: u64) -> wire::WriteCommand {
@@ -298,5 +336,28 @@ fn command(mutations: Vec<Mutation>, freed_bytes: u64) -> wire::WriteCommand {
         commit_version: 0,
         freed_bytes,
         is_background: false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+    use rangedb_mvcc::key::versioned_key;
+
+    #[tokio::test]
+    async fn the_reduction_of_a_primary_and_its_mark_exclude_each_other() {
+        let (latches, key) = (Latches::default(), versioned_key(b"a", Timestamp(5)));
+        let scope = Scope::Key(mark_latch(b"a", Timestamp(5)));
+        let earlier_mark = latches.enqueue(scope.clone(), Mode::Exclusive).unwrap();
+        let removal = [Mutation::remove(Family::Write, key.clone())];
+        assert!(exclude_marks(&latches, &removal).await.unwrap().is_none());
+
+        let reduction = [Mutation::put(Family::Write, key, vec![0_u8])];
+        let mut excluding = std::pin::pin!(exclude_marks(&latches, &reduction));
+        assert!(excluding.as_mut().now_or_never().is_none());
+        drop(earlier_mark);
+        let _latch = excluding.await.unwrap();
+        assert!(!latches.enqueue(scope, Mode::Exclusive).unwrap().is_held());
     }
 }
