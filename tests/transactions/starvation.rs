@@ -1,16 +1,17 @@
 //! Transactions over many keys succeed beside busy writers, because they reserve their spans after a few conflicts.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use rangedb_client::proto::conditional_operation::Operation;
+use rangedb_client::proto::key_condition::{Absent, Predicate};
 use rangedb_client::proto::transaction_write::WriteOp;
 use rangedb_client::proto::transactions_client::TransactionsClient;
 use rangedb_client::proto::{
-    BatchRequest, BeginRequest, ConditionalOperation, ConditionalRequest, ReadSpan,
+    BatchRequest, BeginRequest, ConditionalOperation, ConditionalRequest, KeyCondition, ReadSpan,
     TransactionWrite,
 };
-use rangedb_client::{Client, RangeQuery, TransactionOptions};
+use rangedb_client::{Client, RangeQuery, TransactionOptions, Version};
 use rangedb_tests::InProcessCluster;
 use std::cell::Cell;
 use std::time::Duration;
@@ -82,7 +83,9 @@ async fn conditional_batch(client: &Client) -> Result<()> {
     let gets = (0..KEYS).step_by(16).map(|number| Operation::Get(key(number)));
     let then = gets.chain([Operation::Write(put(key(1)))]);
     let then = then.map(|it| ConditionalOperation { operation: Some(it) }).collect();
-    let request = timed(ConditionalRequest { then, ..Default::default() });
+    let predicate = Some(Predicate::Absent(Absent {}));
+    let conditions = vec![KeyCondition { key: "busy/closed".into(), predicate }];
+    let request = timed(ConditionalRequest { conditions, then, otherwise: Vec::new() });
     ensure!(client.key_value().conditional(request).await?.into_inner().succeeded);
     Ok(())
 }
@@ -90,12 +93,17 @@ async fn conditional_batch(client: &Client) -> Result<()> {
 /// The holder never calls again. A write ends after the reservation, which lasts for seconds of the oracle's time.
 async fn outlast_a_dead_holder(client: &Client) -> Result<()> {
     let reserve = vec![ReadSpan { start: "dead/".into(), end: "dead0".into() }];
-    let request = timed(BeginRequest { lost_attempts: 3, reserve, ..Default::default() });
-    let before = client.put("dead/key", "before").await?;
-    ensure!(TransactionsClient::new(client.channel()).begin(request).await?.into_inner().reserved);
-    let after = client.put("dead/key", "after").await?;
-    ensure!(after.since(before) > Duration::from_secs(2), "the write did not wait");
-    Ok(())
+    let request = BeginRequest { lost_attempts: 3, reserve, ..Default::default() };
+    let mut rpc = TransactionsClient::new(client.channel());
+    // A change of the leader ends a reservation early.
+    for _ in 0..ATTEMPTS_MAX {
+        let begun = rpc.begin(timed(request.clone())).await?.into_inner();
+        let written = client.put("dead/key", "v").await?;
+        if begun.reserved && written.since(Version(begun.id)) > Duration::from_secs(2) {
+            return Ok(());
+        }
+    }
+    bail!("no write has waited")
 }
 
 #[tokio::test(flavor = "multi_thread")]
