@@ -1,4 +1,4 @@
-//! Limits the calls in progress while even the fastest of them is late.
+//! Limits the calls in progress while three quarters of them are late.
 //!
 //! The credit of nodes does not cover this: no node sees a queue in the gateway, and a call with several steps must be
 //! refused before its first one.
@@ -17,8 +17,11 @@ const BOUNDS: LoadBounds = LoadBounds {
     min: CALLS_MIN,
     max: 1 << 20,
     target: Duration::from_millis(100),
-    unloaded_max: Duration::from_secs(1),
+    unloaded_max: Duration::from_millis(400),
 };
+/// So many served calls count with their lower quartile. While too many transactions wait for each other, a few meet no
+/// other one, and would hide the delay.
+const GROUP_CALLS: u32 = 32;
 
 /// The open calls of one kind.
 pub struct OpenCalls(Mutex<CallCounts>);
@@ -28,6 +31,19 @@ struct CallCounts {
     all: usize,
     /// No entry is zero.
     by_caller: BTreeMap<u64, usize>,
+    /// The latencies of fewer than [`GROUP_CALLS`] calls.
+    group: Vec<Duration>,
+}
+
+impl CallCounts {
+    fn record_served(&mut self, latency: Duration, now: Instant) {
+        self.group.push(latency);
+        if self.group.len() == GROUP_CALLS as usize {
+            let (_, quartile, _) = self.group.select_nth_unstable(GROUP_CALLS as usize / 4);
+            self.limit.record_answers(GROUP_CALLS, *quartile, now);
+            self.group.clear();
+        }
+    }
 }
 
 /// Counts as open until it is dropped.
@@ -41,7 +57,12 @@ pub struct AdmittedCall<'a> {
 impl Default for OpenCalls {
     fn default() -> Self {
         let limit = LoadLimit::new(BOUNDS, Instant::now());
-        Self(Mutex::new(CallCounts { limit, all: 0, by_caller: BTreeMap::new() }))
+        Self(Mutex::new(CallCounts {
+            limit,
+            all: 0,
+            by_caller: BTreeMap::new(),
+            group: Vec::new(),
+        }))
     }
 }
 
@@ -49,7 +70,7 @@ impl OpenCalls {
     /// Admits or refuses a call. Batch calls are not counted, because they wait for all others.
     pub fn admit(&self, origin: Origin) -> Result<Option<AdmittedCall<'_>>, Failure> {
         let (Origin { priority, caller }, began) = (origin, Instant::now());
-        let CallCounts { limit, all, by_caller } = &mut *self.0.lock();
+        let CallCounts { limit, all, by_caller, .. } = &mut *self.0.lock();
         let (limit, is_batch) = (limit.update(*all, began), priority == Priority::Batch);
         let has_share = || by_caller.get(&caller).is_some_and(|it| it * by_caller.len() >= limit);
         if *all >= limit && (is_batch || has_share()) {
@@ -75,7 +96,9 @@ impl Drop for AdmittedCall<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
         let mut counts = self.calls.0.lock();
-        counts.limit.record_answers(self.is_served.into(), now - self.began, now);
+        if self.is_served {
+            counts.record_served(now - self.began, now);
+        }
         counts.all -= 1;
         match counts.by_caller.get_mut(&self.caller) {
             Some(open) if *open > 1 => *open -= 1,
@@ -113,6 +136,20 @@ mod tests {
         assert!(calls.admit(batch).is_err());
         drop((first, second));
         assert!(calls.admit(batch).is_ok() && calls.0.lock().by_caller.is_empty());
+    }
+
+    #[test]
+    fn a_few_fast_calls_do_not_hide_a_delay_and_a_slow_half_is_none() {
+        for (one_fast_in, expected) in [(10, BOUNDS.min), (2, BOUNDS.max)] {
+            let (mut counts, mut now) = (OpenCalls::default().0.into_inner(), Instant::now());
+            for number in 0..10_000 {
+                now += Duration::from_millis(1);
+                let millis = if number % one_fast_in == 0 { 5 } else { 3_000 };
+                counts.record_served(Duration::from_millis(millis), now);
+                counts.limit.update(1_000, now);
+            }
+            assert_eq!(counts.limit.update(1_000, now), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]
