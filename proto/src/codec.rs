@@ -41,7 +41,7 @@ fn list_limits(message: &str) -> Option<ListLimits> {
             flat(CALL_FIELDS_MAX)
         }
         "PutUserRequest" | "PutRoleRequest" | "CreateApiKeyRequest" => flat(CALL_FIELDS_MAX),
-        "SplitAtKeysRequest" | "BeginRequest" => flat(CALL_FIELDS_MAX),
+        "SplitAtKeysRequest" | "BeginAgainRequest" => flat(CALL_FIELDS_MAX),
         "BatchRequest" | "AcquireRequest" => flat(TRANSACTION_FIELDS_MAX),
         "CommitRequest" => ListLimits {
             fields_max: TRANSACTION_FIELDS_MAX,

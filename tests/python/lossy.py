@@ -19,6 +19,8 @@ METHODS = {
     "/rangedb.v1.Transactions/Begin",
 }
 COMMIT = "/rangedb.v1.Transactions/Commit"
+# Refused, as by a gateway of the release 49b7c6a0.
+BEGIN_AGAIN = "/rangedb.v1.Transactions/BeginAgain"
 
 
 class LossyGateway(grpc.GenericRpcHandler):
@@ -53,7 +55,7 @@ class LossyGateway(grpc.GenericRpcHandler):
             return grpc.stream_unary_rpc_method_handler(
                 lambda messages, context: self._forward(method, self._channel.stream_unary, list(messages), context)
             )
-        assert method in METHODS, method
+        assert method in METHODS or method == BEGIN_AGAIN, method
         return grpc.unary_unary_rpc_method_handler(
             lambda message, context: self._forward(method, self._channel.unary_unary, message, context)
         )
@@ -62,6 +64,8 @@ class LossyGateway(grpc.GenericRpcHandler):
         name = method.rpartition("/")[2]
         messages = request if isinstance(request, list) else [request]
         self.requests += [(method, message) for message in messages]
+        if method == BEGIN_AGAIN:
+            context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
         self._drop(self.requests_lost, name, context)
         try:
             response = kind(method)(iter(request) if isinstance(request, list) else request, timeout=10)

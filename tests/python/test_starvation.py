@@ -6,7 +6,9 @@ import contextlib
 import random
 import threading
 
+from lossy import LossyGateway
 from rangedb import AsyncClient, Client
+from rangedb.v1.transactions_pb2 import BeginAgainRequest
 
 KEYS = 2000
 WRITERS = 16
@@ -55,3 +57,18 @@ def test_a_transaction_that_reads_a_busy_prefix_commits(database, prefix):
         with writers(client, keys):
             assert len(client.transact(read, timeout=TIMEOUT)) == KEYS
             assert len(asyncio.run(read_with_asyncio())) == KEYS
+
+
+def test_a_gateway_without_begin_again_gets_begin(database, prefix):
+    key, attempts = f"{prefix}key", []
+    with Client(database.address) as rival, LossyGateway(database.address) as old, Client(old.address) as client:
+
+        def lose_three_times(txn):
+            attempts.append(txn.get(key))
+            if len(attempts) <= 3:
+                rival.put(key, "rival")
+            txn.put(key, "won")
+
+        client.transact(lose_three_times)
+        assert rival.get(key) == b"won"
+        assert [it.lost_attempts for it in old.requests_of("BeginAgain", BeginAgainRequest)] == [3]

@@ -37,6 +37,7 @@ const METHODS: &[(&str, Needs)] = &[
     ("KeyValue/Pipeline", Identity),
     ("Queries/Query", Identity),
     ("Transactions/Begin", Identity),
+    ("Transactions/BeginAgain", Identity),
     ("Transactions/Commit", Identity),
     ("Transactions/Rollback", Identity),
     ("Transactions/Acquire", Identity),

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures::stream;
 use rangedb_client::proto::transaction_write::WriteOp;
 use rangedb_client::proto::{
-    AcquireRequest, BatchGetRequest, BeginRequest, CommitRequest, CommitStatusRequest, GetRequest,
-    RangeRequest, ReadSpan, RenewRequest, RequestContext, RollbackRequest, TakeSnapshotRequest,
-    TransactionReads, TransactionWrite,
+    AcquireRequest, BatchGetRequest, BeginAgainRequest, BeginRequest, CommitRequest,
+    CommitStatusRequest, GetRequest, RangeRequest, ReadSpan, RenewRequest, RequestContext,
+    RollbackRequest, TakeSnapshotRequest, TransactionReads, TransactionWrite,
 };
 use rangedb_tests::ProcessCluster;
 use rangedb_tests::secured::Caller;
@@ -113,8 +113,8 @@ pub async fn reservations(cluster: &ProcessCluster) -> Result<()> {
     let user = limited(&admin, "reserver", &[("write", b"own/"), ("read", b"seen/")]).await?;
     let reserve = async |start: &'static str, end: &'static str| {
         let reserve = vec![ReadSpan { start: start.into(), end: end.into() }];
-        let request = BeginRequest { lost_attempts: 3, reserve, ..BeginRequest::default() };
-        let begun = user.transactions().begin(user.request(request)).await?.into_inner();
+        let request = BeginAgainRequest { lost_attempts: 3, reserve, ..Default::default() };
+        let begun = user.transactions().begin_again(user.request(request)).await?.into_inner();
         anyhow::Ok(begun.reserved.then_some(begun.token))
     };
     for (start, end) in [("seen/", "seen0"), ("private/", "private0"), ("own/", ""), ("z", "a")] {

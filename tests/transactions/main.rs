@@ -14,6 +14,7 @@ mod holds;
 mod interface;
 mod levels;
 mod lock_waits;
+mod old_gateway;
 mod performance;
 mod pessimistic;
 mod reclaim;

@@ -8,8 +8,8 @@ use rangedb_client::proto::key_condition::{Absent, Predicate};
 use rangedb_client::proto::transaction_write::WriteOp;
 use rangedb_client::proto::transactions_client::TransactionsClient;
 use rangedb_client::proto::{
-    BatchRequest, BeginRequest, ConditionalOperation, ConditionalRequest, KeyCondition, ReadSpan,
-    TransactionWrite,
+    BatchRequest, BeginAgainRequest, ConditionalOperation, ConditionalRequest, KeyCondition,
+    ReadSpan, TransactionWrite,
 };
 use rangedb_client::{Client, RangeQuery, TransactionOptions, Version};
 use rangedb_tests::InProcessCluster;
@@ -93,11 +93,11 @@ async fn conditional_batch(client: &Client) -> Result<()> {
 /// The holder never calls again. A write ends after the reservation, which lasts for seconds of the oracle's time.
 async fn outlast_a_dead_holder(client: &Client) -> Result<()> {
     let reserve = vec![ReadSpan { start: "dead/".into(), end: "dead0".into() }];
-    let request = BeginRequest { lost_attempts: 3, reserve, ..Default::default() };
+    let request = BeginAgainRequest { lost_attempts: 3, reserve, ..Default::default() };
     let mut rpc = TransactionsClient::new(client.channel());
     // A change of the leader ends a reservation early.
     for _ in 0..ATTEMPTS_MAX {
-        let begun = rpc.begin(timed(request.clone())).await?.into_inner();
+        let begun = rpc.begin_again(timed(request.clone())).await?.into_inner();
         let written = client.put("dead/key", "v").await?;
         if begun.reserved && written.since(Version(begun.id)) > Duration::from_secs(2) {
             return Ok(());

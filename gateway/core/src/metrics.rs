@@ -92,6 +92,7 @@ pub enum Method {
     Range,
     CommitStatus,
     Begin,
+    BeginAgain,
     Commit,
     Rollback,
     Batch,

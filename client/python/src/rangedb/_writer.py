@@ -18,7 +18,7 @@ from typing import Any, Union
 from rangedb._data import Data, Duration, in_seconds
 from rangedb._gateways import Gateway, Gateways
 from rangedb._runtime import Result
-from rangedb.errors import Conflict, InvalidArgument, OutcomeUnknown, RangeDBError
+from rangedb.errors import Conflict, InvalidArgument, NotSupported, OutcomeUnknown, RangeDBError
 from rangedb.transaction import LEVELS, AsyncTransaction, Isolation
 from rangedb.v1 import key_value_pb2 as wire
 from rangedb.v1 import transactions_pb2 as transactions
@@ -90,9 +90,9 @@ class Writer:
         while True:
             try:
                 reserve = transaction._spans_to_reserve() if transaction and losses >= _LOSSES_MIN else []
-                begun = await self._begin(isolation, lifetime, losses, reserve)
+                begun, reserved = await self._begin_attempt(isolation, lifetime, losses, reserve)
                 transaction = AsyncTransaction(self.gateways, self.timeout, begun, isolation == "serializable")
-                return await self._run_once(run, transaction, begun)
+                return await self._run_once(run, transaction, reserved)
             except Conflict:
                 wait = pause * random.uniform(0.5, 1.0)
                 if time.monotonic() + wait >= deadline:
@@ -150,33 +150,45 @@ class Writer:
         return version
 
     async def _run_once(
-        self, run: Function[Result], transaction: AsyncTransaction, begun: transactions.BeginResponse
+        self, run: Function[Result], transaction: AsyncTransaction, reserved: bool
     ) -> tuple[Result, int]:
         try:
             try:
                 result = await call_function(run, transaction)
             finally:
                 transaction._close()
-            if not transaction._writes:
-                await self._release(begun)
+            if reserved and not transaction._writes:
+                await self._release(transaction)
             return result, await self._commit(transaction)
         except Exception:
-            await self._release(begun)
+            if reserved:
+                await self._release(transaction)
             raise
 
-    async def _release(self, begun: transactions.BeginResponse) -> None:
+    async def _release(self, transaction: AsyncTransaction) -> None:
         """Ends the reservation of an attempt that may have sent no Commit. After a failure it expires."""
-        if begun.reserved:
-            request = transactions.RollbackRequest(token=begun.token)
-            with contextlib.suppress(RangeDBError):
-                await self.gateways.unary(lambda it: it.transactions.Rollback, request, _RELEASE_TIMEOUT)
+        request = transactions.RollbackRequest(token=transaction._token)
+        with contextlib.suppress(RangeDBError):
+            await self.gateways.unary(lambda it: it.transactions.Rollback, request, _RELEASE_TIMEOUT)
 
-    async def _begin(
-        self, isolation: Isolation, lifetime: float, losses: int = 0, reserve: Sequence[transactions.ReadSpan] = ()
-    ) -> transactions.BeginResponse:
-        request = transactions.BeginRequest(
-            isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000), lost_attempts=losses, reserve=reserve
-        )
+    async def _begin_attempt(
+        self, isolation: Isolation, lifetime: float, losses: int, reserve: Sequence[transactions.ReadSpan]
+    ) -> tuple[transactions.BeginResponse, bool]:
+        """Also returns whether spans are reserved."""
+        if reserve:
+            request = transactions.BeginAgainRequest(
+                isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000), lost_attempts=losses, reserve=reserve
+            )
+            # A gateway of an older release does not know the call.
+            with contextlib.suppress(NotSupported):
+                begun: transactions.BeginAgainResponse
+                begun = await self.gateways.unary(lambda it: it.transactions.BeginAgain, request, self.timeout)
+                self._record_version(begun.id)
+                return transactions.BeginResponse(token=begun.token, id=begun.id), begun.reserved
+        return await self._begin(isolation, lifetime), False
+
+    async def _begin(self, isolation: Isolation, lifetime: float) -> transactions.BeginResponse:
+        request = transactions.BeginRequest(isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000))
         begun: transactions.BeginResponse
         begun = await self.gateways.unary(lambda it: it.transactions.Begin, request, self.timeout)
         self._record_version(begun.id)

@@ -43,7 +43,7 @@ LEVELS: dict[str, wire.Isolation] = {
 
 # Maximum size of the keys and values in one message of a Commit.
 _MESSAGE_BYTES = 1 << 20
-# Maximum number of spans in a Begin.
+# Maximum number of spans in a BeginAgain.
 _RESERVED_SPANS_MAX = 10_000
 
 

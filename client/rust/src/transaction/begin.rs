@@ -7,7 +7,7 @@ use crate::error::{Error, classify_status};
 use crate::{Client, Version};
 use bytes::Bytes;
 use rangedb_proto::v1::transactions_client::TransactionsClient;
-use rangedb_proto::v1::{self, BeginRequest, BeginResponse};
+use rangedb_proto::v1::{self, BeginAgainRequest, BeginAgainResponse, BeginRequest, ReadSpan};
 use std::time::Duration;
 
 /// Isolation levels of transactions, described in `docs/consistency.md`. Weaker levels are faster but permit anomalies:
@@ -37,22 +37,40 @@ impl Client {
         options: TransactionOptions,
         pessimistic: bool,
     ) -> Result<(Bytes, Version), Error> {
-        let begun = self.send_begin(begin_request(options, pessimistic)).await?;
-        Ok((begun.token, Version(begun.id)))
-    }
-
-    pub(super) async fn send_begin(&self, request: BeginRequest) -> Result<BeginResponse, Error> {
+        let request = begin_request(options, pessimistic);
         let begun = self.repeat(|gateway, time| {
-            let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
+            let (mut rpc, request) = (transactions(gateway), timed(request, time));
             async move { rpc.begin(request).await.map_err(classify_status) }
         });
         let begun = begun.await.map_err(|end| end.error)?.into_inner();
+        let id = Version(begun.id);
+        self.record_version(id);
+        Ok((begun.token, id))
+    }
+
+    /// Begins an attempt that asks for a reservation. `None` if the gateway is of a release without this call.
+    pub(super) async fn begin_again(
+        &self,
+        options: TransactionOptions,
+        lost_attempts: u32,
+        reserve: Vec<ReadSpan>,
+    ) -> Result<Option<BeginAgainResponse>, Error> {
+        let BeginRequest { isolation, timeout_ms, .. } = begin_request(options, false);
+        let request = BeginAgainRequest { isolation, timeout_ms, lost_attempts, reserve };
+        let begun = self.repeat(|gateway, time| {
+            let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
+            async move { rpc.begin_again(request).await.map_err(classify_status) }
+        });
+        let begun = match begun.await.map_err(|end| end.error) {
+            Err(Error::NotImplemented { .. }) => return Ok(None),
+            begun => begun?.into_inner(),
+        };
         self.record_version(Version(begun.id));
-        Ok(begun)
+        Ok(Some(begun))
     }
 }
 
-pub(super) fn begin_request(options: TransactionOptions, pessimistic: bool) -> BeginRequest {
+fn begin_request(options: TransactionOptions, pessimistic: bool) -> BeginRequest {
     BeginRequest {
         isolation: match options.isolation {
             Isolation::ReadCommitted => v1::Isolation::ReadCommitted,
@@ -62,7 +80,6 @@ pub(super) fn begin_request(options: TransactionOptions, pessimistic: bool) -> B
         .into(),
         pessimistic,
         timeout_ms: u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX),
-        ..BeginRequest::default()
     }
 }
 

@@ -1,14 +1,14 @@
 //! Tells the gateway what the lost attempts of a transaction have read and written, so that it can reserve those spans
 //! for the next one (`docs/transactions.md`).
 
-use super::begin::{TransactionOptions, begin_request, transactions};
+use super::begin::{TransactionOptions, transactions};
 use super::optimistic::Transaction;
 use super::scope::{SpansSlot, TransactionScope};
 use crate::client::timed;
 use crate::error::classify_status;
 use crate::{Client, Error, Version};
 use bytes::Bytes;
-use rangedb_proto::v1::{BeginRequest, ReadSpan, RollbackRequest};
+use rangedb_proto::v1::{ReadSpan, RollbackRequest};
 use std::time::Duration;
 
 /// Gateways reserve nothing before this many attempts are lost.
@@ -36,19 +36,16 @@ impl LostAttempts {
         options: TransactionOptions,
     ) -> Result<Transaction, Error> {
         let spans = self.spans.take().map(|slot| std::mem::take(&mut *slot.lock()));
-        let request = BeginRequest {
-            lost_attempts: self.count,
-            reserve: spans.map(joined).unwrap_or_default(),
-            ..begin_request(options, false)
+        let begun = match spans {
+            Some(spans) => Box::pin(client.begin_again(options, self.count, joined(spans))).await?,
+            None => None,
         };
-        let begun = client.send_begin(request).await?;
-        self.reserved = begun.reserved.then(|| begun.token.clone());
-        let scope = TransactionScope::new(
-            client.clone(),
-            begun.token,
-            Version(begun.id),
-            options.isolation,
-        );
+        self.reserved = begun.as_ref().filter(|it| it.reserved).map(|it| it.token.clone());
+        let (token, id) = match begun {
+            Some(begun) => (begun.token, Version(begun.id)),
+            None => client.begin_token(options, false).await?,
+        };
+        let scope = TransactionScope::new(client.clone(), token, id, options.isolation);
         self.count += 1;
         self.spans = (self.count >= LOSSES_MIN).then(|| scope.spans_at_end());
         Ok(Transaction { scope })

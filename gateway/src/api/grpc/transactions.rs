@@ -22,9 +22,9 @@ use rangedb_gateway_core::transaction::{
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::v1::transactions_server::Transactions;
 use rangedb_proto::v1::{
-    self, AcquireRequest, AcquireResponse, AcquiredValue, BeginRequest, BeginResponse,
-    CommitRequest, CommitResponse, RenewRequest, RenewResponse, RollbackRequest, RollbackResponse,
-    TakeSnapshotRequest, TakeSnapshotResponse,
+    self, AcquireRequest, AcquireResponse, AcquiredValue, BeginAgainRequest, BeginAgainResponse,
+    BeginRequest, BeginResponse, CommitRequest, CommitResponse, RenewRequest, RenewResponse,
+    RollbackRequest, RollbackResponse, TakeSnapshotRequest, TakeSnapshotResponse,
 };
 use rangedb_types::{Timestamp, TransactionId};
 use std::sync::Arc;
@@ -70,6 +70,28 @@ impl TransactionsService {
     ) -> Result<BeginResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let (caller, request) = request.into_parts();
+        let begun = self.issue_token(&caller, request, None, deadline).await?;
+        Ok(BeginResponse { token: begun.token, id: begun.id })
+    }
+
+    async fn handle_begin_again(
+        &self,
+        request: Authorized<BeginAgainRequest>,
+    ) -> Result<BeginAgainResponse, Failure> {
+        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let (caller, request) = request.into_parts();
+        let BeginAgainRequest { isolation, timeout_ms, .. } = request;
+        let begin = BeginRequest { isolation, pessimistic: false, timeout_ms };
+        self.issue_token(&caller, begin, reservation_plan(&request, &caller), deadline).await
+    }
+
+    async fn issue_token(
+        &self,
+        caller: &Caller,
+        request: BeginRequest,
+        plan: Option<ReservationPlan>,
+        deadline: Instant,
+    ) -> Result<BeginAgainResponse, Failure> {
         let known = v1::Isolation::try_from(request.isolation)
             .map_err(|_| Failure::invalid("isolation", "unknown isolation level"))?;
         let isolation = match known {
@@ -85,7 +107,6 @@ impl TransactionsService {
             let message = format!("the timeout may be at most {} s", TIMEOUT_MAX.as_secs());
             return Err(Failure::invalid("timeout_ms", message));
         }
-        let plan = reservation_plan(&request, &caller);
         let (id, reserved) = begin_attempt(&self.dispatcher, plan, deadline).await?;
         let token = Token {
             id,
@@ -98,7 +119,7 @@ impl TransactionsService {
         };
         let reserved = token.reservation.is_some();
         let token = self.tokens.sign(&token, deadline).await?;
-        Ok(BeginResponse { token, id: id.0, reserved })
+        Ok(BeginAgainResponse { token, id: id.0, reserved })
     }
 
     /// Commits like [`Transactions::commit`], for a transport without streams: one message contains everything.
@@ -397,8 +418,8 @@ impl TransactionsService {
     }
 }
 
-fn reservation_plan(request: &BeginRequest, caller: &Caller) -> Option<ReservationPlan> {
-    let losses = if request.pessimistic { 0 } else { request.lost_attempts as usize };
+fn reservation_plan(request: &BeginAgainRequest, caller: &Caller) -> Option<ReservationPlan> {
+    let losses = request.lost_attempts as usize;
     let spans = || request.reserve.iter().map(|it| (it.start.clone(), it.end.clone())).collect();
     ReservationPlan::after(losses, spans, &|start, end| caller.writes_all(start, end))
 }
@@ -451,6 +472,15 @@ impl Transactions for TransactionsService {
     ) -> Result<Response<BeginResponse>, Status> {
         let call = CallTimer::start(Method::Begin);
         let result = authorized(request, |request| self.handle_begin(request)).await;
+        call.finish(result)
+    }
+
+    async fn begin_again(
+        &self,
+        request: Request<BeginAgainRequest>,
+    ) -> Result<Response<BeginAgainResponse>, Status> {
+        let call = CallTimer::start(Method::BeginAgain);
+        let result = authorized(request, |request| self.handle_begin_again(request)).await;
         call.finish(result)
     }
 

@@ -18,7 +18,8 @@ use rangedb_json::{
 };
 use rangedb_proto::v1::transactions_server::Transactions as _;
 use rangedb_proto::v1::{
-    BeginRequest, CommitRequest, Isolation, ReadSpan, RollbackRequest, TransactionReads,
+    BeginAgainRequest, BeginRequest, CommitRequest, Isolation, ReadSpan, RollbackRequest,
+    TransactionReads,
 };
 use rangedb_types::key::{next_key, prefix_end};
 use serde::{Deserialize, Serialize};
@@ -169,18 +170,21 @@ impl RollbackJson {
 pub async fn begin(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
     let wanted: BeginJson = body::receive_json(&call, body, &rest.memory).await?;
-    let isolation = wanted.isolation.map_or(Isolation::Serializable, Isolation::from);
-    let message = BeginRequest {
-        isolation: isolation.into(),
-        pessimistic: false,
-        timeout_ms: wanted.timeout_ms.unwrap_or_default(),
-        lost_attempts: wanted.lost_attempts.unwrap_or_default().into(),
-        reserve: spans_to_reserve(wanted.reserve.unwrap_or_default())?,
+    let isolation = wanted.isolation.map_or(Isolation::Serializable, Isolation::from).into();
+    let timeout_ms = wanted.timeout_ms.unwrap_or_default();
+    let reserve = spans_to_reserve(wanted.reserve.unwrap_or_default())?;
+    let (token, id, reserved) = if reserve.is_empty() {
+        let message = BeginRequest { isolation, pessimistic: false, timeout_ms };
+        let begun = rest.transactions.begin(call.request(message)).await?.into_inner();
+        (begun.token, begun.id, None)
+    } else {
+        let lost_attempts = wanted.lost_attempts.unwrap_or_default().into();
+        let message = BeginAgainRequest { isolation, timeout_ms, lost_attempts, reserve };
+        let begun = rest.transactions.begin_again(call.request(message)).await?.into_inner();
+        (begun.token, begun.id, begun.reserved.then_some(true))
     };
-    let begun = rest.transactions.begin(call.request(message)).await?.into_inner();
-    let token = encode_base64(&begun.token);
-    let reserved = begun.reserved.then_some(true);
-    Ok(Json(BegunJson { token, id: VersionNumber(begun.id), reserved }).into_response())
+    let token = encode_base64(&token);
+    Ok(Json(BegunJson { token, id: VersionNumber(id), reserved }).into_response())
 }
 
 /// Commits all writes, or none. Repeated with the same body, it returns the result of the first attempt.

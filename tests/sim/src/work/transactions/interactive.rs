@@ -7,7 +7,7 @@ use crate::journal;
 use crate::work::callers::{Callers, Outcome, is_refusal};
 use anyhow::{Result, bail};
 use rangedb_client::proto::transactions_client::TransactionsClient;
-use rangedb_client::proto::{self, BeginRequest, ReadSpan};
+use rangedb_client::proto::{self, BeginAgainRequest, ReadSpan};
 use rangedb_client::{
     Client, Error, Isolation, SavedTransaction, Transaction, TransactionOptions, Version,
 };
@@ -61,16 +61,15 @@ async fn begin_reserved(record: &Record<'_>, client: &Client) -> Option<Transact
         let span = Kind::Register.span(zone);
         ReadSpan { start: table.name(span.start).into(), end: table.name(span.end).into() }
     });
-    let request = BeginRequest {
+    let request = BeginAgainRequest {
         isolation: level.into(),
         lost_attempts: 3,
         reserve: spans.into(),
         timeout_ms: 5000,
-        ..Default::default()
     };
     let mut rpc = TransactionsClient::new(client.channel());
     let begun =
-        timeout(client.options().timeout, rpc.begin(request)).await.ok()?.ok()?.into_inner();
+        timeout(client.options().timeout, rpc.begin_again(request)).await.ok()?.ok()?.into_inner();
     let (token, id) = (begun.token, Version(begun.id));
     Some(client.resume(SavedTransaction { token, id, isolation, ..Default::default() }))
 }
