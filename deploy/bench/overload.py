@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bulk import add
+from processes import halves, on_processors
 from rates import KEYS
 from results import Record, Results
 from settings import Settings
@@ -16,10 +17,17 @@ CLIENTS = 256
 
 
 def run(settings: Settings, results: Results) -> None:
+    """The generator has processors of its own. Otherwise its further calls would take capacity from the servers."""
+    of_generator, of_servers = halves()
     for name in settings.rangedb_systems * settings.bulk_rounds:
         for work in WORK:
             is_etcd = work == ETCD_PUTS
-            with results.attempt(f"the overload of {name} by {work}"), started(name, settings, is_etcd) as system:
+            with (
+                results.attempt(f"the overload of {name} by {work}"),
+                on_processors(of_servers),
+                started(name, settings, is_etcd) as system,
+                on_processors(of_generator),
+            ):
                 overload(system.through_etcd_port() if is_etcd else system, work, results)
 
 

@@ -29,6 +29,23 @@ def processors() -> int:
     return len(os.sched_getaffinity(0))
 
 
+def halves() -> tuple[list[int], list[int]]:
+    """Of the processors. A single one is in both."""
+    every = sorted(os.sched_getaffinity(0))
+    return every[: len(every) // 2] or every, every[len(every) // 2 :]
+
+
+@contextmanager
+def on_processors(chosen: list[int]) -> Iterator[None]:
+    """Programs that start in the block stay on these processors."""
+    before = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, chosen)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, before)
+
+
 def cli(settings: Settings, endpoints: Sequence[str], *arguments: object) -> Record:
     """Runs `rangedb-cli`, and returns the last JSON document that it prints. A list is the field `items`."""
     words = [str(argument) for argument in arguments]

@@ -5,7 +5,6 @@ Each cluster has half of the processors, so that the standby's work does not cou
 from __future__ import annotations
 
 import http.client
-import os
 import random
 import statistics
 import time
@@ -15,6 +14,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 
 from bulk import PATIENT, RECORD_VALUE_BYTES, check_count, import_records
+from processes import halves, on_processors
 from rates import KEYS, fix_ranges, wait_until_quiet
 from results import Record, Results
 from settings import BenchError, Settings, say
@@ -53,20 +53,18 @@ def run(settings: Settings, results: Results) -> None:
 
 @contextmanager
 def two_clusters(settings: Settings, results: Results) -> Iterator[Pair]:
-    """Programs inherit the processors of this thread. The load generator gets those of the source."""
-    every = sorted(os.sched_getaffinity(0))
-    half = len(every) // 2
+    """The load generator gets the processors of the source."""
+    first, second = halves()
     own = replace(settings, folder=settings.folder / "standby", port_offset=settings.port_offset + PORT_DISTANCE)
-    try:
-        os.sched_setaffinity(0, every[half:])
-        with started("server", own) as standby:
-            os.sched_setaffinity(0, every[:half] or every)
-            with started("server", replace(settings, folder=settings.folder / "source")) as source:
-                fix_ranges(source)
-                fix_ranges(standby)
-                yield Pair(source, standby, results)
-    finally:
-        os.sched_setaffinity(0, every)
+    with (
+        on_processors(second),
+        started("server", own) as standby,
+        on_processors(first),
+        started("server", replace(settings, folder=settings.folder / "source")) as source,
+    ):
+        fix_ranges(source)
+        fix_ranges(standby)
+        yield Pair(source, standby, results)
 
 
 def copy(pair: Pair) -> None:
