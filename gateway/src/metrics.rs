@@ -88,6 +88,7 @@ mod tests {
             "rangedb_gateway_route_misses_total",
             "rangedb_gateway_route_updates_total",
             "rangedb_gateway_routes_cached",
+            "rangedb_gateway_span_reservations_total",
             "rangedb_gateway_watch_changes_total",
             "rangedb_gateway_watch_feeds",
             "rangedb_gateway_watch_queue_bytes",

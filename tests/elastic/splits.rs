@@ -24,6 +24,13 @@ async fn start() -> Result<(ProcessCluster, Client)> {
     Ok((cluster, client))
 }
 
+/// On a busy machine placement may elect a new leader, which does not know that ranges were split by hand.
+async fn start_without_merges() -> Result<(ProcessCluster, Client)> {
+    let (cluster, client) = start().await?;
+    admin::set_config(&client, "range_merge_size", "0B").await?;
+    Ok((cluster, client))
+}
+
 /// Runs `admin ranges split`, and returns its JSON.
 async fn split(cluster: &ProcessCluster, arguments: &[&str]) -> Result<Value> {
     let endpoints = cluster.endpoints().join(",");
@@ -43,7 +50,7 @@ async fn bounds(client: &Client) -> Result<Vec<String>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn ranges_are_split_at_the_keys_of_a_file_by_few_entries() -> Result<()> {
     const KEYS: u32 = 520;
-    let (cluster, client) = start().await?;
+    let (cluster, client) = start_without_merges().await?;
     let written = || (0..KEYS).step_by(13);
     try_join_all(written().map(|number| client.put(key(number), "value"))).await?;
     // Its tombstone crosses a hundred of the new bounds.
@@ -78,7 +85,7 @@ async fn ranges_are_split_at_the_keys_of_a_file_by_few_entries() -> Result<()> {
 async fn all_splits_that_several_callers_request_at_once_are_made() -> Result<()> {
     const CALLERS: u32 = 4;
     const KEYS: u32 = 16;
-    let (cluster, client) = start().await?;
+    let (cluster, client) = start_without_merges().await?;
     let request_all = async |caller: u32| {
         for number in (caller..KEYS).step_by(CALLERS as usize) {
             let at = Some(At::AtKey(key(number).into()));
