@@ -92,8 +92,20 @@ def prepare(system: System) -> None:
         for key in SPLIT_KEYS:
             system.cli("admin", "ranges", "split", "--at", key, "--wait", "--timeout", "60s")
         system.processes.wait_until("all ranges have three replicas", lambda: is_replicated(system))
+        system.processes.wait_until("the nodes lead the ranges in turn", lambda: deal_out_leaders(system))
     if system.name != "echo":
         fill(system)
+
+
+def deal_out_leaders(system: System) -> bool:
+    """Ranges with the same leader share messages and syncs, so every run needs the same layout. True if it has it."""
+    is_dealt = True
+    for place, one in enumerate(system.cli("admin", "ranges", "list")["items"]):
+        nodes = sorted(replica["node_id"] for replica in one["replicas"])
+        if one["leader_node_id"] != (node := nodes[place % len(nodes)]):
+            system.cli("admin", "ranges", "transfer-leader", one["range_id"], "--to", node, "--wait")
+            is_dealt = False
+    return is_dealt
 
 
 def fix_ranges(system: System) -> None:
