@@ -1,10 +1,10 @@
-"""The service at twice the capacity, and afterwards. Each kind of work has a new cluster with the default settings."""
+"""The service at twice the capacity, and afterwards. Each kind of work has a new cluster."""
 
 from __future__ import annotations
 
 from bulk import add
 from processes import halves, on_processors
-from rates import KEYS
+from rates import KEYS, fix_ranges
 from results import Record, Results
 from settings import Settings
 from systems import System, started
@@ -28,6 +28,9 @@ def run(settings: Settings, results: Results) -> None:
                 started(name, settings, is_etcd) as system,
                 on_processors(of_generator),
             ):
+                # A split would change the capacity in the middle of the run.
+                fix_ranges(system)
+                system.cli("admin", "config", "set", "range_split_size", "8GiB")
                 overload(system.through_etcd_port() if is_etcd else system, work, results)
 
 
