@@ -22,14 +22,14 @@ pub const BUGS: &[Bug] = &[
         description: "a replaced leader answers steps as done, and half a transaction is committed",
         work: Work::Transactions,
         judges: &["transactions"],
-        seed: 20116,
+        seed: 63,
     },
     Bug {
         name: "retry-overwrites-later-write",
         description: "a delayed attempt of a retried write is applied again, over later writes",
         work: Work::Keys,
         judges: &["keys"],
-        seed: 20026,
+        seed: 20112,
     },
     Bug {
         name: "resumed-watch-misses-delete",
@@ -43,14 +43,14 @@ pub const BUGS: &[Bug] = &[
         description: "a link follows a source whose data folders were put back",
         work: Work::Links,
         judges: &["links"],
-        seed: 20122,
+        seed: 20048,
     },
     Bug {
         name: "lease-outlives-support",
         description: "a leader keeps its lease after the promises of its followers have ended",
         work: Work::Keys,
         judges: &["keys"],
-        seed: 20102,
+        seed: 20026,
     },
     Bug {
         name: "oracle-follows-clock-back",
