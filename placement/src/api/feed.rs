@@ -1,7 +1,7 @@
 //! How placement keeps gateways up to date. A feed reads the state, sends what is new, and waits for the next change.
 //! This module does the waiting, and ends the feed when its caller disconnects or the leadership term ends.
 
-use super::{CALL_TIMEOUT, ResponseSender, ResponseStream, Services, not_leader};
+use super::{ResponseSender, ResponseStream, Services, not_leader};
 use crate::leader::LeaderState;
 use crate::metrics::OpenStream;
 use crate::state::State;
@@ -14,6 +14,8 @@ use tonic::{Response, Status};
 
 /// How long a call that polls for changes waits for one.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long an error waits for room in its stream. A member that stops waits longer than this for its streams.
+const LAST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The stream to one caller.
 pub(super) struct Feed<T> {
@@ -89,7 +91,7 @@ impl Services {
         let (open, serving) = (OpenStream::new(kind), serve(outgoing.clone()));
         self.tasks.spawn(async move {
             if let Err(status) = serving.await {
-                let _disconnected = outgoing.send_timeout(Err(status), CALL_TIMEOUT).await;
+                let _disconnected = outgoing.send_timeout(Err(status), LAST_MESSAGE_TIMEOUT).await;
             }
             drop(open);
         });

@@ -2,7 +2,7 @@
 
 use super::feed::while_leading;
 use super::status::LEADER_METADATA;
-use super::{ResponseSender, Services, keyspaces, not_leader, rejection_status, unexpected};
+use super::{ResponseSender, Services, keyspaces, rejection_status, unexpected};
 use crate::leader::{LeaderState, Session};
 use crate::metrics::REGISTRATIONS;
 use crate::state::{Command, Locality, NodeRecord, NodeState, Rejection, Response, StoreId};
@@ -19,7 +19,7 @@ use tonic::{Code, Status, Streaming};
 /// How long a node may take to register after it opened its stream.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves the stream until it ends. The node receives an error as the last message.
+/// Serves the stream until it ends, at the latest with the leadership term. The node receives an error as the last message.
 /// `outdated_ms`: when the node last accepted an outdated data folder.
 pub(super) async fn serve(
     services: &Services,
@@ -44,17 +44,18 @@ pub(super) async fn serve(
         }
     };
     if let Some(since_ms) = outdated_ms {
-        super::replication::accept_outdated(services, since_ms).await?;
+        while_leading(leader, super::replication::accept_outdated(services, since_ms)).await??;
     }
     let cluster_id = services.consensus.cluster_id().map(|id| id.to_string()).unwrap_or_default();
     let confirmation = wire::Registered { cluster_id, node_id: node.node_id.get() };
     send(outgoing, NodeCommand::Registered(confirmation))?;
     let session = leader.open_session(node.node_id, outgoing.clone());
     tracing::info!(node_id = %node.node_id, address = node.address, "a storage node connected");
-    let result = serve_session(services, leader, &session, &mut reports, outgoing).await;
+    let serving = serve_session(services, leader, &session, &mut reports, outgoing);
+    let result = while_leading(leader, serving).await;
     leader.close_session(&session);
     tracing::info!(node_id = %node.node_id, "a storage node disconnected");
-    result
+    result?
 }
 
 /// True if a proposal failed because this member stops or no longer leads. The node retries at the next leader.
@@ -91,7 +92,6 @@ async fn serve_session(
     loop {
         tokio::select! {
             biased;
-            () = leader.ended().cancelled() => return Err(not_leader(&services.consensus)),
             () = session.ended.cancelled() => {
                 return Err(Status::aborted(
                     "the stream was ended: the node opened another one, did not read its commands, or was removed",

@@ -339,6 +339,22 @@ async fn streams_end_with_the_next_leader_when_their_member_stops_leading() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_without_a_quorum_ends_a_new_stream_when_it_stops() {
+    let mut quorum = Quorum::start(3).await;
+    let client = quorum.client();
+    let node = FakeNode::register(&client, registration(1)).await.unwrap();
+    let leader = quorum.leader().await;
+    let followers = quorum.members.extract_if(.., |id, _| *id != leader);
+    futures::future::try_join_all(followers.map(|(_, member)| member.shutdown())).await.unwrap();
+    let (cluster_id, node_id) = (node.cluster_id.clone(), node.node_id);
+    let request = wire::RegisterNode { cluster_id, node_id, ..registration(1) };
+    // Unless the leader has already noticed, the stream waits for a quorum.
+    let _stream = FakeNode::register(&client, request).await;
+    let stopped = quorum.members.remove(&leader).unwrap().shutdown().await;
+    assert!(stopped.is_ok(), "{stopped:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_more_leaders_are_listed_than_there_are_ranges() {
     let (quorum, first, range) = with_first_range().await;
     let client = quorum.client();
