@@ -10,8 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::task::{Context, Poll};
 
-/// Half of a Tokio thread's run queue. Tasks that overflow it wait in a queue that is served far less often.
-const CALLS_MAX: usize = 128;
+/// A call in progress waits for a turn of every connection at each of its steps. With long turns, an overloaded
+/// gateway would refuse calls and hardly serve any.
+const CALLS_MAX: usize = 16;
 
 /// The turn of one connection.
 #[derive(Debug, Default)]

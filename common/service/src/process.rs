@@ -56,6 +56,10 @@ pub fn fatal(reason: &str) -> ! {
     exit(EXIT_CODE_FAILED)
 }
 
+/// Tasks that overflow a thread's run queue wait in Tokio's global queue, from which a busy thread takes one task in so
+/// many. By default that is one in up to 127: under overload some tasks would wait for seconds while the others run.
+pub const GLOBAL_QUEUE_INTERVAL: u32 = 2;
+
 /// Creates the tokio runtime of a server. `threads` = 0 means half of the machine's processors: fewer threads hand over
 /// work less often, and other threads and processes need the rest. Also raises the limit of open files.
 ///
@@ -65,7 +69,11 @@ pub fn runtime(threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
     let processors = rangedb_host::processors();
     let threads = if threads == 0 { (processors / 2).max(1) } else { threads };
     crate::open_files::raise_limit();
-    tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads)
+        .global_queue_interval(GLOBAL_QUEUE_INTERVAL)
+        .enable_all()
+        .build()
 }
 
 #[cfg(test)]
