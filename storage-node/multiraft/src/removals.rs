@@ -1,4 +1,4 @@
-//! Asks placement about replicas that other nodes report as removed (CockroachDB: replica GC queue).
+//! Asks placement about replicas that are reported as removed, or have no leader (CockroachDB: replica GC queue).
 //!
 //! Invariant: the store receives placement's answer, never the report of another node; without an answer the replica
 //! stays, and serves nothing.
@@ -7,7 +7,7 @@ use crate::store::{Store, proves_removal};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::LookupRangesRequest;
 use rangedb_types::{RangeDescriptor, RangeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -29,8 +29,16 @@ pub async fn confirm(store: Store, placement: Arc<PlacementClient>, stop: Cancel
 async fn check_candidates(store: &Store, placement: &PlacementClient) {
     let candidates = store.removal_candidates();
     let mut pending: BTreeMap<RangeId, u32> = BTreeMap::new();
+    let mut leaderless = BTreeSet::new();
     loop {
-        if pending.is_empty() {
+        if leaderless.is_empty() {
+            leaderless = candidates.take_leaderless();
+        }
+        // One in a round: after the loss of a majority, all replicas of the node are without a leader.
+        if let Some(range_id) = leaderless.pop_first() {
+            check_candidate(store, placement, range_id).await;
+            tokio::time::sleep(ROUND_INTERVAL).await;
+        } else if pending.is_empty() {
             candidates.added().await;
         } else {
             tokio::time::sleep(ROUND_INTERVAL).await;

@@ -109,6 +109,13 @@ impl SimCluster {
 
     /// Removes a follower from the right range, optionally disconnected. Returns its node.
     fn remove_follower(&mut self, cut_off: bool) -> usize {
+        let behind = self.commit_removal(cut_off);
+        self.cut.clear();
+        self.until("its end", |cluster| cluster.handle(behind, RIGHT).is_none());
+        behind
+    }
+
+    fn commit_removal(&mut self, cut_off: bool) -> usize {
         let behind = self.follower();
         let range = self.leader(RIGHT).expect("it has a leader").1.descriptor();
         let member = *range.replica_on(self.nodes[behind].id).expect("it is a member");
@@ -119,8 +126,6 @@ impl SimCluster {
         }
         let learner = Member { role: ReplicaRole::Learner, ..member };
         self.change_members(&vec![(ReplicaChangeKind::Remove, learner)], false);
-        self.cut.clear();
-        self.until("its end", |cluster| cluster.handle(behind, RIGHT).is_none());
         behind
     }
 
@@ -428,6 +433,15 @@ fn a_leader_that_was_just_merged_survives_a_follower_that_needs_a_snapshot() {
 #[test]
 fn a_learner_that_was_removed_while_disconnected_is_deleted() {
     SimCluster::healthy().remove_follower(true);
+}
+
+#[test]
+fn a_removed_replica_that_reaches_no_other_one_is_deleted_and_a_member_stays() {
+    let mut cluster = SimCluster::healthy();
+    let behind = cluster.commit_removal(true);
+    cluster.rounds(4 * ROUNDS);
+    assert!(cluster.handle(behind, RIGHT).is_none());
+    assert!(cluster.handle(behind, LEFT).is_some());
 }
 
 /// Regression: a split was durable and its new replica on the way to the Raft thread, when a message created another

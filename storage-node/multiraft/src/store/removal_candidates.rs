@@ -1,4 +1,4 @@
-//! Replicas of this node that another node reports as removed or merged away.
+//! Replicas of this node that another node reports as removed or merged away, or that have long had no leader.
 //!
 //! Owns: the list of them, and the rule that proves a removal. Must not know: who confirms it. Invariant: a replica
 //! that holds data is removed only by its own log, or after placement's map shows that it is no longer a member; a
@@ -13,6 +13,8 @@ use tokio::sync::Notify;
 #[derive(Default)]
 pub struct RemovalCandidates {
     listed: Mutex<BTreeSet<RangeId>>,
+    /// No node can report their removal if all the replicas that they know have moved too.
+    leaderless: Mutex<BTreeSet<RangeId>>,
     added: Notify,
 }
 
@@ -23,7 +25,19 @@ impl RemovalCandidates {
         }
     }
 
-    /// Takes all candidates added since the last call.
+    pub(super) fn add_leaderless(&self, range_id: RangeId) {
+        if self.leaderless.lock().insert(range_id) {
+            self.added.notify_one();
+        }
+    }
+
+    /// Takes all replicas without a leader that were added since the last call.
+    #[must_use]
+    pub fn take_leaderless(&self) -> BTreeSet<RangeId> {
+        std::mem::take(&mut self.leaderless.lock())
+    }
+
+    /// Takes all reported candidates added since the last call.
     #[must_use]
     pub fn take(&self) -> BTreeSet<RangeId> {
         std::mem::take(&mut self.listed.lock())

@@ -127,12 +127,13 @@ impl SimStore {
         self.confirm_removal(range_id, newer);
     }
 
-    /// Replicas that other nodes report as removed.
+    /// Replicas that other nodes report as removed, or that have no leader.
     pub fn take_removal_candidates(&self) -> Vec<Arc<ReplicaHandle>> {
-        self.shared
-            .removal_candidates
+        let candidates = &self.shared.removal_candidates;
+        candidates
             .take()
             .into_iter()
+            .chain(candidates.take_leaderless())
             .filter_map(|range_id| self.handle(range_id))
             .collect()
     }

@@ -2,7 +2,7 @@
 //!
 //! A replica is created by bootstrap, by loading at start, by a split, or by a message of a leader or a candidate. One
 //! that is created by a message is uninitialised until its first snapshot. A replica is removed when it is no longer a
-//! member, which it learns from its own log, or from a member whose report placement confirms (`removal_candidates`).
+//! member, which it learns from its own log, or from placement's map (`removal_candidates`).
 //! Its id is never reused: a tombstone remains. Epoch *and* bounds are checked before a replica is created, so that a
 //! delayed message cannot create overlapping ranges. Only an uninitialised replica that has to vote may overlap others.
 

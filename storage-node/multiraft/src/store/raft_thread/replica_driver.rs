@@ -23,6 +23,8 @@ use std::sync::atomic::Ordering;
 const DEFERRED_MAX: usize = 1024;
 /// Maximum number of peers whose nodes are recorded before the descriptor contains them.
 const PEERS_MAX: usize = 64;
+/// A replica without a leader asks the other replicas so many times for each time that it asks placement.
+const STALE_CHECKS_PER_LOOKUP: u8 = 6;
 
 /// Assumed size of a range that is not measured yet.
 const SIZE_UNKNOWN_BYTES: u64 = 64 << 20;
@@ -59,6 +61,7 @@ pub struct ReplicaDriver {
     deferred: VecDeque<Input>,
     /// The replica is being removed: no input is stepped, and no snapshot is accepted that would recreate it.
     is_removing: bool,
+    stale_checks: u8,
     pending: Option<PendingSnapshot>,
     /// The reserved span of the snapshot that is being installed, and its callback.
     installing: Option<(SpanReservation, DeliveryDone)>,
@@ -76,6 +79,7 @@ impl ReplicaDriver {
             span,
             deferred: VecDeque::new(),
             is_removing: false,
+            stale_checks: 0,
             pending: None,
             installing: None,
             peer_nodes: HashMap::new(),
@@ -167,6 +171,11 @@ impl ReplicaDriver {
         self.core.tick(now);
         if self.core.take_stale_check(now) {
             out.extend(others.map(|member| self.envelope(member.node_id, member.replica_id)));
+            self.stale_checks = (self.stale_checks + 1) % STALE_CHECKS_PER_LOOKUP;
+            // The left neighbour on this node may still need a frozen replica for its merge.
+            if self.stale_checks == 0 && self.handle.frozen().is_none() {
+                shared.removal_candidates.add_leaderless(range.range_id);
+            }
         }
         self.publish_followers(shared, now);
     }
