@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Measures the speed beside etcd. docs/benchmarks.md describes the method and the RANGEDB_BENCH_ variables.
+# Measures the speed beside etcd. docs/reference/benchmarks.md describes the method and the RANGEDB_BENCH_ variables.
 #   bench.sh [run]    build, measure, print the tables
 #   bench.sh serve    build, start the systems with their keys, print addresses and pids, and wait for a signal
 #   bench.sh show     print the tables of the stored results
-#   bench.sh docs     write them and the charts to docs/benchmarks.md, and the chart of many ranges to the README
+#   bench.sh docs     write them and the charts to docs/reference/benchmarks.md, and the chart of many ranges to the README
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"

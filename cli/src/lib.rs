@@ -38,8 +38,6 @@ pub fn run(Arguments { options, command }: Arguments) -> Result<(), Failure> {
 fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .global_queue_interval(rangedb_service::process::GLOBAL_QUEUE_INTERVAL)
-        // Otherwise tasks that overflow a thread's queue starve while `bench` keeps starting new ones.
-        .global_queue_interval(2)
         .enable_all()
         .build()
         .map_err(|error| Failure::other(format!("cannot start threads: {error}")))?;

@@ -26,7 +26,7 @@ import tables
 from results import Results
 from settings import REPOSITORY, BenchError, Settings, check_known, say
 
-PAGE = REPOSITORY / "docs/benchmarks.md"
+PAGE = REPOSITORY / "docs/reference/benchmarks.md"
 CHART = PAGE.with_suffix(".svg")
 CHART_TEXT = "The rates of RangeDB relative to those of etcd, with gains and losses"
 BEGIN, END = "<!-- `deploy/bench.sh docs` writes from here -->", "<!-- to here -->"
@@ -90,7 +90,7 @@ def docs(_: Settings, results: Results) -> None:
         RANGES_CHART.write_text(chart.svg(range_rows, {name: name for name in counts}))
         text = f"![{RANGES_CHART_TEXT}]({RANGES_CHART.name})\n\n{tables.ranges_markdown(results)}"
         replace_section(PAGE, RANGES_BEGIN, text)
-        replace_section(REPOSITORY / "README.md", BEGIN, f"![{RANGES_CHART_TEXT}](docs/{RANGES_CHART.name})")
+        replace_section(REPOSITORY / "README.md", BEGIN, f"![{RANGES_CHART_TEXT}](docs/reference/{RANGES_CHART.name})")
 
 
 def replace_section(page: Path, begin: str, text: str) -> None:

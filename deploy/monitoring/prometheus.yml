@@ -1,4 +1,4 @@
-# Prometheus for a cluster on the machines a, b and c (docs/monitoring.md). Alerts and dashboards need the label
+# Prometheus for a cluster on the machines a, b and c (docs/operate/monitoring.md). Alerts and dashboards need the label
 # `cluster`, a job name that begins with `rangedb`, and every process once: one in two jobs counts twice in every sum.
 # For a cluster without certificates, delete the lines `scheme` and `tls_config`.
 global:

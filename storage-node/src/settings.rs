@@ -45,18 +45,19 @@ pub struct Settings {
     /// Location of the node: `region=R,zone=Z,rack=K`, each optional. The replicas of a range are placed at different
     /// locations.
     pub locality: String,
-    /// A cold node holds data that is rarely used, and compresses it more (`docs/cold-data.md`).
+    /// A cold node holds data that is rarely used, and compresses it more (`docs/internals/cold-data.md`).
     pub tier: rangedb_types::Tier,
     /// `rocksdb`, `btree` or `memory`.
     pub engine: String,
-    /// `always`, or `interval`: plain writes are acknowledged before they are synced (`docs/durability.md`).
+    /// `always`, or `interval`: plain writes are acknowledged before they are synced (`docs/internals/durability.md`).
     pub sync: SyncMode,
     /// With `sync = "interval"`: how long a write may stay unsynced.
     pub sync_interval: Period,
     /// A file whose content changes whenever the machine may have lost unsynced writes.
     pub boot_id_file: PathBuf,
     /// The node's share of a disk that others use too; 0: the whole disk. The disk's state is computed as if the share
-    /// were the whole disk, so new data may be refused when the share is nearly used up (`docs/disk-states.md`).
+    /// were the whole disk, so new data may be refused when the share is nearly used up
+    /// (`docs/internals/disk-states.md`).
     pub disk_capacity: Bytes,
     /// Resident memory of the node. Caches, buffers and queues are shares of it. Default: half of the memory of the
     /// machine or container.
@@ -95,7 +96,8 @@ pub struct Settings {
     /// How much more the logs of all ranges together may keep for unavailable followers, so that these need no snapshot
     /// later. Default: a twentieth of the disk.
     pub raft_retain_total: Option<Bytes>,
-    /// How often the replicas of each range that this node leads are compared; `0s`: never (`docs/damage.md`).
+    /// How often the replicas of each range that this node leads are compared; `0s`: never
+    /// (`docs/internals/damage.md`).
     pub comparison_interval: Period,
     pub encryption: EncryptionSettings,
     pub raft_log: RaftLogSettings,

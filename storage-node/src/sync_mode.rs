@@ -1,4 +1,4 @@
-//! When a node syncs its Raft log: the setting and its flags. See docs/durability.md.
+//! When a node syncs its Raft log: the setting and its flags. See docs/internals/durability.md.
 
 use rangedb_service::settings::Period;
 use serde::{Deserialize, Serialize};

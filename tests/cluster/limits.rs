@@ -1,5 +1,5 @@
-//! Requests just past each limit of `docs/reference.md`, and large wrong ones, at a gateway with little memory. Each is
-//! refused by a short error.
+//! Requests just past each limit of `docs/reference/limits.md`, and large wrong ones, at a gateway with little memory.
+//! Each is refused by a short error.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;

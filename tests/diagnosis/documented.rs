@@ -1,4 +1,4 @@
-//! The calls of `rangedb-cli` in the documentation: all of them parse, and those of docs/operating.md work.
+//! The calls of `rangedb-cli` in the documentation: all of them parse, and those of docs/operate/operating.md work.
 
 use crate::cli::{Cli, LIMIT};
 use crate::doctor::wait_until_healthy;
@@ -13,8 +13,8 @@ use rangedb_tests::{ProcessCluster, Topology, admin, wait};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// The sections of docs/operating.md whose blocks are run, in this order. Sections that need a backup or a disaster
-/// are run by the tests of those.
+/// The sections of docs/operate/operating.md whose blocks are run, in this order. Sections that need a backup or a
+/// disaster are run by the tests of those.
 const SECTIONS: [&str; 9] = [
     "Check a cluster",
     "Collect a debug bundle",
@@ -58,7 +58,16 @@ fn every_documented_command_parses() -> Result<()> {
         ensure!(parse_error(&found[0]).is_some(), "{wrong} is accepted");
     }
     let (mut count, mut errors) = (0, Vec::new());
-    for folder in [".", "docs", "docs/decisions", "client/python"] {
+    for folder in [
+        ".",
+        "docs/start",
+        "docs/develop",
+        "docs/operate",
+        "docs/reference",
+        "docs/internals",
+        "docs/internals/decisions",
+        "client/python",
+    ] {
         for entry in std::fs::read_dir(repository().join(folder))? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == "md") {
@@ -131,7 +140,8 @@ async fn run_documented(line: &str, cluster: &mut ProcessCluster, client: &Clien
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_of_the_operating_guide_work() -> Result<()> {
-    let documented = commands(&std::fs::read_to_string(repository().join("docs/operating.md"))?);
+    let documented =
+        commands(&std::fs::read_to_string(repository().join("docs/operate/operating.md"))?);
     let mut cluster = ProcessCluster::start(Topology { nodes: 4, ..Topology::default() }).await?;
     cluster.wait_until_replicated().await?;
     cluster.add_placement()?;
@@ -142,7 +152,7 @@ async fn the_commands_of_the_operating_guide_work() -> Result<()> {
         let blocks = documented.iter().filter(|it| it.section == section && !it.is_inline);
         let mut lines: Vec<_> = blocks.map(|command| command.arguments.join(" ")).collect();
         lines.retain(|line| !TESTED_ELSEWHERE.iter().any(|other| line.starts_with(other)));
-        ensure!(!lines.is_empty(), "docs/operating.md has no commands under \"{section}\"");
+        ensure!(!lines.is_empty(), "docs/operate/operating.md has no commands under \"{section}\"");
         for line in lines {
             run_documented(&line, &mut cluster, &client).await?;
         }

@@ -1,5 +1,5 @@
-//! The procedure of docs/upgrades.md under load: the test restarts what `admin upgrade check` names, and waits for
-//! nothing else. `RANGEDB_TEST_ROUNDS` adds pairs of upgrades and rollbacks.
+//! The procedure of docs/internals/feature-levels.md under load: the test restarts what `admin upgrade check` names,
+//! and waits for nothing else. `RANGEDB_TEST_ROUNDS` adds pairs of upgrades and rollbacks.
 
 use crate::cli::{Cli, LIMIT};
 use anyhow::{Context as _, Result, ensure};

@@ -1,4 +1,4 @@
-//! Ranges move between hot and cold nodes (`docs/cold-data.md`).
+//! Ranges move between hot and cold nodes (`docs/internals/cold-data.md`).
 
 use crate::nodes::node_id;
 use anyhow::{Context as _, Result, ensure};

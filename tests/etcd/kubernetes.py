@@ -321,7 +321,7 @@ def on_several_ranges(folder, parts):
 
 
 def check_move(folder):
-    """The steps of docs/etcd.md."""
+    """The steps of docs/develop/etcd.md."""
     with Etcd(folder / "etcd") as etcd, Cluster(folder / "new", nodes=1, gateways=1, creates_store=False) as cluster:
         copy = ["admin", "etcd", "import", "--from", etcd.endpoints[0], STORE, "--timeout", "1m"]
         control_plane = ControlPlane(folder / "moved", etcd.endpoints, *FLAGS, "--event-ttl=90s")

@@ -1,5 +1,6 @@
-//! Flipped bits in table files, logs and snapshots, and replicas that differ (`docs/damage.md`), in clusters of exactly
-//! three nodes. Every bit is in data that the node needs, so each must be repaired or refused. The full size is 50 bits.
+//! Flipped bits in table files, logs and snapshots, and replicas that differ (`docs/internals/damage.md`), in clusters
+//! of exactly three nodes. Every bit is in data that the node needs, so each must be repaired or refused. The full size
+//! is 50 bits.
 
 use crate::damage_cluster::{DamageCluster, LIMIT, Sample, VALUE_BYTES, files};
 use anyhow::{Context as _, Result, bail, ensure};

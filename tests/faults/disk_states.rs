@@ -1,5 +1,5 @@
 //! Disks that fill up: no process exits, acknowledged writes stay readable, and the cluster recovers by itself once
-//! there is space (`docs/disk-states.md`).
+//! there is space (`docs/internals/disk-states.md`).
 //!
 //! Each node has a small file system of its own. Where mounting is not permitted, the tests print that and end.
 

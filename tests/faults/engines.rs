@@ -1,5 +1,5 @@
-//! The B+tree engine and the memory engine in clusters (`docs/storage.md`). The other suites run with them under
-//! `RANGEDB_TEST_ENGINE`.
+//! The B+tree engine and the memory engine in clusters (`docs/operate/storage.md`). The other suites run with them
+//! under `RANGEDB_TEST_ENGINE`.
 
 use crate::damage_cluster::{DamageCluster, LIMIT, files};
 use anyhow::{Context as _, Result, bail, ensure};

@@ -1,4 +1,4 @@
-//! RocksDB alone on a full disk, at the moment at which it starts a new log (`docs/disk-states.md`).
+//! RocksDB alone on a full disk, at the moment at which it starts a new log (`docs/internals/disk-states.md`).
 
 use anyhow::{Result, ensure};
 use rangedb_encryption::Keyring;

@@ -1,4 +1,4 @@
-//! Nodes that sync on an interval, under kills and power cuts. See docs/durability.md.
+//! Nodes that sync on an interval, under kills and power cuts. See docs/internals/durability.md.
 //!
 //! A power cut undoes the unsynced writes of the Raft log and changes the boot id. The data store either keeps all of
 //! its writes, and so is ahead of the log, or is put back to its state at the last clean stop.

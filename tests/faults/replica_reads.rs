@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// The guarantee of `docs/closed-timestamps.md`.
+/// The guarantee of `docs/internals/closed-timestamps.md`.
 const CLOSED_AGE_MAX: Duration = Duration::from_secs(3);
 /// Allowance for message delays on a busy machine.
 const ALLOWANCE: Duration = Duration::from_secs(2);

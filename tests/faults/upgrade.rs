@@ -51,7 +51,7 @@ async fn cli(cluster: &ProcessCluster, arguments: &[&str]) -> Result<Output> {
     run("rangedb-cli", &arguments, LIMIT).await
 }
 
-/// Restarts the processes with other programs one after the other, as described in docs/upgrades.md.
+/// Restarts the processes with other programs one after the other, as described in docs/internals/feature-levels.md.
 async fn rolling_restart(
     cluster: &mut ProcessCluster,
     client: &Client,

@@ -1,4 +1,4 @@
-//! Programs keep working: nothing that a release offered disappears (`docs/compatibility.md`).
+//! Programs keep working: nothing that a release offered disappears (`docs/reference/compatibility.md`).
 //!
 //! Each module derives one part of today's interface and compares it with a list in `recorded/`.
 

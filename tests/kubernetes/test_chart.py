@@ -1,4 +1,4 @@
-"""The chart without the operator, on a real control plane: the procedures of docs/kubernetes.md.
+"""The chart without the operator, on a real control plane: the procedures of docs/operate/kubernetes.md.
 
 Arguments select tests by a part of their names. The upgrade begins with the programs in `RANGEDB_PREVIOUS_BIN_DIR`, or
 else with the tested ones under an older version.

@@ -1,5 +1,5 @@
 /*
- * The support of node B for node A, and the binding of a follower on B to its leader on A (docs/leases.md), for spin.
+ * The support of node B for node A, and the binding of a follower on B to its leader on A (docs/internals/leases.md), for spin.
  * tests/models/run.sh checks it. range_lease.pml builds the lease of a whole range on these properties:
  *
  * 1. After the follower has voted for a successor, the leader never counts it for its lease.

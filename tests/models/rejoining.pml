@@ -1,5 +1,5 @@
 /*
- * Deferred syncs and rejoining replicas (storage-node/replica/src/core/rejoining.rs, docs/durability.md), for spin.
+ * Deferred syncs and rejoining replicas (storage-node/replica/src/core/rejoining.rs, docs/internals/durability.md), for spin.
  * tests/models/run.sh checks it.
  *
  * Properties, for one range with three voters and up to FAILURES power failures:

@@ -18,7 +18,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 use tokio_util::task::AbortOnDropHandle;
 
-const RUNBOOK: &str = include_str!("../../docs/alerts.md");
+const RUNBOOK: &str = include_str!("../../docs/operate/alerts.md");
 
 // The alerts of each test.
 const SLOW: &[&str] = &[
@@ -59,10 +59,13 @@ fn every_alert_has_a_fault_and_a_runbook_entry() {
         let name = rule.lines().next().unwrap_or_default();
         assert!(rule.contains("severity: ") && rule.contains("runbook: "), "{rule}");
         let entry = entries.iter().find(|entry| entry.lines().next() == Some(name));
-        assert!(entry.is_some_and(|it| it.contains("What to do:")), "docs/alerts.md lacks {name}");
+        assert!(
+            entry.is_some_and(|it| it.contains("What to do:")),
+            "docs/operate/alerts.md lacks {name}"
+        );
         names.push(name.trim_start_matches(PREFIX));
     }
-    assert_eq!(entries.len(), names.len(), "docs/alerts.md has an entry without a rule");
+    assert_eq!(entries.len(), names.len(), "docs/operate/alerts.md has an entry without a rule");
     let mut injected = ALL.concat();
     injected.sort_unstable();
     names.sort_unstable();

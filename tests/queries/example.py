@@ -1,4 +1,4 @@
-"""Runs the commands of docs/queries.md, in their order.
+"""Runs the commands of docs/develop/queries.md, in their order.
 
 The package index changes, so of a table only the names of the columns are compared, and that there are rows. An error,
 the plan of an EXPLAIN, the index of a query and the outcome of a condition must be those of the page.
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import harness
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/queries.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/develop/queries.md"
 # A command with its continued lines, and what it prints.
 COMMAND = re.compile(r"^\$ (.*(?:\n {4}.*)*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 FACTS = re.compile(r'with the index \S+|^(?:index|scan)\b|"succeeded":\w+|"columns":\[.*?\]', re.MULTILINE)

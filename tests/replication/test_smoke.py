@@ -1,4 +1,4 @@
-"""Runs the commands of docs/replication.md, in their order."""
+"""Runs the commands of docs/operate/replication.md, in their order."""
 
 import os
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 from launcher import ENVIRONMENT, WAIT_SECONDS
 from regions import RegionsTest
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/replication.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/operate/replication.md"
 
 
 class Drill(RegionsTest):

@@ -1,4 +1,4 @@
-//! Converts data folders of the release before feature levels to feature level 1: see `docs/migration.md`.
+//! Converts data folders of the release before feature levels to feature level 1: see `docs/operate/migration.md`.
 //!
 //! Owns: all knowledge of the old records, and the order of the steps. Must not know: running servers; they only
 //! recognise such folders. Invariants:

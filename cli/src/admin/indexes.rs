@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 /// Default maximum wait for the builds.
 const BUILD_LIMIT: Duration = Duration::from_secs(3_600);
-const NOT_UNIQUE: &str = "indexes cannot be unique, because each range indexes only its own keys. To keep a field unique, write a second key that is named after its value, such as `emails/ada@example.org`, in the same transaction or conditional write as the record, and only if that key is absent; docs/queries.md has an example";
+const NOT_UNIQUE: &str = "indexes cannot be unique, because each range indexes only its own keys. To keep a field unique, write a second key that is named after its value, such as `emails/ada@example.org`, in the same transaction or conditional write as the record, and only if that key is absent; docs/develop/queries.md has an example";
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {

@@ -1,4 +1,4 @@
-//! `admin upgrade`. Shows the releases of all processes, and finalises an upgrade. See docs/upgrades.md.
+//! `admin upgrade`. Shows the releases of all processes, and finalises an upgrade. See docs/operate/upgrades.md.
 
 use super::diagnosis::{Collector, Scope, require_gateway};
 use super::{Admin, read, written};

@@ -1,4 +1,4 @@
-//! `shell`: commands from a terminal or a script, over one connection (docs/shell.md).
+//! `shell`: commands from a terminal or a script, over one connection (docs/develop/shell.md).
 //!
 //! A line passes [`words`], [`outline`], [`arranged`] and [`grammar`], which make a statement of it, and the
 //! [`interpreter`], which runs it. [`terminal`] and [`script`] supply the lines and report the outcomes.

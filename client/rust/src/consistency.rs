@@ -5,7 +5,7 @@ use rangedb_proto::v1::consistency::{Follower, Level, Stale};
 use rangedb_proto::v1::{self, RequestContext};
 use std::time::Duration;
 
-/// The consistency of a read, which determines the replicas that may serve it. See `docs/consistency.md`.
+/// The consistency of a read, which determines the replicas that may serve it. See `docs/develop/consistency.md`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
     /// Returns every write acknowledged before the call started. Served by the leader.

@@ -1,4 +1,5 @@
-//! Earlier names of public items, kept so that programs which use them still compile (`docs/compatibility.md`).
+//! Earlier names of public items, kept so that programs which use them still compile
+//! (`docs/reference/compatibility.md`).
 
 #![allow(deprecated, reason = "the definitions refer to each other")]
 

@@ -16,7 +16,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tonic::Streaming;
 
-/// A `SELECT` or an `EXPLAIN` with the values of its parameters. `docs/queries.md` has the language.
+/// A `SELECT` or an `EXPLAIN` with the values of its parameters. `docs/develop/queries.md` has the language.
 ///
 /// ```
 /// use rangedb_client::Query;

@@ -1,5 +1,5 @@
 // Begins the runs of a transaction. After several conflicts the gateway is asked to reserve what the last run has read and
-// written (docs/transactions.md).
+// written (docs/internals/transactions.md).
 
 import { compare, type Span, toBase64 } from "./data.js";
 import { InvalidArgumentError } from "./errors.js";

@@ -8,7 +8,7 @@ import { type CallOptions, type Gateways, readVersion } from "./gateways.js";
 import { type Commit, type Transaction, TransactionRun } from "./transaction.js";
 import { between, now, pause, TIMER_MS_MAX } from "./waiting.js";
 
-/** docs/consistency.md describes the guarantees of each level. */
+/** docs/develop/consistency.md describes the guarantees of each level. */
 export type Isolation = "serializable" | "snapshot" | "read_committed";
 
 export interface TransactOptions extends CallOptions {

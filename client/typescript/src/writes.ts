@@ -1,5 +1,6 @@
-// Writes outside of transactions. Owns: what lets servers recognise a repeated write (docs/life-of-a-write.md). Must not
-// know: what is written. Invariant: all attempts of a write have the same id, and the same version from before the first.
+// Writes outside of transactions. Owns: what lets servers recognise a repeated write
+// (docs/internals/life-of-a-write.md). Must not know: what is written. Invariant: all attempts of a write have the same
+// id, and the same version from before the first.
 
 import { randomId, toVersion, type Version } from "./data.js";
 import {

@@ -1,4 +1,4 @@
-//! Backups as files in a folder or in object storage (`docs/backup-format.md`).
+//! Backups as files in a folder or in object storage (`docs/internals/backup-format.md`).
 //!
 //! Invariants: no content is returned before its checksum was checked; every file states a fact that stays true, so two
 //! writers of the same backup or change log cannot damage it; an error names its file.

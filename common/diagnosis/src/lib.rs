@@ -1,4 +1,4 @@
-//! What is wrong with a cluster, and which process may be stopped (docs/diagnosis.md). Pure.
+//! What is wrong with a cluster, and which process may be stopped (docs/operate/diagnosis.md). Pure.
 //!
 //! `collection` says what is asked for a [`Survey`]. The rest are functions of a survey: its `servers`, the `rules` of
 //! `admin doctor` and of the console, and the steps of a `rolling` restart.

@@ -1,4 +1,4 @@
-//! The next step of a rolling restart or upgrade, and whether it is safe now (docs/upgrades.md). Pure.
+//! The next step of a rolling restart or upgrade, and whether it is safe now (docs/internals/feature-levels.md). Pure.
 //!
 //! Owns: the order of the processes, and when one may be stopped. Must not know: how it is stopped. Invariants: a step
 //! without blockers leaves a majority of placement and of every range that has caught up, and a ready gateway; the parts

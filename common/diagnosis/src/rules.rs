@@ -141,7 +141,7 @@ impl<'a> Diagnoses<'a> {
             let names = named(&nodes.map(|node| self.name(node)).collect::<Vec<_>>());
             let remedy = format!(
                 "start {names} with their data folders; then nothing is lost. Only if they are lost for good, run \
-                 `admin recover plan --lost {ids}` (docs/recovery.md)"
+                 `admin recover plan --lost {ids}` (docs/operate/recovery.md)"
             );
             self.add(Critical, "range_no_majority", problem, &remedy);
         }
@@ -203,9 +203,11 @@ impl<'a> Diagnoses<'a> {
         let blocked: Vec<_> = reasons.filter(|reason| !is_covered(reason)).collect();
         let remedy = "placement makes these changes as soon as their reasons are gone";
         self.add_sentences(Warning, "blocked_change", &blocked, remedy);
-        let remedy = "`admin backup status` shows the jobs and their errors (docs/backup.md)";
+        let remedy =
+            "`admin backup status` shows the jobs and their errors (docs/operate/backup.md)";
         self.add_sentences(Warning, "backup", &cluster.status.backup_warnings, remedy);
-        let remedy = "`admin replication status` shows the links and exports (docs/replication.md)";
+        let remedy =
+            "`admin replication status` shows the links and exports (docs/operate/replication.md)";
         self.add_sentences(Warning, "replication", &cluster.status.replication_warnings, remedy);
     }
 
@@ -213,7 +215,7 @@ impl<'a> Diagnoses<'a> {
         let upgrade = &cluster.upgrade;
         for node in upgrade.processes.iter().filter(|process| !process.halted.is_empty()) {
             let problem = format!("replicas of node {} have stopped: {}", node.id, node.halted[0]);
-            let remedy = "if they met an unknown command, start the newest release on this node (docs/upgrades.md)";
+            let remedy = "if they met an unknown command, start the newest release on this node (docs/operate/upgrades.md)";
             self.add(Warning, "replica_halted", problem, remedy);
         }
         let known = upgrade.processes.iter().filter(|process| process.level_max != 0);
@@ -235,7 +237,7 @@ impl<'a> Diagnoses<'a> {
             self.add(Note, "setting", problem, &remedy);
         }
         let remedy = "nodes of other regions lead only what that region cannot; `admin config set leader_region ''` \
-            ends the preference (docs/regions.md)";
+            ends the preference (docs/operate/regions.md)";
         self.add_sentences(Note, "leader_region", &cluster.status.leader_region_notes, remedy);
     }
 
@@ -270,7 +272,8 @@ impl<'a> Diagnoses<'a> {
         let memory_max = CALL_MEMORY_SHARE_MAX * gauge("rangedb_grpc_call_memory_limit_bytes");
         if gauge("rangedb_grpc_call_memory_bytes") > memory_max {
             let problem = format!("{server} has nearly no memory left for calls");
-            let remedy = "raise its memory_limit, or add processes (docs/overload.md)";
+            let remedy =
+                "raise its memory_limit, or add processes (docs/operate/troubleshooting.md)";
             self.add(Warning, "memory_short", problem, remedy);
         }
         if gauge("rangedb_gateway_audit_failing") > 0.0 {
@@ -296,8 +299,7 @@ impl<'a> Diagnoses<'a> {
                     UNIX_EPOCH + Duration::from_secs((*expires as u64).min(DATE_SECONDS_MAX)),
                 );
                 let problem = format!("a certificate of {server} is valid only until {when}");
-                let remedy =
-                    "replace it in its --certs-dir; no restart is needed (docs/security.md)";
+                let remedy = "replace it in its --certs-dir; no restart is needed (docs/operate/security.md)";
                 self.add(
                     if days == 0 { Critical } else { Warning },
                     "certificate",

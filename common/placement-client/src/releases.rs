@@ -1,5 +1,6 @@
 //! Keeps a storage node or a gateway out of a cluster in which a release runs that is too old for it
-//! (`docs/upgrades.md`). Placement's leader of that release does not know the rule, so the newer process asks.
+//! (`docs/internals/feature-levels.md`). Placement's leader of that release does not know the rule, so the newer
+//! process asks.
 
 use crate::{Leader, PlacementClient, admin_client};
 use rangedb_proto::v1::GetUpgradeRequest;

@@ -1,4 +1,4 @@
-//! Queries: a subset of SQL over JSON values (`docs/queries.md`).
+//! Queries: a subset of SQL over JSON values (`docs/develop/queries.md`).
 //!
 //! Owns: the language, the meaning of values, and the results of pages and of whole queries. Must not know: ranges,
 //! wire messages, clocks. A gateway and the storage nodes parse the same text into a [`Query`]. A node passes the rows

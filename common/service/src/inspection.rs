@@ -1,4 +1,4 @@
-//! What a process reports about itself to administrators (`docs/diagnosis.md`).
+//! What a process reports about itself to administrators (`docs/operate/diagnosis.md`).
 //!
 //! Invariants: a report has no keys, values or secrets; making one needs neither the disk nor another process; only one
 //! is made at a time.

@@ -1,4 +1,4 @@
-//! The newest log lines of the process, redacted, for debug bundles (`docs/diagnosis.md`).
+//! The newest log lines of the process, redacted, for debug bundles (`docs/operate/diagnosis.md`).
 //!
 //! One copy is in memory, and one in the data folder, which outlives the process. Invariants: nothing below INFO is
 //! kept, whatever the log filter is; a thread that logs never waits for the disk; a failed write loses only the line.

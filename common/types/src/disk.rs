@@ -1,4 +1,4 @@
-//! Disk space, and the disk states that follow from it: see `docs/disk-states.md`.
+//! Disk space, and the disk states that follow from it: see `docs/internals/disk-states.md`.
 //!
 //! Owns: the thresholds between the states. Must not know: files; how processes react to a state.
 

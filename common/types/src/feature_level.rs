@@ -1,5 +1,5 @@
 //! Feature levels, which control the formats and commands that the processes of a cluster may use: see
-//! `docs/upgrades.md`.
+//! `docs/internals/feature-levels.md`.
 //!
 //! Owns: the levels, those that this release supports, and the cluster's levels as known to this process. Must not
 //! know: how a process learns the levels; the features that depend on them. Invariant: `active` ≤ `target`, and neither

@@ -1,4 +1,4 @@
-//! The tiers of storage nodes (`docs/cold-data.md`).
+//! The tiers of storage nodes (`docs/internals/cold-data.md`).
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -1,4 +1,4 @@
-# Values of the chart; values.schema.json checks them. The manual is docs/kubernetes.md.
+# Values of the chart; values.schema.json checks them. The manual is docs/operate/kubernetes.md.
 
 # The image that `make image` builds. A tag that is a version names the release; otherwise the chart's appVersion does.
 image:
@@ -13,7 +13,7 @@ replicationFactor: 3
 # For all three kinds of processes:
 #   memory     request and limit of the container. `memory_limit` of the process is three quarters of it
 #   cpu        request of the container. It has no limit, because throttling delays Raft's heartbeats
-#   settings   further settings of docs/reference.md, for example {log.format: json}
+#   settings   further settings of docs/reference/reference.md, for example {log.format: json}
 placement:
   replicas: 3
   # The id of the member in each pod; default: 1, 2, 3 … A member whose volume is lost needs a new one.
@@ -77,7 +77,7 @@ tls:
 bootstrap: true
 
 encryption:
-  # A secret whose key `keys` holds the master keys of encryption at rest (docs/encryption.md).
+  # A secret whose key `keys` holds the master keys of encryption at rest (docs/operate/encryption.md).
   keySecret: ""
 
 etcd:

@@ -1,4 +1,4 @@
-//! `rangedb-operator`: scales, upgrades and repairs one cluster on Kubernetes (docs/kubernetes.md).
+//! `rangedb-operator`: scales, upgrades and repairs one cluster on Kubernetes (docs/operate/kubernetes.md).
 //!
 //! The `reconciler` has the `driver` read a `state`, computes a `plan` and a `status` from it, and has the driver carry
 //! out one `action`.

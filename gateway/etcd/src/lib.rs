@@ -1,4 +1,4 @@
-//! etcd's v3 API on the transactions, versions and watches of RangeDB (`docs/etcd.md`).
+//! etcd's v3 API on the transactions, versions and watches of RangeDB (`docs/develop/etcd.md`).
 //!
 //! * [`api`] is the port. It reaches the gateway's logins and admission through [`api::AccessControl`].
 //! * [`wire`] has the messages, and [`encoding`] their forms in gRPC and JSON.

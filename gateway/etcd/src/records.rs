@@ -1,4 +1,5 @@
-//! The values of a store's records (`docs/storage-format.md`). Each begins with a format byte; numbers are big-endian.
+//! The values of a store's records (`docs/internals/storage-format.md`). Each begins with a format byte; numbers are
+//! big-endian.
 
 use crate::error::Error;
 use crate::keys::LeaseId;

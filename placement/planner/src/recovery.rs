@@ -1,4 +1,5 @@
-//! Decides which keys have lost their majority, and from which replica each of them is recovered. See docs/recovery.md.
+//! Decides which keys have lost their majority, and from which replica each of them is recovered. See
+//! docs/internals/recovery.md.
 //!
 //! The decision is made for keys, not for ranges, because survivors may have the bounds of different times.
 //! Invariant: a replica is replaced only while all replicas of unavailable keys are sealed and have applied what is
@@ -21,7 +22,7 @@ pub struct Survivor {
     pub last_index: u64,
     pub leads: bool,
     pub sealed: bool,
-    /// It does not vote, because a power failure may have cost it log entries (docs/durability.md).
+    /// It does not vote, because a power failure may have cost it log entries (docs/internals/durability.md).
     pub rejoining: bool,
     /// Parts of its data are missing or wrong: it is a source only of keys that no other replica has.
     pub damaged: bool,

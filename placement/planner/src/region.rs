@@ -1,4 +1,4 @@
-//! Gives every range a voter in the preferred region, and moves its leadership there (`docs/regions.md`).
+//! Gives every range a voter in the preferred region, and moves its leadership there (`docs/operate/regions.md`).
 //!
 //! Invariant: no other rule undoes these steps. The spread of replicas, tiers and disk space take precedence here, and
 //! balancing moves neither a leader nor the only replica out of the region.

@@ -1,4 +1,4 @@
-//! Moves replicas to the tier of their range, one of a range at a time (`docs/cold-data.md`).
+//! Moves replicas to the tier of their range, one of a range at a time (`docs/internals/cold-data.md`).
 //!
 //! Invariant: no move puts replicas closer together, so spreading never undoes it.
 

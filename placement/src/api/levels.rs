@@ -1,4 +1,5 @@
-//! Feature levels: the streams of gateways, and the upgrade commands of administrators (`docs/upgrades.md`).
+//! Feature levels: the streams of gateways, and the upgrade commands of administrators
+//! (`docs/internals/feature-levels.md`).
 
 use super::feed::Feed;
 use super::{Services, unexpected};

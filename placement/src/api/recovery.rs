@@ -1,4 +1,4 @@
-//! Requests of administrators to recover ranges that have lost their majority. See docs/recovery.md.
+//! Requests of administrators to recover ranges that have lost their majority. See docs/internals/recovery.md.
 
 use super::Services;
 use crate::leader::LeaderState;

@@ -1,4 +1,5 @@
-//! Runs the folder check of this member, which detects an outdated copy of its data folder (`docs/copied-folders.md`).
+//! Runs the folder check of this member, which detects an outdated copy of its data folder
+//! (`docs/internals/copied-folders.md`).
 //!
 //! Invariant: until the folder check admits the member, it neither campaigns nor passes a message to openraft.
 

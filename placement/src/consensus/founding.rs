@@ -1,4 +1,4 @@
-//! The feature level of a new cluster (`docs/upgrades.md`).
+//! The feature level of a new cluster (`docs/internals/feature-levels.md`).
 //!
 //! Owns: the choice of the level. Invariant: it is chosen before the metadata has a cluster id, and until then the
 //! leader serves no node and no gateway. No process has to persist the level first, so it is active at once.

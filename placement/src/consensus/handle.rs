@@ -374,7 +374,7 @@ async fn publish_leadership(
     publish.send_modify(|published| published.is_leader = false);
 }
 
-/// Copies the cluster's feature levels to the data folder after every change (`docs/upgrades.md`).
+/// Copies the cluster's feature levels to the data folder after every change (`docs/internals/feature-levels.md`).
 async fn persist_levels(core: Arc<Core>) {
     let mut revisions = core.shared.revisions();
     loop {

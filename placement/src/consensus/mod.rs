@@ -4,7 +4,7 @@
 //! Invariants: everything that was answered is on disk on a majority. A member acts only for the cluster, and with the
 //! data folder, that it joined with. It leads only after an election.
 //!
-//! `docs/placement.md` lists the faults of openraft 0.9 that this module guards against, with their tests.
+//! `docs/internals/placement.md` lists the faults of openraft 0.9 that this module guards against, with their tests.
 
 mod confirm;
 mod contacts;

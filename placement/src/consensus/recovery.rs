@@ -1,5 +1,5 @@
 //! The quorum's part in a recovery of placement: reads the database of a stopped member, writes that of a new one, and
-//! stops members that a recovery has replaced. See docs/recovery.md.
+//! stops members that a recovery has replaced. See docs/internals/recovery.md.
 
 use super::error::{Failure, StartError};
 use super::handle::Consensus;

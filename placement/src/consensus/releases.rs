@@ -1,4 +1,4 @@
-//! The releases and feature levels of the quorum's members (`docs/upgrades.md`).
+//! The releases and feature levels of the quorum's members (`docs/internals/feature-levels.md`).
 
 use super::core::Core;
 use super::error::Failure;

@@ -1,4 +1,4 @@
-//! Records and reports power failures that have left ranges without enough voters. See docs/durability.md.
+//! Records and reports power failures that have left ranges without enough voters. See docs/internals/durability.md.
 
 use super::backups::recent_time;
 use super::state::LeaderState;

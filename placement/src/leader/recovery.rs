@@ -1,5 +1,5 @@
 //! Drives recoveries in rounds: sends commands to all surviving nodes, receives their surveys, and computes the next
-//! commands. See docs/recovery.md.
+//! commands. See docs/internals/recovery.md.
 //!
 //! Invariant: commands follow from the stored record and from surveys of all surviving nodes alone, so that a new
 //! leader of placement continues where the last one stopped.
@@ -165,8 +165,8 @@ impl RecoveryDriver<'_> {
         Ok(())
     }
 
-    /// Begins a recovery if keys are unavailable because their replicas are rejoining (docs/durability.md). `Ok` if no
-    /// key is.
+    /// Begins a recovery if keys are unavailable because their replicas are rejoining (docs/internals/durability.md).
+    /// `Ok` if no key is.
     async fn recover_rejoining(&mut self) -> Result<(), Blocker> {
         let was_found = std::mem::take(&mut self.is_power_failure_found);
         let (lost, nodes) = self.leader.consensus.read(lost_and_other_nodes);

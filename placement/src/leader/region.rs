@@ -1,5 +1,5 @@
-//! What placement's leader does for itself while `leader_region` is set (`docs/regions.md`): it hands over to a member
-//! of that region, and keeps the oracle ready. The planner moves the leaders of ranges.
+//! What placement's leader does for itself while `leader_region` is set (`docs/operate/regions.md`): it hands over to a
+//! member of that region, and keeps the oracle ready. The planner moves the leaders of ranges.
 
 use super::state::LeaderState;
 use super::view::STEADY_AFTER;

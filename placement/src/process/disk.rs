@@ -1,4 +1,4 @@
-//! Watches the disk of this member (`docs/disk-states.md`).
+//! Watches the disk of this member (`docs/internals/disk-states.md`).
 
 use crate::consensus::{DATABASE_DIR, WRITE_BUFFER_BYTES};
 use rangedb_host::{blocking, catch_panic};

@@ -1,4 +1,4 @@
-//! Tells the members of lost servers that a recovery has replaced them. See docs/recovery.md.
+//! Tells the members of lost servers that a recovery has replaced them. See docs/internals/recovery.md.
 //!
 //! Lost servers that return as a majority, or were only cut off, have a leader of their own and would never ask the
 //! recovered placement. Invariant: only a member of this cluster and of an older generation is told, and thereby stopped.

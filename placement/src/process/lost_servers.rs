@@ -1,4 +1,4 @@
-//! What the loss of some `server`s means, according to the state that is left. Pure. See docs/recovery.md.
+//! What the loss of some `server`s means, according to the state that is left. Pure. See docs/internals/recovery.md.
 
 use crate::state::{NodeState, RangeRecovery, State};
 use rangedb_planner::recovery::is_majority;

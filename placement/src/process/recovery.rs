@@ -1,5 +1,5 @@
 //! Recovers placement after the loss of its quorum: creates the data folder of a new, only member from the folder of a
-//! stopped one, or from the metadata of a backup. See docs/recovery.md. All functions block.
+//! stopped one, or from the metadata of a backup. See docs/internals/recovery.md. All functions block.
 //!
 //! Invariants: the source keeps its content; the new folder belongs to the cluster only once it is complete.
 

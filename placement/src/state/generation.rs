@@ -1,4 +1,4 @@
-//! The state with which placement goes on after the loss of its quorum. See docs/recovery.md.
+//! The state with which placement goes on after the loss of its quorum. See docs/internals/recovery.md.
 //!
 //! That state may be old. Invariant: ids, timestamps and revisions of the new generation are above all of the old one.
 

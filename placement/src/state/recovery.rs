@@ -1,4 +1,4 @@
-//! The record of a recovery of ranges. See docs/recovery.md.
+//! The record of a recovery of ranges. See docs/internals/recovery.md.
 //!
 //! It holds what the administrator has decided, and what is to be reported. The next step always follows from the
 //! replicas on the nodes.
@@ -46,7 +46,7 @@ pub struct Recovery {
     pub previous: Option<Box<Self>>,
 }
 
-/// `_/cluster/power_failure`: the last recovery of ranges whose replicas were rejoining (docs/durability.md).
+/// `_/cluster/power_failure`: the last recovery of ranges whose replicas were rejoining (docs/internals/durability.md).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PowerFailure {
     /// When the recovery began.

@@ -1,5 +1,5 @@
 //! The seats of placement's quorum that are vacant or being handed over, and the servers that are being removed. Feature
-//! level 3. See docs/placement.md.
+//! level 3. See docs/internals/placement.md.
 //!
 //! The quorum's membership is the authority on who has a seat. This record holds only what administrators have asked
 //! for, so a new leader continues from the two.

@@ -1,5 +1,5 @@
 //! What `admin recover server` adds to the first state of a generation: a recovery of ranges that needs no further
-//! command, and the rewind that follows it. See docs/recovery.md.
+//! command, and the rewind that follows it. See docs/internals/recovery.md.
 //!
 //! The rewind is an ordinary job, which closes all keys from the start and which no gateway can claim before the recovery
 //! has found its version. Invariant: the keys open only after that job has succeeded, or an administrator has cancelled it.

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {
     #[error(
-        "stored data is damaged: {detail}; keep this folder, which may hold the last copy of some data, and see docs/damage.md"
+        "stored data is damaged: {detail}; keep this folder, which may hold the last copy of some data, and see docs/operate/troubleshooting.md"
     )]
     Corruption { detail: String },
     #[error("the disk failed: {detail}; check the device and the file system's permissions")]
@@ -29,7 +29,7 @@ pub enum EngineError {
     #[error("the engine in {path} cannot be written: {detail}; make it writable for this user")]
     ReadOnly { path: PathBuf, detail: String },
     #[error(
-        "the engine in {path} has lost its family `{family}`; put back the missing files, or keep this folder, which may hold the last copy of some data, and see docs/damage.md"
+        "the engine in {path} has lost its family `{family}`; put back the missing files, or keep this folder, which may hold the last copy of some data, and see docs/operate/troubleshooting.md"
     )]
     MissingFamily { path: PathBuf, family: Family },
     #[error(

@@ -1,5 +1,5 @@
 //! The secondary indexes of one storage node: their entries, their builds, and the choice of one for a query. See
-//! docs/indexes.md.
+//! docs/internals/indexes.md.
 //!
 //! A *build* is one index for one span of keys. Invariant: in every snapshot of the engine that has the record of a
 //! build, every put version in its span has an entry. There may be more entries, so an entry is only a hint, and the

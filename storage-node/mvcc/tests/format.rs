@@ -1,4 +1,4 @@
-//! The examples in `docs/storage-format.md` are what the code writes.
+//! The examples in `docs/internals/storage-format.md` are what the code writes.
 //!
 //! `REWRITE=1 cargo test -p rangedb-mvcc --test format` rewrites them. Use it only to add examples: a changed line
 //! means that existing data can no longer be read.
@@ -209,8 +209,8 @@ fn state(out: &mut String, at: Timestamp) {
 
 #[test]
 fn the_examples_of_the_format_hold() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/storage-format.md");
-    let document = std::fs::read_to_string(&path).expect("docs/storage-format.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/internals/storage-format.md");
+    let document = std::fs::read_to_string(&path).expect("docs/internals/storage-format.md");
     let (before, rest) = document.split_once("```examples\n").expect("an examples block");
     let (stored, after) = rest.split_once("```").expect("the block's end");
     let examples = examples();

@@ -1,4 +1,4 @@
-//! Encrypts the payloads of entries (`docs/encryption.md`).
+//! Encrypts the payloads of entries (`docs/operate/encryption.md`).
 //!
 //! The cipher is not in raft-engine's file system: its files are recycled and filled with zeros, which would reuse a key
 //! stream and put it on disk. Invariant: a payload decrypts only in the replica, index and term that it was written for.

@@ -9,7 +9,7 @@
 //! * It cuts off a damaged end of the log with only a warning. The `l` records reveal the loss, as far as they survive;
 //!   otherwise the leader reveals it, because it knows which entries the replica has acknowledged.
 //!
-//! A write that finds the disk full waits for free space (`docs/disk-states.md`).
+//! A write that finds the disk full waits for free space (`docs/internals/disk-states.md`).
 
 use super::block_cache::CacheOwner;
 use super::broken::Broken;

@@ -33,7 +33,7 @@ use rangedb_types::ReplicaId;
 use std::time::Duration;
 
 /// A file in the log's folder that exists while the log may have acknowledged writes that are not synced
-/// (`docs/durability.md`). A log that fails empties it: the kernel may have dropped those writes.
+/// (`docs/internals/durability.md`). A log that fails empties it: the kernel may have dropped those writes.
 pub const UNSYNCED_FILE: &str = "UNSYNCED";
 
 /// A position in a replica's log.

@@ -7,7 +7,7 @@
 //! portions that one sync can write along with the data.
 //!
 //! A write that fails because the disk is full is repeated with space from the log's spare file
-//! (`docs/disk-states.md`).
+//! (`docs/internals/disk-states.md`).
 //!
 //! Invariants: zeros are written only between the last byte of the log and the end of the preallocated space, where
 //! the file contains zeros anyway, so a crash leaves the same states as without them. An error because of a full

@@ -15,7 +15,7 @@ use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, Replica, Repl
 /// entry is applied.
 pub const BOUNDARY: &[u8] = b"b";
 
-/// The context of entries whose sync may wait (`docs/durability.md`). Feature level 2.
+/// The context of entries whose sync may wait (`docs/internals/durability.md`). Feature level 2.
 pub const DEFERRABLE: &[u8] = b"d";
 
 /// True if the write only adds committed versions of single keys: a plain write, an increment, or a one-phase commit

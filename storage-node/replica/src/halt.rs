@@ -2,7 +2,7 @@
 //!
 //! Such a replica stops before the entry. Its data stays at the last applied index. It keeps its log, acknowledges
 //! new entries and votes, so that the range keeps its majority, but it neither leads nor campaigns. After a restart
-//! with a release that can apply the entry, it continues from there. See `docs/upgrades.md`.
+//! with a release that can apply the entry, it continues from there. See `docs/internals/feature-levels.md`.
 
 use super::command::DamagedEntry;
 use bytes::Bytes;

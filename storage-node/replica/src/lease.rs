@@ -1,7 +1,8 @@
 //! The leader's lease: while it is valid, the leader answers reads without asking its followers. Pure.
 //!
 //! A lease has no end of its own. It names the [`Support`] to which each follower is bound, and is valid while a
-//! majority of those are. So the rounds between nodes renew all leases without touching any: see `docs/leases.md`.
+//! majority of those are. So the rounds between nodes renew all leases without touching any: see
+//! `docs/internals/leases.md`.
 
 use crate::support::Support;
 use rangedb_types::{MonotonicTime, ReplicaRole, planted};

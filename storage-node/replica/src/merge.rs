@@ -1,4 +1,4 @@
-//! Checks a merge and computes the resulting range. Pure. See docs/ranges.md.
+//! Checks a merge and computes the resulting range. Pure. See docs/internals/ranges.md.
 
 use rangedb_types::{Epoch, NodeId, RangeDescriptor, ReplicaRole, Span};
 use std::collections::BTreeSet;

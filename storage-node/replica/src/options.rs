@@ -18,7 +18,7 @@ pub struct ReplicaOptions {
     /// How long writes, and appends to followers outside the quorum, may wait in order to be handled together. Zero:
     /// they do not wait, and neither do committed entries on followers.
     pub batch_delay: Duration,
-    /// How long entries with only plain writes may stay unsynced (`docs/durability.md`). `None`: not at all.
+    /// How long entries with only plain writes may stay unsynced (`docs/internals/durability.md`). `None`: not at all.
     pub sync_interval: Option<Duration>,
     pub log_budget: LogBudget,
     /// A peer is reported as down after this time without a message.

@@ -1,4 +1,4 @@
-//! Support between nodes, on which the leases of all their ranges rest: see `docs/leases.md`. Pure.
+//! Support between nodes, on which the leases of all their ranges rest: see `docs/internals/leases.md`. Pure.
 //!
 //! With a promise of one second, and times on A's clock:
 //!

@@ -1,4 +1,4 @@
-//! The step `Reserve`, and the writes that a reservation refuses (`docs/transactions.md`).
+//! The step `Reserve`, and the writes that a reservation refuses (`docs/internals/transactions.md`).
 //!
 //! A refused write waits in its gateway, which repeats it. So it holds no latch, memory or credit of this node.
 

@@ -1,7 +1,7 @@
-//! Gives the ranges of this node to other leaders while its threads are stalled (`docs/storage-node.md`).
+//! Gives the ranges of this node to other leaders while its threads are stalled (`docs/internals/storage-node.md`).
 //!
 //! Invariants: time counts in checks, not by a clock, so a process that is paused or gets no processor does not take
-//! itself for stalled; a thread that waits for disk space is not stalled (`docs/disk-states.md`).
+//! itself for stalled; a thread that waits for disk space is not stalled (`docs/internals/disk-states.md`).
 
 use crate::execution::read::ReadPool;
 use rangedb_engine::Engine;

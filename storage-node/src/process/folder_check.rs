@@ -1,4 +1,4 @@
-//! Keeps a node whose data folder is an outdated copy away from the cluster (`docs/copied-folders.md`).
+//! Keeps a node whose data folder is an outdated copy away from the cluster (`docs/internals/copied-folders.md`).
 //!
 //! Invariant: until the folder check admits the node, it knows no address of another node, answers none, and does
 //! not report to placement. So its replicas run, but cannot reach anything.

@@ -291,7 +291,7 @@ impl Running for Server {
         self.failed().await
     }
 
-    /// The next start handles the damage that the node has found (`docs/damage.md`).
+    /// The next start handles the damage that the node has found (`docs/internals/damage.md`).
     fn needs_restart(&self) -> bool {
         self.restart.is_cancelled()
     }

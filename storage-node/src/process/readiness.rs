@@ -8,7 +8,7 @@
 //! has none, because a replica also knows no leader if the leader cannot reach it.
 //!
 //! How far a replica is behind follows from the timestamps that its leader closes once a second
-//! (`docs/closed-timestamps.md`).
+//! (`docs/internals/closed-timestamps.md`).
 
 use crate::api::NodeService;
 use crate::health::watchdog::Stall;

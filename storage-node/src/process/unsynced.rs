@@ -1,5 +1,5 @@
 //! The file `UNSYNCED`, by which a start learns that the Raft log may have lost acknowledged entries. See
-//! docs/durability.md.
+//! docs/internals/durability.md.
 //!
 //! Invariants: the file is on disk, with the boot id of the machine, before a sync is deferred. It is removed or
 //! replaced only after the log is synced, and after all replicas are marked as rejoining if the boot id differs.
@@ -68,7 +68,7 @@ pub(super) fn begin(
     };
     tracing::warn!(
         sync_interval = %settings.sync_interval,
-        "writes are acknowledged before they are synced: if most replicas of a range lose power, the writes of the last interval may be lost (docs/durability.md)"
+        "writes are acknowledged before they are synced: if most replicas of a range lose power, the writes of the last interval may be lost (docs/operate/storage.md)"
     );
     replace_json(&folder, UNSYNCED_FILE, &boot_id).map_err(failed)
 }

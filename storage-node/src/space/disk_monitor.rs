@@ -1,4 +1,4 @@
-//! Monitors the free space on this node's disks: see `docs/disk-states.md`.
+//! Monitors the free space on this node's disks: see `docs/internals/disk-states.md`.
 
 use rangedb_engine::{DiskUsage, Engine};
 use rangedb_host::{blocking, catch_panic};

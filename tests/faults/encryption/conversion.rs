@@ -1,4 +1,4 @@
-//! A plain cluster becomes encrypted by the steps of `docs/encryption.md`.
+//! A plain cluster becomes encrypted by the steps of `docs/operate/encryption.md`.
 
 use super::{LIMIT, encrypt, prepare, settled_status, succeed};
 use anyhow::{Context as _, Result, ensure};

@@ -1,4 +1,4 @@
-//! Encryption at rest (`docs/encryption.md`). The other suites run encrypted with `RANGEDB_TEST_ENCRYPTED=1`.
+//! Encryption at rest (`docs/operate/encryption.md`). The other suites run encrypted with `RANGEDB_TEST_ENCRYPTED=1`.
 
 mod conversion;
 mod markers;

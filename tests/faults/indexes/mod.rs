@@ -1,4 +1,4 @@
-//! Secondary indexes in clusters (`docs/indexes.md`): they change the work of a query, and never its answer.
+//! Secondary indexes in clusters (`docs/internals/indexes.md`): they change the work of a query, and never its answer.
 
 mod answers;
 mod plans;

@@ -14,7 +14,7 @@ use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
 
-const MANUAL: &str = include_str!("../../../docs/recovery.md");
+const MANUAL: &str = include_str!("../../../docs/operate/recovery.md");
 const RANGES: usize = 2;
 
 type Notes = Vec<(String, Version)>;

@@ -33,7 +33,8 @@ fn list(items: &[impl Message]) -> Vec<u8> {
     bytes
 }
 
-/// Names and contents of a full backup, an incremental one and a change log, as `docs/backup-format.md` describes them.
+/// Names and contents of a full backup, an incremental one and a change log, as `docs/internals/backup-format.md`
+/// describes them.
 fn files() -> Vec<(String, Vec<u8>)> {
     let mut files = vec![("CLUSTER".to_owned(), Vec::new())];
     let parts = [

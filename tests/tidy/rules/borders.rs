@@ -1,5 +1,5 @@
 //! Borders between crates and modules. They forbid dependencies of crates, names in modules, and imports of modules.
-//! The reasons are in docs/architecture.md.
+//! The reasons are in docs/internals/architecture.md.
 
 use super::{Finding, has_word};
 use crate::modules::Crate;

@@ -4,7 +4,7 @@
 use super::Finding;
 use crate::repository::Text;
 
-pub const PAGE: &str = "docs/dependencies.md";
+pub const PAGE: &str = "docs/internals/dependencies.md";
 
 /// The manifests that declare dependencies: that of the workspace, and that of the operator, which is no member.
 pub const MANIFESTS: [&str; 2] = ["Cargo.toml", "deploy/operator/Cargo.toml"];

@@ -13,7 +13,7 @@ const CHECKED: [&str; 6] = [".rs", ".proto", ".md", ".py", ".sh", ".toml"];
 const EXEMPT: [&str; 4] = [
     "client/rust/src/deprecated.rs",
     "tests/interface/deprecated.rs",
-    "docs/compatibility.md",
+    "docs/reference/compatibility.md",
     "cli/migrate/src/placement/records.rs",
 ];
 

@@ -1,4 +1,4 @@
-//! `server`: a placement member, a storage node and a gateway in one process (`docs/deploying.md`).
+//! `server`: a placement member, a storage node and a gateway in one process (`docs/operate/deploying.md`).
 
 mod discovery;
 mod folder;

@@ -1,4 +1,4 @@
-//! `admin debug bundle`: the state of all processes in one archive (docs/diagnosis.md).
+//! `admin debug bundle`: the state of all processes in one archive (docs/operate/diagnosis.md).
 //!
 //! Invariants: answers of placement are copied field by field, so a new field that holds a key does not get in;
 //! whatever is left out is named in `summary.json`.

@@ -1,4 +1,4 @@
-//! `admin doctor`, `admin debug bundle`, and the steps of `admin upgrade check` (docs/diagnosis.md).
+//! `admin doctor`, `admin debug bundle`, and the steps of `admin upgrade check` (docs/operate/diagnosis.md).
 //!
 //! `collector` asks placement and every process, and returns a survey, which `rangedb_diagnosis`
 //! interprets. Must not know: the internals of servers. Invariant: nothing here changes the cluster.

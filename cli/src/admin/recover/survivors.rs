@@ -1,7 +1,7 @@
 //! Asks the running servers whether `admin recover server` may go on with the state of this one.
 //!
 //! A server that was down while others joined does not know them. They know it, though, and present themselves at its
-//! address once a second (docs/copied-folders.md). So the command listens there for a moment.
+//! address once a second (docs/internals/copied-folders.md). So the command listens there for a moment.
 
 use crate::support::exit::Failure;
 use parking_lot::Mutex;

@@ -99,7 +99,7 @@ fn unreadable(path: &Path, error: &std::io::Error) -> Failure {
 
 fn missing_key(flag: &str) -> Failure {
     Failure::usage(format!(
-        "the link needs an API key that can read the prefix; give its file with {flag} (docs/replication.md)"
+        "the link needs an API key that can read the prefix; give its file with {flag} (docs/operate/replication.md)"
     ))
 }
 

@@ -1,4 +1,4 @@
-//! `admin replication` (docs/replication.md). A link continues when the CLI stops waiting for it.
+//! `admin replication` (docs/operate/replication.md). A link continues when the CLI stops waiting for it.
 
 mod arguments;
 mod credentials;

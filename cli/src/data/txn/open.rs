@@ -11,7 +11,7 @@ use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct BeginArguments {
-    /// Isolation level; weaker levels are faster but permit anomalies (see docs/consistency.md)
+    /// Isolation level; weaker levels are faster but permit anomalies (see docs/develop/consistency.md)
     #[arg(long, value_enum, default_value_t)]
     isolation: IsolationLevel,
     /// Lock keys when they are accessed, and wait for locks of other transactions; outside `shell`, locks expire four

@@ -1,4 +1,4 @@
-"""The protocol of locks, which all clients share (`docs/locks.md`).
+"""The protocol of locks, which all clients share (`docs/develop/locks.md`).
 
 Owns: the two keys of a lock, and its acquisition, renewal and release. Must not know: what the lock guards. Invariant:
 the token key is written only by an acquisition, so its version is the fencing token; a lease that has ended stays so.

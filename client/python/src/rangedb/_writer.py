@@ -1,7 +1,7 @@
 """Writes and transactions.
 
 Owns: the outcome of writes after a lost response, and the retries of transactions. Must not know: connections.
-`docs/life-of-a-write.md` describes how a retried write is applied only once.
+`docs/internals/life-of-a-write.md` describes how a retried write is applied only once.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ from rangedb.errors import InvalidArgument
 from rangedb.v1 import transactions_pb2 as wire
 from rangedb.v1.key_value_pb2 import GetRequest, GetResponse, RequestContext
 
-# `docs/consistency.md` describes the guarantees of each level.
+# `docs/develop/consistency.md` describes the guarantees of each level.
 Isolation = Literal["serializable", "snapshot", "read_committed"]
 
 LEVELS: dict[str, wire.Isolation] = {

@@ -10,8 +10,8 @@ use rangedb_proto::v1::transactions_client::TransactionsClient;
 use rangedb_proto::v1::{self, BeginAgainRequest, BeginAgainResponse, BeginRequest, ReadSpan};
 use std::time::Duration;
 
-/// Isolation levels of transactions, described in `docs/consistency.md`. Weaker levels are faster but permit anomalies:
-/// two transactions may both count the free seats and both book the last one.
+/// Isolation levels of transactions, described in `docs/develop/consistency.md`. Weaker levels are faster but permit
+/// anomalies: two transactions may both count the free seats and both book the last one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
     /// Every read returns the latest committed data. Reads are not checked at commit.

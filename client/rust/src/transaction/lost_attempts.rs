@@ -1,5 +1,5 @@
 //! Tells the gateway what the lost attempts of a transaction have read and written, so that it can reserve those spans
-//! for the next one (`docs/transactions.md`).
+//! for the next one (`docs/internals/transactions.md`).
 
 use super::begin::{TransactionOptions, transactions};
 use super::optimistic::Transaction;

@@ -1,4 +1,4 @@
-//! What a process reports about itself to administrators (docs/diagnosis.md).
+//! What a process reports about itself to administrators (docs/operate/diagnosis.md).
 //!
 //! It is a crate of its own, so that readers of a report need none of the libraries of a server.
 

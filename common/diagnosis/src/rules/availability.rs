@@ -48,11 +48,11 @@ impl Diagnoses<'_> {
             (
                 "servers",
                 format!(
-                    "stop a surviving member's server, and run `{command}` there (docs/recovery.md)"
+                    "stop a surviving member's server, and run `{command}` there (docs/operate/recovery.md)"
                 ),
             )
         } else {
-            ("members", "follow docs/recovery.md".to_owned())
+            ("members", "follow docs/operate/recovery.md".to_owned())
         };
         let remedy = format!(
             "start the {noun} at {} with their data folders. If they run, the cluster may be well and this view cut \
@@ -91,7 +91,7 @@ impl Diagnoses<'_> {
         }
         let problem = "placement has fewer than three members; writes fail while one is down";
         let remedy = match combined {
-            0 => "add members with `admin placement add` (docs/operating.md)",
+            0 => "add members with `admin placement add` (docs/operate/separate-services.md)",
             1..MEMBERS_MIN => {
                 "start servers with --join until there are three, then run `admin placement grow 3`"
             }
@@ -165,7 +165,9 @@ impl Diagnoses<'_> {
             return self.add(Warning, "no_response", problem, remedy);
         }
         let if_lost = match process.kind {
-            ServerKind::Placement => "replace the member (docs/operating.md)".to_owned(),
+            ServerKind::Placement => {
+                "replace the member (docs/operate/separate-services.md)".to_owned()
+            }
             ServerKind::Node => {
                 format!("run `admin nodes remove {}` when its replicas are rebuilt", process.id)
             }

@@ -15,7 +15,7 @@ const RECOVERY_PURPOSES: [&str; 2] = ["rewind after a recovery", "recovery of pl
 pub fn hold_advice(hold_id: u64, purpose: &str) -> String {
     match purpose.split_once(' ') {
         _ if RECOVERY_PURPOSES.contains(&purpose) => {
-            "it expires by itself; until then the keys can be rewound to a consistent version (docs/recovery.md)".to_owned()
+            "it expires by itself; until then the keys can be rewound to a consistent version (docs/operate/recovery.md)".to_owned()
         }
         Some(("job", _)) => {
             "a backup, restore or rewind may still need these versions: see `admin backup status`, and let the job finish".to_owned()

@@ -12,18 +12,17 @@ impl Diagnoses<'_> {
         let (lasting, other): (Vec<_>, Vec<_>) =
             status.damage.iter().cloned().partition(|it| it.contains("cannot be repaired"));
         let remedy = "add a node, then drain and remove this one, or for a server run `admin servers remove`; keep \
-            its data folder until that has succeeded (docs/damage.md)";
+            its data folder until that has succeeded (docs/operate/troubleshooting.md)";
         self.add_sentences(Critical, "damage_unrepairable", &lasting, remedy);
-        let remedy =
-            "check the disks of these nodes; docs/damage.md says what is repaired automatically";
+        let remedy = "check the disks of these nodes; docs/operate/troubleshooting.md says what is repaired automatically";
         self.add_sentences(Warning, "damage", &other, remedy);
 
         let (waiting, losses): (Vec<_>, Vec<_>) =
             status.power_failures.iter().cloned().partition(|it| it.starts_with("waiting: "));
         let remedy = "start all nodes with their data folders. Only if one is lost for good, run `admin recover \
-            plan --lost ID` (docs/durability.md)";
+            plan --lost ID` (docs/operate/storage.md)";
         self.add_sentences(Critical, "power_failure", &waiting, remedy);
-        let remedy = "check the last writes before that time, and repeat those that are missing (docs/durability.md)";
+        let remedy = "check the last writes before that time, and repeat those that are missing (docs/operate/storage.md)";
         self.add_sentences(Warning, "possible_loss", &losses, remedy);
         if let Some(nodes) = nodes_where(cluster, |node| node.rejoining_replicas > 0) {
             let problem = format!("after a power failure, replicas on {nodes} do not vote yet");
@@ -34,8 +33,7 @@ impl Diagnoses<'_> {
             let problem = format!(
                 "writes are synced on an interval on {nodes}; a power failure of a majority can lose the last ones"
             );
-            let remedy =
-                "`--sync always` syncs every write before it is acknowledged (docs/durability.md)";
+            let remedy = "`--sync always` syncs every write before it is acknowledged (docs/operate/storage.md)";
             self.add(Note, "interval_sync", problem, remedy);
         }
 
@@ -78,8 +76,7 @@ impl Diagnoses<'_> {
                 && failing.insert(name.clone())
             {
                 let problem = format!("{name} serves, but may not start again: {error}");
-                let remedy =
-                    "repair its key file or key command before it stops (docs/encryption.md)";
+                let remedy = "repair its key file or key command before it stops (docs/operate/encryption.md)";
                 self.add(Warning, "keys_unreadable", problem, remedy);
             }
         }
@@ -87,7 +84,7 @@ impl Diagnoses<'_> {
             let problem =
                 format!("data is encrypted, but not that of {}", named(&Vec::from_iter(plain)));
             let remedy = "one by one, add a process with a key, and then remove one of these; a server with `admin \
-                servers remove` (docs/encryption.md)";
+                servers remove` (docs/operate/encryption.md)";
             self.add(Warning, "partly_encrypted", problem, remedy);
         }
         if master_keys.len() > 1 {

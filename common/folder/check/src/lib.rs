@@ -1,5 +1,5 @@
 //! Lets only one process act for a data folder and all its copies. Storage nodes and placement members share it;
-//! `docs/copied-folders.md` describes the protocol and its limits.
+//! `docs/internals/copied-folders.md` describes the protocol and its limits.
 //!
 //! Every start of a folder is an incarnation, whose counter grows while it runs. Peers remember the newest incarnation
 //! and counter that they have seen. A folder that lacks them has forgotten votes and log entries, so its process ends.

@@ -1,4 +1,4 @@
-//! The keys and ciphers of encryption at rest (`docs/encryption.md`).
+//! The keys and ciphers of encryption at rest (`docs/operate/encryption.md`).
 //!
 //! Master keys come from the operator and only wrap the data keys of a folder. Data keys encrypt nothing themselves:
 //! each file of RocksDB and each run of a process derives a key of its own from a data key and a random salt.

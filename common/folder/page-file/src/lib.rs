@@ -1,4 +1,4 @@
-//! A redb database in a file whose pages are checked when they are read: see `docs/storage-format.md`.
+//! A redb database in a file whose pages are checked when they are read: see `docs/internals/storage-format.md`.
 //!
 //! Invariants: redb never sees a page that has failed its check; a file under its final name is a complete database.
 

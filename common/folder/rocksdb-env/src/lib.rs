@@ -1,4 +1,5 @@
-//! Makes RocksDB encrypt its files (`docs/encryption.md`), and start a log on a full disk (`docs/disk-states.md`).
+//! Makes RocksDB encrypt its files (`docs/operate/encryption.md`), and start a log on a full disk
+//! (`docs/internals/disk-states.md`).
 //!
 //! Invariant: every file names its key in its own header, so there is no registry of files, and renaming, linking and
 //! ingesting need nothing.

@@ -1,5 +1,5 @@
 //! The records of backups, schedules, verifications, restores and rewinds, and the changes of them that placement
-//! accepts (`docs/backup-format.md`).
+//! accepts (`docs/internals/backup-format.md`).
 //!
 //! Invariant: two jobs never write the same keys.
 

@@ -1,4 +1,4 @@
-//! Replication between clusters: the links of a target and the exports of a source (`docs/replication.md`).
+//! Replication between clusters: the links of a target and the exports of a source (`docs/operate/replication.md`).
 //!
 //! Invariants: two links never write the same keys; a prefix whose copy has not ended cannot be promoted; a prefix that
 //! passes from an export to a link is read-only throughout.

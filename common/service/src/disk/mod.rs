@@ -1,4 +1,4 @@
-//! The disk state of a process (`docs/disk-states.md`), and its reserve file.
+//! The disk state of a process (`docs/internals/disk-states.md`), and its reserve file.
 
 mod guard;
 mod reserve;

@@ -1,4 +1,4 @@
-//! Encryption at rest for the data folder of a server (`docs/encryption.md`).
+//! Encryption at rest for the data folder of a server (`docs/operate/encryption.md`).
 //!
 //! Owns: the settings, where master keys come from, the file `KEYS`, and rotation. Must not know: what is encrypted.
 //! Invariants: master keys are read and tried before anything in the folder changes; no message contains a key or the

@@ -1,4 +1,4 @@
-//! Distributed traces (`docs/monitoring.md`).
+//! Distributed traces (`docs/operate/monitoring.md`).
 //!
 //! Owns: which calls are sampled, how their context reaches other tasks and processes, and the export of their spans.
 //! Must not know: what the spans measure.

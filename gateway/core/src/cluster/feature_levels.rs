@@ -1,4 +1,4 @@
-//! Synchronizes feature levels with placement during upgrades of the cluster (`docs/upgrades.md`).
+//! Synchronizes feature levels with placement during upgrades of the cluster (`docs/internals/feature-levels.md`).
 //!
 //! The gateway reports the levels that it supports, and acknowledges the cluster's level. Invariant: a gateway that
 //! does not support the cluster's target level stops with an error; any other failure is retried.

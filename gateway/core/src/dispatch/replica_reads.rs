@@ -1,4 +1,5 @@
-//! Stale reads and follower reads, which replicas other than the leader can answer (`docs/closed-timestamps.md`).
+//! Stale reads and follower reads, which replicas other than the leader can answer
+//! (`docs/internals/closed-timestamps.md`).
 
 use super::operation::{Operation, ReadOptions, ReadPolicy};
 use super::request::{attempt_span, out_of_range};

@@ -1,5 +1,5 @@
 //! The resolver of a range sends the waiting steps of all decided transactions as one step, and the next ones when that
-//! is answered (`docs/transactions.md`).
+//! is answered (`docs/internals/transactions.md`).
 //!
 //! It orders nothing: a caller adds a step only after those on which it depends were executed. It handles no failure
 //! either: the caller sends the step again by itself, which is safe because steps are idempotent.

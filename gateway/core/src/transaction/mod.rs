@@ -1,4 +1,4 @@
-//! Coordinates transactions (`docs/transactions.md`).
+//! Coordinates transactions (`docs/internals/transactions.md`).
 //!
 //! Invariants: the primary of a transaction is resolved before its other keys; a transaction that may be committed is
 //! never reported as failed; no state is kept between calls, except for background tasks that resolve intents, and what

@@ -1,4 +1,4 @@
-//! Writes many keys as sorted runs, for imports and restores (`docs/import-export.md`).
+//! Writes many keys as sorted runs, for imports and restores (`docs/develop/import-export.md`).
 //!
 //! A run is a part of the keys that lies in one range. It is a one-phase commit of its own: one request, one latch, one
 //! timestamp and one Raft entry, without intents. Invariant: a run is only ever divided, never joined with other keys.

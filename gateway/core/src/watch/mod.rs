@@ -1,4 +1,4 @@
-//! Follows the changes of keys, for all clients that watch them (`docs/watch.md`).
+//! Follows the changes of keys, for all clients that watch them (`docs/develop/watch.md`).
 //!
 //! * A [`Feed`](feed) follows one range or several adjacent ones, for all watches of the gateway that overlap just
 //!   these. Storage nodes notify it of changes ([`notifier`]); it then reads the history up to the notified version,

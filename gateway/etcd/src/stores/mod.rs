@@ -1,4 +1,4 @@
-//! Creates and removes the stores of the etcd API (`docs/etcd.md`).
+//! Creates and removes the stores of the etcd API (`docs/develop/etcd.md`).
 //!
 //! Invariants: a store serves only while placement lists it and it has its metadata record; a change that was
 //! interrupted is completed by repeating it; keys of native clients never become a part of a store.

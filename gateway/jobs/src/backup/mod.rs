@@ -1,4 +1,4 @@
-//! Executes backup jobs: backups, the change log, restores and rewinds (`docs/backup-format.md`).
+//! Executes backup jobs: backups, the change log, restores and rewinds (`docs/internals/backup-format.md`).
 //!
 //! Invariants: all that is needed to continue a job is in placement or in the store; a gateway that has lost a job
 //! cannot overwrite what its successor has written.

@@ -176,7 +176,7 @@ impl Jobs {
     }
 }
 
-/// The size at which a key space is full (`docs/caching.md`).
+/// The size at which a key space is full (`docs/develop/caching.md`).
 pub(super) const fn capacity_bytes(keyspace: &Keyspace) -> u64 {
     (keyspace.bytes_max as u128 * FULL_PERCENT / 100) as u64
 }

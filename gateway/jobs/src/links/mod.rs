@@ -1,5 +1,5 @@
-//! Replication between clusters (`docs/replication.md`). `export` is what a source sends, `link` how a target applies
-//! it, and `status` what administrators see of both.
+//! Replication between clusters (`docs/operate/replication.md`). `export` is what a source sends, `link` how a target
+//! applies it, and `status` what administrators see of both.
 //!
 //! Invariant: every write of a link replaces its position in the same transaction, so a gateway that has lost a link
 //! cannot change its keys.

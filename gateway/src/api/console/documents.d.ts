@@ -161,7 +161,7 @@ interface ReplicationExport {
   frozen: boolean;
 }
 
-/** The documents of REST (docs/rest.md). */
+/** The documents of REST (docs/reference/rest.md). */
 interface WhoAmI {
   identity: string;
   grants: string[];

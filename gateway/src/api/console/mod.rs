@@ -1,4 +1,4 @@
-//! The console: pages for a browser, and the documents about the cluster that they show (docs/console.md).
+//! The console: pages for a browser, and the documents about the cluster that they show (docs/operate/console.md).
 //!
 //! Invariants: nothing here changes the cluster; without a request nothing runs and nothing is kept.
 

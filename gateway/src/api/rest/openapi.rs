@@ -57,7 +57,7 @@ pub fn document() -> Value {
     document["info"] = json!({
         "title": "RangeDB",
         "version": env!("CARGO_PKG_VERSION"),
-        "description": "Keys and values over HTTP. docs/rest.md has an example of each call.",
+        "description": "Keys and values over HTTP. docs/reference/rest.md has an example of each call.",
     });
     document["security"] = json!([{ "bearer": [] }, {}]);
     let components = &mut document["components"];

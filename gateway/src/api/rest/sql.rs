@@ -75,7 +75,8 @@ impl LineJson<'_> {
     }
 }
 
-/// Runs a SELECT or an EXPLAIN over the JSON values of a prefix, at one version. docs/queries.md has the language.
+/// Runs a SELECT or an EXPLAIN over the JSON values of a prefix, at one version. docs/develop/queries.md has the
+/// language.
 #[utoipa::path(post, path = "/query", operation_id = "query", params(At, MaxAgeMs), request_body = QueryJson,
     responses(
         (status = 200, description = "The result; with `Accept: application/x-ndjson` a stream of lines",

@@ -222,7 +222,7 @@ impl Store {
     }
 
     /// Writes a batch and syncs it. Blocks on the disk; while that is full, it waits for free space
-    /// (`docs/disk-states.md`).
+    /// (`docs/internals/disk-states.md`).
     pub(super) fn write(&self, batch: Batch) -> Result<(), StoreError> {
         Ok(self.db.write(&batch.changes)?)
     }

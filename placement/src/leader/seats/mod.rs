@@ -1,4 +1,4 @@
-//! Removes servers and fills vacant seats of the quorum, while this member leads. See docs/placement.md.
+//! Removes servers and fills vacant seats of the quorum, while this member leads. See docs/internals/placement.md.
 //!
 //! Owns: the reports of servers, and the execution of the steps of `plan`. Every round starts from the stored record and
 //! the membership, so a change of leader only costs time.

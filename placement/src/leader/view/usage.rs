@@ -1,4 +1,4 @@
-//! The tier that follows from the use of a range (`docs/cold-data.md`).
+//! The tier that follows from the use of a range (`docs/internals/cold-data.md`).
 //!
 //! Invariant: a decision lasts until the opposite one. So a move is not undone when it changes the range's leader,
 //! which reports no load at first.

@@ -1,4 +1,4 @@
-//! The B+tree engine and the memory engine, on redb: see `docs/storage.md`.
+//! The B+tree engine and the memory engine, on redb: see `docs/operate/storage.md`.
 //!
 //! Invariants: every write is one commit. A crash leaves the state of the last durable commit, which includes every
 //! synced write. The memory engine differs only in its cache, which is filled at the start and holds every page.

@@ -1,4 +1,4 @@
-//! Waits until RocksDB has recovered from a full disk (`docs/disk-states.md`).
+//! Waits until RocksDB has recovered from a full disk (`docs/internals/disk-states.md`).
 
 use super::RocksEngine;
 use crate::{EngineError, Family, Result};

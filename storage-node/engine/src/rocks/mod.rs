@@ -3,7 +3,7 @@
 //! Invariants: every write is one batch and, unless the write-ahead log is off, goes through the log, whose files
 //! are never recycled. Recovery restores a prefix of all writes, across all families, that includes every synced
 //! write: a power failure loses the newest writes only, and any other loss is an error. A write that fails because
-//! the disk is full was not applied, and is repeated until RocksDB has recovered (`docs/disk-states.md`).
+//! the disk is full was not applied, and is repeated until RocksDB has recovered (`docs/internals/disk-states.md`).
 //! The one exception to "one batch" are sorted runs of long values, which are stored just before it (`long_runs`).
 
 mod bulk;

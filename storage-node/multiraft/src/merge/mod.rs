@@ -1,5 +1,5 @@
 //! Executes merge commands of placement on the node that leads both ranges: freezes the right range, waits for its
-//! replicas, and proposes the merge in the left range's log. See docs/ranges.md.
+//! replicas, and proposes the merge in the left range's log. See docs/internals/ranges.md.
 //!
 //! A range whose merge is no longer possible is thawed. Invariant: a range is thawed only after a replica on this node
 //! has shown that the left range has a later version than the freeze names, without containing the frozen range.

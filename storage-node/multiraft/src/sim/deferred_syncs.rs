@@ -1,5 +1,5 @@
 //! Random runs with nodes that sync on an interval, alone and beside others. One of them at a time loses power, so no
-//! acknowledged write may be lost. See docs/durability.md.
+//! acknowledged write may be lost. See docs/internals/durability.md.
 
 use super::clients::{KEYS, key};
 use super::regressions::{LEFT, RIGHT};

@@ -1,5 +1,5 @@
-//! Support between nodes: what idle ranges send, and each way in which a binding has to end (`docs/leases.md`). The
-//! invariants are checked in every round.
+//! Support between nodes: what idle ranges send, and each way in which a binding has to end
+//! (`docs/internals/leases.md`). The invariants are checked in every round.
 
 use super::SimCluster;
 use super::clients::key;

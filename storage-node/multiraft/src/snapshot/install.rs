@@ -1,4 +1,4 @@
-//! Installs staged snapshots, and finishes interrupted installations after a crash: see docs/snapshots.md.
+//! Installs staged snapshots, and finishes interrupted installations after a crash: see docs/internals/snapshots.md.
 
 use super::{chunk, stage};
 use rangedb_engine::{Durability, Engine, EngineError, Family, WriteBatch};

@@ -3,7 +3,7 @@
 //!
 //! Owns: the chunk format, sending, staging, installing. Must not run on a Raft thread, and must not know Raft beyond
 //! carrying its message. The states, the steps and the result of a crash at each step are described in
-//! docs/snapshots.md.
+//! docs/internals/snapshots.md.
 
 mod chunk;
 mod inbox;

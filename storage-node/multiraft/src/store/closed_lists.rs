@@ -1,4 +1,5 @@
-//! The lists of ranges in which other nodes, and this one, close timestamps together: see `docs/closed-timestamps.md`.
+//! The lists of ranges in which other nodes, and this one, close timestamps together: see
+//! `docs/internals/closed-timestamps.md`.
 //!
 //! Invariant: a floor rises only after the changes of its list that precede the new timestamp were made.
 

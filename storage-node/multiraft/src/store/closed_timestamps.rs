@@ -1,4 +1,5 @@
-//! Up to which timestamp a replica may serve reads without asking its leader: see `docs/closed-timestamps.md`.
+//! Up to which timestamp a replica may serve reads without asking its leader: see
+//! `docs/internals/closed-timestamps.md`.
 
 use parking_lot::Mutex;
 use rangedb_types::Timestamp;

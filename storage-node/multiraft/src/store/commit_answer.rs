@@ -1,5 +1,5 @@
 //! Answers a write when its entry is committed, and keeps its latches until it is applied
-//! (`docs/decisions/078-answer-at-the-commit.md`).
+//! (`docs/internals/decisions/078-answer-at-the-commit.md`).
 
 use super::metrics;
 use parking_lot::Mutex;

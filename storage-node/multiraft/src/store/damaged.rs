@@ -1,4 +1,4 @@
-//! The replicas of this node that wait for a snapshot because their data is damaged: see `docs/damage.md`.
+//! The replicas of this node that wait for a snapshot because their data is damaged: see `docs/internals/damage.md`.
 //!
 //! Owns: the list. Must not know: how damage is found. Invariant: a replica enters the list only before the threads
 //! start, so no split, merge or installation is in progress for it.

@@ -1,4 +1,4 @@
-//! Handles the frames of other nodes, and begins the rounds of this one (`docs/leases.md`).
+//! Handles the frames of other nodes, and begins the rounds of this one (`docs/internals/leases.md`).
 
 use super::metrics;
 use super::progress::StepCounter;

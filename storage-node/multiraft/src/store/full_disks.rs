@@ -1,4 +1,4 @@
-//! How the store reacts to full disks, on this node and on others: see `docs/disk-states.md`.
+//! How the store reacts to full disks, on this node and on others: see `docs/internals/disk-states.md`.
 
 use super::Store;
 use super::quorum_space::{QuorumSpace, is_quorum_without};

@@ -8,7 +8,7 @@
 //! another leader replaced, unless it was already truncated to the snapshot.
 //!
 //! A node that syncs on an interval applies entries before they are durable, so the log of a rejoining replica may be
-//! in any state between its last sync and the power failure (docs/durability.md).
+//! in any state between its last sync and the power failure (docs/internals/durability.md).
 
 use super::range_state;
 use raft::eraftpb::HardState;

@@ -1,4 +1,4 @@
-//! Whether a range can accept new data, given the disk states of its voters: see `docs/disk-states.md`.
+//! Whether a range can accept new data, given the disk states of its voters: see `docs/internals/disk-states.md`.
 //!
 //! Owns: the rule. Must not know: where the disk states come from, how the result is used.
 

@@ -1,4 +1,4 @@
-//! The store's interface for the recovery of ranges. See docs/recovery.md.
+//! The store's interface for the recovery of ranges. See docs/internals/recovery.md.
 
 use super::closed_timestamps::{ClosedFloor, ClosedTimestamp};
 use super::raft_task::RaftTask;

@@ -1,4 +1,4 @@
-//! What the threads of the store exchange for the recovery of ranges. See docs/recovery.md.
+//! What the threads of the store exchange for the recovery of ranges. See docs/internals/recovery.md.
 
 use super::IdMap;
 use super::closed_timestamps::{ClosedTimestamp, ClosedTimestampTracker};

@@ -1,4 +1,5 @@
-//! The store's interface for replicas whose logs may have lost entries in a power failure. See docs/durability.md.
+//! The store's interface for replicas whose logs may have lost entries in a power failure. See
+//! docs/internals/durability.md.
 
 use super::{Store, StoreError};
 use rangedb_engine::{Durability, Engine, WriteBatch};

@@ -1,5 +1,5 @@
 //! One stream of frames to each other node. A frame has Raft messages, and what the two nodes exchange for all ranges
-//! together (`docs/leases.md`).
+//! together (`docs/internals/leases.md`).
 //!
 //! Queues are bounded: a message that does not fit is dropped, and Raft sends it again. The handshake rejects nodes of
 //! other clusters.

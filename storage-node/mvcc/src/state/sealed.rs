@@ -4,7 +4,7 @@ use super::{RangeRecord, SEALED_REPLICA, decode_number, encode_number, key_of};
 use crate::Result;
 use rangedb_types::{RangeId, ReplicaId};
 
-/// This replica takes no part in its Raft group any more, and waits to be replaced (`docs/recovery.md`).
+/// This replica takes no part in its Raft group any more, and waits to be replaced (`docs/internals/recovery.md`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SealedReplica {
     pub replica_id: ReplicaId,

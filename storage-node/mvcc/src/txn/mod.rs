@@ -1,9 +1,9 @@
 //! The actions of transactions on keys. Each is a function of a snapshot and its arguments, and returns mutations and
 //! a result.
 //!
-//! Owns: the meaning of intents, commits and rollback records (`docs/transactions.md`). Must not know: callers,
-//! latches, consensus. Invariants: every action is idempotent, and a repetition returns the result of the first
-//! execution; a transaction with a rollback record on a key never gets an intent or a version there; a key has at
+//! Owns: the meaning of intents, commits and rollback records (`docs/internals/transactions.md`). Must not know:
+//! callers, latches, consensus. Invariants: every action is idempotent, and a repetition returns the result of the
+//! first execution; a transaction with a rollback record on a key never gets an intent or a version there; a key has at
 //! most one intent.
 //!
 //! The caller holds a latch over all keys of an action from the snapshot until the mutations are applied.

@@ -1,4 +1,5 @@
-//! A follower's binding to its leader, and the election that follows when the binding ends: see `docs/leases.md`.
+//! A follower's binding to its leader, and the election that follows when the binding ends: see
+//! `docs/internals/leases.md`.
 //!
 //! Invariant: a binding that was named in an answer lasts until its promise is over, or until the leader of its term has
 //! no lease any more: it has sent a release, has begun a transfer, or has a successor.

@@ -1,5 +1,5 @@
 //! A replica ticks only while it has work; otherwise it is quiescent (CockroachDB: quiescence; TiKV: hibernated
-//! regions). Each replica decides that alone: see `docs/leases.md`.
+//! regions). Each replica decides that alone: see `docs/internals/leases.md`.
 //!
 //! Any input wakes a replica. The host also wakes those that share a range with a node whose
 //! [status](crate::support::NodeStatus) has changed.

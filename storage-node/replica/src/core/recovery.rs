@@ -1,4 +1,4 @@
-//! What the recovery of a range without a majority needs from a replica. See docs/recovery.md.
+//! What the recovery of a range without a majority needs from a replica. See docs/internals/recovery.md.
 
 use super::Replica;
 use rangedb_raft_log::LogPosition;

@@ -1,4 +1,4 @@
-//! A node's part in the recovery from the loss of a majority: see `docs/recovery.md`.
+//! A node's part in the recovery from the loss of a majority: see `docs/internals/recovery.md`.
 //!
 //! Invariant: a survey lists the replicas of one snapshot of the engine, so that it misses no keys while ranges split
 //! or merge.

@@ -1,4 +1,4 @@
-//! Closes timestamps of the ranges that this node leads: see `docs/closed-timestamps.md`.
+//! Closes timestamps of the ranges that this node leads: see `docs/internals/closed-timestamps.md`.
 
 mod lists;
 pub mod metrics;

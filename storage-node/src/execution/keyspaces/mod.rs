@@ -1,4 +1,5 @@
-//! The rules of key spaces (`docs/caching.md`): default times to live, byte limits, and which key spaces are caches.
+//! The rules of key spaces (`docs/develop/caching.md`): default times to live, byte limits, and which key spaces are
+//! caches.
 //!
 //! New data passes [`KeyspaceTable::admit`], which returns at once while the cluster has no rules. Placement divides
 //! each limit among the nodes; `space::caches` measures the key spaces and evicts keys.

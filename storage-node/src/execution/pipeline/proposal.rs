@@ -112,7 +112,7 @@ impl Proposal {
     }
 
     /// As [`Self::send`], but it may resolve before the writes are applied, if all their readers wait for their latches or
-    /// timestamps. The replica keeps those until then (`docs/decisions/078-answer-at-the-commit.md`).
+    /// timestamps. The replica keeps those until then (`docs/internals/decisions/078-answer-at-the-commit.md`).
     pub fn send_until_committed(
         self,
     ) -> impl Future<Output = Result<Timestamp, RequestError>> + Send {

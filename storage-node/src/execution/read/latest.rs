@@ -2,7 +2,8 @@
 //!
 //! Invariant: a get (each key of an independent one) returns the state of one version,
 //! which is not below any that was allocated before the get began.
-//! So gets have one order with all other reads and writes, on any keys (`docs/decisions/049-reads-wait-for-writers.md`).
+//! So gets have one order with all other reads and writes, on any keys
+//! (`docs/internals/decisions/049-reads-wait-for-writers.md`).
 
 use super::cached::report_read;
 use super::metrics;

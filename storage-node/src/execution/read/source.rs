@@ -1,4 +1,4 @@
-//! The entry of all reads at a version, on leaders and on followers (`docs/closed-timestamps.md`).
+//! The entry of all reads at a version, on leaders and on followers (`docs/internals/closed-timestamps.md`).
 //!
 //! The two differ only in how they prove that their snapshot has every write up to the version. A leader closes the
 //! version and confirms its leadership. A follower relies on an index or a closed timestamp from its leader.

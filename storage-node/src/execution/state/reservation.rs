@@ -1,4 +1,5 @@
-//! The reservation of a range: spans that only some transactions may write, for a bounded time (`docs/transactions.md`).
+//! The reservation of a range: spans that only some transactions may write, for a bounded time
+//! (`docs/internals/transactions.md`).
 //!
 //! No result depends on it, so it ignores changes of the leader and of the bounds. A range has one at a time, and a pause
 //! follows one that has refused a write. Therefore writers make progress, whichever spans are reserved in turn.

@@ -1,5 +1,5 @@
 //! The timestamp that is closed for writes in all ranges of this node, and the ranges in which writes have begun: see
-//! `docs/closed-timestamps.md`.
+//! `docs/internals/closed-timestamps.md`.
 //!
 //! Invariant: a write whose timestamp is at or below the floor has reported its range before the floor was raised.
 

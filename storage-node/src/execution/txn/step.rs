@@ -33,7 +33,7 @@ impl ReadSet {
     }
 }
 
-/// One step of a transaction in one range. See `docs/transactions.md`.
+/// One step of a transaction in one range. See `docs/internals/transactions.md`.
 #[derive(Clone, Debug)]
 pub enum TransactionStep {
     Prewrite {

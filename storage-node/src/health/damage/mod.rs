@@ -1,4 +1,4 @@
-//! Finds damaged data, has it replaced by snapshots, and reports it: see `docs/damage.md`.
+//! Finds damaged data, has it replaced by snapshots, and reports it: see `docs/internals/damage.md`.
 //!
 //! Invariants: no data is deleted before the replicas that need it are marked durably; a replica is marked only after
 //! another node has led its range, or a majority of the voters has another checksum.

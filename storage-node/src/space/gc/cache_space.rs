@@ -2,7 +2,7 @@
 //!
 //! A cache has spare space beyond its limit: for old versions, for removed ones that are not compacted yet, and for its
 //! share of the files that all data of the node has in common. As that space fills, writes slow down, the retention
-//! becomes shorter, and compactions run without a pause (`docs/caching.md`).
+//! becomes shorter, and compactions run without a pause (`docs/develop/caching.md`).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Checks what watches have delivered against the record of all writes, by the guarantees of `docs/watch.md`.
+//! Checks what watches have delivered against the record of all writes, by the guarantees of `docs/develop/watch.md`.
 //!
 //! Owns: the record of writes and watches, and the rules. Must not know: the database, its clients, or how a history was
 //! made. Invariants: the check is pure. It is sound: what it reports has happened, if the record is true.

@@ -1,4 +1,5 @@
-//! The procedures of `docs/operating.md` for nodes, members and upgrades. Each step is repeated until it succeeds.
+//! The procedures of `docs/operate/separate-services.md` for nodes, members and upgrades. Each step is repeated until
+//! it succeeds.
 
 use crate::cluster::{Claim, Cluster, Role, Server, admin};
 use crate::journal::{self, announce};

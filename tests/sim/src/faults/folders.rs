@@ -1,4 +1,4 @@
-//! Data folders that are lost, moved or copied, within what `docs/copied-folders.md` promises.
+//! Data folders that are lost, moved or copied, within what `docs/internals/copied-folders.md` promises.
 
 use super::strike::Strike;
 use crate::administrator::Administrator;

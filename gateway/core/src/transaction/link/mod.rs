@@ -1,4 +1,4 @@
-//! The transactions of links, which apply the changes of another cluster (`docs/replication.md`).
+//! The transactions of links, which apply the changes of another cluster (`docs/operate/replication.md`).
 //!
 //! Invariants: every write of a link is in a transaction that also replaces the position that it has read, so a
 //! repeated or late chunk changes nothing; a two-way chunk commits above all of its origins.

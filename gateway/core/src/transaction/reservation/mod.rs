@@ -1,5 +1,5 @@
 //! Reserves the spans of a transaction that has lost several attempts, so that the next one meets no other writer
-//! (`docs/transactions.md`). The commit checks as much as without it, so a failure here only costs time.
+//! (`docs/internals/transactions.md`). The commit checks as much as without it, so a failure here only costs time.
 //!
 //! Ranges are reserved in key order, so reservations never wait for each other in a cycle.
 

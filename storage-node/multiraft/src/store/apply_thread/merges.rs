@@ -1,5 +1,5 @@
 //! Merges on an apply thread: the left range stalls at the merge entry until the right range, which may belong to
-//! another apply thread, has applied its freeze and is handed over. See docs/ranges.md.
+//! another apply thread, has applied its freeze and is handed over. See docs/internals/ranges.md.
 
 use super::ApplyThread;
 use crate::store::apply_task::{ApplyTask, MergeRequest};

@@ -1,4 +1,4 @@
-//! Replaces a sealed replica by new ranges, which take over its data where it is. See docs/recovery.md.
+//! Replaces a sealed replica by new ranges, which take over its data where it is. See docs/internals/recovery.md.
 //!
 //! Invariant: one synced batch removes the old replica and creates all of its successors. The writes before it leave a
 //! valid sealed replica, so that the replacement can be repeated after a crash.

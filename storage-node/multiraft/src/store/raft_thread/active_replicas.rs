@@ -1,5 +1,5 @@
 //! Which replicas of a Raft thread tick, and which quiescent ones are to be woken because the status of a node has
-//! changed (`docs/leases.md`).
+//! changed (`docs/internals/leases.md`).
 //!
 //! The number woken in one tick is limited: a node that fails takes the leaders of many ranges with it, and waking all
 //! their replicas at once would slow down the ranges in use. A replica that receives a request or a message wakes at

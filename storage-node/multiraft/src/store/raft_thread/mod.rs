@@ -1,6 +1,6 @@
 //! The Raft threads. One thread drives many replicas. In each pass it handles the waiting tasks, collects the effects
 //! of all replicas that are ready, sends the messages that need not wait for the log, writes the log of all replicas
-//! with one fsync, and sends the remaining messages. The fsync may be deferred (docs/durability.md).
+//! with one fsync, and sends the remaining messages. The fsync may be deferred (docs/internals/durability.md).
 
 mod active_replicas;
 mod inbound;

@@ -1,4 +1,4 @@
-//! The recovery of ranges, as far as it concerns a Raft thread. See docs/recovery.md.
+//! The recovery of ranges, as far as it concerns a Raft thread. See docs/internals/recovery.md.
 
 use super::RaftThread;
 use crate::store::apply_task::ApplyTask;

@@ -1,4 +1,4 @@
-//! The rejoining replicas of a Raft thread. See docs/durability.md.
+//! The rejoining replicas of a Raft thread. See docs/internals/durability.md.
 
 use super::RaftThread;
 use crate::store::metrics;

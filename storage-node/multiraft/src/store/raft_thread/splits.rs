@@ -1,4 +1,4 @@
-//! Adds the new ranges of a split to their Raft thread. See docs/ranges.md.
+//! Adds the new ranges of a split to their Raft thread. See docs/internals/ranges.md.
 
 use super::RaftThread;
 use super::lifecycle::log_reset;

@@ -1,4 +1,4 @@
-//! A store of the etcd API in several ranges, used through the etcd ports of all gateways (`docs/etcd.md`).
+//! A store of the etcd API in several ranges, used through the etcd ports of all gateways (`docs/develop/etcd.md`).
 //!
 //! The clients record their answers. Meanwhile new watches replay the store's history before it is compacted, and at
 //! the end `checks` compares the two.

@@ -1,5 +1,6 @@
-//! A secondary index changes no answer (`docs/indexes.md`), while rows are written in all ways, indexes come and go,
-//! and ranges split, merge and move. Each query is compared with a model of the rows that a scan finds at its version.
+//! A secondary index changes no answer (`docs/internals/indexes.md`), while rows are written in all ways, indexes come
+//! and go, and ranges split, merge and move. Each query is compared with a model of the rows that a scan finds at its
+//! version.
 
 mod answers;
 mod table;

@@ -1,5 +1,5 @@
 //! Many clients read and write a few keys. All operations must be linearizable together, each write must be applied
-//! at most once, and weaker reads must keep the promises of `docs/consistency.md`.
+//! at most once, and weaker reads must keep the promises of `docs/develop/consistency.md`.
 
 mod history;
 mod reads;

@@ -1,5 +1,5 @@
 //! Processes compete for one lock, also as candidates of an election, while its holders are killed and paused. The
-//! promises are those of `docs/locks.md`.
+//! promises are those of `docs/develop/locks.md`.
 
 mod audit;
 mod holder;

@@ -1,5 +1,5 @@
 //! Writers of every kind of change, and watches that stay, break off and go back. Each stream must deliver what
-//! `docs/watch.md` promises, or end with `VersionTooOld`.
+//! `docs/develop/watch.md` promises, or end with `VersionTooOld`.
 
 mod record;
 mod stream;
