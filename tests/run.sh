@@ -79,7 +79,7 @@ case $part in
     load) run_steps load-clients load-cache load-backups ;;
     queries) run_steps queries-long indexes ;;
     web) run_steps openapi typescript-long console ;;
-    etcd) run_steps etcd-calls etcd-stores etcd-patroni etcd-clients ;;
+    etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-watches etcd-patroni etcd-clients ;;
     kubernetes) run_steps etcd-kubernetes helm operator ;;
     packages) run_steps packages-use install without-rocksdb ;;
     services) run_steps compose systemd ;;
@@ -181,7 +181,7 @@ case $part in
         build_tests dev
         tests/queries/run.sh long "$programs"
         ;;
-    etcd-port | etcd-stores | etcd-patroni | etcd-clients | etcd-kubernetes)
+    etcd-port | etcd-certificates | etcd-maintenance | etcd-snapshots | etcd-stores | etcd-users | etcd-watches | etcd-patroni | etcd-clients | etcd-kubernetes)
         build_tests dev
         tests/etcd/run.sh "${part#etcd-}" "$programs"
         ;;
@@ -192,6 +192,10 @@ case $part in
     replication)
         build_tests dev
         tests/replication/run.sh "$programs"
+        ;;
+    etcd-logins)
+        build_tests dev
+        tests/etcd/run.sh users "$programs" Borders
         ;;
     etcd-compare)
         build_tests dev
@@ -239,6 +243,8 @@ case $part in
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         run_tests -E 'test(/^previous_release::/)'
+        tests/queries/run.sh previous "$programs"
+        tests/etcd/run.sh users "$programs" -k previous_release
         ;;
     packages-use)
         deploy/setup.sh package
@@ -252,6 +258,7 @@ case $part in
     speed)
         build_tests speed
         RANGEDB_TEST_SPEED=1 run_long "$(listed speed)"
+        RANGEDB_TEST_SPEED=1 tests/etcd/run.sh maintenance "$programs" -k check_perf
         ;;
     *) die "there is no part '$part'; CONTRIBUTING.md lists them" ;;
 esac

@@ -21,6 +21,8 @@ skip() {
 
 case $part in
     port) python3 "$here/test_port.py" "$@" ;;
+    certificates | maintenance) python3 "$here/test_$part.py" "$@" ;;
+    users) python3 "$here/test_users.py" "$@" ;;
     compare) python3 "$here/compare.py" "$@" ;;
     transactions) python3 "$here/test_transactions.py" "$@" ;;
     large) python3 "$here/large_store.py" ;;
@@ -30,7 +32,9 @@ case $part in
         # The system's Python has the libraries of Patroni.
         /usr/bin/python3 "$here/patroni_failover.py" "$@"
         ;;
+    snapshots) python3 "$here/test_snapshots.py" "$@" ;;
     stores) python3 "$here/test_stores.py" "$@" ;;
+    watches) python3 "$here/test_watches.py" "$@" ;;
     kubernetes)
         "$repository/deploy/setup.sh" kubernetes || skip "Kubernetes cannot be installed; that needs micromamba"
         python3 "$here/kubernetes.py" "$@"

@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 /// Prefix of keys that are reserved for the system. Applications cannot access them.
 pub const SYSTEM_PREFIX: &[u8] = b"_/";
 
+/// The byte between the prefix of an etcd store and a key of its clients. Other records of a store have other bytes.
+pub const ETCD_KEY_KIND: u8 = b'k';
+
 /// True if the key is reserved for the system. Inside ranges, only gets return such keys, and no deletion of a span
 /// removes them.
 #[inline]

@@ -11,7 +11,7 @@
 //! A lease is written as 8 bytes, big-endian.
 
 use bytes::Bytes;
-use rangedb_types::key::prefix_end;
+use rangedb_types::key::{ETCD_KEY_KIND, prefix_end};
 use rangedb_types::limits::KEY_BYTES_MAX;
 
 const LEASE_ID_BYTES: usize = 8;
@@ -93,7 +93,7 @@ impl Keys {
     /// The native key of a client's key.
     #[must_use]
     pub fn key(&self, key: &[u8]) -> Bytes {
-        self.join(b'k', key, &[])
+        self.join(ETCD_KEY_KIND, key, &[])
     }
 
     /// The client's key in a native key from [`Self::key`] or [`Self::span`].
@@ -108,16 +108,16 @@ impl Keys {
         // A bound above the longest key is replaced by a short one with the same keys before it.
         let max = self.key_bytes_max();
         let bound = |key: &[u8]| match key.split_at_checked(max) {
-            Some((kept, [_, ..])) => self.join(b'k', kept, &[0]),
+            Some((kept, [_, ..])) => self.join(ETCD_KEY_KIND, kept, &[0]),
             _ => self.key(key),
         };
         match range_end {
             [] if key.len() > max => KeySpan { start: bound(key), end: bound(key) },
             [] => {
-                let end = self.join(b'k', key, &[0]);
+                let end = self.join(ETCD_KEY_KIND, key, &[0]);
                 KeySpan { start: end.slice(..end.len() - 1), end }
             }
-            [0] => KeySpan { start: bound(key), end: self.join(b'k' + 1, &[], &[]) },
+            [0] => KeySpan { start: bound(key), end: self.join(ETCD_KEY_KIND + 1, &[], &[]) },
             end => KeySpan { start: bound(key), end: bound(end) },
         }
     }

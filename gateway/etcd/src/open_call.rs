@@ -18,7 +18,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(7);
 /// How often an idle call is checked again.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A stream that requires a leader ends when placement has not answered for this time, which outlasts an election.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// What the transport of a stream knows about it.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +27,14 @@ pub struct StreamOptions {
     pub requires_leader: bool,
     /// Gets the memory of each response before the stream yields it.
     pub memory: ResponseReservation,
+}
+
+impl Store {
+    /// Only then may a stream end with `NoLeader`, after which etcd's client gives its watches up. A gateway that has not
+    /// heard from placement yet is like an etcd that is starting, for which the client waits.
+    pub(crate) fn has_lost_placement(&self) -> bool {
+        (SILENCE_MAX..Duration::MAX).contains(&self.backend.placement_silence())
+    }
 }
 
 #[derive(Clone)]
@@ -48,7 +56,7 @@ impl OpenCall {
 
     /// The context of the next step, with the permissions that the caller has now.
     pub fn step(&self) -> Result<Call, Error> {
-        if self.requires_leader && self.store.backend.placement_silence() > SILENCE_MAX {
+        if self.requires_leader && self.store.has_lost_placement() {
             return Err(Error::NoLeader);
         }
         if let Some(caller) = &self.caller {
@@ -96,7 +104,9 @@ impl OpenCall {
             Error::InvalidToken => {
                 Error::Other { code: Code::Unavailable, message: error.to_string() }
             }
-            Error::NoLeader if !self.requires_leader => Error::Timeout,
+            Error::NoLeader if !(self.requires_leader && self.store.has_lost_placement()) => {
+                Error::Timeout
+            }
             error => error,
         }
     }

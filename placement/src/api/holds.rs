@@ -32,11 +32,10 @@ pub(super) async fn safe_point(services: &Services) -> Result<internal::SafePoin
             "no safe point passes a hold"
         );
         let prefixes = state.etcd_stores().into_iter().map(|store| internal::PrefixSafePoint {
-            version: store.retention_start(now).0,
+            version: store.retention_start(now).0.min(version),
             prefix: store.prefix.0.into(),
         });
-        let prefixes = prefixes.filter(|own| own.version < version).collect();
-        internal::SafePointResponse { version, unheld_version, prefixes }
+        internal::SafePointResponse { version, unheld_version, prefixes: prefixes.collect() }
     }))
 }
 

@@ -41,7 +41,8 @@ async fn an_etcd_store_keeps_versions_for_the_longer_of_two_retentions() {
     let ask =
         |mut rpc: PlacementRpc| async move { rpc.safe_point(wire::SafePointRequest {}).await };
     let answer = client.call(ask, soon()).await.unwrap();
-    let [own] = &answer.prefixes[..] else { panic!("{answer:?}") };
+    let [own, short] = &answer.prefixes[..] else { panic!("{answer:?}") };
+    assert_eq!(short.version, answer.version);
     let earlier = Timestamp(answer.version).since(Timestamp(own.version));
     // The cluster keeps ten minutes.
     assert_eq!((&own.prefix, earlier.as_secs()), (&long.prefix, 3_000));

@@ -26,6 +26,8 @@ pub struct GcLimits {
 pub struct GarbagePage {
     /// Must be applied in this order, in one batch or in several.
     pub removals: Vec<Mutation>,
+    /// The positions in `removals` of write records that are no versions, such as rollbacks. In ascending order.
+    pub non_versions: Vec<usize>,
     /// The size of the removed keys and values.
     pub bytes: u64,
     /// Where the next page starts, once the removals are applied; `None` at the end of the span.
@@ -42,6 +44,29 @@ pub struct GarbagePage {
 }
 
 impl GarbagePage {
+    /// The version of the newest change that the removals take from the history of a span; zero if there is none.
+    ///
+    /// # Errors
+    /// Damage.
+    pub fn newest_discarded(&self, span: &Span) -> Result<Timestamp> {
+        let (bounds, mut newest) = (bounds(span), Timestamp::ZERO);
+        for (at, Mutation { family, key, .. }) in self.removals.iter().enumerate() {
+            let is_change = match family {
+                Family::Write => {
+                    (&bounds.lower[..]..&bounds.upper[..]).contains(&&key[..])
+                        && self.non_versions.binary_search(&at).is_err()
+                }
+                // The key does not tell where the tombstone ends.
+                Family::RangeTombstone => key[..] < bounds.upper[..],
+                _ => false,
+            };
+            if is_change {
+                newest = newest.max(split_version(*family, key)?.1);
+            }
+        }
+        Ok(newest)
+    }
+
     fn add_pending(&mut self, is_pending: bool) {
         self.more_later |= is_pending;
         self.pending += usize::from(is_pending);
@@ -156,7 +181,10 @@ fn visit(
     match record.kind {
         // Intents on other keys still need the outcome of the transaction.
         WriteKind::CommitOnly if record.unresolved => {}
-        WriteKind::Rollback | WriteKind::CommitOnly => page.removals.push(removal),
+        WriteKind::Rollback | WriteKind::CommitOnly => {
+            page.non_versions.push(page.removals.len());
+            page.removals.push(removal);
+        }
         WriteKind::Delete | WriteKind::Expire if !progress.found_visible => {
             progress.found_visible = !planted!("gc-revives-deleted-key");
             progress.deletion = Some((remove_or_reduce(removal, record), 0));

@@ -19,11 +19,12 @@ use std::sync::Arc;
 use tonic::codegen::Service as _;
 use tonic::{Code, Status};
 
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 const HEALTH: &str = "/grpc.health.v1.Health/";
 
 /// Calls that need no identity. Clients ask for the members before they log in.
 static OPEN_PATHS: [&str; 4] = [
-    "/etcdserverpb.Auth/Authenticate",
+    AUTHENTICATE,
     "/etcdserverpb.Cluster/MemberList",
     "/grpc.health.v1.Health/Check",
     "/grpc.health.v1.Health/Watch",
@@ -33,14 +34,25 @@ static OPEN_PATHS: [&str; 4] = [
 pub static STREAMS: [&str; 2] = ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"];
 
 pub async fn serve(port: Arc<Port>, request: Request) -> Response {
+    let is_stream = STREAMS.contains(&request.uri().path());
+    if is_stream || request.uri().path() == AUTHENTICATE {
+        port.startup.wait().await;
+    }
     let protocol = Protocol::Grpc { message_bytes_max: port.message_bytes_max };
-    let handler = Box::new(|request| call(&port, request).boxed());
-    port.admit(protocol, &OPEN_PATHS, request, handler).await.unwrap_or_else(refuse)
+    let method = Method::of_grpc_path(request.uri().path());
+    let handler = Box::new(|request| call(&port, method, request).boxed());
+    port.admit(protocol, &OPEN_PATHS, request, handler).await.unwrap_or_else(|refusal| {
+        if let Some(method) = method {
+            port.series[method as usize].count(refusal.code());
+        }
+        let is_starting = refusal == Error::NoLeader && !port.store.has_lost_placement();
+        refuse(if is_stream && is_starting { Error::Timeout } else { refusal })
+    })
 }
 
-async fn call(port: &Arc<Port>, request: Request) -> Response {
+async fn call(port: &Arc<Port>, method: Option<Method>, request: Request) -> Response {
     let path = request.uri().path();
-    let Some(method) = Method::of_grpc_path(path) else {
+    let Some(method) = method else {
         if path.starts_with(HEALTH) {
             let served = port.parts.grpc_health.clone().call(request);
             let Ok(response) = served.await;

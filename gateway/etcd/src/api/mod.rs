@@ -8,6 +8,9 @@ mod json;
 mod listener;
 mod login;
 mod members;
+mod metrics;
+mod start;
+mod users;
 
 pub use access::{AccessControl, Client, Handler};
 pub use grpc::STREAMS;
@@ -31,6 +34,7 @@ use rangedb_service::Health;
 use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::PortService;
 use rangedb_types::FeatureGate;
+use start::Startup;
 use std::sync::Arc;
 use tonic::codegen::Service as _;
 use tonic::service::Routes;
@@ -66,6 +70,7 @@ struct Port {
     settings: PortSettings,
     store: Arc<Store>,
     members: Members,
+    startup: Startup,
     schema: Schema,
     /// In the order of `ROUTES`.
     series: Vec<CallSeries>,
@@ -81,6 +86,7 @@ impl EtcdPort {
         is_loopback: bool,
     ) -> Self {
         let port = Arc::new(Port {
+            startup: Startup::follow(&parts),
             schema: Schema::default(),
             series: ROUTES.iter().map(|route| CallSeries::of(route.label)).collect(),
             message_bytes_max: settings.limits.request_bytes_max + MESSAGE_EXTRA_BYTES,

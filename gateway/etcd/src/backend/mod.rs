@@ -168,6 +168,14 @@ pub trait Backend: Send + Sync {
 
     fn scan<'a>(&'a self, call: &'a Call, scan: Scan) -> BoxFuture<'a, Result<Vec<Record>, Error>>;
 
+    /// The first records of a span that is not empty, up to about 1 MiB of them. None only if the span has none.
+    fn first_page<'a>(
+        &'a self,
+        call: &'a Call,
+        span: KeySpan,
+        version: Timestamp,
+    ) -> BoxFuture<'a, Result<Vec<Record>, Error>>;
+
     /// The number of keys in a span that is not empty.
     fn count<'a>(
         &'a self,
@@ -198,7 +206,7 @@ pub trait Backend: Send + Sync {
     /// The changes of a span, which are read while the stream is polled.
     fn follow(&self, follow: Follow) -> ChangeStream;
 
-    /// The time since placement last answered this gateway. It does so every second.
+    /// The time since placement last answered this gateway, which it does every second; `Duration::MAX` before that.
     fn placement_silence(&self) -> Duration;
 
     /// The gateway's memory for calls.

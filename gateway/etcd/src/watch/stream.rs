@@ -150,7 +150,10 @@ impl WatchStream {
         let revisions = store.revisions(&call).await?;
         // Without placement the watch begins earlier, as it does at an etcd member without a leader.
         let now = match store.backend.timestamp(&call).await {
-            Err(Error::NoLeader) => store.backend.newest_timestamp(),
+            // A native watch after version zero would begin later, and miss events.
+            Err(Error::NoLeader) if !store.backend.newest_timestamp().is_zero() => {
+                store.backend.newest_timestamp()
+            }
             fetched => fetched?,
         };
         let (call, present) = (self.open.step()?, revisions.revision(now));

@@ -82,6 +82,30 @@ fn the_newest_version_is_kept_and_a_deletion_removes_all() {
 }
 
 #[test]
+fn the_newest_discarded_version_is_that_of_a_removed_change_in_the_span() {
+    let (_folder, engine) = engine();
+    for (key, at) in [(b"a", 1), (b"a", 2), (b"b", 3), (b"c", 5)] {
+        apply(&*engine, &put(key, b"v", 0, Timestamp(at), RequestId(1)));
+    }
+    let deletion = delete(b"b", Timestamp(4), RequestId(1));
+    apply(&*engine, &deletion);
+    let record = WriteRecord::decode(deletion[0].value.as_ref().unwrap()).unwrap();
+    let rollback = WriteRecord { kind: WriteKind::Rollback, ..record }.encode();
+    apply(&*engine, &[Mutation::put(Family::Write, versioned_key(b"c", Timestamp(6)), rollback)]);
+    let newest = |page: GarbagePage| {
+        [b"a", b"b", b"c"].map(|key| page.newest_discarded(&Span::of_key(key)).unwrap().0)
+    };
+    let page =
+        find_garbage(&*engine.snapshot(), &load(&*engine), &Span::all(), Timestamp(9), LIMITS);
+    assert_eq!(newest(page.unwrap()), [1, 4, 0]);
+
+    let span = Span { start: b"b".to_vec(), end: b"d".to_vec() };
+    apply(&*engine, &delete_range(&span, Timestamp(7), RequestId(2)));
+    let removals = obsolete_tombstones(&load(&*engine), Timestamp(9));
+    assert_eq!(newest(GarbagePage { removals, ..GarbagePage::default() }), [0, 7, 7]);
+}
+
+#[test]
 fn the_size_of_removed_versions_equals_their_written_size() {
     let (_folder, engine) = engine();
     let long = vec![7; crate::SHORT_VALUE_BYTES_MAX + 1];

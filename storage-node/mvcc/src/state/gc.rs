@@ -4,36 +4,41 @@
 //! range that was collected at 20, the record is `20, [logs/, logs0) = 90`: a read at 50 is refused for `logs/1` and
 //! served for `orders/1`. The span is dropped when the safe point of the range reaches 90.
 //!
-//! Invariant: the safe point of a key never decreases.
+//! Each key also has a newest discarded version, above which all its changes are still stored. That is its safe point,
+//! except in spans for which garbage collection has tracked what it removed. If a pass at 90 removes only the version 30
+//! from such a span, the changes after 50 are served, although a read at 50 is refused.
+//!
+//! Invariant: neither version of a key ever decreases.
 
+use super::span_versions::SpanVersions;
 use super::{FORMAT, GC_STATE, RangeRecord, range_key};
 use crate::Result;
 use crate::codec::{Reader, put_bytes, seal, unseal};
 use bytes::Bytes;
 use rangedb_engine::Family;
-use rangedb_types::{RangeId, Span, Timestamp, invariant};
+use rangedb_types::{RangeId, Span, Timestamp};
 
 /// The format of a record with spans. It belongs to feature level 2.
 const FORMAT_WITH_SPANS: u8 = 2;
-/// The maximum size of the spans in a record. Beyond it the oldest safe point of a span becomes that of the range.
-const SPANS_BYTES_MAX: usize = 64 << 10;
-/// The size of a span besides its keys.
-const SPAN_OVERHEAD_BYTES: usize = 16;
+/// The format of a record whose newest discarded versions are not its safe points. It belongs to feature level 3.
+const FORMAT_WITH_DISCARDED: u8 = 3;
 
-/// The safe points of garbage collection: reads below them are refused. They are written before any version below them
-/// is removed.
+/// The safe points of garbage collection, below which reads are refused, and the newest discarded versions, below which
+/// histories are refused. Both are written before the versions are removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GcState {
-    /// Of all keys.
-    safe_point: Timestamp,
-    /// Above `safe_point`. They may overlap, and reach beyond the range.
-    spans: Vec<(Span, Timestamp)>,
+    safe_points: SpanVersions,
+    /// Equal to `safe_points` unless a span was tracked, because every other operation does the same to both.
+    discarded: SpanVersions,
 }
 
 impl GcState {
     /// One safe point for all keys.
     pub const fn new(safe_point: Timestamp) -> Self {
-        Self { safe_point, spans: Vec::new() }
+        Self {
+            safe_points: SpanVersions::new(safe_point),
+            discarded: SpanVersions::new(safe_point),
+        }
     }
 
     /// The highest safe point of some keys.
@@ -53,13 +58,18 @@ impl GcState {
 
     /// The highest safe point of some keys; `has_key` tells whether a span contains one of them.
     pub fn highest(&self, has_key: impl Fn(&Span) -> bool) -> Timestamp {
-        let spans = self.spans.iter().filter(|(span, _)| has_key(span));
-        spans.map(|(_, version)| *version).fold(self.safe_point, Timestamp::max)
+        self.safe_points.highest(has_key)
+    }
+
+    /// A version above which no change of the keys in some spans was removed.
+    pub fn newest_discarded(&self, keys: &[Span]) -> Timestamp {
+        let discarded = self.discarded.highest(|span| keys.iter().any(|keys| span.overlaps(keys)));
+        discarded.min(self.of_spans(keys))
     }
 
     /// The safe points of the spans that have one of their own.
     pub fn span_safe_points(&self) -> impl Iterator<Item = Timestamp> {
-        self.spans.iter().map(|(_, version)| *version)
+        self.safe_points.spans.iter().map(|(_, version)| *version)
     }
 
     /// The same with a single safe point, as feature level 1 stores it.
@@ -67,56 +77,32 @@ impl GcState {
         Self::new(self.highest(|_| true))
     }
 
-    /// Raises the safe point of the keys in `span`, in a range with these bounds.
-    pub fn raise(&mut self, range: &Span, span: &Span, version: Timestamp) {
-        let Some(span) = range.intersect(span) else { return };
-        if span == *range || version <= self.safe_point {
-            return self.raise_all(version);
-        }
-        if self.has_reached(&span, version) {
-            return;
-        }
-        self.spans.retain(|(known, at)| *at > version || !span.covers(known));
-        self.spans.push((span.clone(), version));
-        while self.spans_bytes() > SPANS_BYTES_MAX {
-            let oldest = self.span_safe_points().min().expect("the spans have a size");
-            self.raise_all(oldest);
-        }
-        invariant!(self.has_reached(&span, version), "making room lowers no safe point");
-    }
-
-    /// True if one safe point of at least `version` covers the whole span.
-    fn has_reached(&self, span: &Span, version: Timestamp) -> bool {
-        version <= self.safe_point
-            || self.spans.iter().any(|(known, at)| *at >= version && known.covers(span))
-    }
-
-    /// Raises the safe points of the keys in `part` to those of another record, in a range with these bounds.
-    pub fn raise_to(&mut self, range: &Span, part: &Span, other: &Self) {
-        self.raise(range, part, other.safe_point);
-        for (span, version) in &other.spans {
-            if let Some(span) = span.intersect(part) {
-                self.raise(range, &span, *version);
-            }
+    /// Raises the safe point of the keys in `span`, and their newest discarded version unless they are `tracked`.
+    /// Those spans are disjoint and in key order, and need feature level 3.
+    pub fn raise(&mut self, span: &Span, version: Timestamp, tracked: &[Span]) {
+        self.safe_points.raise(&Span::all(), span, version);
+        for untracked in span.clone().without(tracked) {
+            self.raise_discarded(&untracked, version);
         }
     }
 
-    /// The safe points of a merged range, whose right part begins at `middle`. Every key keeps its own.
+    /// Raises the newest discarded version of the keys in `span`.
+    pub fn raise_discarded(&mut self, span: &Span, version: Timestamp) {
+        self.discarded.raise(&Span::all(), span, version);
+    }
+
+    /// Raises the versions of all keys to those of another record, in a range with these bounds.
+    pub fn raise_to(&mut self, range: &Span, other: &Self) {
+        self.safe_points.raise_to(range, range, &other.safe_points);
+        self.discarded.raise_to(range, range, &other.discarded);
+    }
+
+    /// The record of a merged range, whose right part begins at `middle`. Every key keeps its own versions.
     pub fn merged(left: &Self, middle: &[u8], right: &Self) -> Self {
-        let mut merged = Self::new(left.safe_point.min(right.safe_point));
-        merged.raise_to(&Span::all(), &Span { start: Vec::new(), end: middle.to_vec() }, left);
-        merged.raise_to(&Span::all(), &Span { start: middle.to_vec(), end: Vec::new() }, right);
-        merged
-    }
-
-    fn raise_all(&mut self, version: Timestamp) {
-        self.safe_point = self.safe_point.max(version);
-        self.spans.retain(|(_, at)| *at > version);
-    }
-
-    fn spans_bytes(&self) -> usize {
-        let size = |span: &Span| span.start.len() + span.end.len() + SPAN_OVERHEAD_BYTES;
-        self.spans.iter().map(|(span, _)| size(span)).sum()
+        Self {
+            safe_points: SpanVersions::merged(&left.safe_points, middle, &right.safe_points),
+            discarded: SpanVersions::merged(&left.discarded, middle, &right.discarded),
+        }
     }
 }
 
@@ -126,25 +112,32 @@ impl RangeRecord for GcState {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut record = vec![if self.spans.is_empty() { FORMAT } else { FORMAT_WITH_SPANS }];
-        record.extend_from_slice(&self.safe_point.0.to_be_bytes());
-        for (span, version) in &self.spans {
-            put_bytes(&mut record, &span.start);
-            put_bytes(&mut record, &span.end);
-            record.extend_from_slice(&version.0.to_be_bytes());
+        let mut record = Vec::new();
+        if self.discarded == self.safe_points {
+            record.push(if self.safe_points.spans.is_empty() { FORMAT } else { FORMAT_WITH_SPANS });
+        } else {
+            record.push(FORMAT_WITH_DISCARDED);
+            put_bytes(&mut record, &self.discarded.encode());
         }
+        record.extend(self.safe_points.encode());
         seal(record)
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        Reader::with_format(Family::Meta, record, FORMAT_WITH_SPANS)?;
+        Reader::with_format(Family::Meta, record, FORMAT_WITH_DISCARDED)?;
         let mut reader = Reader::new(Family::Meta, unseal(Family::Meta, record)?);
-        let has_spans = reader.u8()? == FORMAT_WITH_SPANS;
-        let mut state = Self::new(Timestamp(reader.u64()?));
-        while has_spans && reader.remaining() > 0 {
-            let span = Span { start: reader.bytes()?.to_vec(), end: reader.bytes()?.to_vec() };
-            state.spans.push((span, Timestamp(reader.u64()?)));
-        }
+        let state = match reader.u8()? {
+            FORMAT => Self::new(Timestamp(reader.u64()?)),
+            FORMAT_WITH_SPANS => {
+                let safe_points = SpanVersions::decode(&mut reader)?;
+                Self { discarded: safe_points.clone(), safe_points }
+            }
+            _ => {
+                let mut first = Reader::new(Family::Meta, reader.bytes()?);
+                let discarded = SpanVersions::decode(&mut first)?;
+                Self { discarded, safe_points: SpanVersions::decode(&mut reader)? }
+            }
+        };
         reader.end()?;
         Ok(state)
     }
@@ -157,7 +150,7 @@ mod tests {
     fn reclaimed(safe_point: u64, prefixes: &[(&str, u64)]) -> GcState {
         let mut state = GcState::new(Timestamp(safe_point));
         for (prefix, version) in prefixes {
-            state.raise(&Span::all(), &Span::of_prefix(prefix.as_bytes()), Timestamp(*version));
+            state.raise(&Span::of_prefix(prefix.as_bytes()), Timestamp(*version), &[]);
         }
         state
     }
@@ -170,7 +163,10 @@ mod tests {
     fn a_span_has_its_own_safe_point_until_the_range_reaches_it() {
         let state = reclaimed(20, &[("b/", 50), ("b/x", 90), ("b/", 70), ("b/y", 60), ("c", 10)]);
         assert_eq!(of(&state, ["a", "b/", "b/x", "b/y", "b0", "c"]), [20, 70, 90, 70, 20, 20]);
-        assert_eq!((state.spans.len(), state.of_span(&Span::all())), (2, Timestamp(90)));
+        assert_eq!(
+            (state.safe_points.spans.len(), state.of_span(&Span::all())),
+            (2, Timestamp(90))
+        );
         assert_eq!(state.without_spans(), reclaimed(90, &[]));
         assert_eq!(reclaimed(20, &[("b/", 50), ("", 50)]), reclaimed(50, &[]));
     }
@@ -189,10 +185,47 @@ mod tests {
         let mut state = GcState::default();
         for number in 1..=100 {
             let span = Span::of_prefix(prefix(number).as_bytes());
-            state.raise(&Span::all(), &span, Timestamp(number));
+            state.raise(&span, Timestamp(number), &[]);
         }
-        assert_eq!((state.safe_point, state.spans.len()), (Timestamp(68), 32));
+        assert_eq!((state.safe_points.base, state.safe_points.spans.len()), (Timestamp(68), 32));
         assert!((1..=100).all(|number| state.of_keys(&[prefix(number).into()]).0 >= number));
+    }
+
+    /// A record of an older format at 20, after a pass at 90 that has tracked the prefix `k`.
+    fn tracked(newest: u64) -> GcState {
+        let (mut pass, spans) = (GcState::default(), [Span::of_prefix(b"k")]);
+        pass.raise(&Span::all(), Timestamp(90), &spans);
+        pass.raise_discarded(&spans[0], Timestamp(newest));
+        let mut state = GcState::decode(&crate::state::encode_number(20)).unwrap();
+        state.raise_to(&Span::all(), &pass);
+        state
+    }
+
+    fn discarded(state: &GcState) -> [u64; 4] {
+        ["a", "k1", "k9", "l"].map(|key| state.newest_discarded(&[Span::of_key(key.as_bytes())]).0)
+    }
+
+    #[test]
+    fn only_tracked_keys_have_a_history_below_the_safe_point() {
+        assert_eq!(discarded(&tracked(0)), [90, 20, 20, 90]);
+        let mut state = tracked(30);
+        state.raise_to(&Span::all(), &tracked(25));
+        assert_eq!((discarded(&state), of(&state, ["k1"])), ([90, 30, 30, 90], [90]));
+        let record = state.encode();
+        assert_eq!((record[0], GcState::decode(&record)), (3, Ok(state.clone())));
+
+        state.raise(&Span::of_prefix(b"k9"), Timestamp(70), &[]);
+        assert_eq!(discarded(&state), [90, 30, 70, 90]);
+        state.raise(&Span::all(), Timestamp(95), &[]);
+        assert_eq!(state.encode(), crate::state::encode_number(95));
+    }
+
+    #[test]
+    fn keys_keep_their_newest_discarded_versions_in_a_merge() {
+        let merged = |left, right| discarded(&GcState::merged(&left, b"k5", &right));
+        assert_eq!(merged(tracked(30), tracked(50)), [90, 30, 50, 90]);
+        assert_eq!(merged(tracked(50), tracked(30)), [90, 50, 30, 90]);
+        assert_eq!(merged(tracked(30), reclaimed(60, &[])), [90, 30, 60, 60]);
     }
 
     #[test]

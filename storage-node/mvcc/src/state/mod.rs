@@ -28,6 +28,7 @@ mod index_build;
 mod range;
 mod rejoining;
 mod sealed;
+mod span_versions;
 mod store;
 
 pub use damage_mark::DamageMark;

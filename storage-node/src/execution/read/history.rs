@@ -69,7 +69,7 @@ fn read_history(
     deadline: Instant,
 ) -> HistoryResult {
     let HistoryOptions { spans, position, previous_values, bytes_max, log } = options;
-    let (replica, bounds_version) = (source.replica(), source.bounds_version());
+    let replica = source.replica();
     let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
     if let Some(HistoryFloor(oldest)) = HistoryFloor::load(snapshot, replica.range_id())?
         && position.after < oldest
@@ -80,11 +80,9 @@ fn read_history(
     let spans: Vec<Span> = spans.iter().filter_map(|span| range.intersect(span)).collect();
     // Without newer versions nothing can be missing, however old the position is.
     let has_newer = applied.max_version > position.after || position.from_key.is_some();
-    if has_newer && !planted!("resumed-watch-misses-delete") {
-        // The rest of an incomplete version is needed, too.
-        let is_incomplete = position.from_key.is_some();
-        let first = if is_incomplete { position.after.prev() } else { position.after };
-        view.check_version(first, &[], &spans)?;
+    let may_have_gaps = has_newer && !planted!("resumed-watch-misses-delete");
+    if may_have_gaps {
+        check_changes_kept(view, &spans, &position)?;
     }
     let applied = applied.index;
     check_settled(snapshot, tombstones, &spans, &at.context())?;
@@ -100,21 +98,54 @@ fn read_history(
         records_max: RECORDS_MAX,
         time_left: &|| deadline.saturating_duration_since(Instant::now()),
     };
+    let (page, next) = find_changes(view, source, &query, log, applied)?;
+    // A change at or below the safe point may have outlived the value that it replaced.
+    if let Some(oldest) = page.changes.first().filter(|_| may_have_gaps && previous_values) {
+        view.check_version(oldest.version.prev(), &[], &spans)?;
+    }
+    Ok((page, next))
+}
+
+/// Refuses a position behind which a change may have been removed.
+fn check_changes_kept(
+    view: &RangeSnapshot,
+    spans: &[Span],
+    position: &Position,
+) -> Result<(), RequestError> {
+    // The rest of an incomplete version is needed, too.
+    let after = if position.from_key.is_some() { position.after.prev() } else { position.after };
+    let state = &view.metadata.safe_points;
+    if after < state.newest_discarded(spans) {
+        return Err(RequestError::TooOld { oldest: state.of_spans(spans) });
+    }
+    Ok(())
+}
+
+/// Searches the log up to the `applied` index if the cursor allows that, and otherwise scans the spans.
+fn find_changes(
+    view: &RangeSnapshot,
+    source: &ReadSource,
+    query: &HistoryQuery<'_>,
+    log: Option<LogCursor>,
+    applied: u64,
+) -> HistoryResult {
+    let (replica, bounds_version) = (source.replica(), source.bounds_version());
+    let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
     let is_valid = |log: &LogCursor| {
         (log.range_id, log.bounds_version) == (replica.range_id(), bounds_version)
     };
     let after = log.filter(is_valid).map(|log| log.index);
     let written = after.and_then(|after| {
-        let written = replica.written_keys(after, applied, at.version)?;
+        let written = replica.written_keys(after, applied, query.until)?;
         Some((after, written))
     });
     if let Some((after, written)) = written {
         metrics::HISTORIES.with_label_values(&["log"]).inc();
-        let page = history_of_keys(snapshot, tombstones, &written.keys, &query)?;
+        let page = history_of_keys(snapshot, tombstones, &written.keys, query)?;
         // Entries with newer versions are searched again for the next history.
         let next = written.first_above.map_or(applied, |index| index - 1).max(after);
         return Ok((page, next));
     }
     metrics::HISTORIES.with_label_values(&["scan"]).inc();
-    Ok((history_by_scan(snapshot, tombstones, &query)?, 0))
+    Ok((history_by_scan(snapshot, tombstones, query)?, 0))
 }

@@ -6,6 +6,7 @@
 //! Invariants:
 //!
 //! * The safe point of a key is replicated before anything below it is removed, and never decreases.
+//! * So is its newest discarded version, before a change at that version is removed.
 //! * The removals of a page are applied before the next page is read.
 //! * A range tombstone is removed only after a complete pass was applied.
 
@@ -36,6 +37,7 @@ use rangedb_multiraft::store::{ReplicaHandle, Store};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::{SafePointRequest, SafePointResponse};
 use rangedb_raft_log::RaftLogSettings;
+use rangedb_types::key::ETCD_KEY_KIND;
 use rangedb_types::{FeatureLevel, RangeId, Span, Timestamp};
 use reclaim::let_watches_pass;
 use retention::RetentionPolicy;
@@ -114,6 +116,8 @@ impl GarbageCollector {
         loop {
             policy.await_round().await;
             let Some(response) = self.safe_point().await else { continue };
+            let (ended_until, tracked) =
+                (Timestamp(response.version), self.tracked_spans(&response));
             let mut due = policy.due_ranges(&response).into_iter();
             let mut running = FuturesUnordered::new();
             loop {
@@ -122,7 +126,7 @@ impl GarbageCollector {
                 {
                     tokio::task::consume_budget().await;
                     if let Some(visit) = policy.begin_visit(range, &response) {
-                        running.push(self.visit::<P>(visit, Timestamp(response.version)));
+                        running.push(self.visit::<P>(visit, ended_until, &tracked));
                     }
                 }
                 let Some((range_id, record)) = running.next().await else { break };
@@ -131,11 +135,22 @@ impl GarbageCollector {
         }
     }
 
+    /// The keys of the clients of all etcd stores. Their watches resume at the last event, however old that is, while
+    /// the renewals of leases in the same range keep raising the safe point.
+    fn tracked_spans(&self, response: &SafePointResponse) -> Vec<Span> {
+        if !self.store.is_level_active(FeatureLevel::THIRD) {
+            return Vec::new();
+        }
+        let keys = |prefix: &[u8]| Span::of_prefix(&[prefix, &[ETCD_KEY_KIND]].concat());
+        response.prefixes.iter().map(|store| keys(&store.prefix)).collect()
+    }
+
     /// Transactions that began at or below `ended_until` have ended.
     async fn visit<P: Policy>(
         &self,
         visit: Visit<P::Record>,
         ended_until: Timestamp,
+        tracked: &[Span],
     ) -> (RangeId, P::Record) {
         let Visit { handle, safe_point, span, age, mut record } = visit;
         if let Some(age) = age {
@@ -156,6 +171,7 @@ impl GarbageCollector {
             leadership,
             safe_point,
             stores_spans: self.store.is_level_active(FeatureLevel::SECOND),
+            tracked,
             ended_until,
             now: self.timestamps.latest_seen(),
             abandoned: &self.abandoned,

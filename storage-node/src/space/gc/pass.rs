@@ -77,6 +77,8 @@ pub(super) struct Pass<'a> {
     pub(super) safe_point: Timestamp,
     /// Spans may have safe points of their own, which feature level 1 cannot store.
     pub(super) stores_spans: bool,
+    /// The spans whose newest discarded version is recorded, which needs feature level 3. Disjoint, in key order.
+    pub(super) tracked: &'a [Span],
     /// Transactions that began at or below it have ended.
     pub(super) ended_until: Timestamp,
     /// A recent timestamp, with which the lifetimes of intents are compared.
@@ -104,20 +106,17 @@ impl Pass<'_> {
         let mut result =
             PassResult { has_more_later, has_uncounted: has_more_later, ..PassResult::default() };
         result.has_uncounted |= has_newer;
-        let mut is_replicated = false;
+        let mut replicated = GcState::default();
         loop {
-            let page = self.find_garbage(range.span.clone(), span.clone()).await?;
+            let mut page = self.find_garbage(range.span.clone(), span.clone()).await?;
             result.has_more_later |= page.more_later || !page.unresolved.is_empty();
             result.has_uncounted |= !page.unresolved.is_empty();
             result.visited += page.visited;
             result.pending += page.pending;
             result.oldest_recent = result.oldest_recent.into_iter().chain(page.oldest_recent).min();
-            self.abandoned.add(Vec::new(), page.unresolved);
+            self.abandoned.add(Vec::new(), std::mem::take(&mut page.unresolved));
             if !page.removals.is_empty() {
-                if !is_replicated {
-                    self.replicate_safe_point(&range.span).await?;
-                    is_replicated = true;
-                }
+                self.prepare_removal(&range.span, &page, &mut replicated).await?;
                 self.remove(&range.span, page.removals, page.bytes).await?;
             }
             match page.resume {
@@ -126,10 +125,11 @@ impl Pass<'_> {
             }
         }
         let has_obsolete_spans = stored.span_safe_points().any(|it| it <= self.safe_point);
-        if !is_replicated && (has_obsolete_spans || !obsolete.is_empty()) {
-            self.replicate_safe_point(&range.span).await?;
+        let last = GarbagePage { removals: obsolete, ..GarbagePage::default() };
+        if has_obsolete_spans || !last.removals.is_empty() {
+            self.prepare_removal(&range.span, &last, &mut replicated).await?;
         }
-        self.remove(&range.span, obsolete, 0).await?;
+        self.remove(&range.span, last.removals, 0).await?;
         result.has_intents = self.find_expired_intents().await?;
         result.has_more_later |= result.has_intents;
         metrics::PASSES.inc();
@@ -163,12 +163,11 @@ impl Pass<'_> {
         }
         let whole = self.handle.descriptor().span.clone();
         let (mut span, mut removed) = (part.clone(), Removed::default());
+        let mut replicated = GcState::default();
         loop {
             let page = self.find_garbage(whole.clone(), span.clone()).await?;
             if !page.removals.is_empty() {
-                if removed.versions == 0 {
-                    self.replicate_safe_point(part).await?;
-                }
+                self.prepare_removal(part, &page, &mut replicated).await?;
                 let records =
                     page.removals.iter().filter(|removal| removal.family == Family::Write);
                 removed.versions += records.count() as u64;
@@ -250,16 +249,36 @@ impl Pass<'_> {
         Ok(load.await?.unwrap_or_default())
     }
 
-    /// Replicates the safe point for a part of the range. From then on no read of these keys starts below it. No safe
-    /// point decreases: history may have been reclaimed at a newer one, or the retention may have been extended.
-    async fn replicate_safe_point(&self, part: &Span) -> Result<(), PassError> {
+    /// Makes all replicas refuse the reads and histories that need the garbage of a page in this part of the range.
+    /// `replicated` is what this pass has replicated so far.
+    async fn prepare_removal(
+        &self,
+        part: &Span,
+        page: &GarbagePage,
+        replicated: &mut GcState,
+    ) -> Result<(), PassError> {
+        let mut needed = replicated.clone();
+        needed.raise(part, self.safe_point, self.tracked);
+        for span in self.tracked.iter().filter_map(|span| span.intersect(part)) {
+            needed.raise_discarded(&span, page.newest_discarded(&span)?);
+        }
+        if needed != *replicated {
+            self.replicate_state(&needed).await?;
+            *replicated = needed;
+        }
+        Ok(())
+    }
+
+    /// Raises the range's record to `needed`. No version in it decreases: history may have been reclaimed at a newer
+    /// one, or the retention may have been extended.
+    async fn replicate_state(&self, needed: &GcState) -> Result<(), PassError> {
         let mut state = self.load_safe_points().await?;
         let range = self.handle.descriptor();
         let proposal = {
             // The record replaces those of other passes, which may not be applied yet.
             let mut proposed = self.state.proposed_safe_points.lock();
-            proposed.raise(&Span::all(), part, self.safe_point);
-            state.raise_to(&range.span, &range.span, &proposed);
+            proposed.raise_to(&Span::all(), needed);
+            state.raise_to(&range.span, &proposed);
             let state = if self.stores_spans { state } else { state.without_spans() };
             let record = Mutation::put(Family::Meta, GcState::key(range.range_id), state.encode());
             self.handle.propose(self.leadership, command(vec![record], 0))

@@ -70,6 +70,7 @@ impl Reclaimer {
             leadership,
             safe_point,
             stores_spans: self.store.is_level_active(FeatureLevel::SECOND),
+            tracked: &[],
             ended_until: Timestamp::ZERO,
             now: Timestamp::ZERO,
             abandoned: &abandoned,
