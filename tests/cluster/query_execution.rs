@@ -165,7 +165,7 @@ async fn odd_values(database: &Database) -> Result<()> {
 async fn refusals(database: &Database) -> Result<()> {
     let with = |condition: String| format!("SELECT n FROM 'odd/' WHERE {condition}");
     for (sql, code, text) in [
-        (with("n\n HAVING n".to_owned()), Code::InvalidArgument, "line 2, column 2: HAVING"),
+        (with("n\n UNION n".to_owned()), Code::InvalidArgument, "line 2, column 2: UNION"),
         (with("(".repeat(900)), Code::InvalidArgument, "levels deep"),
         (with("n = 1 OR ".repeat(5000)), Code::InvalidArgument, "1000 tokens"),
         (with("(".repeat(1 << 20)), Code::InvalidArgument, "64 KiB"),

@@ -8,15 +8,20 @@ import argparse
 import json
 import math
 import random
+import re
 import sqlite3
 import subprocess
 import sys
 from collections import Counter
 
 import harness
+from random_expressions import FORMS, ExpressionGenerator
 from random_queries import Field, Generator
 
 SAMPLE_ROWS = 300
+SORTED_ROWS_MAX = 10_000
+# So many queries on generated rows cover every form with an index and over several ranges.
+FULL_RUN_QUERIES = 4000
 # A field with more values is not grouped, so that two fields stay below the limit of groups.
 GROUP_VALUES_MAX = 70
 
@@ -76,7 +81,7 @@ def copy_to_sqlite(db, data):
     sqlite.executescript("PRAGMA case_sensitive_like = ON; CREATE TABLE stored (key TEXT, value TEXT)")
     lines = db.cli("export", "--prefix", data.prefix).split("\n")[:-1]
     sqlite.executemany("INSERT INTO stored VALUES (:key, :value)", map(json.loads, lines))
-    columns = []
+    columns = ["json_extract(json, '$.tags') AS tags"]
     for number, path in enumerate(data.paths.split()):
         value, kind = (f"{function}(json, '$.{path}')" for function in ("json_extract", "json_type"))
         columns.append(f"{value} AS f{number}")
@@ -122,8 +127,8 @@ def check(db, query, expected, no_index):
     return answer["statistics"]
 
 
-def compare(db, data, count, seed):
-    generator = random.Random(seed)
+def prepare(db, data, generator):
+    """Loads both databases. Returns SQLite, and the generators of queries without and with expressions."""
     written = data.load(db, generator)
     db.cli("admin", "config", "set", "range_merge_size", "0B")
     for key in data.splits:
@@ -138,9 +143,17 @@ def compare(db, data, count, seed):
     for creation in creations:
         db.cli(*creation, "--wait")
     assert sqlite.execute("SELECT count(*) FROM rows").fetchone() == (written,)
-    queries, seen, used = generator_for(sqlite, data, generator), Counter(), set()
-    for _ in range(count):
-        query = queries.query()
+    plain = generator_for(sqlite, data, generator)
+    size = "SELECT count(*) FROM rows WHERE key >= :prefix AND key < :prefix || char(0x10FFFF)"
+    small = [it for it in plain.prefixes if sqlite.execute(size, {"prefix": it}).fetchone()[0] <= SORTED_ROWS_MAX]
+    return sqlite, [plain, ExpressionGenerator(plain, small)]
+
+
+def compare(db, data, count, seed):
+    sqlite, generators = prepare(db, data, random.Random(seed))
+    seen, used, missing = Counter(), set(), FORMS
+    for number in range(count):
+        query = generators[number % 2].query()
         expected = sqlite.execute(query.theirs).fetchall()
         statistics = check(db, query, expected, no_index=False)
         check(db, query, expected, no_index=True)
@@ -149,14 +162,18 @@ def compare(db, data, count, seed):
         seen["used an index"] += bool(indexes)
         seen["read several ranges"] += statistics["ranges"] > 1
         seen["returned several rows"] += len(expected) > 1
-    print(f"{count} queries on {written} rows are equal to SQLite {sqlite3.sqlite_version}: {dict(seen)}")
+        if expected and indexes and statistics["ranges"] > 1:
+            missing = [it for it in missing if not re.search(it, query.ours, re.DOTALL)]
+    if isinstance(data, Generated) and count >= FULL_RUN_QUERIES:
+        assert not missing, f"never with an index over several ranges: {missing}"
+    print(f"{count} queries are equal to SQLite {sqlite3.sqlite_version}: {dict(seen)}")
     assert min(seen.values()) >= count // 40 and len(used) > len(data.indexes) // 2, f"too few cases; used {used}"
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("data", choices=["debian", "generated"])
-    parser.add_argument("--queries", type=int, default=2000)
+    parser.add_argument("--queries", type=int, default=FULL_RUN_QUERIES)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     arguments = parser.parse_args()
     print(f"{arguments.data}: --seed {arguments.seed}", file=sys.stderr)

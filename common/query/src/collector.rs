@@ -3,13 +3,14 @@
 //! Invariant: the result stays within the bytes of the page, unless it has only one row.
 
 use crate::aggregate::{Aggregate, State};
-use crate::encoding::encode_sorted;
+use crate::encoding::encode_exact;
 use crate::error::ResultError;
-use crate::filter::{Input, Source};
+use crate::expression::{Expression, Input};
 use crate::framing::write_part;
 use crate::limits::ROW_BYTES_MAX;
 use crate::partial::{Groups, OVERHEAD_BYTES, SortedRows};
 use crate::query::{Query, Shape, Sort};
+use crate::types::FieldTypes;
 
 /// What has become of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +33,7 @@ pub struct Collector<'q> {
     listed: Vec<u8>,
     sorted: SortedRows,
     groups: Groups,
+    types: FieldTypes,
     /// The sort key or the group of the present row.
     key: Vec<u8>,
     scratch: Vec<u8>,
@@ -49,28 +51,50 @@ impl<'q> Collector<'q> {
             listed: Vec::new(),
             sorted: SortedRows::default(),
             groups: Groups::default(),
+            types: FieldTypes::default(),
             key: Vec::new(),
             scratch: Vec::new(),
         }
     }
 
-    /// Adds the next row in key order.
+    /// Adds the next row. Their order matters only to a query in key order.
     ///
     /// # Errors
     /// `RowTooLarge`.
     pub fn add(&mut self, key: &[u8], value: &[u8], version: u64) -> Result<Progress, ResultError> {
         let query = self.query;
-        let input = Input { key, version, fields: query.fields.extract(value) };
-        if query.filter.evaluate(&input) != Some(true) {
+        let input = query.input(key, value, version);
+        self.types.add_row(&input.fields, query.fields.paths().len());
+        if query.filter.holds(&input) != Some(true) {
             return Ok(Progress::Taken);
         }
         let progress = match &query.shape {
             Shape::Rows { cells, order } if order.is_empty() => self.list(&input, cells)?,
-            Shape::Rows { cells, order } => self.sort(&input, cells, order)?,
+            Shape::Rows { cells, order } => {
+                write_sort_key(&input, order, &mut self.key)?;
+                if query.paging.has_passed(&self.key) {
+                    return Ok(Progress::Taken);
+                }
+                self.sort(&input, cells)?
+            }
             Shape::Groups { by, aggregates, .. } => self.group(&input, by, aggregates)?,
         };
         self.matched += u64::from(progress != Progress::Full);
         Ok(progress)
+    }
+
+    /// The rows so far that match the filter and follow the cursor.
+    #[must_use]
+    pub const fn matched(&self) -> u64 {
+        self.matched
+    }
+
+    /// The bytes for [`FieldTypes::add_page`].
+    #[must_use]
+    pub fn field_types(&self) -> Vec<u8> {
+        let mut bytes = self.types.bytes.clone();
+        bytes.resize(self.query.fields.paths().len(), 0);
+        bytes
     }
 
     /// The bytes for [`Merger::add`](crate::Merger::add).
@@ -88,8 +112,8 @@ impl<'q> Collector<'q> {
         self.matched == 0 || total_bytes <= self.bytes_max
     }
 
-    fn list(&mut self, input: &Input<'_>, cells: &[Source]) -> Result<Progress, ResultError> {
-        self.write_cells(input, cells)?;
+    fn list(&mut self, input: &Input<'_>, cells: &[Expression]) -> Result<Progress, ResultError> {
+        write_cells(input, cells, &mut self.scratch)?;
         // The gateway makes a string of each cell, within the memory that it has reserved for the page.
         let overhead = (self.matched as usize + 1) * (cells.len() + 1) * OVERHEAD_BYTES;
         if !self.has_room_for(self.listed.len() + self.scratch.len() + overhead) {
@@ -99,18 +123,13 @@ impl<'q> Collector<'q> {
         Ok(if self.matched + 1 == self.rows_max { Progress::Complete } else { Progress::Taken })
     }
 
-    fn sort(
-        &mut self,
-        input: &Input<'_>,
-        cells: &[Source],
-        order: &[Sort<Source>],
-    ) -> Result<Progress, ResultError> {
-        self.write_key(input, order.iter().copied())?;
-        let limit = self.query.limit.unwrap_or(u64::MAX);
+    /// `key` is the row's sort key.
+    fn sort(&mut self, input: &Input<'_>, cells: &[Expression]) -> Result<Progress, ResultError> {
+        let limit = self.query.rows_kept();
         if !self.sorted.admits(&self.key, limit) {
             return Ok(Progress::Taken);
         }
-        self.write_cells(input, cells)?;
+        write_cells(input, cells, &mut self.scratch)?;
         let bytes = check_row(SortedRows::row_bytes(&self.key, &self.scratch))?;
         if !self.has_room_for(self.sorted.bytes + bytes) {
             return Ok(Progress::Full);
@@ -122,13 +141,15 @@ impl<'q> Collector<'q> {
     fn group(
         &mut self,
         input: &Input<'_>,
-        by: &[Source],
+        by: &[Expression],
         aggregates: &[Aggregate],
     ) -> Result<Progress, ResultError> {
-        self.write_key(input, by.iter().map(|by| Sort { by: *by, is_descending: false }))?;
-        let growth = |aggregate: &Aggregate| {
-            State::growth_max(aggregate.function, || input.value(aggregate.of))
-        };
+        self.key.clear();
+        for expression in by {
+            encode_exact(&expression.value(input), &mut self.key);
+            check_row(self.key.len())?;
+        }
+        let growth = |it: &Aggregate| State::growth_max(it, || it.of.value(input));
         let bytes = Groups::empty_bytes(&self.key, aggregates.len())
             + aggregates.iter().map(growth).sum::<usize>();
         if !self.has_room_for(self.groups.bytes + bytes) {
@@ -136,38 +157,42 @@ impl<'q> Collector<'q> {
         }
         let (scratch, mut row_bytes) = (&mut self.scratch, self.key.len());
         let updated = self.groups.update(&self.key, aggregates, |aggregate, state| {
-            state.add(aggregate.function, &input.value(aggregate.of), scratch);
+            state.add(aggregate, &aggregate.of.value(input), scratch);
             row_bytes += state.bytes();
             (row_bytes <= ROW_BYTES_MAX).then_some(())
         });
         updated.map(|()| Progress::Taken).ok_or(ResultError::RowTooLarge)
     }
-
-    /// Fills `key`.
-    fn write_key(
-        &mut self,
-        input: &Input<'_>,
-        order: impl Iterator<Item = Sort<Source>>,
-    ) -> Result<(), ResultError> {
-        self.key.clear();
-        for sort in order {
-            encode_sorted(&input.value(sort.by), sort.is_descending, &mut self.key);
-            check_row(self.key.len())?;
-        }
-        Ok(())
-    }
-
-    /// Fills `scratch`.
-    fn write_cells(&mut self, input: &Input<'_>, cells: &[Source]) -> Result<(), ResultError> {
-        self.scratch.clear();
-        for cell in cells {
-            write_part(&mut self.scratch, |out| input.write_json(*cell, out));
-            check_row(self.scratch.len())?;
-        }
-        Ok(())
-    }
 }
 
-pub(crate) const fn check_row(bytes: usize) -> Result<usize, ResultError> {
+/// Replaces `key` by bytes that sort as the row or group does.
+pub(crate) fn write_sort_key(
+    input: &Input<'_>,
+    order: &[Sort],
+    key: &mut Vec<u8>,
+) -> Result<(), ResultError> {
+    key.clear();
+    for sort in order {
+        sort.encode(&sort.by.value(input), key);
+        check_row(key.len())?;
+    }
+    Ok(())
+}
+
+/// Replaces `row` by a part for each cell.
+pub(crate) fn write_cells(
+    input: &Input<'_>,
+    cells: &[Expression],
+    row: &mut Vec<u8>,
+) -> Result<(), ResultError> {
+    row.clear();
+    for cell in cells {
+        write_part(row, |out| cell.write_json(input, out));
+        check_row(row.len())?;
+    }
+    Ok(())
+}
+
+const fn check_row(bytes: usize) -> Result<usize, ResultError> {
     if bytes > ROW_BYTES_MAX { Err(ResultError::RowTooLarge) } else { Ok(bytes) }
 }

@@ -10,6 +10,7 @@
 //! The encoding for indexes is stored. It cuts strings, and has nothing after the tag of an object or array. The exact
 //! encoding sorts and groups results. It adds the digits that a double lacks, and the text of objects and arrays.
 
+use crate::framing::take_array;
 use crate::json;
 use crate::limits::INDEXED_STRING_BYTES_MAX;
 use crate::number::Number;
@@ -20,6 +21,11 @@ const END: [u8; 2] = [0, 1];
 const SIGN: u64 = 1 << 63;
 /// From this size on, several integers have the same nearest double.
 const ROUNDED_MIN: f64 = (1_u64 << 53) as f64;
+/// What follows such a double in the exact encoding: the digits of a signed integer, or of an unsigned one below the
+/// double; nothing; the digits of an unsigned integer above it.
+const DIGITS: u8 = 0;
+const NO_DIGITS: u8 = 1;
+const DIGITS_ABOVE: u8 = 2;
 
 /// Appends the encoding for indexes. Different values may have the same one, but a greater value never has a smaller one.
 pub fn encode_for_index(value: &Value<'_>, out: &mut Vec<u8>) {
@@ -60,6 +66,16 @@ pub fn index_encoding_len(bytes: &[u8]) -> Option<usize> {
     (length <= bytes.len()).then_some(length)
 }
 
+/// True if only equal values have this index encoding.
+#[must_use]
+pub fn is_exact_in_index(mut encoding: &[u8]) -> bool {
+    // That of a large number, an object or an array is only the start of the exact encoding.
+    match decode_exact(&mut encoding) {
+        Some(Value::String(bytes)) => bytes.len() < INDEXED_STRING_BYTES_MAX,
+        value => value.is_some(),
+    }
+}
+
 /// Appends the exact encoding.
 pub(crate) fn encode_exact(value: &Value<'_>, out: &mut Vec<u8>) {
     match value {
@@ -77,10 +93,19 @@ pub(crate) fn encode_exact(value: &Value<'_>, out: &mut Vec<u8>) {
     match value {
         Value::Number(number) if number.to_f64().abs() < ROUNDED_MIN => {}
         Value::Number(Number::Integer(integer)) => {
-            out.push(0);
+            out.push(DIGITS);
             out.extend_from_slice(&(integer ^ i128::MIN).to_be_bytes());
         }
-        Value::Number(Number::Float(_)) => out.push(1),
+        Value::Number(number @ Number::Unsigned(integer)) => {
+            let side = number.compare(Number::from_f64(number.to_f64()));
+            if side.is_eq() {
+                out.push(NO_DIGITS);
+            } else {
+                out.push(if side.is_lt() { DIGITS } else { DIGITS_ABOVE });
+                out.extend_from_slice(&integer.to_be_bytes());
+            }
+        }
+        Value::Number(Number::Float(_)) => out.push(NO_DIGITS),
         _ => {}
     }
 }
@@ -99,20 +124,24 @@ pub(crate) fn decode_exact(bytes: &mut &[u8]) -> Option<Value<'static>> {
     Some(match bytes.split_off_first()? {
         1 => Value::Null,
         2 => Value::Boolean(*bytes.split_off_first()? != 0),
-        3 => {
-            let bits = u64::from_be_bytes(bytes.split_off(..8)?.try_into().ok()?);
-            let float = f64::from_bits(if bits & SIGN == 0 { !bits } else { bits & !SIGN });
-            Value::Number(if float.abs() >= ROUNDED_MIN && *bytes.split_off_first()? == 0 {
-                let shifted = i128::from_be_bytes(bytes.split_off(..16)?.try_into().ok()?);
-                Number::Integer(shifted ^ i128::MIN)
-            } else {
-                Number::from_f64(float)
-            })
-        }
+        3 => Value::Number(read_number(bytes)?),
         4 => Value::String(Cow::Owned(read_bytes(bytes)?)),
         5 => Value::Composite(Cow::Owned(read_bytes(bytes)?)),
         _ => return None,
     })
+}
+
+fn read_number(bytes: &mut &[u8]) -> Option<Number> {
+    let bits = u64::from_be_bytes(take_array(bytes)?);
+    let float = f64::from_bits(if bits & SIGN == 0 { !bits } else { bits & !SIGN });
+    let form = if float.abs() < ROUNDED_MIN { NO_DIGITS } else { *bytes.split_off_first()? };
+    match form {
+        NO_DIGITS => Some(Number::from_f64(float)),
+        DIGITS if float <= i128::MAX as f64 => {
+            Some(Number::Integer(i128::from_be_bytes(take_array(bytes)?) ^ i128::MIN))
+        }
+        _ => Number::from_whole(false, u128::from_be_bytes(take_array(bytes)?)),
+    }
 }
 
 fn write_bytes(bytes: &[u8], out: &mut Vec<u8>) {

@@ -1,6 +1,8 @@
 //! Why a query is refused, or has no result.
 
-use crate::limits::{GROUPS_MAX, HELD_BYTES_MAX, ROW_BYTES_MAX};
+use crate::limits::{
+    GROUP_TEXT_BYTES_MAX, GROUPS_MAX, HELD_BYTES_MAX, ROW_BYTES_MAX, SORTED_ROWS_MAX,
+};
 
 /// Why a query is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,10 +27,16 @@ impl QueryError {
 /// Why a valid query has no result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResultError {
-    #[error("the query has more than {GROUPS_MAX} groups; narrow it with WHERE")]
+    #[error("the query has more than {GROUPS_MAX} groups or distinct rows; narrow it with WHERE")]
     TooManyGroups,
     #[error(
-        "the groups or sorted rows of the query take more than {} MiB; select smaller fields, or fewer rows",
+        "the query sorts more than {SORTED_ROWS_MAX} rows, with those before its OFFSET; it needs a LIMIT within them, and a cursor for the rest"
+    )]
+    TooManySortedRows,
+    #[error("the expressions on the groups of the query read more than {} MiB of text; group by shorter values", GROUP_TEXT_BYTES_MAX >> 20)]
+    TooMuchText,
+    #[error(
+        "the distinct values, groups or sorted rows of the query take more than {} MiB; select smaller fields, or fewer rows",
         HELD_BYTES_MAX >> 20
     )]
     TooLarge,

@@ -71,6 +71,27 @@ pub fn number_end(text: &[u8], mut at: usize) -> Option<usize> {
     Some(at)
 }
 
+/// The text of each element, if the valid JSON is an array.
+pub fn elements(text: &[u8]) -> Option<impl Iterator<Item = &[u8]>> {
+    let mut rest = text.strip_prefix(b"[")?.strip_suffix(b"]")?.trim_ascii();
+    Some(std::iter::from_fn(move || {
+        let (mut end, mut depth) = (0, 0_isize);
+        while let Some(byte) = rest.get(end) {
+            match byte {
+                b',' if depth == 0 => break,
+                b'"' => end = string_end(rest, end)?.0 - 1,
+                b'[' | b'{' => depth += 1,
+                b']' | b'}' => depth -= 1,
+                _ => {}
+            }
+            end += 1;
+        }
+        let element = rest[..end].trim_ascii();
+        rest = rest.get(end + 1..).unwrap_or_default();
+        (end > 0).then_some(element)
+    }))
+}
+
 /// The UTF-16 code unit of the `\u` escape at the start of the text.
 fn code_unit(text: &[u8]) -> Option<u32> {
     let digits = text.strip_prefix(b"\\u")?.get(..4)?;

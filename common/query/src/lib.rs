@@ -7,33 +7,45 @@
 //! Invariants: a result does not depend on how the rows are divided into pages; no stored value is an error.
 
 mod aggregate;
+mod arithmetic;
 mod collector;
+mod cursor;
 mod encoding;
 mod error;
+mod expression;
 mod fields;
-mod filter;
 mod framing;
 mod json;
 mod like;
 pub mod limits;
 mod merger;
+mod notices;
 mod number;
+mod order;
 mod partial;
 mod query;
 mod restriction;
+mod sample;
+mod scalar;
 mod sql;
 mod sum;
 #[cfg(test)]
 mod tests;
+mod types;
 mod value;
 
 pub use collector::{Collector, Progress};
-pub use encoding::{encode_for_index, index_encoding_len};
+pub use cursor::CursorError;
+pub use encoding::{encode_for_index, index_encoding_len, is_exact_in_index};
 pub use error::{QueryError, ResultError};
 pub use fields::{FieldPath, Fields, Row};
 pub use limits::FIELDS_MAX;
 pub use merger::{Cells, Merger};
+pub use notices::Notices;
 pub use number::Number;
+pub use order::{CursorRow, NullPlace, RowOrder, Ties};
 pub use query::Query;
 pub use restriction::Restriction;
+pub use sample::Sample;
+pub use types::FieldTypes;
 pub use value::Value;

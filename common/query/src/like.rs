@@ -57,6 +57,13 @@ impl Pattern {
         Ok(parsed)
     }
 
+    /// Turns the letters of ASCII to lower case.
+    pub fn make_lowercase(&mut self) {
+        for part in once(&mut self.first).chain(&mut self.others) {
+            once(&mut part.head).chain(&mut part.tails).for_each(|it| it.make_ascii_lowercase());
+        }
+    }
+
     /// The bytes with which every match begins.
     pub fn prefix(&self) -> &[u8] {
         &self.first.head
@@ -72,7 +79,7 @@ impl Pattern {
 }
 
 /// False for the later bytes of a character in UTF-8.
-const fn begins_character(byte: u8) -> bool {
+pub const fn begins_character(byte: u8) -> bool {
     byte & 0xc0 != 0x80
 }
 

@@ -3,15 +3,25 @@
 /// The text of a query.
 pub const SQL_BYTES_MAX: usize = 64 << 10;
 pub const TOKENS_MAX: usize = 1000;
-/// Parentheses and `NOT` inside each other. It bounds the recursion of all functions on conditions.
+/// Parentheses, calls, `CASE`, `NOT` and signs inside each other.
 pub const NESTING_MAX: usize = 32;
+/// The arithmetic operators of a query. With [`NESTING_MAX`] it bounds the recursion of all functions on expressions.
+pub const OPERATORS_MAX: usize = 200;
+/// The copies of expressions that the parser makes for aliases, `BETWEEN`, `IN` and `CASE x WHEN`. They count with their
+/// text, their parameters, and [`TOKEN_BYTES`] for each token.
+pub const COPIED_BYTES_MAX: usize = 512 << 10;
+pub const TOKEN_BYTES: usize = 256;
 /// All parameters together. Every page of every range receives them.
 pub const PARAMETER_BYTES_MAX: usize = 256 << 10;
 /// Different fields in one query. A set of them is a `u64`.
 pub const FIELDS_MAX: usize = 64;
 /// The items of `SELECT`, of `GROUP BY` and of `ORDER BY`.
 pub const COLUMNS_MAX: usize = 64;
-/// The `LIMIT` of rows that have to be sorted.
+/// Skipped rows are read and sent to the gateway like others.
+pub const OFFSET_MAX: u64 = 1_000_000;
+/// The text that functions and patterns read in all groups of a query. A gateway evaluates them without a pause.
+pub const GROUP_TEXT_BYTES_MAX: usize = 128 << 20;
+/// The rows of a result that has to be sorted, with those that `OFFSET` skips.
 pub const SORTED_ROWS_MAX: u64 = 10_000;
 pub const GROUPS_MAX: usize = 10_000;
 /// The groups or sorted rows that a gateway holds for one query.

@@ -1,14 +1,18 @@
 //! Joins the pages of a query to its result, on a gateway.
 
 use crate::aggregate::{Aggregate, State};
-use crate::collector::check_row;
-use crate::encoding::{decode_exact, encode_sorted};
+use crate::collector::{write_cells, write_sort_key};
+use crate::cursor::Position;
+use crate::encoding::decode_exact;
 use crate::error::ResultError;
-use crate::framing::{take_part, write_part};
-use crate::limits::{GROUPS_MAX, HELD_BYTES_MAX};
+use crate::expression::Input;
+use crate::framing::take_part;
+use crate::limits::{GROUP_TEXT_BYTES_MAX, GROUPS_MAX, HELD_BYTES_MAX, SORTED_ROWS_MAX};
 use crate::partial::{Groups, OVERHEAD_BYTES, SortedRows};
 use crate::query::{Query, Shape};
 use crate::value::Value;
+use rangedb_types::Timestamp;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// One row of a result: the JSON of each column.
@@ -18,8 +22,14 @@ pub type Cells = Vec<String>;
 #[derive(Debug)]
 pub struct Merger {
     query: Arc<Query>,
-    /// The rows that `LIMIT` still allows.
+    /// The rows that `LIMIT` still allows, with `rows_to_skip`.
     rows_left: u64,
+    /// What is left of `OFFSET`.
+    rows_to_skip: u64,
+    /// After the rows that were returned or skipped.
+    position: Position,
+    /// `LIMIT` has left rows of the last page unread.
+    is_page_cut: bool,
     sorted: SortedRows,
     groups: Groups,
 }
@@ -27,8 +37,16 @@ pub struct Merger {
 impl Merger {
     #[must_use]
     pub fn new(query: Arc<Query>) -> Self {
-        let rows_left = query.limit.unwrap_or(u64::MAX);
-        Self { query, rows_left, sorted: SortedRows::default(), groups: Groups::default() }
+        let (rows_left, rows_to_skip) = (query.rows_kept(), query.offset);
+        Self {
+            position: Position { from: query.paging.from.clone(), skip: 0 },
+            is_page_cut: false,
+            query,
+            rows_left,
+            rows_to_skip,
+            sorted: SortedRows::default(),
+            groups: Groups::default(),
+        }
     }
 
     /// The number of matching rows after which no more pages are needed. `None`: all pages are.
@@ -43,6 +61,28 @@ impl Merger {
         self.sorted.bytes + self.groups.bytes
     }
 
+    /// The number of groups or sorted rows.
+    #[must_use]
+    pub fn held_rows(&self) -> u64 {
+        (self.sorted.rows.len() + self.groups.states.len()) as u64
+    }
+
+    /// After the last row: the cursor for the rest of the result at this version. `None` unless `LIMIT` was reached.
+    #[must_use]
+    pub fn cursor(&self, version: Timestamp) -> Option<String> {
+        let query = &self.query;
+        let has_rows = !query.is_explain && !query.is_describe && query.rows_kept() > 0;
+        (has_rows && self.rows_left == 0).then(|| query.paging.encode(version, &self.position))
+    }
+
+    /// For a query in key order: names the key that follows the last page, so that a cursor need not read that page
+    /// again. Empty: there is none.
+    pub fn end_page_at(&mut self, key: &[u8]) {
+        if !self.is_page_cut && !key.is_empty() {
+            self.position = Position { from: key.to_vec(), skip: 0 };
+        }
+    }
+
     /// Adds a page. Returns its rows if the query is in key order; otherwise all rows come from [`Self::take_rows`].
     ///
     /// # Errors
@@ -54,15 +94,24 @@ impl Merger {
             if self.groups.states.len() > GROUPS_MAX {
                 return Err(ResultError::TooManyGroups);
             }
+            if self.sorted.rows.len() as u64 > SORTED_ROWS_MAX {
+                return Err(ResultError::TooManySortedRows);
+            }
         }
-        self.check_size().map(|()| rows)
+        self.is_page_cut = !page.is_empty();
+        self.check_size(0).map(|()| rows)
     }
 
     fn add_element(&mut self, page: &mut &[u8], rows: &mut Vec<Cells>) -> Option<()> {
         match &self.query.shape {
             Shape::Rows { cells, order } if order.is_empty() => {
-                rows.push(take_cells(page, cells.len())?);
+                let row = take_cells(page, cells.len())?;
+                match self.rows_to_skip {
+                    0 => rows.push(row),
+                    _ => self.rows_to_skip -= 1,
+                }
                 self.rows_left -= 1;
+                self.position.skip += 1;
             }
             Shape::Rows { .. } => {
                 let (sort_key, cells) = (take_part(page)?, take_part(page)?);
@@ -72,44 +121,74 @@ impl Merger {
             }
             Shape::Groups { aggregates, .. } => {
                 let group = take_part(page)?;
-                self.groups
-                    .update(group, aggregates, |it, state| state.merge(it.function, page))?;
+                self.groups.update(group, aggregates, |it, state| state.merge(it, page))?;
             }
         }
         Some(())
     }
 
-    const fn check_size(&self) -> Result<(), ResultError> {
-        if self.held_bytes() > HELD_BYTES_MAX { Err(ResultError::TooLarge) } else { Ok(()) }
+    const fn check_size(&self, other_bytes: usize) -> Result<(), ResultError> {
+        if self.held_bytes() + other_bytes > HELD_BYTES_MAX {
+            Err(ResultError::TooLarge)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Turns the groups into sorted rows. Call it once, after the last page.
+    /// Turns the groups into sorted rows, and applies `OFFSET`. Call it once, after the last page.
     ///
     /// # Errors
     /// As [`Self::add`].
     pub fn finish(&mut self) -> Result<(), ResultError> {
+        self.sort_groups()?;
+        while self.rows_to_skip > 0 && self.pass_sorted_row().is_some() {
+            self.rows_to_skip -= 1;
+        }
+        Ok(())
+    }
+
+    /// Removes the first sorted row, and returns its cells.
+    fn pass_sorted_row(&mut self) -> Option<Vec<u8>> {
+        let (sort_key, cells) = self.sorted.pop_first()?;
+        self.position.pass(&sort_key);
+        self.rows_left -= 1;
+        Some(cells)
+    }
+
+    fn sort_groups(&mut self) -> Result<(), ResultError> {
         let query = Arc::clone(&self.query);
-        let Shape::Groups { by, aggregates, cells, order } = &query.shape else { return Ok(()) };
+        let Shape::Groups { by, aggregates, having, is_distinct, cells, order } = &query.shape
+        else {
+            return Ok(());
+        };
         if by.is_empty() {
             // Aggregates without GROUP BY have a result also if no row matches.
             self.groups.update(&[], aggregates, |_, _| Some(()));
         }
         let groups = std::mem::take(&mut self.groups).states;
+        let (mut sort_key, mut row, mut text_bytes_left) =
+            (Vec::new(), Vec::new(), GROUP_TEXT_BYTES_MAX);
+        let (mut distinct, mut distinct_bytes) = (BTreeSet::new(), 0);
         for (position, (group, states)) in groups.into_iter().enumerate() {
-            let values = group_values(&group, by.len(), aggregates, &states);
-            let values = values.ok_or(ResultError::Malformed)?;
-            let (mut sort_key, mut row) = (Vec::new(), Vec::new());
-            for sort in order {
-                encode_sorted(&values[sort.by], sort.is_descending, &mut sort_key);
-                check_row(sort_key.len())?;
+            let slots = group_slots(&group, by.len(), aggregates, states);
+            let input =
+                Input::of_group(slots.as_deref().ok_or(ResultError::Malformed)?, text_bytes_left);
+            if having.holds(&input) == Some(true) {
+                write_sort_key(&input, order, &mut sort_key)?;
+                sort_key.extend_from_slice(&position.to_be_bytes());
+                write_cells(&input, cells, &mut row)?;
+                if !is_distinct || distinct.insert(row.clone()) {
+                    distinct_bytes += if *is_distinct { row.len() } else { 0 };
+                    if !query.paging.has_passed(&sort_key) {
+                        self.sorted.insert(&sort_key, &row, self.rows_left);
+                    }
+                }
             }
-            sort_key.extend_from_slice(&position.to_be_bytes());
-            for cell in cells {
-                write_part(&mut row, |out| values[*cell].write_json(out));
-                check_row(row.len())?;
+            self.check_size(distinct_bytes)?;
+            text_bytes_left = input.text_bytes_left.get();
+            if text_bytes_left == 0 {
+                return Err(ResultError::TooMuchText);
             }
-            self.sorted.insert(&sort_key, &row, self.rows_left);
-            self.check_size()?;
         }
         Ok(())
     }
@@ -120,13 +199,12 @@ impl Merger {
     /// `Malformed`.
     pub fn take_rows(&mut self, bytes_max: usize) -> Result<Vec<Cells>, ResultError> {
         let (mut rows, mut bytes, columns) = (Vec::new(), 0, self.query.columns.len());
-        while let Some(first) = self.sorted.rows.first_entry() {
-            bytes += first.get().len() + (columns + 1) * OVERHEAD_BYTES;
+        while let Some(first) = self.sorted.rows.values().next() {
+            bytes += first.len() + (columns + 1) * OVERHEAD_BYTES;
             if bytes > bytes_max && !rows.is_empty() {
                 break;
             }
-            let (sort_key, cells) = first.remove_entry();
-            self.sorted.bytes -= SortedRows::row_bytes(&sort_key, &cells);
+            let cells = self.pass_sorted_row().expect("there is a first row");
             rows.push(take_cells(&mut &cells[..], columns).ok_or(ResultError::Malformed)?);
         }
         Ok(rows)
@@ -141,14 +219,13 @@ fn take_cells(bytes: &mut &[u8], columns: usize) -> Option<Cells> {
     Some(cells)
 }
 
-/// The values by which rows are grouped, and then the results of the aggregates.
-fn group_values(
+/// The results of the aggregates, and then the values by which the rows are grouped.
+fn group_slots(
     mut group: &[u8],
     count: usize,
     aggregates: &[Aggregate],
-    states: &[State],
+    states: Vec<State>,
 ) -> Option<Vec<Value<'static>>> {
-    let mut values = (0..count).map(|_| decode_exact(&mut group)).collect::<Option<Vec<_>>>()?;
-    values.extend(aggregates.iter().zip(states).map(|(it, state)| state.result(it.function)));
-    Some(values)
+    let results = aggregates.iter().zip(states).map(|(it, state)| state.into_result(it.function));
+    results.chain((0..count).map(|_| decode_exact(&mut group))).collect()
 }

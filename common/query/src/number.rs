@@ -1,15 +1,17 @@
-//! Numbers: exact integers of 128 bits, and doubles for the rest.
+//! Numbers: exact integers of 128 bits, with or without a sign, and doubles for the rest.
 
 use std::cmp::Ordering;
 use std::fmt;
 
-/// 2^127, the smallest double above all integers.
-const INTEGER_END: f64 = -(i128::MIN as f64);
+/// 2^128, the smallest double above all integers.
+const INTEGER_END: f64 = u128::MAX as f64;
 
 /// A number. Each has one form, so equal numbers are equal in every encoding.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Number {
     Integer(i128),
+    /// Above `i128::MAX`.
+    Unsigned(u128),
     /// Finite, and either not whole or beyond the integers.
     Float(f64),
 }
@@ -17,10 +19,30 @@ pub enum Number {
 impl Number {
     /// A number beyond the doubles becomes the largest one.
     pub(crate) fn from_f64(float: f64) -> Self {
-        if float.fract() == 0.0 && (-INTEGER_END..INTEGER_END).contains(&float) {
-            return Self::Integer(float as i128);
+        if float.fract() == 0.0
+            && float.abs() < INTEGER_END
+            && let Some(integer) = Self::from_whole(float < 0.0, float.abs() as u128)
+        {
+            return integer;
         }
         Self::Float(float.clamp(f64::MIN, f64::MAX))
+    }
+
+    /// The integer with this sign and absolute value. `None` below the integers.
+    pub(crate) fn from_whole(is_negative: bool, size: u128) -> Option<Self> {
+        if is_negative {
+            return 0_i128.checked_sub_unsigned(size).map(Self::Integer);
+        }
+        Some(i128::try_from(size).map_or(Self::Unsigned(size), Self::Integer))
+    }
+
+    /// Whether an integer is negative, and its absolute value.
+    pub(crate) const fn to_whole(self) -> Option<(bool, u128)> {
+        match self {
+            Self::Integer(integer) => Some((integer < 0, integer.unsigned_abs())),
+            Self::Unsigned(size) => Some((false, size)),
+            Self::Float(_) => None,
+        }
     }
 
     /// Reads a number in decimal, with an optional sign, fraction and exponent.
@@ -37,7 +59,7 @@ impl Number {
         let float: f64 = text.parse().ok()?;
         // A whole number is also whole as a double, where it may have lost digits.
         let exact = if float.fract() == 0.0 { whole_number(text) } else { None };
-        Some(exact.map_or_else(|| Self::from_f64(float), Self::Integer))
+        Some(exact.unwrap_or_else(|| Self::from_f64(float)))
     }
 
     /// The nearest double.
@@ -45,6 +67,7 @@ impl Number {
     pub fn to_f64(self) -> f64 {
         match self {
             Self::Integer(integer) => integer as f64,
+            Self::Unsigned(integer) => integer as f64,
             Self::Float(float) => float,
         }
     }
@@ -53,26 +76,28 @@ impl Number {
         match (self, other) {
             (Self::Integer(a), Self::Integer(b)) => a.cmp(&b),
             (Self::Float(a), Self::Float(b)) => a.total_cmp(&b),
+            (Self::Unsigned(a), Self::Unsigned(b)) => a.cmp(&b),
+            (Self::Integer(_), Self::Unsigned(_)) => Ordering::Less,
             // Only the largest integers are rounded to a `Float`, which is above them.
-            (Self::Integer(a), Self::Float(b)) => (a as f64).total_cmp(&b).then(Ordering::Less),
-            (Self::Float(_), Self::Integer(_)) => other.compare(self).reverse(),
+            (_, Self::Float(b)) => self.to_f64().total_cmp(&b).then(Ordering::Less),
+            _ => other.compare(self).reverse(),
         }
     }
 }
 
 /// The value of a valid decimal number, if it is whole and fits.
-fn whole_number(text: &str) -> Option<i128> {
+fn whole_number(text: &str) -> Option<Number> {
     let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let fraction = mantissa.split_once('.').map_or(0, |(_, fraction)| fraction.len());
     let significant = mantissa.trim_end_matches(['0', '.']);
     let zeros = mantissa[significant.len()..].bytes().filter(|byte| *byte == b'0').count();
     let exponent = exponent.parse::<i64>().ok()?.checked_add(zeros as i64 - fraction as i64)?;
-    let sign = if text.starts_with('-') { -1 } else { 1 };
-    let mut value: i128 = 0;
+    let mut size: u128 = 0;
     for digit in significant.bytes().filter(u8::is_ascii_digit) {
-        value = value.checked_mul(10)?.checked_add(sign * i128::from(digit - b'0'))?;
+        size = size.checked_mul(10)?.checked_add(u128::from(digit - b'0'))?;
     }
-    value.checked_mul(10_i128.checked_pow(u32::try_from(exponent).ok()?)?)
+    let size = size.checked_mul(10_u128.checked_pow(u32::try_from(exponent).ok()?)?)?;
+    Number::from_whole(text.starts_with('-'), size)
 }
 
 impl fmt::Display for Number {
@@ -80,6 +105,7 @@ impl fmt::Display for Number {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Integer(integer) => write!(formatter, "{integer}"),
+            Self::Unsigned(integer) => write!(formatter, "{integer}"),
             Self::Float(float) => write!(formatter, "{float:?}"),
         }
     }

@@ -34,14 +34,24 @@ impl SortedRows {
             || self.rows.last_key_value().is_some_and(|(last, _)| sort_key < &last[..])
     }
 
+    /// A row may be inserted twice.
     pub fn insert(&mut self, sort_key: &[u8], cells: &[u8], limit: u64) {
         self.bytes += Self::row_bytes(sort_key, cells);
-        self.rows.insert(sort_key.to_vec(), cells.to_vec());
+        if let Some(replaced) = self.rows.insert(sort_key.to_vec(), cells.to_vec()) {
+            self.bytes -= Self::row_bytes(sort_key, &replaced);
+        }
         if self.rows.len() as u64 > limit
             && let Some((sort_key, cells)) = self.rows.pop_last()
         {
             self.bytes -= Self::row_bytes(&sort_key, &cells);
         }
+    }
+
+    /// Removes the first row, and returns its sort key and its cells.
+    pub fn pop_first(&mut self) -> Option<(Vec<u8>, Vec<u8>)> {
+        let (sort_key, cells) = self.rows.pop_first()?;
+        self.bytes -= Self::row_bytes(&sort_key, &cells);
+        Some((sort_key, cells))
     }
 
     pub fn write(&self, out: &mut Vec<u8>) {
@@ -93,7 +103,7 @@ impl Groups {
         for (group, states) in &self.states {
             write_part(out, |out| out.extend_from_slice(group));
             for (aggregate, state) in aggregates.iter().zip(states) {
-                state.write(aggregate.function, out);
+                state.write(aggregate, out);
             }
         }
     }

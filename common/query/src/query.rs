@@ -1,45 +1,115 @@
 //! A parsed query, with its parameters filled in.
 
 use crate::aggregate::Aggregate;
+use crate::cursor::{CursorError, Paging};
+use crate::encoding::encode_sorted;
+use crate::expression::{Expression, Input, Source};
 use crate::fields::{FieldPath, Fields};
-use crate::filter::{Filter, Source};
+use crate::limits::SORTED_ROWS_MAX;
 use crate::restriction::Restriction;
-use rangedb_types::Span;
+use crate::value::Value;
 use rangedb_types::limits::KEY_BYTES_MAX;
+use rangedb_types::{Span, Timestamp};
+use std::cell::Cell;
 
 /// A valid query. [`Query::parse`] makes one.
 #[derive(Clone, Debug)]
 pub struct Query {
+    pub(crate) sql: String,
     pub(crate) is_explain: bool,
+    pub(crate) is_describe: bool,
     pub(crate) prefix: Vec<u8>,
     pub(crate) fields: Fields,
-    pub(crate) filter: Filter,
+    pub(crate) filter: Expression,
     pub(crate) columns: Vec<String>,
+    /// The names that the query gives to columns.
+    pub(crate) aliases: Vec<String>,
     pub(crate) shape: Shape,
     pub(crate) limit: Option<u64>,
+    pub(crate) offset: u64,
+    pub(crate) paging: Paging,
+    pub(crate) rounds_unsigned: bool,
 }
 
 /// What a query makes of the rows that match.
 #[derive(Clone, Debug)]
 pub(crate) enum Shape {
-    /// In key order if `order` is empty. Otherwise it ends with the key, and there is a limit.
-    Rows { cells: Vec<Source>, order: Vec<Sort<Source>> },
-    /// A group has the values of `by` and then those of `aggregates`. `cells` and `order` are positions among them.
+    /// In key order if `order` is empty. Otherwise it ends with the key.
+    Rows { cells: Vec<Expression>, order: Vec<Sort> },
+    /// `by` and `aggregates` read rows. The other expressions read their results, as [`Expression::Slot`].
     Groups {
-        by: Vec<Source>,
+        by: Vec<Expression>,
         aggregates: Vec<Aggregate>,
-        cells: Vec<usize>,
-        order: Vec<Sort<usize>>,
+        having: Expression,
+        /// Of groups with equal cells, only the first counts.
+        is_distinct: bool,
+        cells: Vec<Expression>,
+        order: Vec<Sort>,
     },
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Sort<T> {
-    pub by: T,
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Sort {
+    pub by: Expression,
     pub is_descending: bool,
+    /// `ASC NULLS LAST` or `DESC NULLS FIRST`.
+    pub has_nulls_greatest: bool,
+}
+
+impl Sort {
+    pub const BY_KEY: Self = Self {
+        by: Expression::Source(Source::Key),
+        is_descending: false,
+        has_nulls_greatest: false,
+    };
+
+    /// Appends bytes that sort as the value does in this order.
+    pub fn encode(&self, value: &Value<'_>, out: &mut Vec<u8>) {
+        // `NULL` is one byte, the lowest tag. In the opposite direction it lies beyond all other tags.
+        let is_moved = self.has_nulls_greatest && matches!(value, Value::Null);
+        encode_sorted(value, self.is_descending != is_moved, out);
+    }
 }
 
 impl Query {
+    /// Makes the query read integers from 2^127 on as their nearest doubles. Processes without feature level 3 do so,
+    /// and cannot decode the exact ones in a page.
+    pub fn round_unsigned(&mut self) {
+        self.rounds_unsigned = true;
+        self.filter.round_unsigned();
+    }
+
+    /// Makes the query return the rows after a cursor, instead of those after its `OFFSET`. Returns the version at
+    /// which it must be read.
+    ///
+    /// # Errors
+    /// The cursor is not from [`Merger::cursor`](crate::Merger::cursor) of this query.
+    pub fn continue_after(&mut self, cursor: &str) -> Result<Timestamp, CursorError> {
+        let (version, position) = self.paging.decode(cursor).ok_or(CursorError)?;
+        (self.paging.from, self.offset) = (position.from, position.skip);
+        cursor.clone_into(&mut self.paging.cursor);
+        Ok(version)
+    }
+
+    /// The cursor that storage nodes must apply; empty if [`Self::span`] and the merger do all.
+    #[must_use]
+    pub fn cursor_for_nodes(&self) -> String {
+        let is_sorted = matches!(&self.shape, Shape::Rows { order, .. } if !order.is_empty());
+        if is_sorted { self.paging.cursor.clone() } else { String::new() }
+    }
+
+    #[inline]
+    pub(crate) fn input<'a>(&self, key: &'a [u8], value: &'a [u8], version: u64) -> Input<'a> {
+        Input {
+            key,
+            version,
+            fields: self.fields.extract(value),
+            rounds_unsigned: self.rounds_unsigned,
+            slots: &[],
+            text_bytes_left: Cell::new(usize::MAX),
+        }
+    }
+
     #[must_use]
     pub const fn is_explain(&self) -> bool {
         self.is_explain
@@ -51,7 +121,7 @@ impl Query {
         &self.columns
     }
 
-    /// The keys of the prefix that the conditions on `_key` leave. `None` if there are none.
+    /// The keys of the prefix that the conditions on `_key` and the cursor leave. `None` if there are none.
     #[must_use]
     pub fn span(&self) -> Option<Span> {
         let spans = self.key_spans().into_iter();
@@ -61,7 +131,10 @@ impl Query {
     /// The parts of [`Self::span`] in which keys can match, in order.
     #[must_use]
     pub fn key_spans(&self) -> Vec<Span> {
-        let prefix = Span::of_prefix(&self.prefix);
+        let Some(prefix) = Span::of_prefix(&self.prefix).intersect(&self.keys_after_cursor())
+        else {
+            return Vec::new();
+        };
         match Restriction::of(&self.filter, Source::Key) {
             Some(keys) => keys.spans.iter().filter_map(|span| span.intersect(&prefix)).collect(),
             None => vec![prefix],
@@ -97,7 +170,18 @@ impl Query {
     /// The number of matching rows after which the query can stop reading.
     #[must_use]
     pub fn rows_wanted(&self) -> Option<u64> {
-        self.limit.filter(|limit| *limit == 0 || self.is_in_key_order())
+        self.limit.filter(|limit| *limit == 0 || self.is_in_key_order()).map(|_| self.rows_kept())
+    }
+
+    /// The rows up to the end of `LIMIT`, with those that `OFFSET` skips. Of sorted rows at most one more than are
+    /// allowed, which shows that there are too many.
+    #[must_use]
+    pub fn rows_kept(&self) -> u64 {
+        let rows = match self.limit {
+            Some(0) => 0,
+            limit => limit.unwrap_or(u64::MAX).saturating_add(self.offset),
+        };
+        if self.is_in_key_order() { rows } else { rows.min(SORTED_ROWS_MAX + 1) }
     }
 }
 

@@ -3,7 +3,7 @@
 //! Invariant: a restriction may be too wide, but never too narrow. The filter is evaluated on every row inside it.
 
 use crate::encoding::{encode_for_index, index_prefix};
-use crate::filter::{Comparison, Filter, Operand, Source};
+use crate::expression::{Comparison, Expression, Source};
 use crate::value::Value;
 use rangedb_types::Span;
 use rangedb_types::key::{next_key, prefix_end};
@@ -19,35 +19,38 @@ pub struct Restriction {
 
 impl Restriction {
     /// `None` if the filter does not restrict the source. The spans of `Source::Key` are keys, not encodings.
-    pub(crate) fn of(filter: &Filter, source: Source) -> Option<Self> {
-        let is_source = |operand: &Operand| *operand == Operand::Source(source);
+    pub(crate) fn of(filter: &Expression, source: Source) -> Option<Self> {
+        let is_source = |operand: &Expression| operand.source() == Some(source);
         match filter {
-            Filter::And(filters) => {
+            Expression::And(filters) => {
                 let mut parts: Vec<_> =
                     filters.iter().filter_map(|it| Self::of(it, source)).collect();
                 // Each intersection copies the spans so far, so a long list comes last.
                 parts.sort_by_key(|part| part.spans.len());
                 parts.into_iter().reduce(Self::intersection)
             }
-            Filter::Or(filters) => {
+            Expression::Or(filters) => {
                 let parts = filters.iter().map(|it| Self::of(it, source));
                 Some(Self::union(parts.collect::<Option<Vec<_>>>()?))
             }
-            Filter::Compare(left, comparison, Operand::Constant(value)) if is_source(left) => {
-                Self::compared(source, *comparison, value)
-            }
-            Filter::Compare(Operand::Constant(value), comparison, right) if is_source(right) => {
-                Self::compared(source, comparison.mirrored(), value)
-            }
-            Filter::In(operand, values) if is_source(operand) => {
+            Expression::Compare(comparison, pair) => match &**pair {
+                [left, Expression::Constant(value)] if is_source(left) => {
+                    Self::compared(source, *comparison, value)
+                }
+                [Expression::Constant(value), right] if is_source(right) => {
+                    Self::compared(source, comparison.mirrored(), value)
+                }
+                _ => None,
+            },
+            Expression::In(operand, values) if is_source(operand) => {
                 let parts = values.iter().map(|it| Self::compared(source, Comparison::EQUAL, it));
                 Some(Self::union(parts.collect::<Option<Vec<_>>>()?))
             }
-            Filter::IsNull(operand) if is_source(operand) && source != Source::Key => {
+            Expression::IsNull(operand) if is_source(operand) && source != Source::Key => {
                 let spans = vec![Span::of_prefix(&[Value::Null.type_tag()])];
                 Some(Self { spans, is_points: true })
             }
-            Filter::Like(operand, pattern) if is_source(operand) => {
+            Expression::Like(operand, pattern) if is_source(operand) => {
                 let span = match source {
                     Source::Key => Span::of_prefix(pattern.prefix()),
                     _ => Span::of_prefix(&index_prefix(pattern.prefix())),

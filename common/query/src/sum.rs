@@ -29,6 +29,7 @@ impl Sum {
                 Some(sum) => self.integer = sum,
                 None => self.add_wide(integer),
             },
+            Number::Unsigned(size) => self.add_digits(FRACTION_DIGITS, size, false),
             Number::Float(float) => {
                 let (bits, hidden) = (float.to_bits(), 1_u64 << 52);
                 let exponent = ((bits >> 52) & 0x7ff) as usize;
@@ -78,15 +79,15 @@ impl Sum {
             None => (-1, wide.carried(-1)?),
         };
         let (fraction, whole) = digits.split_at(FRACTION_DIGITS);
-        let shift_in = |sum: i128, digit: &u32| {
-            sum.checked_mul(1 << 32)?.checked_add(sign * i128::from(*digit))
-        };
+        let shift_in =
+            |size: u128, digit: &u32| Some(size.checked_mul(1 << 32)? | u128::from(*digit));
         if fraction.iter().all(|digit| *digit == 0)
-            && let Some(integer) = whole.iter().rev().try_fold(0, shift_in)
+            && let Some(size) = whole.iter().rev().try_fold(0, shift_in)
+            && let Some(integer) = Number::from_whole(sign < 0, size)
         {
-            return Some(Number::Integer(integer));
+            return Some(integer);
         }
-        let float = nearest_double(&digits) * sign as f64;
+        let float = nearest_double(&digits) * f64::from(sign);
         float.is_finite().then(|| Number::from_f64(float))
     }
 

@@ -21,6 +21,21 @@ pub const SUBJECT: Subject = Subject {
         b"\\u0000",
         b"\xc3\xbc",
         b"[0]",
+        b" / 0",
+        b" % -1",
+        b" * a",
+        b"DISTINCT ",
+        b" HAVING ",
+        b" OFFSET 1",
+        b" NULLS LAST",
+        b" BETWEEN a AND ",
+        b"CASE a WHEN ",
+        b" END",
+        b"substr(",
+        b"round(",
+        b" AS TEXT)",
+        b"340282366920938463463374607431768211455",
+        b"-170141183460469231731687303715884105728",
         b"\"a\":",
     ],
 };
@@ -31,6 +46,10 @@ fn seeds() -> Vec<Vec<u8>> {
         "SELECT a, sum(b), min(_value) FROM '' GROUP BY 1 ORDER BY avg(b) DESC\0{\"a\":\"x\",\"b\":-0.25}",
         "SELECT _key FROM 'k' WHERE _value[1] IN ($1) OR (a BETWEEN -1 AND .5)\0[true, 2, {\"base64\":\"AA==\"}]",
         "SELECT a AS x FROM '' WHERE a LIKE '_!%%' ESCAPE '!' ORDER BY x LIMIT 5;\0{\"a\":\"\\u00fc%\"}",
+        "SELECT -a * (b + 1) / 3 % 2 x, round(b, a), abs(a) FROM '' ORDER BY x - 1 DESC NULLS FIRST\0{\"a\":2,\"b\":-2.675}",
+        "SELECT DISTINCT substr(upper(a), -2, length(b)), CAST(a AS REAL), CAST(b AS TEXT) FROM ''\0{\"a\":\"1e2ü\",\"b\":1e-7}",
+        "SELECT CASE a WHEN 1 THEN b ELSE coalesce(b, a) END c, count(DISTINCT a) n FROM '' GROUP BY c HAVING n IN (1, sum(a > 0))\0{\"a\":3e38}",
+        "SELECT b = ANY(a) FROM '' WHERE 1 IN a OR lower(b) NOT ILIKE 'X%' LIMIT 1 + 1 OFFSET 0\0{\"a\":[[2],\"],\",1],\"b\":\"y\"}",
     ];
     seeds.map(|seed| seed.as_bytes().to_vec()).to_vec()
 }

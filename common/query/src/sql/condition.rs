@@ -1,140 +1,167 @@
-//! The grammar of `WHERE`.
+//! The operators that make conditions, from the weakest: `OR`, `AND`, `NOT`, and the comparisons.
 
 use super::lexer::Kind;
 use super::parameters::Parameter;
-use super::parser::{Parsed, Parser};
+use super::parser::{Item, Parsed, Parser};
+use super::typing::{self, StaticType, as_condition, as_number, compare, static_type};
 use super::unsupported;
-use crate::filter::{Comparison, Filter, Operand, Source};
+use crate::aggregate::Function;
+use crate::expression::{Comparison, Expression, Source};
 use crate::like::Pattern;
-use crate::limits::NESTING_MAX;
+use crate::scalar::Scalar;
 use crate::value::Value;
 
 impl Parser<'_> {
-    /// Conditions joined by `OR` and `AND`, inside `depth` parentheses and negations.
-    pub fn condition(&mut self, depth: usize) -> Parsed<Filter> {
-        let mut alternatives = Vec::new();
-        loop {
-            let mut all = vec![self.factor(depth)?];
-            while self.accept("AND") {
-                all.push(self.factor(depth)?);
-            }
-            alternatives.push(joined(all, Filter::And));
-            if !self.accept("OR") {
-                return Ok(joined(alternatives, Filter::Or));
-            }
-        }
+    pub fn expression(&mut self) -> Parsed<Expression> {
+        self.chain("OR", Expression::Or, |it| it.chain("AND", Expression::And, Self::negation))
     }
 
-    fn factor(&mut self, depth: usize) -> Parsed<Filter> {
-        let token = self.peek();
-        if (token.is("NOT") || token.is("(")) && depth == NESTING_MAX {
-            let message = format!("conditions are nested at most {NESTING_MAX} levels deep");
-            return Err(self.error(token, message));
-        }
-        if self.accept("NOT") {
-            return Ok(Filter::Not(Box::new(self.factor(depth + 1)?)));
-        }
-        let filter = if self.accept("(") {
-            self.condition(depth + 1)?
-        } else if self.is_at_call() && (token.is("starts_with") || token.is("contains")) {
-            self.advance();
-            self.require("(")?;
-            let operand = self.operand()?;
-            self.require(",")?;
-            let text = self.string("the text to find")?;
-            let pattern =
-                if token.is("contains") { Pattern::contains } else { Pattern::starts_with };
-            Filter::Like(operand, pattern(&text))
-        } else {
-            return self.predicate();
-        };
-        self.require(")")?;
-        Ok(filter)
+    /// An expression of which only its truth matters.
+    pub fn condition(&mut self) -> Parsed<Expression> {
+        let item = self.item(Self::expression)?;
+        self.checked_condition(item)
     }
 
-    fn predicate(&mut self) -> Parsed<Filter> {
+    fn checked_condition(&self, item: Item<'_>) -> Parsed<Expression> {
+        if let Expression::Slot(slot) = item.expression
+            && !matches!(self.aggregates[slot].function, Function::Min | Function::Max)
+        {
+            return Ok(compare(item.expression, Comparison::UNEQUAL, typing::ZERO));
+        }
+        if static_type(&item.expression) != Some(StaticType::Text) {
+            return Ok(as_condition(item.expression));
+        }
+        Err(match unsupported::refusal(&self.peek()) {
+            Some(_) => self.unexpected("a comparison"),
+            None => self.error(item.token, "a string is no condition; compare it with another one"),
+        })
+    }
+
+    /// One operand, or several with the keyword between them.
+    fn chain(
+        &mut self,
+        keyword: &str,
+        join: fn(Vec<Expression>) -> Expression,
+        operand: fn(&mut Self) -> Parsed<Expression>,
+    ) -> Parsed<Expression> {
+        let first = self.item(operand)?;
+        if !self.peek().is(keyword) {
+            return Ok(first.expression);
+        }
+        let mut all = vec![self.checked_condition(first)?];
+        while self.accept(keyword) {
+            let next = self.item(operand)?;
+            all.push(self.checked_condition(next)?);
+        }
+        Ok(join(all))
+    }
+
+    fn negation(&mut self) -> Parsed<Expression> {
         let first = self.peek();
-        let filter = self.any_predicate()?;
-        match mismatch(&filter) {
-            Some(message) => Err(self.error(first, message)),
-            None => Ok(filter),
+        if first.is("NOT") {
+            return self.nested(|parser| {
+                let negated = parser.item(Self::negation)?;
+                Ok(Expression::Not(Box::new(parser.checked_condition(negated)?)))
+            });
         }
+        let left = self.item(Self::operand)?;
+        let predicate = self.predicate(left)?;
+        if compares_version_with_string(&predicate) {
+            return Err(
+                self.error(first, "_version is a number, and cannot be compared with a string")
+            );
+        }
+        Ok(predicate)
     }
 
-    fn any_predicate(&mut self) -> Parsed<Filter> {
-        let first = self.peek();
-        let left = self.operand()?;
+    /// The condition that begins with this operand, or else the operand.
+    fn predicate(&mut self, left: Item<'_>) -> Parsed<Expression> {
         if let Some(comparison) = comparison(self.peek().text) {
             self.advance();
-            return Ok(Filter::Compare(left, comparison, self.operand()?));
+            if comparison == Comparison::EQUAL && self.is_at_call() && self.accept("ANY") {
+                self.require("(")?;
+                let membership = self.in_array(left.expression)?;
+                return self.require(")").map(|()| membership);
+            }
+            return Ok(compare(left.expression, comparison, self.operand()?));
         }
         let is = self.peek();
-        let has_is = self.accept("IS");
-        let is_negated = self.accept("NOT");
-        let filter = if has_is {
+        let (has_is, is_negated) = (self.accept("IS"), self.accept("NOT"));
+        let condition = if has_is {
             if !self.accept("NULL") {
                 return Err(self.error(is, "IS is supported only in IS NULL and IS NOT NULL"));
             }
-            Filter::IsNull(left)
+            Expression::IsNull(Box::new(left.expression))
         } else if self.accept("IN") {
-            Filter::In(left, self.list()?)
+            if self.accept("(") { self.in_list(left)? } else { self.in_array(left.expression)? }
         } else if self.accept("BETWEEN") {
-            let low = Filter::Compare(left.clone(), Comparison::AT_LEAST, self.operand()?);
+            let low =
+                compare(self.count_copy(left.clone())?, Comparison::AT_LEAST, self.operand()?);
             self.require("AND")?;
-            Filter::And(vec![low, Filter::Compare(left, Comparison::AT_MOST, self.operand()?)])
-        } else if self.accept("LIKE") {
-            Filter::Like(left, self.pattern()?)
+            let high = compare(left.expression, Comparison::AT_MOST, self.operand()?);
+            Expression::And(vec![low, high])
+        } else if self.peek().is("LIKE") || self.peek().is("ILIKE") {
+            self.like(left.expression)?
         } else if is_negated {
-            return Err(self.unexpected("IN, BETWEEN or LIKE"));
-        } else if matches!(left, Operand::Constant(Value::Number(_) | Value::String(_))) {
-            return Err(match unsupported::refusal(&self.peek()) {
-                Some(_) => self.unexpected("a comparison"),
-                None => {
-                    self.error(first, "a number or a string is no condition; write TRUE or FALSE")
-                }
-            });
+            return Err(self.unexpected("IN, BETWEEN, LIKE or ILIKE"));
         } else {
-            Filter::Compare(left, Comparison::EQUAL, Operand::Constant(Value::Boolean(true)))
+            left.expression
         };
-        Ok(if is_negated { Filter::Not(Box::new(filter)) } else { filter })
+        Ok(if is_negated { Expression::Not(Box::new(condition)) } else { condition })
     }
 
-    fn operand(&mut self) -> Parsed<Operand> {
-        match self.constant()? {
-            Some(value) => Ok(Operand::Constant(value)),
-            None if matches!(self.peek().kind, Kind::Word | Kind::Name) => {
-                self.source().map(Operand::Source)
-            }
-            None => Err(self.unexpected("a field or a value")),
-        }
-    }
-
-    /// The constants of `IN`, sorted.
-    fn list(&mut self) -> Parsed<Vec<Value<'static>>> {
-        self.require("(")?;
-        let mut values = Vec::new();
+    /// After `IN (`. Constants are sought together, and each other item is a comparison.
+    fn in_list(&mut self, left: Item<'_>) -> Parsed<Expression> {
+        let (mut values, mut others) = (Vec::new(), Vec::new());
         loop {
-            if self.peek().kind == Kind::Parameter {
+            let after = self.peek_after(1);
+            if self.peek().kind == Kind::Parameter && (after.is(",") || after.is(")")) {
                 match self.parameter()? {
                     Parameter::One(value) => values.push(value),
                     Parameter::List(list) => values.extend(list),
                 }
             } else {
-                let value = self.constant()?;
-                let expected = "a number, a string in single quotes, or a parameter";
-                values.push(value.ok_or_else(|| self.unexpected(expected))?);
+                match self.operand()? {
+                    Expression::Constant(value) => values.push(value),
+                    other => others.push(compare(
+                        self.count_copy(left.clone())?,
+                        Comparison::EQUAL,
+                        other,
+                    )),
+                }
             }
             if !self.accept(",") {
                 break;
             }
         }
         self.require(")")?;
-        values.sort_by(|a, b| a.order(b));
-        values.dedup();
-        Ok(values)
+        let listed = among(left.expression, values);
+        if others.is_empty() {
+            return Ok(listed);
+        }
+        others.push(listed);
+        Ok(Expression::Or(others))
     }
 
-    fn pattern(&mut self) -> Parsed<Pattern> {
+    /// After `= ANY(`, or `IN` without a parenthesis.
+    fn in_array(&mut self, left: Expression) -> Parsed<Expression> {
+        let token = self.peek();
+        if token.kind != Kind::Parameter {
+            let array = self.operand()?;
+            if static_type(&array).is_none() {
+                return Ok(Expression::InArray(Box::new([left, array])));
+            }
+        } else if let Parameter::List(values) = self.parameter()? {
+            return Ok(among(left, values));
+        }
+        Err(self.error(
+            token,
+            "expected a field or a parameter with an array; a list is written IN (1, 2)",
+        ))
+    }
+
+    fn like(&mut self, mut text: Expression) -> Parsed<Expression> {
+        let ignores_case = self.advance().is("ILIKE");
         let token = self.peek();
         let pattern = self.string("the pattern")?;
         let mut escape = None;
@@ -145,28 +172,36 @@ impl Parser<'_> {
                 _ => return Err(self.error(token, "ESCAPE takes one ASCII character")),
             }
         }
-        Pattern::like(&pattern, escape).map_err(|message| self.error(token, message))
+        let mut pattern = Pattern::like(&pattern, escape).map_err(|it| self.error(token, it))?;
+        if ignores_case {
+            pattern.make_lowercase();
+            text = typing::call(Scalar::Lower, vec![text]);
+        }
+        Ok(Expression::Like(Box::new(text), pattern))
     }
 }
 
-/// Refuses a comparison of `_version` with a string, which never holds: JSON shows versions as strings elsewhere.
-fn mismatch(filter: &Filter) -> Option<&'static str> {
-    let is_version = |operand: &Operand| *operand == Operand::Source(Source::Version);
-    let is_string = |operand: &Operand| matches!(operand, Operand::Constant(Value::String(_)));
-    let is_wrong = match filter {
-        Filter::Compare(a, _, b) => {
-            (is_version(a) && is_string(b)) || (is_string(a) && is_version(b))
-        }
-        Filter::In(a, values) => is_version(a) && matches!(values.last(), Some(Value::String(_))),
-        Filter::Not(filter) => return mismatch(filter),
-        Filter::And(filters) => return filters.iter().find_map(mismatch),
-        _ => false,
-    };
-    is_wrong.then_some("_version is a number, and cannot be compared with a string")
+fn among(left: Expression, mut values: Vec<Value<'static>>) -> Expression {
+    values.sort_by(|a, b| a.order(b));
+    values.dedup();
+    let has_numbers = matches!(values.last(), Some(Value::Number(_)));
+    Expression::In(Box::new(if has_numbers { as_number(left) } else { left }), values)
 }
 
-fn joined(mut filters: Vec<Filter>, join: fn(Vec<Filter>) -> Filter) -> Filter {
-    if filters.len() == 1 { filters.remove(0) } else { join(filters) }
+/// Such a comparison never holds, and is a likely mistake: JSON shows versions as strings elsewhere.
+fn compares_version_with_string(condition: &Expression) -> bool {
+    let is_version = |it: &Expression| it.source() == Some(Source::Version);
+    let is_string = |it: &Expression| matches!(it, Expression::Constant(Value::String(_)));
+    match condition {
+        Expression::Compare(_, pair) => pair.iter().any(is_version) && pair.iter().any(is_string),
+        Expression::In(left, values) => {
+            is_version(left) && matches!(values.last(), Some(Value::String(_)))
+        }
+        Expression::Not(_) | Expression::And(_) => {
+            condition.operands().iter().any(compares_version_with_string)
+        }
+        _ => false,
+    }
 }
 
 fn comparison(symbol: &str) -> Option<Comparison> {

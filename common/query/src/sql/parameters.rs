@@ -2,7 +2,7 @@
 
 use crate::error::QueryError;
 use crate::fields::{FieldPath, Fields, Step};
-use crate::json::{skip_space, string_end};
+use crate::json::elements;
 use crate::limits::PARAMETER_BYTES_MAX;
 use crate::value::Value;
 use base64::Engine as _;
@@ -27,8 +27,10 @@ pub fn parse_all(texts: &[String]) -> Result<Vec<Parameter>, QueryError> {
         let refuse = |why: &str| QueryError::Parameters(format!("${} {why}", at + 1));
         let parsed = match whole.extract(text.as_bytes()).text(0) {
             [] => return Err(refuse("is not JSON; a string needs double quotes")),
-            [b'[', content @ .., b']'] => elements(content).map(Parameter::List),
-            json => scalar(json).map(Parameter::One),
+            json => match elements(json) {
+                Some(elements) => elements.map(scalar).collect::<Option<_>>().map(Parameter::List),
+                None => scalar(json).map(Parameter::One),
+            },
         };
         parsed.ok_or_else(|| refuse(&format!("has no supported form: {FORMS}")))
     };
@@ -47,24 +49,5 @@ fn scalar(json: &[u8]) -> Option<Value<'static>> {
             Some(Value::String(Cow::Owned(STANDARD.decode(text).ok()?)))
         }
         _ => None,
-    }
-}
-
-/// The constants between the brackets of a valid array.
-fn elements(mut content: &[u8]) -> Option<Vec<Value<'static>>> {
-    let mut values = Vec::new();
-    loop {
-        content = &content[skip_space(content, 0)..];
-        let end = match content.first() {
-            None => return Some(values),
-            Some(b'"') => string_end(content, 0)?.0,
-            Some(b'[') => return None,
-            // An object that ends at a later brace is not `{"base64": …}`, and its first part is refused.
-            Some(b'{') => content.iter().position(|byte| *byte == b'}')? + 1,
-            Some(_) => content.iter().position(|byte| *byte == b',').unwrap_or(content.len()),
-        };
-        values.push(scalar(content[..end].trim_ascii_end())?);
-        content = content[end..].trim_ascii_start();
-        content = content.strip_prefix(b",").unwrap_or(content);
     }
 }

@@ -1,17 +1,37 @@
-//! The position in the tokens, and what all parts of the grammar share: errors, constants, fields.
+//! The position in the tokens, and what all parts of the grammar share: errors, limits, constants.
 
 use super::lexer::{Kind, Token, tokens};
 use super::parameters::{self, Parameter};
 use super::unsupported;
+use crate::aggregate::Aggregate;
 use crate::error::QueryError;
+use crate::expression::Expression;
 use crate::fields::FieldPath;
-use crate::limits::PARAMETER_BYTES_MAX;
+use crate::limits::{COPIED_BYTES_MAX, NESTING_MAX, PARAMETER_BYTES_MAX, TOKEN_BYTES};
 use crate::number::Number;
 use crate::value::Value;
 use rangedb_types::text::excerpt;
 use std::borrow::Cow;
 
 pub type Parsed<T> = Result<T, QueryError>;
+
+/// An expression with its place in the text.
+#[derive(Clone, Debug)]
+pub struct Item<'a> {
+    /// Where it begins.
+    pub token: Token<'a>,
+    pub expression: Expression,
+    /// What a copy counts towards [`COPIED_BYTES_MAX`].
+    pub bytes: usize,
+}
+
+/// An item of `SELECT`.
+pub struct Column<'a> {
+    pub item: Item<'a>,
+    pub name: String,
+    /// The query has given the name.
+    pub is_alias: bool,
+}
 
 pub struct Parser<'a> {
     sql: &'a str,
@@ -23,6 +43,16 @@ pub struct Parser<'a> {
     parameter_bytes: usize,
     /// The fields that the query has named.
     pub paths: Vec<FieldPath>,
+    /// The different aggregates that the query has named.
+    pub aggregates: Vec<Aggregate>,
+    /// Empty until all of them are read.
+    pub columns: Vec<Column<'a>>,
+    /// True in `WHERE` and inside an aggregate, where there are neither aggregates nor aliases.
+    pub is_in_row: bool,
+    /// The arithmetic operators so far.
+    pub operators: usize,
+    depth: usize,
+    copied_bytes: usize,
 }
 
 impl<'a> Parser<'a> {
@@ -30,7 +60,20 @@ impl<'a> Parser<'a> {
         let tokens = tokens(sql)?;
         let parsed = parameters::parse_all(texts)?.into_iter().zip(texts);
         let parameters = parsed.map(|(parameter, text)| (parameter, text.len(), false)).collect();
-        Ok(Self { sql, tokens, next: 0, parameters, parameter_bytes: 0, paths: Vec::new() })
+        Ok(Self {
+            sql,
+            tokens,
+            next: 0,
+            parameters,
+            parameter_bytes: 0,
+            paths: Vec::new(),
+            aggregates: Vec::new(),
+            columns: Vec::new(),
+            is_in_row: false,
+            operators: 0,
+            depth: 0,
+            copied_bytes: 0,
+        })
     }
 
     pub fn peek(&self) -> Token<'a> {
@@ -56,6 +99,54 @@ impl<'a> Parser<'a> {
 
     pub fn require(&mut self, text: &str) -> Parsed<()> {
         if self.accept(text) { Ok(()) } else { Err(self.unexpected(&format!("`{text}`"))) }
+    }
+
+    /// The text from this token to the last one that was passed.
+    pub fn text_since(&self, first: Token<'_>) -> &'a str {
+        let last = self.tokens[self.next - 1];
+        &self.sql[first.offset..last.offset + last.text.len()]
+    }
+
+    /// Passes the token that opens a level of nesting, and parses the rest of that level.
+    pub fn nested(
+        &mut self,
+        parse: impl FnOnce(&mut Self) -> Parsed<Expression>,
+    ) -> Parsed<Expression> {
+        let token = self.advance();
+        // Like the other conditions, these two may stand inside the deepest parentheses.
+        let is_condition = token.is("starts_with") || token.is("contains");
+        if self.depth >= NESTING_MAX + usize::from(is_condition) {
+            let message = format!("expressions are nested at most {NESTING_MAX} levels deep");
+            return Err(self.error(token, message));
+        }
+        self.depth += 1;
+        let parsed = parse(self);
+        self.depth -= 1;
+        parsed
+    }
+
+    /// Parses an expression, and notes its place and size.
+    pub fn item(&mut self, parse: fn(&mut Self) -> Parsed<Expression>) -> Parsed<Item<'a>> {
+        let total = |it: &Self| {
+            it.next * TOKEN_BYTES + it.peek().offset + it.parameter_bytes + it.copied_bytes
+        };
+        let (token, before) = (self.peek(), total(self));
+        let expression = parse(self)?;
+        let is_reference = matches!(expression, Expression::Source(_) | Expression::Slot(_));
+        Ok(Item { token, expression, bytes: if is_reference { 0 } else { total(self) - before } })
+    }
+
+    /// Accounts for the copy of an item. Without a limit, copies of copies would grow exponentially.
+    pub fn count_copy(&mut self, copy: Item<'_>) -> Parsed<Expression> {
+        self.copied_bytes += copy.bytes;
+        if self.copied_bytes > COPIED_BYTES_MAX {
+            let limit = COPIED_BYTES_MAX >> 10;
+            let message = format!(
+                "aliases, BETWEEN, IN and CASE repeat more than {limit} KiB of expressions"
+            );
+            return Err(self.error(copy.token, message));
+        }
+        Ok(copy.expression)
     }
 
     /// True if a function is called here.
@@ -130,16 +221,6 @@ impl<'a> Parser<'a> {
         number.map(Value::Number).ok_or_else(|| {
             self.error(token, format!("`{}` is not a number", excerpt(token.text.as_bytes())))
         })
-    }
-
-    /// A constant that must be a string.
-    pub fn string(&mut self, what: &str) -> Parsed<Vec<u8>> {
-        let token = self.peek();
-        match self.constant()? {
-            Some(Value::String(bytes)) => Ok(bytes.into_owned()),
-            Some(_) => Err(self.error(token, format!("{what} must be a string"))),
-            None => Err(self.unexpected(&format!("{what} in single quotes, or a parameter"))),
-        }
     }
 
     /// The parameter that the next token names.

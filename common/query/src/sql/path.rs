@@ -1,13 +1,12 @@
 //! The names of fields: `customer.id`, `"Installed-Size"`, `tags[0]`, and `_key`, `_version` and `_value`.
 
-use super::lexer::{Kind, begins_word, continues_word};
+use super::lexer::{Kind, Token, begins_word, continues_word};
 use super::parser::{Parsed, Parser};
 use super::unsupported::is_reserved;
 use crate::error::QueryError;
+use crate::expression::Source;
 use crate::fields::{FieldPath, Step};
-use crate::filter::Source;
 use crate::limits::FIELDS_MAX;
-use rangedb_types::text::excerpt;
 use std::fmt::{self, Write as _};
 
 const KEY: &str = "_key";
@@ -18,9 +17,6 @@ impl Parser<'_> {
     /// A field, `_key` or `_version`.
     pub fn source(&mut self) -> Parsed<Source> {
         let first = self.peek();
-        if self.is_at_call() {
-            return Err(self.misplaced_call());
-        }
         let mut steps = match first.kind {
             Kind::Word if first.text == KEY || first.text == VERSION => {
                 self.advance();
@@ -39,18 +35,20 @@ impl Parser<'_> {
         while let Some(step) = self.step()? {
             steps.push(step);
         }
-        self.field(FieldPath(steps)).ok_or_else(|| {
-            self.error(first, format!("a query names at most {FIELDS_MAX} different fields"))
-        })
+        self.field(first, FieldPath(steps))
     }
 
-    /// Adds a field to those of the query. `None` if there are too many.
-    pub fn field(&mut self, path: FieldPath) -> Option<Source> {
+    /// Adds a field to those of the query.
+    pub fn field(&mut self, token: Token<'_>, path: FieldPath) -> Parsed<Source> {
         let position = self.paths.iter().position(|known| *known == path).unwrap_or_else(|| {
             self.paths.push(path);
             self.paths.len() - 1
         });
-        (position < FIELDS_MAX).then_some(Source::Field(position))
+        if position == FIELDS_MAX {
+            let message = format!("a query names at most {FIELDS_MAX} different fields");
+            return Err(self.error(token, message));
+        }
+        Ok(Source::Field(position))
     }
 
     fn step(&mut self) -> Parsed<Option<Step>> {
@@ -71,21 +69,11 @@ impl Parser<'_> {
         Ok(Some(Step::Element(position)))
     }
 
-    fn misplaced_call(&self) -> QueryError {
-        let token = self.peek();
-        let name = excerpt(token.text.to_lowercase().as_bytes());
-        let message = match name.as_str() {
-            "count" | "sum" | "avg" | "min" | "max" => {
-                format!("{name}() is allowed only as an item of SELECT or ORDER BY")
-            }
-            "starts_with" | "contains" => format!("{name}() is allowed only as a condition"),
-            "exists" | "any" | "all" => "a subquery is not supported".to_owned(),
-            "cast" => "CAST is not supported".to_owned(),
-            _ => format!(
-                "the function {name}() is not supported; there are count, sum, avg, min, max, starts_with and contains"
-            ),
-        };
-        self.error(token, message)
+    /// True if every row has this name, or the query has used it for a field.
+    pub fn is_known_field(&self, name: Token<'_>) -> bool {
+        let step = [Step::Member(name.content())];
+        [KEY, VERSION, VALUE].contains(&name.text)
+            || self.paths.iter().any(|path| path.0.starts_with(&step))
     }
 
     /// The name of a column that shows the source: its path without quotes.

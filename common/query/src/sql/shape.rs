@@ -1,106 +1,87 @@
 //! Checks that the clauses of a query fit together, and decides what it makes of its rows.
 
 use super::lexer::Token;
-use super::parser::{Parsed, Parser};
-use crate::aggregate::Aggregate;
-use crate::filter::Source;
-use crate::limits::SORTED_ROWS_MAX;
+use super::parser::{Column, Item, Parsed, Parser};
+use crate::expression::{Expression, Source};
 use crate::query::{Shape, Sort};
 use rangedb_types::text::excerpt;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Term {
-    Source(Source),
-    Aggregate(Aggregate),
-}
-
-/// An item of `SELECT`, `GROUP BY` or `ORDER BY`.
-#[derive(Clone, Debug)]
-pub struct Item<'a> {
-    /// Where it begins.
-    pub token: Token<'a>,
-    pub term: Term,
-    pub name: String,
-    /// The name was given with `AS`.
-    pub is_alias: bool,
-}
-
-impl Item<'_> {
-    const fn source(&self) -> Option<Source> {
-        match self.term {
-            Term::Source(source) => Some(source),
-            Term::Aggregate(_) => None,
-        }
-    }
-}
-
+#[derive(Default)]
 pub struct Clauses<'a> {
-    pub columns: Vec<Item<'a>>,
-    pub groups: Vec<Sort<Item<'a>>>,
-    pub order: Vec<Sort<Item<'a>>>,
-    pub limit: Option<u64>,
+    pub is_distinct: bool,
+    pub groups: Vec<Expression>,
+    pub having: Option<Item<'a>>,
+    /// Each with the token at which it begins.
+    pub order: Vec<(Token<'a>, Sort)>,
 }
 
 impl Clauses<'_> {
-    pub fn shape(&self, parser: &Parser<'_>) -> Parsed<Shape> {
-        let cells: Option<Vec<Source>> = self.columns.iter().map(Item::source).collect();
-        let sort = |sort: &Sort<Item<'_>>| {
-            sort.by.source().map(|by| Sort { by, is_descending: sort.is_descending })
-        };
-        let order: Option<Vec<Sort<Source>>> = self.order.iter().map(sort).collect();
-        let (Some(cells), Some(mut order), true) = (cells, order, self.groups.is_empty()) else {
-            return self.grouped(parser);
-        };
-        let by_key = Sort { by: Source::Key, is_descending: false };
-        if order.first().is_none_or(|first| *first == by_key) {
-            return Ok(Shape::Rows { cells, order: Vec::new() });
+    pub fn shape(self, parser: &Parser<'_>) -> Parsed<Shape> {
+        if !self.groups.is_empty() || !parser.aggregates.is_empty() || self.having.is_some() {
+            return self.grouped(parser, "must be in GROUP BY or in an aggregate");
         }
-        if self.limit.is_none_or(|limit| limit > SORTED_ROWS_MAX) {
-            let message = format!("ORDER BY needs a LIMIT of at most {SORTED_ROWS_MAX}");
-            return Err(parser.error(self.order[0].by.token, message));
+        let cells: Vec<_> = parser.columns.iter().map(|it| it.item.expression.clone()).collect();
+        // Rows with their keys are distinct already.
+        if self.is_distinct && !cells.contains(&Expression::Source(Source::Key)) {
+            let by_cells = Self { is_distinct: false, groups: cells, ..self };
+            return by_cells
+                .grouped(parser, "must be a column of SELECT DISTINCT to sort its rows");
         }
-        order.push(by_key);
+        let mut order: Vec<Sort> = self.order.into_iter().map(|(_, sort)| sort).collect();
+        order.push(Sort::BY_KEY);
+        if order[0] == Sort::BY_KEY {
+            order.clear();
+        }
         Ok(Shape::Rows { cells, order })
     }
 
-    fn grouped(&self, parser: &Parser<'_>) -> Parsed<Shape> {
-        let mut by = Vec::new();
-        for Sort { by: item, .. } in &self.groups {
-            let refuse = || parser.error(item.token, "GROUP BY takes fields, not aggregates");
-            by.push(item.source().ok_or_else(refuse)?);
-        }
-        let mut aggregates = Vec::new();
-        let mut position = |item: &Item<'_>| match item.term {
-            Term::Source(source) => by.iter().position(|it| *it == source).ok_or_else(|| {
-                let name = parser.column_name(source);
-                let name = excerpt(name.as_bytes());
-                parser.error(item.token, format!("`{name}` must be in GROUP BY or in an aggregate"))
-            }),
-            Term::Aggregate(aggregate) => {
-                let known = aggregates.iter().position(|it| *it == aggregate);
-                aggregates.extend(known.is_none().then_some(aggregate));
-                Ok(by.len() + known.unwrap_or(aggregates.len() - 1))
-            }
+    /// `rule` is the error for a field that may differ between the rows of a group.
+    fn grouped(self, parser: &Parser<'_>, rule: &str) -> Parsed<Shape> {
+        let (by, aggregates) = (self.groups, parser.aggregates.clone());
+        let bound = |token: Token<'_>, mut expression: Expression| {
+            let Err(source) = bind(&mut expression, &by, aggregates.len()) else {
+                return Ok(expression);
+            };
+            let name = parser.column_name(source);
+            let is_alias = parser.columns.iter().any(|it| it.is_alias && it.name == name);
+            let hint =
+                if is_alias { "; here it means the field, so choose another alias" } else { "" };
+            Err(parser.error(token, format!("`{}` {rule}{hint}", excerpt(name.as_bytes()))))
         };
-        let cells = self.columns.iter().map(&mut position).collect::<Parsed<Vec<usize>>>()?;
+        let cells =
+            parser.columns.iter().map(|it| bound(it.item.token, it.item.expression.clone()));
+        let cells = cells.collect::<Parsed<Vec<_>>>()?;
+        let having =
+            self.having.map_or(Ok(Expression::ALWAYS), |it| bound(it.token, it.expression))?;
         let mut order = Vec::new();
-        for sort in &self.order {
-            order.push(Sort { by: position(&sort.by)?, is_descending: sort.is_descending });
+        for (token, sort) in self.order {
+            order.push(Sort { by: bound(token, sort.by)?, ..sort });
         }
-        Ok(Shape::Groups { by, aggregates, cells, order })
+        Ok(Shape::Groups { by, aggregates, having, is_distinct: self.is_distinct, cells, order })
     }
+}
 
-    /// Clients make objects of rows, so a repeated name gets a number.
-    pub fn column_names(&self) -> Vec<String> {
-        let mut names: Vec<String> = Vec::new();
-        for column in &self.columns {
-            let (mut name, mut number) = (column.name.clone(), 1);
-            while names.contains(&name) {
-                number += 1;
-                name = format!("{}_{number}", column.name);
-            }
-            names.push(name);
-        }
-        names
+/// Replaces the items of `GROUP BY` in an expression by their slots. The error is a source outside of them.
+fn bind(expression: &mut Expression, by: &[Expression], first_slot: usize) -> Result<(), Source> {
+    if let Some(position) = by.iter().position(|item| *item == *expression) {
+        *expression = Expression::Slot(first_slot + position);
     }
+    match expression.source() {
+        Some(source) => Err(source),
+        None => expression.operands_mut().iter_mut().try_for_each(|it| bind(it, by, first_slot)),
+    }
+}
+
+/// Clients make objects of rows, so a repeated name gets a number.
+pub fn column_names(columns: &[Column<'_>]) -> Vec<String> {
+    let mut names: Vec<String> = Vec::new();
+    for column in columns {
+        let (mut name, mut number) = (column.name.clone(), 1);
+        while names.contains(&name) {
+            number += 1;
+            name = format!("{}_{number}", column.name);
+        }
+        names.push(name);
+    }
+    names
 }

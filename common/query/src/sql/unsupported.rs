@@ -10,23 +10,20 @@ const RESERVED: [&str; 12] = [
 ];
 
 /// The tokens with which a feature begins, its name if that is not the token, and what to do instead.
-const FEATURES: [(&str, &str, &str); 19] = [
+const FEATURES: [(&str, &str, &str); 16] = [
     ("JOIN INNER LEFT RIGHT FULL CROSS NATURAL", "JOIN", "a query reads one prefix"),
     ("INSERT UPDATE DELETE REPLACE MERGE UPSERT TRUNCATE INTO", "", "a query only reads"),
     ("CREATE DROP ALTER", "", "prefixes need no definition, and `admin indexes` manages indexes"),
     ("BEGIN COMMIT ROLLBACK FOR", "", "a query is no part of a transaction"),
-    ("HAVING", "", "sort the groups with ORDER BY, or filter them in the application"),
-    ("DISTINCT", "", "use GROUP BY"),
-    ("OFFSET", "", "continue after the last key of a page: WHERE _key > $1"),
+    ("ALL", "", "leave it out"),
+    ("ISNULL NOTNULL", "", "write IS NULL or IS NOT NULL"),
     ("FETCH TOP", "", "use LIMIT"),
-    ("ILIKE GLOB REGEXP RLIKE SIMILAR MATCH ~", "", "use LIKE, starts_with() or contains()"),
-    ("NULLS", "NULLS FIRST or LAST", "NULL sorts before all other values"),
+    ("GLOB REGEXP RLIKE SIMILAR MATCH ~", "", "use LIKE, ILIKE, starts_with() or contains()"),
     ("ANALYZE", "EXPLAIN ANALYZE", "every result reports the rows that were examined"),
     ("SELECT EXISTS", "a subquery", ""),
-    ("UNION INTERSECT EXCEPT WITH VALUES WINDOW OVER FILTER QUALIFY CASE COLLATE SHOW SET", "", ""),
-    ("+ - * / %", "arithmetic", "a name with such a character needs double quotes"),
+    ("UNION INTERSECT EXCEPT WITH VALUES WINDOW OVER FILTER QUALIFY COLLATE SHOW SET", "", ""),
     ("||", "concatenation with ||", "for alternatives write OR"),
-    ("::", "CAST", ""),
+    ("::", "the operator ::", "write CAST(a AS INTEGER)"),
     ("->", "the operator ->", "write a.b for a nested field"),
     ("? : @", "this form of parameter", "write $1, $2 and so on"),
     ("`", "a name in backticks", "use double quotes"),

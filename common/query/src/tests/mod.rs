@@ -1,6 +1,7 @@
 //! Tests of whole queries, on rows that are divided into pages as nodes would.
 
 mod evaluation;
+mod expressions;
 mod language;
 mod values;
 

@@ -1,6 +1,6 @@
 //! How stored bytes become values, and how those are encoded.
 
-use super::{matching, result};
+use super::{matching, paged, parse, result};
 use crate::encoding::{decode_exact, encode_exact};
 use crate::{Value, encode_for_index, index_encoding_len};
 
@@ -73,11 +73,62 @@ fn whole_numbers_are_exact_however_they_are_written() {
 }
 
 #[test]
+fn whole_numbers_are_exact_at_both_ends_of_128_bits() {
+    let signed = [i128::MIN, -1, i128::MAX - 1].map(|it| [it, it + 1].map(|it| it.to_string()));
+    let unsigned =
+        [(1 << 127) - 1, 1 << 127, u128::MAX - 1].map(|it| [it, it + 1].map(|it| it.to_string()));
+    for [low, high] in signed.into_iter().chain(unsigned) {
+        let values = [format!("{high}.0"), format!("{low}0e-1")];
+        assert_eq!(matching(&format!("_value = {high}"), &values), "0");
+        assert_eq!(matching(&format!("_value < {high} AND _value IN ({low})"), &values), "1");
+        let sql = "SELECT _value, min(_value), sum(_value), avg(_value) FROM '' GROUP BY 1";
+        assert_eq!(
+            result(sql, &values),
+            format!("{low},{low},{low},{low} {high},{high},{high},{high}")
+        );
+        let sql = "SELECT max(_value) - min(_value), min(_value) + 1 FROM ''";
+        assert_eq!(result(sql, &values), format!("1,{high}"));
+    }
+}
+
+#[test]
+fn below_feature_level_3_unsigned_numbers_are_doubles() {
+    let sql = format!("SELECT _value, count(*) FROM '' WHERE _value = {} GROUP BY 1", u128::MAX);
+    let mut query = parse(&sql, &[]).unwrap();
+    query.round_unsigned();
+    let values = [u128::MAX, u128::MAX - 1].map(|it| it.to_string());
+    assert_eq!(paged(&query, &values, 1).unwrap(), ["3.402823669209385e38,2"]);
+}
+
+#[test]
+fn other_numbers_are_the_nearest_double_and_keep_their_digits_in_a_field() {
+    let values = ["-1e400", "-5e-324", "1e-400", "0.10000000000000000001", "1E+400"];
+    assert_eq!(result("SELECT _value FROM '' ORDER BY 1", &values), values.join(" "));
+    let doubles = "-1.7976931348623157e308 -5e-324 0 0.1 1.7976931348623157e308";
+    assert_eq!(result("SELECT DISTINCT _value FROM ''", &values), doubles);
+    assert_eq!(matching("_value = 0 OR _value = 1", &["false", "true"]), "");
+    for beyond in ["1e400", "-1e400"] {
+        assert_eq!(result("SELECT sum(_value), avg(_value) FROM ''", &[beyond; 2]), "null,null");
+    }
+}
+
+#[test]
+fn strings_are_compared_by_all_of_their_bytes() {
+    let values: [&[u8]; 5] = [b"\xff", "😀".as_bytes(), "\u{ffff}".as_bytes(), b"\0", b""];
+    let sql = "SELECT substr(_key, 2) FROM '' ORDER BY _value";
+    assert_eq!(result(sql, &values), r#""4" "3" "2" "1" "0""#);
+    assert_eq!(result(sql, &["b", "a"].map(|last| "x".repeat((8 << 20) - 1) + last)), r#""1" "0""#);
+}
+
+#[test]
 fn encodings_sort_as_their_values() {
     let (min, max, long) = (i128::MIN.to_string(), i128::MAX.to_string(), "x".repeat(256));
     let ascending = format!(
         r#"null false true -1e300 {min} -9007199254740993 -9007199254740992 -1.5 -1 0 5e-324 1 9007199254740991
-        9007199254740992 9007199254740993 {max} 170141183460469231731687303715884105728 1e300
+        9007199254740992 9007199254740993 {max} 170141183460469231731687303715884105728
+        170141183460469231731687303715884105729 199999999999999995497619646912068059135
+        199999999999999995497619646912068059136 2e38 340282366920938463463374607431768211455
+        340282366920938463463374607431768211456 1e300
         "" "\u0000" "\u0000\u0001" "\u0001" "a" "a\u0000" "{long}" "{long}a" "{long}b" "ü" [1] {{}}"#
     );
     let mut previous: Option<(Value<'_>, Vec<u8>, Vec<u8>)> = None;

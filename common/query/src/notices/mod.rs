@@ -1,0 +1,179 @@
+//! Notices: the likely mistakes of a valid query, such as a misspelled field or a number that is stored as text.
+//!
+//! Nodes report the types of the fields in the rows that they examine. With an index or a limit these are few or none,
+//! so a finding is checked against a [`Sample`], which also has the names to suggest.
+//!
+//! Invariants: a notice never changes a result; a field has at most one.
+
+mod usage;
+
+use crate::fields::{FieldPath, Step};
+use crate::query::Query;
+use crate::sample::{Sample, sampled_value};
+use crate::types::{FieldTypes, Types};
+use rangedb_types::text::{printable, shortened};
+use usage::{Usage, Usages};
+
+const NOTICES_MAX: usize = 8;
+const NAME_BYTES_MAX: usize = 100;
+
+/// What is wrong with a field in all rows so far.
+#[derive(Clone, Copy)]
+enum Finding {
+    Missing,
+    /// It never has one of these types.
+    WrongType(Types),
+    OrderedAsText,
+}
+
+/// Makes the notices of a query that has ended.
+#[derive(Debug)]
+pub struct Notices<'q> {
+    query: &'q Query,
+    usages: Usages,
+    /// Of the examined rows and of the sample.
+    types: FieldTypes,
+    rows_examined: u64,
+    sample: Sample,
+}
+
+impl<'q> Notices<'q> {
+    pub const SAMPLE_ROWS_MAX: u64 = 100;
+
+    #[must_use]
+    pub fn new(query: &'q Query, types: FieldTypes, rows_examined: u64) -> Self {
+        Self { query, usages: Usages::new(query), types, rows_examined, sample: Sample::default() }
+    }
+
+    /// True while another row could change the notices.
+    #[must_use]
+    pub fn wants_sample(&self) -> bool {
+        !self.sample.is_full() && self.findings().next().is_some()
+    }
+
+    /// Adds a row of [`Query::sample_query`].
+    pub fn add_to_sample(&mut self, cells: &[String]) {
+        let fields = &self.query.fields;
+        self.types.add_row(&fields.extract(sampled_value(cells)), fields.paths().len());
+        self.sample.add(cells);
+    }
+
+    /// The notices, without control characters.
+    #[must_use]
+    pub fn finish(self) -> Vec<String> {
+        let rows = match (self.rows_examined, self.sample.rows) {
+            (0, 0) => return Vec::new(),
+            (0, _) => "a sample of the first rows",
+            _ => "the rows examined",
+        };
+        let notice = |(field, finding): (usize, Finding)| {
+            let (name, types) = (shown(&self.path(field).to_string()), self.types.of(field));
+            match finding {
+                Finding::Missing => {
+                    format!("`{name}` does not occur in {rows}; {}", self.advice_if_missing(field))
+                }
+                Finding::WrongType(wanted) => format!(
+                    "`{name}` is used as {}, but its type in {rows} is {}{}",
+                    wanted.names(),
+                    types.names(),
+                    advice_on_type(&name, types, wanted)
+                        .map_or_else(String::new, |it| format!("; {it}"))
+                ),
+                Finding::OrderedAsText => format!(
+                    "`{name}` has numbers as text in {rows}, and as text '9' is greater than '10'; {}",
+                    advice_to_convert(&name)
+                ),
+            }
+        };
+        self.findings().take(NOTICES_MAX).map(notice).collect()
+    }
+
+    fn path(&self, field: usize) -> &FieldPath {
+        &self.query.fields.paths()[field]
+    }
+
+    fn findings(&self) -> impl Iterator<Item = (usize, Finding)> {
+        let fields = if self.types.is_incomplete { 0 } else { self.query.fields.paths().len() };
+        (0..fields).filter_map(|field| Some((field, self.finding(field)?)))
+    }
+
+    fn finding(&self, field: usize) -> Option<Finding> {
+        let types = self.types.of(field);
+        if types == Types::NONE {
+            return Some(Finding::Missing);
+        }
+        self.usages.of(field).find_map(|usage| {
+            let wanted = match usage {
+                Usage::Compared(wanted) | Usage::ComparedWithResult(wanted) => wanted,
+                Usage::ComparedWithField(other) => self.types.of(other).comparable(),
+                Usage::Computed => Types::NUMBER,
+                Usage::ReadAsText => Types::TEXT.with(Types::NUMBER),
+                Usage::Searched => Types::ARRAY,
+                Usage::Ordered => return types.is_text_numeric().then_some(Finding::OrderedAsText),
+            };
+            (wanted != Types::NONE && !types.has_any(wanted)).then_some(Finding::WrongType(wanted))
+        })
+    }
+
+    fn advice_if_missing(&self, field: usize) -> String {
+        let path = self.path(field);
+        let member = if let [Step::Member(member)] = &path.0[..] { Some(member) } else { None };
+        let name = path.to_string();
+        let letters = letters_of(&name);
+        let is_compared =
+            |usage| matches!(usage, Usage::ComparedWithField(_) | Usage::ComparedWithResult(_));
+        if let Some(similar) = self.sample.fields.iter().find(|it| letters_of(&it.name) == letters)
+        {
+            format!("did you mean `{}`? Letter case and punctuation count", shown(&similar.name))
+        } else if member.is_some_and(|member| self.query.aliases.contains(member)) {
+            "it is the alias of a column, which WHERE and other columns do not see: repeat its expression".to_owned()
+        } else if let Some(text) = member
+            && self.usages.of(field).any(is_compared)
+            && self.query.sql.contains(&format!("\"{}\"", text.replace('"', "\"\"")))
+        {
+            format!(
+                "double quotes name a field, and text has single quotes: '{}'",
+                shown(&text.replace('\'', "''"))
+            )
+        } else if let Some((array, rest)) = self.array_on_path(&name) {
+            format!("`{0}` is an array, so name an element: {0}[0].{1}", shown(array), shown(rest))
+        } else {
+            "DESCRIBE \"prefix\" lists the fields".to_owned()
+        }
+    }
+
+    /// The array of which a path names a member, and the rest of the path.
+    fn array_on_path<'a>(&'a self, path: &'a str) -> Option<(&'a str, &'a str)> {
+        let mut arrays = self.sample.fields.iter().filter(|it| it.types.has_any(Types::ARRAY));
+        arrays.find_map(|it| {
+            Some((it.name.as_str(), path.strip_prefix(&it.name)?.strip_prefix('.')?))
+        })
+    }
+}
+
+fn advice_on_type(name: &str, types: Types, wanted: Types) -> Option<String> {
+    Some(if types.has_any(Types::ARRAY) {
+        format!("search an array with `value IN {name}`, or name an element: {name}[0]")
+    } else if types.has_any(Types::NUMERIC_TEXT) && wanted.has_any(Types::NUMBER) {
+        advice_to_convert(name)
+    } else if types.has_any(Types::NUMBER.with(Types::BOOLEAN)) && wanted == Types::TEXT {
+        format!("compare it with a value without quotes, or write CAST({name} AS TEXT)")
+    } else if types.has_any(Types::TEXT) && wanted != Types::ARRAY {
+        "text is never converted, and is written in single quotes".to_owned()
+    } else {
+        return None;
+    })
+}
+
+fn advice_to_convert(name: &str) -> String {
+    format!("import with --infer-types, or write CAST({name} AS REAL)")
+}
+
+/// Equal for `temp_max`, `tempMax` and `"Temp Max"`.
+fn letters_of(name: &str) -> String {
+    name.chars().filter(|it| it.is_alphanumeric()).flat_map(char::to_lowercase).collect()
+}
+
+fn shown(name: &str) -> String {
+    printable(&shortened(name, NAME_BYTES_MAX)).into_owned()
+}

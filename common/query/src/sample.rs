@@ -1,0 +1,180 @@
+//! The fields of the first rows of a span, for `DESCRIBE` and for notices.
+//!
+//! An ordinary query reads the rows, so nodes of every release can serve it.
+
+use crate::fields::{FieldPath, Step};
+use crate::json::{string_end, unescape};
+use crate::merger::Cells;
+use crate::query::Query;
+use crate::types::Types;
+use crate::value::Value;
+use std::collections::BTreeMap;
+
+/// A sample ends after values of so many bytes, or so many members of objects.
+const BYTES_MAX: usize = 4 << 20;
+const MEMBERS_MAX: usize = 100_000;
+/// Further fields are left out, as are deeper ones and those with longer names.
+const LISTED_FIELDS_MAX: usize = 1000;
+const DEPTH_MAX: usize = 8;
+const NAME_BYTES_MAX: usize = 256;
+
+impl Query {
+    /// True for `DESCRIBE`, whose result is that of a [`Sample`].
+    #[must_use]
+    pub const fn is_describe(&self) -> bool {
+        self.is_describe
+    }
+
+    /// The text and the parameters of the query whose rows [`Sample::add`] takes. It stays within [`Self::span`], for
+    /// which the caller has the permission.
+    #[must_use]
+    pub fn sample_query(&self, rows: u64) -> (String, Vec<String>) {
+        let (filter, bounds, rows) = match self.span() {
+            Some(span) if span.end.is_empty() => ("WHERE _key >= $1", vec![span.start], rows),
+            Some(span) => ("WHERE _key >= $1 AND _key < $2", vec![span.start, span.end], rows),
+            None => ("", Vec::new(), 0),
+        };
+        let parameters = bounds.into_iter().map(|key| Value::String(key.into()).to_json());
+        // The second column tells a stored object `{"base64": …}` from the cell of a binary value.
+        (format!("SELECT _value, base64 FROM '' {filter} LIMIT {rows}"), parameters.collect())
+    }
+}
+
+/// The value of a row of [`Query::sample_query`] as compact JSON. A text stands for a binary value.
+pub(crate) fn sampled_value(cells: &[String]) -> &[u8] {
+    match cells {
+        [value, member] if !(value.starts_with(r#"{"base64":""#) && member == "null") => {
+            value.as_bytes()
+        }
+        _ => br#""binary""#,
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct SampledField {
+    /// As a query writes it.
+    pub name: String,
+    pub types: Types,
+    rows: u64,
+    /// The number of the last row that had it: an object may repeat a name.
+    last_row: u64,
+}
+
+/// The fields of some rows. It does not look into arrays.
+#[derive(Debug, Default)]
+pub struct Sample {
+    /// In the order of their first occurrence.
+    pub(crate) fields: Vec<SampledField>,
+    positions: BTreeMap<String, usize>,
+    pub(crate) rows: u64,
+    bytes: usize,
+    members: usize,
+    omits_fields: bool,
+}
+
+impl Sample {
+    /// The columns of `DESCRIBE`, and the number of rows that it reads.
+    pub const COLUMNS: [&'static str; 3] = ["field", "type", "rows"];
+    pub const DESCRIBED_ROWS_MAX: u64 = 1000;
+
+    /// True if it takes no more rows.
+    #[must_use]
+    pub const fn is_full(&self) -> bool {
+        // The other half is for completing the last row.
+        self.bytes >= BYTES_MAX || self.members >= MEMBERS_MAX / 2
+    }
+
+    /// Adds a row of [`Query::sample_query`].
+    pub fn add(&mut self, cells: &[String]) {
+        if self.is_full() {
+            return;
+        }
+        let json = sampled_value(cells);
+        self.rows += 1;
+        self.bytes += json.len();
+        if Types::of_json(json) == Types::OBJECT {
+            self.omits_fields |= self.add_members(json, &mut FieldPath::default()).is_none();
+        } else {
+            self.add_field(&FieldPath::default(), json);
+        }
+    }
+
+    /// `None` if it stops before the end of the object.
+    fn add_members(&mut self, object: &[u8], path: &mut FieldPath) -> Option<()> {
+        let mut at = 1;
+        while object.get(at) == Some(&b'"') {
+            self.members += 1;
+            (self.members <= MEMBERS_MAX).then_some(())?;
+            let colon = string_end(object, at)?.0;
+            let end = member_end(object, colon)?;
+            let (name, json) = (unescape(&object[at + 1..colon - 1]), object.get(colon + 1..end)?);
+            path.0.push(Step::Member(String::from_utf8_lossy(&name).into_owned()));
+            if self.add_field(path, json) && Types::of_json(json) == Types::OBJECT {
+                self.add_members(json, path)?;
+            }
+            path.0.pop();
+            at = end + 1;
+        }
+        Some(())
+    }
+
+    /// False if the field is left out.
+    fn add_field(&mut self, path: &FieldPath, json: &[u8]) -> bool {
+        let name = path.to_string();
+        let position = self.positions.get(&name).copied().unwrap_or(self.fields.len());
+        if position == LISTED_FIELDS_MAX || path.0.len() > DEPTH_MAX || name.len() > NAME_BYTES_MAX
+        {
+            self.omits_fields = true;
+            return false;
+        }
+        if position == self.fields.len() {
+            self.positions.insert(name.clone(), position);
+            self.fields.push(SampledField { name, types: Types::NONE, rows: 0, last_row: 0 });
+        }
+        let field = &mut self.fields[position];
+        field.types = field.types.with(Types::of_json(json));
+        field.rows += u64::from(field.last_row != self.rows);
+        field.last_row = self.rows;
+        true
+    }
+
+    /// The result of `DESCRIBE`.
+    #[must_use]
+    pub fn description(&self) -> Vec<Cells> {
+        let text = |text: &str| Value::String(text.as_bytes().into()).to_json();
+        let row = |field: &SampledField| {
+            vec![text(&field.name), text(&field.types.names()), field.rows.to_string()]
+        };
+        self.fields.iter().map(row).collect()
+    }
+
+    /// What the result of `DESCRIBE` does not cover.
+    #[must_use]
+    pub fn notices(&self) -> Vec<String> {
+        let mut notices = Vec::new();
+        if self.is_full() || self.rows == Self::DESCRIBED_ROWS_MAX {
+            notices.push(format!("the sample ends after row {}; later rows may differ", self.rows));
+        }
+        if self.omits_fields {
+            notices.push(format!(
+                "some fields are left out; DESCRIBE lists {LISTED_FIELDS_MAX} fields of up to {DEPTH_MAX} levels and {NAME_BYTES_MAX} bytes"
+            ));
+        }
+        notices
+    }
+}
+
+/// The offset of the comma or brace that ends the member whose colon is at `at`.
+fn member_end(object: &[u8], mut at: usize) -> Option<usize> {
+    let mut depth = 0_usize;
+    loop {
+        match object.get(at)? {
+            b',' | b'}' | b']' if depth == 0 => return Some(at),
+            b'"' => at = string_end(object, at)?.0 - 1,
+            b'{' | b'[' => depth += 1,
+            b'}' | b']' => depth -= 1,
+            _ => {}
+        }
+        at += 1;
+    }
+}

@@ -1,0 +1,127 @@
+//! The calls of functions and aggregates, and `CAST`.
+
+use super::lexer::Token;
+use super::parser::{Parsed, Parser};
+use super::typing::{self, as_number, folded};
+use crate::aggregate::{Aggregate, Function};
+use crate::expression::{Expression, Source};
+use crate::like::Pattern;
+use crate::limits::COLUMNS_MAX;
+use crate::scalar::{OPERANDS_MAX, Scalar, Type};
+use rangedb_types::text::excerpt;
+
+const FUNCTIONS: &str = "count, sum, avg, min, max, coalesce, round, abs, lower, upper, length, substr, starts_with and contains";
+
+impl Parser<'_> {
+    /// After the name of the function.
+    pub fn call(&mut self, name: Token<'_>) -> Parsed<Expression> {
+        self.require("(")?;
+        let call = match name.text.to_ascii_lowercase().as_str() {
+            "count" => self.aggregate(name, Function::Count),
+            "sum" => self.aggregate(name, Function::Sum),
+            "avg" => self.aggregate(name, Function::Average),
+            "min" => self.aggregate(name, Function::Min),
+            "max" => self.aggregate(name, Function::Max),
+            "abs" => self.scalar(name, Scalar::Abs, (1, 1)),
+            "round" => self.scalar(name, Scalar::Round, (1, 2)),
+            "lower" => self.scalar(name, Scalar::Lower, (1, 1)),
+            "upper" => self.scalar(name, Scalar::Upper, (1, 1)),
+            "length" => self.scalar(name, Scalar::Length, (1, 1)),
+            "substr" | "substring" => self.scalar(name, Scalar::Substr, (2, OPERANDS_MAX)),
+            "coalesce" => {
+                self.arguments(name, (2, COLUMNS_MAX)).map(Expression::Coalesce).map(folded)
+            }
+            "cast" => self.cast(),
+            "starts_with" => self.search(Pattern::starts_with),
+            "contains" => self.search(Pattern::contains),
+            "any" => Err(self.error(name, "ANY is supported only in value = ANY(array)")),
+            "exists" | "all" => Err(self.error(name, "a subquery is not supported")),
+            other => {
+                let other = excerpt(other.as_bytes());
+                let message =
+                    format!("the function {other}() is not supported; there are {FUNCTIONS}");
+                Err(self.error(name, message))
+            }
+        }?;
+        self.require(")").map(|()| call)
+    }
+
+    fn scalar(
+        &mut self,
+        name: Token<'_>,
+        scalar: Scalar,
+        counts: (usize, usize),
+    ) -> Parsed<Expression> {
+        Ok(typing::call(scalar, self.arguments(name, counts)?))
+    }
+
+    fn arguments(
+        &mut self,
+        name: Token<'_>,
+        (min, max): (usize, usize),
+    ) -> Parsed<Vec<Expression>> {
+        let mut arguments = vec![self.expression()?];
+        while self.accept(",") {
+            arguments.push(self.expression()?);
+        }
+        if !self.peek().is(")") {
+            return Err(self.unexpected("`,` or `)`"));
+        }
+        if (min..=max).contains(&arguments.len()) {
+            return Ok(arguments);
+        }
+        let count =
+            if max == 1 { "one argument".to_owned() } else { format!("{min} to {max} arguments") };
+        Err(self.error(name, format!("{}() takes {count}", name.text)))
+    }
+
+    fn aggregate(&mut self, name: Token<'_>, function: Function) -> Parsed<Expression> {
+        if self.is_in_row {
+            let message = format!(
+                "{}() is not allowed in WHERE or in another aggregate; HAVING filters groups",
+                name.text
+            );
+            return Err(self.error(name, message));
+        }
+        let is_distinct =
+            self.accept("DISTINCT") && !matches!(function, Function::Min | Function::Max);
+        let may_count_rows =
+            function == Function::Count && !is_distinct && self.peek_after(1).is(")");
+        self.is_in_row = true;
+        let mut of = if may_count_rows && (self.accept("*") || self.accept("1")) {
+            Expression::Source(Source::Key)
+        } else if self.peek().is("*") {
+            return Err(self.error(self.peek(), format!("{}() takes a field here", name.text)));
+        } else {
+            self.arguments(name, (1, 1))?.remove(0)
+        };
+        self.is_in_row = false;
+        if matches!(function, Function::Sum | Function::Average) {
+            of = as_number(of);
+        }
+        let aggregate = Aggregate { function, of, is_distinct };
+        let known = self.aggregates.iter().position(|it| *it == aggregate);
+        self.aggregates.extend(known.is_none().then_some(aggregate));
+        Ok(Expression::Slot(known.unwrap_or(self.aggregates.len() - 1)))
+    }
+
+    fn cast(&mut self) -> Parsed<Expression> {
+        let operand = self.expression()?;
+        self.require("AS")?;
+        let name = self.advance();
+        let target = match name.text.to_ascii_uppercase().as_str() {
+            "INTEGER" | "INT" | "BIGINT" => Type::Integer,
+            "REAL" | "FLOAT" | "DOUBLE" => Type::Real,
+            "NUMERIC" | "DECIMAL" => Type::Numeric,
+            "TEXT" | "VARCHAR" => Type::Text,
+            _ => return Err(self.error(name, "CAST converts to INTEGER, REAL, NUMERIC or TEXT")),
+        };
+        Ok(typing::call(Scalar::Cast(target), vec![operand]))
+    }
+
+    fn search(&mut self, pattern: fn(&[u8]) -> Pattern) -> Parsed<Expression> {
+        let text = self.operand()?;
+        self.require(",")?;
+        Ok(Expression::Like(Box::new(text), pattern(&self.string("the text to find")?)))
+    }
+}
