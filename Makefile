@@ -98,8 +98,11 @@ test: verify ## Those, fixed seeds of the simulation, and the tests of whole clu
 	@$(RUN_TESTS) operator-unit
 	@$(RUN_TESTS) replication-drill
 	@$(RUN_TESTS) etcd-port $(OR_SKIPPED)
+	@$(RUN_TESTS) etcd-certificates $(OR_SKIPPED)
+	@$(RUN_TESTS) etcd-snapshots $(OR_SKIPPED)
+	@$(RUN_TESTS) etcd-logins $(OR_SKIPPED)
 	@$(RUN_TESTS) etcd-compare $(OR_SKIPPED)
-	@$(RUN_TESTS) queries-short
+	@$(RUN_TESTS) queries-short $(OR_SKIPPED)
 	@$(RUN_TESTS) helm-values $(OR_SKIPPED)
 	@$(RUN_TESTS) python $(OR_SKIPPED)
 	@$(RUN_TESTS) typescript $(OR_SKIPPED)

@@ -47,6 +47,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "rangedb.internal.v1.MetadataBytes",
         "rangedb.internal.v1.FollowMetadataResponse",
         "rangedb.internal.v1.ImportMetadataRequest",
+        "rangedb.internal.v1.ImportStoreUsersRequest",
         "rangedb.internal.v1.AuthRecord",
         "rangedb.internal.v1.ChangeAuthRequest",
         "rangedb.internal.v1.TokenKeyResponse",
@@ -54,6 +55,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .build_server(std::env::var_os("CARGO_FEATURE_SERVER").is_some())
         .bytes(".")
+        // Rare and large, so they would set the size of every request and response.
+        .boxed(".rangedb.internal.v1.DataRequest.operation.query")
+        .boxed(".rangedb.internal.v1.DataResponse.result.query")
         .codec_path("crate::codec::BoundedCodec")
         .compile_fds_with_config(all, config)?;
     Ok(())

@@ -258,7 +258,7 @@ case $part in
     speed)
         build_tests speed
         RANGEDB_TEST_SPEED=1 run_long "$(listed speed)"
-        RANGEDB_TEST_SPEED=1 tests/etcd/run.sh maintenance "$programs" -k check_perf
+        RANGEDB_TEST_SPEED=1 tests/etcd/run.sh maintenance "$target_dir/speed" -k check_perf
         ;;
     *) die "there is no part '$part'; CONTRIBUTING.md lists them" ;;
 esac

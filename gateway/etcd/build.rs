@@ -26,7 +26,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The codec looks up its limits by message name.
     config.enable_type_names();
     // They contain secrets; `src/wire.rs` implements Debug without them.
-    config.skip_debug(["etcdserverpb.AuthenticateRequest", "etcdserverpb.AuthenticateResponse"]);
+    config.skip_debug([
+        "etcdserverpb.AuthenticateRequest",
+        "etcdserverpb.AuthenticateResponse",
+        "etcdserverpb.AuthUserAddRequest",
+        "etcdserverpb.AuthUserChangePasswordRequest",
+    ]);
     tonic_prost_build::configure()
         .build_server(false)
         .bytes(".")

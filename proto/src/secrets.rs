@@ -29,8 +29,8 @@ debug_without_secrets!(LinkCredentials {});
 mod internal {
     use crate::internal::v1::{
         AuthRecord, ChangeAuthRequest, ChangeJobRequest, ChangeJobResponse,
-        ChangeReplicationRequest, FollowMetadataResponse, ImportMetadataRequest, MetadataBytes,
-        ReplicationRecords, TokenKeyResponse,
+        ChangeReplicationRequest, FollowMetadataResponse, ImportMetadataRequest,
+        ImportStoreUsersRequest, MetadataBytes, ReplicationRecords, TokenKeyResponse,
     };
     use std::fmt;
 
@@ -43,6 +43,7 @@ mod internal {
     debug_without_secrets!(ReplicationRecords { links, exports });
     debug_without_secrets!(MetadataBytes {});
     debug_without_secrets!(FollowMetadataResponse { revision, version, has_waited });
+    debug_without_secrets!(ImportStoreUsersRequest { prefix, into, with_secrets });
     debug_without_secrets!(ImportMetadataRequest { with_secrets });
 }
 

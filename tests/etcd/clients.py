@@ -20,13 +20,11 @@ SUITES = {"aetcd": ["tests/integration", "--asyncio-mode=auto"], "etcd3gw": ["et
 ALARMS = "alarms cannot be activated"
 DIFFERENCES = {
     "aetcd": {
-        "test_auth": "users are managed with rangedb-cli",
         "test_create_alarm_all_members": ALARMS,
         "test_create_alarm_specific_member": ALARMS,
         "test_list_alarms": ALARMS,
         "test_disarm_alarm": ALARMS,
         "test_hash": "Hash is not offered",
-        "test_snapshot": "Snapshot is not offered",
     },
     "etcd3gw": {},
 }

@@ -69,7 +69,7 @@ class AsEtcd(WithSystem):
     @staticmethod
     def kind(folder):
         (folder / "settings.toml").write_text('gateway.memory_limit = "128MiB"')
-        return Etcd(folder) if IS_REFERENCE else Dev(folder, "--config", folder / "settings.toml")
+        return Etcd(folder, "--metrics=extensive") if IS_REFERENCE else Dev(folder, "--config", folder / "settings.toml")
 
     def test_etcdctl_puts_gets_and_deletes(self):
         self.assertEqual(self.etcdctl("put", "kv/a", "1"), "OK\n")
@@ -162,8 +162,7 @@ class AsEtcd(WithSystem):
 
     @unittest.skipIf(IS_REFERENCE, "etcd offers these calls")
     def test_refused_calls_name_a_command_of_rangedb(self):
-        self.assertIn("rangedb-cli auth user", self.etcdctl.refusal("user", "list"))
-        self.assertIn("rangedb-cli admin backup", self.etcdctl.refusal("snapshot", "save", self.folder / "snapshot"))
+        self.assertIn("rangedb-cli admin nodes", self.etcdctl.refusal("member", "remove", "1"))
         self.assertIn("--etcd-listen", Etcdctl(self.system.native).refusal("get", "a"))
         self.assertIn("--etcd-listen", self.post("cluster/member/add", {}, status=501)["message"])
 
@@ -207,6 +206,38 @@ class AsEtcd(WithSystem):
             wait_until("the key is copied", lambda: etcd.etcdctl("get", "back/a") == "back/a\n1\n")
             self.etcdctl("del", "back/a")
             wait_until("the deletion is copied", lambda: etcd.etcdctl("get", "back/a") == "")
+
+    def test_the_hash_of_a_revision_stays(self):
+        def hashed(*flags):
+            return self.etcdctl.json("endpoint", "hashkv", *flags)[0]["HashKV"]
+
+        old = self.etcdctl.json("put", "hashed", "1")["header"]["revision"]
+        first = hashed(f"--rev={old}")["hash"]
+        new = self.etcdctl.json("put", "hashed", "1")["header"]["revision"]
+        self.assertNotEqual(hashed()["hash"], first)
+        self.assertEqual(hashed(f"--rev={old}")["hash"], first)
+        if not IS_REFERENCE:  # etcd 3.5.1 lacks the route.
+            self.assertEqual(self.post("maintenance/hashkv", {"revision": old})["hash"], first)
+        self.etcdctl("compact", new)
+        self.assertEqual(hashed()["compact_revision"], new)
+        self.assertIn("has been compacted", self.etcdctl.refusal("endpoint", "hashkv", f"--rev={old}"))
+        self.assertIn("future revision", self.etcdctl.refusal("endpoint", "hashkv", f"--rev={2**62}"))
+
+    def test_metrics_have_the_names_and_labels_of_etcd(self):
+        self.etcdctl("get", "a")
+        self.etcdctl.refusal("get", "a", f"--rev={2**62}")
+        lines = fetch(f"{self.system.endpoints[0]}/metrics").splitlines()
+        values = dict(line.rsplit(" ", 1) for line in lines if not line.startswith("#"))
+        labels = 'grpc_method="Range",grpc_service="etcdserverpb.KV",grpc_type="unary"'
+        for series in (
+            *(f'grpc_server_handled_total{{grpc_code="{code}",{labels}}}' for code in ("OK", "OutOfRange")),
+            f'grpc_server_handling_seconds_bucket{{{labels},le="+Inf"}}',
+            "etcd_server_has_leader",
+            "etcd_mvcc_db_total_size_in_bytes",
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "process_resident_memory_bytes",
+        ):
+            self.assertGreater(float(values[series]), 0, series)
 
     @unittest.skipIf(IS_REFERENCE, "etcd has other metrics")
     def test_calls_are_counted(self):
@@ -276,6 +307,9 @@ class WithUsers(WithSystem):
         self.assertIn("authentication failed", self.client("--user", "ann:wrong").refusal("get", "/app/a"))
         self.assertEqual(self.post("kv/range", {"key": "YQ=="}, status=401, Authorization="wrong")["code"], 16)
         self.assertEqual(self.post("cluster/member/list", {})["members"][0]["clientURLs"], self.system.endpoints)
+        metrics = self.request("/metrics").read().decode()
+        for code in ("InvalidArgument", "Unauthenticated"):
+            self.assertIn(f'grpc_server_handled_total{{grpc_code="{code}",grpc_method="Range"', metrics)
 
     def test_json_is_served_over_http_2(self):
         url = self.system.endpoints[0].replace("127.0.0.1", "localhost") + "/v3/cluster/member/list"

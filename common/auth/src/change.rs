@@ -5,14 +5,17 @@
 
 use crate::directory::{Directory, RecordChange};
 use crate::records::{
-    API_KEYS, API_KEYS_MAX, DESCRIPTION_BYTES_MAX, GRANTS_MAX, ROLES, ROLES_MAX, ROLES_OF_ONE_MAX,
-    SIGNING_KEYS, USERS, USERS_MAX, is_valid_name,
+    ALL_STORES_BYTES_MAX, API_KEYS, API_KEYS_MAX, DESCRIPTION_BYTES_MAX, GRANTS_MAX, ROLES,
+    ROLES_MAX, ROLES_OF_ONE_MAX, SIGNING_KEYS, STORE_BYTES_MAX, USERS, USERS_MAX, from_base64,
+    is_valid_name, to_base64,
 };
+use crate::store::{Author, StoreChange, StoreRejection, StoreUsers, store_name};
 use crate::token::TOKEN_LIFETIME_MAX;
 use crate::{
     ApiKeyRecord, BUILT_IN_ROLES, Grant, RoleRecord, Secret, SigningKeyRecord, UserRecord,
 };
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// A change of users, roles, API keys or signing keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +63,13 @@ pub enum Change {
         secret: Secret,
         now: u64,
     },
+    /// Changes the users or roles of the etcd store with this prefix. Feature level 3.
+    OfStore {
+        #[serde(serialize_with = "to_base64", deserialize_with = "from_base64")]
+        prefix: Vec<u8>,
+        author: Author,
+        change: StoreChange,
+    },
 }
 
 /// Why a change was refused. Nothing has changed.
@@ -88,6 +98,8 @@ pub enum Rejection {
     InvalidGrant,
     #[error("the password or the tokens of `{0}` were replaced during this call; log in again")]
     Superseded(String),
+    #[error(transparent)]
+    OfStore(#[from] StoreRejection),
 }
 
 fn too_many(what: &str, limit: usize) -> Rejection {
@@ -136,6 +148,10 @@ impl Directory {
                 vec![(format!("{API_KEYS}{id}"), None)]
             }
             Change::AddSigningKey { id, secret, now } => self.add_signing_key(id, secret, *now),
+            Change::OfStore { prefix, author, change } => {
+                let after = self.store(prefix).after(author, change, revision)?;
+                return self.replace_store(prefix, &after);
+            }
         };
         self.keep_an_admin(&mut changes)?;
         Ok(changes)
@@ -173,6 +189,34 @@ impl Directory {
         let keys =
             keys.map(|(id, key)| Change::CreateApiKey { id: id.to_owned(), key: key.clone() });
         roles.chain(users).chain(keys).collect()
+    }
+
+    /// The changes that give an etcd store these users. At a limit, its records can still be removed, and a login required.
+    fn replace_store(
+        &self,
+        prefix: &[u8],
+        after: &StoreUsers,
+    ) -> Result<Vec<RecordChange>, Rejection> {
+        let bytes = |records: &BTreeMap<String, String>| -> usize {
+            records.iter().map(|(key, json)| key.len() + json.len()).sum()
+        };
+        let (name, before) = (store_name(prefix), self.store(prefix));
+        let (old, new) = (before.records(&name), after.records(&name));
+        if after.entries() > before.entries() {
+            if bytes(&new) > STORE_BYTES_MAX {
+                return Err(too_many("bytes of users and roles in one store", STORE_BYTES_MAX));
+            }
+            let all: usize = self.stores.iter().map(|(name, it)| bytes(&it.records(name))).sum();
+            if all - bytes(&old) + bytes(&new) > ALL_STORES_BYTES_MAX {
+                return Err(too_many(
+                    "bytes of users and roles in all stores",
+                    ALL_STORES_BYTES_MAX,
+                ));
+            }
+        }
+        let keys = old.keys().filter(|key| !new.contains_key(*key)).chain(new.keys());
+        let changed = keys.filter(|key| old.get(*key) != new.get(*key));
+        Ok(changed.map(|key| (key.clone(), new.get(key).cloned())).collect())
     }
 
     fn user_after(&self, change: &Change, revision: u64) -> Result<UserRecord, Rejection> {

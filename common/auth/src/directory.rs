@@ -1,8 +1,8 @@
 //! All users, roles, API keys and signing keys of a cluster, as an index of the stored records.
 
-use crate::records::{API_KEYS, BUILT_IN_ROLES, ROLES, SIGNING_KEYS, USERS};
+use crate::records::{API_KEYS, BUILT_IN_ROLES, ROLES, SIGNING_KEYS, USERS, set_record};
+use crate::store::{StoreUsers, split_key, store_name};
 use crate::{ADMIN_ROLE, Action, ApiKeyRecord, Grant, RoleRecord, SigningKeyRecord, UserRecord};
-use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 
 /// The new value of a record as JSON; `None` removes it.
@@ -23,6 +23,8 @@ pub struct Directory {
     pub(crate) roles: BTreeMap<String, RoleRecord>,
     pub(crate) api_keys: BTreeMap<String, ApiKeyRecord>,
     pub(crate) signing_keys: BTreeMap<String, SigningKeyRecord>,
+    /// The etcd stores that have records.
+    pub(crate) stores: BTreeMap<String, StoreUsers>,
 }
 
 impl Directory {
@@ -43,29 +45,36 @@ impl Directory {
     /// # Errors
     /// `CorruptRecord`; nothing has changed.
     pub fn update(&mut self, key: &str, json: Option<&str>) -> Result<(), CorruptRecord> {
-        fn set<T: DeserializeOwned>(
-            records: &mut BTreeMap<String, T>,
-            name: &str,
-            json: Option<&str>,
-        ) -> Result<(), serde_json::Error> {
-            match json {
-                Some(json) => records.insert(name.to_owned(), serde_json::from_str(json)?),
-                None => records.remove(name),
-            };
-            Ok(())
-        }
         let result = if let Some(name) = key.strip_prefix(USERS) {
-            set(&mut self.users, name, json)
+            set_record(&mut self.users, name, json)
         } else if let Some(name) = key.strip_prefix(ROLES) {
-            set(&mut self.roles, name, json)
+            set_record(&mut self.roles, name, json)
         } else if let Some(id) = key.strip_prefix(API_KEYS) {
-            set(&mut self.api_keys, id, json)
+            set_record(&mut self.api_keys, id, json)
         } else if let Some(id) = key.strip_prefix(SIGNING_KEYS) {
-            set(&mut self.signing_keys, id, json)
+            set_record(&mut self.signing_keys, id, json)
+        } else if let Some((store, rest)) = split_key(key) {
+            let updated = self.stores.entry(store.to_owned()).or_default().update(rest, json);
+            if self.stores[store] == StoreUsers::default() {
+                self.stores.remove(store);
+            }
+            updated
         } else {
             Ok(())
         };
         result.map_err(|error| CorruptRecord { key: key.to_owned(), why: error.to_string() })
+    }
+
+    /// The users and roles of the etcd store with this prefix.
+    #[must_use]
+    pub fn store(&self, prefix: &[u8]) -> StoreUsers {
+        self.stores.get(&store_name(prefix)).cloned().unwrap_or_default()
+    }
+
+    /// The changes that remove all records of an etcd store.
+    #[must_use]
+    pub fn store_removal(&self, prefix: &[u8]) -> Vec<RecordChange> {
+        self.store(prefix).records(&store_name(prefix)).into_keys().map(|key| (key, None)).collect()
     }
 
     #[must_use]

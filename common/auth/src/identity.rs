@@ -2,12 +2,13 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 const USER: &str = "user:";
 const API_KEY: &str = "api-key:";
 const ANONYMOUS: &str = "anonymous";
 
-/// The identity of a caller. As text: `user:NAME`, `api-key:ID` or `anonymous`.
+/// The identity of a caller. As text: `user:NAME`, `api-key:ID`, `store-user:PREFIX:NAME` or `anonymous`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Identity {
     User(String),
@@ -15,6 +16,22 @@ pub enum Identity {
     ApiKey(String),
     /// Any caller of a gateway that requires no identity.
     Anonymous,
+    /// A caller that only the etcd port of this store knows. `user` is empty if it has no credentials.
+    OfStore {
+        store: Arc<str>,
+        user: String,
+    },
+}
+
+impl Identity {
+    /// `None` unless the caller belongs to an etcd store.
+    #[must_use]
+    pub fn store_user(&self) -> Option<&str> {
+        match self {
+            Self::OfStore { user, .. } => Some(user),
+            _ => None,
+        }
+    }
 }
 
 impl fmt::Display for Identity {
@@ -22,7 +39,10 @@ impl fmt::Display for Identity {
         match self {
             Self::User(name) => write!(f, "{USER}{name}"),
             Self::ApiKey(id) => write!(f, "{API_KEY}{id}"),
-            Self::Anonymous => f.write_str(ANONYMOUS),
+            Self::OfStore { store, user } if !user.is_empty() => {
+                write!(f, "store-user:{store}:{}", user.escape_debug())
+            }
+            Self::Anonymous | Self::OfStore { .. } => f.write_str(ANONYMOUS),
         }
     }
 }

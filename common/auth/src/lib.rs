@@ -13,6 +13,8 @@ mod password;
 mod permissions;
 mod principals;
 mod records;
+mod store;
+mod store_principals;
 mod token;
 
 pub use action::{Action, InvalidAction};
@@ -21,7 +23,8 @@ pub use change::{Change, Rejection};
 pub use directory::{CorruptRecord, Directory, RecordChange};
 pub use identity::{Identity, InvalidIdentity};
 pub use password::{
-    InvalidPassword, PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN, hash_password, verify_password,
+    InvalidPassword, PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN, hash_password, hash_store_password,
+    verify_password,
 };
 pub use permissions::{End, Permissions};
 pub use principals::{Principals, Session};
@@ -30,4 +33,8 @@ pub use records::{
     Grant, InvalidGrant, NAME_BYTES_MAX, ROLES_OF_ONE_MAX, RoleRecord, Secret, SigningKeyRecord,
     UserRecord, is_valid_name,
 };
+pub use store::{
+    Author, GrantedKeys, STORE_LOGINS, StoreChange, StoreGrant, StoreRejection, StoreUsers,
+};
+pub use store_principals::{ServedStore, StorePrincipals};
 pub use token::{CredentialError, TOKEN_LIFETIME, TOKEN_LIFETIME_MAX};

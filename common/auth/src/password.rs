@@ -28,7 +28,18 @@ fn argon2() -> Argon2<'static> {
 /// # Errors
 /// `InvalidPassword` if it is too short or too long.
 pub fn hash_password(password: &str, salt: u128) -> Result<String, InvalidPassword> {
-    if !(PASSWORD_BYTES_MIN..=PASSWORD_BYTES_MAX).contains(&password.len()) {
+    if password.len() < PASSWORD_BYTES_MIN {
+        return Err(InvalidPassword);
+    }
+    hash_store_password(password, salt)
+}
+
+/// [`hash_password`] for the user of an etcd store, whose password may be as short as in etcd.
+///
+/// # Errors
+/// `InvalidPassword` if it is too long.
+pub fn hash_store_password(password: &str, salt: u128) -> Result<String, InvalidPassword> {
+    if password.len() > PASSWORD_BYTES_MAX {
         return Err(InvalidPassword);
     }
     let salt = SaltString::encode_b64(&salt.to_be_bytes()).map_err(|_| InvalidPassword)?;

@@ -1,6 +1,7 @@
 //! What an identity may do with which keys.
 
 use crate::{Action, Grant};
+use rangedb_types::Span;
 
 /// The end of a span of keys, exclusive. A separate variant for "all following keys" cannot be confused with a key, as
 /// an empty end could.
@@ -26,12 +27,6 @@ struct Allowed {
 }
 
 impl Allowed {
-    /// The keys with a prefix. Prefixes that consist of 0xFF have no end.
-    fn of_prefix(prefix: &[u8]) -> Self {
-        let end = rangedb_types::Span::of_prefix(prefix).end;
-        Self { start: prefix.to_vec(), end: Some(end).filter(|end| !end.is_empty()) }
-    }
-
     fn reaches(&self, end: End<'_>) -> bool {
         match (&self.end, end) {
             (None, _) => true,
@@ -48,13 +43,18 @@ pub struct Permissions([Vec<Allowed>; Action::ALL.len()]);
 impl Permissions {
     /// The permissions that these grants give together.
     pub fn new<'a>(grants: impl IntoIterator<Item = &'a Grant>) -> Self {
+        Self::of_spans(grants.into_iter().flat_map(|grant| {
+            let included = Action::ALL.into_iter().filter(|action| *action <= grant.action);
+            included.map(|action| (action, Span::of_prefix(&grant.prefix)))
+        }))
+    }
+
+    /// Permits exactly these actions, each on its span.
+    pub(crate) fn of_spans(spans: impl IntoIterator<Item = (Action, Span)>) -> Self {
         let mut permissions = Self::default();
-        for grant in grants {
-            for (action, spans) in Action::ALL.into_iter().zip(&mut permissions.0) {
-                if action <= grant.action {
-                    spans.push(Allowed::of_prefix(&grant.prefix));
-                }
-            }
+        for (action, Span { start, end }) in spans {
+            let end = Some(end).filter(|end| !end.is_empty());
+            permissions.0[action as usize].push(Allowed { start, end });
         }
         for spans in &mut permissions.0 {
             spans.sort_by(|one, other| one.start.cmp(&other.start));

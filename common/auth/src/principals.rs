@@ -10,16 +10,16 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-#[derive(Debug)]
-struct Principal {
-    roles: Vec<String>,
-    permissions: Permissions,
-    rate_limit: u32,
-    generation: u64,
+#[derive(Debug, Default)]
+pub(crate) struct Principal {
+    pub roles: Vec<String>,
+    pub permissions: Permissions,
+    pub rate_limit: u32,
+    pub generation: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Credential {
+pub(crate) enum Credential {
     Token { generation: u64 },
     ApiKey,
     Certificate,
@@ -29,10 +29,10 @@ enum Credential {
 /// A recognised caller.
 #[derive(Clone, Debug)]
 pub struct Session {
-    identity: Identity,
-    credential: Credential,
-    expires_at: u64,
-    principal: Arc<Principal>,
+    pub(crate) identity: Identity,
+    pub(crate) credential: Credential,
+    pub(crate) expires_at: u64,
+    pub(crate) principal: Arc<Principal>,
 }
 
 impl Session {
@@ -179,7 +179,7 @@ impl Principals {
         let principal = match &identity {
             Identity::User(name) => self.users.get(name),
             Identity::ApiKey(id) => self.api_keys.get(id),
-            Identity::Anonymous => None,
+            Identity::Anonymous | Identity::OfStore { .. } => None,
         };
         // The user may have been created or changed since the records were made.
         if matches!(credential, Credential::Token { generation } if generation > self.revision) {

@@ -3,7 +3,9 @@
 use crate::Action;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -22,7 +24,10 @@ pub(crate) const ROLES_MAX: usize = 1_000;
 pub const GRANTS_MAX: usize = 100;
 pub const ROLES_OF_ONE_MAX: usize = 20;
 pub const DESCRIPTION_BYTES_MAX: usize = 200;
-const PREFIX_BYTES_MAX: usize = 1024;
+pub(crate) const PREFIX_BYTES_MAX: usize = 1024;
+/// The size of the records of one etcd store, and of all. Gateways receive all records in one message.
+pub(crate) const STORE_BYTES_MAX: usize = 256 << 10;
+pub(crate) const ALL_STORES_BYTES_MAX: usize = 2 << 20;
 
 /// The built-in role that may do everything.
 pub const ADMIN_ROLE: &str = "admin";
@@ -37,10 +42,30 @@ pub fn is_valid_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
+/// Reads a record into its index, or removes it.
+pub(crate) fn set_record<T: DeserializeOwned>(
+    records: &mut BTreeMap<String, T>,
+    name: &str,
+    json: Option<&str>,
+) -> serde_json::Result<()> {
+    match json {
+        Some(json) => records.insert(name.to_owned(), serde_json::from_str(json)?),
+        None => records.remove(name),
+    };
+    Ok(())
+}
+
 /// A text that is never shown by `Debug`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(pub String);
+
+impl Secret {
+    /// A new key for signing tokens.
+    pub fn random(random: &mut impl rangedb_types::Random) -> Self {
+        Self(format!("{:032x}{:032x}", random.next_id(), random.next_id()))
+    }
+}
 
 impl fmt::Debug for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -56,11 +81,11 @@ pub struct Grant {
     pub prefix: Vec<u8>,
 }
 
-fn to_base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn to_base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(&BASE64.encode(bytes))
 }
 
-fn from_base64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+pub(crate) fn from_base64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
     BASE64.decode(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
 }
 

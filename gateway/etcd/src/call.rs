@@ -8,7 +8,7 @@ use rangedb_service::calls::{CallMemory, CallReservation, RESERVATION_TIMEOUT};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// What a call does with keys. The permission to write includes that to read.
+/// What a call does with keys. A user of the store may be permitted to write without reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     Read,

@@ -4,6 +4,10 @@
 
 use std::fmt;
 
+pub mod authpb {
+    tonic::include_proto!("authpb");
+}
+
 pub mod mvccpb {
     tonic::include_proto!("mvccpb");
 }
@@ -20,6 +24,7 @@ pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }
 
+pub use authpb::*;
 pub use etcdserverpb::*;
 pub use mvccpb::*;
 pub use v3electionpb::*;
@@ -31,11 +36,17 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 /// The gRPC paths of the calls that are not offered. The generated clients lack them.
 pub const REFUSED_PATHS: &[&str] = include!(concat!(env!("OUT_DIR"), "/refused.rs"));
 
-impl fmt::Debug for AuthenticateRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AuthenticateRequest").field("name", &self.name).finish_non_exhaustive()
-    }
+macro_rules! debug_without_password {
+    ($($request:ident),*) => {$(
+        impl fmt::Debug for $request {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.debug_struct(stringify!($request)).field("name", &self.name).finish_non_exhaustive()
+            }
+        }
+    )*};
 }
+
+debug_without_password!(AuthenticateRequest, AuthUserAddRequest, AuthUserChangePasswordRequest);
 
 impl fmt::Debug for AuthenticateResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

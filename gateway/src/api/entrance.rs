@@ -1,7 +1,7 @@
 //! What every call passes before its service, over gRPC and HTTP: its caller is recognised, it gets a place and
 //! memory, and its trace begins. Under overload it is refused here, before its request is decoded.
 
-use crate::auth::{AuditEvent, Auth, Caller, Outcome};
+use crate::auth::{AuditEvent, Auth, Caller, Outcome, StoreAccess};
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::response::Response;
@@ -32,6 +32,8 @@ const ANONYMOUS_DIVISOR: usize = 8;
 #[derive(Clone)]
 pub struct Entrance {
     auth: Arc<Auth>,
+    /// Only for the etcd port.
+    store: Option<StoreAccess>,
     limits: CallLimits,
     /// Shared out by identity. Only a gateway that requires an identity uses places.
     identified: CallPlaces,
@@ -54,6 +56,7 @@ impl Entrance {
         let anonymous = all / ANONYMOUS_DIVISOR;
         Self {
             auth,
+            store: None,
             limits,
             identified: CallPlaces::new(all - anonymous),
             anonymous: CallPlaces::new(anonymous),
@@ -62,9 +65,13 @@ impl Entrance {
         }
     }
 
-    /// The same entrance, with its memory and its places, for a port whose client streams have these paths.
-    pub fn with_streams(&self, streams: &'static [&'static str]) -> Self {
-        Self { limits: CallLimits { streams, ..self.limits.clone() }, ..self.clone() }
+    /// The same entrance, with its memory and its places, for the etcd port, whose client streams have these paths.
+    pub fn of_etcd_port(&self, store: StoreAccess, streams: &'static [&'static str]) -> Self {
+        Self {
+            store: Some(store),
+            limits: CallLimits { streams, ..self.limits.clone() },
+            ..self.clone()
+        }
     }
 
     /// Passes a request to `service`, with its [`Caller`] in its extensions, or refuses it. `held` is kept until the
@@ -120,7 +127,9 @@ impl Entrance {
         &self,
         request: &mut Request,
     ) -> Result<(Origin, Option<CallPlace>), Failure> {
-        if self.auth.records.is_none() {
+        let requires_login =
+            |store: &StoreAccess| store.users().is_ok_and(|it| it.requires_login());
+        if self.auth.records.is_none() && !self.store.as_ref().is_some_and(requires_login) {
             return Ok((Origin::default(), None));
         }
         let address = request.extensions().get::<ConnectionInfo>().and_then(|it| it.address);
@@ -143,15 +152,22 @@ impl Entrance {
         let (connection, path) =
             (request.extensions().get::<ConnectionInfo>(), request.uri().path());
         let address = connection.and_then(|it| it.address).map(|it| it.ip());
-        let caller = Caller::recognise(&self.auth, request.headers(), connection).inspect_err(
-            |failure| {
-                if matches!(failure, Failure::NotAuthenticated { .. }) {
-                    let caller = address.map(|it| it.to_string()).unwrap_or_default();
-                    let why = failure.to_string();
-                    self.auth.audit.record(AuditEvent::new(&caller, path, Outcome::Refused, &why));
-                }
-            },
-        )?;
+        let caller = match &self.store {
+            Some(store) => Caller::recognise_in_store(
+                &self.auth,
+                store,
+                request.headers(),
+                request.extensions(),
+            ),
+            None => Caller::recognise(&self.auth, request.headers(), connection),
+        };
+        let caller = caller.inspect_err(|failure| {
+            if matches!(failure, Failure::NotAuthenticated { .. }) {
+                let caller = address.map(|it| it.to_string()).unwrap_or_default();
+                let why = failure.to_string();
+                self.auth.audit.record(AuditEvent::new(&caller, path, Outcome::Refused, &why));
+            }
+        })?;
         let origin = Origin {
             priority: Priority::of_call(request.headers()),
             caller: caller.number(address),

@@ -4,26 +4,31 @@
 use super::grpc::AuthService;
 use super::rest::{self, HttpCalls};
 use super::{Entrance, Interface};
-use crate::auth::{AuditEvent, Auth, Caller, Outcome};
+use crate::auth::{AuditEvent, Auth, Caller, Outcome, StoreAccess};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{Extensions, HeaderMap};
 use axum::response::Response;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
-use rangedb_auth::{Action, End};
+use rangedb_auth::{
+    Action, Author, Change, End, Secret, StoreChange, StorePrincipals, hash_store_password,
+};
 use rangedb_etcd::api::{AccessControl, Client, Handler, STREAMS};
 use rangedb_etcd::{Access, Error, KeySpan};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::auth_server::Auth as _;
 use rangedb_proto::v1::{LoginRequest, LoginResponse};
 use rangedb_service::calls::Protocol;
+use rangedb_service::grpc::ConnectionInfo;
 use std::sync::Arc;
+use tokio::time::Instant;
 use tonic::Status;
 
 pub struct EtcdAccess {
     entrance: Entrance,
     auth: Arc<Auth>,
+    store: StoreAccess,
     logins: Arc<AuthService>,
     calls: HttpCalls,
     cors_origins: Vec<String>,
@@ -36,7 +41,9 @@ impl EtcdAccess {
         calls: HttpCalls,
         cors_origins: Vec<String>,
     ) -> Self {
-        Self { entrance: calls.entrance.with_streams(&STREAMS), auth, logins, calls, cors_origins }
+        let store = auth.store.clone().expect("a gateway with an etcd port follows its users");
+        let entrance = calls.entrance.of_etcd_port(store.clone(), &STREAMS);
+        Self { entrance, auth, store, logins, calls, cors_origins }
     }
 }
 
@@ -56,8 +63,74 @@ impl AccessControl for EtcdAccess {
         Some(Arc::new(EtcdCaller(RwLock::new(caller))))
     }
 
-    fn requires_login(&self) -> bool {
+    fn has_cluster_users(&self) -> bool {
         self.auth.records.is_some()
+    }
+
+    fn admits_guest(&self, request: &Extensions) -> bool {
+        self.store.admitted_name(request).is_some()
+    }
+
+    fn store_users(&self) -> Result<Arc<StorePrincipals>, Failure> {
+        self.store.users()
+    }
+
+    fn change_users(
+        &self,
+        author: Author,
+        change: StoreChange,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            let change =
+                Change::OfStore { prefix: self.store.users()?.prefix().to_vec(), author, change };
+            let revision = self.logins.propose(&change, None, deadline).await?;
+            self.store.records.wait_for(revision, deadline).await;
+            Ok(())
+        })
+    }
+
+    fn hash_password(
+        &self,
+        password: String,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Secret, Failure>> {
+        Box::pin(self.auth.hash_password(deadline, password, hash_store_password))
+    }
+
+    fn log_in_to_store<'a>(
+        &'a self,
+        request: &Extensions,
+        (name, password): (&'a str, &'a str),
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Option<String>, Failure>> {
+        let address = request.get::<ConnectionInfo>().and_then(|it| it.address).map(|it| it.ip());
+        Box::pin(async move {
+            let store = self.store.users()?;
+            if !store.requires_login() {
+                return Ok(None);
+            }
+            let user = store.records().users.get(name);
+            let stored = user.map(|user| user.password_hash.0.clone()).filter(|it| !it.is_empty());
+            let matches =
+                self.auth.verify_password((address, deadline), password.to_owned(), stored).await?;
+            // By the same records: if the password was replaced meanwhile, the token is invalid.
+            let token =
+                matches.then(|| store.issue_token(name, self.store.records.now())).flatten();
+            // Other names are audited by the login of the cluster, which follows.
+            if user.is_some() || !self.has_cluster_users() {
+                let outcome =
+                    if token.is_some() { Outcome::LoggedIn } else { Outcome::LoginRefused };
+                let from = address.map(|it| it.to_string()).unwrap_or_default();
+                self.auth.audit.record(AuditEvent::new(
+                    &store.identity(name).to_string(),
+                    "Login",
+                    outcome,
+                    &from,
+                ));
+            }
+            Ok(token)
+        })
     }
 
     fn log_in(
@@ -102,6 +175,17 @@ impl EtcdCaller {
 }
 
 impl Client for EtcdCaller {
+    fn store_user(&self) -> Option<String> {
+        self.0.read().session().identity().store_user().map(str::to_owned)
+    }
+
+    fn may_administer(&self) -> Result<Author, Error> {
+        // The request may have arrived long after its headers.
+        self.0.write().renew()?;
+        let author = self.0.read().may_administer_store();
+        author.map_err(|failure| self.refuse(failure))
+    }
+
     fn charge(&self, units: u32) -> Result<(), Failure> {
         self.0.read().charge(units)
     }

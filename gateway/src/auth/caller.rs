@@ -1,7 +1,7 @@
 //! The caller of a request.
 
-use super::{AuditEvent, Auth, Outcome, Protected};
-use rangedb_auth::{Action, CredentialError, End, Identity, Session};
+use super::{AuditEvent, Auth, Outcome, Protected, StoreAccess};
+use rangedb_auth::{Action, Author, CredentialError, End, Identity, Session};
 use rangedb_gateway_core::cluster::CopyTime;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::not_authenticated::Reason;
@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
-use tonic::codegen::http::HeaderMap;
 use tonic::codegen::http::header::AUTHORIZATION;
+use tonic::codegen::http::{Extensions, HeaderMap};
 
 /// A recognised caller, in the extensions of its request.
 #[derive(Clone)]
@@ -33,6 +33,9 @@ pub struct Caller {
     /// The end of its credentials is in the audit log. A stream may check them again while it ends.
     is_end_audited: bool,
 }
+
+/// A session by newer records, or why it has ended, and the generation of those records.
+type Renewal = (Result<Session, Failure>, u64);
 
 impl fmt::Debug for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -93,6 +96,36 @@ impl Caller {
         Ok(Self::new(auth, session, generation))
     }
 
+    /// Recognises a caller of the etcd port. The first that applies: a token of the store, credentials of the cluster, and
+    /// the name under which the port admits it. As in etcd, a wrong token is ignored while no login is required.
+    pub fn recognise_in_store(
+        auth: &Arc<Auth>,
+        access: &StoreAccess,
+        headers: &HeaderMap,
+        request: &Extensions,
+    ) -> Result<Self, Failure> {
+        let (store, generation) = access.records.of_store()?;
+        let caller = |session| Self::new(Arc::clone(auth), Arc::new(session), generation);
+        let token = bearer(headers);
+        if let Some(Ok(token)) = &token {
+            match store.bearer(token, access.records.now()) {
+                Err(CredentialError::Invalid) => {}
+                session => return session.map(caller).map_err(refused),
+            }
+        }
+        let of_cluster =
+            auth.records.as_ref().map(|_| Self::recognise(auth, headers, request.get()));
+        let refusal = match of_cluster {
+            Some(Err(refusal @ Failure::NotAuthenticated { .. })) => Some(refusal),
+            Some(recognised) => return recognised,
+            None => None,
+        };
+        let name =
+            access.admitted_name(request).filter(|_| token.is_none() || !store.requires_login());
+        let session = name.ok_or(CredentialError::Invalid).and_then(|it| store.without_token(it));
+        session.map(caller).map_err(|error| refusal.unwrap_or_else(|| refused(error)))
+    }
+
     fn new(auth: Arc<Auth>, session: Arc<Session>, generation: u64) -> Self {
         // An anonymous caller has every permission, and no rate limit.
         invariant!(
@@ -120,12 +153,7 @@ impl Caller {
     /// Checks the caller again. Calls that last long do this before each step.
     /// Fails if the credentials have expired or were revoked since.
     pub fn renew(&mut self) -> Result<(), Failure> {
-        let Some(records) = &self.auth.records else { return Ok(()) };
-        let (principals, generation) = records.current()?;
-        let now = records.now();
-        let expires_at = self.session.expires_at();
-        if generation != self.generation || (expires_at != 0 && expires_at <= now) {
-            let renewed = principals.renew(&self.session, now).map_err(refused);
+        if let Some((renewed, generation)) = self.renewed_session()? {
             if let Err(failure @ Failure::NotAuthenticated { .. }) = &renewed
                 && !std::mem::replace(&mut self.is_end_audited, true)
             {
@@ -137,6 +165,27 @@ impl Caller {
         Ok(())
     }
 
+    /// `None` while the session is up to date.
+    fn renewed_session(&self) -> Result<Option<Renewal>, Failure> {
+        let session = &*self.session;
+        let is_due = |generation, now| {
+            generation != self.generation || (1..=now).contains(&session.expires_at())
+        };
+        Ok(match (&self.auth.store, &self.auth.records) {
+            (Some(StoreAccess { records, .. }), _) if session.identity().store_user().is_some() => {
+                let ((store, generation), now) = (records.of_store()?, records.now());
+                is_due(generation, now)
+                    .then(|| (store.renew(session, now).map_err(refused), generation))
+            }
+            (_, Some(records)) => {
+                let ((principals, generation), now) = (records.current()?, records.now());
+                is_due(generation, now)
+                    .then(|| (principals.renew(session, now).map_err(refused), generation))
+            }
+            (_, None) => None,
+        })
+    }
+
     pub fn session(&self) -> &Session {
         &self.session
     }
@@ -146,6 +195,7 @@ impl Caller {
         let mut hasher = DefaultHasher::new();
         match self.session.identity() {
             Identity::Anonymous => address.hash(&mut hasher),
+            Identity::OfStore { user, .. } if user.is_empty() => address.hash(&mut hasher),
             identity => identity.hash(&mut hasher),
         }
         hasher.finish()
@@ -281,6 +331,12 @@ impl Caller {
     pub fn writes_all(&self, start: &[u8], end: &[u8]) -> bool {
         self.may_in_span(Action::Write, start, End::from_wire(end)).is_ok()
             && check_not_reserved(start).is_ok()
+    }
+
+    /// As whom the caller may change the users of the store that this gateway serves.
+    pub fn may_administer_store(&self) -> Result<Author, Failure> {
+        let store = self.auth.store.as_ref().map(StoreAccess::users).transpose()?;
+        store.and_then(|it| it.author(&self.session)).ok_or_else(|| denied(Action::Admin, b""))
     }
 
     /// Checks that the caller is an administrator of the whole cluster.

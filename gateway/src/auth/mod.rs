@@ -12,15 +12,17 @@ mod needs;
 mod passwords;
 mod rate_limit;
 mod records;
+mod store;
 
 pub use audit::{AuditEvent, AuditLog, Outcome};
 pub use authorized::{Authorized, OpenCall, authorized, caller_of};
 pub use caller::Caller;
 pub use needs::Protected;
 pub use records::{AuthRecords, RecordWatch};
+pub use store::StoreAccess;
 
 use passwords::Passwords;
-use rangedb_auth::{Secret, Session, hash_password, verify_password};
+use rangedb_auth::{InvalidPassword, Secret, Session, verify_password};
 use rangedb_gateway_core::cluster::Cluster;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
@@ -34,6 +36,8 @@ use tokio::time::Instant;
 pub struct Auth {
     /// `None` if the gateway requires no identity.
     pub records: Option<Arc<AuthRecords>>,
+    /// `None` without an etcd port.
+    pub store: Option<StoreAccess>,
     pub audit: AuditLog,
     cluster: Arc<Cluster>,
     /// The session of all callers of a gateway that requires no identity.
@@ -45,12 +49,13 @@ pub struct Auth {
 impl Auth {
     pub fn new(
         records: Option<Arc<AuthRecords>>,
+        store: Option<StoreAccess>,
         audit: AuditLog,
         cluster: Arc<Cluster>,
     ) -> Arc<Self> {
         let (limiter, passwords) = (RateLimiter::default(), Passwords::default());
         let anonymous = Arc::new(Session::anonymous());
-        Arc::new(Self { records, audit, cluster, anonymous, limiter, passwords })
+        Arc::new(Self { records, store, audit, cluster, anonymous, limiter, passwords })
     }
 
     /// Checks a password that a client at `address` sent. `stored` is the hash of the user's password; `None` if there is no such user.
@@ -69,8 +74,9 @@ impl Auth {
         &self,
         deadline: Instant,
         password: String,
+        hash: fn(&str, u128) -> Result<String, InvalidPassword>,
     ) -> Result<Secret, Failure> {
-        let hash = move || hash_password(&password, SystemRandom.next_id());
+        let hash = move || hash(&password, SystemRandom.next_id());
         let hash = self.passwords.run(None, deadline, hash);
         let hash = hash.await?.map_err(|error| Failure::invalid("password", error.to_string()))?;
         Ok(Secret(hash))

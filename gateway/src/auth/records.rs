@@ -4,7 +4,7 @@
 //! gateway that is cut off would otherwise accept revoked credentials for ever.
 
 use parking_lot::RwLock;
-use rangedb_auth::{Directory, Principals};
+use rangedb_auth::{Directory, Principals, ServedStore, StorePrincipals};
 use rangedb_gateway_core::cluster::StreamFeed;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemClock;
@@ -21,6 +21,7 @@ use tonic::{Response, Status, Streaming};
 #[derive(Clone)]
 struct Confirmed {
     principals: Arc<Principals>,
+    store: Option<Arc<StorePrincipals>>,
     at: MonotonicTime,
     /// Changes with the records.
     generation: u64,
@@ -31,15 +32,34 @@ pub struct AuthRecords {
     confirmed: RwLock<Option<Confirmed>>,
     /// The revision of placement's metadata that the records include.
     revision: watch::Sender<u64>,
+    /// The store of the etcd port, if there is one.
+    store: Option<ServedStore>,
     age_max: Duration,
     clock: SystemClock,
     timestamps: Arc<TimestampClient>,
 }
 
+fn outdated() -> Failure {
+    let why =
+        "this gateway has no recent list of users and cannot check the caller; use another gateway";
+    Failure::PlacementUnavailable { why: why.to_owned() }
+}
+
 impl AuthRecords {
-    pub fn new(age_max: Duration, timestamps: Arc<TimestampClient>) -> Arc<Self> {
+    pub fn new(
+        age_max: Duration,
+        store: Option<ServedStore>,
+        timestamps: Arc<TimestampClient>,
+    ) -> Arc<Self> {
         let (confirmed, clock) = (RwLock::new(None), SystemClock::new());
-        Arc::new(Self { confirmed, revision: watch::Sender::new(0), age_max, clock, timestamps })
+        Arc::new(Self {
+            confirmed,
+            revision: watch::Sender::new(0),
+            store,
+            age_max,
+            clock,
+            timestamps,
+        })
     }
 
     /// The records and their generation.
@@ -50,11 +70,22 @@ impl AuthRecords {
             Some(known) if self.clock.now().since(known.at) <= self.age_max => {
                 Ok((Arc::clone(&known.principals), known.generation))
             }
-            _ => Err(Failure::PlacementUnavailable {
-                why: "this gateway has no recent list of users and cannot check the caller; use another gateway"
-                    .to_owned(),
-            }),
+            _ => Err(outdated()),
         }
+    }
+
+    /// The same for the users of the etcd store. Old records do if neither the cluster nor the store requires a login.
+    pub fn of_store(&self) -> Result<(Arc<StorePrincipals>, u64), Failure> {
+        let confirmed = self.confirmed.read();
+        let Some(Confirmed { store: Some(store), at, generation, .. }) = confirmed.as_ref() else {
+            return Err(outdated());
+        };
+        let is_protected =
+            store.requires_login() || self.store.as_ref().is_some_and(|it| it.has_cluster_users);
+        if is_protected && self.clock.now().since(*at) > self.age_max {
+            return Err(outdated());
+        }
+        Ok((Arc::clone(store), *generation))
     }
 
     /// Unix time in seconds: that of the oracle, because the clocks of gateways may differ.
@@ -82,10 +113,14 @@ impl AuthRecords {
                     return;
                 }
             };
+            let store = self.store.clone().map(|served| {
+                let users = directory.store(&served.prefix);
+                Arc::new(StorePrincipals::new(served, users, received.revision))
+            });
             let principals = Arc::new(Principals::new(directory, received.revision, cluster));
             let mut confirmed = self.confirmed.write();
             let generation = confirmed.as_ref().map_or(0, |known| known.generation) + 1;
-            *confirmed = Some(Confirmed { principals, at: now, generation });
+            *confirmed = Some(Confirmed { principals, store, at: now, generation });
         } else if let Some(known) = self.confirmed.write().as_mut() {
             known.at = now;
         }

@@ -11,7 +11,7 @@ use crate::api::grpc::{
 use crate::api::inspection::KnownProcesses;
 use crate::api::rest::{self, HttpCalls, Rest};
 use crate::api::{Entrance, console};
-use crate::auth::{AuditLog, Auth, AuthRecords, RecordWatch};
+use crate::auth::{AuditLog, Auth, AuthRecords, RecordWatch, StoreAccess};
 use crate::settings::{InvalidSetting, Settings};
 use futures::future::{BoxFuture, join};
 use rangedb_etcd::api::{EtcdListener, EtcdParts};
@@ -330,7 +330,7 @@ async fn start_server(
     })
 }
 
-/// Access control. Without certificates the gateway requires no identity.
+/// Access control. Without certificates only an etcd store can require an identity.
 fn open_auth(
     settings: &Settings,
     cluster: &Arc<Cluster>,
@@ -344,14 +344,23 @@ fn open_auth(
             StartError::AuditLog { path, source }
         })?,
     };
-    let records = settings.certs_dir.is_some().then(|| {
+    let has_cluster_users = settings.certs_dir.is_some();
+    let served = settings.etcd_listen.as_ref().map(|_| {
+        let prefix = settings.etcd_store.as_bytes().to_vec();
+        let keys_prefix = rangedb_etcd::Keys::new(prefix.clone().into()).key(b"").into();
+        rangedb_auth::ServedStore { prefix, keys_prefix, has_cluster_users }
+    });
+    let records = (has_cluster_users || served.is_some()).then(|| {
         let age_max = settings.auth_staleness_max.get();
-        let records = AuthRecords::new(age_max, Arc::clone(timestamps));
+        let records = AuthRecords::new(age_max, served.clone(), Arc::clone(timestamps));
         let placement = Arc::clone(&cluster.placement);
         background.run(cluster.follow(RecordWatch { records: Arc::clone(&records), placement }));
         records
     });
-    Ok(Auth::new(records, audit, Arc::clone(cluster)))
+    let allows_anonymous = settings.etcd_allow_anonymous || !has_cluster_users;
+    let store =
+        served.and(records.clone()).map(|records| StoreAccess { records, allows_anonymous });
+    Ok(Auth::new(records.filter(|_| has_cluster_users), store, audit, Arc::clone(cluster)))
 }
 
 fn dispatcher(
@@ -379,7 +388,8 @@ fn dispatcher(
         open_queries: 0.into(),
         attempt_timeout: settings.attempt_timeout.get(),
         new_intent_resolver: intent_resolver,
-        resolvers: Resolvers::new(levels.clone()),
+        levels: levels.clone(),
+        resolvers: Resolvers::default(),
         tasks: operations.clone(),
         cancel: background.cancel.clone(),
     })

@@ -108,6 +108,9 @@ struct Probe {
 impl Probe {
     /// With `reads`, a range must also answer a read.
     async fn run(&mut self, reads: bool) -> Result<(), String> {
+        if let Some(store) = &self.auth.store {
+            store.users().map_err(|failure| failure.to_string())?;
+        }
         if let Some(records) = &self.auth.records {
             let (principals, _) = records.current().map_err(|failure| failure.to_string())?;
             if principals.directory().signing_keys().next().is_none() {

@@ -1,12 +1,16 @@
-//! Reads a gateway's change of users, roles or API keys.
+//! Reads a gateway's change of users, roles or API keys, and restores the users of etcd stores.
 
-use super::Services;
-use super::status::rejection_status;
-use crate::state::Rejection;
-use rangedb_auth::Change;
-use rangedb_proto::internal::v1::ChangeAuthRequest;
-use rangedb_types::FeatureLevel;
+use super::status::{propose_status, rejection_status};
+use super::{CALL_TIMEOUT, Services};
+use crate::state::{Command, Rejection, Response, State};
+use rangedb_auth::{Author, Change, Secret, StoreChange, StoreUsers};
+use rangedb_host::SystemRandom;
+use rangedb_proto::internal::v1::{ChangeAuthRequest, ImportStoreUsersRequest};
+use rangedb_types::{FeatureLevel, SupportedLevels};
+use tokio::time::Instant;
 use tonic::Status;
+
+const NEEDS_LEVEL: &str = "users and logins of a store need feature level 3; finish the upgrade with `admin upgrade finalise` first";
 
 /// The change to propose. From feature level 2 on the state machine checks its condition. Before, only the leader
 /// does, and misses changes that are not applied yet.
@@ -22,6 +26,9 @@ pub(super) fn checked_change(
         Change::PutUser { if_generation, .. } if request.if_generation.is_some() => {
             *if_generation = request.if_generation;
         }
+        Change::OfStore { .. } if level < FeatureLevel::THIRD => {
+            return Err(Status::failed_precondition(NEEDS_LEVEL));
+        }
         _ => return Ok(change),
     }
     if level >= FeatureLevel::SECOND {
@@ -29,4 +36,51 @@ pub(super) fn checked_change(
     }
     let decided = services.consensus.read(|state| state.auth().decide(&conditional, 0));
     decided.map(|_| change).map_err(|rejection| rejection_status(&Rejection::Auth(rejection)))
+}
+
+/// Returns what was left out, and why. A store that required a login does so again, also without its users.
+pub(super) async fn import_store_users(
+    services: &Services,
+    request: ImportStoreUsersRequest,
+) -> Result<Option<String>, Status> {
+    let level = services.confirmed_leader_state().await?.levels().borrow().active;
+    let source = State::from_snapshot(&request.snapshot, SupportedLevels::THIS_RELEASE)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let mut users = source.auth().store(&request.prefix);
+    if users == StoreUsers::default() {
+        return Ok(None);
+    }
+    let subject = format!("the users of the etcd store `{}`", request.into.escape_ascii());
+    if level < FeatureLevel::THIRD {
+        return Ok(Some(format!("{subject} and its `auth enable`, because {NEEDS_LEVEL}")));
+    }
+    let restore = |users| replace_store_users(services, &request.into, users);
+    restore(StoreUsers { requires_login: users.requires_login, ..StoreUsers::default() }).await?;
+    // Tokens of the source must not be valid here.
+    users.signing_key = users.signing_key.map(|_| Secret::random(&mut SystemRandom));
+    let refusal = if request.with_secrets {
+        restore(users).await?
+    } else {
+        Some("they need an encrypted backup, and a restore of its metadata".to_owned())
+    };
+    Ok(refusal.map(|why| {
+        format!(
+            "{subject}, because {why}; add them, and run `etcdctl auth enable`, as an administrator"
+        )
+    }))
+}
+
+/// Returns why that was refused.
+async fn replace_store_users(
+    services: &Services,
+    prefix: &[u8],
+    users: StoreUsers,
+) -> Result<Option<String>, Status> {
+    let (prefix, change) = (prefix.to_vec(), StoreChange::Restore(users));
+    let command = Command::ChangeAuth(Change::OfStore { prefix, author: Author::Cluster, change });
+    match services.consensus.propose(command, Instant::now() + CALL_TIMEOUT).await {
+        Ok(Response::Rejected(rejection)) => Ok(Some(rejection.to_string())),
+        Ok(_) => Ok(None),
+        Err(error) => Err(propose_status(&services.consensus, &error)),
+    }
 }

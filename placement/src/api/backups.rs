@@ -157,6 +157,15 @@ impl PlacementBackups for Services {
         Ok(Response::new(wire::ImportMetadataResponse { skipped, keyspaces }))
     }
 
+    async fn import_store_users(
+        &self,
+        request: Request<wire::ImportStoreUsersRequest>,
+    ) -> Result<Response<wire::ImportMetadataResponse>, Status> {
+        let skipped =
+            Vec::from_iter(super::auth::import_store_users(self, request.into_inner()).await?);
+        Ok(Response::new(wire::ImportMetadataResponse { skipped, keyspaces: Vec::new() }))
+    }
+
     async fn check_write_guards(
         &self,
         _request: Request<wire::CheckWriteGuardsRequest>,

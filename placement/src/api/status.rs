@@ -60,8 +60,14 @@ pub(super) fn membership_status(consensus: &Consensus, error: &MembershipError) 
 }
 
 const fn auth_code(rejection: &rangedb_auth::Rejection) -> Code {
-    use rangedb_auth::Rejection;
+    use rangedb_auth::{Rejection, StoreRejection as Store};
     match rejection {
+        // These are etcd's codes.
+        Rejection::OfStore(Store::Superseded) => Code::Unauthenticated,
+        Rejection::OfStore(
+            Store::UserEmpty | Store::RoleEmpty | Store::InvalidManagement | Store::InvalidName,
+        ) => Code::InvalidArgument,
+        Rejection::OfStore(_) => Code::FailedPrecondition,
         Rejection::UnknownUser(_) | Rejection::UnknownRole(_) | Rejection::UnknownApiKey(_) => {
             Code::NotFound
         }

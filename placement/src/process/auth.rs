@@ -78,11 +78,10 @@ fn missing_changes(state: &State) -> Vec<Change> {
     let Some(secret) = cluster_secret(state).filter(|_| now > 0) else { return changes };
     let newest = state.auth().signing_keys().map(|(_, key)| key.created_at).max();
     if newest.is_none_or(|created_at| created_at + SIGNING_KEY_LIFETIME.as_secs() <= now) {
-        let secret = format!("{:032x}{:032x}", SystemRandom.next_id(), SystemRandom.next_id());
         // The ids are in the order of time.
         changes.push(Change::AddSigningKey {
             id: format!("{now:012}"),
-            secret: Secret(secret),
+            secret: Secret::random(&mut SystemRandom),
             now,
         });
     }

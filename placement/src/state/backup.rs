@@ -10,6 +10,7 @@ use super::{
     BACKUP_JOBS, CONFIG, ETCD_STORES, HOLDS, INDEXES, KEYSPACES, META_PREFIX, NEXT_ID, SECRETS,
     State, is_secret,
 };
+use rangedb_auth::{AUTH_PREFIX, STORE_LOGINS};
 use rangedb_jobs::backup::{
     Change as JobChange, Job, JobState, Rejection as JobRejection, StoredEncryptionKey, Task,
     decide,
@@ -18,7 +19,7 @@ use rangedb_jobs::claims::ClaimKind;
 use rangedb_types::Timestamp;
 
 /// The metadata that another cluster can import.
-const PORTABLE: [&str; 5] = [CONFIG, KEYSPACES, INDEXES, ETCD_STORES, rangedb_auth::AUTH_PREFIX];
+const PORTABLE: [&str; 6] = [CONFIG, KEYSPACES, INDEXES, ETCD_STORES, AUTH_PREFIX, STORE_LOGINS];
 
 pub(super) fn key_of(job_id: impl std::fmt::Display) -> String {
     format!("{SECRETS}backup_keys/{job_id}")

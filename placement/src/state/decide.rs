@@ -121,9 +121,7 @@ impl State {
             Command::AddEtcdStore { prefix, retention_ms, new_id } => self
                 .add_etcd_store(prefix, *retention_ms, *new_id)
                 .map_or_else(rejected, |change| (DONE, vec![change])),
-            Command::RemoveEtcdStore { prefix } => {
-                (DONE, vec![(super::etcd_store::meta_key(&prefix.0), None)])
-            }
+            Command::RemoveEtcdStore { prefix } => (DONE, self.remove_etcd_store(&prefix.0)),
             Command::ChangeBackupJob { change, now } => self.change_backup_job(change, *now),
             Command::ChangeReplication { change, now } => self
                 .change_replication(change, *now)
@@ -134,10 +132,9 @@ impl State {
                 let key = |job: &RangeJob| (format!("{RANGE_JOBS}{}", job.range_id), None);
                 (DONE, jobs.iter().filter(stored).map(key).collect())
             }
-            Command::ChangeAuth(change) => match self.auth.decide(change, self.revision() + 1) {
-                Ok(changes) => (DONE, changes),
-                Err(rejection) => rejected(Rejection::Auth(rejection)),
-            },
+            Command::ChangeAuth(change) => {
+                self.change_auth(change).map_or_else(rejected, |changes| (DONE, changes))
+            }
             Command::SetTargetLevel { level } => self.set_target_level(*level),
             Command::ActivateLevel { level } => {
                 let is_target = *level == self.levels.target;

@@ -82,6 +82,24 @@ impl State {
         Ok(put(meta_key(&prefix.0), &store))
     }
 
+    pub(super) fn remove_etcd_store(&self, prefix: &[u8]) -> Vec<Change> {
+        [vec![(meta_key(prefix), None)], self.auth.store_removal(prefix)].concat()
+    }
+
+    /// Only a store that exists has users, so a later one with its prefix inherits none.
+    pub(super) fn change_auth(
+        &self,
+        change: &rangedb_auth::Change,
+    ) -> Result<Vec<Change>, Rejection> {
+        if let rangedb_auth::Change::OfStore { prefix, .. } = change
+            && self.meta(&meta_key(prefix)).is_none()
+        {
+            let why = format!("there is no etcd store `{}`", prefix.escape_ascii());
+            return Err(Rejection::EtcdStore { why });
+        }
+        self.auth.decide(change, self.revision() + 1).map_err(Rejection::Auth)
+    }
+
     /// Why there can be no such store; `None` if there can.
     fn store_refusal(
         &self,

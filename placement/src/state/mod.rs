@@ -55,7 +55,7 @@ pub use snapshot::SnapshotError;
 
 use index::INDEXES;
 use meta::MetaMap;
-use rangedb_auth::{AUTH_PREFIX, Directory};
+use rangedb_auth::{AUTH_PREFIX, Directory, STORE_LOGINS};
 use rangedb_types::{
     ClusterId, ClusterLevels, FeatureLevel, NodeId, PlacementId, RangeDescriptor, RangeId, Span,
     Timestamp,
@@ -505,7 +505,7 @@ impl State {
 
 /// True for metadata that only gateways may read.
 pub fn is_secret(key: &str) -> bool {
-    key.starts_with(SECRETS) || key.starts_with(AUTH_PREFIX)
+    key.starts_with(SECRETS) || (key.starts_with(AUTH_PREFIX) && !key.starts_with(STORE_LOGINS))
 }
 
 #[cfg(test)]

@@ -1,16 +1,18 @@
 //! What the port asks of its gateway. Through these calls, etcd's clients are recognised, limited and audited by the same
 //! means as native ones.
 
-use crate::Caller;
+use crate::{Caller, Error};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::{Extensions, HeaderMap};
 use axum::response::Response;
 use futures::future::BoxFuture;
+use rangedb_auth::{Author, Secret, StoreChange, StorePrincipals};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::{LoginRequest, LoginResponse};
 use rangedb_service::calls::Protocol;
 use std::sync::Arc;
+use tokio::time::Instant;
 use tonic::Status;
 
 /// Answers a request that was admitted.
@@ -31,8 +33,36 @@ pub trait AccessControl: Send + Sync {
     /// The client of an admitted request, whose refusals are audited as `call`. `None` for an open path.
     fn client(&self, request: &Extensions, call: &'static str) -> Option<Arc<dyn Client>>;
 
-    fn requires_login(&self) -> bool;
+    fn has_cluster_users(&self) -> bool;
 
+    /// True if this request needs no user while the store requires no login.
+    fn admits_guest(&self, request: &Extensions) -> bool;
+
+    fn store_users(&self) -> Result<Arc<StorePrincipals>, Failure>;
+
+    /// Has placement make a change, and waits until this gateway knows it.
+    fn change_users(
+        &self,
+        author: Author,
+        change: StoreChange,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), Failure>>;
+
+    fn hash_password(
+        &self,
+        password: String,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Secret, Failure>>;
+
+    /// A token, if the store has a user with this name and password.
+    fn log_in_to_store<'a>(
+        &'a self,
+        request: &Extensions,
+        name_and_password: (&'a str, &'a str),
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<Option<String>, Failure>>;
+
+    /// Logs a user of the cluster in.
     fn log_in(
         &self,
         request: tonic::Request<LoginRequest>,
@@ -47,6 +77,12 @@ pub trait AccessControl: Send + Sync {
 
 /// A caller with its rate limit and its lines in the audit log.
 pub trait Client: Caller {
+    /// `None` for a user or an API key of the cluster.
+    fn store_user(&self) -> Option<String>;
+
+    /// Fails with `PermissionDenied` unless the caller administers the store or the cluster.
+    fn may_administer(&self) -> Result<Author, Error>;
+
     /// Fails with `QuotaExceeded` while the rate limit is used up.
     fn charge(&self, units: u32) -> Result<(), Failure>;
 

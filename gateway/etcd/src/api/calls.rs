@@ -4,7 +4,7 @@
 //! gateway stops. The store checks permissions, because they depend on what it reads.
 
 use super::{Client, Port};
-use crate::encoding::{Chunks, Method, framed};
+use crate::encoding::{Chunks, Method, decode, framed};
 use crate::{Access, Call, Error, StreamOptions, wire};
 use axum::http::Extensions;
 use axum::http::request::Parts;
@@ -91,6 +91,9 @@ impl Port {
         if method != Method::Txn {
             caller.charge(request_units(1, request.len(), writes))?;
         }
+        if method.needs_root() && caller.store_user().is_some() {
+            caller.may_administer()?;
+        }
         let call = &Call::new(Some(caller.clone()), deadline);
         if method.streams_responses() {
             return self.begin_stream(exchange, (caller, call), request, requests);
@@ -112,6 +115,9 @@ impl Port {
                 self.encode_in_steps(steps, writes, store.txn(call, txn).await?, Some(call)).await
             }
             Method::Compact => Box::pin(self.compact(caller, call, decode(request)?)).await,
+            _ if method.concerns_users() => {
+                Box::pin(self.answer_about_users(exchange, (&**caller, call), request)).await
+            }
             _ => Box::pin(self.answer_rare(method, call, request)).await,
         }
     }
@@ -145,10 +151,35 @@ impl Port {
             Method::Leader => answer!(store.leader(call, decode(request)?).await?),
             Method::Resign => answer!(store.resign(call, decode(request)?).await?),
             Method::Status => answer!(self.status(call).await?),
+            Method::HashKV => {
+                answer!(self.until_stop(store.hash_kv(call, decode(request)?)).await?)
+            }
             Method::Alarm => answer!(self.alarm(decode(request)?)?),
             Method::Defragment => answer!(wire::DefragmentResponse { header: None }),
-            Method::AuthStatus => answer!(self.auth_status()),
             _ => Err(Error::other(Code::Internal, "the call has reached the wrong handler")),
+        }
+    }
+
+    async fn answer_about_users(
+        &self,
+        exchange: &Exchange,
+        (caller, call): (&dyn Client, &Call),
+        request: Bytes,
+    ) -> Result<Answer, Error> {
+        match exchange.method {
+            Method::AuthStatus => self.encode(false, self.auth_status(exchange)?, None).await,
+            Method::UserList => self.encode(false, self.user_list(caller)?, None).await,
+            Method::RoleList => self.encode(false, self.role_list(caller)?, None).await,
+            Method::UserGet => {
+                self.encode(false, self.user_get(caller, decode(request)?)?, None).await
+            }
+            Method::RoleGet => {
+                self.encode(false, self.role_get(caller, decode(request)?)?, None).await
+            }
+            method => {
+                self.encode(true, self.change_users(method, (caller, call), request).await?, None)
+                    .await
+            }
         }
     }
 
@@ -206,6 +237,7 @@ impl Port {
             (_, Some(requests)) => {
                 encode_all(store.lease_keep_alive(call, requests.decoded(), options))
             }
+            (Method::Snapshot, None) => encode_all(store.snapshot(call, options)),
             (_, None) => encode_all(store.observe(call, decode(request)?, options)),
         };
         Ok(Answer::Many(until_failure(frames, failure, self.parts.calls.cancel.clone()), memory))
@@ -320,10 +352,6 @@ async fn only_request(mut requests: Chunks) -> Result<Bytes, Error> {
     let wrong = || Error::other(Code::InvalidArgument, "this call takes exactly one request");
     let request = requests.try_next().await?.ok_or_else(wrong)?;
     requests.try_next().await?.map_or(Ok(request), |_| Err(wrong()))
-}
-
-fn decode<T: Message + Default>(request: Bytes) -> Result<T, Error> {
-    T::decode(request).map_err(|error| Error::other(Code::InvalidArgument, error))
 }
 
 fn encode_all<T: Message + 'static>(responses: BoxStream<'static, Result<T, Error>>) -> Chunks {

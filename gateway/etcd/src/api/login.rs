@@ -1,4 +1,5 @@
-//! Authenticate and AuthStatus: how RangeDB's credentials fit into a name and a password.
+//! Authenticate and AuthStatus. A name and a password are those of a user of the store, or else credentials of the
+//! cluster.
 
 use super::calls::Exchange;
 use super::{Port, to_error, write_as_bearer};
@@ -6,6 +7,7 @@ use crate::Error;
 use crate::wire::{AuthStatusResponse, AuthenticateRequest, AuthenticateResponse};
 use axum::http::{HeaderMap, HeaderValue};
 use rangedb_auth::{ApiKey, TOKEN_LIFETIME_MAX};
+use rangedb_gateway_core::admission::deadline;
 use rangedb_proto::v1::LoginRequest;
 
 impl Port {
@@ -14,26 +16,44 @@ impl Port {
         exchange: &Exchange,
         request: AuthenticateRequest,
     ) -> Result<AuthenticateResponse, Error> {
-        if !self.parts.access.requires_login() {
-            return Err(Error::AuthenticationNotEnabled);
-        }
-        let AuthenticateRequest { name, password } = request;
-        let token = if ApiKey::parse(&password).is_some() {
-            self.check_api_key(&name, &password).map(|()| password)
-        } else {
-            // etcd's tokens last as long as they are used, so some clients never log in again.
-            let lifetime_seconds = u32::try_from(TOKEN_LIFETIME_MAX.as_secs()).unwrap_or(u32::MAX);
-            let login = LoginRequest { username: name, password, lifetime_seconds };
-            let (metadata, extensions) = (exchange.metadata.clone(), exchange.extensions.clone());
-            let login = tonic::Request::from_parts(metadata, extensions, login);
-            let response = self.parts.access.log_in(login).await;
-            response.map(|response| response.into_inner().token).map_err(|it| to_error(&it))
-        };
-        match token {
+        match self.log_in(exchange, request).await {
             Ok(token) => Ok(AuthenticateResponse { header: Some(self.store.header(0)), token }),
-            Err(Error::InvalidToken) => Err(Error::AuthenticationFailed),
+            Err(Error::InvalidToken) if self.requires_login(exchange)? => {
+                Err(Error::AuthenticationFailed)
+            }
+            // Clients go on without a token.
+            Err(Error::InvalidToken) => Err(Error::AuthenticationNotEnabled),
             Err(error) => Err(error),
         }
+    }
+
+    /// Fails with `InvalidToken` if the credentials are wrong.
+    async fn log_in(
+        &self,
+        exchange: &Exchange,
+        request: AuthenticateRequest,
+    ) -> Result<String, Error> {
+        let (access, AuthenticateRequest { name, password }) = (&self.parts.access, request);
+        if access.has_cluster_users() && ApiKey::parse(&password).is_some() {
+            return self.check_api_key(&name, &password).map(|()| password);
+        }
+        let deadline = deadline::for_call(&exchange.metadata, self.settings.request_timeout)?;
+        let token =
+            access.log_in_to_store(&exchange.extensions, (&name, &password), deadline).await?;
+        if token.is_some() || !access.has_cluster_users() {
+            return token.ok_or(Error::InvalidToken);
+        }
+        // etcd's tokens last as long as they are used, so some clients never log in again.
+        let lifetime_seconds = u32::try_from(TOKEN_LIFETIME_MAX.as_secs()).unwrap_or(u32::MAX);
+        let login = LoginRequest { username: name, password, lifetime_seconds };
+        let (metadata, extensions) = (exchange.metadata.clone(), exchange.extensions.clone());
+        let response = access.log_in(tonic::Request::from_parts(metadata, extensions, login)).await;
+        response.map(|response| response.into_inner().token).map_err(|it| to_error(&it))
+    }
+
+    fn requires_login(&self, exchange: &Exchange) -> Result<bool, Error> {
+        let access = &self.parts.access;
+        Ok(access.store_users()?.requires_login() || !access.admits_guest(&exchange.extensions))
     }
 
     /// An API key as the password, with any name, is its own token.
@@ -44,8 +64,8 @@ impl Port {
         self.parts.access.log_in_with_api_key(name, &headers).map_err(|it| to_error(&it.into()))
     }
 
-    pub(super) fn auth_status(&self) -> AuthStatusResponse {
-        let (header, enabled) = (self.store.header(0), self.parts.access.requires_login());
-        AuthStatusResponse { header: Some(header), enabled, auth_revision: 1 }
+    pub(super) fn auth_status(&self, exchange: &Exchange) -> Result<AuthStatusResponse, Error> {
+        let (header, enabled) = (self.store.header(0), self.requires_login(exchange)?);
+        Ok(AuthStatusResponse { header: Some(header), enabled, auth_revision: 1 })
     }
 }

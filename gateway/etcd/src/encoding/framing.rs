@@ -101,3 +101,8 @@ impl Reader {
         Ok(all.freeze())
     }
 }
+
+/// Decodes a request without its prefix.
+pub fn decode<T: Message + Default>(request: Bytes) -> Result<T, Error> {
+    T::decode(request).map_err(|error| Error::other(Code::InvalidArgument, error))
+}

@@ -27,9 +27,26 @@ pub enum Method {
     MemberList,
     Status,
     Alarm,
+    HashKV,
     Defragment,
+    Snapshot,
     Authenticate,
     AuthStatus,
+    AuthEnable,
+    AuthDisable,
+    UserAdd,
+    UserGet,
+    UserList,
+    UserDelete,
+    UserChangePassword,
+    UserGrantRole,
+    UserRevokeRole,
+    RoleAdd,
+    RoleGet,
+    RoleList,
+    RoleDelete,
+    RoleGrantPermission,
+    RoleRevokePermission,
 }
 
 /// The names of a call.
@@ -58,7 +75,7 @@ macro_rules! routes {
 }
 
 /// In the order of [`Method`].
-pub static ROUTES: [Route; 24] = routes! {
+pub static ROUTES: [Route; 41] = routes! {
     "etcdserverpb.KV" Range "kv/range" "range";
     "etcdserverpb.KV" Put "kv/put" "put";
     "etcdserverpb.KV" DeleteRange "kv/deleterange" "delete_range";
@@ -80,9 +97,26 @@ pub static ROUTES: [Route; 24] = routes! {
     "etcdserverpb.Cluster" MemberList "cluster/member/list" "member_list";
     "etcdserverpb.Maintenance" Status "maintenance/status" "status";
     "etcdserverpb.Maintenance" Alarm "maintenance/alarm" "alarm";
+    "etcdserverpb.Maintenance" HashKV "maintenance/hashkv" "hash_kv";
     "etcdserverpb.Maintenance" Defragment "maintenance/defragment" "defragment";
+    "etcdserverpb.Maintenance" Snapshot "maintenance/snapshot" "snapshot";
     "etcdserverpb.Auth" Authenticate "auth/authenticate" "authenticate";
     "etcdserverpb.Auth" AuthStatus "auth/status" "auth_status";
+    "etcdserverpb.Auth" AuthEnable "auth/enable" "auth_enable";
+    "etcdserverpb.Auth" AuthDisable "auth/disable" "auth_disable";
+    "etcdserverpb.Auth" UserAdd "auth/user/add" "user_add";
+    "etcdserverpb.Auth" UserGet "auth/user/get" "user_get";
+    "etcdserverpb.Auth" UserList "auth/user/list" "user_list";
+    "etcdserverpb.Auth" UserDelete "auth/user/delete" "user_delete";
+    "etcdserverpb.Auth" UserChangePassword "auth/user/changepw" "user_change_password";
+    "etcdserverpb.Auth" UserGrantRole "auth/user/grant" "user_grant_role";
+    "etcdserverpb.Auth" UserRevokeRole "auth/user/revoke" "user_revoke_role";
+    "etcdserverpb.Auth" RoleAdd "auth/role/add" "role_add";
+    "etcdserverpb.Auth" RoleGet "auth/role/get" "role_get";
+    "etcdserverpb.Auth" RoleList "auth/role/list" "role_list";
+    "etcdserverpb.Auth" RoleDelete "auth/role/delete" "role_delete";
+    "etcdserverpb.Auth" RoleGrantPermission "auth/role/grant" "role_grant_permission";
+    "etcdserverpb.Auth" RoleRevokePermission "auth/role/revoke" "role_revoke_permission";
 };
 
 impl Method {
@@ -108,7 +142,17 @@ impl Method {
     }
 
     pub const fn streams_responses(self) -> bool {
-        self.streams_requests() || matches!(self, Self::Observe)
+        self.streams_requests() || matches!(self, Self::Observe | Self::Snapshot)
+    }
+
+    /// True for the calls of the service `Auth`.
+    pub fn concerns_users(self) -> bool {
+        ROUTES[self as usize].json_path.starts_with("auth/")
+    }
+
+    /// True for maintenance that, among the users of a store, only those with the role `root` may ask for.
+    pub const fn needs_root(self) -> bool {
+        matches!(self, Self::Defragment | Self::Snapshot | Self::HashKV)
     }
 
     /// True if the call may change the store.
@@ -132,16 +176,12 @@ impl Method {
 }
 
 /// A word in the path of a refused call, over gRPC or JSON, and what to use instead. The first match applies.
-const ADVICE: [(&str, &str); 8] = [
-    ("user", "users are RangeDB's own: use `rangedb-cli auth user`"),
-    ("role", "roles are RangeDB's own: use `rangedb-cli auth role`"),
-    ("auth", "logins are required if and only if the cluster runs with --certs-dir"),
+const ADVICE: [(&str, &str); 4] = [
     (
         "member",
         "the members are the gateways with --etcd-listen: start or stop one. For storage nodes use `rangedb-cli admin nodes`",
     ),
-    ("snapshot", "use `rangedb-cli admin backup create`"),
-    ("hash", "`rangedb-cli admin ranges verify` compares replicas"),
+    ("hash", "use HashKV; `rangedb-cli admin ranges verify` compares replicas"),
     (
         "leader",
         "each range has a leader of its own: use `rangedb-cli admin ranges transfer-leader`",
@@ -152,7 +192,7 @@ const ADVICE: [(&str, &str); 8] = [
 /// The answer to a call of etcd that is not offered. `None` if the path belongs to no such call.
 pub fn refusal(path: &str) -> Option<Error> {
     let json = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
-    let services = ["auth/", "cluster/", "maintenance/"];
+    let services = ["cluster/", "maintenance/"];
     let is_etcd = crate::wire::REFUSED_PATHS.contains(&path)
         || json.is_some_and(|path| services.iter().any(|service| path.starts_with(service)));
     let path = is_etcd.then(|| path.to_ascii_lowercase())?;

@@ -6,7 +6,7 @@ mod methods;
 mod schema;
 mod to_json;
 
-pub use framing::{Chunks, PREFIX_BYTES, framed, read_body, read_messages};
+pub use framing::{Chunks, PREFIX_BYTES, decode, framed, read_body, read_messages};
 pub use methods::{Method, ROUTES, Route, refusal};
 pub use schema::{Schema, Shape};
 

@@ -31,7 +31,7 @@ fn every_call_is_offered_or_names_a_replacement() {
         assert_eq!(Method::of_json_path(&format!("/v3/{}", route.json_path)), Some(route.method));
     }
     assert_eq!(Method::of_json_path("/v3beta/kv/lease/revoke"), Some(Method::LeaseRevoke));
-    let json = ["/v3/auth/enable", "/v3/cluster/member/add", "/v3/maintenance/transfer-leadership"];
+    let json = ["/v3/cluster/member/add", "/v3/maintenance/transfer-leadership"];
     for path in wire::REFUSED_PATHS.iter().chain(&json) {
         let error = refusal(path).unwrap_or_else(|| panic!("{path}"));
         assert_eq!(error.code(), Code::Unimplemented);

@@ -61,6 +61,15 @@ pub(super) enum Part<'a> {
 }
 
 impl<'a> Part<'a> {
+    /// True for a write whose response has the values that it replaces.
+    pub const fn returns_previous(self) -> bool {
+        match self {
+            Self::Operation(Operation::Put(_, request)) => request.prev_kv,
+            Self::Operation(Operation::Delete { returns_previous, .. }) => *returns_previous,
+            _ => false,
+        }
+    }
+
     pub const fn access(self) -> Option<(Access, &'a KeySpan)> {
         match self {
             Self::Comparison(span, _) | Self::Operation(Operation::Range(span, _)) => {

@@ -6,7 +6,7 @@ use super::program::{Operation, Part, Program};
 use super::range::Present;
 use super::span_set::SpanSet;
 use crate::backend::{Commit, Record, Scan};
-use crate::call::Call;
+use crate::call::{Access, Call};
 use crate::error::Error;
 use crate::keys::{KeySpan, Keys, LeaseId};
 use crate::records::{Envelope, LeaseRecord};
@@ -106,6 +106,9 @@ impl Store {
             program.visit(&mut |part| {
                 if let (true, Some((access, span))) = (permitted.is_ok(), part.access()) {
                     permitted = call.may(access, span);
+                    if permitted.is_ok() && part.returns_previous() {
+                        permitted = call.may(Access::Read, span);
+                    }
                 }
             });
             permitted.map(|()| program.only_written_key())

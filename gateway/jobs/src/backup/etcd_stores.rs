@@ -16,6 +16,7 @@ use rangedb_etcd::{Envelope, KeySpan, Keys, Metadata, Revisions};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::transaction::{RunOptions, write_runs};
 use rangedb_jobs::backup::Restore;
+use rangedb_proto::internal::v1::ImportStoreUsersRequest;
 use rangedb_proto::v1::EtcdStore;
 use rangedb_types::{Span, Timestamp};
 
@@ -186,9 +187,10 @@ pub(super) async fn add_restored(
     run: &Run,
     task: &Restore,
     snapshot: Bytes,
+    with_secrets: bool,
 ) -> Result<Vec<String>, JobError> {
     let (jobs, mut lines) = (&run.jobs, Vec::new());
-    for EtcdStore { prefix, retention_ms, .. } in jobs.read_etcd_stores(snapshot).await? {
+    for EtcdStore { prefix, retention_ms, .. } in jobs.read_etcd_stores(snapshot.clone()).await? {
         let Some(rest) = prefix.strip_prefix(&task.prefix[..]) else {
             if task.prefix.starts_with(&prefix) {
                 let source = prefix.escape_ascii();
@@ -212,6 +214,10 @@ pub(super) async fn add_restored(
             }
             added => {
                 added?;
+                let (snapshot, into) = (snapshot.clone(), keys.prefix().clone());
+                let users = ImportStoreUsersRequest { snapshot, prefix, into, with_secrets };
+                let skipped = jobs.import_store_users(users).await?;
+                lines.extend(skipped.iter().map(|what| format!("not restored: {what}")));
                 restart_history(run, &keys, (task.to, now)).await?;
                 lines.push(format!("restored the etcd store `{name}`"));
             }

@@ -132,6 +132,22 @@ impl Jobs {
         Ok(imported.await?)
     }
 
+    /// Returns what was left out. A placement that is too old has no users of stores.
+    pub(super) async fn import_store_users(
+        &self,
+        request: wire::ImportStoreUsersRequest,
+    ) -> Result<Vec<String>, JobError> {
+        match self
+            .call(request, |mut rpc, it| async move { rpc.import_store_users(it).await })
+            .await
+        {
+            Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
+                Ok(Vec::new())
+            }
+            imported => Ok(imported?.skipped),
+        }
+    }
+
     /// The stores of the etcd API in a portable snapshot. None if placement is too old to read it.
     pub(super) async fn read_etcd_stores(
         &self,

@@ -74,7 +74,8 @@ pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobErro
         );
     }
     let snapshot = metadata_restore::snapshot(task, &restorer.archive, logged.as_ref()).await?;
-    lines.extend(etcd_stores::add_restored(run, task, snapshot).await?);
+    let with_secrets = task.metadata && restorer.archive.is_encrypted();
+    lines.extend(etcd_stores::add_restored(run, task, snapshot, with_secrets).await?);
     if task.metadata {
         let source = (&restorer.archive, &catalog);
         lines.extend(metadata_restore::restore(run, task, source, logged).await?);

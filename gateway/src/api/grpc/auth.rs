@@ -5,7 +5,7 @@
 use crate::auth::{AuditEvent, Auth, AuthRecords, Authorized, Caller, Outcome, Protected};
 use rangedb_auth::{
     ADMIN_ROLE, Action, ApiKey, ApiKeyRecord, BUILT_IN_ROLES, Change, Grant, Identity, Principals,
-    Secret, TOKEN_LIFETIME, UserRecord,
+    Secret, TOKEN_LIFETIME, UserRecord, hash_password,
 };
 use rangedb_gateway_core::admission::deadline;
 use rangedb_gateway_core::errors::Failure;
@@ -165,7 +165,8 @@ impl AuthService {
         Ok(())
     }
 
-    async fn propose(
+    /// Returns the revision of the change.
+    pub(crate) async fn propose(
         &self,
         change: &Change,
         if_generation: Option<u64>,
@@ -223,7 +224,7 @@ impl AuthService {
         let roles = match &identity {
             Identity::User(name) => directory.user(name).map(|user| user.roles.clone()),
             Identity::ApiKey(id) => directory.api_key(id).map(|key| key.roles.clone()),
-            Identity::Anonymous => None,
+            Identity::Anonymous | Identity::OfStore { .. } => None,
         };
         let roles = roles.ok_or_else(|| Failure::NotFound(format!("there is no `{identity}`")))?;
         let deciding = directory.deciding_grant(&roles, action, &request.key);
@@ -262,6 +263,7 @@ fn target_of(change: &Change) -> String {
         }
         Change::CreateApiKey { id, key } => format!("{id} roles {}", key.roles.join(",")),
         Change::DeleteApiKey { id } | Change::AddSigningKey { id, .. } => id.clone(),
+        Change::OfStore { prefix, .. } => prefix.escape_ascii().to_string(),
     }
 }
 
@@ -345,7 +347,9 @@ impl v1::auth_server::Auth for AuthService {
         }
         let password_hash = match request.password {
             password if password.is_empty() => None,
-            password => Some(self.auth.hash_password(call.deadline, password).await?),
+            password => {
+                Some(self.auth.hash_password(call.deadline, password, hash_password).await?)
+            }
         };
         let name = request.name;
         let change = Change::PutUser {

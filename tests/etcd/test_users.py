@@ -1,0 +1,234 @@
+"""The users and roles of a store: as in etcd, apart from the cluster's and those of other stores, and in backups."""
+
+import contextlib
+import json
+import os
+import shlex
+import ssl
+import unittest
+import unittest.mock
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+from harness import Dev, Etcd, Etcdctl, RangeDb, SecureServer
+from launcher import WAIT_SECONDS, free_address, scratch_folder
+from test_certificates import AUTHORITY, CLIENT, issue
+
+PASSWORD = "the password of the cluster's root"
+PREVIOUS_RELEASE = os.environ.get("RANGEDB_PREVIOUS_BIN_DIR")
+
+
+def client(system, user, index=0):
+    tls = ["--cacert", system.authority] if system.authority else []
+    return Etcdctl([system.endpoints[index]], *tls, *(["--user", user] if user else []))
+
+
+def administrator(system, index=0):
+    return client(system, "key:" + system.cli_environment["RANGEDB_API_KEY"], index)
+
+
+def enable(etcdctl, password):
+    etcdctl("user", "add", f"root:{password}")
+    etcdctl("user", "grant-role", "root", "root")
+    etcdctl("auth", "enable")
+
+
+class TwoStores(RangeDb):
+    """A cluster with users. The port of `a/` needs a login from the beginning, and that of `b/` does not."""
+
+    def start(self):
+        self.use_tls(self.folder / "authority")
+        placement = self.start_placement()
+        self.start_node("node", placement.address)
+        for store, flags in (("a", []), ("b", ["--etcd-allow-anonymous"])):
+            address = free_address()
+            flags += ["--etcd-listen", address, "--etcd-store", f"{store}/"]
+            self.add_server(self.start_gateway(store, placement.address, *flags), address)
+        self.wait_for_health(*self.servers)
+        key = self.first_admin_key(placement).strip()
+        self.cli_environment = {"RANGEDB_CERTS_DIR": str(self.authority.parent), "RANGEDB_API_KEY": key}
+        for store in ("a/", "b/"):
+            self.cli("admin", "etcd", "create", store)
+
+
+class WithFolder(unittest.TestCase):
+    def setUp(self):
+        running = contextlib.ExitStack()
+        self.addCleanup(running.close)
+        self.enter = running.enter_context
+        self.folder = self.enter(scratch_folder())
+
+    def request(self, system, url, body=None, token=None):
+        """The response to a GET, or to a POST of `body`, whatever its status."""
+        tls = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=system.authority))
+        headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+        request = urllib.request.Request(url, None if body is None else json.dumps(body).encode(), headers)
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), tls)
+        try:
+            return self.enter(opener.open(request, timeout=WAIT_SECONDS))
+        except urllib.error.HTTPError as refusal:
+            return self.enter(refusal)
+
+    def post(self, system, route, body, token=None, index=0):
+        return self.request(system, f"{system.endpoints[index]}/v3/{route}", body, token)
+
+    def token(self, system, password, index=0):
+        login = {"name": "root", "password": password}
+        return json.load(self.post(system, "auth/authenticate", login, index=index))["token"]
+
+    def assert_refused_natively(self, system, password, token):
+        for address in system.http:
+            api = system.url(address)
+            login = {"username": "root", "password": password}
+            self.assertEqual(self.request(system, f"{api}/auth/login", login).status, 401)
+            for path in ("auth/roles", "auth/users"):
+                self.assertEqual(self.request(system, f"{api}/{path}", token=token).status, 401)
+        with unittest.mock.patch.dict(system.cli_environment, RANGEDB_API_KEY=token):
+            self.assertRaisesRegex(AssertionError, "not valid", system.cli, "admin", "etcd", "list")
+
+
+class Script(WithFolder):
+    def outcome(self, address, line):
+        """Whether the command of a line is allowed, and its output or error."""
+        command, _, stdin = line.partition(" < ")
+        _, caller, *arguments = shlex.split(command)
+        has_certificate = (self.folder / f"{caller}.pem").exists()
+        own = self.folder / (caller if has_certificate else "stranger")
+        flags = [f"--cacert={self.folder}/ca.pem", f"--cert={own}.pem", f"--key={own}-key.pem"]
+        etcdctl = Etcdctl([f"https://{address}"], *flags, *([] if has_certificate else ["--user", caller]))
+        result = etcdctl.run(*arguments, stdin=stdin.replace(";", "\n"))
+        return ("-", result.stderr.splitlines()[-1]) if result.returncode else ("+", result.stdout)
+
+    def test_one_script_has_the_same_results_as_on_etcd(self):
+        issue(self.folder, "ca", extensions=AUTHORITY)
+        issue(self.folder, "server", "ca", "subjectAltName=IP:127.0.0.1")
+        for name in ("root", "stranger", "system:app"):
+            issue(self.folder, "client", "ca", CLIENT, subject=f"/CN={name}")
+            for end in (".pem", "-key.pem"):
+                (self.folder / f"client{end}").rename(self.folder / f"{name}{end}")
+        files = {"cert": "server", "key": "server-key", "trusted-ca": "ca"}
+        files = [f"{flag}-file={self.folder / name}.pem" for flag, name in files.items()]
+        own, reference, plain = free_address(), free_address(), free_address()
+        system = RangeDb(self.folder / "rangedb")
+        self.addCleanup(system.kill)
+        system.use_tls(self.folder / "authority")
+        server = system.start_server("--etcd-listen", own, *(f"--etcd-{it}" for it in files))
+        flags = [f"--listen-client-urls=http://{plain},https://{reference}", "--client-cert-auth", "--bcrypt-cost=4"]
+        self.enter(Etcd(self.folder / "etcd", *flags, *(f"--{it}" for it in files), address=plain))
+        server.wait_for_ready_line()
+        for line in Path(__file__).with_name("users.txt").read_text().splitlines():
+            if line.startswith(("+", "-")):
+                with self.subTest(line):
+                    expected = self.outcome(reference, line)
+                    self.assertEqual(self.outcome(own, line), expected)
+                    self.assertEqual(expected[0], line[0], expected[1])
+
+
+class Borders(WithFolder):
+    def test_the_roots_of_two_stores_reach_only_their_own(self):
+        system, passwords = self.enter(TwoStores(self.folder)), ["password of a", "password of b"]
+        system.cli("auth", "user", "create", "root", "--role", "writer", stdin=PASSWORD)
+        system.cli("auth", "user", "create", "native", "--no-password")
+        users = system.cli("auth", "user", "list")
+        self.assertIn("user name is empty", client(system, None).refusal("user", "add", "root:pw"))
+        enable(administrator(system), passwords[0])
+        enable(client(system, None, 1), passwords[1])
+        roots = [client(system, f"root:{password}", index) for index, password in enumerate(passwords)]
+        for index, root in enumerate(roots):
+            root("put", f"key{index}", "1")
+            root("user", "add", f"user{index}", "--no-password")
+        for index, (root, password) in enumerate(zip(roots, passwords)):
+            other, token = 1 - index, self.token(system, password, index)
+            self.assertEqual(root("del", "", "--from-key", "--prev-kv").split(), ["1", f"key{index}", "1"])
+            self.assertEqual(root("user", "list").split(), ["root", f"user{index}"])
+            for name in ("native", f"user{other}"):
+                self.assertIn("user name not found", root.refusal("user", "delete", name))
+            self.assertIn("role name not found", root.refusal("user", "grant-role", "root", "admin"))
+            self.assertIn("authentication failed", client(system, f"root:{password}", other).refusal("get", "a"))
+            self.assertEqual(self.post(system, "auth/user/list", {}, token, other).status, 401)
+            self.assertIn("user name is empty", client(system, None, index).refusal("get", "a"))
+            self.assert_refused_natively(system, password, token)
+        namesake = client(system, f"root:{PASSWORD}")
+        namesake("put", "a", "1")
+        self.assertIn("permission denied", namesake.refusal("user", "list"))
+        self.assertEqual(system.cli("auth", "user", "list"), users)
+        roots[0]("auth", "disable")
+        self.assertIn("user name is empty", client(system, None).refusal("get", "a"))
+        log = system.servers[0].log.read_text()
+        self.assertRegex(log, r"audit.*store-user:a/:root.*etcd\.UserAdd")
+        self.assertNotIn(passwords[0], log)
+
+    def test_a_cluster_without_users_can_have_a_store_with_logins(self):
+        system = self.enter(Dev(self.folder))
+        watch = self.post(system, "watch", {"create_request": {"key": "YQ=="}})
+        self.assertIn("result", json.loads(watch.readline()))
+        for user, words in (({"hashedPassword": "eA=="}, "hashedPassword"), ({"name": "a\nb"}, "control char")):
+            refusal = self.post(system, "auth/user/add", {"name": "a", "password": "b"} | user)
+            self.assertIn(words, json.load(refusal)["message"])
+        enable(system.etcdctl, "pw")
+        root, reader = client(system, "root:pw"), client(system, "reader:pw")
+        root("put", "a", "1")
+        self.assertIn("error", json.loads(watch.readline()))
+        root("user", "add", "reader:pw")
+        root("role", "add", "all")
+        root("role", "grant-permission", "all", "read", "", "--prefix")
+        root("user", "grant-role", "reader", "all")
+        system.servers[0].kill()
+        system.restart_server(0)
+        self.assertIn("user name is empty", system.etcdctl.refusal("get", "a"))
+        self.assertEqual(reader("get", "a"), "a\n1\n")
+        for maintenance in (["defrag"], ["endpoint", "hashkv"], ["snapshot", "save", self.folder / "snapshot"]):
+            self.assertIn("permission denied", reader.refusal(*maintenance))
+            root(*maintenance)
+        system.cli("admin", "etcd", "remove", "etcd/")
+        system.cli("admin", "etcd", "create", "etcd/")
+        self.assertEqual(system.etcdctl("user", "list"), "")
+
+
+class Backups(WithFolder):
+    def setUp(self):
+        super().setUp()
+        self.system = self.enter(TwoStores(self.folder / "source"))
+        enable(administrator(self.system), "store password")
+        client(self.system, "root:store password")("put", "a", "1")
+        self.old_token = self.token(self.system, "store password")
+        (self.folder / "key").write_text("ab" * 32)
+        self.encrypted = [f"file://{self.folder}/encrypted", "--key-file", self.folder / "key"]
+
+    def restore(self, system, backup, into):
+        self.system.cli("admin", "backup", "create", *backup, "--wait")
+        system.cli("admin", "etcd", "remove", into)
+        job = system.cli("admin", "backup", "restore", *backup, "--metadata", "--prefix", "a/", "--into", into)
+        system.wait_for_server(len(system.servers) - 1)
+        return job["message"]
+
+    def test_a_restored_store_requires_a_login_with_or_without_its_users(self):
+        guest, root = client(self.system, None, 1), client(self.system, "root:store password", 1)
+        self.assertNotIn("not restored", self.restore(self.system, self.encrypted, "b/"))
+        self.assertEqual(root("get", "a"), "a\n1\n")
+        self.assertIn("user name is empty", guest.refusal("get", "a"))
+        self.assertEqual(self.post(self.system, "auth/user/list", {}, self.old_token, 1).status, 401)
+        self.assertIn("not restored: the users", self.restore(self.system, [f"file://{self.folder}/plain"], "b/"))
+        self.assertIn("user name is empty", guest.refusal("get", "a"))
+        self.assertIn("authentication failed", root.refusal("get", "a"))
+        enable(administrator(self.system, 1), "store password")
+        self.assertEqual(root("get", "a"), "a\n1\n")
+
+    @unittest.skipUnless(PREVIOUS_RELEASE, "RANGEDB_PREVIOUS_BIN_DIR is not set")
+    def test_the_previous_release_restores_no_user_of_a_store(self):
+        self.system.cli("auth", "user", "create", "native", "--no-password")
+        with unittest.mock.patch.dict(os.environ, RANGEDB_BIN_DIR=PREVIOUS_RELEASE):
+            old = self.enter(SecureServer(self.folder / "old"))
+        self.restore(old, self.encrypted, "etcd/")
+        self.assertEqual(administrator(old)("get", "a"), "a\n1\n")
+        self.assertEqual([it["name"] for it in old.cli("auth", "user", "list")], ["native"])
+        self.assert_refused_natively(old, "store password", self.old_token)
+        old.servers[0].stop()
+        old.servers[0].command[0] = os.path.join(os.environ["RANGEDB_BIN_DIR"], "rangedb-cli")
+        old.restart_server(0)
+        self.assertIn("feature level 3", administrator(old).refusal("user", "add", "root:pw"))
+
+
+if __name__ == "__main__":
+    unittest.main()
