@@ -36,7 +36,7 @@ pub static STREAMS: [&str; 2] = ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lea
 pub async fn serve(port: Arc<Port>, request: Request) -> Response {
     let is_stream = STREAMS.contains(&request.uri().path());
     if is_stream || request.uri().path() == AUTHENTICATE {
-        port.startup.wait().await;
+        port.startup.wait(is_stream).await;
     }
     let protocol = Protocol::Grpc { message_bytes_max: port.message_bytes_max };
     let method = Method::of_grpc_path(request.uri().path());
