@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Measures the speed beside etcd. docs/reference/benchmarks.md describes the method and the RANGEDB_BENCH_ variables.
+# Measures the speed beside etcd. docs/internals/measurements.md describes the method and the RANGEDB_BENCH_ variables.
 #   bench.sh [run]    build, measure, print the tables
 #   bench.sh serve    build, start the systems with their keys, print addresses and pids, and wait for a signal
 #   bench.sh show     print the tables of the stored results
