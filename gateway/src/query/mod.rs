@@ -4,15 +4,16 @@
 
 mod parts;
 mod report;
+mod sample;
 
 use crate::metrics;
-use parts::{PARTS_MAX, Parts};
+use parts::{HeldPage, PARTS_MAX, Parts};
 use rangedb_gateway_core::dispatch::{Dispatcher, QueryPage};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{NewerVersions, PageDeadline};
 use rangedb_query::{Cells, Merger, Query, ResultError};
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
-use rangedb_types::Timestamp;
+use rangedb_types::{FeatureLevel, Timestamp};
 pub use report::{EXPLAIN_COLUMNS, QueryReport};
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,6 +60,13 @@ fn page_failure(failure: Failure) -> Failure {
         Failure::Invalid { message, .. } if message == ResultError::RowTooLarge.to_string() => {
             Failure::TooLarge { message }
         }
+        // The gateway has parsed the same text, so only an older parser finds an error at a position in it.
+        Failure::Invalid { message, .. } if message.starts_with("line ") => {
+            let message = format!(
+                "a storage node runs a release without this form of SQL; upgrade all processes ({message})"
+            );
+            Failure::NotAvailable { feature: "query", message }
+        }
         failure => failure,
     }
 }
@@ -68,9 +76,12 @@ impl QueryReader {
     pub fn new(
         dispatcher: Arc<Dispatcher>,
         query: Query,
-        template: QueryPage,
+        mut template: QueryPage,
         deadline: PageDeadline,
     ) -> Self {
+        template.wire.exact_unsigned = dispatcher.levels.is_active(FeatureLevel::THIRD);
+        template.wire.cursor = query.cursor_for_nodes();
+        template.wire.walk = (!query.row_orders().is_empty()).then(Default::default);
         let query = Arc::new(query);
         Self {
             newer_versions: template.at.accepts_newer.then(|| NewerVersions::new(true)),
@@ -96,8 +107,14 @@ impl QueryReader {
         &self.report
     }
 
+    /// After the last step: the cursor that continues the result, if it has reached its `LIMIT`.
+    pub fn cursor(&self) -> Option<String> {
+        self.merger.cursor(self.parts.template.at.version)
+    }
+
     /// Does a bounded amount of work, and returns the rows that are ready, which may be none.
     pub async fn step(&mut self) -> Result<QueryRows, Failure> {
+        self.check_level()?;
         let result = self.try_step().await;
         match (result, &mut self.newer_versions) {
             (Err(failure @ Failure::VersionTooOld { .. }), Some(versions)) => {
@@ -110,6 +127,17 @@ impl QueryReader {
             }
             (result, _) => result.map_err(|failure| self.explain_failure(failure)),
         }
+    }
+
+    /// A node of level 2 would ignore a cursor.
+    fn check_level(&self) -> Result<(), Failure> {
+        let has_cursor = !self.parts.template.wire.cursor.is_empty();
+        if has_cursor && !self.dispatcher.levels.is_active(FeatureLevel::THIRD) {
+            let message = "the cursor of sorted rows needs feature level 3: upgrade all processes, then run \
+                           `rangedb-cli admin upgrade finalise`";
+            return Err(Failure::NotAvailable { feature: "cursor", message: message.to_owned() });
+        }
+        Ok(())
     }
 
     fn explain_failure(&self, failure: Failure) -> Failure {
@@ -140,8 +168,10 @@ impl QueryReader {
             self.read_pages().await?;
         }
         if self.query.is_in_key_order() {
-            let (page, reservation) = self.parts.take_next_page().unwrap_or_default();
-            let rows = self.merger.add(&page).map_err(result_failure)?;
+            let HeldPage { bytes, reservation, end } =
+                self.parts.take_next_page().unwrap_or_default();
+            let rows = self.merger.add(&bytes).map_err(result_failure)?;
+            self.merger.end_page_at(&end);
             return Ok(QueryRows { rows, reservation, is_last: is_done(self) });
         }
         if !is_done(self) {
@@ -186,8 +216,11 @@ impl QueryReader {
         let page = page.map_err(page_failure)?;
         self.report.add(&page.result, page.begins_range);
         metrics::QUERY_BYTES.inc_by(QueryReport::size(&page.result));
-        if let Some((partial, reservation)) = self.parts.complete(page) {
-            self.merger.add(&partial).map_err(result_failure)?;
+        if let Some(HeldPage { bytes, reservation, .. }) = self.parts.complete(page) {
+            self.merger.add(&bytes).map_err(result_failure)?;
+            if self.query.key_walk().is_some_and(|order| self.merger.held_rows() >= order.rows) {
+                self.parts.drop_rest();
+            }
             self.held.merge(reservation);
             self.held.shrink_to(self.merger.held_bytes() as u64);
         }

@@ -1,8 +1,9 @@
-//! Divides the span of a query at the bounds of ranges, and reads a sliding window of the parts, one page of each at
-//! a time. A part whose page has arrived goes on without waiting for the others.
+//! Divides the span of a query at the bounds of ranges, and reads a sliding window of the parts, one page of each at a
+//! time. A part whose page has arrived goes on without waiting for the others.
 //!
 //! Invariants: every key of the span is in exactly one page, also if ranges split or merge, because a part is a span
-//! and goes on at a key; the first part can always be read, so the memory of the later ones never blocks it for good.
+//! and goes on at a key. Only a walk may leave out or repeat rows, where that changes no result. The first part can
+//! always be read, so the memory of the later ones never blocks it for good.
 
 use crate::metrics;
 use bytes::Bytes;
@@ -10,8 +11,8 @@ use rangedb_gateway_core::admission::Origin;
 use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation, QueryPage};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::routing::{KeyPosition, reaches};
-use rangedb_proto::internal::v1::NodeQueryResult;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::{NodeQueryResult, QueryWalk};
 use rangedb_query::Query;
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
 use rangedb_service::traces;
@@ -33,7 +34,13 @@ const FIRST_PAGE_BYTES: u64 = 2 * SMALL_BYTES_MAX;
 const GROWTH: u64 = 4;
 
 /// The bytes of a page, and their memory.
-type HeldPage = (Bytes, CallReservation);
+#[derive(Default)]
+pub struct HeldPage {
+    pub bytes: Bytes,
+    pub reservation: CallReservation,
+    /// The key at which the next page begins; empty after the last of all keys.
+    pub end: Vec<u8>,
+}
 
 /// A span that was in one range when it was cut off.
 struct Part {
@@ -47,13 +54,15 @@ struct Part {
     begins_range: bool,
     /// The range has chosen a scan, so further pages save the planning.
     is_scanned: bool,
+    /// Where the range continues to read in the order of the query. `None` once it has chosen another plan.
+    walk: Option<QueryWalk>,
     /// Of a query in key order.
     waiting: VecDeque<HeldPage>,
 }
 
 /// The answer of a range.
 pub struct ReadPage {
-    pub result: NodeQueryResult,
+    pub result: Box<NodeQueryResult>,
     /// False if an earlier page came from the same range.
     pub begins_range: bool,
     part_id: u64,
@@ -69,7 +78,9 @@ pub struct Parts {
     /// All pages are copies of it. Its span is what no part covers yet, if `has_rest`.
     pub template: QueryPage,
     has_rest: bool,
-    /// In key order.
+    /// The parts are cut off from the end of the span, because the query wants the greatest keys.
+    is_reversed: bool,
+    /// In the order in which they were cut off.
     open: VecDeque<Part>,
     open_max: usize,
     is_in_key_order: bool,
@@ -88,6 +99,7 @@ impl Parts {
             dispatcher,
             template,
             has_rest: false,
+            is_reversed: query.key_walk().is_some_and(|order| order.is_descending),
             open: VecDeque::new(),
             open_max: 0,
             is_in_key_order: query.is_in_key_order() && !query.is_explain(),
@@ -109,7 +121,13 @@ impl Parts {
         self.open.clear();
         self.reads = JoinSet::new();
         // A query with a limit often ends in its first range.
-        self.open_max = if query.rows_wanted().is_some() { 1 } else { PARTS_MAX };
+        let may_end_early = query.rows_wanted().is_some() || query.key_walk().is_some();
+        self.open_max = if may_end_early { 1 } else { PARTS_MAX };
+    }
+
+    /// Leaves out the keys that no part covers yet.
+    pub const fn drop_rest(&mut self) {
+        self.has_rest = false;
     }
 
     pub fn is_finished(&self) -> bool {
@@ -141,7 +159,7 @@ impl Parts {
         let allowed = if self.is_in_key_order { FIRST_PAGE_BYTES } else { self.page_bytes_max() };
         for (position, part) in self.open.iter_mut().enumerate().take(width) {
             let Some(start) = part.start.clone().filter(|_| !part.is_reading) else { continue };
-            let waiting: usize = part.waiting.iter().map(|(page, _)| page.len()).sum();
+            let waiting: usize = part.waiting.iter().map(|page| page.bytes.len()).sum();
             // With a limit, the rows that wait may already be enough.
             let waiting_max = if rows_max > 0 { 1 } else { SMALL_BYTES_MAX };
             if position > 0 && (part.page_bytes > allowed || waiting as u64 >= waiting_max) {
@@ -151,6 +169,9 @@ impl Parts {
             (page.wire.start, page.wire.end) = (start, part.end.clone());
             (page.wire.bytes_max, page.wire.rows_max) = (part.page_bytes, rows_max);
             page.wire.no_index |= part.is_scanned;
+            if !part.begins_range {
+                page.wire.walk.clone_from(&part.walk);
+            }
             part.is_reading = true;
             let execution = Execution::new(Instant::now(), deadline, true).of(self.origin);
             let read =
@@ -174,23 +195,39 @@ impl Parts {
         bytes.max(FIRST_PAGE_BYTES)
     }
 
-    async fn open_next(&mut self, deadline: Instant) {
+    /// Cuts the keys of one range off the rest. Without a route it takes all, and the read reports the failure.
+    async fn cut_off(&mut self, deadline: Instant) -> (Bytes, Bytes) {
         let rest = &mut self.template.wire;
-        let position = KeyPosition::At(rest.start.clone());
-        // Without a route, the read itself reports the failure.
-        let cut = self.dispatcher.range_end(&position, deadline).await.ok();
-        let cut = cut.filter(|end| !reaches(end, &rest.end));
+        let (start, end) = (rest.start.clone(), rest.end.clone());
+        let cut = if self.is_reversed {
+            let route =
+                self.dispatcher.routes.find(&KeyPosition::Below(end.clone()), deadline).await;
+            let cut = route.ok().map(|it| Bytes::copy_from_slice(&it.descriptor.span.start));
+            cut.filter(|cut| *cut > start)
+        } else {
+            let cut = self.dispatcher.range_end(&KeyPosition::At(start.clone()), deadline).await;
+            cut.ok().filter(|cut| !reaches(cut, &end))
+        };
         self.has_rest = cut.is_some();
-        let end = cut.unwrap_or_else(|| rest.end.clone());
+        match cut {
+            None => (start, end),
+            Some(cut) if self.is_reversed => (cut.clone(), std::mem::replace(&mut rest.end, cut)),
+            Some(cut) => (std::mem::replace(&mut rest.start, cut.clone()), cut),
+        }
+    }
+
+    async fn open_next(&mut self, deadline: Instant) {
+        let (start, end) = self.cut_off(deadline).await;
         self.last_id += 1;
         self.open.push_back(Part {
             id: self.last_id,
             is_reading: false,
-            start: Some(std::mem::replace(&mut rest.start, end.clone())),
+            start: Some(start),
             end,
             page_bytes: FIRST_PAGE_BYTES,
             begins_range: true,
             is_scanned: false,
+            walk: None,
             waiting: VecDeque::new(),
         });
     }
@@ -205,6 +242,7 @@ impl Parts {
         part.is_reading = false;
         part.begins_range = result.resume.is_none();
         part.is_scanned = !part.begins_range && result.index.is_empty();
+        part.walk = result.walk;
         if part.begins_range {
             self.open_max = (self.open_max * GROWTH as usize).min(PARTS_MAX);
         }
@@ -217,10 +255,11 @@ impl Parts {
             part.page_bytes = (part.page_bytes * GROWTH).min(bytes_max);
         }
         // A small page must not keep the whole message of its node in memory while it waits.
-        let page = (rangedb_gateway_core::dispatch::detached(&result.partial), reservation);
-        let mut page = Some(page);
+        let bytes = rangedb_gateway_core::dispatch::detached(&result.partial);
+        let end = part.start.as_ref().unwrap_or(&part.end).to_vec();
+        let mut page = Some(HeldPage { bytes, reservation, end });
         if self.is_in_key_order {
-            part.waiting.extend(page.take().filter(|(rows, _)| !rows.is_empty()));
+            part.waiting.extend(page.take().filter(|page| !page.bytes.is_empty()));
         }
         self.drop_finished();
         page

@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use rangedb_proto::internal::v1::NodeQueryResult;
-use rangedb_query::{Cells, Value};
+use rangedb_query::{Cells, FieldTypes, Value};
 use std::collections::BTreeMap;
 
 pub const EXPLAIN_COLUMNS: [&str; 5] = ["plan", "index", "reason", "ranges", "candidates"];
@@ -12,8 +12,11 @@ pub struct QueryReport {
     pub rows_examined: u64,
     pub ranges: u64,
     pub bytes_received: u64,
+    pub field_types: FieldTypes,
     /// The ranges and the candidates, by the name of the index.
     pub indexes: BTreeMap<String, (u64, u64)>,
+    /// The ranges that were read in the order of the query, by the name of the index. `indexes` has these names, too.
+    pub walks: BTreeMap<String, u64>,
     /// The ranges, by the reason for their scan.
     scans: BTreeMap<String, u64>,
 }
@@ -26,10 +29,14 @@ impl QueryReport {
     pub(super) fn add(&mut self, page: &NodeQueryResult, begins_range: bool) {
         let range = u64::from(begins_range);
         self.rows_examined += page.rows_examined;
+        self.field_types.add_page(&page.field_types, page.rows_examined);
         self.ranges += range;
         self.bytes_received += Self::size(page);
         if page.index.is_empty() {
             *self.scans.entry(page.scan_reason.clone()).or_default() += range;
+        } else if page.walk.is_some() {
+            self.indexes.entry(page.index.clone()).or_default();
+            *self.walks.entry(page.index.clone()).or_default() += range;
         } else {
             let (ranges, candidates) = self.indexes.entry(page.index.clone()).or_default();
             *ranges += range;
@@ -37,16 +44,20 @@ impl QueryReport {
         }
     }
 
-    /// One row for each index and for each reason to scan, with [`EXPLAIN_COLUMNS`].
+    /// One row for each use of an index and for each reason to scan, with [`EXPLAIN_COLUMNS`].
     pub(super) fn plan_rows(&self) -> Vec<Cells> {
         let text = |text: &str| Value::String(text.as_bytes().into()).to_json();
         let null = || Value::Null.to_json();
-        let indexes = self.indexes.iter().map(|(name, (ranges, candidates))| {
+        let walks = self.walks.iter().map(|(name, ranges)| {
+            vec![text("order"), text(name), null(), ranges.to_string(), null()]
+        });
+        let lookups = self.indexes.iter().filter(|(_, (ranges, _))| *ranges > 0);
+        let indexes = lookups.map(|(name, (ranges, candidates))| {
             vec![text("index"), text(name), null(), ranges.to_string(), candidates.to_string()]
         });
         let scans = self.scans.iter().map(|(reason, ranges)| {
             vec![text("scan"), null(), text(reason), ranges.to_string(), null()]
         });
-        indexes.chain(scans).collect()
+        walks.chain(indexes).chain(scans).collect()
     }
 }

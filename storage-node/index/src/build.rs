@@ -32,13 +32,13 @@ impl Index {
         encoded_prefix.truncate(encoded_prefix.len() - TERMINATOR_BYTES);
         Ok(Self { definition, encoded_prefix, fields })
     }
+}
 
-    /// Appends the encoded fields of a value.
-    pub(crate) fn encode_fields(&self, value: &[u8], entry: &mut Vec<u8>) {
-        let row = self.fields.extract(value);
-        for field in 0..self.fields.paths().len() {
-            encode_for_index(&row.value(field), entry);
-        }
+/// Appends the encoded fields of a value.
+pub(crate) fn encode_fields(fields: &Fields, value: &[u8], entry: &mut Vec<u8>) {
+    let row = fields.extract(value);
+    for field in 0..fields.paths().len() {
+        encode_for_index(&row.value(field), entry);
     }
 }
 

@@ -5,7 +5,7 @@
 //!
 //! Invariant: no write fails because of an index. A version whose value cannot be read gets an [`UNPARSED`] entry.
 
-use crate::build::{Build, Index};
+use crate::build::{Build, Index, encode_fields};
 use crate::table::{IndexBuilds, Table};
 use bytes::Bytes;
 use rangedb_engine::{BatchOp, Engine, Family, VERSION_BYTES, WriteBatch};
@@ -101,7 +101,7 @@ impl<'a> PutVersion<'a> {
         entry.clear();
         entry.extend_from_slice(&head(BuildId(0)));
         match self.bytes().filter(|bytes| bytes.len() <= PARSED_BYTES_MAX) {
-            Some(bytes) => index.encode_fields(bytes, entry),
+            Some(bytes) => encode_fields(&index.fields, bytes, entry),
             None => entry.push(UNPARSED),
         }
         let length =

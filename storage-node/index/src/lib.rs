@@ -11,6 +11,7 @@ mod build;
 mod builder;
 mod engine;
 mod entries;
+mod index_order;
 mod indexes;
 mod intervals;
 mod planner;
@@ -18,11 +19,14 @@ mod review;
 mod table;
 #[cfg(test)]
 mod tests;
+mod walk;
 
 pub use build::Index;
 pub use builder::{Builder, Step};
 pub use engine::IndexedEngine;
+pub use index_order::IndexOrder;
 pub use indexes::Indexes;
 pub use planner::Plan;
 pub use rangedb_mvcc::state::IndexDefinition;
 pub use review::IndexProgress;
+pub use walk::{Walk, WalkEntries, WalkProgress};

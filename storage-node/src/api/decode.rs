@@ -248,7 +248,7 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
             DataOperation::CloseRanges { version: Timestamp(close.version), ranges: close.ranges }
         }
         Operation::History(history) => decode_history(history)?,
-        Operation::Query(query) => decode_query(query)?,
+        Operation::Query(query) => decode_query(*query)?,
     })
 }
 
@@ -292,8 +292,19 @@ fn decode_query(query: wire::NodeQuery) -> Result<DataOperation, RequestError> {
         sql: query.sql,
         parameters: query.parameters,
         no_index: query.no_index,
+        exact_unsigned: query.exact_unsigned,
         bytes_max: usize::try_from(query.bytes_max).unwrap_or(usize::MAX),
         rows_max: query.rows_max,
+        cursor: query.cursor,
+        walk: query.walk.map(|walk| rangedb_index::WalkProgress {
+            plan: walk.plan.to_vec(),
+            order: walk.order,
+            interval: walk.interval,
+            position: walk.position.to_vec(),
+            matched: walk.matched,
+            examined: walk.examined,
+            tie: walk.tie.to_vec(),
+        }),
     });
     let at = read_at(query.read_version, query.bypass, 0);
     Ok(DataOperation::Query { span: span(&query.start, &query.end)?, options, at })

@@ -1,6 +1,6 @@
 //! Encodes the answers to requests.
 
-use crate::execution::read::QueryPage;
+use crate::execution::read::{KEY_INDEX, QueryPage};
 use crate::execution::write::Incremented;
 use crate::execution::{IncrementRefusal, RequestError};
 use bytes::Bytes;
@@ -107,16 +107,27 @@ pub(super) fn query_page(page: QueryPage) -> Answer {
     let (index, candidates, reason) = match page.plan {
         Plan::Scan { reason } => (String::new(), 0, reason),
         Plan::Index { name, keys } => (name, keys.len() as u64, ""),
+        Plan::Walk(walk) => (walk.index.map_or_else(|| KEY_INDEX.to_owned(), |it| it.name), 0, ""),
     };
-    Answer::Query(wire::NodeQueryResult {
+    Answer::Query(Box::new(wire::NodeQueryResult {
         partial: page.partial.into(),
+        field_types: page.field_types.into(),
         resume: page.resume.map(Into::into),
         rows_examined: page.examined,
         index,
         candidates,
         scan_reason: reason.to_owned(),
         bytes_wanted: page.bytes_wanted as u64,
-    })
+        walk: page.walk.map(|walk| wire::QueryWalk {
+            plan: walk.plan.into(),
+            order: walk.order,
+            interval: walk.interval,
+            position: walk.position.into(),
+            matched: walk.matched,
+            examined: walk.examined,
+            tie: walk.tie.into(),
+        }),
+    }))
 }
 
 pub(super) fn written(version: Option<Timestamp>) -> Answer {

@@ -162,12 +162,12 @@ async fn no_other_request_waits_for_the_threads_of_queries() {
     others.one(put(&node, "k", "1")).await;
     let (release, gate) = std::sync::mpsc::channel::<()>();
     node.query_pool.submit(move || gate.recv().expect("the test opens the gate")).unwrap();
-    let query = Operation::Query(wire::NodeQuery {
+    let query = Operation::Query(Box::new(wire::NodeQuery {
         sql: "SELECT _value FROM ''".to_owned(),
         read_version: node.oracle.now().0,
         bytes_max: 1024,
         ..wire::NodeQuery::default()
-    });
+    }));
     let meanwhile = async {
         crate::testing::until("the pages wait", || node.query_pool.length().per_thread() >= 8)
             .await;

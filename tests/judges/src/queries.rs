@@ -69,6 +69,12 @@ fn order(left: &Value, right: &Value) -> Option<Ordering> {
     }
 }
 
+/// The order of `ORDER BY`. All arrays are equal, because [`value`] makes only one.
+fn total_order(left: &Value, right: &Value) -> Ordering {
+    let rank = |it: &Value| [it.is_array(), it.is_string(), it.is_number(), it.is_boolean()];
+    order(left, right).unwrap_or_else(|| rank(left).cmp(&rank(right)))
+}
+
 fn either(left: Option<bool>, right: Option<bool>) -> Option<bool> {
     if left == Some(true) || right == Some(true) { Some(true) } else { left.and(right) }
 }
@@ -154,7 +160,12 @@ impl Rows {
                 Value::Array(_) | Value::Object(_) => return None,
                 value => Filter::Compare(path, "=", value.clone()),
             };
-            Some(RandomQuery { filter, start: PREFIX.to_owned(), limit: Some(self.0.len() + 1) })
+            Some(RandomQuery {
+                filter,
+                start: PREFIX.to_owned(),
+                limit: Some(self.0.len() + 1),
+                sort: None,
+            })
         };
         self.0.iter().flat_map(|(_, row)| FIELDS.map(|path| lookup(row, path))).flatten().collect()
     }
@@ -166,6 +177,8 @@ pub struct RandomQuery {
     start: String,
     /// `None`: a count and a sum.
     limit: Option<usize>,
+    /// A field or `_key`, and `ASC` or `DESC`.
+    sort: Option<(&'static str, &'static str)>,
 }
 
 impl RandomQuery {
@@ -175,14 +188,21 @@ impl RandomQuery {
         let start = if random.random_bool(0.2) { random.random_range(0..keys) } else { 0 };
         let start = if start == 0 { PREFIX.to_owned() } else { key(start) };
         let limit = [None, Some(3), Some(keys), Some(keys)][random.random_range(0..4_usize)];
-        Self { filter: Filter::random(random, 2), start, limit }
+        let filter = Filter::random(random, 2);
+        let by = FIELDS.get(random.random_range(0..=FIELDS.len())).unwrap_or(&"_key");
+        let direction = if random.random_bool(0.5) { "ASC" } else { "DESC" };
+        Self { filter, start, limit, sort: random.random_bool(0.5).then_some((*by, direction)) }
     }
 
     pub fn sql(&self) -> String {
         let rows =
             format!("FROM '{PREFIX}' WHERE _key >= '{}' AND {}", self.start, self.filter.sql());
+        let sort = self
+            .sort
+            .map(|(by, direction)| format!(" ORDER BY {by} {direction}"))
+            .unwrap_or_default();
         match self.limit {
-            Some(limit) => format!("SELECT _key, n {rows} LIMIT {limit}"),
+            Some(limit) => format!("SELECT _key, n {rows}{sort} LIMIT {limit}"),
             None => format!("SELECT count(*), sum(n) {rows}"),
         }
     }
@@ -193,7 +213,19 @@ impl RandomQuery {
             .iter()
             .filter(|(key, row)| *key >= self.start && self.filter.holds(row) == Some(true));
         if let Some(limit) = self.limit {
-            return matching
+            let mut sorted: Vec<_> = matching.collect();
+            if let Some((by, direction)) = self.sort {
+                sorted.sort_by(|a, b| {
+                    let (a, b) = if direction == "DESC" { (b, a) } else { (a, b) };
+                    if by == "_key" {
+                        a.0.cmp(&b.0)
+                    } else {
+                        total_order(field(&a.1, by), field(&b.1, by))
+                    }
+                });
+            }
+            return sorted
+                .into_iter()
                 .take(limit)
                 .map(|(key, row)| format!("\"{key}\" {}", row["n"]))
                 .collect();

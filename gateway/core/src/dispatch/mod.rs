@@ -39,7 +39,7 @@ use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{Intent, ReplicaRead};
 use rangedb_service::calls::{CALL_BYTES, CallAccount, CallMemory, CallReservation};
 use rangedb_service::traces::{self, TraceSpan};
-use rangedb_types::{NodeId, RangeId, Timestamp};
+use rangedb_types::{FeatureGate, NodeId, RangeId, Timestamp};
 use request::{attempt_span, out_of_range};
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -69,6 +69,7 @@ pub struct Dispatcher {
     /// Time limit of one attempt.
     pub attempt_timeout: Duration,
     pub new_intent_resolver: NewIntentResolver,
+    pub levels: FeatureGate,
     pub resolvers: Resolvers,
     /// Owns the work that continues after a call has been answered, such as resolving intents.
     pub tasks: TaskTracker,

@@ -258,7 +258,8 @@ impl Operation {
             }),
             Self::Query(page) => {
                 let bypass = bypass(page.at);
-                WireOperation::Query(wire::NodeQuery { read_version, bypass, ..page.wire })
+                let query = wire::NodeQuery { read_version, bypass, ..page.wire };
+                WireOperation::Query(Box::new(query))
             }
             Self::CommitStatus(status) => WireOperation::CommitStatus(status),
             Self::TransactionStep(step) => {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_service::traces::TraceContext;
-use rangedb_types::{FeatureGate, FeatureLevel, RangeId};
+use rangedb_types::{FeatureLevel, RangeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -23,8 +23,8 @@ const WAITING_MAX: usize = 256;
 const WAITING_BYTES_MAX: usize = 64 << 10;
 
 /// The resolvers of one gateway.
+#[derive(Default)]
 pub struct Resolvers {
-    levels: FeatureGate,
     /// A range has a queue exactly while a task serves it.
     queues: Mutex<BTreeMap<RangeId, Queue>>,
 }
@@ -47,10 +47,6 @@ struct Queue {
 }
 
 impl Resolvers {
-    pub fn new(levels: FeatureGate) -> Self {
-        Self { levels, queues: Mutex::default() }
-    }
-
     /// The waiting steps of a range. Removes its queue if there are none.
     fn take(&self, range_id: RangeId) -> Option<Queue> {
         let mut queues = self.queues.lock();
@@ -71,7 +67,7 @@ impl Dispatcher {
     pub(crate) async fn try_resolve(self: &Arc<Self>, step: Resolution, deadline: Instant) -> bool {
         // A trace would show the steps of other calls.
         let is_traced = TraceContext::current().is_some();
-        if is_traced || !self.resolvers.levels.is_active(FeatureLevel::THIRD) {
+        if is_traced || !self.levels.is_active(FeatureLevel::THIRD) {
             return false;
         }
         let Some(route) = self.routes.cached_at(&step.first) else { return false };

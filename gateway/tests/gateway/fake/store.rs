@@ -242,7 +242,7 @@ impl Store {
                 refusal(Kind::Invalid(wire::node_error::Invalid::default()))
             }
             Operation::Query(_) if self.is_newest_release.load(Ordering::SeqCst) => {
-                Answer::Query(wire::NodeQueryResult::default())
+                Answer::Query(Box::default())
             }
             // As a node of feature level 1 does.
             Operation::Increment(_) | Operation::Query(_) => {

@@ -3,6 +3,7 @@
 mod histories;
 mod plans;
 mod upkeep;
+mod walks;
 
 use crate::entries::{self, FAMILY};
 use crate::{Builder, Index, IndexDefinition, IndexedEngine, Indexes, Plan, Step};
@@ -143,5 +144,6 @@ fn describe(plan: &Plan) -> String {
     match plan {
         Plan::Scan { reason } => (*reason).to_owned(),
         Plan::Index { name, keys } => format!("{name}: {}", keys.len()),
+        Plan::Walk(walk) => format!("walk {}", walk.index.as_ref().map_or("_key", |it| &it.name)),
     }
 }

@@ -24,7 +24,7 @@ mod view;
 
 pub use history::{HistoryOptions, HistoryResult, LogCursor};
 pub use pool::ReadPool;
-pub use query::{QueryOptions, QueryPage, QueryRead};
+pub use query::{KEY_INDEX, QueryOptions, QueryPage, QueryRead};
 pub use reader::{Get, LocalRead, ReadAt, Reader, Scan, ScanResult};
 pub use source::ReadSource;
 pub use values::GetResult;

@@ -109,7 +109,8 @@ impl Gateway {
             open_queries: 0.into(),
             attempt_timeout: ATTEMPT_TIMEOUT,
             new_intent_resolver: intent_resolver,
-            resolvers: Resolvers::new(FeatureGate::new(supported, levels)),
+            levels: FeatureGate::new(supported, levels),
+            resolvers: Resolvers::default(),
             tasks: self.tasks.clone(),
             cancel: self.end.clone(),
         })

@@ -2,7 +2,7 @@
 
 use super::client::key;
 use super::gateway::{FIRST, Gateway, range};
-use crate::dispatch::{Dispatcher, Resolvers};
+use crate::dispatch::Dispatcher;
 use crate::nodes::RequestOutcome;
 use crate::transaction::steps::mark;
 use rangedb_proto::internal::v1::TransactionStepResult;
@@ -77,7 +77,7 @@ async fn no_resolver_runs_while_a_node_may_not_know_its_step() {
     let mut gateway = Gateway::new(false);
     let mut dispatcher = gateway.dispatcher(&[1], false);
     let levels = FeatureGate::new(SupportedLevels::THIS_RELEASE, ClusterLevels::default());
-    Arc::get_mut(&mut dispatcher).unwrap().resolvers = Resolvers::new(levels);
+    Arc::get_mut(&mut dispatcher).unwrap().levels = levels;
     let step = add(&dispatcher, "a");
     assert!(sent(&gateway).await.is_empty() && !step.await.unwrap());
 }

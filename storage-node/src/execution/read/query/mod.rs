@@ -4,8 +4,9 @@
 //! so other reads never wait behind it. The more pages wait there, the shorter each becomes, so queries take turns.
 
 mod page;
+mod rows;
 
-pub use page::{QueryOptions, QueryPage, QueryRead};
+pub use page::{KEY_INDEX, QueryOptions, QueryPage, QueryRead};
 
 use super::ReadSource;
 use super::reader::{DEADLINE_PASSED, Reader};

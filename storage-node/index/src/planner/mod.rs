@@ -1,15 +1,18 @@
-//! Chooses how one page of a query finds its rows: by the candidates of an index, or by a scan.
+//! Chooses how one page of a query finds its rows: by the candidates of an index, by a walk, or by a scan.
 //!
 //! There are no stored statistics. The planner reads the candidates of every fitting index up to a limit, and raises the
 //! limit until an index stays within it, or a scan is cheaper.
 //!
 //! Invariant: the plan depends only on keys inside the span, so it tells its caller nothing about other keys.
 
+mod walks;
+
 use crate::build::{Build, Index};
 use crate::entries::{self, FAMILY};
 use crate::indexes::Indexes;
 use crate::intervals::{Interval, intervals};
 use crate::table::{Piece, cover};
+use crate::walk::Walk;
 use bytes::Bytes;
 use rangedb_engine::{Family, Iter, Snapshot};
 use rangedb_mvcc::key::{KEY_SPACE_END, decode_key};
@@ -50,6 +53,7 @@ pub enum Plan {
         /// Ascending and distinct.
         keys: Vec<Bytes>,
     },
+    Walk(Box<Walk>),
 }
 
 /// An index that fits the filter and covers the span.
@@ -65,11 +69,21 @@ impl Indexes {
     /// # Errors
     /// Engine errors and damage.
     pub fn plan(&self, snapshot: &dyn Snapshot, span: &Span, query: &Query) -> Result<Plan> {
+        self.plan_among(snapshot, span, query, |_| true)
+    }
+
+    fn plan_among(
+        &self,
+        snapshot: &dyn Snapshot,
+        span: &Span,
+        query: &Query,
+        is_allowed: impl Fn(&Index) -> bool,
+    ) -> Result<Plan> {
         let bounds = bounds(span);
         let mut keys = KeyCount { snapshot, bounds: &bounds, iter: None, count: 0 };
         let (mut lookups, mut why) = (Vec::new(), NO_INDEX);
         for (index, builds) in self.builds_around(span, &bounds) {
-            let Some(intervals) = intervals(&index, query) else {
+            let Some(intervals) = intervals(&index, query).filter(|_| is_allowed(&index)) else {
                 why = if why == NO_INDEX { NO_FIT } else { why };
                 continue;
             };

@@ -1,0 +1,130 @@
+//! Chooses a [walk](crate::walk) for a query that needs only the first rows of some order.
+
+use super::{CANDIDATES_MAX, KeyCount, Plan, ROWS_PER_CANDIDATE, SMALL_PART_KEYS, ready_in};
+use crate::build::Index;
+use crate::index_order::IndexOrder;
+use crate::indexes::Indexes;
+use crate::table::cover;
+use crate::walk::{Walk, WalkProgress};
+use rangedb_engine::Snapshot;
+use rangedb_mvcc::key::encode_key;
+use rangedb_mvcc::{Result, bounds};
+use rangedb_query::{FieldPath, Fields, Query, RowOrder};
+use rangedb_types::Span;
+
+/// A walk of an index may examine as many rows in vain as a lookup may have candidates.
+const SURPLUS_ROWS_MAX: usize = CANDIDATES_MAX[CANDIDATES_MAX.len() - 1];
+
+impl Indexes {
+    /// As [`Self::plan`], but the page may also begin or continue a walk.
+    ///
+    /// # Errors
+    /// Engine errors and damage.
+    pub fn plan_with_walks(
+        &self,
+        snapshot: &dyn Snapshot,
+        span: &Span,
+        query: &Query,
+        progress: &WalkProgress,
+    ) -> Result<Plan> {
+        let walk = match self.walk(snapshot, span, query, progress)? {
+            Some(walk) if !is_too_long(snapshot, &walk)? => walk,
+            _ => return self.plan(snapshot, span, query),
+        };
+        if walk.progress != *progress {
+            // The length of a walk is unknown, so a lookup wins if it uses a condition that the walk cannot use.
+            let used = walk.index.as_ref().map_or(&[][..], |it| restricted(&it.fields, query));
+            let adds =
+                |it: &Index| restricted(&it.fields, query).iter().any(|it| !used.contains(it));
+            if let lookup @ Plan::Index { .. } = self.plan_among(snapshot, span, query, adds)? {
+                return Ok(lookup);
+            }
+        }
+        Ok(Plan::Walk(Box::new(walk)))
+    }
+
+    /// The present walk. `None` unless each order of the query has one.
+    fn walk(
+        &self,
+        snapshot: &dyn Snapshot,
+        span: &Span,
+        query: &Query,
+        progress: &WalkProgress,
+    ) -> Result<Option<Walk>> {
+        let (mut span, mut walks, mut plan) = (span.clone(), Vec::new(), Vec::new());
+        for order in query.row_orders() {
+            let mut index = None;
+            if !order.fields.is_empty() {
+                let Some(best) = self.best_index(snapshot, &span, query, &order)? else {
+                    return Ok(None);
+                };
+                plan.extend(encode_key(best.field_names.as_bytes()));
+                (index, span) = (Some(best.index), best.span);
+            }
+            walks.push((order, index));
+        }
+        plan.extend(encode_key(&span.end));
+        let progress = match progress.plan == plan {
+            true => progress.clone(),
+            false => WalkProgress { plan, ..WalkProgress::default() },
+        };
+        let mut rest = walks.into_iter().skip(progress.order as usize);
+        let (present, is_last) = (rest.next(), rest.next().is_none());
+        Ok(present.map(|(order, index)| Walk { span, order, index, is_last, progress }))
+    }
+
+    /// The index that uses most of the filter, and then most of the order.
+    fn best_index(
+        &self,
+        snapshot: &dyn Snapshot,
+        span: &Span,
+        query: &Query,
+        order: &RowOrder,
+    ) -> Result<Option<Choice>> {
+        let (bounds, mut choices) = (bounds(span), Vec::new());
+        let mut keys = KeyCount { snapshot, bounds: &bounds, iter: None, count: 0 };
+        for (_, builds) in self.builds_around(span, &bounds) {
+            let pieces = cover(&ready_in(snapshot, builds)?, &bounds).unwrap_or_default();
+            if let Some((build, piece)) = pieces.first()
+                && let Some(index) = IndexOrder::new(build, query, order)
+                && let Some(span) = build.span.intersect(span)
+                && (build.bounds == *piece || keys.reaches(SMALL_PART_KEYS)?)
+            {
+                let field_names = build.index.definition.fields.join(",");
+                choices.push(Choice { index, span, field_names });
+            }
+        }
+        Ok(choices.into_iter().max_by_key(|Choice { index, .. }| {
+            (restricted(&index.fields, query).len(), index.sorted.len(), index.decides_ties)
+        }))
+    }
+}
+
+/// An index that has an order for the first part of a span.
+struct Choice {
+    index: IndexOrder,
+    span: Span,
+    /// Indexes with the same fields have the same entries.
+    field_names: String,
+}
+
+/// The fields by which the filter narrows the entries of an index.
+fn restricted<'a>(fields: &'a Fields, query: &Query) -> &'a [FieldPath] {
+    let mut count = 0;
+    for restriction in fields.paths().iter().map_while(|path| query.restriction(path)) {
+        count += 1;
+        if !restriction.is_points {
+            break;
+        }
+    }
+    &fields.paths()[..count]
+}
+
+/// True if the rows that a walk of an index has examined in vain have cost as much as a scan.
+fn is_too_long(snapshot: &dyn Snapshot, walk: &Walk) -> Result<bool> {
+    let surplus = walk.progress.examined.saturating_sub(walk.order.rows) as usize;
+    let bounds = bounds(&walk.span);
+    let mut keys = KeyCount { snapshot, bounds: &bounds, iter: None, count: 0 };
+    Ok(walk.index.is_some()
+        && (surplus > SURPLUS_ROWS_MAX || !keys.reaches(surplus * ROWS_PER_CANDIDATE)?))
+}

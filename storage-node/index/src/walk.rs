@@ -1,0 +1,221 @@
+//! A *walk* reads the rows of a span in the order of a query, and ends when no further row can be in the result.
+//!
+//! A row counts only at the entry that has the fields of its visible version, so it counts once. When enough rows have
+//! matched, the walk reads the rest of the last one's *tie*: the entries whose order the index does not decide.
+//!
+//! Invariant: a walk may begin again or give way to another plan at any page, because a row that arrives twice changes
+//! neither sorted rows nor a minimum or maximum.
+
+use crate::build::encode_fields;
+use crate::entries::{self, FAMILY, HEAD_BYTES, UNPARSED};
+use crate::index_order::IndexOrder;
+use rangedb_engine::{Iter, Snapshot};
+use rangedb_mvcc::key::{KEY_SPACE_END, decode_key};
+use rangedb_mvcc::{Result, SpanBounds, bounds};
+use rangedb_query::RowOrder;
+use rangedb_types::Span;
+
+/// The entries of other spans that one backward move passes.
+const SKIPPED_MAX: usize = 256;
+
+/// The plan of a page that walks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Walk {
+    /// The span of the page, up to the end of its first build.
+    pub span: Span,
+    pub order: RowOrder,
+    /// `None`: the order is that of the keys.
+    pub index: Option<IndexOrder>,
+    /// False if the query needs another walk of the span, as `min(a), max(a)` does.
+    pub is_last: bool,
+    /// At the start of the page.
+    pub progress: WalkProgress,
+}
+
+/// How far the walks of a span have come. It names no build, so any replica can continue.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct WalkProgress {
+    /// Identifies the span and the indexes for which the other fields hold.
+    pub plan: Vec<u8>,
+    /// The position among the orders of the query.
+    pub order: u32,
+    pub interval: u32,
+    /// The next entry without its head, or the bound of the remaining keys. Empty at the start.
+    pub position: Vec<u8>,
+    pub matched: u64,
+    pub examined: u64,
+    /// How the entries begin that tie with the last matching row. Empty if none does.
+    pub tie: Vec<u8>,
+}
+
+impl WalkProgress {
+    /// The start of the next walk of the same span.
+    #[must_use]
+    pub fn next_order(self) -> Self {
+        Self { plan: self.plan, order: self.order + 1, ..Self::default() }
+    }
+}
+
+/// The entries of a walk. Those with the same fields come in key order, in either direction.
+pub struct WalkEntries<'a> {
+    snapshot: &'a dyn Snapshot,
+    index: &'a IndexOrder,
+    order: &'a RowOrder,
+    keys: SpanBounds,
+    /// Its position is the present entry.
+    progress: &'a mut WalkProgress,
+    /// On the present entry, with the lower bound of its interval.
+    iter: Option<(Box<dyn Iter + 'a>, Vec<u8>)>,
+    /// The present entry up to its key.
+    fields: Vec<u8>,
+    /// The previous entry had the same fields.
+    repeats_fields: bool,
+}
+
+impl<'a> WalkEntries<'a> {
+    /// `index` is that of the walk.
+    pub fn new(
+        snapshot: &'a dyn Snapshot,
+        walk: &'a Walk,
+        index: &'a IndexOrder,
+        progress: &'a mut WalkProgress,
+    ) -> Self {
+        Self {
+            snapshot,
+            index,
+            order: &walk.order,
+            keys: bounds(&walk.span),
+            progress,
+            iter: None,
+            fields: Vec::new(),
+            repeats_fields: false,
+        }
+    }
+
+    /// Moves to the next entry, or at first to that of the progress. False at the end of the walk.
+    ///
+    /// # Errors
+    /// Engine errors and damage.
+    pub fn advance(&mut self) -> Result<bool> {
+        let has_enough = self.progress.matched >= self.order.rows;
+        if has_enough && self.progress.tie.is_empty() {
+            return Ok(false);
+        }
+        while let Some(interval) = self.index.intervals.get(self.progress.interval as usize) {
+            let (iter, lower, is_valid) = if let Some((mut iter, lower)) = self.iter.take() {
+                let is_valid = self.step(&mut *iter, &lower)?;
+                (iter, lower, is_valid)
+            } else {
+                let (lower, upper) =
+                    (self.with_head(&interval.start), self.with_head(&interval.end));
+                let mut iter = self.snapshot.iterator(FAMILY, &lower, &upper)?;
+                let is_valid = self.enter(&mut *iter, &lower)?;
+                (iter, lower, is_valid)
+            };
+            self.progress.position.clear();
+            if is_valid {
+                let (fields, _) = entries::split(iter.key(), iter.value())?;
+                self.repeats_fields = self.fields == fields;
+                fields.clone_into(&mut self.fields);
+                self.progress.position.extend_from_slice(&iter.key()[HEAD_BYTES..]);
+                self.iter = Some((iter, lower));
+                return Ok(!has_enough || self.progress.position.starts_with(&self.progress.tie));
+            }
+            self.progress.interval += 1;
+        }
+        Ok(false)
+    }
+
+    /// The key of the entry; `None` if it is outside the span.
+    ///
+    /// # Errors
+    /// Damage.
+    pub fn key(&self) -> Result<Option<Vec<u8>>> {
+        let key = self.encoded_key();
+        self.is_inside(key).then(|| decode_key(FAMILY, key)).transpose()
+    }
+
+    /// True if the entry belongs to another value of its key.
+    #[must_use]
+    pub fn is_outdated(&self, value: &[u8]) -> bool {
+        self.parsed_fields().is_some_and(|fields| {
+            let mut present = Vec::with_capacity(fields.len());
+            encode_fields(&self.index.fields, value, &mut present);
+            present != fields
+        })
+    }
+
+    /// Records that the entry's row matches. An unparsed value has no place in the order, and does not count.
+    pub fn count_match(&mut self) {
+        if let Some(fields) = self.parsed_fields() {
+            self.progress.tie = self.index.tie(fields).unwrap_or_default().to_vec();
+            self.progress.matched += 1;
+        }
+    }
+
+    fn parsed_fields(&self) -> Option<&[u8]> {
+        Some(&self.fields[HEAD_BYTES..]).filter(|fields| *fields != [UNPARSED])
+    }
+
+    fn encoded_key(&self) -> &[u8] {
+        &self.progress.position[self.fields.len() - HEAD_BYTES..]
+    }
+
+    fn is_inside(&self, key: &[u8]) -> bool {
+        self.keys.lower.as_slice() <= key && key < self.keys.upper.as_slice()
+    }
+
+    fn with_head(&self, entry: &[u8]) -> Vec<u8> {
+        [&entries::head(self.index.build)[..], entry].concat()
+    }
+
+    /// Moves a new iterator to the first entry of its interval that has not been read.
+    fn enter(&mut self, iter: &mut dyn Iter, lower: &[u8]) -> Result<bool> {
+        if self.progress.position.is_empty() {
+            if self.order.is_descending {
+                return Ok(iter.seek_to_last()? && self.rewind(iter, lower)?);
+            }
+            return Ok(iter.seek_to_first()?);
+        }
+        // This replica may lack the entry, if it is outdated or of another span.
+        self.fields = self.with_head(self.index.fields_of(&self.progress.position));
+        let is_valid = iter.seek(&self.with_head(&self.progress.position))?;
+        self.follow_direction(iter, lower, is_valid)
+    }
+
+    fn step(&self, iter: &mut dyn Iter, lower: &[u8]) -> Result<bool> {
+        let key = self.encoded_key();
+        let is_valid = if self.repeats_fields && !self.is_inside(key) {
+            let is_before = key < self.keys.lower.as_slice();
+            let target: &[u8] = if is_before { &self.keys.lower } else { &[KEY_SPACE_END] };
+            iter.seek(&[&self.fields[..], target].concat())?
+        } else {
+            iter.next()?
+        };
+        self.follow_direction(iter, lower, is_valid)
+    }
+
+    /// After a forward move has left the present fields, a descending walk continues with the fields before them.
+    fn follow_direction(&self, iter: &mut dyn Iter, lower: &[u8], is_valid: bool) -> Result<bool> {
+        if !self.order.is_descending || (is_valid && iter.key().starts_with(&self.fields)) {
+            return Ok(is_valid);
+        }
+        Ok(lower < &self.fields[..]
+            && iter.seek_for_prev(&self.fields)?
+            && self.rewind(iter, lower)?)
+    }
+
+    /// Moves back past entries of other spans, and then to the first entry with the same fields.
+    fn rewind(&self, iter: &mut dyn Iter, lower: &[u8]) -> Result<bool> {
+        for _ in 0..SKIPPED_MAX {
+            if self.is_inside(entries::split(iter.key(), iter.value())?.1) {
+                break;
+            }
+            if !iter.prev()? {
+                return Ok(false);
+            }
+        }
+        let first = entries::split(iter.key(), iter.value())?.0.max(lower).to_vec();
+        Ok(iter.seek(&first)?)
+    }
+}
