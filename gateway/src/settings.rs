@@ -2,6 +2,7 @@
 
 use rangedb_etcd::api::PortSettings;
 use rangedb_service::MemoryLimit;
+use rangedb_service::grpc::PortFiles;
 use rangedb_service::http::AllowedHosts;
 use rangedb_service::logging::LogSettings;
 use rangedb_service::server::ProcessSettings;
@@ -33,6 +34,23 @@ pub struct EtcdArgs {
     /// Address that etcd clients connect to, if it differs from --etcd-listen
     #[arg(long, value_name = "HOST:PORT")]
     pub etcd_advertise: Option<String>,
+
+    /// Certificate of the etcd port, like etcd's --cert-file [default: that of the cluster]
+    #[arg(long, value_name = "FILE")]
+    pub etcd_cert_file: Option<PathBuf>,
+
+    /// Key of --etcd-cert-file
+    #[arg(long, value_name = "FILE")]
+    pub etcd_key_file: Option<PathBuf>,
+
+    /// Require certificates of these authorities from etcd clients; the common name is the user
+    #[arg(long, value_name = "FILE")]
+    pub etcd_trusted_ca_file: Option<PathBuf>,
+
+    /// Let etcd clients without a login read and change the whole store, until `etcdctl auth enable`
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub etcd_allow_anonymous: bool,
 }
 
 /// The settings of a gateway. Flags override environment variables (`RANGEDB_…`), these override the file, and the
@@ -63,6 +81,13 @@ pub struct Settings {
     pub etcd_store: String,
     /// Address that etcd clients connect to, if it differs from `etcd_listen`: `HOST:PORT`, or a URL.
     pub etcd_advertise: Option<String>,
+    /// The certificate that the etcd port shows instead of the cluster's, and its key.
+    pub etcd_cert_file: Option<PathBuf>,
+    pub etcd_key_file: Option<PathBuf>,
+    /// Every etcd client needs a certificate of one of these authorities.
+    pub etcd_trusted_ca_file: Option<PathBuf>,
+    /// TLS without logins: etcd clients need no credentials until the store's authentication is enabled.
+    pub etcd_allow_anonymous: bool,
     /// Creates the store if it is missing. The default is true for `dev` and `server`, otherwise false.
     pub etcd_create_store: Option<bool>,
     /// The version of etcd that the port reports. Clients choose features by it: Kubernetes serves consistent lists
@@ -124,6 +149,10 @@ impl Default for Settings {
             etcd_listen: None,
             etcd_store: "etcd/".to_owned(),
             etcd_advertise: None,
+            etcd_cert_file: None,
+            etcd_key_file: None,
+            etcd_trusted_ca_file: None,
+            etcd_allow_anonymous: false,
             etcd_create_store: None,
             etcd_version: "3.5.24".to_owned(),
             etcd_txn_operations_max: 128,
@@ -247,7 +276,9 @@ impl Settings {
     }
 
     /// `None` without `etcd_listen`.
-    pub(crate) fn etcd_port(&self) -> Option<PortSettings> {
+    pub fn etcd_port(&self) -> Option<PortSettings> {
+        let own = self.etcd_cert_file.clone().zip(self.etcd_key_file.clone());
+        let client_authorities = self.etcd_trusted_ca_file.clone();
         Some(PortSettings {
             listen: self.etcd_listen.clone()?,
             advertise: self.etcd_advertise.clone(),
@@ -260,6 +291,12 @@ impl Settings {
             },
             gateway_advertise: self.advertise.clone(),
             has_certificates: self.certs_dir.is_some(),
+            own_certificates: own.map(|(certificate, key)| PortFiles {
+                certificate,
+                key,
+                client_authorities,
+            }),
+            allows_anonymous: self.etcd_allow_anonymous,
             insecure: self.insecure,
             request_timeout: self.request_timeout.get(),
         })
@@ -292,7 +329,14 @@ impl Settings {
         if !ETCD_REQUEST_BYTES.contains(&self.etcd_request_bytes_max.get()) {
             return refuse("etcd_request_bytes_max", "at least 1KiB and at most 7MiB");
         }
-        Ok(())
+        match (&self.etcd_cert_file, &self.etcd_key_file, &self.etcd_trusted_ca_file) {
+            (Some(_), None, _) => refuse("etcd_cert_file", "add --etcd-key-file"),
+            (None, Some(_), _) => refuse("etcd_key_file", "add --etcd-cert-file"),
+            (None, None, Some(_)) => {
+                refuse("etcd_trusted_ca_file", "add --etcd-cert-file and --etcd-key-file")
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Logs the retired settings that differ from their defaults.
@@ -363,6 +407,9 @@ mod tests {
             ("etcd_store", r#""""#),
             ("etcd_store", r#""_/etcd/""#),
             ("etcd_advertise", r#""nowhere""#),
+            ("etcd_cert_file", r#""alone.pem""#),
+            ("etcd_key_file", r#""alone.pem""#),
+            ("etcd_trusted_ca_file", r#""alone.pem""#),
             ("etcd_version", r#""3.5""#),
             ("etcd_txn_operations_max", "0"),
             ("etcd_request_bytes_max", r#""8MiB""#),

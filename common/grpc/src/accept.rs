@@ -5,7 +5,7 @@
 use crate::PREFACE_BYTES;
 use crate::connection::Connection;
 use crate::connections::{ConnectionLimiter, ConnectionSlot, Evictable};
-use crate::security::{ConnectionInfo, Port, Security, Stream};
+use crate::security::{CommonName, ConnectionInfo, Port, Security, Stream};
 use rangedb_host::SystemRandom;
 use rangedb_host::net::{Listener, Socket};
 use rangedb_types::Random as _;
@@ -31,7 +31,7 @@ const fn percent_of_open_files(port: Port) -> usize {
 }
 
 /// A connection that is ready for calls, and its other end.
-pub type AcceptedConnection = (Connection<Stream>, ConnectionInfo);
+pub type AcceptedConnection = (Connection<Stream>, ConnectionInfo, Option<CommonName>);
 
 /// Accepts the connections of one port.
 pub struct Acceptor {
@@ -109,8 +109,8 @@ fn make_room(begun: &mut Vec<AbortHandle>) {
 }
 
 fn connection(io: Stream, slot: ConnectionSlot) -> AcceptedConnection {
-    let info = io.info().clone();
-    (Connection::new(io, slot, PREFACE_BYTES), info)
+    let (info, common_name) = (io.info().clone(), io.common_name.clone());
+    (Connection::new(io, slot, PREFACE_BYTES), info, common_name)
 }
 
 /// True if only the connection that is being accepted has failed, because its client closed it.

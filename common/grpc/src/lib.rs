@@ -36,8 +36,8 @@ pub use accept::{ACCEPT_RETRY_INTERVAL, is_connection_error};
 pub use connection::Connection;
 pub use peer::PeerChannel;
 pub use security::{
-    CertificateError, ConnectionInfo, PeerIdentity, Port, ProcessKind, ProcessKinds,
-    SUPPORTED_KEYS, Security, Stream, unsupported_key_kind,
+    CertificateError, CommonName, ConnectionInfo, PeerIdentity, Port, PortFiles, ProcessKind,
+    ProcessKinds, SUPPORTED_KEYS, Security, Stream, unsupported_key_kind,
 };
 #[cfg(feature = "server")]
 pub use server::{serve, serve_port};

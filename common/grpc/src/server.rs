@@ -110,7 +110,7 @@ fn builder(port: Port) -> Builder<TokioExecutor> {
 /// After `end`, the client is asked to leave, and its open calls are completed. An internal port also asks that of a
 /// client that calls an unknown service: its name for a gateway may have led here, and it must resolve the name again.
 async fn serve_connection(
-    (io, info): AcceptedConnection,
+    (io, info, common_name): AcceptedConnection,
     port: Port,
     service: Arc<dyn PortService>,
     end: CancellationToken,
@@ -120,6 +120,9 @@ async fn serve_connection(
     let accepted_at = Instant::now();
     let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(info.clone());
+        if let Some(name) = &common_name {
+            request.extensions_mut().insert(name.clone());
+        }
         let may_end = port == Port::Internal && accepted_at.elapsed() >= CONNECTION_AGE_MIN;
         let end = may_end.then(|| end.clone());
         turn.track(Arc::clone(&service).serve(request.map(Body::new))).map(move |response| {

@@ -140,11 +140,16 @@ impl CallSeries {
         }
     }
 
-    fn record(&self, code: Code, took: Duration) {
+    /// Counts a call without its duration.
+    pub fn count(&self, code: Code) {
         match code {
             Code::Ok => self.requests_ok.inc(),
             code => REQUESTS.with_label_values(&[self.method, code_name(code)]).inc(),
         }
+    }
+
+    fn record(&self, code: Code, took: Duration) {
+        self.count(code);
         self.durations.observe(took.as_secs_f64());
     }
 

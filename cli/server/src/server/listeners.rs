@@ -59,12 +59,12 @@ impl Listeners {
         let http = bind_http(settings.http_listen.as_deref())?;
         let addresses = [peer.local_addr()?, client.local_addr()?, http.local_addr()?];
         let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
-        let mut all = addresses.to_vec();
-        if let Some(address) = &settings.gateway.etcd_listen {
+        let security = security::open(certs_dir, insecure, ProcessKind::Gateway, &addresses)?;
+        if let Some(mut etcd) = settings.gateway.etcd_port() {
+            (etcd.has_certificates, etcd.insecure) = (certs_dir.is_some(), insecure);
             // Only a trial: the gateway opens this port itself.
-            all.push(bind_for(address, "--etcd-listen")?.local_addr()?);
+            etcd.bind()?;
         }
-        let security = security::open(certs_dir, insecure, ProcessKind::Gateway, &all)?;
         let [peer_address, grpc_address, http_address] = addresses;
         let early_http = http.try_clone()?;
         let (grpc, http) = (GrpcPort::Own(client), Some(http));

@@ -14,6 +14,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{Error, RootCertStore};
 use x509_parser::time::ASN1Time;
+use x509_parser::x509::X509Version;
 
 pub(super) const CA: &str = "ca.crt";
 pub(super) const CLIENT_CA: &str = "client-ca.crt";
@@ -69,6 +70,16 @@ pub enum CertificateError {
     OtherAuthority { path: String, ca: String, reason: String },
 }
 
+/// The files of a port that does not use the cluster's certificates, in PEM format.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortFiles {
+    /// The port's certificate, followed by those of intermediate authorities.
+    pub certificate: PathBuf,
+    pub key: PathBuf,
+    /// Every client needs a certificate of one of these authorities. `None`: no client is asked for one.
+    pub client_authorities: Option<PathBuf>,
+}
+
 /// The content of a file, or why it has none.
 type Content = Result<Vec<u8>, ErrorKind>;
 
@@ -76,6 +87,8 @@ type Content = Result<Vec<u8>, ErrorKind>;
 #[derive(PartialEq, Eq)]
 pub(super) struct Files {
     folder: PathBuf,
+    /// The files of a port, under the names of those that they replace.
+    given: Vec<(String, PathBuf)>,
     contents: Vec<(String, Content)>,
 }
 
@@ -105,7 +118,18 @@ impl Files {
             let content = content.map_err(|error| error.kind());
             (name, content)
         };
-        Self { folder: folder.to_owned(), contents: names.map(read).collect() }
+        Self { folder: folder.to_owned(), given: Vec::new(), contents: names.map(read).collect() }
+    }
+
+    /// Reads the files of a port as [`PUBLIC`] and [`CLIENT_CA`].
+    pub(super) fn of_port(port: &PortFiles) -> Self {
+        let PortFiles { certificate, key, client_authorities } = port.clone();
+        let mut given = vec![(certificate_file(PUBLIC), certificate), (key_file(PUBLIC), key)];
+        given.extend(client_authorities.map(|path| (CLIENT_CA.to_owned(), path)));
+        let read = |(name, path): &(String, PathBuf)| {
+            (name.clone(), text_file::read_bytes(path).map_err(|error| error.kind()))
+        };
+        Self { folder: PathBuf::new(), contents: given.iter().map(read).collect(), given }
     }
 
     /// The files of a client, from their contents. An empty one does not exist.
@@ -113,11 +137,16 @@ impl Files {
         let names = [CA.to_owned(), certificate_file(CLIENT), key_file(CLIENT)];
         let texts = names.into_iter().zip([ca, certificate, key]).filter(|it| !it.1.is_empty());
         let contents = texts.map(|(name, text)| (name, Ok(text.as_bytes().to_vec()))).collect();
-        Self { folder: PathBuf::new(), contents }
+        Self { folder: PathBuf::new(), given: Vec::new(), contents }
     }
 
     pub(super) fn path(&self, name: &str) -> String {
-        text_file::find(&self.folder, name).display().to_string()
+        self.find(name).display().to_string()
+    }
+
+    fn find(&self, name: &str) -> PathBuf {
+        let given = self.given.iter().find(|(file, _)| file == name);
+        given.map_or_else(|| text_file::find(&self.folder, name), |(_, path)| path.clone())
     }
 
     /// True if the certificate or its key exists.
@@ -140,7 +169,9 @@ impl Files {
     fn pem(&self, name: &str) -> Result<String, CertificateError> {
         let path = || self.path(name);
         let bytes = self.content(name).map_err(|reason| match reason {
-            ErrorKind::NotFound => CertificateError::Missing { path: path() },
+            ErrorKind::NotFound if self.given.is_empty() => {
+                CertificateError::Missing { path: path() }
+            }
             _ => CertificateError::Unreadable { path: path(), reason },
         })?;
         let text = text_file::decode_pem(bytes);
@@ -249,6 +280,9 @@ impl Files {
                 Error::InconsistentKeys(_) => {
                     CertificateError::OtherKey { certificate: path.clone(), key: self.path(&key) }
                 }
+                Error::InvalidCertificate(_) => {
+                    self.malformed(&certificate, "certificate of X.509 version 3")
+                }
                 _ => match unsupported {
                     Some(kind) => CertificateError::UnsupportedKey { path: self.path(&key), kind },
                     None => self.malformed(&key, "private key"),
@@ -263,7 +297,7 @@ impl Files {
         use std::os::unix::fs::PermissionsExt as _;
         const OTHERS_MAY_READ: u32 = 0o004;
         for (name, _) in self.contents.iter().filter(|(name, _)| name.ends_with(".key")) {
-            let path = text_file::find(&self.folder, name);
+            let path = self.find(name);
             let mode = std::fs::metadata(&path).map(|file| file.permissions().mode());
             if mode.is_ok_and(|mode| mode & OTHERS_MAY_READ != 0) {
                 let path = path.display();
@@ -297,9 +331,12 @@ fn key_file(name: &str) -> String {
     format!("{name}.key")
 }
 
+/// X.509 version 1 has no mark for authorities, so one that is its own issuer counts.
 fn is_authority(certificate: &CertificateDer<'_>) -> bool {
-    x509_parser::parse_x509_certificate(certificate)
-        .is_ok_and(|(_, certificate)| certificate.is_ca())
+    x509_parser::parse_x509_certificate(certificate).is_ok_and(|(_, it)| {
+        it.is_ca()
+            || (it.version() == X509Version::V1 && it.subject().as_raw() == it.issuer().as_raw())
+    })
 }
 
 /// The times between which a certificate is valid; `None` if it is malformed.

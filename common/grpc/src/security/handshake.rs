@@ -66,7 +66,7 @@ impl Security {
         let loaded = shared.loaded();
         let server = loaded.server.as_ref()?;
         let address = io.peer_addr().ok();
-        let handshake = TlsAcceptor::from(Arc::clone(server.settings(port))).accept(io);
+        let handshake = TlsAcceptor::from(Arc::clone(server.settings(port)?)).accept(io);
         let accepted = tokio::select! {
             accepted = timeout(HANDSHAKE_TIMEOUT, handshake) => accepted,
             () = slot.ended() => return None,
@@ -83,19 +83,15 @@ impl Security {
             }
         };
         let chain = io.get_ref().1.peer_certificates().map(<[_]>::to_vec);
-        let (peer, end) = match chain {
-            None => (None, None),
+        let (peer, common_name, end) = match chain {
+            None => (None, None, None),
             Some(chain) => {
-                let (certificate, intermediates) = chain.split_first()?;
-                let peer = server.authorities.identify(certificate, intermediates).ok()?;
+                let (peer, common_name) = server.identify(&chain)?;
                 // Processes get new certificates while their connections stay open.
-                let expiry =
-                    matches!(peer, PeerIdentity::Client(_)).then(|| valid_for(certificate));
+                let is_process = matches!(peer, Some(PeerIdentity::Process(_)));
+                let expiry = chain.first().filter(|_| !is_process).map(valid_for);
                 let is_trusted = move |loaded: &Loaded| {
-                    let known = loaded.server.as_ref().zip(chain.split_first());
-                    known.is_some_and(|(server, (certificate, intermediates))| {
-                        server.authorities.identify(certificate, intermediates).is_ok()
-                    })
+                    loaded.server.as_ref().is_some_and(|server| server.identify(&chain).is_some())
                 };
                 let distrust = wait_for_distrust(Arc::clone(shared), removals, is_trusted);
                 let end = async move {
@@ -107,14 +103,11 @@ impl Security {
                         },
                     }
                 };
-                (Some(peer), Some(Box::pin(end) as super::stream::EndSignal))
+                (peer, common_name, Some(Box::pin(end) as super::stream::EndSignal))
             }
         };
-        Some(Stream::encrypted(
-            io.into(),
-            ConnectionInfo { address, peer, is_encrypted: true },
-            end,
-        ))
+        let info = ConnectionInfo { address, peer, is_encrypted: true };
+        Some(Stream::encrypted(io.into(), info, common_name, end))
     }
 
     /// Completes the handshake with a server, which must be a process of one of these kinds.
@@ -151,7 +144,7 @@ impl Security {
             }
         };
         let info = ConnectionInfo { address, peer: None, is_encrypted: true };
-        Ok(Stream::encrypted(io.into(), info, Some(Box::pin(end))))
+        Ok(Stream::encrypted(io.into(), info, None, Some(Box::pin(end))))
     }
 }
 

@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 
@@ -105,6 +106,11 @@ pub enum PeerIdentity {
     /// The name of a user.
     Client(String),
 }
+
+/// The common name in a client's certificate that a port's own authority has issued: any text, empty if there is none.
+/// It is in the extensions of the client's requests, whose [`ConnectionInfo`] has no `peer`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommonName(pub Arc<str>);
 
 /// The other end of a connection. It is in the extensions of every request, over gRPC and HTTP.
 #[derive(Clone, Debug, Default)]

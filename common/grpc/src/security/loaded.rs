@@ -4,10 +4,11 @@
 
 use super::CertificateError;
 use super::files::{
-    self, CA, CLIENT, CLIENT_CA, Certified, Files, NODE, PUBLIC, TrustedAuthorities,
+    self, CA, CLIENT, CLIENT_CA, Certified, Files, NODE, PUBLIC, PortFiles, TrustedAuthorities,
 };
+use super::foreign::ForeignVerifier;
 use super::handshake::Port;
-use super::identity::{CertifiedNames, ProcessKinds};
+use super::identity::{CertifiedNames, CommonName, PeerIdentity, ProcessKinds};
 use super::verifier::{Authorities, PeerVerifier, ServerVerifier, check_length};
 use std::path::Path;
 use std::sync::Arc;
@@ -27,27 +28,28 @@ const NOT_EMPTY: &str = "a file without an authority was refused";
 const HTTP_2: &[u8] = b"h2";
 const HTTP_1: &[u8] = b"http/1.1";
 
-/// Whose certificates a folder has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Whose certificates the files are.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Process,
     Client,
+    Port(PortFiles),
 }
 
 impl Role {
-    pub(super) fn read(self, folder: &Path) -> Files {
+    pub(super) fn read(&self, folder: &Path) -> Files {
         match self {
             Self::Process => Files::read(folder, &[NODE, PUBLIC]),
             Self::Client => Files::read(folder, &[CLIENT]),
+            Self::Port(port) => Files::of_port(port),
         }
     }
 }
 
 /// Certificates in use.
 pub(super) struct Loaded {
-    /// For outgoing connections. Each has its own verifier, made from `servers`.
-    client: ClientConfig,
-    servers: ServerVerifier,
+    /// For outgoing connections, each of which gets its own copy of the verifier; `None` for a port.
+    client: Option<(ClientConfig, ServerVerifier)>,
     /// For accepted connections; `None` for clients.
     pub(super) server: Option<ServerSide>,
     /// The names of this process; `None` for clients.
@@ -65,20 +67,44 @@ pub(super) struct Loaded {
 }
 
 /// TLS settings for accepted connections.
-pub(super) struct ServerSide {
-    pub(super) authorities: Arc<Authorities>,
-    internal: Arc<ServerConfig>,
-    applications: Arc<ServerConfig>,
-    http: Arc<ServerConfig>,
+pub(super) enum ServerSide {
+    Process {
+        authorities: Arc<Authorities>,
+        internal: Arc<ServerConfig>,
+        applications: Arc<ServerConfig>,
+        http: Arc<ServerConfig>,
+    },
+    Port {
+        clients: Option<Arc<ForeignVerifier>>,
+        http: Arc<ServerConfig>,
+    },
 }
 
 impl ServerSide {
-    pub(super) const fn settings(&self, port: Port) -> &Arc<ServerConfig> {
-        match port {
-            Port::Internal => &self.internal,
-            Port::Applications => &self.applications,
-            Port::Http => &self.http,
+    /// `None` if the certificates are not for such a port.
+    pub(super) const fn settings(&self, port: Port) -> Option<&Arc<ServerConfig>> {
+        match (self, port) {
+            (Self::Process { internal, .. }, Port::Internal) => Some(internal),
+            (Self::Process { applications, .. }, Port::Applications) => Some(applications),
+            (Self::Process { http, .. } | Self::Port { http, .. }, Port::Http) => Some(http),
+            (Self::Port { .. }, Port::Internal | Port::Applications) => None,
         }
+    }
+
+    /// What a chain proves: an identity in the cluster, or a foreign name. `None` if it is not accepted.
+    pub(super) fn identify(
+        &self,
+        chain: &[CertificateDer<'_>],
+    ) -> Option<(Option<PeerIdentity>, Option<CommonName>)> {
+        let (first, rest) = chain.split_first()?;
+        Some(match self {
+            Self::Process { authorities, .. } => {
+                (Some(authorities.identify(first, rest).ok()?), None)
+            }
+            Self::Port { clients, .. } => {
+                (None, Some(clients.as_ref()?.identify(first, rest).ok()?))
+            }
+        })
     }
 }
 
@@ -86,14 +112,50 @@ impl Loaded {
     /// `previous` are the certificates in use, if any.
     pub(super) fn new(
         files: &Files,
-        role: Role,
+        role: &Role,
         previous: Option<&Self>,
     ) -> Result<Self, CertificateError> {
         let provider = Arc::new(ring::default_provider());
         match role {
             Role::Process => Self::of_process(files, &provider, previous),
             Role::Client => Self::of_client(files, &provider),
+            Role::Port(port) => Self::of_port(files, port, &provider),
         }
+    }
+
+    fn of_port(
+        files: &Files,
+        port: &PortFiles,
+        provider: &Arc<CryptoProvider>,
+    ) -> Result<Self, CertificateError> {
+        let own = files.certified(PUBLIC, provider)?;
+        let mut ignored = Vec::new();
+        let trusted =
+            port.client_authorities.as_ref().map(|_| files.authorities(CLIENT_CA, &mut ignored));
+        let clients = trusted.transpose()?.map(|trusted| {
+            Arc::new(ForeignVerifier {
+                chains: peer_verifier(provider, trusted.roots),
+                authorities: trusted.certificates,
+                algorithms: provider.signature_verification_algorithms,
+            })
+        });
+        let (verifier, authorities): (Arc<dyn ClientCertVerifier>, _) = match &clients {
+            Some(clients) => (clients.clone(), clients.authorities.clone()),
+            None => (WebPkiClientVerifier::no_client_auth(), Vec::new()),
+        };
+        let ca_expires_at = authorities.iter().map(files::expires_at).max().unwrap_or(i64::MAX);
+        let shown = Arc::new(SingleCertAndKey::from(own.key));
+        let http = server_settings(provider, verifier, Port::Http, shown);
+        Ok(Self {
+            client: None,
+            server: Some(ServerSide::Port { clients, http }),
+            names: None,
+            public: None,
+            is_public_refused: false,
+            ignored,
+            expires_at: Some(own.expires_at.min(ca_expires_at)),
+            authorities,
+        })
     }
 
     fn of_client(files: &Files, provider: &Arc<CryptoProvider>) -> Result<Self, CertificateError> {
@@ -103,8 +165,7 @@ impl Loaded {
         let names = own.as_ref().and_then(|own| own.names.clone());
         let servers = server_verifier(provider, roots, names);
         Ok(Self {
-            client: client_settings(provider, &servers, own.as_ref()),
-            servers,
+            client: Some((client_settings(provider, &servers, own.as_ref()), servers)),
             server: None,
             names: None,
             public: None,
@@ -156,9 +217,9 @@ impl Loaded {
             let is_internal = port == Port::Internal;
             let authorities = Arc::clone(&accepted);
             let verifier = PeerVerifier { authorities, is_internal, hints: hints.clone() };
-            server_settings(provider, verifier, port, shown)
+            server_settings(provider, Arc::new(verifier), port, shown)
         };
-        let server = ServerSide {
+        let server = ServerSide::Process {
             internal: settings(Port::Internal, node),
             applications: settings(Port::Applications, Arc::clone(&shown)),
             http: settings(Port::Http, shown),
@@ -166,8 +227,7 @@ impl Loaded {
         };
         let servers = server_verifier(provider, roots, Some(names.clone()));
         Ok(Self {
-            client: client_settings(provider, &servers, Some(&own)),
-            servers,
+            client: Some((client_settings(provider, &servers, Some(&own)), servers)),
             server: Some(server),
             names: Some(names),
             public,
@@ -178,14 +238,18 @@ impl Loaded {
         })
     }
 
+    const fn client(&self) -> &(ClientConfig, ServerVerifier) {
+        self.client.as_ref().expect("a port opens no connections")
+    }
+
     /// Checks the certificates of servers of these kinds.
     pub(super) fn server_verifier(&self, expected: ProcessKinds) -> ServerVerifier {
-        ServerVerifier { expected, ..self.servers.clone() }
+        ServerVerifier { expected, ..self.client().1.clone() }
     }
 
     /// The settings for a connection to a server of one of these kinds.
     pub(super) fn client_settings(&self, expected: ProcessKinds) -> Arc<ClientConfig> {
-        let mut settings = self.client.clone();
+        let mut settings = self.client().0.clone();
         let verifier = Arc::new(self.server_verifier(expected));
         settings.dangerous().set_certificate_verifier(verifier);
         Arc::new(settings)
@@ -296,14 +360,14 @@ fn client_settings(
 
 fn server_settings(
     provider: &Arc<CryptoProvider>,
-    verifier: PeerVerifier,
+    verifier: Arc<dyn ClientCertVerifier>,
     port: Port,
     shown: Arc<dyn ResolvesServerCert>,
 ) -> Arc<ServerConfig> {
     let mut settings = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_safe_default_protocol_versions()
         .expect(SUPPORTED)
-        .with_client_cert_verifier(Arc::new(verifier))
+        .with_client_cert_verifier(verifier)
         .with_cert_resolver(shown);
     settings.alpn_protocols = match port {
         Port::Internal | Port::Applications => vec![HTTP_2.to_vec()],

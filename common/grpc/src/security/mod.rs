@@ -3,7 +3,7 @@
 //! A process has a folder with `ca.crt`, `node.crt`, `node.key` and, if clients may have certificates, `client-ca.crt`.
 //! If `public.crt` and `public.key` exist, its HTTP port and its port for applications show that certificate to all who
 //! connect to a host name; those who connect to an IP address get `node.crt`. A client has `ca.crt`, and optionally
-//! `client.crt` and `client.key`.
+//! `client.crt` and `client.key`. A single port may have other files instead ([`PortFiles`]).
 //!
 //! The files are read again every few seconds. Changed files are used for new connections as soon as they were the same
 //! twice. If they cannot be used, or are those of another cluster or kind of process, the old ones stay in use. An
@@ -20,6 +20,7 @@
 //! without a folder all connections are plain TCP.
 
 mod files;
+mod foreign;
 mod handshake;
 mod identity;
 mod key_kind;
@@ -29,9 +30,9 @@ mod stream;
 mod tests;
 mod verifier;
 
-pub use files::CertificateError;
+pub use files::{CertificateError, PortFiles};
 pub use handshake::Port;
-pub use identity::{ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds};
+pub use identity::{CommonName, ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds};
 pub use key_kind::{SUPPORTED_KEYS, unsupported_key_kind};
 pub use stream::Stream;
 
@@ -103,9 +104,17 @@ impl Security {
         Self::load(folder, Role::Client)
     }
 
+    /// The certificates of one [`Port::Http`], which are unrelated to the cluster's. They cannot open connections.
+    pub fn of_port(files: &PortFiles) -> Result<Self, CertificateError> {
+        Self::load(
+            files.certificate.parent().unwrap_or(&files.certificate),
+            Role::Port(files.clone()),
+        )
+    }
+
     fn load(folder: &Path, role: Role) -> Result<Self, CertificateError> {
         let files = role.read(folder);
-        let loaded = Loaded::new(&files, role, None)?;
+        let loaded = Loaded::new(&files, &role, None)?;
         files.warn_about_permissions();
         loaded.warn_about_ignored();
         Ok(Self::new(Some(folder), role, files, loaded))
@@ -119,7 +128,7 @@ impl Security {
         key: &str,
     ) -> Result<Self, CertificateError> {
         let files = Files::of_client_texts(ca, certificate, key);
-        let loaded = Loaded::new(&files, Role::Client, None)?;
+        let loaded = Loaded::new(&files, &Role::Client, None)?;
         Ok(Self::new(None, Role::Client, files, loaded))
     }
 
@@ -230,7 +239,7 @@ impl Shared {
             return false;
         }
         // What was refused may be valid now.
-        match Loaded::new(&files, self.role, Some(&before)) {
+        match Loaded::new(&files, &self.role, Some(&before)) {
             Ok(loaded) if is_used && loaded.is_public_refused => {}
             Ok(loaded) => {
                 checks.state = FilesState::Used;
@@ -264,7 +273,7 @@ impl Shared {
 
     fn warn_about_expiry(&self, checks: &mut Checks) {
         let loaded = self.loaded();
-        let Some(expires_at) = loaded.expires_at.filter(|_| self.role == Role::Process) else {
+        let Some(expires_at) = loaded.expires_at.filter(|_| self.role != Role::Client) else {
             return;
         };
         let since_1970 = rangedb_host::wall_time().duration_since(SystemTime::UNIX_EPOCH);

@@ -1,6 +1,6 @@
 //! A connection, plain or encrypted, with what is known about the other end.
 
-use super::identity::ConnectionInfo;
+use super::identity::{CommonName, ConnectionInfo};
 use futures::future::{FutureExt as _, MaybeDone, maybe_done};
 use rangedb_host::net::Socket;
 use std::fmt;
@@ -18,6 +18,7 @@ pub(crate) type EndSignal = Pin<Box<dyn Future<Output = ()> + Send>>;
 pub struct Stream {
     io: Either<Socket, Box<TlsStream<Socket>>>,
     info: ConnectionInfo,
+    pub(crate) common_name: Option<CommonName>,
     /// `None` if the connection may last for ever.
     end: Option<MaybeDone<EndSignal>>,
 }
@@ -25,15 +26,16 @@ pub struct Stream {
 impl Stream {
     pub(crate) fn plain(io: Socket) -> Self {
         let info = ConnectionInfo { address: io.peer_addr().ok(), peer: None, is_encrypted: false };
-        Self { io: Either::Left(io), info, end: None }
+        Self { io: Either::Left(io), info, common_name: None, end: None }
     }
 
     pub(crate) fn encrypted(
         io: TlsStream<Socket>,
         info: ConnectionInfo,
+        common_name: Option<CommonName>,
         end: Option<EndSignal>,
     ) -> Self {
-        Self { io: Either::Right(Box::new(io)), info, end: end.map(maybe_done) }
+        Self { io: Either::Right(Box::new(io)), info, common_name, end: end.map(maybe_done) }
     }
 
     /// The other end of the connection.

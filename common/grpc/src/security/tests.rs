@@ -142,6 +142,63 @@ async fn internal_ports_accept_only_processes_of_the_cluster() {
 }
 
 #[tokio::test]
+async fn a_port_with_its_own_authority_proves_no_identity_in_the_cluster() {
+    let (servers, old, new) = (Authority::new(), Authority::new(), Authority::new());
+    let folder = servers.certify("etcd", GATEWAY, &servers, &old);
+    let [certificate, key, trusted] =
+        ["etcd.crt", "etcd.key", CLIENT_CA].map(|name| folder.path().join(name));
+    let files = PortFiles { certificate, key, client_authorities: Some(trusted.clone()) };
+    let security = Security::of_port(&files).unwrap();
+    let server = Server::start(Port::Http, &security).await;
+    let folders = [&old, &new].map(|it| it.certify(CLIENT, GATEWAY, &servers, it));
+    let [of_old, of_new] = folders.each_ref().map(|it| Security::of_client(it.path()).unwrap());
+    let chain = Role::Client.read(folders[0].path()).certificates("client.crt").unwrap();
+    let loaded = security.0.as_ref().unwrap().loaded();
+    assert!(matches!(loaded.server.as_ref().unwrap().identify(&chain), Some((None, Some(_)))));
+    // The loss of the file does not open the port.
+    fs::remove_file(&trusted).unwrap();
+    reload(&security);
+    assert!(!server.serves(&Security::of_client_texts(&servers.pem, "", "").unwrap()).await);
+    assert!(server.serves(&of_old).await && !server.serves(&of_new).await);
+    fs::write(&trusted, &new.pem).unwrap();
+    reload(&security);
+    assert!(!server.serves(&of_old).await && server.serves(&of_new).await);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_foreign_certificate_is_useless_without_its_key() {
+    use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+    use tokio_rustls::rustls::{ALL_VERSIONS, ClientConfig, crypto::ring};
+    use tokio_rustls::{TlsAcceptor, TlsConnector};
+    let (authority, provider) = (Authority::new(), Arc::new(ring::default_provider()));
+    let folder = authority.certify(NODE, GATEWAY, &authority, &authority);
+    authority.issue(folder.path(), PUBLIC, GATEWAY, 4000);
+    let [certificate, key, trusted] = ["node.crt", "node.key", CA].map(|it| folder.path().join(it));
+    let port = PortFiles { certificate, key, client_authorities: Some(trusted) };
+    let loaded = Security::of_port(&port).unwrap().0.unwrap().loaded();
+    let server = loaded.server.as_ref().unwrap().settings(Port::Http).unwrap();
+    let files = Role::Process.read(folder.path());
+    let [own, other] = [NODE, PUBLIC].map(|it| files.certified(it, &provider).unwrap().key);
+    for version in ALL_VERSIONS {
+        for (signer, is_accepted) in [(&own, true), (&other, false)] {
+            let shown = CertifiedKey::new(own.cert.clone(), Arc::clone(&signer.key));
+            let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
+                .with_protocol_versions(&[version])
+                .unwrap()
+                .with_root_certificates(files.authorities(CA, &mut Vec::new()).unwrap().roots)
+                .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(shown)));
+            let (near, far) = tokio::io::duplex(1 << 16);
+            let connect =
+                TlsConnector::from(Arc::new(client)).connect("127.0.0.1".try_into().unwrap(), near);
+            let (_, accepted) =
+                tokio::join!(connect, TlsAcceptor::from(Arc::clone(server)).accept(far));
+            assert_eq!(accepted.is_ok(), is_accepted, "{version:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn an_authority_is_replaced_during_calls() {
     let (old, new) = (Authority::new(), Authority::new());
     let folder = old.certify(NODE, GATEWAY, &old, &old);
@@ -224,7 +281,9 @@ fn long_chains_are_refused_before_they_are_verified() {
     let root = Authority::new();
     let folder = root.certify(NODE, GATEWAY, &root, &root);
     let loaded = Security::of_process(folder.path()).unwrap().0.unwrap().loaded();
-    let authorities = &loaded.server.as_ref().unwrap().authorities;
+    let Some(loaded::ServerSide::Process { authorities, .. }) = &loaded.server else {
+        panic!("not a process")
+    };
     let (mut issuer, mut intermediates) = (root.issuer, Vec::new());
     for length in 1..=200 {
         // All have the same name, so each may be the issuer of each.

@@ -1,4 +1,4 @@
-//! etcd's routes over HTTP: `POST /v3/…` with JSON, the version, and health.
+//! etcd's routes over HTTP: `POST /v3/…` with JSON, the version, health and metrics.
 //!
 //! The whole body is received before a call begins, so the requests of a stream are those in its body.
 
@@ -47,7 +47,8 @@ pub async fn serve(State(port): State<Arc<Port>>, request: Request) -> Response 
         answer.unwrap_or_else(|error| fail_call(method, &error))
     };
     let handler = Box::new(|request| call(&port, method, request).map(or_failure).boxed());
-    or_failure(port.admit(Protocol::Http, &OPEN_PATHS, request, handler).await)
+    let admitted = port.admit(Protocol::Http, &OPEN_PATHS, request, handler).await;
+    or_failure(admitted.inspect_err(|refusal| port.series[method as usize].count(refusal.code())))
 }
 
 /// Like the health checks of the gateway, these need no identity and no memory.
@@ -66,9 +67,14 @@ async fn serve_other(port: &Port, path: &str) -> Response {
             };
             respond(status, json!({"health": is_healthy, "reason": reason}).to_string())
         }
+        "/metrics" => match port.metrics() {
+            Ok(text) => ([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], text).into_response(),
+            Err(error) => fail(&Error::other(Code::Internal, error)),
+        },
         "/livez" => "ok\n".into_response(),
         _ => {
-            let advice = "this port serves etcd's v3 API at /v3/; REST and metrics are on the HTTP port of the gateway";
+            let advice =
+                "this port serves etcd's v3 API at /v3/; REST is on the HTTP port of the gateway";
             fail(&refusal(path).unwrap_or_else(|| Error::other(Code::NotFound, advice)))
         }
     }

@@ -10,7 +10,7 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_host::Tasks;
 use rangedb_host::net::Listener;
 use rangedb_proto::v1::EtcdGateway;
-use rangedb_service::grpc::{self, ProcessKind, Security};
+use rangedb_service::grpc::{self, PortFiles, ProcessKind, Security};
 use rangedb_service::net::bind_for;
 use rangedb_service::server::PortsError;
 use rangedb_service::{Health, security};
@@ -34,14 +34,36 @@ pub struct PortSettings {
     pub version: String,
     pub limits: Limits,
     pub gateway_advertise: Option<String>,
+    /// The gateway has the cluster's certificates.
     pub has_certificates: bool,
+    /// The port uses these instead.
+    pub own_certificates: Option<PortFiles>,
+    pub allows_anonymous: bool,
     pub insecure: bool,
     pub request_timeout: Duration,
+}
+
+impl PortSettings {
+    /// Opens the address, and loads the port's own certificates. Other machines may reach the port only if it checks its
+    /// callers, or the administrator has waived that.
+    pub fn bind(&self) -> Result<(Listener, Option<Security>), PortsError> {
+        let (listener, own) =
+            (bind_for(&self.listen, "--etcd-listen")?, self.own_certificates.as_ref());
+        let may_be_exposed = self.has_certificates
+            || self.insecure
+            || own.is_some_and(|own| own.client_authorities.is_some() || self.allows_anonymous);
+        security::open(None, may_be_exposed, ProcessKind::Gateway, &[listener.local_addr()?])?;
+        Ok((
+            listener,
+            own.map(Security::of_port).transpose().map_err(security::SecurityError::from)?,
+        ))
+    }
 }
 
 /// The etcd port before it serves.
 pub struct EtcdListener {
     listener: Listener,
+    own_security: Option<Security>,
     pub address: SocketAddr,
     /// What clients are told to connect to.
     pub url: String,
@@ -52,20 +74,19 @@ pub struct EtcdListener {
 
 impl EtcdListener {
     pub fn open(settings: PortSettings) -> Result<Self, PortsError> {
-        let listener = bind_for(&settings.listen, "--etcd-listen")?;
+        let (listener, own_security) = settings.bind()?;
         let address = listener.local_addr()?;
-        if !settings.has_certificates {
-            security::open(None, settings.insecure, ProcessKind::Gateway, &[address])?;
-        }
         let creation = Health::new();
         creation.set_ready(!settings.create_store);
-        Ok(Self { listener, address, url: advertised_url(&settings, address), settings, creation })
+        let url = advertised_url(&settings, address);
+        Ok(Self { listener, own_security, address, url, settings, creation })
     }
 
     /// Serves calls until `parts.calls` is cancelled and the open ones have ended. The expiry of leases and the creation
     /// of the store run in `background`.
     pub fn serve(self, parts: EtcdParts, security: Security, background: &Tasks) {
-        let Self { listener, address, url, settings, creation } = self;
+        let Self { listener, own_security, address, url, settings, creation } = self;
+        let security = own_security.unwrap_or(security);
         let (dispatcher, prefix) = (&parts.dispatcher, &settings.prefix);
         let backend = NativeBackend {
             dispatcher: Arc::clone(dispatcher),
@@ -90,7 +111,8 @@ impl EtcdListener {
 
 /// Without `etcd_advertise`, a port on all addresses has the host of the gateway's own advertised address.
 fn advertised_url(settings: &PortSettings, listening: SocketAddr) -> String {
-    let scheme = if settings.has_certificates { "https" } else { "http" };
+    let has_tls = settings.has_certificates || settings.own_certificates.is_some();
+    let scheme = if has_tls { "https" } else { "http" };
     if let Some(given) = &settings.advertise {
         let given = given.trim_end_matches('/');
         return if given.contains("://") {

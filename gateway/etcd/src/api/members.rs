@@ -63,8 +63,13 @@ fn hash(first: &[u8], second: &[u8]) -> u64 {
     u64::from_be_bytes(*sum.as_ref().first_chunk().expect("a digest has 32 bytes"))
 }
 
+/// Never 0, as in etcd: tools divide by it.
+pub(super) fn db_size(store: &EtcdStore) -> i64 {
+    i64::try_from(store.size_bytes.max(1)).unwrap_or(i64::MAX)
+}
+
 impl Port {
-    fn reported_store(&self) -> Result<Option<Arc<EtcdStore>>, Error> {
+    pub(super) fn reported_store(&self) -> Result<Option<Arc<EtcdStore>>, Error> {
         self.parts.dispatcher.cluster.closed.store(&self.members.prefix).map_err(Error::from)
     }
 
@@ -76,8 +81,7 @@ impl Port {
     pub(super) async fn status(&self, call: &Call) -> Result<StatusResponse, Error> {
         let header = self.store.header(self.store.present_revision(call).await?);
         let store = self.reported_store()?.ok_or(Error::NoStore)?;
-        // Never 0, as in etcd: tools divide by it.
-        let size = i64::try_from(store.size_bytes.max(1)).unwrap_or(i64::MAX);
+        let size = db_size(&store);
         Ok(StatusResponse {
             header: Some(header),
             version: self.settings.version.clone(),

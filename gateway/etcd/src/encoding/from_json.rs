@@ -105,6 +105,7 @@ impl Value<'_> {
         let fitting = match self.kind() {
             Some(Kind::Signed) => i64::try_from(number).ok().map(i64::cast_unsigned),
             Some(Kind::Unsigned) => u64::try_from(number).ok(),
+            Some(Kind::Unsigned32) => u32::try_from(number).ok().map(u64::from),
             Some(Kind::Enum(_)) => {
                 i32::try_from(number).ok().map(|it| i64::from(it).cast_unsigned())
             }
@@ -132,6 +133,7 @@ impl<'de> Visitor<'de> for Value<'_> {
             None => "a list",
             Some(Kind::Bool) => "true or false",
             Some(Kind::Signed | Kind::Unsigned) => "an integer of 64 bits",
+            Some(Kind::Unsigned32) => "an integer of 32 bits",
             Some(Kind::Text) => "a string",
             Some(Kind::Bytes) => "a string in base64",
             Some(Kind::Enum(_)) => "a value of its enum",

@@ -42,6 +42,8 @@ pub(super) enum Kind {
     Bool,
     Signed,
     Unsigned,
+    /// A number in JSON, where those of 64 bits are strings.
+    Unsigned32,
     Text,
     Bytes,
     Enum(usize),
@@ -75,6 +77,7 @@ impl<'a> Types<'a> {
             Type::Bool => Kind::Bool,
             Type::Int64 => Kind::Signed,
             Type::Uint64 => Kind::Unsigned,
+            Type::Uint32 => Kind::Unsigned32,
             Type::String => Kind::Text,
             Type::Bytes => Kind::Bytes,
             Type::Enum => Kind::Enum(position(&self.enums, field.type_name())),

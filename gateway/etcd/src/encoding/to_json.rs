@@ -74,6 +74,7 @@ impl Shape<'_> {
             Kind::Bool => output.push(if signed == 0 { "false" } else { "true" }),
             Kind::Signed => output.push_quoted(&signed.to_string()),
             Kind::Unsigned => output.push_quoted(&found.number.to_string()),
+            Kind::Unsigned32 => output.push(&found.number.to_string()),
             Kind::Text => {
                 output.push(&serde_json::Value::from(String::from_utf8_lossy(content)).to_string());
             }

@@ -1,11 +1,12 @@
 //! The service KV: Range, Put, DeleteRange, Txn and Compact.
 //!
-//! Put and DeleteRange are a Txn with one operation. `txn`, `one_key` and `range` read what they need, and write; the
+//! Put and DeleteRange are a Txn with one operation. `txn`, `one_key`, `range` and `hash` read what they need, and write; the
 //! other modules only compute. Invariant: up to a logarithm, the work of a Txn is linear in its request, the distinct
 //! keys that it reads, and the memory that it reserves for its answer.
 
 mod compare;
 mod evaluate;
+mod hash;
 mod one_key;
 mod overlay;
 mod program;
