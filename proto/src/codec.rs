@@ -40,6 +40,10 @@ fn list_limits(message: &str) -> Option<ListLimits> {
         "BatchGetRequest" | "ConditionalRequest" | "QueryRequest" | "CreateLinkRequest" => {
             flat(CALL_FIELDS_MAX)
         }
+        "ExecuteRequest" => {
+            // The parameters of the query.
+            ListLimits { path: &[1], nested_max: CALL_FIELDS_MAX, ..flat(CALL_FIELDS_MAX) }
+        }
         "PutUserRequest" | "PutRoleRequest" | "CreateApiKeyRequest" => flat(CALL_FIELDS_MAX),
         "SplitAtKeysRequest" | "BeginAgainRequest" => flat(CALL_FIELDS_MAX),
         "BatchRequest" | "AcquireRequest" => flat(TRANSACTION_FIELDS_MAX),

@@ -2,10 +2,13 @@
 
 import asyncio
 import json
+from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 
+import grpc
 import pytest
-from rangedb import AsyncClient, Client, InvalidArgument
+from rangedb import AsyncClient, Client, InvalidArgument, NotSupported, Unavailable
+from rangedb.v1 import queries_pb2, queries_pb2_grpc
 
 BIG = 2**64 + 1
 ODD = "x' OR 'a' = 'a\" -- \0é😀"
@@ -46,10 +49,61 @@ def test_a_query_reads_one_version_at_any_gateway_that_answers(database, client,
     assert asyncio.run(latest()).rows == [{"_value": 2}]
 
 
+def test_streams_and_pages_have_all_rows_and_the_notices(database, client, prefix):
+    client.batch({f"{prefix}{n:03}": json.dumps({"n": n, "pad": "x" * 1000}) for n in range(300)})
+    sql = "SELECT n, pad, N FROM $1"
+    whole = client.query(sql, [prefix])
+    assert len(whole) == 300 and "did you mean `n`" in whole.notices[0] and whole.cursor is None
+    with client.query_stream(sql, [prefix]) as rows:
+        assert (rows.summary.columns, rows.summary.notices) == (whole.columns, [])
+        assert (list(rows), rows.summary.notices) == (whole.rows, whole.notices)
+    with client.query_stream(sql, [prefix]) as rows:
+        assert next(rows) == whole[0]
+    assert list(rows) == []
+
+    async def streamed():
+        async with AsyncClient(database.address) as db:
+            return [row async for row in db.query_stream(sql, [prefix])]
+
+    assert asyncio.run(streamed()) == whole.rows
+    paged, cursor = [], ""
+    while cursor is not None:
+        page = client.query(f"{sql} ORDER BY n DESC LIMIT 110", [prefix], cursor=cursor)
+        paged, cursor = paged + page.rows, page.cursor
+    assert paged == whole.rows[::-1]
+
+
+class EarlierGateway(queries_pb2_grpc.QueriesServicer):
+    def Query(self, request, context):
+        yield queries_pb2.QueryResponse(columns=["a"], rows=[{"cells": ["1"]}])
+        if request.sql == "breaks":
+            context.abort(grpc.StatusCode.UNAVAILABLE, "stopping")
+        yield queries_pb2.QueryResponse(statistics={})
+
+
+def test_an_earlier_gateway_serves_no_pages_and_a_broken_stream_repeats_no_row():
+    with ThreadPoolExecutor(2) as threads:
+        server = grpc.server(threads)
+        queries_pb2_grpc.add_QueriesServicer_to_server(EarlierGateway(), server)
+        port = server.add_insecure_port("127.0.0.1:0")
+        server.start()
+        try:
+            with Client(f"127.0.0.1:{port}") as client:
+                assert client.query("ends").rows == [{"a": 1}]
+                with pytest.raises(NotSupported):
+                    client.query("ends", cursor="")
+                rows = client.query_stream("breaks")
+                assert next(rows) == {"a": 1}
+                with pytest.raises(Unavailable):
+                    next(rows)
+        finally:
+            server.stop(None).wait()
+
+
 def test_wrong_queries_and_parameters_are_refused(database):
     with Client(database.address) as client:
-        with pytest.raises(InvalidArgument, match="^line 2, column 1: .*HAVING") as refused:
-            client.query("SELECT a FROM 'b' GROUP BY a\nHAVING a")
+        with pytest.raises(InvalidArgument, match="^line 2, column 1: .*UNION") as refused:
+            client.query("SELECT a FROM 'b' GROUP BY a\nUNION")
         assert refused.value.field == "sql"
         for parameters in ["a", {"1": "a"}, [float("nan")], [object()], ["\ud800"], ["a", "unused"]]:
             with pytest.raises(InvalidArgument) as refused:

@@ -36,6 +36,7 @@ const METHODS: &[(&str, Needs)] = &[
     ("KeyValue/CommitStatus", Write),
     ("KeyValue/Pipeline", Identity),
     ("Queries/Query", Identity),
+    ("Queries/Execute", Identity),
     ("Transactions/Begin", Identity),
     ("Transactions/BeginAgain", Identity),
     ("Transactions/Commit", Identity),
@@ -258,6 +259,7 @@ fn key_value_messages() -> Vec<Case> {
     let read = ConditionalRequest { otherwise: vec![read], ..ConditionalRequest::default() };
     let sql = "SELECT count(*) FROM 'vault/'".to_owned();
     let query = rangedb_proto::v1::QueryRequest { sql, ..Default::default() };
+    let execute = rangedb_proto::v1::ExecuteRequest { query: Some(query.clone()), cursor: None };
     let status = CommitStatusRequest { key, ..CommitStatusRequest::default() };
     vec![
         named("KeyValue/Get", Read, &get),
@@ -268,6 +270,7 @@ fn key_value_messages() -> Vec<Case> {
         named("KeyValue/Range", Read, &range),
         named("KeyValue/Watch", Read, &watch),
         named("Queries/Query", Read, &query),
+        named("Queries/Execute", Read, &execute),
         named("KeyValue/DeleteRange", Write, &DeleteRangeRequest { start, end, context }),
         named("KeyValue/Batch", Write, &BatchRequest { writes: writes() }),
         named("KeyValue/Conditional", Read, &condition),

@@ -1,8 +1,8 @@
 // Queries: parameters, exact numbers, options, and answers that break off.
 
-import { deepEqual, equal, rejects } from "node:assert/strict";
+import { deepEqual, equal, match, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
-import { Client, InvalidArgumentError } from "rangedb";
+import { Client, InvalidArgumentError, UnavailableError } from "rangedb";
 import { database, newPrefix } from "../support/launcher.mjs";
 
 const BIG = 2n ** 64n + 1n;
@@ -43,9 +43,49 @@ describe("queries", { concurrency: true }, () => {
     deepEqual([rows, version, ends], [[{ _value: 1 }], at, []]);
   });
 
+  it("has all rows and the notices in streams and pages", async () => {
+    const [db, prefix] = [new Client((await database()).url), newPrefix()];
+    for (const n of [1, 2, 3]) await db.put(`${prefix}${n}`, JSON.stringify({ n, pad: "é".repeat(100_000) }));
+    const sql = "SELECT n, pad, N FROM $1";
+    const { rows, ...summary } = await db.query(sql, [prefix]);
+    match(summary.notices[0], /did you mean `n`/);
+    const [stream, streamed, paged] = [await db.queryStream(sql, [prefix], { at: summary.version }), [], []];
+    for await (const row of stream) streamed.push(row);
+    deepEqual([streamed, stream.summary], [rows, summary]);
+    for (let cursor = ""; cursor !== undefined; ) {
+      const page = await db.query(`${sql} ORDER BY n DESC LIMIT 2`, [prefix], { cursor });
+      paged.push(...page.rows);
+      cursor = page.cursor;
+    }
+    deepEqual(paged.reverse(), rows);
+  });
+
+  it("streams rows before the end, and tells a break from an abort and from closing", async () => {
+    const { url } = await database();
+    for (const end of ["break", "abort", "close"]) {
+      const [{ readable, writable }, aborting] = [new TransformStream(), new AbortController()];
+      const writer = writable.getWriter();
+      writer.write(new TextEncoder().encode('{"columns":["a"],"version":"1"}\n{"row":[1]}\n'));
+      const db = new Client(url, { fetch: async () => new Response(readable) });
+      const stream = await db.queryStream("", [], { signal: aborting.signal });
+      const rows = stream[Symbol.asyncIterator]();
+      deepEqual((await rows.next()).value, { a: 1 });
+      const next = rows.next();
+      if (end === "close") {
+        stream.close();
+        equal((await next).done, true);
+      } else if (end === "abort") {
+        aborting.abort();
+        await rejects(next, { name: "AbortError" });
+      } else {
+        await Promise.all([writer.close(), rejects(next, UnavailableError)]);
+      }
+    }
+  });
+
   it("refuses wrong queries and parameters", async () => {
     const db = new Client((await database()).url);
-    await rejects(db.query("SELECT DISTINCT a FROM 'b'"), { field: "sql", message: /^line 1, column 8: .*DISTINCT/ });
+    await rejects(db.query("SELECT a FROM 'b' UNION"), { field: "sql", message: /^line 1, column 19: .*UNION/ });
     for (const parameters of ["a", [undefined], [Number.NaN], [new Date()], ["\ud800"], ["a", "unused"]]) {
       await rejects(db.query("SELECT * FROM 'b' WHERE a = $1", parameters), InvalidArgumentError);
     }

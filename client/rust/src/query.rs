@@ -1,14 +1,14 @@
 //! Queries: a subset of SQL over JSON values. Invariant: a parameter never becomes a part of the text.
 
 use crate::client::RESPONSE_BYTES_MAX;
+use crate::error::AttemptError;
 use crate::range::{first_message, next_page};
 use crate::{Client, Consistency, Error, Row, Version};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use futures::future::BoxFuture;
-use futures::stream::Stream;
+use futures::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
 use rangedb_proto::v1::queries_client::QueriesClient;
-use rangedb_proto::v1::{QueryRequest, QueryResponse, QueryRow};
+use rangedb_proto::v1::{ExecuteRequest, ExecuteResponse, QueryRequest, QueryRow};
 use serde::Serialize;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tonic::Streaming;
 
-/// A `SELECT` or an `EXPLAIN` with the values of its parameters. `docs/develop/queries.md` has the language.
+/// A `SELECT`, `EXPLAIN` or `DESCRIBE` with the values of its parameters. `docs/develop/queries.md` has the language.
 ///
 /// ```
 /// use rangedb_client::Query;
@@ -30,6 +30,7 @@ pub struct Query {
     /// JSON texts, or why a value has none.
     parameters: Vec<Result<String, String>>,
     no_index: bool,
+    cursor: Option<String>,
     at: Version,
     consistency: Consistency,
 }
@@ -74,6 +75,14 @@ impl Query {
         self
     }
 
+    /// Asks for one page of `LIMIT` rows: with `""` for the first page, and then with the [`Rows::cursor`] of the
+    /// previous one. The text and the parameters stay the same. All pages have the version of the first one.
+    #[must_use]
+    pub fn cursor(mut self, cursor: impl Into<String>) -> Self {
+        self.cursor = Some(cursor.into());
+        self
+    }
+
     /// Reads at an earlier version. Versions are readable for the time set by `gc_retention`.
     #[must_use]
     pub const fn at(mut self, version: Version) -> Self {
@@ -115,7 +124,16 @@ pub struct QueryStatistics {
     pub indexes: Vec<String>,
 }
 
-type NextPart = Option<(Result<QueryResponse, Error>, Option<Streaming<QueryResponse>>)>;
+type Responses = BoxStream<'static, Result<ExecuteResponse, Error>>;
+
+/// All messages of a call, each of which may take `time`.
+fn messages<T: Send + 'static>(
+    (first, rest): (Option<T>, Streaming<T>),
+    time: Duration,
+) -> BoxStream<'static, Result<T, Error>> {
+    let rest = stream::unfold(Some(rest), move |rest| next_page(rest, time));
+    stream::iter(first.map(Ok)).chain(rest).boxed()
+}
 
 /// The rows of a query, all at the same version. They are fetched as fast as they are consumed. The stream ends after
 /// an error.
@@ -123,10 +141,11 @@ pub struct Rows {
     columns: Arc<[String]>,
     version: Version,
     statistics: Option<QueryStatistics>,
+    notices: Vec<String>,
+    cursor: Option<String>,
     ready: std::vec::IntoIter<QueryRow>,
     /// `None` after the end.
-    next: Option<BoxFuture<'static, NextPart>>,
-    part_time: Duration,
+    responses: Option<Responses>,
 }
 
 impl Rows {
@@ -148,9 +167,22 @@ impl Rows {
         self.statistics.as_ref()
     }
 
-    fn take_part(&mut self, part: QueryResponse, rest: Option<Streaming<QueryResponse>>) {
+    /// Likely mistakes in the query, such as a field that no row has. Known when the stream has ended.
+    #[must_use]
+    pub fn notices(&self) -> &[String] {
+        &self.notices
+    }
+
+    /// The [`Query::cursor`] of the next page. Known when the stream has ended; `None` after the last page.
+    #[must_use]
+    pub fn cursor(&self) -> Option<&str> {
+        self.cursor.as_deref()
+    }
+
+    fn take_response(&mut self, response: ExecuteResponse) {
+        let part = response.part.unwrap_or_default();
+        (self.notices, self.cursor) = (response.notices, response.cursor);
         self.ready = part.rows.into_iter();
-        self.next = Some(Box::pin(next_page(rest, self.part_time)));
         if let Some(it) = part.statistics {
             self.statistics = Some(QueryStatistics {
                 rows_examined: it.rows_examined,
@@ -178,15 +210,18 @@ impl Stream for Rows {
             if let Some(row) = rows.ready.next() {
                 return Poll::Ready(Some(Row::new(Arc::clone(&rows.columns), row.cells)));
             }
-            let Some(next) = &mut rows.next else { return Poll::Ready(None) };
-            let arrived = ready!(next.as_mut().poll(context));
-            rows.next = None;
-            match arrived {
-                Some((Ok(part), rest)) => rows.take_part(part, rest),
-                Some((Err(error), _)) => return Poll::Ready(Some(Err(error))),
-                None if rows.statistics.is_some() => return Poll::Ready(None),
-                None => return Poll::Ready(Some(Err(Error::Protocol("a query has no end")))),
-            }
+            let Some(responses) = &mut rows.responses else { return Poll::Ready(None) };
+            let error = match ready!(responses.poll_next_unpin(context)) {
+                Some(Ok(response)) => {
+                    rows.take_response(response);
+                    continue;
+                }
+                Some(Err(error)) => Some(error),
+                None if rows.statistics.is_some() => None,
+                None => Some(Error::Protocol("a query has no end")),
+            };
+            rows.responses = None;
+            return Poll::Ready(error.map(Err));
         }
     }
 }
@@ -212,35 +247,54 @@ impl Client {
     /// `Invalid` if the text is wrong, with an [`Error::query_position`], or if the query meets a limit. See [`Error`].
     /// Errors of later parts are returned by the stream.
     pub async fn query(&self, query: impl Into<Query>) -> Result<Rows, Error> {
-        let Query { sql, parameters, no_index, at, consistency } = query.into();
+        let Query { sql, parameters, no_index, cursor, at, consistency } = query.into();
         let parameters = parameters.into_iter().collect::<Result<_, _>>().map_err(|why| {
             let message = format!("a parameter has no form in JSON: {why}");
             Error::Invalid { field: "parameters".to_owned(), message }
         })?;
         let context = self.complete_session(consistency).await.context_at(self, at);
-        let request = QueryRequest { sql, parameters, context, no_index };
+        let query = Some(QueryRequest { sql, parameters, context, no_index });
+        let mut responses = self.open_query(ExecuteRequest { query, cursor }).await?;
+        let mut first = responses.next().await.transpose()?.unwrap_or_default();
+        let part = first.part.as_mut().ok_or(Error::Protocol("a query returned no columns"))?;
+        let version = Version(part.version);
+        self.record_version(version);
+        self.record_session_version(version);
+        let mut rows = Rows {
+            columns: std::mem::take(&mut part.columns).into(),
+            version,
+            statistics: None,
+            notices: Vec::new(),
+            cursor: None,
+            ready: Vec::new().into_iter(),
+            responses: Some(responses),
+        };
+        rows.take_response(first);
+        Ok(rows)
+    }
+
+    async fn open_query(&self, request: ExecuteRequest) -> Result<Responses, Error> {
+        let part_time = self.options().timeout;
         let opened = self.repeat(|gateway, time| {
             let rpc = QueriesClient::new(gateway.channel.clone());
             let (mut rpc, request) =
                 (rpc.max_decoding_message_size(RESPONSE_BYTES_MAX), request.clone());
             // Without a `grpc-timeout` header, because the whole query may take longer than one part.
-            async move { first_message(rpc.query(request), time).await }
+            async move {
+                match first_message(rpc.execute(request.clone()), time).await {
+                    // A gateway of an earlier release has only `Query`, without notices and cursors.
+                    Err(AttemptError::Final(Error::NotImplemented { .. }))
+                        if request.cursor.is_none() => {}
+                    opened => return opened.map(|opened| messages(opened, part_time)),
+                }
+                let opened =
+                    first_message(rpc.query(request.query.unwrap_or_default()), time).await?;
+                let wrap =
+                    |part| ExecuteResponse { part: Some(part), ..ExecuteResponse::default() };
+                Ok(messages(opened, part_time).map_ok(wrap).boxed())
+            }
         });
-        let (first, rest) = opened.await.map_err(|end| end.error)?;
-        let mut first = first.ok_or(Error::Protocol("a query returned no columns"))?;
-        let version = Version(first.version);
-        self.record_version(version);
-        self.record_session_version(version);
-        let mut rows = Rows {
-            columns: std::mem::take(&mut first.columns).into(),
-            version,
-            statistics: None,
-            ready: Vec::new().into_iter(),
-            next: None,
-            part_time: self.options().timeout,
-        };
-        rows.take_part(first, Some(rest));
-        Ok(rows)
+        opened.await.map_err(|end| end.error)
     }
 }
 

@@ -9,7 +9,16 @@ import { InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions, Gateways } from "./gateways.js";
 import { lockKeysOf } from "./lease.js";
 import type { Lock } from "./lock.js";
-import { type Cell, type QueryOptions, type QueryParameter, type QueryResult, queryCall } from "./query.js";
+import {
+  type Cell,
+  type QueryOptions,
+  type QueryParameter,
+  type QueryResult,
+  type QueryRows,
+  type QuerySummary,
+  readQuery,
+  streamQuery,
+} from "./query.js";
 import {
   type Entries,
   entriesOf,
@@ -83,16 +92,24 @@ export class Client implements AsyncDisposable {
   }
 
   /**
-   * Runs a `SELECT` or an `EXPLAIN` over the JSON values of a prefix, at one version, and returns all its rows. Text of
-   * users belongs into `parameters`, which are `$1`, `$2` and so on. `Row` is not checked.
+   * Runs a `SELECT`, `EXPLAIN` or `DESCRIBE` over the JSON values of a prefix, at one version, and returns all its rows.
+   * Text of users belongs into `parameters`, which are `$1`, `$2` and so on. `Row` is not checked.
    */
   async query<Row = Record<string, Cell>>(
     sql: string,
     parameters: readonly QueryParameter[] = [],
     options: QueryOptions = {},
-  ): Promise<QueryResult<Row>> {
-    checkOptions(options, ["noIndex", ...READ_OPTIONS]);
-    return this.#gateways.call(queryCall<Row>(sql, parameters, options), this.#gateways.limit(options));
+  ): Promise<QueryResult<Row> & QuerySummary> {
+    return readQuery(this.#gateways, sql, parameters, options);
+  }
+
+  /** Like `query`, for results of any size. `timeoutMs` limits the beginning, and `signal` also ends the iteration. */
+  async queryStream<Row = Record<string, Cell>>(
+    sql: string,
+    parameters: readonly QueryParameter[] = [],
+    options: QueryOptions = {},
+  ): Promise<QueryRows<Row>> {
+    return streamQuery(this.#gateways, sql, parameters, options);
   }
 
   /** Begins a watch. It has every change that is committed after the promise is fulfilled, or after `after`. */

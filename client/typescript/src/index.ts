@@ -12,7 +12,7 @@ export type { Change, DeleteChange, DeleteRangeChange, Entry, PutChange } from "
 export * from "./errors.js";
 export type { CallOptions } from "./gateways.js";
 export type { Leadership, Lock } from "./lock.js";
-export type { Cell, QueryOptions, QueryParameter, QueryResult } from "./query.js";
+export type { Cell, QueryOptions, QueryParameter, QueryResult, QueryRows, QuerySummary } from "./query.js";
 export type { Entries, RangeQuery, ReadOptions } from "./reads.js";
 export type { ClientOptions, Endpoints } from "./settings.js";
 export type { Isolation, TransactOptions } from "./transact.js";

@@ -1,11 +1,13 @@
 // Queries. Owns: their request, and the rows of their result. Must not know: the language. Invariants: a parameter never
 // becomes a part of the text; no integer is rounded in either direction.
 
-import { pathOf, toBase64, toBytes, toText } from "./data.js";
+import { checkOptions, pathOf, toBase64, toBytes, toText } from "./data.js";
 import { InvalidArgumentError } from "./errors.js";
-import { FailedAnswer, failureOfProblem, type Problem } from "./failure.js";
-import type { Call } from "./gateways.js";
-import { momentOf, type ReadOptions } from "./reads.js";
+import { FailedAnswer, failureOfException, failureOfProblem, type Problem } from "./failure.js";
+import type { Call, Gateways } from "./gateways.js";
+import { LineStream } from "./lines.js";
+import { momentOf, READ_OPTIONS, type ReadOptions } from "./reads.js";
+import { onAbort } from "./waiting.js";
 
 /** A JSON value. Integers beyond ±2^53 are `bigint`s. A key or value that is not UTF-8 is `{ base64: "…" }`. */
 export type Cell = null | boolean | number | bigint | string | Cell[] | { [member: string]: Cell };
@@ -16,6 +18,8 @@ export type QueryParameter = Cell | Uint8Array | readonly QueryParameter[];
 export interface QueryOptions extends ReadOptions {
   /** Scans every range, also if an index fits. The result is the same. */
   noIndex?: boolean | undefined;
+  /** Asks for one page of `LIMIT` rows: `""` for the first page, and then the `cursor` of the previous result. */
+  cursor?: string | undefined;
 }
 
 export interface QueryResult<Row = Record<string, Cell>> {
@@ -30,27 +34,110 @@ export interface QueryResult<Row = Record<string, Cell>> {
   indexes: string[];
 }
 
+/** All of a result but its rows. */
+export interface QuerySummary extends Omit<QueryResult, "rows"> {
+  /** Likely mistakes in the query, such as a field that no row has. */
+  notices: string[];
+  /** Asks for the next page, if the query had a `cursor`. Absent after the last page. */
+  cursor?: string;
+}
+
+/**
+ * The rows of a query, fetched as they are consumed. If the gateway fails, the iteration throws after the rows so far.
+ * Leaving a loop over it closes it.
+ */
+export interface QueryRows<Row = Record<string, Cell>> extends AsyncIterable<Row>, AsyncDisposable {
+  /** It has `columns` and `version` from the beginning on, and the rest after the last row. */
+  readonly summary: QuerySummary;
+  /** Ends the query before its last row. */
+  close(): void;
+}
+
 interface LineJson {
   columns?: string[];
   version?: string;
   row?: Cell[];
   statistics?: { rows_examined: number; indexes: string[] };
+  notices?: string[];
+  cursor?: string;
   error?: Problem;
 }
 
 const STRING_OR_NUMBER = /"[^"\\]*(?:\\.[^"\\]*)*"|[-\d][-+.\deE]*/g;
 
-export function queryCall<Row>(
+/** An attempt that is interrupted begins again, so all rows have one version. */
+export async function readQuery<Row>(
+  gateways: Gateways,
   sql: string,
   parameters: readonly QueryParameter[],
   options: QueryOptions,
-): Call<QueryResult<Row>> {
+): Promise<QueryResult<Row> & QuerySummary> {
+  const read = async (response: Response): Promise<QueryResult<Row> & QuerySummary> => {
+    const reader = new ResultReader<Row>(response);
+    while (!reader.isComplete) await reader.receive();
+    return { ...reader.summary, rows: reader.rows };
+  };
+  return gateways.call({ ...requestOf(sql, parameters, options), read }, gateways.limit(options));
+}
+
+/** Only the beginning is repeated at another gateway, so no row comes twice. */
+export async function streamQuery<Row>(
+  gateways: Gateways,
+  sql: string,
+  parameters: readonly QueryParameter[],
+  options: QueryOptions,
+): Promise<QueryRows<Row>> {
+  const read = async (response: Response, gateway: string): Promise<QueryRows<Row>> => {
+    const reader = new ResultReader<Row>(response);
+    while (reader.summary.columns.length === 0) await reader.receive();
+    return rowsOf(reader, gateway, [options.signal, gateways.closed]);
+  };
+  return gateways.call({ ...requestOf(sql, parameters, options), read, isStream: true }, gateways.limit(options));
+}
+
+function rowsOf<Row>(reader: ResultReader<Row>, gateway: string, signals: (AbortSignal | undefined)[]): QueryRows<Row> {
+  const stopListening = onAbort(signals, () => reader.lines.close());
+  let isClosed = false;
+  const close = (): void => {
+    isClosed = true;
+    stopListening();
+    reader.lines.close();
+  };
+  const isWanted = (): boolean => {
+    if (!isClosed) for (const signal of signals) signal?.throwIfAborted();
+    return !isClosed;
+  };
+  async function* iterate(): AsyncGenerator<Row> {
+    try {
+      while (isWanted()) {
+        for (const row of reader.rows.splice(0)) if (isWanted()) yield row;
+        if (reader.isComplete) return;
+        await reader.receive();
+      }
+    } catch (thrown) {
+      if (isWanted()) throw failureOfException(thrown, gateway, true).error;
+    } finally {
+      close();
+    }
+  }
+  const [rows, dispose] = [iterate(), async () => close()];
+  return { summary: reader.summary, close, [Symbol.asyncIterator]: () => rows, [Symbol.asyncDispose]: dispose };
+}
+
+function requestOf(sql: string, parameters: unknown, options: QueryOptions): Omit<Call<never>, "read"> {
+  checkOptions(options, ["noIndex", "cursor", ...READ_OPTIONS]);
   if (typeof sql !== "string") throw new InvalidArgumentError("the query must be a string", "sql");
   if (!Array.isArray(parameters)) throw new InvalidArgumentError("the parameters must be an array", "parameters");
+  const { cursor } = options;
+  if (cursor !== undefined && typeof cursor !== "string") {
+    throw new InvalidArgumentError('the cursor must be "" or that of the previous page', "cursor");
+  }
+  // Gateways of earlier releases refuse the member.
+  const page = cursor === undefined ? "" : `,"cursor":${JSON.stringify(cursor)}`;
   const noIndex = Boolean(options.noIndex);
-  const body = `{"sql":${toJson(sql)},"parameters":${toJson(parameters)},"no_index":${noIndex}}`;
+  const body = `{"sql":${toJson(sql)},"parameters":${toJson(parameters)},"no_index":${noIndex}${page}}`;
   const path = pathOf("/query", undefined, momentOf(options));
-  return { method: "POST", path, body, headers: () => ({ Accept: "application/x-ndjson" }), read: readResult };
+  return { method: "POST", path, body, headers: () => ({ Accept: "application/x-ndjson" }) };
 }
 
 function toJson(value: unknown): string {
@@ -67,19 +154,40 @@ function toJson(value: unknown): string {
   throw new InvalidArgumentError(message, "parameters");
 }
 
-async function readResult<Row>(response: Response): Promise<QueryResult<Row>> {
-  let [columns, version]: [string[], bigint] = [[], 0n];
-  const rows: Row[] = [];
-  // The last part has no line end: it is empty, or was cut off.
-  for (const text of (await response.text()).split("\n").slice(0, -1)) {
-    const { row, statistics, error, ...head } = parseExactly(text) as LineJson;
-    if (error) throw new FailedAnswer(failureOfProblem(error));
-    if (row) rows.push(Object.fromEntries(columns.map((name, at) => [name, row[at]])) as Row);
-    if (head.columns) [columns, version] = [head.columns, BigInt(head.version ?? 0)];
-    if (statistics)
-      return { columns, rows, version, rowsExamined: statistics.rows_examined, indexes: statistics.indexes };
+/** Turns the lines of an answer into rows and a summary. */
+class ResultReader<Row> {
+  readonly lines: LineStream;
+  readonly summary: QuerySummary = { columns: [], version: 0n, rowsExamined: 0, indexes: [], notices: [] };
+  /** Those that have arrived, and that the caller has not removed. */
+  readonly rows: Row[] = [];
+  isComplete = false;
+  #hasEnd = false;
+
+  constructor(response: Response) {
+    this.lines = new LineStream(response);
   }
-  throw new Error("the result was cut off");
+
+  async receive(): Promise<void> {
+    // An answer that is read to its end leaves its connection open for the next request.
+    if (!(await this.lines.receive())) {
+      if (!this.#hasEnd || this.isComplete) throw new Error("the result was cut off");
+      this.isComplete = true;
+    }
+    for (let line = this.lines.take(); line !== undefined; line = this.lines.take()) {
+      this.#accept(parseExactly(line) as LineJson);
+    }
+  }
+
+  #accept({ columns, version, row, statistics, notices = [], cursor, error }: LineJson): void {
+    const { summary } = this;
+    if (error) throw new FailedAnswer(failureOfProblem(error));
+    if (columns) [summary.columns, summary.version] = [columns, BigInt(version ?? 0)];
+    if (row) this.rows.push(Object.fromEntries(summary.columns.map((name, at) => [name, row[at]])) as Row);
+    if (!statistics) return;
+    [summary.rowsExamined, summary.indexes, summary.notices] = [statistics.rows_examined, statistics.indexes, notices];
+    if (cursor) summary.cursor = cursor;
+    this.#hasEnd = true;
+  }
 }
 
 /** Parses a text with long integers twice: where only the second result has a string, that is the integer. */

@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 #[serde(deny_unknown_fields)]
 #[schema(as = Query)]
 pub struct QueryJson {
-    /// One `SELECT` or `EXPLAIN`. Text of users belongs into `parameters`.
+    /// One `SELECT`, `EXPLAIN` or `DESCRIBE`. Text of users belongs into `parameters`.
     pub sql: String,
     /// The values of `$1`, `$2` and so on. `{"base64": "…"}` is a string of any bytes.
     #[serde(default)]
@@ -19,6 +19,8 @@ pub struct QueryJson {
     /// Scans every range, also if an index fits.
     #[serde(default)]
     pub no_index: bool,
+    /// Asks for one page of `LIMIT` rows: empty for the first page, and otherwise the `cursor` of the previous one.
+    pub cursor: Option<String>,
 }
 
 /// The work that a query has taken.

@@ -5,7 +5,7 @@ generated interface.
 """
 
 from rangedb._data import Entry
-from rangedb._query import QueryResult
+from rangedb._query import AsyncRows, QueryResult, Rows
 from rangedb._range import AsyncEntries
 from rangedb._watch import AsyncWatch, Change, Watch
 from rangedb.async_client import AsyncClient
@@ -42,6 +42,7 @@ __all__ = [
     "AsyncLeaders",
     "AsyncLeadership",
     "AsyncLock",
+    "AsyncRows",
     "AsyncTransaction",
     "AsyncWatch",
     "Change",
@@ -69,6 +70,7 @@ __all__ = [
     "QuotaExceeded",
     "RangeDBError",
     "ReadOnly",
+    "Rows",
     "StorageFull",
     "Transaction",
     "Unavailable",

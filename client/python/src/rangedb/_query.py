@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections import deque
+from collections.abc import AsyncIterator, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from typing import Any
 
+import grpc
+
+from rangedb._blocking import block_on
 from rangedb._gateways import Gateway, Gateways
-from rangedb.errors import InvalidArgument, RangeDBError
+from rangedb._runtime import Stream
+from rangedb.errors import InvalidArgument, NotSupported, RangeDBError, classify
 from rangedb.v1.key_value_pb2 import RequestContext
-from rangedb.v1.queries_pb2 import QueryRequest
+from rangedb.v1.queries_pb2 import ExecuteRequest, ExecuteResponse, QueryRequest, QueryResponse
 
 
 @dataclass
@@ -32,6 +37,10 @@ class QueryResult:
     rows_examined: int = 0
     # The indexes that at least one range has used.
     indexes: list[str] = field(default_factory=list)
+    # Likely mistakes in the query, such as a field that no row has.
+    notices: list[str] = field(default_factory=list)
+    # Asks for the next page, if the query had a `cursor`. `None` after the last page.
+    cursor: str | None = None
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
         return iter(self.rows)
@@ -43,36 +52,166 @@ class QueryResult:
         return self.rows[position]
 
 
+class _Reader:
+    """The responses of one attempt. `summary` gets all but their rows."""
+
+    def __init__(self, gateways: Gateways, request: ExecuteRequest) -> None:
+        self._gateways, self._request = gateways, request
+        self._stream: Stream | None = None
+        self.summary = QueryResult()
+        self.is_complete = False
+
+    async def open(self, gateway: Gateway, whole_time: float | None, part_time: float | None) -> list[dict[str, Any]]:
+        """Returns the first rows."""
+        try:
+            self._stream = self._gateways.stream(gateway.queries.Execute, self._request, timeout=whole_time)
+            return await self.read(part_time)
+        except grpc.RpcError as error:
+            if not isinstance(classify(error).error, NotSupported):
+                raise
+            if self._request.HasField("cursor"):
+                raise NotSupported("cursors need a newer release of the cluster") from error
+        # A gateway of an earlier release has only `Query`, without notices and cursors.
+        self._stream = self._gateways.stream(gateway.queries.Query, self._request.query, timeout=whole_time)
+        return await self.read(part_time)
+
+    async def read(self, seconds: float | None) -> list[dict[str, Any]]:
+        """Returns the rows of the next response."""
+        assert self._stream is not None
+        timer = None if seconds is None else self._gateways.runtime.timer(seconds, self.cancel)
+        try:
+            response = await self._stream.read()
+            if response is None:
+                raise RangeDBError("the result of the query has no end")
+            if isinstance(response, QueryResponse):
+                response = ExecuteResponse(part=response)
+            if response.part.HasField("statistics"):
+                # A call that is read to its end need not be cancelled.
+                await self._stream.read()
+            return self._accept(response)
+        except BaseException:
+            self.cancel()
+            raise
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    def cancel(self) -> None:
+        if self._stream is not None:
+            self._stream.cancel()
+
+    def _accept(self, response: ExecuteResponse) -> list[dict[str, Any]]:
+        summary, part = self.summary, response.part
+        summary.columns, summary.version = list(part.columns) or summary.columns, part.version
+        summary.rows_examined, summary.indexes = part.statistics.rows_examined, list(part.statistics.indexes)
+        summary.notices, summary.cursor = list(response.notices), response.cursor or None
+        rows = [dict(zip(summary.columns, map(_from_json, row.cells))) for row in part.rows]
+        self.is_complete = part.HasField("statistics")
+        return rows
+
+
+class _Rows:
+    """What `Rows` and `AsyncRows` share. Only the beginning is repeated at another gateway, so no row comes twice."""
+
+    def __init__(self, gateways: Gateways, timeout: float, request: ExecuteRequest) -> None:
+        self._gateways, self._timeout = gateways, timeout
+        self._reader = _Reader(gateways, request)
+        self._ready: deque[dict[str, Any]] = deque()
+        self._is_closed = False
+
+    @property
+    def summary(self) -> QueryResult:
+        """The result without its rows: `columns` and `version` from the beginning on, the rest after the last row."""
+        return self._reader.summary
+
+    async def _begin(self) -> None:
+        async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> list[dict[str, Any]]:
+            return await self._reader.open(gateway, None, seconds)
+
+        if not (self.summary.columns or self._is_closed):
+            self._ready.extend(await self._gateways.call(attempt, self._timeout, long=True))
+
+    async def _fetch(self) -> bool:
+        """Waits for rows. False at the end."""
+        await self._begin()
+        while not (self._ready or self._reader.is_complete or self._is_closed):
+            try:
+                self._ready.extend(await self._reader.read(self._timeout))
+            except grpc.RpcError as error:
+                if not self._is_closed:
+                    raise classify(error).error from error
+        return bool(self._ready)
+
+    def _close(self) -> None:
+        self._is_closed = True
+        self._ready.clear()
+        self._reader.cancel()
+
+
+class Rows(_Rows, Iterator[dict[str, Any]]):
+    """The rows of a query, fetched on demand. Leaving its `with` block closes it."""
+
+    def __next__(self) -> dict[str, Any]:
+        if not self._ready and not block_on(self._fetch()):
+            raise StopIteration
+        return self._ready.popleft()
+
+    def close(self) -> None:
+        """Ends the query before its last row."""
+        self._close()
+
+    def __enter__(self) -> Rows:
+        block_on(self._begin())
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self._close()
+
+
+class AsyncRows(_Rows, AsyncIterator[dict[str, Any]]):
+    """`Rows` for `async with` and `async for`. After the cancellation of a task that waits for a row, it raises."""
+
+    async def __anext__(self) -> dict[str, Any]:
+        if not self._ready and not await self._fetch():
+            raise StopAsyncIteration
+        return self._ready.popleft()
+
+    async def aclose(self) -> None:
+        """Ends the query before its last row."""
+        self._close()
+
+    async def __aenter__(self) -> AsyncRows:
+        await self._begin()
+        return self
+
+    async def __aexit__(self, *_exception: object) -> None:
+        self._close()
+
+
 def query_request(
-    sql: str, parameters: Sequence[object], context: RequestContext | None, no_index: bool
-) -> QueryRequest:
+    sql: str, parameters: Sequence[object], context: RequestContext | None, no_index: bool, cursor: str | None
+) -> ExecuteRequest:
     if not isinstance(sql, str):
         raise InvalidArgument(f"the query is of type {type(sql).__name__}; it must be str", "sql")
     if not isinstance(parameters, (list, tuple)):
         raise InvalidArgument("the parameters must be a list or a tuple, also if there is only one", "parameters")
+    if not (cursor is None or (isinstance(cursor, str) and cursor.isascii())):
+        raise InvalidArgument('the cursor must be "" or that of the previous page', "cursor")
     try:
         texts = [_to_json(parameter) for parameter in parameters]
-        return QueryRequest(sql=sql, parameters=texts, context=context, no_index=no_index)
+        query = QueryRequest(sql=sql, parameters=texts, context=context, no_index=no_index)
+        return ExecuteRequest(query=query, cursor=cursor)
     except (TypeError, ValueError) as error:
         raise InvalidArgument(f"the query or a parameter cannot be sent: {error}", "parameters") from None
 
 
-async def run_query(gateways: Gateways, timeout: float, request: QueryRequest) -> QueryResult:
+async def run_query(gateways: Gateways, timeout: float, request: ExecuteRequest) -> QueryResult:
     async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> QueryResult:
-        stream = gateways.stream(gateway.queries.Query, request, timeout=seconds)
-        result, is_complete = QueryResult(), False
-        try:
-            while (part := await stream.read()) is not None:
-                result.columns.extend(part.columns)
-                result.rows.extend(dict(zip(result.columns, map(_from_json, row.cells))) for row in part.rows)
-                result.version, result.rows_examined = part.version, part.statistics.rows_examined
-                result.indexes, is_complete = list(part.statistics.indexes), part.HasField("statistics")
-        except BaseException:
-            stream.cancel()
-            raise
-        if not is_complete:
-            raise RangeDBError("the result of the query has no end")
-        return result
+        reader = _Reader(gateways, request)
+        rows = await reader.open(gateway, seconds, None)
+        while not reader.is_complete:
+            rows.extend(await reader.read(None))
+        return replace(reader.summary, rows=rows)
 
     # An attempt that is interrupted begins again, so all rows have one version.
     return await gateways.call(attempt, timeout, long=True)

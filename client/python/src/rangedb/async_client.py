@@ -26,7 +26,7 @@ from rangedb._data import (
 )
 from rangedb._gateways import Gateway, Gateways
 from rangedb._lease import TTL_DEFAULT, Lease, Leases
-from rangedb._query import QueryResult, query_request, run_query
+from rangedb._query import AsyncRows, QueryResult, query_request, run_query
 from rangedb._range import AsyncEntries, count_range, read_range
 from rangedb._runtime import Result, Runtime
 from rangedb._watch import AsyncWatch, watch
@@ -125,12 +125,30 @@ class AsyncClient:
         at: int | None = None,
         max_age: Duration | None = None,
         no_index: bool = False,
+        cursor: str | None = None,
         timeout: Duration | None = None,
     ) -> QueryResult:
-        """Runs a SELECT or an EXPLAIN over the JSON values of a prefix, and returns all rows. See `Client.query`."""
-        seconds = self._timeout if timeout is None else _to_timeout(timeout)
-        request = query_request(sql, parameters, self._read_context(at, max_age), no_index)
-        return await run_query(self._gateways, seconds, request)
+        """Runs SQL over the JSON values of a prefix, and returns all rows. See `Client.query`."""
+        request = query_request(sql, parameters, self._read_context(at, max_age), no_index, cursor)
+        return await run_query(self._gateways, self._query_timeout(timeout), request)
+
+    def query_stream(
+        self,
+        sql: str,
+        parameters: Sequence[object] = (),
+        *,
+        at: int | None = None,
+        max_age: Duration | None = None,
+        no_index: bool = False,
+        cursor: str | None = None,
+        timeout: Duration | None = None,
+    ) -> AsyncRows:
+        """For `async with` and `async for`: the rows of a query. See `Client.query_stream`."""
+        request = query_request(sql, parameters, self._read_context(at, max_age), no_index, cursor)
+        return AsyncRows(self._gateways, self._query_timeout(timeout), request)
+
+    def _query_timeout(self, timeout: Duration | None) -> float:
+        return self._timeout if timeout is None else _to_timeout(timeout)
 
     def watch(
         self,

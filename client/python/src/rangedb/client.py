@@ -15,7 +15,7 @@ from rangedb._credentials import Folder
 from rangedb._data import Data, Duration, Entry
 from rangedb._gateways import Gateways
 from rangedb._lease import TTL_DEFAULT
-from rangedb._query import QueryResult
+from rangedb._query import QueryResult, Rows, query_request
 from rangedb._runtime import Result, Runtime
 from rangedb._watch import Watch
 from rangedb.async_client import AsyncClient
@@ -109,15 +109,39 @@ class Client:
         at: Optional[int] = None,
         max_age: Optional[Duration] = None,
         no_index: bool = False,
+        cursor: Optional[str] = None,
         timeout: Optional[Duration] = None,
     ) -> QueryResult:
-        """Runs a SELECT or an EXPLAIN over the JSON values of a prefix, at one version, and returns all its rows.
+        """Runs a SELECT, EXPLAIN or DESCRIBE over the JSON values of a prefix, at one version, and returns all rows.
 
         Text of users belongs into `parameters`, which are `$1`, `$2` and so on: strings, bytes, numbers, booleans,
         `None`, and for `IN ($1)` lists. `at` and `max_age` work as in `get`. `no_index` scans every range. `timeout`
-        replaces that of the client, and applies to the whole result.
+        replaces that of the client, and applies to the whole result. `cursor` asks for one page of LIMIT rows: it is
+        `""` for the first page, and then the `cursor` of the previous result.
         """
-        return block_on(self._client.query(sql, parameters, at=at, max_age=max_age, no_index=no_index, timeout=timeout))
+        work = self._client.query(
+            sql, parameters, at=at, max_age=max_age, no_index=no_index, cursor=cursor, timeout=timeout
+        )
+        return block_on(work)
+
+    def query_stream(
+        self,
+        sql: str,
+        parameters: Sequence[object] = (),
+        *,
+        at: Optional[int] = None,
+        max_age: Optional[Duration] = None,
+        no_index: bool = False,
+        cursor: Optional[str] = None,
+        timeout: Optional[Duration] = None,
+    ) -> Rows:
+        """Like `query`, for results of any size: the iterator fetches the rows as they are consumed.
+
+        `timeout` applies to each part of the result. If the gateway fails, the iterator raises after the rows so far.
+        """
+        client = self._client
+        request = query_request(sql, parameters, client._read_context(at, max_age), no_index, cursor)
+        return Rows(client._gateways, client._query_timeout(timeout), request)
 
     def watch(
         self,

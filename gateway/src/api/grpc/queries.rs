@@ -7,17 +7,21 @@ use super::KeyValueService;
 use super::call_timer::CallTimer;
 use crate::api::read_options::outside_copies;
 use crate::auth::{Authorized, OpenCall, authorized};
-use crate::query::{EXPLAIN_COLUMNS, QueryReader};
+use crate::query::{EXPLAIN_COLUMNS, QueryReader, QueryRows};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, StreamExt as _};
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_gateway_core::dispatch::QueryPage;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::Method;
 use rangedb_proto::internal::v1::NodeQuery;
+use rangedb_proto::v1::consistency::Level;
 use rangedb_proto::v1::queries_server::Queries;
-use rangedb_proto::v1::{QueryRequest, QueryResponse, QueryRow, QueryStatistics};
-use rangedb_query::{Query, QueryError};
+use rangedb_proto::v1::{
+    ExecuteRequest, ExecuteResponse, QueryRequest, QueryResponse, QueryRow, QueryStatistics,
+    RequestContext,
+};
+use rangedb_query::{Query, QueryError, Sample};
 use rangedb_service::calls::ResponseReservation;
 use rangedb_service::traces::{self, TraceContext};
 use std::sync::Arc;
@@ -31,9 +35,22 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// The service. It reads with the settings of `KeyValue`.
 pub struct QueryService(Arc<KeyValueService>);
 
+type Responses = BoxStream<'static, Result<ExecuteResponse, Status>>;
+
+/// What `Execute` asks for beyond `Query`.
+#[derive(Default)]
+struct Extras {
+    wants_notices: bool,
+    /// As in [`ExecuteRequest`].
+    cursor: Option<String>,
+}
+
 /// A query whose result is being sent.
 struct OpenQuery {
     reader: QueryReader,
+    /// Of `DESCRIBE`. It takes the rows of the reader.
+    sample: Option<Sample>,
+    extras: Extras,
     allowed: OpenCall<QueryRequest>,
     /// Until the first response.
     columns: Vec<String>,
@@ -46,103 +63,14 @@ impl QueryService {
         Self(key_value)
     }
 
-    async fn open(&self, request: Authorized<QueryRequest>) -> Result<OpenQuery, Failure> {
-        let deadline = self.0.page_deadline(request.metadata())?;
-        let (caller, request) = request.into_parts();
-        let query = Query::parse(&request.sql, &request.parameters).map_err(|error| {
-            let is_of_text = matches!(error, QueryError::Sql { .. });
-            Failure::invalid(if is_of_text { "sql" } else { "parameters" }, error.to_string())
-        })?;
-        let context = request.context.as_ref();
-        if context.is_some_and(|context| !context.transaction.is_empty()) {
-            let message = "a query is no part of a transaction; use at_version to read a snapshot";
-            return Err(Failure::invalid("context.transaction", message));
-        }
-        let dispatcher = Arc::clone(&self.0.dispatcher);
-        let mut at = self.0.read_options(&caller, context, deadline.deadline()).await?;
-        if at.version.is_zero() {
-            at.version = dispatcher.timestamp(deadline.deadline()).await?;
-        }
-        let at =
-            outside_copies(&caller, at, |it| query.span().is_some_and(|span| span.overlaps(it)))?;
-        let columns = match query.is_explain() {
-            true => EXPLAIN_COLUMNS.map(str::to_owned).to_vec(),
-            false => query.columns().to_vec(),
-        };
-        let wire = NodeQuery {
-            sql: request.sql.clone(),
-            parameters: request.parameters.clone(),
-            no_index: request.no_index,
-            bytes_max: self.0.limits.page_bytes,
-            ..NodeQuery::default()
-        };
-        Ok(OpenQuery {
-            reader: QueryReader::new(dispatcher, query, QueryPage { wire, at }, deadline),
-            allowed: OpenCall::new(caller, request),
-            columns,
-            has_stepped: false,
-            reservation: ResponseReservation::of_stream(),
-        })
-    }
-}
-
-impl OpenQuery {
-    /// The next response, which has rows, is the last one, or shows that the query is still running.
-    fn next_response(&mut self) -> BoxFuture<'_, Result<QueryResponse, Failure>> {
-        let next = async move {
-            let began = Instant::now();
-            let step = loop {
-                if std::mem::replace(&mut self.has_stepped, true) {
-                    self.allowed.check().await?;
-                }
-                let step = self.reader.step().await?;
-                if step.is_last || !step.rows.is_empty() || began.elapsed() >= SILENCE_MAX {
-                    break step;
-                }
-            };
-            self.reservation.add(step.reservation);
-            let version = self.reader.fix_version().0;
-            let report = self.reader.report();
-            Ok(QueryResponse {
-                columns: std::mem::take(&mut self.columns),
-                rows: step.rows.into_iter().map(|cells| QueryRow { cells }).collect(),
-                version,
-                statistics: step.is_last.then(|| QueryStatistics {
-                    rows_examined: report.rows_examined,
-                    ranges: report.ranges,
-                    bytes_received: report.bytes_received,
-                    indexes: report.indexes.keys().cloned().collect(),
-                }),
-            })
-        };
-        next.boxed()
-    }
-}
-
-/// The query, unless this response or failure ends it.
-fn unless_ended(
-    (query, call): (OpenQuery, CallTimer),
-    response: Result<&QueryResponse, &Failure>,
-) -> Option<(OpenQuery, CallTimer)> {
-    match response {
-        Ok(response) if response.statistics.is_none() => return Some((query, call)),
-        Ok(_) => call.record(Code::Ok),
-        Err(failure) => call.record(failure.code()),
-    }
-    None
-}
-
-#[tonic::async_trait]
-impl Queries for QueryService {
-    type QueryStream = BoxStream<'static, Result<QueryResponse, Status>>;
-
-    async fn query(
+    async fn respond(
         &self,
         request: Request<QueryRequest>,
-    ) -> Result<Response<Self::QueryStream>, Status> {
+        extras: Extras,
+    ) -> Result<Response<Responses>, Status> {
         let call = CallTimer::start(Method::Query);
         let opened = async {
-            let mut query = authorized(request, |request| self.open(request)).await?;
+            let mut query = authorized(request, |request| self.open(request, extras)).await?;
             let first = query.next_response().await?;
             Ok::<_, Failure>((query, first))
         };
@@ -161,5 +89,184 @@ impl Queries for QueryService {
         let mut response = Response::new(stream::iter([Ok(first)]).chain(rest).boxed());
         response.extensions_mut().insert(reservation);
         Ok(response)
+    }
+
+    async fn open(
+        &self,
+        request: Authorized<QueryRequest>,
+        extras: Extras,
+    ) -> Result<OpenQuery, Failure> {
+        let deadline = self.0.page_deadline(request.metadata())?;
+        let (caller, request) = request.into_parts();
+        let (query, context) = parse(&request, extras.cursor.as_deref())?;
+        let dispatcher = Arc::clone(&self.0.dispatcher);
+        let mut at = self.0.read_options(&caller, Some(&context), deadline.deadline()).await?;
+        if at.version.is_zero() {
+            at.version = dispatcher.timestamp(deadline.deadline()).await?;
+        }
+        let at =
+            outside_copies(&caller, at, |it| query.span().is_some_and(|span| span.overlaps(it)))?;
+        let (columns, sample) = (columns_of(&query), query.is_describe().then(Sample::default));
+        let reader = if query.is_describe() {
+            let text = query.sample_query(Sample::DESCRIBED_ROWS_MAX);
+            QueryReader::of_sample(dispatcher, text, at, deadline)?
+        } else {
+            let wire = NodeQuery {
+                sql: request.sql.clone(),
+                parameters: request.parameters.clone(),
+                no_index: request.no_index,
+                bytes_max: self.0.limits.page_bytes,
+                ..NodeQuery::default()
+            };
+            QueryReader::new(dispatcher, query, QueryPage { wire, at }, deadline)
+        };
+        Ok(OpenQuery {
+            reader,
+            sample,
+            extras,
+            allowed: OpenCall::new(caller, request),
+            columns,
+            has_stepped: false,
+            reservation: ResponseReservation::of_stream(),
+        })
+    }
+}
+
+/// The query from its cursor on, and the context in which it is read.
+fn parse(request: &QueryRequest, cursor: Option<&str>) -> Result<(Query, RequestContext), Failure> {
+    let mut query = Query::parse(&request.sql, &request.parameters).map_err(|error| {
+        let is_of_text = matches!(error, QueryError::Sql { .. });
+        Failure::invalid(if is_of_text { "sql" } else { "parameters" }, error.to_string())
+    })?;
+    let mut context = request.context.clone().unwrap_or_default();
+    if !context.transaction.is_empty() {
+        let message = "a query is no part of a transaction; use at_version to read a snapshot";
+        return Err(Failure::invalid("context.transaction", message));
+    }
+    if let Some(cursor) = cursor.filter(|cursor| !cursor.is_empty()) {
+        let version = query.continue_after(cursor);
+        let version = version.map_err(|error| Failure::invalid("cursor", error.to_string()))?.0;
+        if context.at_version != 0 && context.at_version != version {
+            let message =
+                "the cursor has another version than the one that is asked for; leave that one out";
+            return Err(Failure::invalid("cursor", message));
+        }
+        context.at_version = version;
+        // A maximum age has chosen the version of the first page.
+        context.consistency.take_if(|it| matches!(it.level, Some(Level::Stale(_))));
+    }
+    Ok((query, context))
+}
+
+fn columns_of(query: &Query) -> Vec<String> {
+    if query.is_describe() {
+        Sample::COLUMNS.map(str::to_owned).to_vec()
+    } else if query.is_explain() {
+        EXPLAIN_COLUMNS.map(str::to_owned).to_vec()
+    } else {
+        query.columns().to_vec()
+    }
+}
+
+impl OpenQuery {
+    /// The next response, which has rows, is the last one, or shows that the query is still running.
+    fn next_response(&mut self) -> BoxFuture<'_, Result<ExecuteResponse, Failure>> {
+        let next = async move {
+            let began = Instant::now();
+            let step = loop {
+                let step = self.step().await?;
+                if step.is_last || !step.rows.is_empty() || began.elapsed() >= SILENCE_MAX {
+                    break step;
+                }
+            };
+            self.reservation.add(step.reservation);
+            let version = self.reader.fix_version().0;
+            let report = self.reader.report();
+            let part = Some(QueryResponse {
+                columns: std::mem::take(&mut self.columns),
+                rows: step.rows.into_iter().map(|cells| QueryRow { cells }).collect(),
+                version,
+                statistics: step.is_last.then(|| QueryStatistics {
+                    rows_examined: report.rows_examined,
+                    ranges: report.ranges,
+                    bytes_received: report.bytes_received,
+                    indexes: report.indexes.keys().cloned().collect(),
+                }),
+            });
+            let mut response = ExecuteResponse { part, ..ExecuteResponse::default() };
+            if step.is_last {
+                self.add_extras(&mut response).await;
+            }
+            Ok(response)
+        };
+        next.boxed()
+    }
+
+    async fn step(&mut self) -> Result<QueryRows, Failure> {
+        if std::mem::replace(&mut self.has_stepped, true) {
+            self.allowed.check().await?;
+        }
+        let step = self.reader.step().await?;
+        let Some(sample) = &mut self.sample else { return Ok(step) };
+        for row in &step.rows {
+            // A reader that began again would repeat the row.
+            self.reader.fix_version();
+            sample.add(row);
+        }
+        if !(step.is_last || sample.is_full()) {
+            return Ok(QueryRows::default());
+        }
+        Ok(QueryRows { rows: sample.description(), is_last: true, ..step })
+    }
+
+    async fn add_extras(&mut self, last: &mut ExecuteResponse) {
+        if let Some(sample) = &self.sample {
+            last.notices = sample.notices();
+            return;
+        }
+        if self.extras.cursor.is_some() {
+            last.cursor = self.reader.cursor();
+        }
+        if self.extras.wants_notices {
+            last.notices = self.reader.notices().await;
+        }
+    }
+}
+
+/// The query, unless this response or failure ends it.
+fn unless_ended(
+    (query, call): (OpenQuery, CallTimer),
+    response: Result<&ExecuteResponse, &Failure>,
+) -> Option<(OpenQuery, CallTimer)> {
+    match response.map(|response| &response.part) {
+        Ok(Some(part)) if part.statistics.is_none() => return Some((query, call)),
+        Ok(_) => call.record(Code::Ok),
+        Err(failure) => call.record(failure.code()),
+    }
+    None
+}
+
+#[tonic::async_trait]
+impl Queries for QueryService {
+    type QueryStream = BoxStream<'static, Result<QueryResponse, Status>>;
+    type ExecuteStream = Responses;
+
+    async fn query(
+        &self,
+        request: Request<QueryRequest>,
+    ) -> Result<Response<Self::QueryStream>, Status> {
+        let responses = self.respond(request, Extras::default()).await?;
+        Ok(responses.map(|all| all.map_ok(|response| response.part.unwrap_or_default()).boxed()))
+    }
+
+    async fn execute(
+        &self,
+        request: Request<ExecuteRequest>,
+    ) -> Result<Response<Self::ExecuteStream>, Status> {
+        let (metadata, extensions, ExecuteRequest { query, cursor }) = request.into_parts();
+        let request = Request::from_parts(metadata, extensions, query.unwrap_or_default());
+        // Later pages would repeat the notices of the first one.
+        let wants_notices = cursor.as_ref().is_none_or(String::is_empty);
+        self.respond(request, Extras { wants_notices, cursor }).await
     }
 }

@@ -16,7 +16,9 @@ use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::{ENTRY_BYTES, QueryJson, StatisticsJson, VersionNumber, string_bytes_max};
 use rangedb_proto::v1::queries_server::Queries as _;
-use rangedb_proto::v1::{QueryRequest, QueryResponse, QueryRow, QueryStatistics};
+use rangedb_proto::v1::{
+    ExecuteRequest, ExecuteResponse, QueryRequest, QueryResponse, QueryRow, QueryStatistics,
+};
 use rangedb_service::calls::{
     CALL_BYTES, CallMemory, CallReservation, RESERVATION_TIMEOUT, ResponseReservation,
 };
@@ -43,6 +45,12 @@ struct ResultJson<'a> {
     rows: &'a RawValue,
     version: VersionNumber,
     statistics: StatisticsJson,
+    /// Likely mistakes, such as a field that no row has. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    notices: Vec<String>,
+    /// Asks for the next page, if the request had a `cursor`. Absent after the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cursor: Option<String>,
 }
 
 /// A line of a stream. The first one has `columns`, and the last one `end` or `error`; a stream without either was cut
@@ -62,6 +70,12 @@ enum LineJson<'a> {
     End {
         end: bool,
         statistics: StatisticsJson,
+        /// Likely mistakes, such as a field that no row has. Absent if there are none.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        notices: Vec<String>,
+        /// Asks for the next page, if the request had a `cursor`. Absent after the last page.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        cursor: Option<String>,
     },
     Error {
         error: &'a Document,
@@ -75,7 +89,7 @@ impl LineJson<'_> {
     }
 }
 
-/// Runs a SELECT or an EXPLAIN over the JSON values of a prefix, at one version. docs/develop/queries.md has the
+/// Runs a SELECT, EXPLAIN or DESCRIBE over the JSON values of a prefix, at one version. docs/develop/queries.md has the
 /// language.
 #[utoipa::path(post, path = "/query", operation_id = "query", params(At, MaxAgeMs), request_body = QueryJson,
     responses(
@@ -87,11 +101,12 @@ impl LineJson<'_> {
 pub async fn query(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &["at", "max_age_ms"])?;
     let context = keys::read_context(&call.query)?;
-    let QueryJson { sql, parameters, no_index } =
+    let QueryJson { sql, parameters, no_index, cursor } =
         body::receive_json(&call, body, &rest.memory).await?;
     let parameters = parameters.into_iter().map(|json| json.get().to_owned()).collect();
-    let message = QueryRequest { sql, parameters, context, no_index };
-    let mut response = rest.queries.query(call.request(message)).await.map_err(problem_of)?;
+    let query = Some(QueryRequest { sql, parameters, context, no_index });
+    let message = ExecuteRequest { query, cursor };
+    let mut response = rest.queries.execute(call.request(message)).await.map_err(problem_of)?;
     let received = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
     let parts = Parts { parts: response.into_inner(), received, memory: rest.memory.clone() };
     if list::accepts_lines(&call.headers) {
@@ -110,18 +125,25 @@ fn problem_of(status: Status) -> Problem {
 
 /// The responses of the service.
 struct Parts {
-    parts: BoxStream<'static, Result<QueryResponse, Status>>,
+    parts: BoxStream<'static, Result<ExecuteResponse, Status>>,
     /// The memory of those that have arrived.
     received: ResponseReservation,
     memory: CallMemory,
 }
 
 impl Parts {
+    /// The next part, and the rest of its response.
+    async fn next_part(&mut self) -> Result<Option<(QueryResponse, ExecuteResponse)>, Problem> {
+        let response = self.parts.next().await.transpose().map_err(problem_of)?;
+        Ok(response.map(|mut response| (response.part.take().unwrap_or_default(), response)))
+    }
+
     /// Each part becomes text at once, because short rows take many times more memory as messages.
     async fn into_document(mut self) -> Result<Response, Problem> {
         let (mut rows, mut reserved) = (String::from("["), CallReservation::default());
-        let mut rest = QueryResponse::default();
-        while let Some(part) = self.parts.next().await.transpose().map_err(problem_of)? {
+        let (mut rest, mut last) = (QueryResponse::default(), ExecuteResponse::default());
+        while let Some((part, extras)) = self.next_part().await? {
+            last = extras;
             let more = rows_bytes_max(&part);
             self.reserve_rows(&mut reserved, rows.len() + more).await?;
             rows.reserve_exact(more);
@@ -134,12 +156,14 @@ impl Parts {
             drop(self.received.take());
         }
         rows.push(']');
-        let length = rows.len() + other_bytes_max(&rest);
+        let length = rows.len() + other_bytes_max(&rest, &last);
         let result = ResultJson {
             columns: rest.columns,
             rows: as_json(&rows)?,
             version: VersionNumber(rest.version),
             statistics: statistics_json(rest.statistics.ok_or_else(Failure::unexpected_answer)?),
+            notices: last.notices,
+            cursor: last.cursor,
         };
         answer::document(&result, length, &self.memory).await
     }
@@ -186,10 +210,10 @@ impl Parts {
 
     /// The lines of the next part that has any; `None` after the last one.
     async fn next_lines(&mut self, sent: &ResponseReservation) -> Result<Option<Vec<u8>>, Problem> {
-        while let Some(part) = self.parts.next().await.transpose().map_err(problem_of)? {
-            let length = rows_bytes_max(&part) + other_bytes_max(&part);
+        while let Some((part, extras)) = self.next_part().await? {
+            let length = rows_bytes_max(&part) + other_bytes_max(&part, &extras);
             let reservation = answer::reserve(&self.memory, length).await?;
-            let text = lines_of(part, length)?;
+            let text = lines_of(part, extras, length)?;
             drop(self.received.take());
             if !text.is_empty() {
                 sent.add(reservation);
@@ -200,7 +224,11 @@ impl Parts {
     }
 }
 
-fn lines_of(part: QueryResponse, bytes_max: usize) -> Result<Vec<u8>, Failure> {
+fn lines_of(
+    part: QueryResponse,
+    extras: ExecuteResponse,
+    bytes_max: usize,
+) -> Result<Vec<u8>, Failure> {
     let (mut text, mut cells) = (Vec::with_capacity(bytes_max), String::new());
     if !part.columns.is_empty() {
         let version = VersionNumber(part.version);
@@ -213,7 +241,9 @@ fn lines_of(part: QueryResponse, bytes_max: usize) -> Result<Vec<u8>, Failure> {
         LineJson::Row { row: as_json(&cells)? }.append_to(&mut text);
     }
     if let Some(statistics) = part.statistics {
-        LineJson::End { end: true, statistics: statistics_json(statistics) }.append_to(&mut text);
+        let ExecuteResponse { notices, cursor, .. } = extras;
+        let statistics = statistics_json(statistics);
+        LineJson::End { end: true, statistics, notices, cursor }.append_to(&mut text);
     }
     Ok(text)
 }
@@ -242,11 +272,11 @@ fn rows_bytes_max(part: &QueryResponse) -> usize {
     part.rows.len() * ROW_BYTES + cells.map(|cell| cell.len() + 1).sum::<usize>()
 }
 
-fn other_bytes_max(part: &QueryResponse) -> usize {
+fn other_bytes_max(part: &QueryResponse, extras: &ExecuteResponse) -> usize {
     let indexes = part.statistics.iter().flat_map(|statistics| &statistics.indexes);
-    let names = part.columns.iter().chain(indexes);
+    let names = part.columns.iter().chain(indexes).chain(&extras.notices).chain(&extras.cursor);
     let quoted = |name: &String| string_bytes_max(name.as_bytes()) + r#""","#.len();
-    2 * ENTRY_BYTES + names.map(quoted).sum::<usize>()
+    3 * ENTRY_BYTES + names.map(quoted).sum::<usize>()
 }
 
 #[cfg(test)]
@@ -268,8 +298,10 @@ mod tests {
                 indexes: vec!["by-n".to_owned()],
             }),
         };
-        let bytes_max = rows_bytes_max(&part) + other_bytes_max(&part);
-        let text = String::from_utf8(lines_of(part, bytes_max).unwrap()).unwrap();
+        let (notices, cursor) = (vec!["\"".repeat(500)], Some("c".repeat(500)));
+        let extras = ExecuteResponse { part: None, notices, cursor };
+        let bytes_max = rows_bytes_max(&part) + other_bytes_max(&part, &extras);
+        let text = String::from_utf8(lines_of(part, extras, bytes_max).unwrap()).unwrap();
         assert!(text.len() <= bytes_max, "{text}");
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines[0], format!(r#"{{"columns":["n","\""],"version":"{most}"}}"#));

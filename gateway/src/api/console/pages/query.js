@@ -41,6 +41,7 @@ async function run(start) {
   find("query-result").hidden = true;
   find("stop-query").hidden = false;
   notify(find("query-problem"), "");
+  notify(find("query-notices"), "");
   notify(find("query-summary"), "Running…");
   try {
     const result = await load(start + sql, own.signal);
@@ -56,7 +57,10 @@ async function run(start) {
   }
 }
 
-/** @typedef {{columns: string[], rows: string[][], statistics?: QueryStatistics}} Result Without statistics if cut. */
+/**
+ * A result that is cut has neither statistics nor notices.
+ * @typedef {{columns: string[], rows: string[][], statistics?: QueryStatistics, notices?: string[]}} Result
+ */
 
 /** @param {string} sql @param {AbortSignal} signal @returns {Promise<Result>} */
 async function load(sql, signal) {
@@ -78,9 +82,9 @@ async function load(sql, signal) {
       result.rows.push(elements(line.slice(ROW_START.length)).map(cellText));
       continue;
     }
-    const { columns, statistics, error } = JSON.parse(line);
+    const { columns, statistics, notices, error } = JSON.parse(line);
     if (error) throw new Problem(error.status, error);
-    if (statistics) return { ...result, statistics };
+    if (statistics) return { ...result, statistics, notices };
     result.columns = columns ?? result.columns;
   }
   throw new Error("the answer was cut off");
@@ -120,7 +124,7 @@ function cellText(json) {
 }
 
 /** @param {Result} result @param {number} seconds */
-function show({ columns, rows, statistics }, seconds) {
+function show({ columns, rows, statistics, notices = [] }, seconds) {
   const isNumeric = (/** @type {number} */ at) =>
     rows.some((row) => row[at] !== "null") && rows.every((row) => /^[-\dn]/.test(row[at]));
   const classes = columns.map((_, at) => (isNumeric(at) ? ".number" : ""));
@@ -129,6 +133,7 @@ function show({ columns, rows, statistics }, seconds) {
   fill(find("query-columns"), ...columns.map((name, at) => make(`th${classes[at]}`, name)));
   fill(find("query-rows"), ...rows.map((row) => make("tr", ...row.map(cell))));
   find("query-result").hidden = false;
+  notify(find("query-notices"), notices.map((notice) => `Notice: ${notice}`).join("\n"));
   const work = statistics && [
     `${counted(rows.length, "row")} in ${latency(seconds)}`,
     `examined ${count(statistics.rows_examined)} in ${counted(statistics.ranges, "range")}`,

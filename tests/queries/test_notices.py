@@ -1,0 +1,122 @@
+"""Notices, DESCRIBE and cursors, through REST and the command line."""
+
+import json
+import re
+import unittest
+
+from harness import database
+
+DAYS = 300
+
+
+def day(number):
+    value = {"temp": f"{number / 4}", "Wind Speed": number, "sky": "rain", "zip": "01067", "wet": True, "gap": None}
+    value |= {"tags": ["a"], "hours": [{"mm": 1}], "place": {"name": "x,}", "id": number or "none"}}
+    return json.dumps(value | ({"rare": 1} if number == DAYS - 1 else {}) | ({"most": number} if number > 20 else {}))
+
+
+class Notices(unittest.TestCase):
+    def query(self, sql, *parameters, target="/query", **members):
+        status, text = db.post(json.dumps({"sql": sql, "parameters": parameters, **members}), target)
+        self.assertEqual(status, 200, text)
+        return json.loads(text)
+
+    def test_each_mistake_gets_one_notice_with_and_without_indexes(self):
+        for columns, rest, pattern in [
+            ("*", "WHERE temp > 30", r"`temp` is used as number, .* number as text; .*CAST\(temp AS REAL\)"),
+            ("*", "WHERE temp IN (1, 2)", "number as text"),
+            ("sum(temp)", "", "number as text"),
+            ("temp * 2", "LIMIT 1", "number as text"),
+            ("max(temp)", "", "'9' is greater than '10'"),
+            ("*", "ORDER BY temp DESC LIMIT 3", "'9' is greater"),
+            ("temp, count(*)", "GROUP BY temp ORDER BY temp", "'9' is greater"),
+            ("*", "WHERE temp > '30'", "'9' is greater"),
+            ("*", "WHERE Sky = 'rain'", "`Sky` does not occur .* did you mean `sky`"),
+            ("wind_speed", "", 'did you mean `"Wind Speed"`'),
+            ("*", 'WHERE sky = "rain"', "single quotes: 'rain'"),
+            ("*", 'WHERE _key = "days/001"', "single quotes: 'days/001'"),
+            ("*", "WHERE tags = 'a'", "array with `value IN tags`"),
+            ("*", "WHERE 'a' IN sky", "used as array"),
+            ("hours.mm", "", r"hours\[0\].mm"),
+            ("sky AS weather", "WHERE weather = 'rain'", "alias"),
+            ("*", "WHERE most = '30'", "used as text, .* is number; .*without quotes"),
+            ("*", "WHERE zip = 1067", "is text; .*single quotes"),
+            ("*", "WHERE sky", "used as boolean"),
+            ("*", "WHERE gap > 1", "is null$"),
+            ("*", 'WHERE "no\x1b[2J" = 1', r"no\\u\{1b\}.*DESCRIBE"),
+        ]:
+            for no_index in (False, True):
+                with self.subTest(columns=columns, rest=rest, no_index=no_index):
+                    notices = self.query(f"SELECT {columns} FROM 'days/' {rest}", no_index=no_index).get("notices", [])
+                    self.assertEqual(len(notices), 1, notices)
+                    self.assertRegex(notices[0], pattern)
+        statistics = self.query("SELECT * FROM 'days/' WHERE temp > 30")["statistics"]
+        self.assertEqual((statistics["indexes"], statistics["rows_examined"]), (["by-temp"], 0))
+
+    def test_right_queries_get_none(self):
+        for sql in [
+            "SELECT sum(rare), max(zip), max(CAST(temp AS REAL)), count(gap) FROM 'days/' WHERE wet AND 'a' IN tags",
+            "SELECT sky FROM 'days/' WHERE temp = '1000'",
+            "SELECT sky FROM 'days/' WHERE most IS NULL",
+            "SELECT sky FROM 'days/' WHERE place.id = 'other'",
+            "SELECT most FROM 'days/' ORDER BY most LIMIT 3",
+            "SELECT most FROM 'days/' LIMIT 1",
+            "SELECT a FROM 'days/' WHERE _key = 'days/none'",
+            "SELECT a FROM 'empty/'",
+            "SELECT * FROM 'odd/' WHERE _value LIKE 'p%'",
+            "EXPLAIN SELECT a FROM 'days/'",
+        ]:
+            self.assertNotIn("notices", self.query(sql), sql)
+
+    def test_a_sample_stays_within_the_keys_of_its_query(self):
+        self.assertIn("did you mean", self.query("SELECT Most FROM 'days/'")["notices"][0])
+        self.assertNotIn("did you mean", self.query("SELECT Most FROM 'days/' WHERE _key < 'days/010'")["notices"][0])
+
+    def test_the_command_line_prints_notices_on_stderr(self):
+        code, out, errors = db.run("rangedb-cli", "--output", "json", "query", "SELECT max(temp) AS t FROM 'days/'")
+        self.assertEqual((code, out), (0, '{"t":"9.75"}\n'))
+        self.assertRegex(errors, "(?m)^notice: `temp` has numbers as text")
+
+    def test_describe_lists_fields_as_queries_write_them(self):
+        result = self.query("describe $1;", "days/")
+        types = {"temp": "number as text", '"Wind Speed"': "number", "sky": "text", "zip": "text", "wet": "boolean"}
+        types |= {"gap": "null", "tags": "array", "hours": "array", "place": "object", "place.name": "text"}
+        rows = [[*field, DAYS] for field in (types | {"place.id": "number or text"}).items()]
+        self.assertEqual(result["rows"], [*rows, ["most", "number", DAYS - 21], ["rare", "number", 1]])
+        self.assertEqual((result["columns"], result.get("notices")), (["field", "type", "rows"], None))
+        self.assertEqual(
+            self.query('DESCRIBE "odd/"')["rows"], [["_value", "number or text", 3], ["base64", "text", 1]]
+        )
+        self.assertEqual(self.query('DESCRIBE "empty/"')["rows"], [])
+        for sql in ["DESCRIBE", "DESCRIBE days", "DESCRIBE 'days/' LIMIT 1", "EXPLAIN DESCRIBE 'days/'"]:
+            self.assertEqual(db.post(json.dumps({"sql": sql}))[0], 400, sql)
+
+    def test_describe_names_its_limits(self):
+        db.load({f"wide/{n:04}": json.dumps({f"a{n}": 1, f"b{n}": 1}) for n in range(1100)})
+        result = self.query("DESCRIBE 'wide/'")
+        self.assertEqual((len(result["rows"]), result["statistics"]["rows_examined"]), (1000, 1000))
+        self.assertRegex(" ".join(result["notices"]), "after row 1000.*left out")
+
+    def test_a_cursor_is_returned_on_request_and_keeps_its_version(self):
+        sql = "SELECT most FROM 'days/' ORDER BY most DESC LIMIT 2"
+        self.assertNotIn("cursor", self.query(sql))
+        first = self.query(sql, cursor="")
+        second = self.query(sql, cursor=first["cursor"], target="/query?max_age_ms=5000")
+        self.assertEqual((second["rows"], second["version"]), ([[297], [296]], first["version"]))
+        for cursor, target in [("?", "/query"), (first["cursor"], f"/query?at={int(first['version']) - 1}")]:
+            status, text = db.post(json.dumps({"sql": sql, "cursor": cursor}), target)
+            self.assertEqual((status, json.loads(text)["field"]), (400, "cursor"))
+        flag = re.search(r"--cursor=\S+", db.run("rangedb-cli", "query", sql, "--cursor=")[2])[0]
+        self.assertEqual(db.cli("query", sql, flag).split(), ["most", "297", "296"])
+
+
+if __name__ == "__main__":
+    with database() as db:
+        db.load({f"days/{number:03}": day(number) for number in range(DAYS)})
+        db.load({"odd/1": "plain", "odd/2": "7", "odd/3": '{"base64": "a", "base64": "b"}', "odd/4": "{}"})
+        db.cli("put", "odd/5", "--value-file", "-", stdin=b"\xff")
+        db.cli("admin", "ranges", "split", "--at", "days/150", "--wait")
+        for field in ("temp", "most", "Sky", "tags"):
+            db.cli("admin", "indexes", "create", f"by-{field.lower()}", "--prefix", "days/", "--field", field, "--wait")
+        is_passed = unittest.main(exit=False).result.wasSuccessful()
+    raise SystemExit(not is_passed)
