@@ -1,6 +1,7 @@
 """Unchanged kube-apiserver and kube-controller-manager on a store of RangeDB.
 
-Arguments name the parts: `api` and `faults` on a store of several ranges, and `move` from etcd; without any, all three.
+Arguments name the parts: `api` and `faults` on a store of several ranges, `move` from etcd, and `snapshot` into etcd
+and back; without any, all four.
 `reference` runs `api` on etcd. `time [OBJECTS [CLIENTS]]` times the creation of ConfigMaps on etcd and on RangeDB.
 """
 
@@ -12,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from control_plane import ControlPlane, Watch
 from harness import STORE, Cluster, Dev, Etcd
 from launcher import scratch_folder, wait_until
+from test_snapshots import fill, import_file, restored, save, state
 
 # Secrets have no cache, so that every list and watch of them reaches the store.
 FLAGS = ["--watch-cache-sizes=secrets#0", "--event-ttl=5s", "--etcd-compaction-interval=20s"]
@@ -361,6 +363,39 @@ def check_move(folder):
     say("passed check_move")
 
 
+def check_snapshots(folder):
+    """A large store of several ranges goes into etcd, and from there into a new store."""
+    paths = [*(path_of("saved", kind) for kind in KINDS), WIDGETS.format("custom")]
+    with Cluster(folder / "first", nodes=1, gateways=1) as first:
+        first.cli("admin", "config", "set", "range_merge_size", "0B")
+        first.split_at(f"{STORE}kmany/5")
+        control_plane = ControlPlane(folder / "kubernetes", first.endpoints, has_controllers=False)
+        with control_plane as api:
+            check_custom_resources(api)
+            add_namespace(api, "saved")
+            in_parallel(lambda number: api("POST", paths[number % 2], named(f"o-{number}")), range(100))
+            objects = [api("GET", path)["items"] for path in paths]
+        fill(first, 100_000, large_values=20)
+        wanted, ours = state(first), save(first, folder / "ours")
+    say(f"saved {len(wanted[0])} keys and {len(wanted[1])} leases in {ours.stat().st_size} bytes")
+    with restored(folder / "etcd", ours) as etcd:
+        assert state(etcd) == wanted and len(wanted[0]) > 100_000
+        theirs = save(etcd, folder / "theirs")
+        control_plane.endpoints = etcd.endpoints
+        with control_plane as api:
+            wait_until("widgets are served", lambda: api.call("GET", paths[2])[0] == 200)
+            assert [api("GET", path)["items"] for path in paths] == objects, "objects and versions are kept"
+            check_watches(api)
+        # bbolt takes apart all levels of the tree that the gateway has written.
+        emptied = etcd.etcdctl.json("del", "", "--prefix")["header"]["revision"]
+        etcd.etcdctl("compact", "--physical", emptied)
+        save(etcd, folder / "emptied")
+    with Cluster(folder / "second", nodes=1, gateways=1, creates_store=False) as second:
+        import_file(second, theirs)
+        assert state(second) == wanted
+    say("passed check_snapshots")
+
+
 def time_creation(folder, objects=10_000, clients=32):
     """Prints a table. kube-apiserver has its default settings, and no controllers run."""
     systems = {
@@ -385,7 +420,7 @@ def main(parts):
     with scratch_folder() as folder:
         if parts[0] == "time":
             return time_creation(folder, *map(int, parts[1:]))
-        if not set(parts) <= {"api", "faults", "move", "reference"}:
+        if not set(parts) <= {"api", "faults", "move", "snapshot", "reference"}:
             sys.exit(__doc__)
         if "reference" in parts:
             with Etcd(folder / "reference") as etcd, ControlPlane(folder / "on-etcd", etcd.endpoints, *FLAGS) as api:
@@ -394,7 +429,9 @@ def main(parts):
             on_several_ranges(folder, parts)
         if "move" in parts:
             check_move(folder)
+        if "snapshot" in parts:
+            check_snapshots(folder / "snapshots")
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:] or ["api", "faults", "move"])
+    main(sys.argv[1:] or ["api", "faults", "move", "snapshot"])

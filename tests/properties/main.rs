@@ -93,6 +93,11 @@ fn the_etcd_port_refuses_json_or_makes_messages_of_it() {
 }
 
 #[test]
+fn a_snapshot_of_etcd_is_refused_or_can_be_read_and_written() {
+    check(&checks::etcd_snapshots::SUBJECT, 2_000);
+}
+
+#[test]
 fn whatever_is_imported_can_be_exported_and_imported_again() {
     check(&checks::imports::SUBJECT, 300);
 }

@@ -166,6 +166,15 @@ impl Backend for Fake {
         })
     }
 
+    fn first_page<'a>(
+        &'a self,
+        call: &'a Call,
+        span: KeySpan,
+        version: Timestamp,
+    ) -> BoxFuture<'a, Result<Vec<Record>, Error>> {
+        self.scan(call, Scan { limit: Some(2), ..Scan::all(span, version) })
+    }
+
     fn count<'a>(
         &'a self,
         _: &'a Call,

@@ -7,6 +7,7 @@ pub mod authority;
 pub mod backup_files;
 pub mod codec;
 pub mod etcd_json;
+pub mod etcd_snapshots;
 pub mod imports;
 pub mod master_keys;
 pub mod queries;

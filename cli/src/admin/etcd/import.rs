@@ -1,4 +1,4 @@
-//! `admin etcd import`: copies the keys of a running etcd with their revisions.
+//! `admin etcd import`: copies the keys of a running etcd with their revisions. `snapshot` does so for a file.
 //!
 //! A command catches up by a watch from the revision that the prefix has reached. Without such a revision, or if the etcd
 //! has compacted it, the command lists all keys at one revision and writes the differences. Both can be interrupted at any
@@ -6,7 +6,7 @@
 
 use super::source::{self, Source, UNBOUNDED};
 use super::target::{Changed, Target, Writes};
-use super::{Admin, Retention, read};
+use super::{Admin, Retention, read, snapshot};
 use crate::support::exit::Failure;
 use crate::support::output::escape;
 use crate::support::progress::Progress;
@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_etcd::wire::event::EventType;
 use rangedb_etcd::wire::{LeaseTimeToLiveResponse, RangeRequest};
-use rangedb_etcd::{KeySpan, Keys, LeaseId, LeaseRecord};
+use rangedb_etcd::{KeySpan, Keys, LeaseId};
 use rangedb_proto::v1::{GetUpgradeRequest, ListKeyspacesRequest};
 use rangedb_types::FeatureLevel;
 use rangedb_types::key::next_key;
@@ -23,6 +23,7 @@ use serde::Serialize;
 use std::collections::HashSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
+use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -43,6 +44,9 @@ pub struct Arguments {
     prefix: OsString,
     #[command(flatten)]
     source: source::Arguments,
+    /// File of `etcdctl snapshot save` to read instead of a running etcd; implies --finish
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["source", "follow"])]
+    from_snapshot: Option<PathBuf>,
     /// Keep copying changes until the command is interrupted, or another one takes over
     #[arg(long, conflicts_with = "finish")]
     follow: bool,
@@ -72,28 +76,25 @@ struct Import {
 }
 
 pub(super) async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Failure> {
-    let Arguments { prefix, source, follow, finish, retention } = arguments;
+    let Arguments { prefix, source, from_snapshot, follow, finish, retention } = arguments;
+    let finish = finish || from_snapshot.is_some();
     let prefix = Bytes::from(prefix.into_vec());
     if retention.retention.is_some() && !finish {
         return Err(Failure::usage("--retention needs --finish, which creates the store"));
     }
     check_prefix(&mut admin, &prefix).await?;
-    let source = Source::connect(&source, admin.timeout).await?;
-    let (keys, etcd_cluster) = (Keys::new(prefix.clone()), source.header().await?.cluster_id);
-    let target = Target::claim(admin.database.clone(), keys, etcd_cluster).await?;
-    let mut import = Import { source, target, progress: Progress::spinner("copying keys") };
-    import.catch_up().await?;
-    if follow {
-        loop {
-            import.progress.report(format!("copied revision {}", import.target.revision()));
-            sleep(PAUSE).await;
-            import.catch_up().await?;
+    let keys = Keys::new(prefix.clone());
+    let (target, keys, leases) = match from_snapshot {
+        Some(path) => snapshot::copy(path, admin.database.clone(), keys).await?,
+        None => {
+            let source = Source::connect(&source, admin.timeout).await?;
+            let etcd_cluster = source.header().await?.cluster_id;
+            let target = Target::claim(admin.database.clone(), keys, etcd_cluster).await?;
+            let progress = Progress::spinner("copying keys");
+            Import { source, target, progress }.copy(follow, finish).await?
         }
-    }
-    let (keys, leases) =
-        if finish { import.finish().await? } else { (import.target.count().await?, 0) };
-    let (revision, written) = (import.target.revision(), import.target.written);
-    drop(import);
+    };
+    let (revision, written) = (target.revision(), target.written);
     if finish {
         super::create(&mut admin, prefix.clone(), retention, revision).await?;
     }
@@ -146,6 +147,21 @@ async fn check_prefix(admin: &mut Admin, prefix: &[u8]) -> Result<(), Failure> {
 }
 
 impl Import {
+    /// Also returns the numbers of keys and of leases.
+    async fn copy(mut self, follow: bool, finish: bool) -> Result<(Target, u64, usize), Failure> {
+        self.catch_up().await?;
+        if follow {
+            loop {
+                self.progress.report(format!("copied revision {}", self.target.revision()));
+                sleep(PAUSE).await;
+                self.catch_up().await?;
+            }
+        }
+        let (keys, leases) =
+            if finish { self.finish().await? } else { (self.target.count().await?, 0) };
+        Ok((self.target, keys, leases))
+    }
+
     /// Brings the prefix to the present revision of the etcd, and returns what that has changed.
     async fn catch_up(&mut self) -> Result<Changed, Failure> {
         self.target.changed = Changed::default();
@@ -246,24 +262,19 @@ impl Import {
         Ok((keys.saturating_sub(changed.deleted.len() as u64), leases.len()))
     }
 
-    /// Each lease begins its time to live anew, as after an election in etcd.
     async fn write_leases(
         &mut self,
         leases: &[LeaseTimeToLiveResponse],
         deleted: &HashSet<Bytes>,
     ) -> Result<(), Failure> {
         let keys = self.target.keys.clone();
-        let (mut records, mut attachments) = (Writes::new(), Writes::new());
+        let mut attachments = Writes::new();
         for lease in leases {
             let id = LeaseId(lease.id);
-            let record = LeaseRecord { ttl_seconds: lease.granted_ttl, revoking: false };
-            records.insert(keys.lease(id), Some(record.encode()));
             let attached = lease.keys.iter().filter(|key| !deleted.contains(&keys.key(key)));
             attachments.extend(attached.map(|key| (keys.attachment(id, key), Some(Bytes::new()))));
         }
-        self.target.replace(keys.all_attachments(), attachments).await?;
-        // An earlier attempt may have written equal records, whose time to live has begun then.
-        self.target.replace(keys.all_leases(), Writes::new()).await?;
-        self.target.write(records, self.target.revision()).await
+        let ttls = leases.iter().map(|lease| (LeaseId(lease.id), lease.granted_ttl)).collect();
+        self.target.replace_leases(&ttls, attachments, self.target.revision()).await
     }
 }

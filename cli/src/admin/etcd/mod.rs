@@ -1,6 +1,7 @@
 //! `admin etcd`: creating, importing, listing and removing the stores of the etcd API.
 
 mod import;
+mod snapshot;
 mod source;
 mod target;
 
@@ -41,8 +42,8 @@ pub enum Command {
         #[command(flatten)]
         confirmation: Confirmation,
     },
-    /// Copy the keys of a running etcd with their revisions; run it again to catch up, and with --finish to create the
-    /// store
+    /// Copy the keys of a snapshot file or a running etcd with their revisions; for an etcd, run it again to catch up, and
+    /// with --finish to create the store
     Import(Box<import::Arguments>),
 }
 

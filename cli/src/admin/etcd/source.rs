@@ -34,8 +34,8 @@ pub(super) const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
 #[group(id = "source")]
 pub struct Arguments {
     /// Client URL of a member of the etcd, for example http://127.0.0.1:2379
-    #[arg(long, value_name = "URL")]
-    from: String,
+    #[arg(long, value_name = "URL", required_unless_present = "from_snapshot")]
+    from: Option<String>,
     /// Certificate of the authority that has signed the etcd's certificate; needed for https
     #[arg(long, value_name = "FILE")]
     from_cacert: Option<PathBuf>,
@@ -53,7 +53,8 @@ pub struct Arguments {
 impl Arguments {
     fn endpoint(&self) -> Result<Endpoint, Failure> {
         let scheme = if self.from_cacert.is_some() { "https" } else { "http" };
-        let (given, address) = self.from.split_once("://").unwrap_or((scheme, &self.from));
+        let url = self.from.as_deref().unwrap_or_default();
+        let (given, address) = url.split_once("://").unwrap_or((scheme, url));
         let address = address.trim_end_matches('/');
         let is_address = |it: &Endpoint| it.uri().port().is_some() && !address.contains(['/', '@']);
         let endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).ok();
@@ -114,7 +115,7 @@ impl Source {
             }
             None => None,
         };
-        let url = arguments.from.clone();
+        let url = arguments.from.clone().unwrap_or_default();
         let source = Self { url, channel, timeout, login, token: Mutex::new(None) };
         source.log_in().await.map_err(|status| source.failure(&status))?;
         Ok(source)

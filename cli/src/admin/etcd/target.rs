@@ -9,9 +9,10 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use rangedb_client::{Client, Conditional, Operations, RangeQuery};
 use rangedb_etcd::wire::KeyValue;
-use rangedb_etcd::{Envelope, KeySpan, Keys, LeaseId};
+use rangedb_etcd::{Envelope, KeySpan, Keys, LeaseId, LeaseRecord};
 use rangedb_host::SystemRandom;
 use rangedb_types::Random as _;
+use rangedb_types::limits::VALUE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -27,7 +28,7 @@ pub(super) type Writes = BTreeMap<Bytes, Option<Bytes>>;
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct ImportRecord {
-    /// The cluster id of the etcd.
+    /// The cluster id of the etcd, or the start of the hash of the snapshot file.
     etcd_cluster: u64,
     /// Identifies the command that may write.
     owner: u64,
@@ -65,7 +66,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Begins an import on an empty prefix, or takes over an unfinished one from the same etcd.
+    /// Begins an import on an empty prefix, or takes over an unfinished one from the same etcd or file.
     pub(super) async fn claim(
         database: Client,
         keys: Keys,
@@ -77,7 +78,7 @@ impl Target {
             Some(record) if record.etcd_cluster == etcd_cluster => record.revision,
             Some(_) => {
                 return Err(refused(
-                    "has an unfinished import from another etcd; choose another prefix, or delete its keys if they are no longer needed",
+                    "has an unfinished import from another etcd or file; choose another prefix, or delete its keys if they are no longer needed",
                 ));
             }
             None => {
@@ -101,18 +102,24 @@ impl Target {
 
     /// The native key and the record of a key of the etcd.
     pub(super) fn record_of(&self, kv: KeyValue) -> Result<(Bytes, Bytes), Failure> {
-        let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
-        if key.len() > self.keys.key_bytes_max() {
-            return Err(Failure::not_met(format!(
-                "the etcd's key `{}` has {} bytes, and this store allows {}; save it elsewhere, and only then delete it there",
-                rangedb_types::text::excerpt(&key),
-                key.len(),
-                self.keys.key_bytes_max()
-            )));
-        }
-        let envelope =
-            Envelope { create_revision, mod_revision, version, lease: LeaseId(lease), value };
-        Ok((self.keys.key(&key), envelope.encode()))
+        check_size(&self.keys, &kv.key, kv.value.len())?;
+        Ok((self.keys.key(&kv.key), Envelope::from(kv).encode()))
+    }
+
+    /// Makes these the leases of the prefix. Each begins its time to live anew, as after an election in etcd.
+    pub(super) async fn replace_leases(
+        &mut self,
+        ttls_seconds: &BTreeMap<LeaseId, i64>,
+        attachments: Writes,
+        revision: i64,
+    ) -> Result<(), Failure> {
+        self.replace(self.keys.all_attachments(), attachments).await?;
+        // An earlier attempt may have written equal records, whose time to live has begun then.
+        self.replace(self.keys.all_leases(), Writes::new()).await?;
+        let record = |ttl_seconds| Some(LeaseRecord { ttl_seconds, revoking: false }.encode());
+        let records =
+            ttls_seconds.iter().map(|(id, ttl)| (self.keys.lease(*id), record(*ttl))).collect();
+        self.write(records, revision).await
     }
 
     /// Makes `wanted` the records of a span. Writes only the differences.
@@ -184,4 +191,19 @@ impl Target {
         let KeySpan { start, end } = self.keys.all_keys();
         Ok(self.database.with_timeout(COUNT_TIMEOUT).count(RangeQuery::between(start, end)).await?)
     }
+}
+
+/// Refuses a key of the etcd that does not fit into a store.
+pub(super) fn check_size(keys: &Keys, key: &[u8], value_bytes: usize) -> Result<(), Failure> {
+    let sizes = [
+        ("", key.len(), keys.key_bytes_max()),
+        ("a value of ", value_bytes, VALUE_BYTES_MAX - Envelope::HEADER_BYTES),
+    ];
+    let Some((what, bytes, max)) = sizes.into_iter().find(|(_, bytes, max)| bytes > max) else {
+        return Ok(());
+    };
+    Err(Failure::not_met(format!(
+        "the etcd's key `{}` has {what}{bytes} bytes, and this store allows {max}; save it elsewhere, and only then delete it there",
+        rangedb_types::text::excerpt(key),
+    )))
 }

@@ -193,6 +193,20 @@ impl Backend for NativeBackend {
         Box::pin(self.read_span(call, scan))
     }
 
+    fn first_page<'a>(
+        &'a self,
+        call: &'a Call,
+        span: KeySpan,
+        version: Timestamp,
+    ) -> BoxFuture<'a, Result<Vec<Record>, Error>> {
+        Box::pin(async move {
+            let mut reader = self.reader(call, query(span), version).with_first_page(PAGE_BYTES);
+            let (page, reservation) = reader.next_page().await?.unwrap_or_default();
+            call.hold(reservation);
+            Ok(page.entries.into_iter().map(|it| record(it, None)).collect())
+        })
+    }
+
     fn count<'a>(
         &'a self,
         call: &'a Call,

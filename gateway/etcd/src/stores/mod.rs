@@ -28,7 +28,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The time in which gateways learn of a removal, and calls that have passed their check end.
 const CLOSING_TIME: Duration = Duration::from_secs(1);
 /// Larger revisions would soon have 15 digits, which some clients round.
-const IMPORTED_REVISION_MAX: i64 = 10_000_000_000_000;
+pub const IMPORTED_REVISION_MAX: i64 = 10_000_000_000_000;
 
 /// What a prefix holds.
 #[derive(Clone, Copy, PartialEq, Eq)]

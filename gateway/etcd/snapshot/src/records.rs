@@ -1,0 +1,66 @@
+//! What etcd keeps in the buckets of its database. Numbers in keys are big-endian.
+//!
+//! | bucket | key | value |
+//! |---|---|---|
+//! | `key` | revision, `_`, number of the change within the revision, and `t` for a deletion | [`KeyValue`] |
+//! | `lease` | id | [`Lease`] |
+//! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | the compacted revision, as in a key of `key` |
+
+use crate::error::{Error, require};
+use bytes::{Buf as _, Bytes};
+
+/// The size of the SHA-256 at the end of a file.
+pub const HASH_BYTES: usize = 32;
+
+pub const KEYS: &[u8] = b"key";
+pub const LEASES: &[u8] = b"lease";
+pub const META: &[u8] = b"meta";
+pub const COMPACTIONS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
+pub const REVISION_BYTES: usize = 17;
+pub const LEASE_ID_BYTES: usize = 8;
+
+/// One state of a key, with the fields of the message in etcd's API.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct KeyValue {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: Bytes,
+    #[prost(int64, tag = "2")]
+    pub create_revision: i64,
+    #[prost(int64, tag = "3")]
+    pub mod_revision: i64,
+    #[prost(int64, tag = "4")]
+    pub version: i64,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub value: Bytes,
+    #[prost(int64, tag = "6")]
+    pub lease: i64,
+}
+
+impl KeyValue {
+    /// What [`crate::Writer`] must know in advance.
+    #[must_use]
+    pub fn record_bytes(&self) -> usize {
+        prost::Message::encoded_len(self)
+    }
+}
+
+/// A lease with the time to live that it was granted.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct Lease {
+    #[prost(int64, tag = "1")]
+    pub id: i64,
+    #[prost(int64, tag = "2")]
+    pub ttl_seconds: i64,
+}
+
+pub fn encode_revision(revision: i64, change: u64) -> Vec<u8> {
+    [&revision.to_be_bytes()[..], b"_", &change.to_be_bytes()].concat()
+}
+
+/// Also returns whether the change is a deletion.
+pub fn decode_revision(mut key: &[u8]) -> Result<(i64, bool), Error> {
+    let is_deletion = key.get(REVISION_BYTES..) == Some(b"t");
+    let is_valid = (is_deletion || key.len() == REVISION_BYTES) && key[0] < 0x80 && key[8] == b'_';
+    require(is_valid, "a revision is invalid")?;
+    Ok((key.get_i64(), is_deletion))
+}
