@@ -140,6 +140,15 @@ if { [ "$purpose" = test ] || [ "$purpose" = etcd ]; } && [ ! -x "$etcd/etcd_dis
         echo "setup: etcd is not installed, so the etcd API is not tested with its programs" >&2
 fi
 
+# Real CSV files, for the tests of imports and queries.
+tables=$cache/vega-datasets-0.9.0
+if [ "$purpose" = test ] && [ ! -d "$tables/vega_datasets" ]; then
+    { tools=$("$(dirname "$0")/python-tools.sh") &&
+        "$tools/pip" install --quiet --disable-pip-version-check --no-deps --only-binary :all: \
+            --target "$tables" vega_datasets==0.9.0 </dev/null >&2; } ||
+        echo "setup: vega_datasets is not installed, so queries are not tested with real CSV files" >&2
+fi
+
 kubernetes=$cache/kubernetes-1.34
 if [ "$purpose" = kubernetes ] && [ ! -x "$kubernetes/bin/kube-apiserver" ]; then
     command -v micromamba >/dev/null 2>&1 || die "the test with Kubernetes needs micromamba"

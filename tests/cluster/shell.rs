@@ -236,6 +236,28 @@ async fn ctrl_c_ends_only_the_command_and_stored_control_characters_stay_text() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_query_of_several_lines_is_typed_pasted_discarded_and_recalled() -> Result<()> {
+    let ((cluster, client), home) = (start().await?, tempfile::tempdir()?);
+    client.put("user:1", JOHN).await?;
+    let terminal = &mut open(&cluster, home.path()).await?;
+    has(&enter(terminal, "SELECT name FROM 'user:'").await?, &["John"])?;
+    for end in ["WHERE age = 30;", ""] {
+        enter_until(terminal, "SELECT name -- of all", "...> ").await?;
+        enter_until(terminal, "FROM 'user:'", "...> ").await?;
+        has(&enter(terminal, end).await?, &["John"])?;
+    }
+    enter_until(terminal, "SELECT age", "...> ").await?;
+    terminal.send(CTRL_C)?;
+    ensure!(!terminal.expect(PROMPT).await?.contains("error"));
+    has(&enter(terminal, UP).await?, &["John"])?;
+    terminal.send("\x1b[200~SELECT name FROM 'user:'\rWHERE age = 31;\x1b[201~\r")?;
+    ensure!(!terminal.expect("0 rows").await?.contains("John"));
+    let history = std::fs::read_to_string(home.path().join(".local/state/rangedb/shell_history"))?;
+    has(&history, &["\nSELECT name  FROM 'user:' WHERE age = 30;\n"])?;
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tab_completes_and_the_history_lasts_without_secrets() -> Result<()> {
     let ((cluster, client), home) = (start().await?, tempfile::tempdir()?);
     let many = (0..200).map(|number| (format!("many/{number:03}").into(), Some("v".into())));

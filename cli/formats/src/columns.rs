@@ -2,9 +2,10 @@
 //!
 //! Invariant: an apostrophe is removed only where the column [`MARKS`] of the same row says so.
 
+use super::key::{self, KeyPart};
 use super::object::{TTL_NAMES, decode_base64, json_object, json_string, ttl};
 use super::rows::{Cell, Row};
-use super::{ReadOptions, Record, excerpt};
+use super::{ColumnType, ReadOptions, Record, excerpt};
 use bytes::Bytes;
 use std::collections::HashSet;
 
@@ -12,6 +13,8 @@ use std::collections::HashSet;
 pub const MARKS: &str = "rangedb-escapes";
 /// Maximum number of columns that a message lists.
 const LISTED_MAX: usize = 6;
+const CHOICES: &str = "To query the table, give --prefix NAME/ --infer-types; or give --key-column or \
+                       --key-row-number, with --value-column or --row-as-json";
 
 /// The columns of a key or of a value. Each row fills at most one of them.
 #[derive(Clone, Copy, Debug, Default)]
@@ -21,6 +24,10 @@ struct Field {
 }
 
 impl Field {
+    const fn at(column: usize) -> Self {
+        Self { text: Some(column), base64: None }
+    }
+
     fn columns(self) -> impl Iterator<Item = usize> {
         self.text.into_iter().chain(self.base64)
     }
@@ -55,16 +62,19 @@ pub struct Columns {
     names: Vec<String>,
     /// Cells beyond this number must be blank.
     width: usize,
-    key: Field,
+    /// None if the key is the number of the row.
+    keys: Vec<Field>,
     /// `None` if the value is the whole row.
     value: Option<Field>,
+    /// One for each column if the value is the whole row. Without a type, even an empty cell is a string.
+    types: Vec<Option<ColumnType>>,
     ttl: [Option<usize>; 2],
     marks: Option<usize>,
 }
 
 /// The columns that the user selects by name.
 pub fn selected_names(options: &ReadOptions) -> Vec<&str> {
-    let selected = [&options.key_column, &options.value_column].into_iter().flatten();
+    let selected = options.key_columns.iter().chain(&options.value_column);
     selected.map(String::as_str).filter(|column| column.parse::<usize>().is_err()).collect()
 }
 
@@ -74,17 +84,20 @@ pub fn is_header(row: &Row, options: &ReadOptions) -> bool {
     let has_field = |name: &str| has(name) || has(&format!("{name}_base64"));
     let selected = selected_names(options);
     match selected.is_empty() {
-        true => has_field("key") && (options.row_as_json || has_field("value")),
-        false => selected.into_iter().all(has) && (options.row_as_json || row.width() > 1),
+        true => has_field("key") && (options.stores_rows() || has_field("value")),
+        false => selected.into_iter().all(has) && (options.stores_rows() || row.width() > 1),
     }
 }
 
-/// True if `--row-as-json` takes its keys from a numbered column that this row does not name `key`. The word in another
-/// column may be data.
+/// True if whole rows may take their keys from their numbers, or from a numbered column that this row does not name
+/// `key`. The word in another column may be data.
 pub fn has_other_key_column(row: &Row, options: &ReadOptions) -> bool {
-    let number = options.key_column.as_ref().and_then(|it| it.parse::<usize>().ok());
+    if options.key_columns.is_empty() {
+        return options.stores_rows() && (options.key_row_number || options.has_types());
+    }
+    let number = options.key_column_number();
     let cell = number.and_then(|number| row.cells.get(number.checked_sub(1)?));
-    options.row_as_json && cell.is_some_and(|cell| !is_same_name(&name_of(cell), "key"))
+    options.stores_rows() && cell.is_some_and(|cell| !is_same_name(&name_of(cell), "key"))
 }
 
 fn name_of(cell: &Cell) -> String {
@@ -115,30 +128,26 @@ impl Columns {
         if !is_header && options.selects_columns() {
             columns.width = width.max(first.cells.len());
         }
-        let select = |column: &Option<String>, name| {
-            let field = columns.select(column.as_deref(), name);
-            field.map_err(|why| format!("{why}; the row has {cells}"))
-        };
-        let key = select(&options.key_column, "key")?;
-        let value =
-            if options.row_as_json { None } else { select(&options.value_column, "value")? };
-        let only = |at| Field { text: Some(at), base64: None };
-        let other = |field: Field| only(usize::from(field.columns().any(|at| at == 0)));
-        (columns.key, columns.value) = match (key, value) {
-            (Some(key), _) if options.row_as_json => (key, None),
-            (Some(key), Some(value)) => (key, Some(value)),
-            (Some(key), None) if width == 2 => (key, Some(other(key))),
-            (None, Some(value)) if width == 2 => (other(value), Some(value)),
-            (None, None) if width == 2 && !options.row_as_json => (only(0), Some(only(1))),
-            _ => {
-                return Err(format!(
-                    "which of the columns {cells} are key and value? Give --key-column with \
-                     --value-column or --row-as-json"
-                ));
+        let with_cells = |why| format!("{why}; the row has {cells}");
+        let keys = columns.select_keys(options).map_err(with_cells)?;
+        let value = match options.stores_rows() {
+            true => None,
+            false => {
+                columns.select(options.value_column.as_deref(), "value").map_err(with_cells)?
             }
         };
-        if options.row_as_json {
+        let other = |field: Field| Field::at(usize::from(field.columns().any(|at| at == 0)));
+        let is_pair = width == 2 && !options.stores_rows();
+        (columns.keys, columns.value) = match (keys.as_deref(), value) {
+            (Some(keys), _) if options.stores_rows() || value.is_some() => (keys.to_vec(), value),
+            (Some(&[key]), None) if is_pair => (vec![key], Some(other(key))),
+            (None, Some(value)) if is_pair => (vec![other(value)], Some(value)),
+            (None, None) if is_pair => (vec![Field::at(0)], Some(Field::at(1))),
+            _ => return Err(format!("which of the columns {cells} are key and value? {CHOICES}")),
+        };
+        if options.stores_rows() {
             columns.name_all()?;
+            columns.set_types(options).map_err(with_cells)?;
             return Ok(columns);
         }
         for (at, name) in TTL_NAMES.into_iter().enumerate() {
@@ -148,17 +157,39 @@ impl Columns {
         Ok(columns)
     }
 
+    /// `None` if neither the options nor the header say what the key is.
+    fn select_keys(&self, options: &ReadOptions) -> Result<Option<Vec<Field>>, String> {
+        if options.key_columns.is_empty() && !options.key_row_number {
+            let named = self.select(None, "key")?.map(|key| vec![key]);
+            return Ok(named.or_else(|| options.has_types().then(Vec::new)));
+        }
+        options.key_columns.iter().map(|column| self.select(Some(column), "key")).collect()
+    }
+
+    fn set_types(&mut self, options: &ReadOptions) -> Result<(), String> {
+        self.types = (0..self.width).map(|at| options.inferred.get(at).copied()).collect();
+        for (column, given) in &options.types {
+            let at = self.selected_position(column)?;
+            self.types[at] = Some(*given);
+        }
+        Ok(())
+    }
+
     fn select(&self, selected: Option<&str>, name: &str) -> Result<Option<Field>, String> {
         let Some(selected) = selected else {
             let base64 = self.position(&format!("{name}_base64"))?;
             let field = Field { text: self.position(name)?, base64 };
             return Ok(field.columns().next().map(|_| field));
         };
+        Ok(Some(Field::at(self.selected_position(selected)?)))
+    }
+
+    fn selected_position(&self, selected: &str) -> Result<usize, String> {
         let number = selected.parse::<usize>().ok().filter(|at| (1..=self.width).contains(at));
-        match number.map(|number| number - 1).or(self.position(selected)?) {
-            None => Err(format!("there is no column `{}`", excerpt(selected.as_bytes()))),
-            text => Ok(Some(Field { text, base64: None })),
-        }
+        number.map(|number| number - 1).or(self.position(selected)?).ok_or_else(|| {
+            let hint = if selected.contains(',') { " (repeat the flag for several)" } else { "" };
+            format!("there is no column `{}`{hint}", excerpt(selected.as_bytes()))
+        })
     }
 
     fn position(&self, name: &str) -> Result<Option<usize>, String> {
@@ -187,13 +218,18 @@ impl Columns {
     }
 
     fn is_key_or_value(&self, at: usize) -> bool {
-        self.key.columns().chain(self.value.unwrap_or_default().columns()).any(|it| it == at)
+        self.keys.iter().chain(&self.value).any(|it| it.text == Some(at) || it.base64 == Some(at))
     }
 
     /// True if the column is part of the record.
     pub fn is_used(&self, at: usize) -> bool {
         let is_extra = self.ttl.contains(&Some(at)) || self.marks == Some(at);
         self.value.is_none() || self.is_key_or_value(at) || is_extra
+    }
+
+    /// The names and types of the fields, if the value is the whole row.
+    pub fn fields(&self) -> impl Iterator<Item = (&str, Option<ColumnType>)> {
+        self.names.iter().map(String::as_str).zip(self.types.iter().copied())
     }
 
     pub const fn width(&self) -> usize {
@@ -214,7 +250,12 @@ impl Columns {
 
     pub fn form(&self) -> String {
         let number = |field: Field| field.columns().next().unwrap_or_default() + 1;
-        let mut form = format!("keys in column {}, ", number(self.key));
+        let keys: Vec<_> = self.keys.iter().map(|key| number(*key).to_string()).collect();
+        let mut form = match &keys[..] {
+            [] => "row numbers as keys, ".to_owned(),
+            [only] => format!("keys in column {only}, "),
+            several => format!("keys in columns {}, ", several.join(" and ")),
+        };
         form += &self.value.map_or_else(
             || "whole rows as JSON values".to_owned(),
             |value| format!("values in column {}", number(value)),
@@ -224,7 +265,8 @@ impl Columns {
         if ignored.is_empty() { form } else { format!("{form}, ignoring {ignored}") }
     }
 
-    pub fn record(&self, row: &Row) -> Result<Record, String> {
+    /// `number` counts the records from 1.
+    pub fn record(&self, row: &Row, number: u64) -> Result<Record, String> {
         if row.width() > self.width {
             return Err(format!(
                 "the row has {} cells, but the table has {} columns; does a value contain the separator?",
@@ -243,7 +285,14 @@ impl Columns {
         if let Some(mark) = marks.iter().find(|mark| !is_known(mark)) {
             return Err(format!("unknown word `{}` in {MARKS}", excerpt(mark.as_bytes())));
         }
-        let key = self.key.read("key", &row.cells, &marks)?;
+        let key = match &self.keys[..] {
+            [] => key::of_row_number(number),
+            [only] => only.read("key", &row.cells, &marks)?,
+            several => {
+                let parts = several.iter().map(|field| self.key_part(*field, row));
+                key::of_parts(&parts.collect::<Result<Vec<_>, _>>()?)
+            }
+        };
         let value = match self.value {
             Some(value) => value.read("value", &row.cells, &marks)?,
             None => self.row_as_json(row)?.into(),
@@ -251,14 +300,31 @@ impl Columns {
         Ok(Record { key, value, ttl: ttl(self.ttl.map(filled))? })
     }
 
+    fn key_part(&self, field: Field, row: &Row) -> Result<KeyPart, String> {
+        let text = field.read("key", &row.cells, &[])?;
+        Ok(match field.text.filter(|&at| at < self.types.len()) {
+            Some(at) => KeyPart::new(text, &self.cell_as_json(row, at)?),
+            None => KeyPart::Text(text),
+        })
+    }
+
+    fn cell_as_json(&self, row: &Row, at: usize) -> Result<Vec<u8>, String> {
+        let text = std::str::from_utf8(&row.cells[at].text);
+        let text = text.map_err(|_| "a cell is not UTF-8, which JSON needs")?;
+        let Some(column_type) = self.types[at] else { return Ok(json_string(text)) };
+        column_type.to_json(text).map_err(|why| {
+            let name = excerpt(self.names[at].as_bytes());
+            format!("{why}; mend the cell, or give `{name}` another --type: text, number, decimal-comma or boolean")
+        })
+    }
+
     fn row_as_json(&self, row: &Row) -> Result<Vec<u8>, String> {
         if row.cells.len() < self.width {
             let (cells, width) = (row.cells.len(), self.width);
             return Err(format!("the row has {cells} cells, but the table has {width} columns"));
         }
-        let texts = row.cells.iter().map(|cell| std::str::from_utf8(&cell.text).map(json_string));
-        let texts: Result<Vec<_>, _> = texts.collect();
-        let texts = texts.map_err(|_| "a cell is not UTF-8, which JSON needs")?;
+        let texts = (0..self.width).map(|at| self.cell_as_json(row, at));
+        let texts = texts.collect::<Result<Vec<_>, _>>()?;
         Ok(json_object(self.names.iter().map(String::as_str).zip(texts)))
     }
 }

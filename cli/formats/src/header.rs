@@ -140,8 +140,7 @@ impl<'a> Head<'a> {
     }
 
     fn key_column(&self) -> usize {
-        let number = self.options.key_column.as_ref().and_then(|it| it.parse::<usize>().ok());
-        number.unwrap_or(1).saturating_sub(1)
+        self.options.key_column_number().unwrap_or(1).saturating_sub(1)
     }
 
     fn count(&self, at: usize, look: Look) -> usize {

@@ -207,7 +207,7 @@ impl Sample<'_> {
             let is_literal = options.format == Some(Format::Tsv);
             dialect.quoting = !is_literal && self.is_all_quoted(dialect, header.as_ref())?;
         }
-        let needs_header = options.row_as_json || !columns::selected_names(options).is_empty();
+        let needs_header = options.stores_rows() || !columns::selected_names(options).is_empty();
         let has_header = header.is_some() || options.header.unwrap_or(needs_header);
         let mut doubts = Vec::new();
         if has_header && header.is_none() && columns::selected_names(options).is_empty() {

@@ -6,16 +6,20 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
+mod cell;
 mod columns;
 mod deb822;
 mod header;
+mod inference;
 mod input;
 mod json;
+mod key;
 mod layout;
 mod lines;
 mod object;
 mod options;
 mod rows;
+mod sheet;
 mod stores;
 mod table;
 #[cfg(test)]
@@ -24,11 +28,14 @@ mod text;
 mod tsv;
 mod write;
 
+pub use cell::ColumnType;
+pub use inference::InferredTypes;
 pub use input::Charset;
 pub use json::Objects;
 pub use lines::Lines;
 pub use object::Object;
 pub use options::{Compression, Format, ReadOptions};
+pub use sheet::SheetFormat;
 pub use text::{escape, escape_except, excerpt, printable};
 pub use write::{WriteError, Writer};
 
@@ -114,11 +121,22 @@ pub fn read(
         }
         Some(json) => Parser::Json(Box::new(stores::JsonRecords::new(lines, json, options))),
     };
+    let prefix = options.prefix.clone().unwrap_or_default().into_encoded_bytes();
     let mut records =
-        Records { parser, layers, first: None, ended: false, notes: Notes::default() };
+        Records { parser, layers, prefix, first: None, ended: false, notes: Notes::default() };
     // The first object of a JSON file shows which program wrote it.
     records.first = records.next().transpose()?;
     Ok(records)
+}
+
+/// Reads a whole table, and chooses the types for [`ReadOptions::inferred`]. `options` must have `infer_types`.
+pub fn infer_types(
+    input: impl Read + Send + 'static,
+    options: &ReadOptions,
+) -> Result<InferredTypes, ReadError> {
+    let mut records = read(input, options)?;
+    records.try_for_each(|record| record.map(drop))?;
+    records.table().map_or_else(|| Ok(InferredTypes::default()), table::Table::inferred_types)
 }
 
 /// The format by the options, the name and the content. `None` is a table of an unknown kind.
@@ -159,6 +177,7 @@ pub struct Records {
     parser: Parser,
     /// The compression, encoding and line ends, if they are worth mentioning.
     layers: Vec<String>,
+    prefix: Vec<u8>,
     first: Option<Record>,
     ended: bool,
     notes: Notes,
@@ -179,10 +198,12 @@ impl Records {
 
     /// What may be wrong with the [form](Self::form).
     pub fn doubts(&self) -> &[String] {
-        match &self.parser {
-            Parser::Table(table) => table.doubts(),
-            _ => &[],
-        }
+        self.table().map(table::Table::doubts).unwrap_or_default()
+    }
+
+    /// The key of the first record, until that is taken.
+    pub fn first_key(&self) -> Option<Bytes> {
+        self.first.as_ref().map(|record| record.key.clone())
     }
 
     /// What the records so far have lost or kept that the user may not expect.
@@ -191,7 +212,14 @@ impl Records {
             1 => format!("line {first}: {text}"),
             _ => format!("line {first} and {} more: {text}", count - 1),
         };
-        self.notes.0.iter().map(note).collect()
+        self.notes.0.iter().map(note).chain(self.table().and_then(table::Table::advice)).collect()
+    }
+
+    fn table(&self) -> Option<&table::Table> {
+        match &self.parser {
+            Parser::Table(table) => Some(table),
+            _ => None,
+        }
     }
 
     fn parse(&mut self) -> Result<Option<Record>, ReadError> {
@@ -202,7 +230,11 @@ impl Records {
             Parser::Table(table) => table.next_record(&mut self.notes)?,
             Parser::Tsv(lines) => tsv::next(lines)?,
         };
-        let Some((line, record)) = parsed else { return Ok(None) };
+        let Some((line, mut record)) = parsed else { return Ok(None) };
+        // An empty key is refused also with a prefix.
+        if !self.prefix.is_empty() && !record.key.is_empty() {
+            record.key = [&self.prefix[..], &record.key[..]].concat().into();
+        }
         // Checked here, so that the error contains the line number.
         limits::check_key(&record.key)
             .and_then(|()| limits::check_value(&record.value))

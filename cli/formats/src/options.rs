@@ -1,7 +1,8 @@
 //! What the user says about a file.
 
-use super::{Charset, ReadError};
+use super::{Charset, ColumnType, ReadError};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 /// The format of a file.
@@ -81,9 +82,17 @@ pub struct ReadOptions {
     #[arg(long, value_name = "N")]
     pub skip_lines: Option<u64>,
 
-    /// Column or JSON field with the key: a name, or a number from 1 [default: key]
-    #[arg(long, value_name = "COLUMN")]
-    pub key_column: Option<String>,
+    /// Put this before every key, for example weather/
+    #[arg(long)]
+    pub prefix: Option<OsString>,
+
+    /// Column or JSON field with the key: a name, or a number from 1. Repeat it to join several with / [default: key]
+    #[arg(long = "key-column", value_name = "COLUMN")]
+    pub key_columns: Vec<String>,
+
+    /// Use the number of each row as its key: 0000000001 and so on. Without --value-column it implies --row-as-json
+    #[arg(long, conflicts_with = "key_columns")]
+    pub key_row_number: bool,
 
     /// Column or JSON field with the value [default: value]
     #[arg(long, value_name = "COLUMN")]
@@ -92,6 +101,18 @@ pub struct ReadOptions {
     /// Store each whole row, or paragraph of a package index, as a JSON object
     #[arg(long, conflicts_with = "value_column")]
     pub row_as_json: bool,
+
+    /// Store rows as JSON with numbers, booleans and nulls where a whole column has them. Without a key column, rows are numbered
+    #[arg(long, conflicts_with = "value_column")]
+    pub infer_types: bool,
+
+    /// Store rows as JSON with this type for a column: text, number, decimal-comma or boolean. Can be repeated
+    #[arg(long = "type", value_name = "COLUMN=TYPE", value_parser = column_type, conflicts_with = "value_column")]
+    pub types: Vec<(String, ColumnType)>,
+
+    /// The types of all columns, from a first pass over the file.
+    #[arg(skip)]
+    pub inferred: Vec<ColumnType>,
 
     /// Separator of cells: one character, or tab
     #[arg(long, alias = "delimiter", value_name = "CHARACTER", value_parser = separator)]
@@ -121,7 +142,25 @@ impl ReadOptions {
     }
 
     pub(super) fn selects_columns(&self) -> bool {
-        self.key_column.is_some() || self.value_column.is_some() || self.row_as_json
+        self.selects_key_or_value() || self.stores_rows()
+    }
+
+    fn selects_key_or_value(&self) -> bool {
+        !self.key_columns.is_empty() || self.key_row_number || self.value_column.is_some()
+    }
+
+    pub(super) fn has_types(&self) -> bool {
+        self.infer_types || !self.types.is_empty()
+    }
+
+    /// True if each value is a whole row as JSON.
+    pub fn stores_rows(&self) -> bool {
+        self.row_as_json || self.has_types() || (self.key_row_number && self.value_column.is_none())
+    }
+
+    /// The first key column, if it is selected by its number.
+    pub(super) fn key_column_number(&self) -> Option<usize> {
+        self.key_columns.first()?.parse().ok()
     }
 
     /// True if the file is read exactly as `range` prints it, with no detection.
@@ -136,11 +175,16 @@ impl ReadOptions {
             _ if self.describes_table() => {
                 "--separator, --header, --quoting, --escapes and --trim apply only to CSV and TSV"
             }
-            Some(Format::Deb822) if self.key_column.is_some() || self.value_column.is_some() => {
-                "--key-column and --value-column apply only to CSV, TSV and JSON"
+            _ if self.has_types() => {
+                "--infer-types and --type apply only to CSV and TSV; JSON keeps its types with --key-row-number, or \
+                 with --key-column and --row-as-json"
+            }
+            Some(Format::Deb822) if self.selects_key_or_value() => {
+                "--key-column, --key-row-number and --value-column apply only to CSV, TSV and JSON"
             }
             Some(Format::Etcd | Format::Consul) if self.selects_columns() => {
-                "--key-column, --value-column and --row-as-json do not apply to the files of etcd and Consul"
+                "--key-column, --key-row-number, --value-column and --row-as-json do not apply to the \
+                 files of etcd and Consul"
             }
             _ => return Ok(()),
         };
@@ -154,6 +198,13 @@ fn yes_or_no() -> impl TypedValueParser<Value = bool> {
     let yes = value("yes", ["y", "true", "t", "on", "1"]);
     let no = value("no", ["n", "false", "f", "off", "0"]);
     PossibleValuesParser::new([yes.clone(), no]).map(move |word| yes.matches(&word, true))
+}
+
+fn column_type(text: &str) -> Result<(String, ColumnType), &'static str> {
+    let parsed = text.rsplit_once('=').and_then(|(column, name)| {
+        Some((column.to_owned(), clap::ValueEnum::from_str(name.trim(), true).ok()?))
+    });
+    parsed.ok_or("give a column, `=`, and one of text, number, decimal-comma and boolean")
 }
 
 fn separator(text: &str) -> Result<u8, String> {

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the first object decides for the whole file, so no file is read partly as text and partly as base64.
 
+use super::key::{self, KeyPart};
 use super::object::compact;
 use super::{
     Format, Lines, Notes, Object, Objects, Parsed, ReadError, ReadOptions, Record, excerpt,
@@ -28,6 +29,7 @@ pub struct JsonRecords {
     /// `None` before the first object, unless the options decide.
     origin: Option<Origin>,
     options: ReadOptions,
+    objects_read: u64,
     /// The namespace and the partition of the first object of Consul.
     namespace: Option<[Option<String>; 2]>,
 }
@@ -40,7 +42,7 @@ impl JsonRecords {
             _ => options.selects_columns().then_some(Origin::Other),
         };
         let objects = Objects::new(lines, matches!(origin, None | Some(Origin::Etcd)));
-        Self { objects, origin, options: options.clone(), namespace: None }
+        Self { objects, origin, options: options.clone(), objects_read: 0, namespace: None }
     }
 
     pub fn form(&self) -> String {
@@ -63,12 +65,13 @@ impl JsonRecords {
             }
             return Ok(None);
         };
+        self.objects_read += 1;
         let in_response = self.objects.saw_response;
         let record = match *self.origin.get_or_insert_with(|| origin_of(&object, in_response)) {
             Origin::RangeDb => own_record(&object),
             Origin::Etcd => etcd_record(&object, notes),
             Origin::Consul => self.consul_record(&object, notes),
-            Origin::Other => selected_record(&object, &self.options),
+            Origin::Other => selected_record(&object, self.objects_read, &self.options),
         };
         Ok(Some((object.line, record.map_err(|why| ReadError::bad(object.line, why))?)))
     }
@@ -103,15 +106,24 @@ fn origin_of(object: &Object, in_response: bool) -> Origin {
 }
 
 fn own_record(object: &Object) -> Result<Record, String> {
-    let hint =
-        |why| format!("{why}; --key-column with --value-column or --row-as-json reads any object");
+    let hint = |why| {
+        format!(
+            "{why}; --key-row-number, or --key-column with --value-column or --row-as-json, reads any object"
+        )
+    };
     // `range` prints the version. It is ignored, because the importing cluster assigns new ones.
     object.check_fields(&["version"]).map_err(hint)?;
-    Ok(Record {
-        key: required(object, "key")?,
-        value: required(object, "value")?,
-        ttl: object.ttl()?,
-    })
+    Ok(Record { key: required(object, "key")?, value: own_value(object)?, ttl: object.ttl()? })
+}
+
+/// An object or array is stored as its JSON.
+fn own_value(object: &Object) -> Result<Bytes, String> {
+    match object.raw("value")? {
+        Some(json) if json.starts_with(['{', '[']) && object.raw("value_base64")?.is_none() => {
+            Ok(compact(json).into())
+        }
+        _ => required(object, "value"),
+    }
 }
 
 fn required(object: &Object, name: &str) -> Result<Bytes, String> {
@@ -135,21 +147,31 @@ fn is_set(object: &Object, name: &str) -> Result<bool, String> {
     Ok(object.raw(name)?.is_some_and(|json| json.trim_matches('"') != "0"))
 }
 
-fn selected_record(object: &Object, options: &ReadOptions) -> Result<Record, String> {
-    let field = |selected: &Option<String>, default: &str| match selected {
-        Some(name) => any_value(object, name),
-        None => required(object, default),
+/// `number` counts the objects from 1.
+fn selected_record(object: &Object, number: u64, options: &ReadOptions) -> Result<Record, String> {
+    let part = |name: &String| {
+        Ok(KeyPart::new(any_value(object, name)?, object.raw(name)?.unwrap_or_default().as_bytes()))
     };
-    let key = field(&options.key_column, "key")?;
-    if options.row_as_json {
+    let key = match &options.key_columns[..] {
+        [] if options.key_row_number => key::of_row_number(number),
+        [] => required(object, "key")
+            .map_err(|why| why + "; or give --key-column or --key-row-number")?,
+        [only] => any_value(object, only)?,
+        several => key::of_parts(&several.iter().map(part).collect::<Result<Vec<_>, String>>()?),
+    };
+    if options.stores_rows() {
         return Ok(Record { key, value: object.to_json().into(), ttl: None });
     }
     let is_selected = |name: &&str| {
-        let selected = [&options.key_column, &options.value_column];
-        selected.into_iter().flatten().any(|column| column.eq_ignore_ascii_case(name))
+        let mut selected = options.key_columns.iter().chain(&options.value_column);
+        selected.any(|column| column.eq_ignore_ascii_case(name))
     };
     let ttl = if super::object::TTL_NAMES.iter().any(is_selected) { None } else { object.ttl()? };
-    Ok(Record { key, value: field(&options.value_column, "value")?, ttl })
+    let value = options
+        .value_column
+        .as_ref()
+        .map_or_else(|| own_value(object), |name| any_value(object, name))?;
+    Ok(Record { key, value, ttl })
 }
 
 /// The text of a string, or the JSON of anything else.

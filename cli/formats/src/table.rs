@@ -2,16 +2,24 @@
 //!
 //! Invariant: a row that contradicts the layout is refused, never read in another way.
 
+use super::cell::is_among;
+use super::inference::{Inference, InferredTypes};
 use super::layout::{self, AMBIGUOUS_BACKSLASH, Backslashes, Layout, separator_name};
 use super::lines::NOT_UTF_8;
 use super::rows::{Cell, Row, Rows};
 use super::{Format, Lines, Notes, Parsed, ReadError, ReadOptions, Record, tsv};
 
+/// Without `--infer-types`, numbers are looked for in this many rows.
+const ADVICE_ROWS_MAX: u64 = 1000;
+/// The first cell of a row with which a spreadsheet sums up the others.
+const TOTALS: [&str; 5] = ["total", "totals", "subtotal", "grand total", "sum"];
+
 pub struct Table {
     rows: Rows,
     layout: Layout,
     options: ReadOptions,
-    is_first: bool,
+    rows_read: u64,
+    inference: Inference,
 }
 
 impl Table {
@@ -23,7 +31,8 @@ impl Table {
         let layout = layout::detect(&mut lines, format, options)?;
         lines.skip(layout.data_line - lines.line())?;
         let rows = Rows::new(lines, layout.dialect);
-        Ok(Self { rows, layout, options: options.clone(), is_first: true })
+        let inference = Inference::new(&layout.columns);
+        Ok(Self { rows, layout, options: options.clone(), rows_read: 0, inference })
     }
 
     pub fn form(&self) -> String {
@@ -51,8 +60,21 @@ impl Table {
         &self.layout.doubts
     }
 
+    /// The types that fit the rows so far.
+    pub fn inferred_types(&self) -> Result<InferredTypes, ReadError> {
+        self.inference.choose(&self.layout.columns, self.layout.dialect.separator)
+    }
+
+    pub fn advice(&self) -> Option<String> {
+        self.inference.advice(&self.layout.columns)
+    }
+
     pub fn next_record(&mut self, notes: &mut Notes) -> Parsed {
         let Some(row) = self.rows.next_row()? else { return Ok(None) };
+        self.rows_read += 1;
+        if self.options.infer_types || self.rows_read <= ADVICE_ROWS_MAX {
+            self.inference.add(&row, &self.layout.columns);
+        }
         self.add_notes(&row, notes);
         let line = row.line;
         Ok(Some((line, self.record(row).map_err(|why| ReadError::bad(line, why))?)))
@@ -71,7 +93,7 @@ impl Table {
                 "this looks like a comment; only those above a header are skipped".to_owned()
             );
         }
-        if row.cells.len() == 1 && !self.options.row_as_json {
+        if row.cells.len() == 1 && !self.options.stores_rows() {
             return Err(format!(
                 "there is no {} between key and value",
                 separator_name(dialect.separator)
@@ -91,24 +113,27 @@ impl Table {
                 (_, Err(_)) => {}
             }
         }
-        columns.record(&row)
+        columns.record(&row, self.rows_read)
     }
 
     /// Notes what is stored as it is written, but may not be meant so.
-    fn add_notes(&mut self, row: &Row, notes: &mut Notes) {
+    fn add_notes(&self, row: &Row, notes: &mut Notes) {
         let (options, Layout { dialect, columns, header_line, .. }) = (&self.options, &self.layout);
         let is_detected = options.header.is_none() && options.skip_lines.is_none();
-        if std::mem::take(&mut self.is_first)
-            && is_detected
-            && header_line.is_none()
-            && row.width() == 1
-        {
+        if self.rows_read == 1 && is_detected && header_line.is_none() && row.width() == 1 {
             notes.add(row.line, "a key with an empty value; if it is a title, use --skip-lines");
         }
         if row.is_prose() && !columns.is_exported() {
             notes.add(
                 row.line,
                 "a row that begins with `# ` is imported; remove it if it is a comment",
+            );
+        }
+        let label = row.filled().next().filter(|_| options.stores_rows());
+        if label.is_some_and(|cell| is_among(String::from_utf8_lossy(&cell.text).trim(), &TOTALS)) {
+            notes.add(
+                row.line,
+                "a row of totals is imported, and counts in sums; remove it if it is no record",
             );
         }
         let has = |is_odd: fn(&Cell) -> bool| {

@@ -14,7 +14,7 @@ use rangedb_types::text::printable_json;
 use std::io::{self, Write};
 
 /// The first characters with which spreadsheets take a cell for a formula, also in their full-width forms.
-const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+pub const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 /// Ends output that is not whole. It is invalid in every format: it has an open quote, no tab and no colon.
 const INCOMPLETE: &[u8] = b"\n\"this export is incomplete\n";
 /// Enough for the names and quotes of most records in JSON.

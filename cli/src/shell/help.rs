@@ -15,6 +15,7 @@ const OVERVIEW: &str = r#"Keys
   WATCH [prefix]               print changes until Ctrl-C
   BATCH PUT k1 v1 DELETE k2    write and delete atomically
   SELECT … FROM "prefix" …     query JSON values; EXPLAIN SELECT … shows the plan
+  DESCRIBE "prefix"            list the fields of JSON values, and their types
 
 Transactions
   BEGIN [name]                 PUT, GET, DELETE, RANGE and BATCH then belong to it
@@ -68,9 +69,10 @@ A value that is one quoted word loses its quotes: PUT k "  two\nlines""#;
 const BATCH: &str = r#"In the shell one batch can both write and delete. Quote values that contain blanks:
   BATCH PUT k1 v1 PUT k2 "v 2" DELETE k3"#;
 
-const QUERY: &str = r#"In the shell a line that begins with SELECT or EXPLAIN is a query, without the options at its end:
+const QUERY: &str = r#"In the shell a line that begins with SELECT, EXPLAIN or DESCRIBE is a query, without the options at its end:
   SELECT state, count(*), sum(total) FROM "orders/" GROUP BY state
-  SELECT * FROM "orders/" WHERE customer.name = $1 LIMIT 10 --param Ann"#;
+  SELECT * FROM "orders/" WHERE customer.name = $1 LIMIT 10 --param Ann
+If its first line is unfinished or ends with \, a query continues up to a semicolon."#;
 
 /// The help for the command with these names, or the overview.
 pub fn text(grammar: &Grammar, names: &[String]) -> Result<String, Failure> {

@@ -2,6 +2,7 @@
 //!
 //! A line passes [`words`], [`outline`], [`arranged`] and [`grammar`], which make a statement of it, and the
 //! [`interpreter`], which runs it. [`terminal`] and [`script`] supply the lines and report the outcomes.
+//! They join those of a query with [`query_lines`].
 
 mod arranged;
 mod batch_line;
@@ -13,6 +14,7 @@ mod interpreter;
 mod interrupt;
 mod notes;
 mod outline;
+mod query_lines;
 mod script;
 mod script_lines;
 mod stats;

@@ -33,6 +33,15 @@ pub async fn run(
     script.first_exit.map_or(Ok(()), |exit| Err(Failure::new(exit, "")))
 }
 
+fn with_line_number(failure: &Failure, number: u64) -> Failure {
+    match failure.exit {
+        Exit::Done => Failure::other(format!("line {number}: stdout was closed")),
+        // The command has printed its findings itself.
+        exit if failure.message.is_empty() => Failure::new(exit, format!("line {number}: failed")),
+        exit => Failure::new(exit, format!("line {number}: {failure}")),
+    }
+}
+
 struct Script {
     interpreter: Interpreter,
     interrupt: Interrupt,
@@ -49,24 +58,20 @@ impl Script {
     }
 
     async fn run_lines(&mut self, mut lines: ScriptLines) -> Result<(), Failure> {
-        for number in 1_u64.. {
-            let at_line = |failure: Failure| match failure.exit {
-                Exit::Done => Failure::other(format!("line {number}: stdout was closed")),
-                // The command has printed its findings itself.
-                exit if failure.message.is_empty() => {
-                    Failure::new(exit, format!("line {number}: failed"))
-                }
-                exit => Failure::new(exit, format!("line {number}: {failure}")),
-            };
+        loop {
+            let number = lines.count + 1;
+            let at_line = |failure| with_line_number(&failure, number);
             if self.interrupt.token.is_cancelled() {
                 return Err(at_line(interrupted()));
             }
-            let next = self.interrupt.token.run_until_cancelled(lines.next()).await;
+            let next = lines.next(&self.interpreter.grammar.root);
+            let next = self.interrupt.token.run_until_cancelled(next).await;
             let Some(line) = next.unwrap_or_else(|| Err(interrupted())).map_err(at_line)? else {
                 break;
             };
             // Also with --keep-going: the line may have been meant to begin a transaction.
             let Some(statement) = self.parse(&line).map_err(at_line)? else { continue };
+            let has_several_lines = line.trim_end().contains('\n');
             drop(line);
             let is_watch = matches!(&statement.action, Action::Command(it) if matches!(**it, Command::Watch(_)));
             let selects_transaction = matches!(
@@ -81,6 +86,10 @@ impl Script {
                     self.interrupt = Interrupt::new()?;
                 }
                 Ok(_) => {}
+                // One of its lines may have been meant to begin a transaction.
+                Err(failure) if has_several_lines && failure.exit == Exit::Usage => {
+                    return Err(at_line(failure));
+                }
                 Err(failure)
                     if !selects_transaction && self.may_continue(&failure, open_before) =>
                 {

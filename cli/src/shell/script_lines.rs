@@ -3,13 +3,15 @@
 //! Invariant: a line of UTF-8 is passed on as soon as it is complete, so a program can write a line and wait for its
 //! output. That is why the reader of imports, which looks ahead, is not used.
 
+use super::query_lines::{Completeness, QueryLines};
 use crate::support::exit::Failure;
 use crate::support::user_file;
 use rangedb_service::grpc::text_file;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::os::fd::{AsFd as _, AsRawFd as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Enough for the largest value with every byte as an escape.
@@ -17,12 +19,23 @@ const LINE_BYTES_MAX: usize = 40 << 20;
 /// UTF-16 is decoded as a whole.
 const UTF_16_BYTES_MAX: usize = 64 << 20;
 const BYTE_ORDER_MARK: char = '\u{feff}';
+/// How long a whole query without a semicolon waits for a further clause from a pipe, whose writer may be waiting for
+/// the result.
+const CLAUSE_TIMEOUT: Duration = Duration::from_millis(50);
 
-pub struct ScriptLines(mpsc::Receiver<Result<String, Failure>>);
+pub struct ScriptLines {
+    receiver: mpsc::Receiver<Result<String, Failure>>,
+    /// The line after a query, which has shown that the query has ended.
+    ahead: Option<Result<String, Failure>>,
+    is_file: bool,
+    /// The number of lines that were returned.
+    pub count: u64,
+}
 
 impl ScriptLines {
     /// `None` is stdin, which then is empty for the commands, so that none of them takes lines of the script.
     pub fn open(path: Option<PathBuf>) -> Result<Self, Failure> {
+        let is_file = path.as_deref().unwrap_or(Path::new("/dev/stdin")).is_file();
         let input: Box<dyn Read + Send> = match path {
             Some(path) => user_file::open(&path)?,
             None => {
@@ -41,12 +54,36 @@ impl ScriptLines {
                 let _ = sender.blocking_send(Err(failure));
             }
         })?;
-        Ok(Self(receiver))
+        Ok(Self { receiver, ahead: None, is_file, count: 0 })
     }
 
-    /// `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<String>, Failure> {
-        self.0.recv().await.transpose()
+    /// The next line, or all lines of a query. `None` at the end. `root` has the commands.
+    pub async fn next(&mut self, root: &clap::Command) -> Result<Option<String>, Failure> {
+        let next = match self.ahead.take() {
+            None => self.receiver.recv().await,
+            ahead => ahead,
+        };
+        let Some(line) = next.transpose()? else { return Ok(None) };
+        self.count += 1;
+        let Some(mut query) = QueryLines::begin(&line) else { return Ok(Some(line)) };
+        while query.completeness != Completeness::Ended {
+            let is_whole = query.completeness == Completeness::Whole;
+            let next = match is_whole && !self.is_file {
+                true => {
+                    tokio::time::timeout(CLAUSE_TIMEOUT, self.receiver.recv()).await.unwrap_or(None)
+                }
+                false => self.receiver.recv().await,
+            };
+            match next {
+                Some(Ok(line)) if query.offer(root, &line) => self.count += 1,
+                Some(Err(failure)) if !is_whole => return Err(failure),
+                ahead => {
+                    self.ahead = ahead;
+                    break;
+                }
+            }
+        }
+        Ok(Some(query.text))
     }
 }
 

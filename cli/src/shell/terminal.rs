@@ -6,6 +6,7 @@ use super::completion::Completion;
 use super::history::{HistoryFile, LINES_MAX};
 use super::interpreter::{Interpreter, Outcome, interrupted};
 use super::interrupt::Interrupt;
+use super::query_lines::{Completeness, QueryLines};
 use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::output::duration_text;
@@ -14,9 +15,12 @@ use rangedb_types::text::printable_lines;
 use rustyline::error::ReadlineError;
 use rustyline::history::MemHistory;
 use rustyline::{Behavior, CompletionType, Config};
+use std::collections::VecDeque;
 use std::io::{ErrorKind, IsTerminal as _};
 use std::rc::Rc;
 use tokio_util::sync::CancellationToken;
+
+const CONTINUATION_PROMPT: &str = "    ...> ";
 
 type Editor = rustyline::Editor<Completion, MemHistory>;
 
@@ -83,17 +87,23 @@ struct Terminal {
 
 impl Terminal {
     async fn run_lines(&mut self) -> Result<(), Failure> {
-        while let Some(input) = self.read()? {
+        while let Some(mut lines) = self.read(&self.interpreter.transactions.prompt())? {
             let interrupt = Interrupt::new()?;
-            // Pasted text may have several lines.
-            let mut lines = input.lines();
-            while let Some(line) = lines.next() {
-                let outcome = self.run_line(line, &interrupt.token).await;
+            while let Some(line) = lines.pop_front() {
+                let outcome = match QueryLines::begin(&line) {
+                    None => self.run_line(&line, &line, &interrupt.token).await,
+                    Some(query) => match self.complete(query, &mut lines)? {
+                        Some(query) => {
+                            self.run_line(&query.text, &query.one_line, &interrupt.token).await
+                        }
+                        None => break,
+                    },
+                };
                 if outcome == Some(Outcome::Quit) {
                     return Ok(());
                 }
                 if outcome.is_none() || interrupt.token.is_cancelled() {
-                    match lines.by_ref().count() {
+                    match std::mem::take(&mut lines).len() {
                         0 => {}
                         rest => say(&format!("pasted lines that were not run: {rest}")),
                     }
@@ -103,37 +113,65 @@ impl Terminal {
         Ok(())
     }
 
-    /// `None` at the end of the input.
+    /// Adds pasted lines to a query, and asks for more while it is unfinished. `None` if the user discards it.
+    fn complete(
+        &mut self,
+        mut query: QueryLines,
+        lines: &mut VecDeque<String>,
+    ) -> Result<Option<QueryLines>, Failure> {
+        loop {
+            match (query.completeness, lines.front()) {
+                (Completeness::Ended, _) | (Completeness::Whole, None) => return Ok(Some(query)),
+                (_, Some(line)) => {
+                    if query.offer(&self.interpreter.grammar.root, line) {
+                        lines.pop_front();
+                    }
+                }
+                (Completeness::Unfinished, None) => match self.read(CONTINUATION_PROMPT)? {
+                    Some(typed) if typed == [""] => return Ok(Some(query)),
+                    Some(typed) if !typed.is_empty() => *lines = typed,
+                    _ => return Ok(None),
+                },
+            }
+        }
+    }
+
+    /// One line, several that were pasted, or none after Ctrl-C. `None` at the end of the input.
     #[expect(clippy::disallowed_methods, reason = "the editor cannot move to another thread")]
-    fn read(&mut self) -> Result<Option<String>, Failure> {
+    fn read(&mut self, prompt: &str) -> Result<Option<VecDeque<String>>, Failure> {
         let Interpreter { grammar, transactions, .. } = &self.interpreter;
         let completion =
             Completion::new(Rc::clone(grammar), self.interpreter.client(), transactions.names());
         self.editor.set_helper(Some(completion));
-        let prompt = transactions.prompt();
-        match tokio::task::block_in_place(|| self.editor.readline(&prompt)) {
-            Ok(input) => Ok(Some(input)),
-            Err(ReadlineError::Interrupted) => Ok(Some(String::new())),
+        match tokio::task::block_in_place(|| self.editor.readline(prompt)) {
+            Ok(input) if input.is_empty() => Ok(Some([input].into())),
+            Ok(input) => Ok(Some(input.lines().map(str::to_owned).collect())),
+            Err(ReadlineError::Interrupted) => Ok(Some(VecDeque::new())),
             Err(ReadlineError::Eof) => Ok(None),
             Err(ReadlineError::Io(error)) if error.kind() == ErrorKind::InvalidData => {
                 say(r#"error: the input is not UTF-8; write other bytes like "\xff""#);
-                Ok(Some(String::new()))
+                Ok(Some(VecDeque::new()))
             }
             Err(error) => Err(unusable(error)),
         }
     }
 
     /// `None` if the line has failed.
-    async fn run_line(&mut self, line: &str, cancel: &CancellationToken) -> Option<Outcome> {
+    async fn run_line(
+        &mut self,
+        line: &str,
+        history_entry: &str,
+        cancel: &CancellationToken,
+    ) -> Option<Outcome> {
         // A history in memory does not fail.
-        let _ = self.editor.add_history_entry(line);
+        let _ = self.editor.add_history_entry(history_entry);
         let statement = match self.interpreter.parse(line) {
             Ok(None) => return Some(Outcome::Done),
             Ok(Some(statement)) if !statement.reads_stdin => statement,
             Ok(Some(_)) => return failed(&Failure::usage("the shell reads stdin; name a file")),
             Err(failure) => return failed(&failure),
         };
-        self.history.append(line);
+        self.history.append(history_entry);
         for note in &statement.notes {
             say(&format!("note: {note}"));
         }

@@ -63,7 +63,7 @@ impl prefix_flag::Word for Word {
 }
 
 const fn is_blank(character: char) -> bool {
-    matches!(character, ' ' | '\t')
+    matches!(character, ' ' | '\t' | '\n')
 }
 
 pub fn split(line: &str) -> Vec<Word> {
@@ -106,7 +106,9 @@ fn json_length(text: &str, budget: &mut usize) -> Option<usize> {
     }
     let mut documents = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
     let length = documents.next()?.map(|_| documents.byte_offset());
-    *budget = budget.saturating_sub(length.as_ref().map_or_else(|it| it.column(), |it| *it));
+    let read =
+        |error: &serde_json::Error| if error.line() > 1 { text.len() } else { error.column() };
+    *budget = budget.saturating_sub(length.as_ref().map_or_else(read, |it| *it));
     length.ok()
 }
 

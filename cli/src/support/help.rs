@@ -10,7 +10,8 @@ use std::ffi::OsString;
 
 const HINT: &str =
     "nothing was done; put `--` before keys and values that begin with `-`, and options before it";
-const PREFIX_TIP: &str = "this command takes no --prefix; `get`, `range`, `watch` and `export` do, and `delete` outside transactions";
+const PREFIX_TIP: &str = "this command takes no --prefix; `get`, `range`, `watch`, `import` and `export` do, and `delete` outside transactions";
+const SHEET_TIP: &str = "`query` and `export` take --format csv and --format tsv";
 
 /// Matches a command line, whose first word is the program.
 pub fn matches(root: Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {
@@ -35,7 +36,7 @@ pub fn matches(root: Command, words: &[OsString]) -> Result<ArgMatches, clap::Er
     Err(clap::Error::raw(ErrorKind::UnknownArgument, message))
 }
 
-/// clap would advise passing `--prefix` as a key.
+/// clap would advise passing `--prefix` as a key, and has no advice for `--output csv`.
 fn with_fitting_tip(mut error: clap::Error) -> clap::Error {
     let flag = ContextValue::String(prefix_flag::FLAG.to_owned());
     if error.kind() == ErrorKind::UnknownArgument
@@ -43,6 +44,10 @@ fn with_fitting_tip(mut error: clap::Error) -> clap::Error {
     {
         error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![PREFIX_TIP.into()]));
+    }
+    let value = error.get(ContextKind::InvalidValue).map(ToString::to_string);
+    if error.kind() == ErrorKind::InvalidValue && matches!(value.as_deref(), Some("csv" | "tsv")) {
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![SHEET_TIP.into()]));
     }
     error
 }

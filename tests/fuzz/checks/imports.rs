@@ -2,7 +2,7 @@
 //! file.
 
 use super::{ERROR_BYTES_MAX, Subject, stretched};
-use rangedb_cli_formats::{Format, ReadOptions, Record, WriteError, Writer, read};
+use rangedb_cli_formats::{Format, ReadOptions, Record, WriteError, Writer, infer_types, read};
 use std::io::{self, Cursor, Read};
 
 pub const SUBJECT: Subject = Subject {
@@ -54,18 +54,23 @@ fn seeds() -> Vec<Vec<u8>> {
     files.push(format!("\u{feff}{table}").encode_utf16().flat_map(u16::to_le_bytes).collect());
     files.push(zstd::bulk::compress(table.as_bytes(), 1).expect("any bytes can be compressed"));
     files.push("Package: a\nVersion: 1\nDescription: b\n c\n\nPackage: d\nVersion: 2\n".into());
-    files.iter().map(|file| [&[0], &file[..]].concat()).collect()
+    let typed = b"\x20a;b;c;d\n1.234,5;-.5e3;true;007\nNA;+2;;x\n".to_vec();
+    files.iter().map(|file| [&[0], &file[..]].concat()).chain([typed]).collect()
 }
 
 fn check(input: &[u8]) {
     let Some((choice, file)) = input.split_first() else { return };
     let options = ReadOptions {
         format: usize::from(choice & 7).checked_sub(1).map(|at| FORMATS[at]),
-        key_column: (choice & 0x18 == 0x18).then(|| "1".to_owned()),
+        key_columns: Vec::from_iter((choice & 0x18 == 0x18).then(|| "1".to_owned())),
         row_as_json: choice & 0x38 == 0x38,
         header: (choice & 0xc0 == 0xc0).then_some(false),
         ..ReadOptions::default()
     };
+    // Inference reads to the end, which is far in some compressed files.
+    if choice & 0x38 == 0x20 && std::str::from_utf8(file).is_ok() {
+        check_inferred_types(file);
+    }
     let (records, is_whole) = imported(Cursor::new(file.to_vec()), &options);
     let in_parts = imported(InParts(Cursor::new(file.to_vec()), 1 + file.len() % 7), &options);
     // Before an error, a decompressor may have delivered more or less.
@@ -79,6 +84,16 @@ fn check(input: &[u8]) {
         let again = imported(Cursor::new(file), &options);
         assert_eq!(again, (records.clone(), true), "exported as {format:?}");
     }
+}
+
+/// Every cell fits the type that is inferred for its column, and becomes valid JSON.
+fn check_inferred_types(file: &[u8]) {
+    let mut options = ReadOptions { infer_types: true, ..ReadOptions::default() };
+    let Ok(inferred) = infer_types(Cursor::new(file.to_vec()), &options) else { return };
+    options.inferred = inferred.types;
+    let (records, is_whole) = imported(Cursor::new(file.to_vec()), &options);
+    let is_json = |it: &Record| serde_json::from_slice::<serde_json::Value>(&it.value).is_ok();
+    assert!(is_whole && records.iter().all(is_json), "{records:?}");
 }
 
 /// The first records, and whether no error came before their end.

@@ -14,6 +14,7 @@ use crate::support::{progress, user_file};
 use futures::{FutureExt as _, StreamExt as _};
 use indicatif::HumanCount;
 use parameters::Parameters;
+use rangedb_cli_formats::SheetFormat;
 use rangedb_client::{Error, Query, QueryStatistics, Rows};
 use rangedb_service::grpc::text_file;
 use rangedb_types::text::{is_control, printable, printable_json};
@@ -29,7 +30,7 @@ const CONTEXT_CHARACTERS: usize = 50;
 
 #[derive(Debug, clap::Args)]
 pub struct QueryArguments {
-    /// [EXPLAIN] SELECT fields or aggregates FROM "prefix" [WHERE …] [GROUP BY …] [ORDER BY …] [LIMIT n]
+    /// [EXPLAIN] SELECT fields or aggregates FROM "prefix" [WHERE …] [GROUP BY …] [ORDER BY …] [LIMIT n], or DESCRIBE "prefix"
     #[arg(value_name = "SQL", required_unless_present = "file", conflicts_with = "file")]
     sql: Option<String>,
     /// Read the query from this file; - means stdin
@@ -37,9 +38,15 @@ pub struct QueryArguments {
     file: Option<PathBuf>,
     #[command(flatten)]
     parameters: Parameters,
+    /// Print the result with a header for a spreadsheet, whatever --output is
+    #[arg(long, value_enum, ignore_case = true)]
+    format: Option<SheetFormat>,
     /// Scan every range, also if an index fits
     #[arg(long)]
     no_index: bool,
+    /// Read one page of LIMIT rows: --cursor= for the first one, which prints the cursor of the next one
+    #[arg(long, value_name = "CURSOR", allow_hyphen_values = true)]
+    cursor: Option<String>,
     /// Query the values of this moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00
     #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse)]
     at: Option<Moment>,
@@ -58,15 +65,24 @@ pub async fn run(arguments: QueryArguments, options: &Options) -> Result<(), Fai
     if arguments.no_index {
         query = query.no_index();
     }
+    if let Some(cursor) = arguments.cursor {
+        query = query.cursor(cursor);
+    }
     let client = client(options).await?;
     if let Some(version) = version_of(arguments.at, &client).await? {
         query = query.at(version);
     }
     let opened = progress::during("running the query", client.query(query)).await;
     let mut rows = opened.map_err(|error| pointing_at_position(error, &sql))?;
-    let count = print_rows(&mut rows, options.output).await?;
+    let count = print_rows(&mut rows, options.output, arguments.format).await?;
     if let Some(statistics) = rows.statistics() {
         eprintln!("{}", printable(&summary(count, statistics)));
+    }
+    for notice in rows.notices() {
+        eprintln!("notice: {}", printable(notice));
+    }
+    if let Some(cursor) = rows.cursor() {
+        eprintln!("next page: --cursor={}", printable(cursor));
     }
     Ok(())
 }
@@ -83,8 +99,14 @@ fn read_query(path: &Path) -> Result<String, Failure> {
 }
 
 /// Returns the number of rows.
-async fn print_rows(rows: &mut Rows, format: OutputFormat) -> Result<u64, Failure> {
-    let mut table = (format == OutputFormat::Table).then(|| Table::new(rows.columns()));
+async fn print_rows(
+    rows: &mut Rows,
+    format: OutputFormat,
+    sheet: Option<SheetFormat>,
+) -> Result<u64, Failure> {
+    let mut table =
+        (format == OutputFormat::Table && sheet.is_none()).then(|| Table::new(rows.columns()));
+    let mut header = sheet.map(|sheet| sheet.header(rows.columns()));
     let mut progress = Some(Progress::spinner("running the query"));
     let (mut output, mut count) = (Output::default(), 0);
     loop {
@@ -97,9 +119,12 @@ async fn print_rows(rows: &mut Rows, format: OutputFormat) -> Result<u64, Failur
         };
         let Some(row) = next.transpose()? else { break };
         count += 1;
-        let lines = match &mut table {
-            Some(table) => table.add(row.cells()),
-            None => vec![printable_json(&row.to_json()).into_owned()],
+        let lines = match (&mut table, sheet) {
+            (Some(table), _) => table.add(row.cells()),
+            (None, Some(sheet)) => {
+                header.take().into_iter().chain([sheet.row(row.cells())]).collect()
+            }
+            (None, None) => vec![printable_json(&row.to_json()).into_owned()],
         };
         for line in lines {
             drop(progress.take());
@@ -107,7 +132,7 @@ async fn print_rows(rows: &mut Rows, format: OutputFormat) -> Result<u64, Failur
         }
     }
     drop(progress);
-    for line in table.iter_mut().flat_map(Table::finish) {
+    for line in table.iter_mut().flat_map(Table::finish).chain(header) {
         output.line(line.as_bytes())?;
     }
     output.flush()?;

@@ -117,7 +117,7 @@ impl Grammar {
         base: &Options,
         in_transaction: bool,
     ) -> Result<Option<Statement>, Failure> {
-        if line.trim_start().is_empty() || line.trim_start().starts_with('#') {
+        if is_empty_or_comment(line) {
             return Ok(None);
         }
         let outline = Outline::of(line)?;
@@ -200,9 +200,20 @@ impl Line<'_> {
     }
 }
 
+pub fn is_empty_or_comment(line: &str) -> bool {
+    line.split_whitespace().next().is_none_or(|first| first == "--" || first.starts_with('#'))
+}
+
 /// True for the first word of a query, which needs no command before it.
 pub fn begins_query(word: &Word) -> bool {
-    word.is("select") || word.is("explain")
+    word.is("select") || word.is("explain") || word.is("describe")
+}
+
+/// True for a word that continues a query which would be whole without it.
+pub fn begins_clause(word: &Word) -> bool {
+    ["where", "and", "or", "group", "having", "order", "limit", "offset", ";"]
+        .iter()
+        .any(|it| word.is(it))
 }
 
 /// True for a word that begins a write of a batch.
@@ -224,6 +235,10 @@ fn unknown(word: &Word) -> Failure {
     let name = excerpt(&word.bytes);
     Failure::usage(if OUTSIDE.iter().any(|outside| word.is(outside)) {
         format!("`{name}` runs only outside the shell")
+    } else if begins_clause(word) {
+        format!(
+            "`{name}` is not a command; a whole query on one line runs at once, unless the line ends with \\"
+        )
     } else if word.bytes.ends_with(b";") {
         format!("`{name}` is not a command; lines end without a semicolon")
     } else {

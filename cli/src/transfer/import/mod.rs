@@ -2,9 +2,11 @@
 
 mod importer;
 mod preview;
+mod repeats;
 mod resume;
 mod sort_file;
 mod source;
+mod temporary;
 mod verify;
 mod window;
 mod write;
@@ -14,10 +16,12 @@ use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::output::{Output, OutputFormat};
 use crate::support::user_file::{self, shown, try_blocking};
+use bytes::Bytes;
 use importer::{Importer, SortSpace};
 use indicatif::{ProgressBar, ProgressStyle};
 use preview::Preview;
-use rangedb_cli_formats::ReadOptions;
+use rangedb_cli_formats::{ReadOptions, excerpt};
+use repeats::Repeats;
 use resume::{Progress, StateFile};
 use serde::Serialize;
 use source::Source;
@@ -80,6 +84,8 @@ struct ImportedJson {
     /// Number of records that earlier runs had imported.
     resumed_at: u64,
     seconds: f64,
+    #[serde(flatten)]
+    repeats: Repeats,
 }
 
 /// Runs `import`.
@@ -112,8 +118,8 @@ async fn dry_run(source: Source, options: &Options, bar: &ProgressBar) -> Result
     }
     output.flush()?;
     failure.map_or(Ok(()), Err)?;
-    let Preview { records, bytes, .. } = preview;
-    eprintln!("rangedb-cli: {records} records with {bytes} bytes would be imported");
+    let Preview { records, bytes, repeats, .. } = preview;
+    eprintln!("rangedb-cli: {records} records with {bytes} bytes would be imported{repeats}");
     Ok(())
 }
 
@@ -150,7 +156,13 @@ async fn write(
         done: Progress::default(),
         resumed: 0,
     };
+    let (first_key, repeats) = (source.first_key(), source.repeats.clone());
     let windows = importer.resume(source).await?;
+    if let Some(key) =
+        first_key.filter(|_| arguments.read.stores_rows() && importer.done == Progress::default())
+    {
+        warn_if_stored(key, &database, bar).await;
+    }
     let result = importer.write_all(windows).await;
     bar.finish_and_clear();
     result.map_err(|failure| with_progress(&failure, &importer.done, importer.state.as_ref()))?;
@@ -159,13 +171,33 @@ async fn write(
     }
     let (records, resumed_at) = (importer.done.records, importer.resumed);
     let seconds = started.elapsed().as_secs_f64();
+    let repeats = repeats.get().copied().unwrap_or_default();
+    print_summary(&ImportedJson { records, resumed_at, seconds, repeats }, options)
+}
+
+/// The keys of different tables are often the same numbers.
+async fn warn_if_stored(key: Bytes, database: &Database, bar: &ProgressBar) {
+    let warning = format!(
+        "the key `{}` exists already, and the import replaces such keys; each table needs its own --prefix",
+        excerpt(&key)
+    );
+    // The user may lack the permission to read.
+    if let Ok([Some(_)]) = database.get_many(vec![key]).await.as_deref() {
+        bar.suspend(|| eprintln!("rangedb-cli: {warning}"));
+    }
+}
+
+fn print_summary(imported: &ImportedJson, options: &Options) -> Result<(), Failure> {
+    let ImportedJson { records, resumed_at, seconds, repeats } = *imported;
     if options.output == OutputFormat::Json {
         let mut output = Output::default();
-        output.json(&ImportedJson { records, resumed_at, seconds })?;
+        output.json(imported)?;
         output.flush()?;
     }
     let rate = (records - resumed_at) as f64 / seconds.max(1e-9);
-    eprintln!("rangedb-cli: {records} records imported ({seconds:.1} s, {rate:.0} a second)");
+    eprintln!(
+        "rangedb-cli: {records} records imported ({seconds:.1} s, {rate:.0} a second){repeats}"
+    );
     Ok(())
 }
 

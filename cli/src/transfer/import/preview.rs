@@ -1,5 +1,6 @@
 //! `import --dry-run`: reads a whole file, and shows its first records.
 
+use super::repeats::Repeats;
 use super::source::Source;
 use crate::support::exit::Failure;
 use crate::support::output::milliseconds;
@@ -9,7 +10,7 @@ use serde::Serialize;
 /// Number of records that are shown.
 const SHOWN_MAX: usize = 10;
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct Preview {
     /// How the file is read, for people.
     form: String,
@@ -17,6 +18,8 @@ pub struct Preview {
     pub records: u64,
     /// Their values' total size.
     pub bytes: u64,
+    #[serde(flatten)]
+    pub repeats: Repeats,
     first: Vec<ShownRecord>,
 }
 
@@ -33,7 +36,8 @@ struct ShownRecord {
 impl Preview {
     /// Reads the file. Also returns the error at which an import would stop.
     pub async fn of(source: Source) -> (Self, Option<Failure>) {
-        let mut preview = Self { form: source.form(), records: 0, bytes: 0, first: Vec::new() };
+        let mut preview = Self { form: source.form(), ..Self::default() };
+        let repeats = source.repeats.clone();
         let mut batches = source.read();
         while let Some(batch) = batches.recv().await {
             match batch {
@@ -41,6 +45,7 @@ impl Preview {
                 Err(failure) => return (preview, Some(failure)),
             }
         }
+        preview.repeats = repeats.get().copied().unwrap_or_default();
         (preview, None)
     }
 

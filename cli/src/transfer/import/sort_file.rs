@@ -3,19 +3,18 @@
 //! Invariants: the file has no name while it has records, so it ends with the process; of the records of a key, the merge
 //! returns that of the last segment; it holds one buffer and one key of each segment.
 
+use super::temporary;
 use crate::support::exit::Failure;
 use crate::support::output::milliseconds;
 use bytes::{Buf as _, Bytes};
 use indicatif::ProgressBar;
 use rangedb_cli_formats::Record;
-use rangedb_host::SystemRandom;
-use rangedb_types::Random as _;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,15 +36,10 @@ pub struct SortFile {
 }
 
 impl SortFile {
-    /// The file takes at most `bytes_max`, and half of the free space: the state file or a server may share the disk.
+    /// The file takes at most `bytes_max`.
     pub fn create(folder: &Path, bytes_max: u64) -> io::Result<Self> {
-        let path = folder.join(format!("rangedb-import-{:016x}", SystemRandom.next_u64()));
-        let file =
-            OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-        std::fs::remove_file(path)?;
-        let disk = nix::sys::statvfs::fstatvfs(&file)?;
-        let free_bytes = u128::from(disk.blocks_available()) * u128::from(disk.fragment_size());
-        let bytes_max = bytes_max.min(u64::try_from(free_bytes / 2).unwrap_or(u64::MAX));
+        let (file, space_bytes) = temporary::create(folder)?;
+        let bytes_max = bytes_max.min(space_bytes);
         Ok(Self { file: Arc::new(file), segments: Vec::new(), bytes_max })
     }
 

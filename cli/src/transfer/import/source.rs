@@ -1,16 +1,19 @@
 //! Reads the records of a file ahead on a separate thread.
 //!
-//! Invariants: the file is read once, so it may be a pipe; at most [`BATCHES_AHEAD_MAX`] batches of about
-//! [`BATCH_BYTES`] are buffered.
+//! Invariants: a pipe is read once; at most [`BATCHES_AHEAD_MAX`] batches of about [`BATCH_BYTES`] are buffered.
 
+use super::repeats::{KeyHashes, Repeats};
 use super::resume::{Digest, Progress};
+use super::temporary;
 use crate::support::exit::Failure;
 use crate::support::user_file::{self, try_blocking};
 use bytes::Bytes;
 use indicatif::ProgressBar;
-use rangedb_cli_formats::{ReadOptions, Record, Records};
+use rangedb_cli_formats::{ReadError, ReadOptions, Record, Records};
 use std::collections::HashMap;
+use std::io::{Read, Seek as _};
 use std::path::Path;
+use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc;
 
 /// Maximum number of buffered batches.
@@ -37,6 +40,9 @@ pub struct Skipped {
 pub struct Source {
     records: Records,
     bar: ProgressBar,
+    keys: KeyHashes,
+    /// Set before the batches end.
+    pub repeats: Arc<OnceLock<Repeats>>,
 }
 
 impl Source {
@@ -46,18 +52,29 @@ impl Source {
         options: &ReadOptions,
         bar: &ProgressBar,
     ) -> Result<Self, Failure> {
-        let options = ReadOptions { name: Some(path.to_owned()), ..options.clone() };
+        let mut options = ReadOptions { name: Some(path.to_owned()), ..options.clone() };
         let (path, bar) = (path.to_owned(), bar.clone());
         try_blocking(move || {
-            let records =
-                rangedb_cli_formats::read(bar.wrap_read(user_file::open(&path)?), &options)?;
+            let (input, report) = match options.infer_types {
+                true => infer_types(&path, &mut options, &bar)?,
+                false => (user_file::open(&path)?, Vec::new()),
+            };
+            let records = rangedb_cli_formats::read(bar.wrap_read(input), &options)?;
             bar.suspend(|| eprintln!("rangedb-cli: reading {}", records.form()));
-            for doubt in records.doubts() {
-                bar.suspend(|| eprintln!("rangedb-cli: {doubt}"));
+            for message in records.doubts().iter().chain(&report) {
+                bar.suspend(|| eprintln!("rangedb-cli: {message}"));
             }
-            Ok(Self { records, bar })
+            Ok(Self::new(records, bar))
         })
         .await
+    }
+
+    fn new(records: Records, bar: ProgressBar) -> Self {
+        Self { records, bar, keys: KeyHashes::default(), repeats: Arc::default() }
+    }
+
+    pub fn first_key(&self) -> Option<Bytes> {
+        self.records.first_key()
     }
 
     pub fn form(&self) -> String {
@@ -65,9 +82,9 @@ impl Source {
     }
 
     /// Skips the records in `done`. Returns `None` for them if the file does not begin with these records.
-    pub async fn skip(mut self, done: Progress) -> Result<(Self, Option<Skipped>), Failure> {
+    pub async fn skip_done(mut self, done: Progress) -> Result<(Self, Option<Skipped>), Failure> {
         try_blocking(move || {
-            let skipped = skip(&mut self.records, &done)?;
+            let skipped = skip(&mut self, &done)?;
             Ok((self, skipped))
         })
         .await
@@ -75,12 +92,46 @@ impl Source {
 
     /// Starts reading. At the end it prints the notes about the file.
     pub fn read(self) -> Batches {
-        read(self.records, move |records| {
+        read(self, |Self { records, bar, keys, repeats }| {
             for note in records.notes() {
-                self.bar.suspend(|| eprintln!("rangedb-cli: {note}"));
+                bar.suspend(|| eprintln!("rangedb-cli: {note}"));
             }
+            repeats.get_or_init(|| keys.count());
         })
     }
+}
+
+impl Iterator for Source {
+    type Item = Result<Record, ReadError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        Some(self.records.next()?.inspect(|record| self.keys.add(&record.key)))
+    }
+}
+
+/// Reads the whole input, and adds its types to `options`. Returns the input from its start again, and the report.
+fn infer_types(
+    path: &Path,
+    options: &mut ReadOptions,
+    bar: &ProgressBar,
+) -> Result<(Box<dyn Read + Send>, Vec<String>), Failure> {
+    let input = user_file::open(path)?;
+    let mut file = if path.is_file() && !user_file::is_descriptor(path) {
+        std::fs::File::open(path)?
+    } else {
+        temporary::copy_of(bar.wrap_read(input)).map_err(|error| {
+            Failure::other(format!(
+                "--infer-types cannot copy the input to {}: {error}; set TMPDIR, name a file, or use only --type",
+                user_file::shown(&temporary::folder())
+            ))
+        })?
+    };
+    bar.reset();
+    let inferred = rangedb_cli_formats::infer_types(bar.wrap_read(file.try_clone()?), options)?;
+    bar.reset();
+    file.rewind()?;
+    options.inferred = inferred.types;
+    Ok((Box::new(file), inferred.report))
 }
 
 /// Reads records on a thread, which ends when the receiver is dropped. It calls `finish` before the channel ends.
@@ -124,7 +175,7 @@ fn next_batch<E>(
     (batch, None)
 }
 
-/// As [`Source::skip`], for any records.
+/// As [`Source::skip_done`], for any records.
 pub fn skip<E>(
     records: &mut impl Iterator<Item = Result<Record, E>>,
     done: &Progress,
@@ -151,7 +202,7 @@ impl Source {
             std::io::Cursor::new(text.to_owned()),
             &ReadOptions::default(),
         );
-        Self { records: records.unwrap(), bar: ProgressBar::hidden() }
+        Self::new(records.unwrap(), ProgressBar::hidden())
     }
 }
 
@@ -186,7 +237,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_resumed_import_skips_acknowledged_records() {
-        let (source, skipped) = Source::of_text(&lines(1000)).skip(progress(600)).await.unwrap();
+        let (source, skipped) =
+            Source::of_text(&lines(1000)).skip_done(progress(600)).await.unwrap();
         let samples = skipped.unwrap().samples;
         assert_eq!((samples.len(), samples[&b"k599"[..]]), (32, Digest::of(b"v")));
         assert_eq!(read(source).await.unwrap(), ("k600".into(), 400));
@@ -196,7 +248,7 @@ mod tests {
     async fn the_state_of_another_file_is_refused() {
         let edited = lines(1000).replace("k7\tv", "k7\tw");
         for text in [lines(599), lines(1000).replace('k', "l"), edited] {
-            assert!(Source::of_text(&text).skip(progress(600)).await.unwrap().1.is_none());
+            assert!(Source::of_text(&text).skip_done(progress(600)).await.unwrap().1.is_none());
         }
     }
 

@@ -12,6 +12,7 @@ mod tests;
 use super::resume::{Digest, Progress, Section, StateFile};
 use super::sort_file::SortFile;
 use super::source::{self, Skipped, Source};
+use super::temporary;
 use super::window::{Window, Windows};
 use super::write::RecordStore;
 use crate::support::exit::Failure;
@@ -33,11 +34,8 @@ pub struct SortSpace {
 }
 
 impl SortSpace {
-    /// `TMPDIR`, or else `/var/tmp`, because `/tmp` is often held in memory.
     pub fn from_environment() -> Self {
-        let folder = std::env::var_os("TMPDIR").filter(|folder| !folder.is_empty());
-        let folder = folder.map_or_else(|| "/var/tmp".into(), PathBuf::from);
-        Self { folder, bytes_max: u64::MAX, windows_max: SECTION_WINDOWS_MAX }
+        Self { folder: temporary::folder(), bytes_max: u64::MAX, windows_max: SECTION_WINDOWS_MAX }
     }
 }
 
@@ -58,7 +56,7 @@ impl<S: RecordStore> Importer<S> {
     /// Skips the records at the start of the file that an earlier run has imported. Returns the others.
     pub async fn resume(&mut self, source: Source) -> Result<Windows, Failure> {
         self.done = self.state.as_ref().map_or(Ok(None), StateFile::load)?.unwrap_or_default();
-        let (source, skipped) = source.skip(self.done.clone()).await?;
+        let (source, skipped) = source.skip_done(self.done.clone()).await?;
         let digest = self.check_skipped(skipped, self.done.section.is_some()).await?;
         self.resumed = self.done.records;
         if self.resumed > 0 {
