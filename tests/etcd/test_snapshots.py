@@ -9,7 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from harness import ETCD_PROGRAMS, STORE, Etcd
 from test_stores import COMPACTED, WithDev, contents, post, request, wait_for_store, write
 
-LEASES = (7, 2**62, -5)
+# etcd 3.5.1 does not load leases with negative ids, not even from its own files.
+LEASES = (7, 2**62, 256)
 
 
 def etcdutl(*arguments):
