@@ -2,7 +2,7 @@
 //!
 //! * [`api`] is the port. It reaches the gateway's logins and admission through [`api::AccessControl`].
 //! * [`wire`] has the messages, and [`encoding`] their forms in gRPC and JSON.
-//! * `kv`, `lease`, `watch` and `concurrency` give the calls their meaning, as methods of [`Store`].
+//! * `kv`, `lease`, `watch`, `concurrency` and `snapshot` give the calls their meaning, as methods of [`Store`].
 //! * `keys`, `records` and `revision` define what a store keeps in native keys.
 //! * `backend` reads, commits and watches those keys through the gateway's core.
 //! * [`stores`] creates and removes stores.
@@ -26,6 +26,7 @@ mod lease;
 mod open_call;
 mod records;
 mod revision;
+mod snapshot;
 mod store;
 pub mod stores;
 mod watch;
