@@ -80,7 +80,7 @@ class CommandLine(unittest.TestCase):
             (["SELECT * FROM 'orders/' WHERE name = $1"], "$1"),
             (["SELECT * FROM 'orders/'", "--param", "unused"], "$1"),
             (["SELECT * FROM $1", "--param-json", "orders/"], "not JSON"),
-            (["SELECT * FROM 'orders/' ORDER BY name"], "LIMIT"),
+            (["SELECT * FROM 'orders/' ORDER BY name LIMIT -1"], "LIMIT"),
             (["SELECT * FROM 'orders/' WHERE " + "(" * 30_000], "line 1"),
             (["DELETE FROM 'orders/'"], "DELETE"),
             ([""], "line 1, column 1"),
@@ -128,7 +128,7 @@ class Rest(unittest.TestCase):
         for body, field in [
             ("{}", "body"),
             ('{"sql": "SELECT * FROM $1", "parameters": "a"}', "body"),
-            ('{"sql": "SELECT * FROM \'a\' OFFSET 1"}', "sql"),
+            ('{"sql": "SELECT * FROM \'a\' OFFSET -1"}', "sql"),
             (f'{{"sql": "SELECT * FROM \'a\' WHERE a IN ($1)", "parameters": [{deep}]}}', "parameters"),
         ]:
             for accept in ["application/json", LINES]:
