@@ -3,7 +3,7 @@
 //! Invariant: the store receives placement's answer, never the report of another node; without an answer the replica
 //! stays, and serves nothing.
 
-use crate::store::{Store, proves_removal};
+use crate::store::{Store, may_await_merge, proves_removal};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::LookupRangesRequest;
 use rangedb_types::{RangeDescriptor, RangeId};
@@ -36,7 +36,7 @@ async fn check_candidates(store: &Store, placement: &PlacementClient) {
         }
         // One in a round: after the loss of a majority, all replicas of the node are without a leader.
         if let Some(range_id) = leaderless.pop_first() {
-            check_candidate(store, placement, range_id).await;
+            check_candidate(store, placement, range_id, false).await;
             tokio::time::sleep(ROUND_INTERVAL).await;
         } else if pending.is_empty() {
             candidates.added().await;
@@ -48,7 +48,7 @@ async fn check_candidates(store: &Store, placement: &PlacementClient) {
         }
         let round: Vec<_> = pending.keys().copied().take(LOOKUPS_MAX).collect();
         for range_id in round {
-            let done = check_candidate(store, placement, range_id).await;
+            let done = check_candidate(store, placement, range_id, true).await;
             let rounds = pending.get_mut(&range_id).expect("inserted above");
             *rounds += 1;
             if done || *rounds >= ROUNDS_MAX {
@@ -59,7 +59,12 @@ async fn check_candidates(store: &Store, placement: &PlacementClient) {
 }
 
 /// Looks up a candidate. True if no further lookup is needed.
-async fn check_candidate(store: &Store, placement: &PlacementClient, range_id: RangeId) -> bool {
+async fn check_candidate(
+    store: &Store,
+    placement: &PlacementClient,
+    range_id: RangeId,
+    is_reported: bool,
+) -> bool {
     let Some(replica) = store.replica(range_id) else { return true };
     let own = replica.descriptor();
     let request = LookupRangesRequest {
@@ -80,7 +85,8 @@ async fn check_candidate(store: &Store, placement: &PlacementClient, range_id: R
     };
     let range = found.routes.first().and_then(|route| route.range.as_ref());
     let Some(Ok(newer)) = range.map(RangeDescriptor::try_from) else { return false };
-    let removed = proves_removal(&own, replica.replica_id(), &newer);
+    let removed = proves_removal(&own, replica.replica_id(), &newer)
+        && (is_reported || !may_await_merge(&own, replica.replica_id(), &newer));
     if removed {
         store.confirm_removal(range_id, newer);
     }

@@ -4,6 +4,7 @@
 use super::SimCluster;
 use super::clients::{KEYS, key};
 use crate::store::handle::{ReplicaHandle, ReplicaStatus};
+use crate::store::may_await_merge;
 use rangedb_replica::Input;
 use rangedb_replica::command::{BoundaryChange, SplitPart, SplitPlan};
 use rangedb_replica::membership::ReplicaChangeKind;
@@ -162,13 +163,16 @@ impl SimCluster {
     /// answer the removal is reported again later.
     pub(super) fn confirm_removals(&self, at: usize) {
         let Some(running) = &self.nodes[at].running else { return };
-        for candidate in running.store.take_removal_candidates() {
+        for (candidate, is_reported) in running.store.take_removal_candidates() {
             let start = candidate.descriptor().span.start.clone();
             let ranges = self.leaders().into_iter().map(|(_, handle)| handle.descriptor());
             let newest = ranges
                 .filter(|range| range.span.contains(&start))
                 .max_by_key(|range| (range.epoch.version, range.epoch.conf_version));
-            if let Some(newest) = newest {
+            if let Some(newest) = newest
+                && (is_reported
+                    || !may_await_merge(&candidate.descriptor(), candidate.replica_id(), &newest))
+            {
                 running.store.confirm_removal(candidate.range_id(), (*newest).clone());
             }
         }

@@ -55,7 +55,7 @@ pub use range_indexes::{IndexCursor, RangeIndexes};
 pub use rangedb_replica::{ProposeError, ReadError, WrittenKeys};
 pub use recovery::PointsSnapshot;
 pub use rejoining::mark_rejoining;
-pub use removal_candidates::{RemovalCandidates, proves_removal};
+pub use removal_candidates::{RemovalCandidates, may_await_merge, proves_removal};
 pub use settings::StoreSettings;
 pub use start::StoreOptions;
 

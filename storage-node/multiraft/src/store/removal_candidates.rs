@@ -66,6 +66,18 @@ pub fn proves_removal(
     }
 }
 
+/// True if `newer` has absorbed `own` and has a replica on the same node, which may still have to apply that merge. Then
+/// the lack of a leader removes nothing: the replica may have the freeze only in its log, and be the last copy of its keys.
+#[must_use]
+pub fn may_await_merge(
+    own: &RangeDescriptor,
+    replica_id: ReplicaId,
+    newer: &RangeDescriptor,
+) -> bool {
+    newer.range_id != own.range_id
+        && own.replica(replica_id).is_some_and(|it| newer.replica_on(it.node_id).is_some())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -83,6 +95,15 @@ mod tests {
             epoch: Epoch { version: epoch.0, conf_version: epoch.1 },
             replicas: replicas.iter().map(member).collect(),
         }
+    }
+
+    #[test]
+    fn a_replica_awaits_its_merge_only_on_a_node_of_the_merged_range() {
+        let own = range(1, "c", (3, 5), &[1, 2]);
+        let awaits = |newer| may_await_merge(&own, ReplicaId(2), &newer);
+        assert!(awaits(range(7, "a", (4, 1), &[1, 2])));
+        assert!(!awaits(range(7, "a", (4, 3), &[1, 3])), "the merged range has moved");
+        assert!(!awaits(range(1, "c", (3, 6), &[1, 2])), "it was not merged");
     }
 
     #[test]

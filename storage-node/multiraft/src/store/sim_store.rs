@@ -127,14 +127,13 @@ impl SimStore {
         self.confirm_removal(range_id, newer);
     }
 
-    /// Replicas that other nodes report as removed, or that have no leader.
-    pub fn take_removal_candidates(&self) -> Vec<Arc<ReplicaHandle>> {
+    /// Replicas that other nodes report as removed (true), or that have no leader (false).
+    pub fn take_removal_candidates(&self) -> Vec<(Arc<ReplicaHandle>, bool)> {
         let candidates = &self.shared.removal_candidates;
-        candidates
-            .take()
-            .into_iter()
-            .chain(candidates.take_leaderless())
-            .filter_map(|range_id| self.handle(range_id))
+        let reported = candidates.take().into_iter().map(|range_id| (range_id, true));
+        reported
+            .chain(candidates.take_leaderless().into_iter().map(|range_id| (range_id, false)))
+            .filter_map(|(range_id, is_reported)| Some((self.handle(range_id)?, is_reported)))
             .collect()
     }
 
