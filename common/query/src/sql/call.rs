@@ -102,7 +102,11 @@ impl Parser<'_> {
         let aggregate = Aggregate { function, of, is_distinct };
         let known = self.aggregates.iter().position(|it| *it == aggregate);
         self.aggregates.extend(known.is_none().then_some(aggregate));
-        Ok(Expression::Slot(known.unwrap_or(self.aggregates.len() - 1)))
+        let slot = known.unwrap_or(self.aggregates.len() - 1);
+        if matches!(function, Function::Min | Function::Max) {
+            return Ok(typing::typed_extreme(Expression::Slot(slot), &self.aggregates[slot].of));
+        }
+        Ok(Expression::Slot(slot))
     }
 
     fn cast(&mut self) -> Parsed<Expression> {

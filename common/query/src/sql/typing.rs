@@ -33,6 +33,27 @@ pub fn static_type(expression: &Expression) -> Option<StaticType> {
     }
 }
 
+/// True if the expression, or each result of `CASE` and `coalesce`, has this type or is `NULL`.
+fn is_always(expression: &Expression, wanted: StaticType) -> bool {
+    match expression {
+        Expression::Constant(Value::Null) => true,
+        Expression::Coalesce(all) => all.iter().all(|it| is_always(it, wanted)),
+        Expression::Case(all) => all.chunks(2).all(|it| is_always(&it[it.len() - 1], wanted)),
+        _ => static_type(expression) == Some(wanted),
+    }
+}
+
+/// The unchanged result of `min` or `max`, in a form that has the static type of their operand.
+pub fn typed_extreme(result: Expression, operand: &Expression) -> Expression {
+    if is_always(operand, StaticType::Condition) {
+        compare(result, Comparison::EQUAL, Expression::Constant(Value::Boolean(true)))
+    } else if is_always(operand, StaticType::Number) {
+        call(Scalar::Cast(Type::Numeric), vec![result])
+    } else {
+        result
+    }
+}
+
 /// Applies a conversion to the expression, or to each result of `CASE` and `coalesce`.
 fn convert(mut expression: Expression, conversion: fn(Expression) -> Expression) -> Expression {
     let is_case = match expression {

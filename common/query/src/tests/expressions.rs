@@ -88,6 +88,24 @@ fn clauses_filter_sort_and_cut_results() {
 }
 
 #[test]
+fn an_extreme_is_converted_like_its_operand() {
+    for (having, expected) in [
+        ("max(a > 1) = 1", "2 3"),
+        ("max(a > 1) = TRUE", "2 3"),
+        ("min(a > 1) + max(a > 2) = 1", "2"),
+        ("NOT max(a > 1)", "1"),
+        ("max(a % 2)", "1 3"),
+        ("NOT max(CASE WHEN s = 'y' THEN 1 ELSE 0 END)", "null 1 3"),
+        ("min(coalesce(a - 1, NULL))", "2 3"),
+        ("max(CASE WHEN a = 2 THEN s ELSE 0 END) = 'y'", "2"),
+    ] {
+        let sql = format!("SELECT a FROM '' GROUP BY a HAVING {having}");
+        assert_eq!(result(&sql, &ROWS), expected, "{having}");
+    }
+    assert_eq!(result("SELECT min(a > 1), max(a / 2) FROM ''", &ROWS), "false,1.5");
+}
+
+#[test]
 fn names_resolve_as_the_manual_says() {
     for (sql, expected) in [
         ("-a a FROM '' WHERE a > 1 ORDER BY a", "-3 -2"),
