@@ -95,6 +95,10 @@ case $part in
     operator-unit)
         operator_cargo test --profile operator --quiet
         ;;
+    reference)
+        build_tests dev
+        RANGEDB_BIN_DIR=$programs PYTHONPATH=tests/support python3 -B tests/reference/main.py "$@"
+        ;;
     python)
         build_tests dev
         CARGO_TARGET_DIR=$target_dir tests/python/run.sh debug
@@ -258,7 +262,7 @@ case $part in
     speed)
         build_tests speed
         RANGEDB_TEST_SPEED=1 run_long "$(listed speed)"
-        RANGEDB_TEST_SPEED=1 tests/etcd/run.sh maintenance "$target_dir/speed" -k check_perf
+        RANGEDB_TEST_SPEED=1 tests/etcd/run.sh maintenance "$target_dir/speed" -k test_check
         ;;
     *) die "there is no part '$part'; CONTRIBUTING.md lists them" ;;
 esac
