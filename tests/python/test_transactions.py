@@ -133,6 +133,18 @@ def test_the_example_of_the_readme_runs(database, monkeypatch, capsys):
         assert client.get("stock/apples") == b"2"
 
 
+def test_the_examples_of_the_manual_run(database, capsys):
+    # The page about keys comes first, because it connects.
+    pages = sorted((REPOSITORY / "docs/develop").glob("*.md"), key=lambda page: (page.stem[:4] != "keys", page))
+    names = {}
+    for page in pages:
+        for example in page.read_text().split("```python\n")[1:]:
+            exec(example.partition("```")[0].replace("127.0.0.1:8081", database.address), names)
+    with names["db"] as client:
+        assert client.get_many(["seats/1", "seats/2", "guests/bob"]) == [None, b"ann", b"admitted"]
+    assert "orders/1 250\n" in capsys.readouterr().out
+
+
 def test_as_many_seats_are_sold_as_there_are(database):
     example = [sys.executable, REPOSITORY / "client/python/examples/booking.py", database.address]
     done = subprocess.run(example, capture_output=True, text=True, timeout=300)
