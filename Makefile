@@ -25,7 +25,7 @@ RUN_TESTS = $(WITH_CACHE) tests/run.sh
 OR_SKIPPED = || { code=$$?; [[ $$code -eq 77 && $${CI:-} != true ]] || exit $$code; }
 
 .PHONY: help setup setup-test setup-compose run build-quick demo check test test-long chaos sim python-test typescript-test verify fix bench \
-	cluster clean deny blackbox image operator-image up down compose-test systemd-test load-test upgrade-test package package-test
+	cluster clean deny blackbox image operator-image up down compose-test systemd-test load-test upgrade-test package package-test reference
 # The steps of `test` share the processors and one build.
 .NOTPARALLEL:
 
@@ -94,6 +94,7 @@ check: verify ## Lints, house rules, unit tests and simulations of single layers
 
 test: verify ## Those, fixed seeds of the simulation, and the tests of whole clusters and of the Python and TypeScript clients
 	@$(RUN_TESTS) short
+	@$(RUN_TESTS) reference
 	@$(RUN_TESTS) model-short
 	@$(RUN_TESTS) operator-unit
 	@$(RUN_TESTS) replication-drill
@@ -151,6 +152,9 @@ fix: setup ## Format, and apply what the linter can mend by itself
 	$(RUN_CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 	$(CARGO) fmt $(OPERATOR)
+
+reference: setup-test ## Rewrite the commands, settings and errors in docs/reference from the code
+	@$(RUN_TESTS) reference --write
 
 deny: ## Check licences, bans and sources of all dependencies
 	@$(CARGO) deny --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-deny

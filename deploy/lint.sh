@@ -33,6 +33,8 @@ copy_python_source "$work/source"
     --target "$work/built" "$work/source/client/python"
 cd "$work/built"
 "$tools/mypy" --config-file "$repository/client/python/pyproject.toml" rangedb "$repository/client/python/examples"
+MYPYPATH=$repository/tests/support "$tools/mypy" --strict --follow-imports silent --untyped-calls-exclude launcher \
+    "$repository/tests/reference"
 
 cd "$repository"
 tools=$(deploy/node-tools.sh)

@@ -13,7 +13,7 @@ replicationFactor: 3
 # For all three kinds of processes:
 #   memory     request and limit of the container. `memory_limit` of the process is three quarters of it
 #   cpu        request of the container. It has no limit, because throttling delays Raft's heartbeats
-#   settings   further settings of docs/reference/reference.md, for example {log.format: json}
+#   settings   further settings of docs/reference/settings.md, for example {log.format: json}
 placement:
   replicas: 3
   # The id of the member in each pod; default: 1, 2, 3 … A member whose volume is lost needs a new one.
