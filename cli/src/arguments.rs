@@ -1,5 +1,6 @@
 //! The command line. It adds the commands that exist only outside the shell to those of `command`.
 
+use crate::data::lock;
 use crate::support::options::Options;
 use crate::support::{completions, help, prefix_flag};
 use crate::{command, shell};
@@ -45,6 +46,8 @@ pub enum TopCommand {
     Shell(shell::ShellArguments),
     #[command(flatten)]
     Client(Box<command::Command>),
+    /// Run a command while holding a lock
+    Lock(lock::LockArguments),
     /// Print the script that completes commands and flags in bash, zsh or fish
     Completions(completions::CompletionsArguments),
     /// Write the man pages of all commands into a folder

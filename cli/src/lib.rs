@@ -1,6 +1,7 @@
 //! The command-line client, for administrators and scripts.
 //!
-//! Invariants: stdout contains only data, all messages go to stderr; exit codes are those of [`exit::Exit`].
+//! Invariants: stdout contains only data, all messages go to stderr; exit codes are those of [`exit::Exit`], or that
+//! of the command that `lock` runs.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
@@ -31,6 +32,7 @@ pub fn run(Arguments { options, command }: Arguments) -> Result<(), Failure> {
         TopCommand::Completions(shell) => completions::print(&shell, Arguments::command()),
         TopCommand::ManPages(pages) => completions::write_man_pages(&pages, Arguments::command()),
         TopCommand::Shell(arguments) => block_on(shell::run(arguments, &options)),
+        TopCommand::Lock(arguments) => block_on(data::lock::run(arguments, &options)),
         TopCommand::Client(command) => block_on(command::run(*command, &options)),
     }
 }

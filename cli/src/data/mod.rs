@@ -3,6 +3,7 @@
 pub mod batch;
 pub mod increment;
 pub mod keys;
+pub mod lock;
 pub mod query;
 pub mod txn;
 pub mod watch;

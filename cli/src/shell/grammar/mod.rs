@@ -20,7 +20,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 /// Commands of the CLI that do not run in a shell.
-const OUTSIDE: [&str; 5] = ["server", "dev", "shell", "completions", "man-pages"];
+const OUTSIDE: [&str; 6] = ["server", "dev", "shell", "lock", "completions", "man-pages"];
 /// Commands that become steps of the current transaction.
 const STEPS: [&str; 4] = ["put", "get", "delete", "range"];
 /// Commands that write keys, and that a rollback would not undo; and queries, which would not see the transaction.

@@ -1,0 +1,101 @@
+"""`rangedb-cli lock`. All processes of a command share its stdout, so the end of that shows that none is left."""
+
+import os
+import pty
+import signal
+import subprocess
+from subprocess import PIPE
+
+import pytest
+from launcher import program, wait_until
+
+LIMIT = 60
+STUBBORN_CHILD = "(trap '' TERM; echo started; sleep 100) & wait"
+
+
+@pytest.fixture
+def command(database, prefix):
+    return [program("rangedb-cli"), "--endpoints", database.address, "lock", prefix]
+
+
+@pytest.fixture
+def start(command):
+    started = []
+
+    def start(script, *flags):
+        words = ["env", "--default-signal", *command, *flags, "--", "sh", "-c", script]
+        started.append(subprocess.Popen(words, stdin=PIPE, stdout=PIPE, stderr=PIPE, text=True))
+        return started[-1]
+
+    yield start
+    for process in started:
+        process.kill()
+        process.wait()
+
+
+def finish(process, typed=None):
+    out, errors = process.communicate(typed, LIMIT)
+    return process.returncode, out, errors
+
+
+def test_commands_take_turns_and_get_growing_tokens(start, client, prefix):
+    script = "echo $RANGEDB_LOCK_TOKEN; read code; exit $code"
+    first = start(script)
+    token = int(first.stdout.readline())
+    assert client.elect(prefix).leader().token == token and client.try_lock(prefix) is None
+    second = start(script)
+    code, out, errors = finish(start(script, "--wait", "0s"))
+    assert (code, out) == (1, "") and "another holder" in errors
+    assert finish(first, "42\n") == (42, "", "")
+    code, out, _ = finish(second, "0\n")
+    assert code == 0 and int(out) > token and client.count(prefix=prefix) == 0
+
+
+def test_arguments_are_passed_unchanged_and_a_missing_program_leaves_no_lock(command, client, prefix):
+    words = ["printf", "%s|", "--prefix", "-h", "--", "a b", b"\xff"]
+    assert subprocess.check_output([*command, "--", *words], timeout=LIMIT) == b"--prefix|-h|--|a b|\xff|"
+    missing = subprocess.run([*command, "--", "no-such-program"], capture_output=True, timeout=LIMIT)
+    assert missing.returncode == 2 and b"no-such-program" in missing.stderr and client.count(prefix=prefix) == 0
+
+
+@pytest.mark.parametrize("sent, code", [(signal.SIGTERM, 143), (signal.SIGINT, -signal.SIGINT), (signal.SIGHUP, 9)])
+def test_signals_reach_the_command_and_its_children_end_with_it(start, client, prefix, sent, code):
+    process = start("trap 'exit 9' HUP; (trap '' HUP; echo started; exec sleep 100) & wait")
+    process.stdout.readline()
+    process.send_signal(sent)
+    assert finish(process)[0] == code and client.count(prefix=prefix) == 0
+
+
+def test_a_lost_lock_ends_the_command_and_a_child_that_ignores_sigterm(start, client, prefix):
+    process = start(f"trap 'echo terminated; exit 0' TERM; {STUBBORN_CHILD}", "--ttl", "3s")
+    process.stdout.readline()
+    client.delete_range(prefix=prefix)
+    with client.lock(prefix) as next_holder:
+        code, out, errors = finish(process)
+        assert (code, out) == (6, "terminated\n") and "lost" in errors
+        assert next_holder.put(prefix, "still held")
+
+
+def test_the_command_does_not_outlive_a_killed_cli(start, client, prefix):
+    process = start(STUBBORN_CHILD, "--ttl", "3s")
+    process.stdout.readline()
+    lease, token = client.get_entries([f"{prefix}/.lock/lease", f"{prefix}/.lock/token"])
+    wait_until("the lock is renewed", lambda: client.get_entry(lease.key).version > token.version)
+    process.kill()
+    assert finish(process)[0] == -signal.SIGKILL
+
+
+def test_the_command_reads_the_terminal_despite_ctrl_z_and_gives_it_back(command):
+    keyboard, terminal = pty.openpty()
+    echo = "read line; echo $line"
+    script = f"\"$@\" -- sh -c '{echo}; {echo}'; {echo}"
+    words = ["setsid", "--ctty", "sh", "-c", script, "sh", *command]
+    process = subprocess.Popen(words, stdin=terminal, stdout=PIPE, text=True)
+    try:
+        os.write(keyboard, b"one\n")
+        assert process.stdout.readline() == "one\n"
+        os.write(keyboard, b"\x1atwo\nthree\n")
+        assert finish(process)[:2] == (0, "two\nthree\n")
+    finally:
+        os.close(keyboard)
+        os.close(terminal)
