@@ -14,5 +14,7 @@ replace_links "$work/README.md" client/typescript
 mkdir -p "$out"
 cd "$work"
 "$tools/.bin/tsc" --project . --noEmit false >&2
+"$tools/.bin/tsc" --project . --noEmit false --module commonjs --verbatimModuleSyntax false --outDir dist/commonjs >&2
+echo '{"type": "commonjs", "sideEffects": false}' >dist/commonjs/package.json
 package=$(npm pack --loglevel error --pack-destination "$out")
 echo "$out/$package"

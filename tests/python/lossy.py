@@ -12,6 +12,7 @@ METHODS = {
     "/rangedb.v1.KeyValue/Get",
     "/rangedb.v1.KeyValue/Put",
     "/rangedb.v1.KeyValue/Delete",
+    "/rangedb.v1.KeyValue/DeleteRange",
     "/rangedb.v1.KeyValue/Increment",
     "/rangedb.v1.KeyValue/BatchGet",
     "/rangedb.v1.KeyValue/Conditional",

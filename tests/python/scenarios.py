@@ -49,6 +49,10 @@ async def result_of(result):
     return await result if inspect.isawaitable(result) else result
 
 
+async def list_of(items):
+    return [item async for item in items] if isinstance(items, AsyncIterator) else list(items)
+
+
 def run_blocking(coroutine):
     try:
         coroutine.send(None)
@@ -115,13 +119,21 @@ class Steps:
     async def do_delete(self, key, if_version=None):
         return await result_of(self.target.delete(self.key(key), **self.conditions(if_version)))
 
-    async def do_get(self, key, value):
-        assert await result_of(self.target.get(self.key(key))) == to_bytes(value)
+    def moment(self, at):
+        return {} if at is None else {"at": self.versions[at]}
 
-    async def do_range(self, entries, limit=None, reverse=False, keys_only=False, **bounds):
-        span = {name: self.key(bound) for name, bound in bounds.items()}
-        found = await result_of(self.target.range(**span, limit=limit, reverse=reverse, keys_only=keys_only))
-        found = [entry async for entry in found] if isinstance(found, AsyncIterator) else list(found)
+    def span(self, bounds):
+        return {name: self.key(bound) for name, bound in bounds.items()}
+
+    async def do_get(self, key, value, at=None):
+        assert await result_of(self.target.get(self.key(key), **self.moment(at))) == to_bytes(value)
+
+    async def do_get_many(self, keys, values):
+        assert await result_of(self.target.get_many(map(self.key, keys))) == list(map(to_bytes, values))
+
+    async def do_range(self, entries, limit=None, reverse=False, keys_only=False, at=None, **bounds):
+        options = dict(**self.span(bounds), **self.moment(at), limit=limit, reverse=reverse, keys_only=keys_only)
+        found = await list_of(self.target.range(**options))
         assert [entry[:2] for entry in found] == [(self.key(key), to_bytes(value)) for key, value in entries]
 
 
@@ -134,24 +146,35 @@ class TransactionSteps(Steps):
 
 
 class ClientSteps(Steps):
-    async def do_get(self, key, value, version=None, expires=None):
-        await super().do_get(key, value)
-        entry = await result_of(self.target.get_entry(self.key(key)))
+    async def do_get(self, key, value, version=None, expires=None, at=None):
+        await super().do_get(key, value, at)
+        entry = await result_of(self.target.get_entry(self.key(key), **self.moment(at)))
         assert version is None or entry.version == self.versions[version]
         assert expires is None or (entry.ttl is not None) == expires
 
     async def do_set_ttl(self, key, ttl_ms):
-        return await result_of(self.target.set_ttl(self.key(key), ttl_ms / 1000))
+        return await result_of(self.target.set_ttl(self.key(key), ttl_ms and ttl_ms / 1000))
 
-    async def do_batch(self, writes):
-        return await result_of(self.target.batch({self.key(key): to_bytes(value) for key, value in writes}))
+    async def do_delete_range(self, **bounds):
+        return await result_of(self.target.delete_range(**self.span(bounds)))
+
+    def condition(self, key, version=None, value=None, exists=None):
+        version = version and self.versions[version]
+        return rangedb.Condition(self.key(key), version=version, value=to_bytes(value), exists=exists)
+
+    async def do_batch(self, writes, conditions=()):
+        writes = {self.key(key): to_bytes(value) for key, value in writes}
+        return await result_of(self.target.batch(writes, conditions=[self.condition(**it) for it in conditions]))
+
+    async def do_query(self, sql, parameters, rows):
+        assert await list_of(self.target.query_stream(sql.replace("PREFIX/", self.prefix.decode()), parameters)) == rows
 
     async def do_increment(self, key, by, ttl_ms=None, value=None):
         total = await result_of(self.target.increment(self.key(key), int(by), **seconds(ttl=ttl_ms)))
         assert value is None or total == int(value)
 
-    async def do_count(self, prefix, count):
-        assert await result_of(self.target.count(prefix=self.key(prefix))) == count
+    async def do_count(self, prefix, count, at=None):
+        assert await result_of(self.target.count(prefix=self.key(prefix), **self.moment(at))) == count
 
     async def do_transact(self, runs, guard=None, **options):
         began = []
@@ -170,9 +193,9 @@ class ClientSteps(Steps):
             raise
         assert len(began) == len(runs)
 
-    async def do_watch(self, handle, prefix, after=None, previous=False):
+    async def do_watch(self, handle, after=None, previous=False, kinds=(), **bounds):
         version = 0 if after is None else self.versions[after]
-        watch = self.target.watch(self.key(prefix), after_version=version, previous=previous)
+        watch = self.target.watch(**self.span(bounds), kinds=kinds, after_version=version, previous=previous)
         self.scenario.watches[handle] = await result_of(watch)
 
     async def do_changes(self, handle, changes):

@@ -2,6 +2,7 @@
 
 import asyncio
 import pickle
+from unittest import mock
 
 import pytest
 from databases import START_SECONDS, STOP_SECONDS, SecureDatabase
@@ -49,6 +50,32 @@ def test_files_are_read_as_windows_saves_them(secure, monkeypatch, tmp_path, enc
     with Client(secure.address, certs_dir=tmp_path, timeout=START_SECONDS) as client:
         client.put("saved", encoding)
         assert client.get("saved") == encoding.encode()
+
+
+@pytest.fixture
+def auth(secure):
+    with Client(secure.address, certs_dir=secure.certs, api_key=secure.admin_key, timeout=START_SECONDS) as admin:
+        admin.get("k")
+        yield auth_pb2_grpc.AuthStub(admin._gateways._gateways[0].channel)
+
+
+def test_a_login_is_renewed_for_calls_and_watches(secure, auth):
+    auth.PutUser(auth_pb2.PutUserRequest(name="ann", password="correct horse", roles=["writer"], set_roles=True, create=True))
+    options = {"certs_dir": secure.certs, "timeout": START_SECONDS}
+
+    async def count():
+        async with AsyncClient(secure.address, login=("ann", "correct horse"), **options) as client:
+            with mock.patch.object(gateway := client._gateways._create_gateways()[0], "auth", wraps=gateway.auth) as spy:
+                return max(await asyncio.gather(*(client.increment("n") for _ in range(20)))), spy.Login.call_count
+
+    assert asyncio.run(count()) == (20, 1)
+    with Client(secure.address, login=("ann", "correct horse"), **options) as ann, ann.watch(key="n") as changes:
+        auth.RevokeTokens(auth_pb2.RevokeTokensRequest(username="ann"))
+        assert ann.increment("n") == 21 and next(changes).value == b"21"
+    with Client(secure.address, login=("ann", "wrong horse"), **options) as client, pytest.raises(NotAuthenticated):
+        client.put("n", "0")
+    with pytest.raises(InvalidArgument, match="only sent over TLS"):
+        Client(secure.address, login=("ann", "correct horse"))
 
 
 def test_missing_and_wrong_credentials_are_refused(secure):

@@ -20,6 +20,29 @@ async function connect(options) {
 }
 
 describe("client", { concurrency: true }, () => {
+  it("reads 10,000 keys at once, and earlier versions of keys", async () => {
+    const [db, prefix] = await connect({ timeoutMs: 60_000 });
+    const keys = Array.from({ length: 10_000 }, (_, number) => prefix + number);
+    const at = await db.put(keys[9_999], "old");
+    await db.put(keys[9_999], "new");
+    deepEqual((await db.getMany(keys)).slice(-2), [undefined, "new"]);
+    deepEqual(await db.getMany(keys.slice(-2), { at }), [undefined, "old"]);
+    for (const wrong of ["key", [...keys, "more"]]) await rejects(db.getMany(wrong), InvalidArgumentError);
+  });
+
+  it("runs a transaction again if a checked key has changed", async () => {
+    const [db, prefix] = await connect();
+    const [a, b] = [`${prefix}a`, `${prefix}b`];
+    let runs = 0;
+    const run = async (txn) => {
+      if (++runs === 1) await db.put(a, "changed");
+      txn.put(b, String(runs));
+      for (const key of [a, b]) txn.check(key);
+    };
+    await db.transact(run, { isolation: "snapshot" });
+    deepEqual(await db.getMany([a, b]), ["changed", "2"]);
+  });
+
   it("addresses keys that URLs and objects would change", async () => {
     const [db] = await connect();
     const keys = [

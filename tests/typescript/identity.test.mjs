@@ -16,7 +16,7 @@ const CALLER = `
   const headers = { Authorization: "Bearer " + KEY, "Content-Type": "application/json" };
   const create = (path, body) => fetch("https://" + ADDRESS + path, { method: "PUT", headers, body: JSON.stringify(body) });
   const login = { username: "ann", password: "correct horse" };
-  await create("/auth/roles/own", { grants: ["write:own/"] });
+  await create("/auth/roles/own", { grants: ["write:own/", "read:shared/"] });
   await create("/auth/users/ann", { password: login.password, roles: ["own"] });
 
   let [logins, isSpoilt] = [0, false];
@@ -27,7 +27,7 @@ const CALLER = `
   const ann = new Client(ADDRESS, { login, fetch: spoiling });
   const outcomes = await Promise.all([ann.put("own/b", "2"), ann.lock("own/job"), ann.get("other")].map(outcome));
   isSpoilt = true;
-  outcomes.push(await ann.get("own/b"), logins);
+  outcomes.push((await ann.getMany(["own/b", "shared/a"]))[0], logins);
   outcomes.push(await outcome(new Client(ADDRESS, { apiKey: async () => KEY }).count()));
   outcomes.push(await outcome(new Client("https://" + ADDRESS).get("own/a")));
   outcomes.push(await outcome(new Client(ADDRESS, { login: { ...login, password: "wrong horse" } }).get("own/a")));

@@ -23,6 +23,8 @@ export function connect(endpoints: types.Endpoints): rangedb.Client[] {
 export async function reads(db: rangedb.Client, key: types.Data): Promise<void> {
   (await db.get(key, read)) satisfies string | undefined;
   (await db.getBytes(key, read)) satisfies Uint8Array | undefined;
+  (await db.getMany([key], { at: 1n })) satisfies (string | undefined)[];
+  (await db.getEntries([key])) satisfies (types.Entry | undefined)[];
   (await db.getEntry(key, read)) satisfies types.Entry | undefined;
   (await db.count({ ...bounds, ...read })) satisfies number;
   const entries: types.Entries = db.range({ ...query, ...read });
@@ -74,7 +76,8 @@ export async function writes(db: rangedb.Client, all: types.Writes): Promise<big
 
 export function transactions(db: rangedb.Client, isolation: types.Isolation): Promise<string | undefined> {
   const run = async (txn: types.Transaction) => {
-    await Promise.all([txn.getBytes("a"), txn.getEntry("a"), txn.range(query).toArray()]);
+    txn.check("a");
+    await Promise.all([txn.getBytes("a"), txn.getMany(["a"]), txn.getEntry("a"), txn.range(query).toArray()]);
     txn.put("a", "1", { ttlMs: 1 });
     txn.delete("b");
     return txn.get("a");

@@ -2,7 +2,7 @@
 
 import { equal, ok } from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { readFileSync } from "node:fs";
+import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { describe, it } from "node:test";
 import { promisify } from "node:util";
@@ -21,6 +21,19 @@ describe("package", { concurrency: true }, () => {
       equal(code, undefined, stdout);
     });
   }
+
+  it("compiles and runs from CommonJS", async () => {
+    const run = promisify(execFile);
+    writeFileSync(
+      "required.cts",
+      `import { Client } from "rangedb";
+      new Client("${(await database()).url}").increment("commonjs").then((sum: bigint) => console.log(String(sum)));`,
+    );
+    await run(join(tools, ".bin/tsc"), ["--strict", "--module", "node16", "--types", "", "required.cts"]);
+    // Where Node can require an ES module, it would not load the files for CommonJS.
+    const flags = process.features.require_module ? ["--no-experimental-require-module"] : [];
+    equal((await run(process.execPath, [...flags, "required.cjs"])).stdout, "1\n");
+  });
 
   it("has the version of the programs", async () => {
     const { version } = JSON.parse(readFileSync("node_modules/rangedb/package.json", "utf8"));

@@ -52,6 +52,10 @@ class Scenario {
     return this.versions.get(name);
   }
 
+  moment(at) {
+    return at === undefined ? {} : { at: this.version(at) };
+  }
+
   condition({ if_version }) {
     return if_version === undefined ? {} : { ifVersion: this.version(if_version) };
   }
@@ -99,30 +103,53 @@ const STEPS = {
   set_ttl(step) {
     return this.db.setTtl(this.key(step.key), step.ttl_ms);
   },
+  delete_range({ prefix, start, end }) {
+    return this.db.deleteRange({ prefix: this.key(prefix), start: this.key(start), end: this.key(end) });
+  },
   batch(step) {
-    return this.db.batch(step.writes.map(([key, value]) => [this.key(key), data(value)]));
+    const conditions = step.conditions?.map(({ key, version, value, ...others }) => ({
+      key: this.key(key),
+      ...(version !== undefined && { version: this.version(version) }),
+      ...(value !== undefined && { value: data(value) }),
+      ...others,
+    }));
+    return this.db.batch(
+      step.writes.map(([key, value]) => [this.key(key), data(value)]),
+      { conditions },
+    );
+  },
+  async get_many(step, target) {
+    const keys = step.keys.map((key) => this.key(key));
+    const isBinary = step.values.some((value) => value?.hex);
+    const found = isBinary ? (await target.getEntries(keys)).map((it) => it?.valueBytes) : await target.getMany(keys);
+    deepEqual(found.map(hex), step.values.map(data).map(hex));
+  },
+  async query({ sql, parameters, rows }) {
+    const found = [];
+    for await (const row of await this.db.queryStream(sql.replace("PREFIX/", this.prefix), parameters)) found.push(row);
+    deepEqual(found, rows);
   },
   async increment({ key, by, ttl_ms, value }) {
     const sum = await this.db.increment(this.key(key), BigInt(by), { ttlMs: ttl_ms });
     if (value !== undefined) equal(sum, BigInt(value));
   },
-  async get({ key, value, version, expires }, target) {
-    const entry = await target.getEntry(this.key(key));
+  async get({ key, value, version, expires, at }, target) {
+    const entry = await target.getEntry(this.key(key), this.moment(at));
     equal(hex(entry?.valueBytes), hex(data(value)));
     if (typeof value === "string") equal(entry.value, value);
     if (version) equal(entry.version, this.version(version));
     if (expires !== undefined) equal(entry.ttlMs > 0, expires);
   },
-  async range({ prefix, start, end, limit, reverse, keys_only: keysOnly, entries }, target) {
+  async range({ prefix, start, end, limit, reverse, keys_only: keysOnly, entries, at }, target) {
     const bounds = { prefix: this.key(prefix), start: this.key(start), end: this.key(end) };
-    const found = await target.range({ ...bounds, limit, reverse, keysOnly }).toArray();
+    const found = await target.range({ ...bounds, limit, reverse, keysOnly, ...this.moment(at) }).toArray();
     deepEqual(
       found.map((entry) => [hex(entry.keyBytes), hex(entry.valueBytes)]),
       entries.map(([key, value]) => [hex(this.key(key)), keysOnly ? "" : hex(data(value))]),
     );
   },
   async count(step) {
-    equal(await this.db.count({ prefix: this.key(step.prefix) }), step.count);
+    equal(await this.db.count({ prefix: this.key(step.prefix), ...this.moment(step.at) }), step.count);
   },
   async transact({ runs, isolation, guard }) {
     let count = 0;
@@ -136,8 +163,9 @@ const STEPS = {
   fail() {
     throw new ApplicationError();
   },
-  async watch({ handle, prefix, after, previous }) {
-    this.handles.set(handle, await this.db.watch({ prefix: this.key(prefix), after: this.version(after), previous }));
+  async watch({ handle, prefix, key, kinds, after, previous }) {
+    const keys = key === undefined ? { prefix: this.key(prefix) } : { key: this.key(key) };
+    this.handles.set(handle, await this.db.watch({ ...keys, kinds, after: this.version(after), previous }));
   },
   async changes(step) {
     for (const plain of step.changes) {

@@ -28,7 +28,9 @@ import {
   READ_OPTIONS,
   type ReadOptions,
   readCount,
+  readKeys,
   readRange,
+  toKeys,
 } from "./reads.js";
 import { type ClientOptions, type Endpoints, settingsOf } from "./settings.js";
 import { type TransactOptions, transact, workOf } from "./transact.js";
@@ -76,6 +78,16 @@ export class Client implements AsyncDisposable {
   async getEntry(key: Data, options: ReadOptions = {}): Promise<Entry | undefined> {
     checkOptions(options, READ_OPTIONS);
     return this.#gateways.call(getCall(toKey(key), options), this.#gateways.limit(options));
+  }
+
+  /** Returns the values of up to 10,000 keys at one version, as text, in the order of the keys. */
+  async getMany(keys: readonly Data[], options?: Omit<ReadOptions, "maxAgeMs">): Promise<(string | undefined)[]> {
+    return (await this.getEntries(keys, options)).map((entry) => entry?.value);
+  }
+
+  async getEntries(keys: readonly Data[], options: Omit<ReadOptions, "maxAgeMs"> = {}): Promise<(Entry | undefined)[]> {
+    checkOptions(options, ["at", ...CALL_OPTIONS]);
+    return readKeys(this.#gateways, toKeys(keys), options);
   }
 
   /** The entries of a range, all at one version. They are fetched page by page; `timeoutMs` applies to each. */

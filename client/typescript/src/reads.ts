@@ -1,7 +1,18 @@
 // Reads of keys and ranges. Owns: their requests, and the pages of a range. Must not know: transactions. Invariant: all
 // pages of a range show one version.
 
-import { BOUNDS, type Bounds, pathOf, type Span, toMs, toVersion, type Version } from "./data.js";
+import {
+  BOUNDS,
+  type Bounds,
+  type Data,
+  pathOf,
+  type Span,
+  toBase64,
+  toKey,
+  toMs,
+  toVersion,
+  type Version,
+} from "./data.js";
 import { type Entry, type EntryJson, entryOf, record } from "./entry.js";
 import { InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type Call, type CallOptions, type Gateways } from "./gateways.js";
@@ -34,6 +45,7 @@ interface PageJson {
 export const READ_OPTIONS = ["at", "maxAgeMs", ...CALL_OPTIONS];
 export const RANGE_QUERY = [...BOUNDS, "limit", "reverse", "keysOnly"];
 const PAGE_ENTRIES_MAX = 1000;
+const KEYS_MAX = 10_000;
 
 export function momentOf({ at, maxAgeMs }: ReadOptions): Record<string, bigint | number | undefined> {
   return {
@@ -51,6 +63,28 @@ export function getCall(key: Uint8Array, options: ReadOptions): Call<Entry | und
     return record({ key, value: new Uint8Array(await response.arrayBuffer()) }, { version: BigInt(version), ttlMs });
   };
   return { method: "GET", path: pathOf("/keys", key, momentOf(options)), read, ifAbsent: () => undefined };
+}
+
+export function toKeys(keys: readonly Data[]): Uint8Array[] {
+  if (Array.isArray(keys) && keys.length <= KEYS_MAX) return Array.from(keys, (key) => toKey(key));
+  throw new InvalidArgumentError(`keys must be an array of at most ${KEYS_MAX} keys`, "keys");
+}
+
+/** A batch reads only the latest version, so an earlier one takes a request for each key. */
+export async function readKeys(
+  gateways: Gateways,
+  keys: Uint8Array[],
+  options: ReadOptions,
+): Promise<(Entry | undefined)[]> {
+  const limit = gateways.limit(options);
+  if (options.at !== undefined || keys.length === 0) {
+    return Promise.all(keys.map((key) => gateways.call(getCall(key, options), limit)));
+  }
+  // The answer has the entry of each condition, whether it holds or not.
+  const body = JSON.stringify({ conditions: keys.map((key) => ({ key_base64: toBase64(key), exists: true })) });
+  const read = async (response: Response): Promise<(EntryJson | null)[]> => (await response.json()).current;
+  const values = await gateways.call({ method: "POST", path: "/batch", body, read }, limit);
+  return values.map((value, index) => (value ? entryOf(value, keys[index]) : undefined));
 }
 
 export function readCount(gateways: Gateways, span: Span, options: ReadOptions): Promise<number> {

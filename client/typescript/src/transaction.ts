@@ -26,6 +26,7 @@ import {
   type RangeQuery,
   type ReadOptions,
   readRange,
+  toKeys,
   toLimit,
 } from "./reads.js";
 
@@ -35,15 +36,19 @@ export interface Transaction {
   get(key: Data): Promise<string | undefined>;
   getBytes(key: Data): Promise<Uint8Array | undefined>;
   getEntry(key: Data): Promise<Entry | undefined>;
+  /** Returns the values of several keys as text, in the order of the keys. */
+  getMany(keys: readonly Data[]): Promise<(string | undefined)[]>;
   /** The entries of a range. All of them are read at once, so give large ranges a `limit`. */
   range(query?: RangeQuery): Entries;
   /** Writes a key at the commit. It expires `ttlMs` after that. */
   put(key: Data, value: Data, options?: { ttlMs?: number | undefined }): void;
   /** Deletes a key at the commit. */
   delete(key: Data): void;
+  /** Makes a concurrent write of the key a conflict. Serializable transactions do this for all their reads. */
+  check(key: Data): void;
 }
 
-/** Without a value, a delete. */
+/** Without a value, a delete or a check. */
 interface OwnWrite {
   key: Uint8Array;
   value?: Uint8Array;
@@ -63,6 +68,7 @@ export class TransactionRun implements Transaction {
   readonly #options: ReadOptions;
   /** Keys are in base64 here. */
   readonly #writes = new Map<string, OwnWrite>();
+  readonly #checks = new Map<string, OwnWrite>();
   readonly #keysRead = new Set<string>();
   readonly #spansRead: Span[] = [];
   #pendingReads = 0;
@@ -93,6 +99,10 @@ export class TransactionRun implements Transaction {
     });
   }
 
+  async getMany(keys: readonly Data[]): Promise<(string | undefined)[]> {
+    return Promise.all(toKeys(keys).map((key) => this.get(key)));
+  }
+
   range(query: RangeQuery = {}): Entries {
     checkOptions(query, RANGE_QUERY);
     const span = toSpan(query);
@@ -111,6 +121,12 @@ export class TransactionRun implements Transaction {
     this.#write({ key: toKey(key) });
   }
 
+  check(key: Data): void {
+    this.#checkOpen();
+    const bytes = toKey(key);
+    this.#checks.set(toBase64(bytes), { key: bytes });
+  }
+
   close(): void {
     this.#isOpen = false;
   }
@@ -121,9 +137,11 @@ export class TransactionRun implements Transaction {
       // As in `keys.forEach(async …)`: the writes that depend on these reads would be missing.
       throw new InvalidArgumentError("the function of transact must await its reads; nothing was written", "run");
     }
-    const sorted = [...this.#writes].sort(([, a], [, b]) => compare(a.key, b.key));
+    const sorted = [...new Map([...this.#checks, ...this.#writes])].sort(([, a], [, b]) => compare(a.key, b.key));
     const writes = sorted.map(([key_base64, { value, ttlMs }]) =>
-      value ? { op: "put", key_base64, value_base64: toBase64(value), ttl_ms: ttlMs } : { op: "delete", key_base64 },
+      value
+        ? { op: "put", key_base64, value_base64: toBase64(value), ttl_ms: ttlMs }
+        : { op: this.#writes.has(key_base64) ? "delete" : "check", key_base64 },
     );
     const keys = [...this.#keysRead].map((key_base64) => ({ key_base64 }));
     const spans = this.#spansRead.map(({ start, end }) => ({
@@ -135,7 +153,8 @@ export class TransactionRun implements Transaction {
 
   /** The spans in which the run could have a conflict. */
   spans(withReads: boolean): Span[] {
-    const keys = [...new Set([...this.#writes.keys(), ...(withReads ? this.#keysRead : [])])].map(fromBase64);
+    const committed = [...this.#writes.keys(), ...this.#checks.keys()];
+    const keys = [...new Set([...committed, ...(withReads ? this.#keysRead : [])])].map(fromBase64);
     return [...keys.map((key) => ({ start: key, end: append(key, "\0") })), ...(withReads ? this.#spansRead : [])];
   }
 

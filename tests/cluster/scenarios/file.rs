@@ -17,12 +17,15 @@ pub struct Scenario {
 pub enum Action {
     Put,
     Delete,
+    DeleteRange,
     SetTtl,
     Batch,
     Increment,
     Get,
+    GetMany,
     Range,
     Count,
+    Query,
     Transact,
     Watch,
     Changes,
@@ -73,6 +76,12 @@ pub struct Step {
     pub end: Data,
     pub value: Option<Data>,
     pub writes: Vec<(Data, Option<Data>)>,
+    pub conditions: Vec<KeyCondition>,
+    pub keys: Vec<Data>,
+    pub at: Option<String>,
+    pub sql: String,
+    pub parameters: Vec<serde_json::Value>,
+    pub kinds: Option<Vec<String>>,
     pub by: String,
     pub ttl_ms: Option<u64>,
     pub timeout_ms: Option<u64>,
@@ -94,6 +103,8 @@ pub struct Step {
     pub version: Option<String>,
     pub expires: Option<bool>,
     pub entries: Vec<(Data, Data)>,
+    pub values: Vec<Option<Data>>,
+    pub rows: Vec<serde_json::Value>,
     pub count: u64,
     pub changes: Vec<ExpectedChange>,
     pub acquired: bool,
@@ -104,9 +115,21 @@ impl Step {
         self.value.as_ref().map(|value| value.0.clone())
     }
 
+    pub fn values(&self) -> Vec<Option<Bytes>> {
+        self.values.iter().map(|value| value.as_ref().map(|value| value.0.clone())).collect()
+    }
+
     pub fn required_value(&self) -> Result<Bytes> {
         self.value().context("the step has no value")
     }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(untagged, deny_unknown_fields)]
+pub enum KeyCondition {
+    Version { key: Data, version: String },
+    Value { key: Data, value: Data },
+    Exists { key: Data, exists: bool },
 }
 
 #[derive(Debug, Deserialize)]

@@ -1,15 +1,16 @@
 //! Translates the steps of one scenario into calls of the client, and compares their results.
 
-use super::file::{Action, Data, ErrorName, ExpectedChange, Step};
+use super::file::{Action, Data, ErrorName, ExpectedChange, KeyCondition, Step};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::{LocalBoxFuture, try_join_all};
 use rangedb_client::{
-    Change, Changes, Client, Condition, Entry, Error, IncrementOptions, IncrementRefusal,
-    Isolation, Leadership, Lock, LockError, LockOptions, PutOptions, RangeQuery,
-    TransactionOptions, TransactionScope, Version, WatchQuery,
+    Change, ChangeKind, Changes, Client, Condition, Conditional, Entry, Error, IncrementOptions,
+    IncrementRefusal, Isolation, Leadership, Lock, LockError, LockOptions, Operations, PutOptions,
+    Query, RangeQuery, Row, TransactionOptions, TransactionScope, Version, WatchQuery,
 };
+use rangedb_types::key::prefix_end;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::fmt::Debug;
@@ -98,23 +99,26 @@ impl Runner {
     /// Returns the version of the step, if it has one.
     async fn call(&self, step: &Step) -> Result<Option<Version>> {
         match step.action {
+            Action::Batch if !step.conditions.is_empty() => {
+                return self.conditional(step).await.map(Some);
+            }
+            Action::DeleteRange => return self.delete_range(step).await.map(Some),
             Action::Put | Action::Delete | Action::SetTtl | Action::Batch => {
                 return self.write(step).await.map(Some);
             }
             Action::Lock | Action::TryLock | Action::Elect => return self.acquire(step).await,
             Action::Increment => self.increment(step).await?,
-            Action::Get => {
-                let found = self.client.get(self.key(step, &step.key)).await?;
-                same(found.as_ref().map(|it| it.value.clone()), step.value())?;
-                self.check_version(&step.version, found.as_ref().map(|it| it.version))?;
-                let expires = found.is_some_and(|it| it.expires_in.is_some());
-                same(expires, step.expires.unwrap_or(expires))?;
+            Action::Get => self.get(step).await?,
+            Action::GetMany => {
+                let found = self.client.batch_get(self.keys(step)).await?;
+                same(found.into_iter().map(|it| it.map(|it| it.value)).collect(), step.values())?;
             }
+            Action::Query => self.select(step).await?,
             Action::Range => {
-                let entries = self.client.range(self.query(step)).await?.try_collect().await?;
+                let entries = self.client.range(self.query(step)?).await?.try_collect().await?;
                 self.check_entries(step, entries)?;
             }
-            Action::Count => same(self.client.count(self.query(step)).await?, step.count)?,
+            Action::Count => same(self.client.count(self.query(step)?).await?, step.count)?,
             Action::Transact => self.transact(step).await?,
             Action::Watch => self.watch(step).await?,
             Action::Changes => self.changes(step).await?,
@@ -141,7 +145,10 @@ impl Runner {
         let written = match (step.action, condition) {
             (Action::Delete, Some(condition)) => client.delete_if(key, condition).await,
             (Action::Delete, None) => client.delete(key).await,
-            (Action::SetTtl, _) => client.set_ttl(key, ttl.context("no `ttl_ms`")?).await,
+            (Action::SetTtl, _) => match ttl {
+                Some(ttl) => client.set_ttl(key, ttl).await,
+                None => client.remove_ttl(key).await,
+            },
             (Action::Batch, _) => {
                 let writes = step.writes.iter().map(|(key, value)| {
                     (self.key(step, key), value.as_ref().map(|value| value.0.clone()))
@@ -155,6 +162,57 @@ impl Runner {
             }
         };
         Ok(written?)
+    }
+
+    async fn conditional(&self, step: &Step) -> Result<Version> {
+        let full = |key: &Data| self.key(step, key);
+        let writes = step.writes.iter().fold(Operations::new(), |all, (key, value)| match value {
+            Some(value) => all.put(full(key), value.0.clone()),
+            None => all.delete(full(key)),
+        });
+        let mut batch = Conditional::new().then(writes);
+        for condition in &step.conditions {
+            batch = match condition {
+                KeyCondition::Version { key, version } => {
+                    batch.version_is(full(key), self.version(version)?)
+                }
+                KeyCondition::Value { key, value } => batch.value_is(full(key), value.0.clone()),
+                KeyCondition::Exists { key, exists: true } => batch.present(full(key)),
+                KeyCondition::Exists { key, exists: false } => batch.absent(full(key)),
+            };
+        }
+        let outcome = self.client.conditional(batch).await?;
+        let version = outcome.succeeded.then_some(outcome.version);
+        version.ok_or_else(|| anyhow::Error::msg(ErrorName::ConditionFailed))
+    }
+
+    async fn delete_range(&self, step: &Step) -> Result<Version> {
+        let start = self.key(step, step.prefix.as_ref().unwrap_or(&step.start));
+        let end = match step.prefix {
+            Some(_) => Bytes::from(prefix_end(&start)),
+            None => self.key(step, &step.end),
+        };
+        Ok(self.client.delete_range(start, end).await?)
+    }
+
+    async fn get(&self, step: &Step) -> Result<()> {
+        let key = self.key(step, &step.key);
+        let found = match &step.at {
+            Some(name) => self.client.get_at(key, self.version(name)?).await?,
+            None => self.client.get(key).await?,
+        };
+        same(found.as_ref().map(|it| it.value.clone()), step.value())?;
+        self.check_version(&step.version, found.as_ref().map(|it| it.version))?;
+        let expires = found.is_some_and(|it| it.expires_in.is_some());
+        same(expires, step.expires.unwrap_or(expires))
+    }
+
+    async fn select(&self, step: &Step) -> Result<()> {
+        let query = Query::new(step.sql.replace("PREFIX/", &self.prefix));
+        let query = step.parameters.iter().fold(query, Query::bind);
+        let rows: Vec<Row> = self.client.query(query).await?.try_collect().await?;
+        let rows: Result<Vec<serde_json::Value>, Error> = rows.iter().map(Row::parse).collect();
+        same(&rows?, &step.rows)
     }
 
     async fn increment(&self, step: &Step) -> Result<()> {
@@ -218,7 +276,8 @@ impl Runner {
         let key = self.key(step, &step.key);
         match (step.action, step.ttl_ms.map(Duration::from_millis)) {
             (Action::Get, _) => same(txn.get(key).await?, step.value())?,
-            (Action::Range, _) => self.check_entries(step, txn.range(self.query(step)).await?)?,
+            (Action::GetMany, _) => same(txn.get_many(self.keys(step)).await?, step.values())?,
+            (Action::Range, _) => self.check_entries(step, txn.range(self.query(step)?).await?)?,
             (Action::Put, Some(ttl)) => txn.put_with_ttl(key, step.required_value()?, ttl),
             (Action::Put, None) => txn.put(key, step.required_value()?),
             (Action::Delete, _) => txn.delete(key),
@@ -230,8 +289,13 @@ impl Runner {
     }
 
     async fn watch(&self, step: &Step) -> Result<()> {
-        let prefix = self.key(step, step.prefix.as_ref().context("no `prefix`")?);
-        let mut query = WatchQuery::prefix(prefix);
+        let mut query = match &step.prefix {
+            Some(prefix) => WatchQuery::prefix(self.key(step, prefix)),
+            None => WatchQuery::key(self.key(step, &step.key)),
+        };
+        if let Some(names) = &step.kinds {
+            query = query.kinds(names.iter().map(|name| kind(name)).collect::<Result<Vec<_>>>()?);
+        }
         if let Some(name) = &step.after {
             query = query.after(self.version(name)?);
         }
@@ -255,7 +319,7 @@ impl Runner {
     }
 
     fn check_change(&self, step: &Step, change: Change, expected: &ExpectedChange) -> Result<()> {
-        same(format!("{:?}", change.kind).to_lowercase(), expected.kind.replace('_', ""))?;
+        same(change.kind, kind(&expected.kind)?)?;
         same(change.key, self.key(step, &expected.key))?;
         if let Some(value) = &expected.value {
             same(&change.value, &value.0)?;
@@ -278,14 +342,19 @@ impl Runner {
         name.as_ref().map_or(Ok(()), |name| same(found, Some(self.version(name)?)))
     }
 
-    fn query(&self, step: &Step) -> RangeQuery {
+    fn query(&self, step: &Step) -> Result<RangeQuery> {
         let query = match &step.prefix {
             Some(prefix) => RangeQuery::prefix(self.key(step, prefix)),
             None => RangeQuery::between(self.key(step, &step.start), self.key(step, &step.end)),
         };
         let query = if step.reverse { query.reverse() } else { query };
         let query = if step.keys_only { query.keys_only() } else { query };
-        query.limit(step.limit)
+        let at = step.at.as_deref().map(|name| self.version(name)).transpose()?;
+        Ok(at.into_iter().fold(query.limit(step.limit), RangeQuery::at))
+    }
+
+    fn keys(&self, step: &Step) -> Vec<Bytes> {
+        step.keys.iter().map(|key| self.key(step, key)).collect()
     }
 
     fn key(&self, step: &Step, key: &Data) -> Bytes {
@@ -300,6 +369,16 @@ impl Runner {
     fn held(&self, handle: &str) -> Result<Rc<Held>> {
         self.locks.borrow().get(handle).cloned().with_context(|| format!("no lock {handle}"))
     }
+}
+
+fn kind(name: &str) -> Result<ChangeKind> {
+    Ok(match name {
+        "put" => ChangeKind::Put,
+        "delete" => ChangeKind::Delete,
+        "expire" => ChangeKind::Expire,
+        "delete_range" => ChangeKind::DeleteRange,
+        other => bail!("unknown kind of change {other}"),
+    })
 }
 
 fn same<T: Debug + PartialEq>(found: T, expected: T) -> Result<()> {

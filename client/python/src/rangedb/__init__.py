@@ -4,6 +4,7 @@
 generated interface.
 """
 
+from rangedb._batch import Condition
 from rangedb._data import Entry
 from rangedb._query import AsyncRows, QueryResult, Rows
 from rangedb._range import AsyncEntries
@@ -47,6 +48,7 @@ __all__ = [
     "AsyncWatch",
     "Change",
     "Client",
+    "Condition",
     "ConditionFailed",
     "Conflict",
     "Election",

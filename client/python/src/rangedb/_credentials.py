@@ -1,6 +1,6 @@
 """TLS and the credentials of connections.
 
-Owns: where certificates and API keys come from. Must not know: calls. Invariant: an API key is only sent over TLS.
+Owns: where certificates and API keys come from. Must not know: calls. Invariant: secrets are only sent over TLS.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import NamedTuple, Optional, Union
 
 import grpc
 
+from rangedb._login import Login
 from rangedb.errors import InvalidArgument
 
 Folder = Union[str, "os.PathLike[str]"]
@@ -23,14 +24,22 @@ class Credentials(NamedTuple):
     channel: Optional[grpc.ChannelCredentials]
     # What to check if no gateway has ever answered.
     advice: str = ""
+    login: Optional[Login] = None
 
 
-def read_credentials(api_key: Optional[str], certs_dir: Optional[Folder]) -> Credentials:
+def read_credentials(
+    api_key: Optional[str], certs_dir: Optional[Folder], login: Optional[tuple[str, str]]
+) -> Credentials:
     """Returns the credentials for new connections.
 
     What is not given comes from `RANGEDB_CERTS_DIR`, and from `RANGEDB_API_KEY` or the file `RANGEDB_API_KEY_FILE`.
     """
+    if api_key and login is not None:
+        raise InvalidArgument("use either api_key or login", "login")
+    user = None if login is None else Login(login)
     folder = certs_dir or os.environ.get("RANGEDB_CERTS_DIR")
+    if user and not folder:
+        raise InvalidArgument("a password is only sent over TLS; set `certs_dir` or RANGEDB_CERTS_DIR", "login")
     if not folder:
         return _without_tls(api_key)
     files = Path(folder)
@@ -41,6 +50,8 @@ def read_credentials(api_key: Optional[str], certs_dir: Optional[Folder]) -> Cre
         private_key=_read_pem(key) if has_certificate else None,
         certificate_chain=_read_pem(certificate) if has_certificate else None,
     )
+    if user:
+        return Credentials(grpc.composite_channel_credentials(tls, grpc.metadata_call_credentials(user)), login=user)
     token = (api_key or _key_from_environment() or "").strip()
     if not token:
         return Credentials(tls)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import operator
+from collections.abc import Iterable
 from datetime import timedelta
 from typing import NamedTuple, Optional, SupportsFloat, SupportsIndex, Union
 
@@ -54,6 +55,12 @@ def to_key(data: Data) -> bytes:
     if not 0 < len(key) <= KEY_BYTES_MAX:
         raise InvalidArgument(f"the key has {len(key)} bytes; a key has 1 to {KEY_BYTES_MAX} bytes", "key")
     return key
+
+
+def to_keys(keys: Iterable[Data]) -> list[bytes]:
+    if isinstance(keys, (str, bytes)) or not isinstance(keys, Iterable):
+        raise InvalidArgument(f"keys is of type {type(keys).__name__}; it must be a list of keys", "keys")
+    return [to_key(key) for key in keys]
 
 
 def to_value(data: Data) -> bytes:

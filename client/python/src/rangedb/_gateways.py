@@ -18,8 +18,10 @@ import grpc
 
 from rangedb import _process
 from rangedb._credentials import Credentials
+from rangedb._login import TokenRenewal
 from rangedb._runtime import Runtime, Stream
-from rangedb.errors import Failure, InvalidArgument, Overloaded, RangeDBError, Unavailable, classify
+from rangedb.errors import Failure, InvalidArgument, NotAuthenticated, Overloaded, RangeDBError, Unavailable, classify
+from rangedb.v1.auth_pb2_grpc import AuthStub
 from rangedb.v1.key_value_pb2_grpc import KeyValueStub
 from rangedb.v1.queries_pb2_grpc import QueriesStub
 from rangedb.v1.transactions_pb2 import CommitRequest, CommitResponse
@@ -71,6 +73,7 @@ class Gateway:
         self.address = address
         self.channel = runtime.channel(address, credentials, _OPTIONS + _process.channel_options())
         _process.register(self.channel, runtime.usage)
+        self.auth = AuthStub(self.channel)
         self.key_value = KeyValueStub(self.channel)
         self.queries = QueriesStub(self.channel)
         self.transactions = TransactionsStub(self.channel)
@@ -90,6 +93,7 @@ class Gateways:
         self.runtime = runtime
         self._addresses = addresses(endpoints)
         self._credentials = credentials
+        self._renewal = None if credentials.login is None else TokenRenewal(runtime, credentials.login)
         # Empty until the first call: a channel of asyncio belongs to the event loop in which it is created.
         self._gateways: list[Gateway] = []
         self._creating = threading.Lock()
@@ -141,13 +145,19 @@ class Gateways:
         began = time.monotonic()
         last_attempt = began + timeout - min(timeout * _LAST_SHARE, _ATTEMPT_SHORTEST)
         pause, refusals, maybe_applied = _PAUSE_FIRST, 0, False
+        refused_token = ""
         while True:
             self._check_usable()
             position = self._current
             gateway = (self._gateways or self._create_gateways())[position]
             calls, running = self.runtime.usage.calls, object()
             calls.add(running)
+            token, is_sent = "", False
             try:
+                if self._renewal:
+                    seconds = self._attempt_time(began + timeout, long)
+                    token = await self._renewal.token(gateway.auth.Login, seconds, refused_token)
+                is_sent = True
                 response = await attempt(gateway, self._attempt_time(began + timeout, long), maybe_applied)
                 self._reached = True
                 return response
@@ -159,7 +169,10 @@ class Gateways:
                 raise
             finally:
                 calls.discard(running)
-            maybe_applied |= failure.maybe_applied
+            if token and not refused_token and self.needs_login(failure):
+                refused_token = token
+                continue
+            maybe_applied |= is_sent and failure.maybe_applied
             refusals = refusals + 1 if failure.refused else 0
             wait = pause * random.uniform(0.5, 1.0)
             if isinstance(failure.error, Overloaded):
@@ -182,6 +195,10 @@ class Gateways:
         if refusal := self.runtime.stream_refusal():
             raise RangeDBError(refusal)
         return self.runtime.stream(method(request, **options))
+
+    def needs_login(self, failure: Failure) -> bool:
+        """True if a token has expired or was revoked, and `call` can get a new one."""
+        return self._renewal is not None and isinstance(failure.error, NotAuthenticated)
 
     def leave(self, gateway: Gateway) -> None:
         """Switches to another gateway after a stream of this one has ended."""

@@ -1,4 +1,4 @@
-"""Range reads.
+"""Reads of ranges and of lists of keys.
 
 Owns: continuing a read over several streams. Must not know: the own writes of transactions. Invariant: all entries have
 the same read version and are in order, without gaps or duplicates, even if several gateways served them.
@@ -6,31 +6,41 @@ the same read version and are in order, without gaps or duplicates, even if seve
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections import deque
-from collections.abc import AsyncIterator, Iterator
-from typing import Optional
+from collections.abc import AsyncIterator, Coroutine, Generator, Iterator
+from typing import Any, Optional
 
 import grpc
 
 from rangedb._blocking import block_on
 from rangedb._data import Entry, Span, key_after, to_count, to_seconds
 from rangedb._gateways import Gateway, Gateways
-from rangedb._runtime import Stream
+from rangedb._runtime import Stream, Work
 from rangedb.errors import InvalidArgument, classify
-from rangedb.v1.key_value_pb2 import RangeRequest, RangeResponse, RequestContext
+from rangedb.v1.key_value_pb2 import BatchGetRequest, BatchGetResponse, RangeRequest, RangeResponse, RequestContext
 
 
-class AsyncEntries(AsyncIterator[Entry]):
-    """The entries of a span. Pages are fetched on demand. After a cancellation the iteration can go on."""
+class AsyncEntries(AsyncIterator[Entry], Coroutine[Any, Any, list[Entry]]):
+    """The entries of a span. `await` returns them as a list, and `async for` fetches them on demand. After a
+    cancellation the iteration can go on. It is a coroutine, so that it can become a task."""
 
-    def __init__(self, gateways: Gateways, timeout: float, request: RangeRequest, finished: bool) -> None:
-        self._gateways = gateways
-        self._timeout = timeout
-        # Asks for the entries that have not arrived yet.
-        self._request = request
+    def __init__(self, finished: bool) -> None:
         self._finished = finished
-        self._stream: Optional[Stream] = None
         self._ready: deque[Entry] = deque()
+        self._listing: Optional[Work[list[Entry]]] = None
+
+    def __await__(self) -> Generator[Any, None, list[Entry]]:
+        return self._coroutine().__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._coroutine().send(value)
+
+    def throw(self, *exception: Any) -> Any:
+        return self._coroutine().throw(*exception)
+
+    def close(self) -> None:
+        self._coroutine().close()
 
     async def __anext__(self) -> Entry:
         while not self._ready:
@@ -50,6 +60,33 @@ class AsyncEntries(AsyncIterator[Entry]):
                 yield from block_on(self._next_page())
         finally:
             self._finish()
+
+    def _coroutine(self) -> Work[list[Entry]]:
+        # Created on demand, because Python warns of a coroutine that is never awaited.
+        self._listing = self._listing or self._list()
+        return self._listing
+
+    async def _list(self) -> list[Entry]:
+        while not self._finished:
+            self._ready.extend(await self._next_page())
+        entries, self._ready = list(self._ready), deque()
+        return entries
+
+    @abstractmethod
+    async def _next_page(self) -> list[Entry]: ...
+
+    def _finish(self) -> None:
+        self._finished = True
+
+
+class _StoredEntries(AsyncEntries):
+    def __init__(self, gateways: Gateways, timeout: float, request: RangeRequest, finished: bool) -> None:
+        super().__init__(finished)
+        self._gateways = gateways
+        self._timeout = timeout
+        # Asks for the entries that have not arrived yet.
+        self._request = request
+        self._stream: Optional[Stream] = None
 
     async def _next_page(self) -> list[Entry]:
         page = await self._receive()
@@ -72,7 +109,7 @@ class AsyncEntries(AsyncIterator[Entry]):
                 return page
             except grpc.RpcError as error:
                 failure = classify(error)
-                if failure.final:
+                if failure.final and not self._gateways.needs_login(failure):
                     raise failure.error from error
         return None if self._finished else await self._gateways.call(self._open, self._timeout)
 
@@ -83,7 +120,7 @@ class AsyncEntries(AsyncIterator[Entry]):
         return first
 
     def _finish(self) -> None:
-        self._finished = True
+        super()._finish()
         if self._stream is not None:
             self._stream.cancel()
 
@@ -95,7 +132,7 @@ def read_range(
     limit: Optional[int] = None,
     reverse: bool = False,
     keys_only: bool = False,
-    transaction: bytes = b"",
+    context: Optional[RequestContext] = None,
 ) -> AsyncEntries:
     """Reads the entries of a span. Pages are fetched on demand, each within `timeout` seconds."""
     if isinstance(limit, int) and limit < 0:
@@ -106,14 +143,26 @@ def read_range(
         limit=to_count(limit or 0, "limit"),
         reverse=reverse,
         keys_only=keys_only,
-        context=RequestContext(transaction=transaction),
+        context=context,
     )
-    return AsyncEntries(gateways, timeout, request, finished=limit == 0)
+    return _StoredEntries(gateways, timeout, request, finished=limit == 0)
 
 
-async def count_range(gateways: Gateways, timeout: float, span: Span) -> int:
+async def read_keys(
+    gateways: Gateways, timeout: float, keys: list[bytes], context: Optional[RequestContext]
+) -> list[Optional[Entry]]:
+    """Reads keys at one version."""
+    if not keys:
+        return []
+    request = BatchGetRequest(keys=keys, context=context)
+    response: BatchGetResponse = await gateways.unary(lambda it: it.key_value.BatchGet, request, timeout)
+    found = zip(keys, response.values)
+    return [Entry(key, it.value, it.version, to_seconds(it.ttl_ms)) if it.found else None for key, it in found]
+
+
+async def count_range(gateways: Gateways, timeout: float, span: Span, context: Optional[RequestContext]) -> int:
     """Counts the keys of a span at one version. Nothing but the number is transferred."""
-    request = RangeRequest(start=span.start, end=span.end, count_only=True)
+    request = RangeRequest(start=span.start, end=span.end, count_only=True, context=context)
 
     async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> int:
         stream = gateways.stream(gateway.key_value.Range, request, timeout=seconds)
@@ -136,5 +185,8 @@ def _advance(request: RangeRequest, page: RangeResponse) -> None:
     else:
         request.start = key_after(last)
     request.limit = max(request.limit - len(page.entries), 0)
+    if request.context.consistency.HasField("stale"):
+        # A stale read cannot name its version.
+        request.context.Clear()
     if not request.context.transaction:
         request.context.at_version = page.version

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import AsyncIterator, Generator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterable, Iterator
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, Optional
 
@@ -19,7 +19,7 @@ from rangedb._blocking import block_on
 from rangedb._data import Entry, Span, to_count, to_seconds
 from rangedb._gateways import Gateway, Gateways
 from rangedb._runtime import Stream
-from rangedb.errors import Overloaded, RangeDBError, classify
+from rangedb.errors import InvalidArgument, Overloaded, RangeDBError, classify
 from rangedb.v1 import key_value_pb2 as wire
 
 ChangeKind = Literal["put", "delete", "expire", "delete_range"]
@@ -181,7 +181,7 @@ class AsyncWatch(AsyncIterator[Change]):
                 return
         except grpc.RpcError as error:
             failure = classify(error)
-            if failure.final and not self._closed.is_set():
+            if failure.final and not self._gateways.needs_login(failure) and not self._closed.is_set():
                 raise failure.error from error
         if not self._closed.is_set():
             self._gateways.leave(self._gateway)
@@ -249,8 +249,21 @@ def _to_change(change: wire.Change) -> Change:
     )
 
 
+def _to_kinds(kinds: Iterable[ChangeKind]) -> list[str]:
+    names = set(kinds)
+    if not names <= set(_KINDS.values()):
+        raise InvalidArgument(f"kinds must be a list with some of {', '.join(_KINDS.values())}", "kinds")
+    return [f"CHANGE_KIND_{name.upper()}" for name in names]
+
+
 def watch(
-    gateways: Gateways, timeout: float, span: Span, after_version: int, previous: bool, keys_only: bool
+    gateways: Gateways,
+    timeout: float,
+    span: Span,
+    after_version: int,
+    previous: bool,
+    keys_only: bool,
+    kinds: Iterable[ChangeKind] = (),
 ) -> AsyncWatch:
     """Returns a watch that has not begun yet. Its begin takes at most `timeout` seconds."""
     request = wire.WatchRequest(
@@ -259,5 +272,6 @@ def watch(
         after_version=to_count(after_version, "after_version"),
         previous_values=previous,
         keys_only=keys_only,
+        kinds=_to_kinds(kinds),
     )
     return AsyncWatch(gateways, timeout, request)

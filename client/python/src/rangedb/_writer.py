@@ -12,10 +12,10 @@ import random
 import secrets
 import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Union
 
-from rangedb._data import Data, Duration, in_seconds
+from rangedb._data import Duration, in_seconds
 from rangedb._gateways import Gateway, Gateways
 from rangedb._runtime import Result
 from rangedb.errors import Conflict, InvalidArgument, NotSupported, OutcomeUnknown, RangeDBError
@@ -23,7 +23,7 @@ from rangedb.transaction import LEVELS, AsyncTransaction, Isolation
 from rangedb.v1 import key_value_pb2 as wire
 from rangedb.v1 import transactions_pb2 as transactions
 
-WriteRequest = Union[wire.PutRequest, wire.DeleteRequest, wire.IncrementRequest]
+WriteRequest = Union[wire.PutRequest, wire.DeleteRequest, wire.DeleteRangeRequest, wire.IncrementRequest]
 Function = Callable[[AsyncTransaction], Awaitable[Result]]
 
 # Before a write, a seen version older than this many seconds is renewed: a cache may keep versions for five only.
@@ -39,6 +39,10 @@ _LIFETIME = 60.0
 _LIFETIME_MAX = 600.0
 # Assumed minimum throughput of a Commit. The time for its data is added to the timeout.
 _COMMIT_BYTES_PER_SECOND = 2 << 20
+
+
+class _DeletionUnknown(OutcomeUnknown):
+    """CommitStatus concerns one key, so the deletion of a range is repeated instead. `status_request` holds it."""
 
 
 class Writer:
@@ -61,7 +65,7 @@ class Writer:
         return writer
 
     async def write(self, request: WriteRequest, method: Callable[[Gateway], Any]) -> int:
-        """Writes one key, and returns the version."""
+        """Writes one key or deletes a range, and returns the version."""
         outcome = await self._write(request, method)
         return outcome if isinstance(outcome, int) else outcome.version
 
@@ -74,7 +78,7 @@ class Writer:
             try:
                 outcome = await self.gateways.unary(lambda it: it.key_value.Increment, request, self.timeout)
             except RangeDBError as failed:
-                raise OutcomeUnknown(_status_request(request).SerializeToString()) from failed
+                raise _unknown_outcome(request) from failed
         value: int = outcome.value
         return value
 
@@ -101,10 +105,20 @@ class Writer:
             pause, losses = min(pause * 2, _RETRY_PAUSE_LONGEST), losses + 1
 
     async def commit_status(self, unknown: OutcomeUnknown) -> int | None:
+        if isinstance(unknown, _DeletionUnknown):
+            return await self._repeat_deletion(wire.DeleteRangeRequest.FromString(unknown.status_request))
         request = wire.CommitStatusRequest.FromString(unknown.status_request)
         status: wire.CommitStatusResponse
         status = await self.gateways.unary(lambda it: it.key_value.CommitStatus, request, self.timeout)
         return status.version if status.committed else None
+
+    async def _repeat_deletion(self, request: wire.DeleteRangeRequest) -> int:
+        request.context.retry = True
+        try:
+            response = await self.gateways.unary(lambda it: it.key_value.DeleteRange, request, self.timeout)
+        except RangeDBError as failed:
+            raise _unknown_outcome(request) from failed
+        return self._record_version(response.version)
 
     async def _write(self, request: WriteRequest, method: Callable[[Gateway], Any]) -> Any:
         """Returns the response, or the version if all responses were lost.
@@ -119,14 +133,13 @@ class Writer:
             return self.gateways.runtime.response(method(gateway)(request, timeout=seconds))
 
         outcome = await self.gateways.call(
-            attempt, self.timeout, lambda error: self._resolve_outcome(_status_request(request), error)
+            attempt, self.timeout, lambda error: self._resolve_outcome(_unknown_outcome(request), error)
         )
         self._record_version(outcome if isinstance(outcome, int) else outcome.version)
         return outcome
 
-    async def _resolve_outcome(self, status_request: wire.CommitStatusRequest, error: RangeDBError) -> int:
+    async def _resolve_outcome(self, unknown: OutcomeUnknown, error: RangeDBError) -> int:
         """Returns the version of a write that failed with `error` but may have been applied. Raises if it was not."""
-        unknown = OutcomeUnknown(status_request.SerializeToString())
         try:
             version = await self.commit_status(unknown)
         except RangeDBError as failed:
@@ -157,7 +170,7 @@ class Writer:
                 result = await call_function(run, transaction)
             finally:
                 transaction._close()
-            if reserved and not transaction._writes:
+            if reserved and not transaction._keys_to_commit():
                 await self._release(transaction)
             return result, await self._commit(transaction)
         except Exception:
@@ -195,12 +208,14 @@ class Writer:
         return begun
 
     async def _commit(self, transaction: AsyncTransaction) -> int:
-        if not transaction._writes:
+        if not transaction._keys_to_commit():
             # All reads used one version, so a transaction without writes needs no commit.
             return transaction._id
         messages = list(transaction._messages())
         # All attempts have the same token and writes, so a repeated Commit is idempotent.
-        status_request = wire.CommitStatusRequest(key=min(transaction._writes), transaction_id=transaction._id)
+        status_request = wire.CommitStatusRequest(
+            key=min(transaction._keys_to_commit()), transaction_id=transaction._id
+        )
         timeout = self.timeout + transaction._written_bytes() / _COMMIT_BYTES_PER_SECOND
 
         async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> int:
@@ -213,7 +228,8 @@ class Writer:
 
         def resolve_outcome(error: RangeDBError) -> Awaitable[int]:
             # If it was not committed, the transaction has ended and must run again.
-            return self._resolve_outcome(status_request, Conflict(str(error)) if error.retryable else error)
+            unknown = OutcomeUnknown(status_request.SerializeToString())
+            return self._resolve_outcome(unknown, Conflict(str(error)) if error.retryable else error)
 
         return self._record_version(await self.gateways.call(attempt, timeout, resolve_outcome, long=len(messages) > 1))
 
@@ -226,21 +242,9 @@ def call_function(run: Function[Result], transaction: AsyncTransaction) -> Await
     return work
 
 
-def write_all(writes: Mapping[Data, Data | None], ttl: Duration | None) -> Function[None]:
-    """Returns the function of a transaction that applies a batch."""
-    if not writes:
-        raise InvalidArgument("the batch is empty", "writes")
-
-    async def run(transaction: AsyncTransaction) -> None:
-        for key, value in writes.items():
-            if value is None:
-                transaction.delete(key)
-            else:
-                transaction.put(key, value, ttl=ttl)
-
-    return run
-
-
-def _status_request(request: WriteRequest) -> wire.CommitStatusRequest:
+def _unknown_outcome(request: WriteRequest) -> OutcomeUnknown:
+    if isinstance(request, wire.DeleteRangeRequest):
+        return _DeletionUnknown(request.SerializeToString())
     context = request.context
-    return wire.CommitStatusRequest(key=request.key, request_id=context.request_id, seen_version=context.seen_version)
+    status = wire.CommitStatusRequest(key=request.key, request_id=context.request_id, seen_version=context.seen_version)
+    return OutcomeUnknown(status.SerializeToString())

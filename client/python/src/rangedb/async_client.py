@@ -6,10 +6,11 @@ Owns: the requests of all operations. Must not know: connections, and how a lost
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from rangedb._asyncio import AsyncioRuntime
+from rangedb._batch import Condition, write_all
 from rangedb._credentials import Folder, read_credentials
 from rangedb._data import (
     TTL_SECONDS_MAX,
@@ -17,8 +18,10 @@ from rangedb._data import (
     Duration,
     Entry,
     in_seconds,
+    key_after,
     to_count,
     to_key,
+    to_keys,
     to_seconds,
     to_span,
     to_ttl_ms,
@@ -27,10 +30,10 @@ from rangedb._data import (
 from rangedb._gateways import Gateway, Gateways
 from rangedb._lease import TTL_DEFAULT, Lease, Leases
 from rangedb._query import AsyncRows, QueryResult, query_request, run_query
-from rangedb._range import AsyncEntries, count_range, read_range
+from rangedb._range import AsyncEntries, count_range, read_keys, read_range
 from rangedb._runtime import Result, Runtime
-from rangedb._watch import AsyncWatch, watch
-from rangedb._writer import Writer, WriteRequest, write_all
+from rangedb._watch import AsyncWatch, ChangeKind, watch
+from rangedb._writer import Writer
 from rangedb.election import AsyncElection
 from rangedb.errors import ConditionFailed, InvalidArgument, OutcomeUnknown
 from rangedb.lock import Acquisition, AsyncLock
@@ -52,9 +55,10 @@ class AsyncClient:
         timeout: Duration = 10.0,
         api_key: str | None = None,
         certs_dir: Folder | None = None,
+        login: tuple[str, str] | None = None,
     ) -> None:
         self._timeout = _to_timeout(timeout)
-        gateways = Gateways(self._create_runtime(), endpoints, read_credentials(api_key, certs_dir))
+        gateways = Gateways(self._create_runtime(), endpoints, read_credentials(api_key, certs_dir, login))
         self._state = Leases(Writer(gateways, self._timeout))
 
     @property
@@ -87,18 +91,36 @@ class AsyncClient:
         finally:
             await self._gateways.close()
 
-    async def get(self, key: Data, *, at: int | None = None, max_age: Duration | None = None) -> bytes | None:
+    async def get(
+        self, key: Data, *, at: int | None = None, max_age: Duration | None = None, follower: bool = False
+    ) -> bytes | None:
         """Returns the value of a key, or `None`: the latest, the one `at` a version, or one up to `max_age` s old."""
-        entry = await self.get_entry(key, at=at, max_age=max_age)
+        entry = await self.get_entry(key, at=at, max_age=max_age, follower=follower)
         return entry and entry.value
 
-    async def get_entry(self, key: Data, *, at: int | None = None, max_age: Duration | None = None) -> Entry | None:
+    async def get_entry(
+        self, key: Data, *, at: int | None = None, max_age: Duration | None = None, follower: bool = False
+    ) -> Entry | None:
         """Like `get`, with the version and the remaining time to live."""
-        request = wire.GetRequest(key=to_key(key), context=self._read_context(at, max_age))
+        request = wire.GetRequest(key=to_key(key), context=self._read_context(at, max_age, follower))
         response: wire.GetResponse = await self._gateways.unary(lambda it: it.key_value.Get, request, self._timeout)
         if not response.found:
             return None
         return Entry(request.key, response.value, response.version, to_seconds(response.ttl_ms))
+
+    async def get_many(
+        self, keys: Iterable[Data], *, at: int | None = None, max_age: Duration | None = None, follower: bool = False
+    ) -> list[bytes | None]:
+        """Returns the values of up to 10,000 keys at one version, in their order, with `None` for an absent one."""
+        entries = await self.get_entries(keys, at=at, max_age=max_age, follower=follower)
+        return [entry and entry.value for entry in entries]
+
+    async def get_entries(
+        self, keys: Iterable[Data], *, at: int | None = None, max_age: Duration | None = None, follower: bool = False
+    ) -> list[Entry | None]:
+        """Like `get_many`, with the versions and the remaining times to live."""
+        context = self._read_context(at, max_age, follower)
+        return await read_keys(self._gateways, self._timeout, to_keys(keys), context)
 
     def range(
         self,
@@ -109,13 +131,29 @@ class AsyncClient:
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
+        at: int | None = None,
+        max_age: Duration | None = None,
+        follower: bool = False,
     ) -> AsyncEntries:
-        """For `async for`: the entries from `start` to `end` (exclusive), or with `prefix`, all at one version."""
-        return read_range(self._gateways, self._timeout, to_span(start, end, prefix), limit, reverse, keys_only)
+        """For `await` or `async for`: the entries from `start` to `end` (exclusive), or with `prefix`."""
+        context = self._read_context(at, max_age, follower)
+        return read_range(
+            self._gateways, self._timeout, to_span(start, end, prefix), limit, reverse, keys_only, context
+        )
 
-    async def count(self, start: Data = b"", end: Data = b"", *, prefix: Data | None = None) -> int:
+    async def count(
+        self,
+        start: Data = b"",
+        end: Data = b"",
+        *,
+        prefix: Data | None = None,
+        at: int | None = None,
+        max_age: Duration | None = None,
+        follower: bool = False,
+    ) -> int:
         """Returns the number of keys from `start` to `end` (exclusive), or with `prefix`."""
-        return await count_range(self._gateways, self._timeout, to_span(start, end, prefix))
+        context = self._read_context(at, max_age, follower)
+        return await count_range(self._gateways, self._timeout, to_span(start, end, prefix), context)
 
     async def query(
         self,
@@ -124,12 +162,13 @@ class AsyncClient:
         *,
         at: int | None = None,
         max_age: Duration | None = None,
+        follower: bool = False,
         no_index: bool = False,
         cursor: str | None = None,
         timeout: Duration | None = None,
     ) -> QueryResult:
         """Runs SQL over the JSON values of a prefix, and returns all rows. See `Client.query`."""
-        request = query_request(sql, parameters, self._read_context(at, max_age), no_index, cursor)
+        request = query_request(sql, parameters, self._read_context(at, max_age, follower), no_index, cursor)
         return await run_query(self._gateways, self._query_timeout(timeout), request)
 
     def query_stream(
@@ -139,12 +178,13 @@ class AsyncClient:
         *,
         at: int | None = None,
         max_age: Duration | None = None,
+        follower: bool = False,
         no_index: bool = False,
         cursor: str | None = None,
         timeout: Duration | None = None,
     ) -> AsyncRows:
         """For `async with` and `async for`: the rows of a query. See `Client.query_stream`."""
-        request = query_request(sql, parameters, self._read_context(at, max_age), no_index, cursor)
+        request = query_request(sql, parameters, self._read_context(at, max_age, follower), no_index, cursor)
         return AsyncRows(self._gateways, self._query_timeout(timeout), request)
 
     def _query_timeout(self, timeout: Duration | None) -> float:
@@ -159,9 +199,16 @@ class AsyncClient:
         after_version: int = 0,
         previous: bool = False,
         keys_only: bool = False,
+        key: Data | None = None,
+        kinds: Iterable[ChangeKind] = (),
     ) -> AsyncWatch:
         """For `async with` and `async for`: the changes after the begin of the watch, or above `after_version`."""
-        return watch(self._gateways, self._timeout, to_span(start, end, prefix), after_version, previous, keys_only)
+        if key is not None:
+            if start or end or prefix is not None:
+                raise InvalidArgument("use either key, prefix, or start and end", "key")
+            start, end = key, key_after(to_key(key))
+        span = to_span(start, end, prefix)
+        return watch(self._gateways, self._timeout, span, after_version, previous, keys_only, kinds)
 
     async def put(
         self,
@@ -188,6 +235,14 @@ class AsyncClient:
         request = wire.DeleteRequest(key=to_key(key), condition=_condition(False, if_version))
         return await self._write(request, lambda it: it.key_value.Delete)
 
+    async def delete_range(self, start: Data = b"", end: Data = b"", *, prefix: Data | None = None) -> int:
+        """Deletes all keys of a range at one version, and returns it. See `Client.delete_range`."""
+        span = to_span(start, end, prefix)
+        if not (prefix or (start and end)):
+            raise InvalidArgument("give a prefix, or a start and an end; none of them may be empty", "prefix")
+        request = wire.DeleteRangeRequest(start=span.start, end=span.end)
+        return await self._writer.write(request, lambda it: it.key_value.DeleteRange)
+
     async def increment(self, key: Data, by: int = 1, *, ttl: Duration | None = None) -> int:
         """Adds to the decimal number in a key, and returns the sum. `ttl` applies if the call creates the key."""
         if not isinstance(by, int) or not -(1 << 63) <= by < 1 << 63:
@@ -197,10 +252,16 @@ class AsyncClient:
         )
 
     async def batch(
-        self, writes: Mapping[Data, Data | None], *, ttl: Duration | None = None, timeout: Duration = 30.0
+        self,
+        writes: Mapping[Data, Data | None],
+        *,
+        conditions: Sequence[Condition] = (),
+        ttl: Duration | None = None,
+        timeout: Duration = 30.0,
     ) -> int:
         """Writes several keys atomically, and returns their version. `None` deletes a key."""
-        return (await self._writer.transact(write_all(writes, ttl), "read_committed", timeout))[1]
+        isolation: Isolation = "serializable" if conditions else "read_committed"
+        return (await self._writer.transact(write_all(writes, ttl, conditions), isolation, timeout))[1]
 
     async def transact(
         self,
@@ -241,7 +302,11 @@ class AsyncClient:
     def _create_runtime(self) -> Runtime:
         return AsyncioRuntime()
 
-    def _read_context(self, at: int | None, max_age: Duration | None) -> wire.RequestContext | None:
+    def _read_context(self, at: int | None, max_age: Duration | None, follower: bool) -> wire.RequestContext | None:
+        if follower:
+            if at is not None or max_age is not None:
+                raise InvalidArgument("use follower without at and max_age", "follower")
+            return wire.RequestContext(consistency=wire.Consistency(follower=wire.Consistency.Follower()))
         if at is not None and max_age is not None:
             raise InvalidArgument("use either at or max_age", "at")
         if at is not None:
@@ -256,7 +321,7 @@ class AsyncClient:
         stale = wire.Consistency(stale=wire.Consistency.Stale(max_age_ms=math.ceil(max_age * 1000)))
         return wire.RequestContext(consistency=stale, session_version=self._writer.newest_version)
 
-    async def _write(self, request: WriteRequest, method: Callable[[Gateway], Any]) -> int:
+    async def _write(self, request: wire.PutRequest | wire.DeleteRequest, method: Callable[[Gateway], Any]) -> int:
         try:
             return await self._writer.write(request, method)
         except ConditionFailed as failed:

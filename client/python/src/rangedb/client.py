@@ -6,10 +6,11 @@ requests, retries and connections.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Callable, Optional, Union
 
+from rangedb._batch import Condition
 from rangedb._blocking import BlockingRuntime, block_on
 from rangedb._credentials import Folder
 from rangedb._data import Data, Duration, Entry
@@ -17,7 +18,7 @@ from rangedb._gateways import Gateways
 from rangedb._lease import TTL_DEFAULT
 from rangedb._query import QueryResult, Rows, query_request
 from rangedb._runtime import Result, Runtime
-from rangedb._watch import Watch
+from rangedb._watch import ChangeKind, Watch
 from rangedb.async_client import AsyncClient
 from rangedb.election import Election
 from rangedb.errors import OutcomeUnknown
@@ -39,7 +40,8 @@ class Client:
 
     For a cluster with TLS, `certs_dir` is a folder with `ca.crt`, and with `client.crt` and `client.key` if the client
     authenticates with a certificate. Otherwise `api_key` is an API key or a token; it is only sent over TLS. The
-    defaults are `RANGEDB_CERTS_DIR`, and `RANGEDB_API_KEY` or the content of the file `RANGEDB_API_KEY_FILE`.
+    defaults are `RANGEDB_CERTS_DIR`, and `RANGEDB_API_KEY` or the content of the file `RANGEDB_API_KEY_FILE`. With
+    `login=(user, password)` the client logs in at its first call, and again whenever its token has expired.
     """
 
     def __init__(
@@ -49,8 +51,9 @@ class Client:
         timeout: Duration = 10.0,
         api_key: Optional[str] = None,
         certs_dir: Optional[Folder] = None,
+        login: Optional[tuple[str, str]] = None,
     ) -> None:
-        self._client = _BlockingClient(endpoints, timeout=timeout, api_key=api_key, certs_dir=certs_dir)
+        self._client = _BlockingClient(endpoints, timeout=timeout, api_key=api_key, certs_dir=certs_dir, login=login)
 
     @property
     def _gateways(self) -> Gateways:
@@ -68,17 +71,44 @@ class Client:
         """Closes the connections. Calls in progress in other threads fail, and locks are no longer renewed."""
         block_on(self._client.close())
 
-    def get(self, key: Data, *, at: Optional[int] = None, max_age: Optional[Duration] = None) -> Optional[bytes]:
+    def get(
+        self, key: Data, *, at: Optional[int] = None, max_age: Optional[Duration] = None, follower: bool = False
+    ) -> Optional[bytes]:
         """Returns the value of a key, or `None`. Linearizable: includes all writes acknowledged before the call.
 
         With `at` it returns the value at this version. With `max_age` any replica may answer, with a state that is at
-        most this many seconds old and includes the writes of this client.
+        most this many seconds old and includes the writes of this client. With `follower` the read is
+        linearizable, but a follower serves it. All reads take one of these three.
         """
-        return block_on(self._client.get(key, at=at, max_age=max_age))
+        return block_on(self._client.get(key, at=at, max_age=max_age, follower=follower))
 
-    def get_entry(self, key: Data, *, at: Optional[int] = None, max_age: Optional[Duration] = None) -> Optional[Entry]:
+    def get_entry(
+        self, key: Data, *, at: Optional[int] = None, max_age: Optional[Duration] = None, follower: bool = False
+    ) -> Optional[Entry]:
         """Like `get`, but also returns the version, which conditional writes need, and the remaining time to live."""
-        return block_on(self._client.get_entry(key, at=at, max_age=max_age))
+        return block_on(self._client.get_entry(key, at=at, max_age=max_age, follower=follower))
+
+    def get_many(
+        self,
+        keys: Iterable[Data],
+        *,
+        at: Optional[int] = None,
+        max_age: Optional[Duration] = None,
+        follower: bool = False,
+    ) -> list[Optional[bytes]]:
+        """Returns the values of up to 10,000 keys at one version, in their order, with `None` for an absent one."""
+        return block_on(self._client.get_many(keys, at=at, max_age=max_age, follower=follower))
+
+    def get_entries(
+        self,
+        keys: Iterable[Data],
+        *,
+        at: Optional[int] = None,
+        max_age: Optional[Duration] = None,
+        follower: bool = False,
+    ) -> list[Optional[Entry]]:
+        """Like `get_many`, with the versions and the remaining times to live."""
+        return block_on(self._client.get_entries(keys, at=at, max_age=max_age, follower=follower))
 
     def range(
         self,
@@ -89,17 +119,39 @@ class Client:
         limit: Optional[int] = None,
         reverse: bool = False,
         keys_only: bool = False,
+        at: Optional[int] = None,
+        max_age: Optional[Duration] = None,
+        follower: bool = False,
     ) -> Iterator[Entry]:
         """Returns the entries from `start` to `end` (exclusive), or of all keys with `prefix`, at one version.
 
         The iterator fetches them page by page.
         """
-        entries = self._client.range(start, end, prefix=prefix, limit=limit, reverse=reverse, keys_only=keys_only)
+        entries = self._client.range(
+            start,
+            end,
+            prefix=prefix,
+            limit=limit,
+            reverse=reverse,
+            keys_only=keys_only,
+            at=at,
+            max_age=max_age,
+            follower=follower,
+        )
         return entries._blocking()
 
-    def count(self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = None) -> int:
+    def count(
+        self,
+        start: Data = b"",
+        end: Data = b"",
+        *,
+        prefix: Optional[Data] = None,
+        at: Optional[int] = None,
+        max_age: Optional[Duration] = None,
+        follower: bool = False,
+    ) -> int:
         """Returns the number of keys from `start` to `end` (exclusive), or with `prefix`."""
-        return block_on(self._client.count(start, end, prefix=prefix))
+        return block_on(self._client.count(start, end, prefix=prefix, at=at, max_age=max_age, follower=follower))
 
     def query(
         self,
@@ -108,6 +160,7 @@ class Client:
         *,
         at: Optional[int] = None,
         max_age: Optional[Duration] = None,
+        follower: bool = False,
         no_index: bool = False,
         cursor: Optional[str] = None,
         timeout: Optional[Duration] = None,
@@ -120,7 +173,14 @@ class Client:
         `""` for the first page, and then the `cursor` of the previous result.
         """
         work = self._client.query(
-            sql, parameters, at=at, max_age=max_age, no_index=no_index, cursor=cursor, timeout=timeout
+            sql,
+            parameters,
+            at=at,
+            max_age=max_age,
+            follower=follower,
+            no_index=no_index,
+            cursor=cursor,
+            timeout=timeout,
         )
         return block_on(work)
 
@@ -131,6 +191,7 @@ class Client:
         *,
         at: Optional[int] = None,
         max_age: Optional[Duration] = None,
+        follower: bool = False,
         no_index: bool = False,
         cursor: Optional[str] = None,
         timeout: Optional[Duration] = None,
@@ -140,7 +201,7 @@ class Client:
         `timeout` applies to each part of the result. If the gateway fails, the iterator raises after the rows so far.
         """
         client = self._client
-        request = query_request(sql, parameters, client._read_context(at, max_age), no_index, cursor)
+        request = query_request(sql, parameters, client._read_context(at, max_age, follower), no_index, cursor)
         return Rows(client._gateways, client._query_timeout(timeout), request)
 
     def watch(
@@ -152,15 +213,25 @@ class Client:
         after_version: int = 0,
         previous: bool = False,
         keys_only: bool = False,
+        key: Optional[Data] = None,
+        kinds: Iterable[ChangeKind] = (),
     ) -> Watch:
         """Returns an iterator over the changes of all keys with `prefix`, or from `start` to `end` (exclusive).
 
         It has every change that is committed after this call, or above `after_version`. If those changes are no longer
         kept, the call raises `VersionTooOld`. With `previous` each change also has the entry that it replaced.
+        `key` selects one key instead of a range, and `kinds` some kinds of changes.
         """
         return Watch(
             self._client.watch(
-                prefix, start=start, end=end, after_version=after_version, previous=previous, keys_only=keys_only
+                prefix,
+                start=start,
+                end=end,
+                after_version=after_version,
+                previous=previous,
+                keys_only=keys_only,
+                key=key,
+                kinds=kinds,
             )
         )
 
@@ -190,6 +261,13 @@ class Client:
         """Deletes a key, if it exists, and returns the version of the write. `if_version` works as in `put`."""
         return block_on(self._client.delete(key, if_version=if_version))
 
+    def delete_range(self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = None) -> int:
+        """Deletes all keys from `start` to `end` (exclusive), or with `prefix`, at one version, and returns it.
+
+        No bound may be empty, so that a variable without a value does not delete everything.
+        """
+        return block_on(self._client.delete_range(start, end, prefix=prefix))
+
     def increment(self, key: Data, by: int = 1, *, ttl: Optional[Duration] = None) -> int:
         """Adds to the decimal number in a key, atomically, and returns the sum. An absent key counts as 0.
 
@@ -199,11 +277,16 @@ class Client:
         return block_on(self._client.increment(key, by, ttl=ttl))
 
     def batch(
-        self, writes: Mapping[Data, Optional[Data]], *, ttl: Optional[Duration] = None, timeout: Duration = 30.0
+        self,
+        writes: Mapping[Data, Optional[Data]],
+        *,
+        conditions: Sequence[Condition] = (),
+        ttl: Optional[Duration] = None,
+        timeout: Duration = 30.0,
     ) -> int:
         """Writes several keys atomically at one version, and returns the version. `None` deletes a key. `ttl` applies
-        to all written keys."""
-        return block_on(self._client.batch(writes, ttl=ttl, timeout=timeout))
+        to all written keys. Unless all `conditions` hold, the call raises `ConditionFailed` and writes nothing."""
+        return block_on(self._client.batch(writes, conditions=conditions, ttl=ttl, timeout=timeout))
 
     def transact(
         self,
@@ -242,5 +325,5 @@ class Client:
 
     def commit_status(self, unknown: OutcomeUnknown) -> Optional[int]:
         """Returns the final outcome of a write after `OutcomeUnknown`: its version, or `None` if it was not applied and
-        never will be."""
+        never will be. A `delete_range` that was not applied is applied by this call."""
         return block_on(self._client.commit_status(unknown))

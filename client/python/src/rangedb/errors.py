@@ -46,10 +46,11 @@ class NotSupported(RangeDBError):
 
 class ConditionFailed(RangeDBError):
     """The condition of a write does not hold. `value` and `version` are the current ones; `None` and 0 if the key does
-    not exist."""
+    not exist. For a batch, `index` is the position of the first such condition."""
 
-    def __init__(self, value: Optional[bytes], version: int) -> None:
+    def __init__(self, value: Optional[bytes], version: int, index: int = 0) -> None:
         super().__init__(value, version)
+        self.index = index
         self.value = value
         self.version = version
 

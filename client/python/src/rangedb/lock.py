@@ -6,14 +6,15 @@ every guarded transaction has the token key among its reads, so it cannot commit
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
 from typing import Any, TypeVar
 
+from rangedb._batch import Condition, write_all
 from rangedb._blocking import block_on
 from rangedb._data import Data, Duration, in_seconds, to_key, to_value
 from rangedb._lease import Lease
 from rangedb._runtime import Result, Work
-from rangedb._writer import Function, call_function, write_all
+from rangedb._writer import Function, call_function
 from rangedb.errors import LockLost, RangeDBError
 from rangedb.transaction import AsyncTransaction, Transaction, _from_plain
 
@@ -75,10 +76,15 @@ class Lock(_State):
         return block_on(self._lock.delete(key))
 
     def batch(
-        self, writes: Mapping[Data, Data | None], *, ttl: Duration | None = None, timeout: Duration = 30.0
+        self,
+        writes: Mapping[Data, Data | None],
+        *,
+        conditions: Sequence[Condition] = (),
+        ttl: Duration | None = None,
+        timeout: Duration = 30.0,
     ) -> int:
         """A guarded `Client.batch`."""
-        return block_on(self._lock.batch(writes, ttl=ttl, timeout=timeout))
+        return block_on(self._lock.batch(writes, conditions=conditions, ttl=ttl, timeout=timeout))
 
     def transact(self, run: Callable[[Transaction], Result], *, timeout: Duration = 30.0) -> Result:
         """A guarded `Client.transact`. It is always serializable."""
@@ -125,10 +131,15 @@ class AsyncLock(_State):
         return await self.batch({to_key(key): None})
 
     async def batch(
-        self, writes: Mapping[Data, Data | None], *, ttl: Duration | None = None, timeout: Duration = 30.0
+        self,
+        writes: Mapping[Data, Data | None],
+        *,
+        conditions: Sequence[Condition] = (),
+        ttl: Duration | None = None,
+        timeout: Duration = 30.0,
     ) -> int:
         """A guarded `AsyncClient.batch`."""
-        return (await self._guarded(write_all(writes, ttl), timeout))[1]
+        return (await self._guarded(write_all(writes, ttl, conditions), timeout))[1]
 
     async def transact(
         self, run: Callable[[AsyncTransaction], Awaitable[Result]], *, timeout: Duration = 30.0

@@ -7,7 +7,7 @@ Invariant: Commit sends every key and span whose content the function could obse
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Iterable, Iterator
 from typing import Callable, Literal, Optional
 
 from rangedb._blocking import EscapedStop, block_on
@@ -20,13 +20,14 @@ from rangedb._data import (
     key_after,
     to_count,
     to_key,
+    to_keys,
     to_seconds,
     to_span,
     to_ttl_ms,
     to_value,
 )
 from rangedb._gateways import Gateways
-from rangedb._range import read_range
+from rangedb._range import AsyncEntries, read_keys, read_range
 from rangedb._runtime import Result
 from rangedb.errors import InvalidArgument
 from rangedb.v1 import transactions_pb2 as wire
@@ -61,6 +62,10 @@ class Transaction:
         """Returns the value of a key, or `None`."""
         return block_on(self._transaction.get(key))
 
+    def get_many(self, keys: Iterable[Data]) -> list[Optional[bytes]]:
+        """Returns the values of up to 10,000 keys in their order, with `None` for an absent one."""
+        return block_on(self._transaction.get_many(keys))
+
     def range(
         self,
         start: Data = b"",
@@ -87,6 +92,10 @@ class Transaction:
         """Deletes a key when the transaction commits."""
         self._transaction.delete(key)
 
+    def check(self, key: Data) -> None:
+        """Makes a concurrent write of the key a conflict. Serializable transactions do this for all their reads."""
+        self._transaction.check(key)
+
 
 class AsyncTransaction:
     """A `Transaction` for asyncio.
@@ -98,12 +107,14 @@ class AsyncTransaction:
         self._gateways = gateways
         self._timeout = timeout
         self._token = begun.token
+        self._context = RequestContext(transaction=begun.token)
         self._id = begun.id
         self._serializable = serializable
         # `None` is a delete.
         self._writes: dict[bytes, Optional[bytes]] = {}
         # The times to live of the written keys in milliseconds; 0 means none.
         self._ttls: dict[bytes, int] = {}
+        self._checks: set[bytes] = set()
         self._keys_read: set[bytes] = set()
         self._spans_read: list[Span] = []
         self._closed = False
@@ -117,18 +128,29 @@ class AsyncTransaction:
         response = await self._read(name)
         return response.value if response.found else None
 
-    async def range(
+    async def get_many(self, keys: Iterable[Data]) -> list[Optional[bytes]]:
+        """See `Transaction.get_many`."""
+        self._check_open()
+        names = to_keys(keys)
+        values = {name: self._writes[name] for name in names if name in self._writes}
+        stored = await self._read_many([name for name in names if name not in values])
+        values.update((entry.key, entry.value) for entry in stored if entry)
+        return [values.get(name) for name in names]
+
+    def range(
         self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = None,
         limit: Optional[int] = None, reverse: bool = False, keys_only: bool = False,
-    ) -> list[Entry]:
-        """See `Transaction.range`."""
+    ) -> AsyncEntries:
+        """For `await` or `async for`. All entries are read at once. See `Transaction.range`."""
+        return _OnePage(lambda: self._read_range(to_span(start, end, prefix), limit, reverse, keys_only))
+
+    async def _read_range(self, span: Span, limit: Optional[int], reverse: bool, keys_only: bool) -> list[Entry]:
         self._check_open()
-        span = to_span(start, end, prefix)
         limit = limit and to_count(limit, "limit")
         own = {key: self._own_entry(key, keys_only) for key in self._writes if key in span}
         # Each own write can hide one stored entry.
         asked = limit + len(own) if limit else limit
-        found = read_range(self._gateways, self._timeout, span, asked, reverse, keys_only, self._token)
+        found = read_range(self._gateways, self._timeout, span, asked, reverse, keys_only, self._context)
         entries = _overlay({entry.key: entry async for entry in found}, own)
         result = sorted(entries.values(), reverse=reverse)[:limit]
         if limit != 0:
@@ -147,8 +169,21 @@ class AsyncTransaction:
         name = to_key(key)
         self._writes[name], self._ttls[name] = None, 0
 
+    def check(self, key: Data) -> None:
+        """See `Transaction.check`."""
+        self._check_open()
+        self._checks.add(to_key(key))
+
+    def _keys_to_commit(self) -> set[bytes]:
+        return self._checks | self._writes.keys()
+
+    async def _read_many(self, keys: list[bytes]) -> list[Optional[Entry]]:
+        entries = await read_keys(self._gateways, self._timeout, keys, self._context)
+        self._keys_read.update(keys)
+        return entries
+
     async def _read(self, key: bytes) -> GetResponse:
-        request = GetRequest(key=key, context=RequestContext(transaction=self._token))
+        request = GetRequest(key=key, context=self._context)
         response: GetResponse = await self._gateways.unary(lambda it: it.key_value.Get, request, self._timeout)
         self._keys_read.add(key)
         return response
@@ -170,7 +205,8 @@ class AsyncTransaction:
     def _spans_to_reserve(self) -> list[wire.ReadSpan]:
         """The spans in which the transaction could have a conflict. Neighbours are joined to fit into one message."""
         keys, read = (self._keys_read, self._spans_read) if self._serializable else (set(), [])
-        spans = sorted([(key, key_after(key)) for key in {*keys, *self._writes}] + [(it.start, it.end) for it in read])
+        keys = keys | self._keys_to_commit()
+        spans = sorted([(key, key_after(key)) for key in keys] + [(it.start, it.end) for it in read])
         longest = max((len(start) + len(end) for start, end in spans), default=0)
         length = 1 + len(spans) // min(_RESERVED_SPANS_MAX, 1 + _MESSAGE_BYTES // (1 + longest))
         runs = (spans[at : at + length] for at in range(0, len(spans), length))
@@ -195,9 +231,12 @@ class AsyncTransaction:
         yield message
 
     def _parts(self) -> Iterator[tuple[wire.CommitRequest, int]]:
-        for key, value in sorted(self._writes.items()):
-            write = wire.TransactionWrite(key=key, put=value, ttl_ms=self._ttls[key])
-            if value is None:
+        for key in sorted(self._keys_to_commit()):
+            value = self._writes.get(key)
+            write = wire.TransactionWrite(key=key, put=value, ttl_ms=self._ttls.get(key))
+            if key not in self._writes:
+                write.check.SetInParent()
+            elif value is None:
                 write.delete.SetInParent()
             yield wire.CommitRequest(writes=[write]), len(key) + len(value or b"")
         if not self._serializable:
@@ -207,6 +246,17 @@ class AsyncTransaction:
             yield wire.CommitRequest(reads=wire.TransactionReads(spans=[read])), len(span.start) + len(span.end)
         for key in self._keys_read:
             yield wire.CommitRequest(reads=wire.TransactionReads(keys=[key])), len(key)
+
+
+class _OnePage(AsyncEntries):
+    def __init__(self, read: Callable[[], Awaitable[list[Entry]]]) -> None:
+        super().__init__(finished=False)
+        self._read = read
+
+    async def _next_page(self) -> list[Entry]:
+        entries = await self._read()
+        self._finish()
+        return entries
 
 
 def _from_plain(run: Callable[[Transaction], Result]) -> Callable[[AsyncTransaction], Awaitable[Result]]:
