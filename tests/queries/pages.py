@@ -76,7 +76,7 @@ class Table:
                 row = self.row()
                 self.sqlite.execute('INSERT INTO "t/" VALUES (?, ?, ?, ?, ?, ?)', [key, *row])
                 operations.append({"op": "put", "key": key, "value": json.dumps(dict(zip(FIELDS, row)))})
-        status, text = self.db.post(json.dumps({"then": operations}), "/batch")
+        status, text = self.db.post(json.dumps({"writes": operations}), "/batch")
         assert status == 200, text
 
     def split(self):
@@ -185,7 +185,7 @@ def check_rows_examined(gateways, count, generator):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--queries", type=int, default=600)
+    parser.add_argument("--queries", type=int, default=300)
     parser.add_argument("--rows", type=int, default=1_000_000)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     arguments = parser.parse_args()

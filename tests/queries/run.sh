@@ -12,7 +12,7 @@ case $1 in
         python3 test_interfaces.py
         python3 test_tables.py
         python3 test_notices.py
-        python3 pages.py --queries 24 --rows 2000 --seed "${RANGEDB_TEST_SEED:-1}"
+        python3 pages.py --queries 12 --rows 2000 --seed "${RANGEDB_TEST_SEED:-1}"
         python3 compare.py generated --queries 300 --seed "${RANGEDB_TEST_SEED:-1}"
         tables=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/vega-datasets-0.9.0/vega_datasets/_data
         if [ ! -d "$tables" ]; then

@@ -27,9 +27,8 @@ impl Indexes {
         query: &Query,
         progress: &WalkProgress,
     ) -> Result<Plan> {
-        let walk = match self.walk(snapshot, span, query, progress)? {
-            Some(walk) if !is_too_long(snapshot, &walk)? => walk,
-            _ => return self.plan(snapshot, span, query),
+        let Some(walk) = self.walk(snapshot, span, query, progress)? else {
+            return self.plan(snapshot, span, query);
         };
         if walk.progress != *progress {
             // The length of a walk is unknown, so a lookup wins if it uses a condition that the walk cannot use.
@@ -43,7 +42,7 @@ impl Indexes {
         Ok(Plan::Walk(Box::new(walk)))
     }
 
-    /// The present walk. `None` unless each order of the query has one.
+    /// The present walk. `None` if an order of the query has none, or if it has cost as much as a scan.
     fn walk(
         &self,
         snapshot: &dyn Snapshot,
@@ -53,15 +52,15 @@ impl Indexes {
     ) -> Result<Option<Walk>> {
         let (mut span, mut walks, mut plan) = (span.clone(), Vec::new(), Vec::new());
         for order in query.row_orders() {
-            let mut index = None;
+            let (mut index, mut surplus_max) = (None, u64::MAX);
             if !order.fields.is_empty() {
                 let Some(best) = self.best_index(snapshot, &span, query, &order)? else {
                     return Ok(None);
                 };
                 plan.extend(encode_key(best.field_names.as_bytes()));
-                (index, span) = (Some(best.index), best.span);
+                (index, span, surplus_max) = (Some(best.index), best.span, best.surplus_max);
             }
-            walks.push((order, index));
+            walks.push((order, index, surplus_max));
         }
         plan.extend(encode_key(&span.end));
         let progress = match progress.plan == plan {
@@ -69,8 +68,10 @@ impl Indexes {
             false => WalkProgress { plan, ..WalkProgress::default() },
         };
         let mut rest = walks.into_iter().skip(progress.order as usize);
-        let (present, is_last) = (rest.next(), rest.next().is_none());
-        Ok(present.map(|(order, index)| Walk { span, order, index, is_last, progress }))
+        let Some((order, index, surplus_max)) = rest.next() else { return Ok(None) };
+        let (surplus, is_last) =
+            (progress.examined.saturating_sub(order.rows), rest.next().is_none());
+        Ok((surplus <= surplus_max).then_some(Walk { span, order, index, is_last, progress }))
     }
 
     /// The index that uses most of the filter, and then most of the order.
@@ -91,7 +92,11 @@ impl Indexes {
                 && (build.bounds == *piece || keys.reaches(SMALL_PART_KEYS)?)
             {
                 let field_names = build.index.definition.fields.join(",");
-                choices.push(Choice { index, span, field_names });
+                // Counting the keys would take longer than a page. The size of a larger build depends on other keys.
+                let entries = if build.bounds == *piece { build.entries() } else { u64::MAX };
+                let surplus_max =
+                    (entries / ROWS_PER_CANDIDATE as u64).min(SURPLUS_ROWS_MAX as u64);
+                choices.push(Choice { index, span, field_names, surplus_max });
             }
         }
         Ok(choices.into_iter().max_by_key(|Choice { index, .. }| {
@@ -106,6 +111,8 @@ struct Choice {
     span: Span,
     /// Indexes with the same fields have the same entries.
     field_names: String,
+    /// The rows that its walk may examine beyond those that the query needs.
+    surplus_max: u64,
 }
 
 /// The fields by which the filter narrows the entries of an index.
@@ -118,13 +125,4 @@ fn restricted<'a>(fields: &'a Fields, query: &Query) -> &'a [FieldPath] {
         }
     }
     &fields.paths()[..count]
-}
-
-/// True if the rows that a walk of an index has examined in vain have cost as much as a scan.
-fn is_too_long(snapshot: &dyn Snapshot, walk: &Walk) -> Result<bool> {
-    let surplus = walk.progress.examined.saturating_sub(walk.order.rows) as usize;
-    let bounds = bounds(&walk.span);
-    let mut keys = KeyCount { snapshot, bounds: &bounds, iter: None, count: 0 };
-    Ok(walk.index.is_some()
-        && (surplus > SURPLUS_ROWS_MAX || !keys.reaches(surplus * ROWS_PER_CANDIDATE)?))
 }
