@@ -65,7 +65,6 @@ pub struct Comparison {
 
 impl Comparison {
     pub const EQUAL: Self = Self { less: false, equal: true, greater: false };
-    pub const UNEQUAL: Self = Self { less: true, equal: false, greater: true };
     pub const AT_LEAST: Self = Self { less: false, equal: true, greater: true };
     pub const AT_MOST: Self = Self::AT_LEAST.mirrored();
 
@@ -182,7 +181,7 @@ impl Expression {
         (input.text_bytes_left.get() > 0).then_some(value)
     }
 
-    /// `None`: unknown.
+    /// `None`: unknown. A number is true unless it is 0.
     pub fn holds(&self, input: &Input<'_>) -> Option<bool> {
         match self {
             Self::And(all) => decide(all.iter().map(|it| it.holds(input)), false),
@@ -205,9 +204,11 @@ impl Expression {
             | Self::Slot(_)
             | Self::Call(..)
             | Self::Coalesce(_)
-            | Self::Case(_) => {
-                self.value(input).compare(&Value::Boolean(true)).map(Ordering::is_eq)
-            }
+            | Self::Case(_) => match self.value(input) {
+                Value::Boolean(holds) => Some(holds),
+                Value::Number(number) => Some(number.compare(Number::Integer(0)).is_ne()),
+                _ => None,
+            },
         }
     }
 

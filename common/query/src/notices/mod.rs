@@ -12,7 +12,7 @@ use crate::query::Query;
 use crate::sample::{Sample, sampled_value};
 use crate::types::{FieldTypes, Types};
 use rangedb_types::text::{printable, shortened};
-use usage::{Usage, Usages};
+use usage::{Mismatch, Usage, Usages};
 
 const NOTICES_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 100;
@@ -21,8 +21,8 @@ const NAME_BYTES_MAX: usize = 100;
 #[derive(Clone, Copy)]
 enum Finding {
     Missing,
-    /// It never has one of these types.
-    WrongType(Types),
+    /// It never has one of these types, which this usage needs.
+    WrongType(Types, Usage),
     OrderedAsText,
 }
 
@@ -61,8 +61,9 @@ impl<'q> Notices<'q> {
     /// The notices, without control characters.
     #[must_use]
     pub fn finish(self) -> Vec<String> {
+        let mismatch = self.usages.first_mismatch.map(notice_of_mismatch).into_iter();
         let rows = match (self.rows_examined, self.sample.rows) {
-            (0, 0) => return Vec::new(),
+            (0, 0) => return mismatch.collect(),
             (0, _) => "a sample of the first rows",
             _ => "the rows examined",
         };
@@ -72,11 +73,11 @@ impl<'q> Notices<'q> {
                 Finding::Missing => {
                     format!("`{name}` does not occur in {rows}; {}", self.advice_if_missing(field))
                 }
-                Finding::WrongType(wanted) => format!(
+                Finding::WrongType(wanted, usage) => format!(
                     "`{name}` is used as {}, but its type in {rows} is {}{}",
                     wanted.names(),
                     types.names(),
-                    advice_on_type(&name, types, wanted)
+                    advice_on_type(&name, types, wanted, usage)
                         .map_or_else(String::new, |it| format!("; {it}"))
                 ),
                 Finding::OrderedAsText => format!(
@@ -85,7 +86,7 @@ impl<'q> Notices<'q> {
                 ),
             }
         };
-        self.findings().take(NOTICES_MAX).map(notice).collect()
+        mismatch.chain(self.findings().map(notice)).take(NOTICES_MAX).collect()
     }
 
     fn path(&self, field: usize) -> &FieldPath {
@@ -104,14 +105,12 @@ impl<'q> Notices<'q> {
         }
         self.usages.of(field).find_map(|usage| {
             let wanted = match usage {
-                Usage::Compared(wanted) | Usage::ComparedWithResult(wanted) => wanted,
                 Usage::ComparedWithField(other) => self.types.of(other).comparable(),
-                Usage::Computed => Types::NUMBER,
-                Usage::ReadAsText => Types::TEXT.with(Types::NUMBER),
-                Usage::Searched => Types::ARRAY,
                 Usage::Ordered => return types.is_text_numeric().then_some(Finding::OrderedAsText),
+                _ => usage.wanted(),
             };
-            (wanted != Types::NONE && !types.has_any(wanted)).then_some(Finding::WrongType(wanted))
+            (wanted != Types::NONE && !types.has_any(wanted))
+                .then_some(Finding::WrongType(wanted, usage))
         })
     }
 
@@ -151,11 +150,22 @@ impl<'q> Notices<'q> {
     }
 }
 
-fn advice_on_type(name: &str, types: Types, wanted: Types) -> Option<String> {
+fn notice_of_mismatch(Mismatch { name, types, wanted }: Mismatch) -> String {
+    format!(
+        "{name} is used as {}, but its type is {}; text has single quotes, a number has none, and only CAST converts",
+        wanted.names(),
+        types.names()
+    )
+}
+
+fn advice_on_type(name: &str, types: Types, wanted: Types, usage: Usage) -> Option<String> {
     Some(if types.has_any(Types::ARRAY) {
         format!("search an array with `value IN {name}`, or name an element: {name}[0]")
     } else if types.has_any(Types::NUMERIC_TEXT) && wanted.has_any(Types::NUMBER) {
-        advice_to_convert(name)
+        let is_compared = matches!(usage, Usage::Compared(_));
+        let quotes =
+            if is_compared { "; to compare text, put the value in single quotes" } else { "" };
+        advice_to_convert(name) + quotes
     } else if types.has_any(Types::NUMBER.with(Types::BOOLEAN)) && wanted == Types::TEXT {
         format!("compare it with a value without quotes, or write CAST({name} AS TEXT)")
     } else if types.has_any(Types::TEXT) && wanted != Types::ARRAY {

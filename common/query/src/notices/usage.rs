@@ -1,10 +1,11 @@
-//! Finds the places in a query that need a field to have certain types.
+//! Finds the places in a query that need a field or a computed value to have certain types.
 
 use crate::aggregate::Function;
 use crate::expression::{Expression, Source};
 use crate::query::{Query, Shape};
 use crate::scalar::Scalar;
 use crate::types::Types;
+use crate::value::Value;
 
 /// What a query does with a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,9 +26,33 @@ pub enum Usage {
     Ordered,
 }
 
-/// The usages, each with the position of its field.
+impl Usage {
+    /// The types of which the value needs one. No types: the text of the query does not tell.
+    pub const fn wanted(self) -> Types {
+        match self {
+            Self::Compared(wanted) | Self::ComparedWithResult(wanted) => wanted,
+            Self::Computed => Types::NUMBER,
+            Self::ReadAsText => Types::TEXT.with(Types::NUMBER),
+            Self::Searched => Types::ARRAY,
+            Self::ComparedWithField(_) | Self::Ordered => Types::NONE,
+        }
+    }
+}
+
+/// A value that is no field, and cannot have a type that its place needs.
+#[derive(Clone, Copy, Debug)]
+pub struct Mismatch {
+    pub name: &'static str,
+    pub types: Types,
+    pub wanted: Types,
+}
+
 #[derive(Debug, Default)]
-pub struct Usages(Vec<(usize, Usage)>);
+pub struct Usages {
+    /// Each with the position of its field.
+    of_fields: Vec<(usize, Usage)>,
+    pub first_mismatch: Option<Mismatch>,
+}
 
 impl Usages {
     pub fn new(query: &Query) -> Self {
@@ -59,11 +84,19 @@ impl Usages {
     }
 
     pub fn of(&self, field: usize) -> impl Iterator<Item = Usage> {
-        self.0.iter().filter(move |(used, _)| *used == field).map(|(_, usage)| *usage)
+        self.of_fields.iter().filter(move |(used, _)| *used == field).map(|(_, usage)| *usage)
     }
 
     fn add(&mut self, query: &Query, operand: &Expression, usage: Usage) {
-        self.0.extend(field_of(query, operand).map(|field| (field, usage)));
+        self.of_fields.extend(field_of(query, operand).map(|field| (field, usage)));
+        let (types, wanted) = (known_types(query, operand), usage.wanted());
+        let is_wrong = types != Types::NONE && wanted != Types::NONE && !types.has_any(wanted);
+        // The notice of a comparison with a constant names the other side.
+        let is_compared_constant =
+            matches!(operand, Expression::Constant(_)) && usage != Usage::Computed;
+        if is_wrong && !is_compared_constant && self.first_mismatch.is_none() {
+            self.first_mismatch = Some(Mismatch { name: name_of(query, operand), types, wanted });
+        }
     }
 
     fn visit(&mut self, query: &Query, expression: &Expression) {
@@ -94,29 +127,65 @@ impl Usages {
     }
 }
 
+/// The expression of rows from which an item of `GROUP BY`, `min` or `max` has its values; otherwise the same one.
+fn origin<'q>(query: &'q Query, expression: &'q Expression) -> &'q Expression {
+    let (Expression::Slot(slot), Shape::Groups { by, aggregates, .. }) = (expression, &query.shape)
+    else {
+        return expression;
+    };
+    match aggregates.get(*slot) {
+        Some(it) if matches!(it.function, Function::Min | Function::Max) => &it.of,
+        Some(_) => expression,
+        None => &by[*slot - aggregates.len()],
+    }
+}
+
 /// The position of the field whose values an expression has.
 fn field_of(query: &Query, expression: &Expression) -> Option<usize> {
-    match (expression, &query.shape) {
-        (Expression::Source(Source::Field(field)), _) => Some(*field),
-        (Expression::Coalesce(operands), _) => field_of(query, operands.first()?),
-        (Expression::Slot(slot), Shape::Groups { by, aggregates, .. }) => {
-            field_of(query, by.get(slot.checked_sub(aggregates.len())?)?)
-        }
+    match origin(query, expression) {
+        Expression::Source(Source::Field(field)) => Some(*field),
+        Expression::Coalesce(operands) => field_of(query, operands.first()?),
         _ => None,
     }
 }
 
+/// The types that an expression can have besides `NULL`. No types: they depend on a field.
+fn known_types(query: &Query, expression: &Expression) -> Types {
+    let results: Vec<&Expression> = match origin(query, expression) {
+        Expression::Coalesce(all) => all.iter().collect(),
+        Expression::Case(all) => all.chunks(2).map(|it| &it[it.len() - 1]).collect(),
+        Expression::Constant(value) => return Types::comparable_with(value),
+        Expression::Source(Source::Field(_)) => return Types::NONE,
+        Expression::Source(Source::Key) => return Types::TEXT,
+        Expression::Call(scalar, _) if scalar.returns_text() => return Types::TEXT,
+        Expression::Source(Source::Version) | Expression::Call(..) | Expression::Slot(_) => {
+            return Types::NUMBER;
+        }
+        _ => return Types::BOOLEAN,
+    };
+    let values = results.into_iter().filter(|it| !matches!(it, Expression::Constant(Value::Null)));
+    let mut types = values.map(|it| known_types(query, it));
+    types
+        .try_fold(Types::NONE, |all, it| (it != Types::NONE).then(|| all.with(it)))
+        .unwrap_or_default()
+}
+
+fn name_of(query: &Query, expression: &Expression) -> &'static str {
+    match origin(query, expression) {
+        Expression::Source(Source::Key) => "`_key`",
+        Expression::Source(Source::Version) => "`_version`",
+        Expression::Constant(_) => "a constant or parameter",
+        Expression::Slot(_) => "the result of an aggregate",
+        Expression::Call(Scalar::Cast(_), _) => "the result of CAST",
+        Expression::Call(Scalar::Substr, _) => "the result of substr()",
+        _ => "a computed value",
+    }
+}
+
 fn compared_with(query: &Query, other: &Expression) -> Usage {
-    match other {
-        Expression::Constant(value) => Usage::Compared(Types::comparable_with(value)),
-        Expression::Source(Source::Key) => Usage::ComparedWithResult(Types::TEXT),
-        Expression::Call(scalar, _) if scalar.returns_text() => {
-            Usage::ComparedWithResult(Types::TEXT)
-        }
-        Expression::Source(Source::Version) | Expression::Call(..) => {
-            Usage::ComparedWithResult(Types::NUMBER)
-        }
-        _ => field_of(query, other)
-            .map_or(Usage::ComparedWithResult(Types::NONE), Usage::ComparedWithField),
+    match (other, field_of(query, other)) {
+        (Expression::Constant(value), _) => Usage::Compared(Types::comparable_with(value)),
+        (_, Some(field)) => Usage::ComparedWithField(field),
+        (_, None) => Usage::ComparedWithResult(known_types(query, other)),
     }
 }

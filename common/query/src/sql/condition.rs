@@ -5,7 +5,6 @@ use super::parameters::Parameter;
 use super::parser::{Item, Parsed, Parser};
 use super::typing::{self, StaticType, as_condition, as_number, compare, static_type};
 use super::unsupported;
-use crate::aggregate::Function;
 use crate::expression::{Comparison, Expression, Source};
 use crate::like::Pattern;
 use crate::scalar::Scalar;
@@ -23,11 +22,6 @@ impl Parser<'_> {
     }
 
     fn checked_condition(&self, item: Item<'_>) -> Parsed<Expression> {
-        if let Expression::Slot(slot) = item.expression
-            && !matches!(self.aggregates[slot].function, Function::Min | Function::Max)
-        {
-            return Ok(compare(item.expression, Comparison::UNEQUAL, typing::ZERO));
-        }
         if static_type(&item.expression) != Some(StaticType::Text) {
             return Ok(as_condition(item.expression));
         }

@@ -54,38 +54,31 @@ pub fn typed_extreme(result: Expression, operand: &Expression) -> Expression {
     }
 }
 
-/// Applies a conversion to the expression, or to each result of `CASE` and `coalesce`.
-fn convert(mut expression: Expression, conversion: fn(Expression) -> Expression) -> Expression {
+/// Makes 1 or 0 of a condition, also where it is a result of `CASE` or `coalesce`.
+pub fn as_number(mut expression: Expression) -> Expression {
     let is_case = match expression {
         Expression::Case(_) => true,
         Expression::Coalesce(_) => false,
-        _ => return conversion(expression),
+        _ if static_type(&expression) == Some(StaticType::Condition) => {
+            return Expression::Call(Scalar::Cast(Type::Integer), vec![expression]);
+        }
+        _ => return expression,
     };
     let count = expression.operands().len();
     for (at, operand) in expression.operands_mut().iter_mut().enumerate() {
         if !is_case || at % 2 == 1 || at + 1 == count {
-            *operand = convert(std::mem::replace(operand, ZERO), conversion);
+            *operand = as_number(std::mem::replace(operand, ZERO));
         }
     }
     expression
 }
 
-pub fn as_number(expression: Expression) -> Expression {
-    convert(expression, |it| match static_type(&it) {
-        Some(StaticType::Condition) => Expression::Call(Scalar::Cast(Type::Integer), vec![it]),
-        _ => it,
-    })
-}
-
+/// A field alone means `= TRUE`, and in this form an index can serve it.
 pub fn as_condition(expression: Expression) -> Expression {
-    if expression.source().is_some() {
-        // In this form an index can serve it.
-        return compare(expression, Comparison::EQUAL, Expression::Constant(Value::Boolean(true)));
+    if expression.source().is_none() {
+        return expression;
     }
-    convert(expression, |it| match static_type(&it) {
-        Some(StaticType::Number) => compare(it, Comparison::UNEQUAL, ZERO),
-        _ => it,
-    })
+    compare(expression, Comparison::EQUAL, Expression::Constant(Value::Boolean(true)))
 }
 
 pub fn compare(left: Expression, comparison: Comparison, right: Expression) -> Expression {

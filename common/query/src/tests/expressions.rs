@@ -106,6 +106,22 @@ fn an_extreme_is_converted_like_its_operand() {
 }
 
 #[test]
+fn a_computed_number_is_true_unless_it_is_zero() {
+    let values = ["0", "0.5", "true", "false", "null", r#""x""#];
+    for (having, expected) in [
+        ("max(_value)", "true 0.5"),
+        ("NOT min(_value)", "false 0"),
+        ("coalesce(sum(_value), 0)", "0.5"),
+        ("CASE WHEN count(*) THEN avg(_value) END", "0.5"),
+    ] {
+        let sql = format!("SELECT _value FROM '' GROUP BY _value HAVING {having}");
+        assert_eq!(result(&sql, &values), expected, "{having}");
+    }
+    assert_eq!(matching("coalesce(_value, 0)", &values), "12");
+    assert_eq!(matching("_value", &values), "2");
+}
+
+#[test]
 fn names_resolve_as_the_manual_says() {
     for (sql, expected) in [
         ("-a a FROM '' WHERE a > 1 ORDER BY a", "-3 -2"),
