@@ -53,6 +53,9 @@ test("no view is wider than a phone", async (t) => {
   await page.click("#key-list >> text=greeting");
   await shows(page, "#value", "hello");
   assert.equal(await width(), 360);
+  await page.click("nav >> text=Events");
+  await shows(page, "#event-list", "the range was split");
+  assert.equal(await width(), 360);
 });
 
 test("a killed node, and then ranges without a majority, appear within 10 s", async (t) => {
@@ -69,6 +72,10 @@ test("a killed node, and then ranges without a majority, appear within 10 s", as
   ]);
   const doctor = await cli(["admin", "doctor", "--output", "json"]).catch((failed) => failed.stdout);
   await shows(page, "#findings", JSON.parse(doctor).problems[0].problem);
+
+  await page.click("nav >> text=Events");
+  await shows(page, "#event-list", "a storage node disconnected");
+  await shows(page, "#event-summary", "and 1 more (no response)");
 
   // A read that cannot succeed holds up nothing else.
   await page.click("nav >> text=Keys");

@@ -30,12 +30,12 @@ async function send(url, data) {
 }
 const put = (key, value, query = "") => send(path(key) + query, Buffer.from(value));
 
-async function logIn(t, username, password) {
-  const page = await open(t, browser, `https://${HTTP}/console/#keys`, TRUSTING);
+async function logIn(t, username, password, address = "#keys?separator=none") {
+  const page = await open(t, browser, `https://${HTTP}/console/${address}`, TRUSTING);
   await page.fill("#username", username);
   await page.fill("#password", password);
   await page.keyboard.press("Enter");
-  await page.locator("#prefix").waitFor();
+  await page.locator("#navigation").waitFor();
   return page;
 }
 
@@ -166,6 +166,84 @@ test("the list and the value follow changes", async (t) => {
   await shows(page, "#change-list", "delete range");
 });
 
+const lists = (page, rows) => until(`the list is ${rows}`, async () => `${await listed(page)}` === `${rows}`);
+async function putAll(keys) {
+  const writes = keys.map((key) => ({ op: "put", key, value: key }));
+  assert.ok((await admin.post("/batch", { data: { writes } })).ok());
+}
+
+test("the tree skips the keys of a branch, and follows changes", async (t) => {
+  await putAll([
+    "tree/",
+    "tree/a0",
+    "tree/b/",
+    "tree/b/c/d",
+    ...Array.from({ length: 900 }, (_, at) => `tree/a/${at}`),
+  ]);
+  const page = await logIn(t, "", adminKey, "#keys?prefix=tree/b/&follow=1");
+  await lists(page, ["tree/b/", "c/"]);
+  const reads = [];
+  page.on("request", (sent) => sent.url().includes("/keys?") && reads.push(sent));
+  await page.click("#key-path >> text=tree/");
+  await lists(page, ["tree/", "a/", "a0", "b/"]);
+  assert.equal(reads.length, 2);
+  await page.keyboard.press("ArrowRight");
+  await lists(page, ["tree/b/", "c/"]);
+  await page.goBack();
+  await lists(page, ["tree/", "a/", "a0", "b/"]);
+  await admin.delete("/keys/tree/a/0");
+  await admin.delete("/keys?prefix=tree/b/");
+  await put("tree/new/key", "");
+  await lists(page, ["tree/", "a/", "a0", "new/"]);
+});
+
+test("pages list every branch once", async (t) => {
+  const branches = Array.from({ length: 130 }, (_, at) => `${1000 + at}:`);
+  await putAll(branches.flatMap((branch) => ["a", "b", "c"].map((name) => `wide:${branch}${name}`)));
+  const page = await logIn(t, "", adminKey, "#keys?prefix=wide:&separator=:");
+  await lists(page, branches.slice(0, 100));
+  await page.click("#next-page");
+  await lists(page, branches.slice(100));
+});
+
+test("an address leads to the same key after a login, and to a query without running it", async (t) => {
+  await put(Buffer.from("shared/a&b=#?%2F+ \xff", "latin1"), "found");
+  const page = await logIn(t, "", adminKey, "#keys");
+  await page.click("#key-list >> text=shared/");
+  await page.click("#key-list >> text=a&b");
+  const other = await logIn(t, "", adminKey, new URL(page.url()).hash);
+  await shows(other, "#value", "found");
+
+  const sql = 'SELECT count(*) + $1\nFROM "shared/"';
+  await page.click("nav >> text=Query");
+  await page.fill("#sql", sql);
+  await page.fill("#query-parameters", "41");
+  await page.click("#run-query");
+  await other.goto(page.url());
+  await other.locator("#sql").waitFor();
+  assert.deepEqual([await other.inputValue("#sql"), await other.isVisible("#query-summary")], [sql, false]);
+  await other.click("#run-query");
+  await shows(other, "#query-rows", "42");
+  await other.click("nav >> text=Keys");
+  await shows(other, "#value", "found");
+});
+
+test("an index is created after a refusal, and appears among the events", async (t) => {
+  const page = await logIn(t, "", adminKey, "#indexes");
+  await page.click("#new-index");
+  await page.fill("#index-name", "by-city");
+  await page.fill("#index-prefix", "people/");
+  await page.fill("#index-fields", "city..");
+  await page.click("#index-create");
+  await shows(page, "#index-problem", "cannot be indexed");
+  await page.fill("#index-fields", 'address.city, "last, first"');
+  await page.click("#index-create");
+  await shows(page, "#index-list .badge", "ready");
+  assert.deepEqual(await page.locator("#index-list code").allTextContents(), ["address.city", '"last, first"']);
+  await page.click("nav >> text=Events");
+  await shows(page, "#event-list", "an index was created index=by-city");
+});
+
 test("a role sees only its prefixes, and nothing of the cluster", async (t) => {
   for (const key of ["orders/1", "prices/1", "secret/1"]) await put(key, `value of ${key}`);
   await send("/auth/roles/orders", { grants: ["write:orders/", "read:prices/"] });
@@ -192,6 +270,8 @@ test("a role sees only its prefixes, and nothing of the cluster", async (t) => {
     "/console/api/ranges",
     "/console/api/backups",
     "/console/api/replication",
+    "/console/api/events",
+    "/console/api/indexes",
   ]) {
     assert.equal((await admin.get(url, { headers })).status(), 403, url);
   }

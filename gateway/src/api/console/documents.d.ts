@@ -190,3 +190,29 @@ interface QueryStatistics {
   ranges: number;
   indexes: string[];
 }
+
+/** events.rs */
+interface RecentEvents {
+  events: ClusterEvent[];
+  unread: string[];
+}
+
+interface ClusterEvent {
+  time: string;
+  level: "INFO" | "WARN" | "ERROR";
+  message: string;
+  details: string;
+  sources: string[];
+}
+
+/** indexes.rs */
+interface IndexStatus {
+  name: string;
+  prefix_base64: string;
+  fields: string[];
+  is_ready: boolean;
+  replicas: number;
+  ready_replicas: number;
+  down_replicas: number;
+  problems: string[];
+}

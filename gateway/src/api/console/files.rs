@@ -21,6 +21,7 @@ macro_rules! embed {
 
 /// Names and contents.
 const FILES: &[(&str, &str)] = embed![
+    "address.js",
     "api.js",
     "backups.js",
     "bytes.js",
@@ -29,10 +30,13 @@ const FILES: &[(&str, &str)] = embed![
     "console.css",
     "dom.js",
     "editor.js",
+    "events.js",
     "format.js",
     "health.js",
     "icon.svg",
     "index.html",
+    "indexes.js",
+    "key-tree.js",
     "keys.js",
     "main.js",
     "moves.js",

@@ -3,7 +3,9 @@
 //! Invariants: nothing here changes the cluster; without a request nothing runs and nothing is kept.
 
 mod backups;
+mod events;
 mod files;
+mod indexes;
 mod overview;
 mod range_map;
 mod replication;
@@ -11,6 +13,7 @@ mod surveyor;
 
 pub use backups::backups_json;
 pub use files::{file_routes, url};
+pub use indexes::{NewIndex, index_json};
 pub use overview::overview_json;
 pub use range_map::range_map_json;
 pub use replication::replication_json;

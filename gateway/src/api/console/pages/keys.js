@@ -1,15 +1,16 @@
-// The key browser: one page of the keys with a prefix, and their changes. The gateway checks every permission; the
+// The key browser: one page of a level of the tree, and its changes. The gateway checks every permission; the
 // grants only decide what the page offers.
 
-import { explain, getJson } from "./api.js";
-import { base64url, keyOf, keyText, parseGrantPrefix, parseKey, prefixEnd } from "./bytes.js";
-import { badge, fill, find, findItem, item, make, notify, onItem } from "./dom.js";
+import { remember } from "./address.js";
+import { explain } from "./api.js";
+import { keyOf, keyText, parseGrantPrefix, parseKey } from "./bytes.js";
+import { badge, choose, chosen, fill, find, findItem, item, make, notify, onItem } from "./dom.js";
 import { Editor } from "./editor.js";
 import { count, counted, versionMoment } from "./format.js";
+import { hasKeys, PAGE_ROWS_MAX, TreeLevel } from "./key-tree.js";
 import { ValueView } from "./value.js";
 import { watch } from "./watch.js";
 
-const PAGE_KEYS_MAX = 100;
 const SHOWN_CHANGES_MAX = 50;
 /** The pause after typing, and between two updates of the page while keys change. */
 const PAUSE_MS = 250;
@@ -19,17 +20,20 @@ const [prefixInput, followInput] = ["prefix", "follow"].map((id) => find(id, HTM
 const list = find("key-list");
 
 export class KeyBrowser {
-  #prefix = "";
+  #level = new TreeLevel("", "/");
   /** The first keys of the pages up to the present one. */
   #starts = [""];
-  /** The versions of the keys of the page. @type {Map<string, string>} */
-  #keys = new Map();
+  /** The keys and branches of the page, with the version of a key. @type {Map<string, string>} */
+  #rows = new Map();
+  /** Branches that have lost a key, and may be empty. @type {Set<string>} */
+  #shrunk = new Set();
   /** Where the next page starts; null on the last one. @type {string | null} */
   #next = null;
   /** The newest is the last. @type {KeyChange[]} */
   #changes = [];
   #isValueOutdated = false;
   #update = 0;
+  #typing = 0;
   /** Ends the read and the watch of the page. */
   #page = new AbortController();
   #readable;
@@ -41,20 +45,43 @@ export class KeyBrowser {
     this.#readable = prefixesOf(grants, ["read", "write", "admin"]);
     this.#value = new ValueView((key) => writable.some((prefix) => key.startsWith(prefix)));
     const editor = new Editor(async (key) => {
-      await Promise.all([this.#value.open(key), this.#load()]);
+      await Promise.all([this.#open(key), this.#load()]);
     });
     find("new-key").hidden = writable.length === 0;
-    find("new-key").addEventListener("click", () => editor.create(this.#prefix));
+    find("new-key").addEventListener("click", () => editor.create(this.#level.prefix));
     find("edit").addEventListener("click", () => this.#value.entry && editor.edit(this.#value.entry));
     find("delete").addEventListener("click", () => this.#value.entry && editor.delete(this.#value.entry));
     this.#offerScopes();
     this.#listen();
   }
 
-  /** Starts or ends the requests, when the browser is shown or left. @param {boolean} isShown */
-  setShown(isShown) {
-    if (isShown) this.#load();
-    else this.#page.abort();
+  /** Shows what an address names. @param {URLSearchParams} state */
+  restore(state) {
+    const [key, separator] = [state.get("key"), state.get("separator") ?? ""];
+    prefixInput.value = state.get("prefix") ?? keyText(this.#readable[0] ?? "");
+    followInput.checked = state.has("follow");
+    choose(find("separator"), [":", "none"].includes(separator) ? separator : "/");
+    if (key) this.#value.open(parseKey(key));
+    else this.#value.close();
+    this.#search("replaceState");
+  }
+
+  /** Ends the requests. */
+  leave() {
+    clearTimeout(this.#typing);
+    this.#page.abort();
+  }
+
+  /** @param {"pushState" | "replaceState"} step */
+  #remember(step) {
+    const [prefix, key] = [this.#level.prefix, this.#value.key ?? ""].map(keyText);
+    const separator = this.#level.separator === "/" ? "" : this.#level.separator || "none";
+    remember("keys", { prefix, key, separator, follow: followInput.checked ? "1" : "" }, step);
+  }
+
+  /** @param {string} prefix */
+  #mayRead(prefix) {
+    return this.#readable.some((it) => prefix.startsWith(it));
   }
 
   #offerScopes() {
@@ -62,37 +89,47 @@ export class KeyBrowser {
     const scopes = this.#readable.map((prefix) => item(btoa(prefix), make("span.data", keyText(prefix))));
     find("scopes").hidden = false;
     fill(find("scopes"), scopes.length ? "Your roles can read" : "Your roles cannot read any key.", ...scopes);
-    onItem(find("scopes"), (name) => {
-      prefixInput.value = keyText(atob(name));
-      this.#search();
-    });
-    this.#prefix = this.#readable[0] ?? "";
-    this.#starts = [this.#prefix];
-    prefixInput.value = keyText(this.#prefix);
+    onItem(find("scopes"), (name) => this.#enter(atob(name)));
   }
 
   #listen() {
-    let typing = 0;
     prefixInput.addEventListener("input", () => {
-      clearTimeout(typing);
-      typing = setTimeout(() => this.#search(), PAUSE_MS);
+      clearTimeout(this.#typing);
+      this.#typing = setTimeout(() => this.#search("replaceState"), PAUSE_MS);
     });
     find("search").addEventListener("submit", (event) => {
       event.preventDefault();
-      clearTimeout(typing);
-      this.#search();
+      this.#search("replaceState");
     });
-    followInput.addEventListener("change", () => this.#load());
+    find("separator").addEventListener("change", () => this.#search("replaceState"));
+    followInput.addEventListener("change", () => {
+      this.#remember("replaceState");
+      this.#load();
+    });
     find("next-page").addEventListener("click", () => this.#turnTo([...this.#starts, this.#next ?? ""]));
     find("previous-page").addEventListener("click", () => this.#turnTo(this.#starts.slice(0, -1)));
-    for (const keys of [list, find("change-list")]) onItem(keys, (name) => this.#open(atob(name.split(" ")[0])));
+    onItem(list, (name) => (this.#level.isBranch(atob(name)) ? this.#enter(atob(name)) : this.#open(atob(name))));
+    onItem(find("key-path"), (length) => this.#enter(this.#level.prefix.slice(0, Number(length))));
+    onItem(find("change-list"), (name) => this.#open(atob(name.split(" ")[0])));
     for (const element of [list, prefixInput]) element.addEventListener("keydown", (event) => this.#step(event));
   }
 
-  #search() {
-    this.#prefix = parseKey(prefixInput.value);
+  /** @param {"pushState" | "replaceState"} step */
+  #search(step) {
+    clearTimeout(this.#typing);
+    this.#level = new TreeLevel(parseKey(prefixInput.value), chosen(find("separator"))?.replace("none", "") ?? "");
     this.#changes = [];
-    this.#turnTo([this.#prefix]);
+    this.#remember(step);
+    return this.#turnTo([this.#level.prefix]);
+  }
+
+  /** @param {string} prefix */
+  async #enter(prefix) {
+    const before = this.#level.prefix;
+    prefixInput.value = keyText(prefix);
+    this.#value.close();
+    await this.#search("pushState");
+    if (document.activeElement !== prefixInput) (findItem(list, btoa(before)) ?? list.querySelector("button"))?.focus();
   }
 
   /** @param {string[]} starts */
@@ -100,43 +137,46 @@ export class KeyBrowser {
     this.#starts = starts;
     for (const id of ["previous-page", "next-page"]) find(id, HTMLButtonElement).disabled = true;
     list.scrollTop = 0;
-    this.#load();
+    return this.#load();
   }
 
   /** @param {string} key */
   #open(key) {
-    this.#value.open(key);
+    const opened = this.#value.open(key);
+    this.#remember("replaceState");
     this.#show();
+    return opened;
   }
 
   /** @param {KeyboardEvent} event */
   #step(event) {
+    if (event.altKey || event.metaKey) return;
+    const focused = atob(document.activeElement?.getAttribute("data-item") ?? "");
+    const parent = this.#level.path.findLast((it) => it !== this.#level.prefix && this.#mayRead(it));
+    if (event.key === "ArrowRight" && this.#level.isBranch(focused)) this.#enter(focused);
+    if (event.key === "ArrowLeft" && focused && parent !== undefined) this.#enter(parent);
     if (event.key !== "ArrowDown" && event.key !== "ArrowUp") return;
     event.preventDefault();
-    const keys = [...this.#keys.keys()].sort();
-    const at = event.target === prefixInput ? -1 : keys.indexOf(this.#value.key ?? "");
-    const key = keys[at + (event.key === "ArrowDown" ? 1 : -1)];
-    if (key === undefined) return void (event.key === "ArrowUp" && prefixInput.focus());
-    this.#open(key);
-    findItem(list, btoa(key))?.focus();
+    const rows = [...this.#rows.keys()].sort();
+    const row = rows[rows.indexOf(focused) + (event.key === "ArrowDown" ? 1 : -1)];
+    if (row === undefined) return void (event.key === "ArrowUp" && prefixInput.focus());
+    if (!this.#level.isBranch(row)) this.#open(row);
+    findItem(list, btoa(row))?.focus();
   }
 
   async #load() {
     this.#page.abort();
     this.#page = new AbortController();
-    const [{ signal }, prefix] = [this.#page, this.#prefix];
-    const bounds = Object.entries({ start: this.#starts.at(-1), end: prefixEnd(prefix) });
-    const query = bounds.map(([name, key]) => (key ? `&${name}=${base64url(key)}` : "")).join("");
+    const [{ signal }, { prefix }] = [this.#page, this.#level];
+    this.#shrunk.clear();
     find("changes").hidden = !followInput.checked;
     list.setAttribute("aria-busy", "true");
     showFollowing("connecting");
     try {
-      if (!this.#readable.some((it) => prefix.startsWith(it))) throw new Error("your roles cannot read this prefix");
-      /** @type {KeyPage} */
-      const page = await getJson(`keys?keys_only&encoding=base64url&limit=${PAGE_KEYS_MAX + 1}${query}`, { signal });
+      if (!this.#mayRead(prefix)) throw new Error("your roles cannot read this prefix");
+      const page = await this.#level.read(this.#starts[this.#starts.length - 1], signal);
       if (signal.aborted) return;
-      this.#keys = new Map(page.entries.map((entry) => [keyOf(entry.key, entry.key_base64), entry.version]));
-      this.#next = page.cursor ? `${[...this.#keys.keys()].at(-1)}\0` : null;
+      [this.#rows, this.#next] = [page.rows, page.next];
       notify(find("list-problem"), "");
       const onChanges = (/** @type {KeyChange[]} */ changes) => this.#apply(changes);
       const follower = { onChanges, onState: showFollowing, onGap: () => this.#load() };
@@ -145,7 +185,7 @@ export class KeyBrowser {
       if (followInput.checked && this.#value.key !== null) this.#value.open(this.#value.key);
     } catch (error) {
       if (signal.aborted) return;
-      [this.#keys, this.#next] = [new Map(), null];
+      [this.#rows, this.#next] = [new Map(), null];
       notify(find("list-problem"), `Not listed: ${explain(error)}`);
       showFollowing("not started");
     }
@@ -155,48 +195,81 @@ export class KeyBrowser {
 
   /** @param {KeyChange[]} changes */
   #apply(changes) {
-    const [start, chosen] = [this.#starts[this.#starts.length - 1], this.#value.key];
+    const [start, shown] = [this.#starts[this.#starts.length - 1], this.#value.key];
     for (const change of changes) {
       const key = keyOf(change.key, change.key_base64);
       const end = change.kind === "delete_range" ? keyOf(change.end, change.end_base64) : `${key}\0`;
-      const covers = (/** @type {string} */ other) => other >= key && (!end || other < end);
-      if (change.kind === "delete_range") this.#keys = new Map([...this.#keys].filter(([other]) => !covers(other)));
-      else if (change.kind !== "put") this.#keys.delete(key);
-      else if (key >= start && (this.#next === null || key < this.#next)) this.#keys.set(key, change.version);
-      if (chosen !== null && covers(chosen)) this.#isValueOutdated = true;
+      const row = this.#level.rowOf(key);
+      if (change.kind !== "put") this.#remove(key, end);
+      else if (row >= start && (this.#next === null || row < this.#next)) this.#rows.set(row, change.version);
+      if (shown !== null && shown >= key && (!end || shown < end)) this.#isValueOutdated = true;
     }
     this.#changes = [...this.#changes, ...changes].slice(-SHOWN_CHANGES_MAX);
     this.#update ||= setTimeout(() => this.#showChanges(), PAUSE_MS);
   }
 
+  /** @param {string} start @param {string} end Empty if there is none. */
+  #remove(start, end) {
+    for (const row of this.#rows.keys()) {
+      if (this.#level.endOf(row) <= start || (end && row >= end)) continue;
+      if (this.#level.isBranch(row)) this.#shrunk.add(row);
+      else this.#rows.delete(row);
+    }
+  }
+
+  /** Removes a branch that is empty, unless it gets a key meanwhile. @param {string} branch */
+  async #prune(branch) {
+    const [rows, version] = [this.#rows, this.#rows.get(branch)];
+    this.#shrunk.delete(branch);
+    const stays = await hasKeys(branch, this.#page.signal).catch(() => true);
+    if (!stays && rows.get(branch) === version) rows.delete(branch);
+  }
+
   /** The next update waits for this one, so that a key that changes all the time is still read to its end. */
   async #showChanges() {
     this.#show();
-    const key = this.#isValueOutdated ? this.#value.key : null;
+    const reads = [...this.#shrunk].map((branch) => this.#prune(branch));
+    if (this.#isValueOutdated && this.#value.key !== null) reads.push(this.#value.open(this.#value.key));
     this.#isValueOutdated = false;
-    if (key !== null) await this.#value.open(key);
-    this.#update = key === null ? 0 : setTimeout(() => this.#showChanges(), PAUSE_MS);
+    if (reads.length > 0) await Promise.all(reads);
+    this.#update = reads.length === 0 ? 0 : setTimeout(() => this.#showChanges(), PAUSE_MS);
+  }
+
+  /** @param {string[]} rows */
+  #showTree(rows) {
+    const [level, path] = [this.#level, this.#level.path.filter((prefix) => this.#mayRead(prefix))];
+    const parent = path.at(-1) ?? "";
+    const changed = new Set(this.#changes.map((change) => level.rowOf(keyOf(change.key, change.key_base64))));
+    const entrance = rows.find((row) => row === this.#value.key) ?? rows[0];
+    const items = rows.map((row) => {
+      const isDated = changed.has(row) || !level.isBranch(row);
+      const written = make(changed.has(row) ? "span.changed" : "span.muted", versionMoment(this.#rows.get(row) ?? "0"));
+      const name = make("span.data.cut", keyText(row.slice(parent.length) || row));
+      const button = item(btoa(row), name, isDated && written);
+      // Tab enters the list once; the arrow keys move within it.
+      button.tabIndex = row === entrance ? 0 : -1;
+      if (row === this.#value.key) button.setAttribute("aria-current", "true");
+      return make(level.isBranch(row) ? "li.branch" : "li", button);
+    });
+    const isEmpty = rows.length === 0 && find("list-problem").hidden;
+    fill(list, ...items, isEmpty && make("li.empty", level.prefix ? "No key has this prefix." : "There are no keys."));
+    fill(find("key-path"), ...(level.separator ? path.map(pathRow) : []));
+    list.style.setProperty("--depth", `${level.separator ? path.length : 0}`);
   }
 
   #show() {
-    const keys = [...this.#keys.keys()].sort();
-    const surplus = keys.splice(PAGE_KEYS_MAX);
-    for (const key of surplus) this.#keys.delete(key);
+    const rows = [...this.#rows.keys()].sort();
+    const surplus = rows.splice(PAGE_ROWS_MAX);
+    for (const row of surplus) this.#rows.delete(row);
     this.#next = surplus[0] ?? this.#next;
-    const changed = new Set(this.#changes.map((change) => keyOf(change.key, change.key_base64)));
-    const entrance = keys.find((key) => key === this.#value.key) ?? keys[0];
-    const rows = keys.map((key) => {
-      const written = make(changed.has(key) ? "span.changed" : "span.muted", versionMoment(this.#keys.get(key) ?? "0"));
-      const button = item(btoa(key), make("span.data.cut", keyText(key)), written);
-      // Tab enters the list once; the arrow keys move within it.
-      button.tabIndex = key === entrance ? 0 : -1;
-      if (key === this.#value.key) button.setAttribute("aria-current", "true");
-      return make("li", button);
-    });
-    const isEmpty = rows.length === 0 && find("list-problem").hidden;
-    fill(list, ...rows, isEmpty && make("li.empty", this.#prefix ? "No key has this prefix." : "There are no keys."));
-    const isOnlyPage = this.#starts.length === 1 && this.#next === null;
-    fill(find("page-summary"), counted(keys.length, "key"), !isOnlyPage && ` on page ${count(this.#starts.length)}`);
+    this.#showTree(rows);
+    const branches = rows.filter((row) => this.#level.isBranch(row)).length;
+    fill(
+      find("page-summary"),
+      branches > 0 && `${branches} ${branches === 1 ? "prefix" : "prefixes"}, `,
+      counted(rows.length - branches, "key"),
+      (this.#starts.length > 1 || this.#next !== null) && ` on page ${count(this.#starts.length)}`,
+    );
     find("previous-page", HTMLButtonElement).disabled = this.#starts.length === 1;
     find("next-page", HTMLButtonElement).disabled = this.#next === null;
     const waiting = this.#changes.length === 0 && make("li.empty", "No key with this prefix has changed yet.");
@@ -208,6 +281,14 @@ export class KeyBrowser {
 function prefixesOf(grants, actions) {
   const parts = grants.map((grant) => grant.split(/:(.*)/s)).filter(([action]) => actions.includes(action));
   return [...new Set(parts.map(([, prefix]) => parseGrantPrefix(prefix)))].sort();
+}
+
+/** @param {string} prefix @param {number} depth @param {string[]} path */
+function pathRow(prefix, depth, path) {
+  const name = prefix ? make("span.data.cut", keyText(prefix.slice(path[depth - 1]?.length))) : "All keys";
+  const row = make("li.branch", item(`${prefix.length}`, name));
+  row.style.setProperty("--depth", `${depth}`);
+  return row;
 }
 
 /** @param {string} problem Empty while changes arrive. */

@@ -1,15 +1,18 @@
 // Starts the console: the login, the views that the caller may see, the theme and the keyboard.
 
+import { parseAddress } from "./address.js";
 import { explain, getJson, hasToken, logIn, logOut, Problem, session } from "./api.js";
 import { showBackups } from "./backups.js";
 import { HISTORY_MS } from "./canvas.js";
 import { fill, find, notify } from "./dom.js";
+import { showEvents } from "./events.js";
 import { showHealth, showUnknownHealth } from "./health.js";
+import { startIndexes } from "./indexes.js";
 import { KeyBrowser } from "./keys.js";
 import { showMoves } from "./moves.js";
 import { nodePanel } from "./nodes.js";
 import { poll } from "./panel.js";
-import { startQueries } from "./query.js";
+import { restoreQuery, startQueries } from "./query.js";
 import { startRanges } from "./ranges.js";
 import { nextSample } from "./rates.js";
 import { showReplication } from "./replication.js";
@@ -18,9 +21,13 @@ import { showReplication } from "./replication.js";
 const OVERVIEW_PAUSE_MS = 1200;
 const BACKUPS_PAUSE_MS = 3000;
 const REPLICATION_PAUSE_MS = 2000;
+const EVENTS_PAUSE_MS = 2000;
+/** A survey waits for placement and then for the processes. */
+const SURVEY = { timeoutMs: 15_000 };
 const CONNECT_PAUSE_MS = 2000;
 const THEME = "rangedb-theme";
-/** The views beside that of the cluster, each with the field that gets the focus. Every caller has them. */
+const VIEWS = ["cluster", "keys", "query", "indexes", "events"];
+/** The views that every caller has, each with the field that gets the focus. */
 const DATA_VIEWS = new Map(Object.entries({ keys: "prefix", query: "sql" }));
 
 const login = find("login", HTMLDialogElement);
@@ -52,19 +59,20 @@ function start(who) {
   const offered = links.filter((link) => !link.hidden);
   startQueries();
   const keys = new KeyBrowser(who.grants);
-  const refreshers = isAdministrator ? startCluster() : [];
+  const refreshers = isAdministrator ? [...startCluster(), startIndexes(), startEvents()] : [];
 
   function navigate() {
-    const link = offered.find((it) => it.hash === location.hash) ?? offered[0];
-    const section = find(link.hash.slice(1));
-    const view = DATA_VIEWS.has(section.id) ? section.id : "cluster";
+    const { section: wanted, state } = parseAddress(location.hash);
+    const link = offered.find((it) => parseAddress(it.hash).section === wanted) ?? offered[0];
+    const section = find(parseAddress(link.hash).section);
+    const view = VIEWS.includes(section.id) ? section.id : "cluster";
     const isOtherView = find(view).hidden;
-    for (const id of ["cluster", ...DATA_VIEWS.keys()]) find(id).hidden = id !== view;
+    for (const id of VIEWS) find(id).hidden = id !== view;
     for (const other of links) other.ariaCurrent = other === link ? "true" : null;
-    if (isOtherView) {
-      keys.setShown(view === "keys");
-      for (const refresh of refreshers) refresh();
-    }
+    if (view === "keys") keys.restore(state);
+    else keys.leave();
+    if (view === "query") restoreQuery(state);
+    if (isOtherView) for (const refresh of refreshers) refresh();
     section.scrollIntoView();
     if (!section.contains(document.activeElement))
       find(DATA_VIEWS.get(view) ?? section.id).focus({ preventScroll: true });
@@ -73,7 +81,7 @@ function start(who) {
   navigate();
 }
 
-/** The verdict in the bar stays live in the views of data; the other panels pause there. */
+/** The verdict in the bar stays live in the other views; the other panels pause there. */
 function startCluster() {
   /** @type {import("./rates.js").Sample[]} */
   const history = [];
@@ -81,8 +89,7 @@ function startCluster() {
   poll({
     sections: ["health", "nodes", "moves"],
     pauseMs: OVERVIEW_PAUSE_MS,
-    // A survey waits for placement and then for the processes.
-    load: () => getJson("console/api/overview", { timeoutMs: 15_000 }),
+    load: () => getJson("console/api/overview", SURVEY),
     onStale: showUnknownHealth,
     show(/** @type {Overview} */ overview) {
       const sample = nextSample(history.at(-1), overview, Date.now());
@@ -107,6 +114,16 @@ function startCluster() {
       isWanted,
     }),
   ];
+}
+
+function startEvents() {
+  return poll({
+    sections: ["events"],
+    pauseMs: EVENTS_PAUSE_MS,
+    load: () => getJson("console/api/events", SURVEY),
+    show: showEvents,
+    isWanted: () => !find("events").hidden,
+  });
 }
 
 /** After an expired login the same caller continues, with an open draft. @param {Event} event */
@@ -146,7 +163,7 @@ function handleShortcut(event) {
   const id = buttons.get(event.key);
   const control = id ? find(id) : links.find((link) => link.getAttribute("aria-keyshortcuts") === event.key);
   if (event.key === "/") {
-    location.hash = "#keys";
+    if (find("keys").hidden) links.find((link) => link.hash.startsWith("#keys"))?.click();
     find("prefix").focus();
   } else if (control?.checkVisibility()) control.click();
   else return;

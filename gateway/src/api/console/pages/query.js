@@ -1,6 +1,7 @@
 // The view for queries: runs one at a time, and shows its first rows. Invariants: parameters never become a part of the
 // text; cells are shown with the digits that the gateway has sent.
 
+import { remember } from "./address.js";
 import { explain, Problem, request } from "./api.js";
 import { fill, find, make, notify } from "./dom.js";
 import { count, counted, latency } from "./format.js";
@@ -13,8 +14,11 @@ const POSITION = /^line (\d+), column (\d+): /;
 const ROW_START = '{"row":';
 
 const sqlInput = find("sql", HTMLTextAreaElement);
+const [parametersInput, noIndexInput] = ["query-parameters", "no-index"].map((id) => find(id, HTMLInputElement));
 const form = find("query-form", HTMLFormElement);
 let running = new AbortController();
+/** The query that the address named last. The form may have a newer draft. */
+let remembered = "";
 
 export function startQueries() {
   form.addEventListener("submit", (event) => {
@@ -32,16 +36,37 @@ export function startQueries() {
   find("stop-query").addEventListener("click", () => running.abort());
 }
 
+/** Fills the form from an address. @param {URLSearchParams} state */
+export function restoreQuery(state) {
+  const [sql, parameters] = ["sql", "parameters"].map((name) => state.get(name) ?? "");
+  const values = /** @type {const} */ ([sql, parameters, state.has("no_index")]);
+  if (JSON.stringify(values) === remembered) return;
+  [sqlInput.value, parametersInput.value, noIndexInput.checked] = values;
+  clear();
+  rememberQuery("replaceState");
+}
+
+/** @param {"pushState" | "replaceState"} step */
+function rememberQuery(step) {
+  const [sql, parameters, noIndex] = [sqlInput.value, parametersInput.value, noIndexInput.checked];
+  remembered = JSON.stringify([sql, parameters, noIndex]);
+  remember("query", { sql, parameters, no_index: noIndex ? "1" : "" }, step);
+}
+
+/** Ends the query, and hides its result. */
+function clear() {
+  running.abort();
+  running = new AbortController();
+  for (const id of ["query-result", "stop-query"]) find(id).hidden = true;
+  for (const id of ["query-problem", "query-notices", "query-summary"]) notify(find(id), "");
+}
+
 /** @param {string} start Is put before the text. */
 async function run(start) {
-  running.abort();
-  const own = new AbortController();
-  running = own;
-  const [sql, began] = [sqlInput.value, performance.now()];
-  find("query-result").hidden = true;
+  clear();
+  rememberQuery("pushState");
+  const [own, sql, began] = [running, sqlInput.value, performance.now()];
   find("stop-query").hidden = false;
-  notify(find("query-problem"), "");
-  notify(find("query-notices"), "");
   notify(find("query-summary"), "Running…");
   try {
     const result = await load(start + sql, own.signal);
@@ -64,14 +89,13 @@ async function run(start) {
 
 /** @param {string} sql @param {AbortSignal} signal @returns {Promise<Result>} */
 async function load(sql, signal) {
-  const parameters = `[${find("query-parameters", HTMLInputElement).value}]`;
+  const parameters = `[${parametersInput.value}]`;
   try {
     JSON.parse(parameters);
   } catch {
     throw new Error('the parameters are JSON values with commas between them, such as "text", 100');
   }
-  const noIndex = find("no-index", HTMLInputElement).checked;
-  const body = `{"sql":${JSON.stringify(sql)},"parameters":${parameters},"no_index":${noIndex}}`;
+  const body = `{"sql":${JSON.stringify(sql)},"parameters":${parameters},"no_index":${noIndexInput.checked}}`;
   const headers = { "Content-Type": "application/json", Accept: "application/x-ndjson" };
   const response = await request("query", { method: "POST", headers, body, signal, timeoutMs: 0 });
   /** @type {Result} */

@@ -53,12 +53,18 @@ export class ValueView {
     }
   }
 
+  close() {
+    this.#loading.abort();
+    this.key = null;
+    this.#show(null, "");
+  }
+
   /** @param {Entry | null} entry @param {string} problem */
   #show(entry, problem) {
     const isNewKey = !this.entry;
     this.entry = entry;
-    find("no-entry").hidden = true;
-    find("entry").hidden = false;
+    find("no-entry").hidden = this.key !== null;
+    find("entry").hidden = this.key === null;
     fill(find("entry-key"), keyText(this.key ?? ""));
     fill(find("entry-facts"), entry ? facts(entry) : "\u00a0");
     notify(find("entry-problem"), problem);
