@@ -72,6 +72,9 @@ const CONSOLE_ROWS: &[Row] = &[
     Row("", Admin, "GET /console/api/ranges", ""),
     Row("", Admin, "GET /console/api/backups", ""),
     Row("", Admin, "GET /console/api/replication", ""),
+    Row("", Admin, "GET /console/api/events", ""),
+    Row("", Admin, "GET /console/api/indexes", ""),
+    Row("", Admin, "POST /console/api/indexes", r#"{"name":"","prefix_base64":"","fields":[]}"#),
 ];
 
 /// Compares the answers to every caller with the table.

@@ -231,6 +231,13 @@ async fn start_server(
         queries: QueryService::new(Arc::clone(&key_value)),
         transactions: Arc::clone(&transactions),
         auth: Arc::clone(&users),
+        admin: Arc::new(AdminService::new(
+            Arc::clone(&placement),
+            Arc::clone(&dispatcher),
+            Stores::new(Arc::clone(&dispatcher)),
+            request_timeout,
+            stop.clone(),
+        )),
         backups: BackupsService(Jobs(jobs.clone())),
         replication: replication.clone(),
         surveyor: Surveyor::new(
@@ -241,19 +248,12 @@ async fn start_server(
         ),
         memory: memory.clone(),
     };
-    let admin = AdminService::new(
-        Arc::clone(&placement),
-        Arc::clone(&dispatcher),
-        Stores::new(Arc::clone(&dispatcher)),
-        request_timeout,
-        stop.clone(),
-    );
     let services = TonicRoutes::default()
         .add_service(
             TransactionsServer::from_arc(transactions).max_decoding_message_size(MESSAGE_BYTES_MAX),
         )
         .add_service(QueriesServer::new(QueryService::new(Arc::clone(&key_value))))
-        .add_service(AdminServer::new(admin))
+        .add_service(AdminServer::from_arc(Arc::clone(&rest.admin)))
         .add_service(AuthServer::from_arc(Arc::clone(&users)))
         .add_service(BackupsServer::new(BackupsService(Jobs(jobs.clone()))))
         .add_service(ReplicationServer::new(replication.clone()))

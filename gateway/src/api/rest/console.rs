@@ -3,20 +3,25 @@
 //! Only administrators get it.
 
 use super::call::Call;
+use super::json::invalid_member;
 use super::problem::Problem;
-use super::{Rest, answer};
-use crate::api::console::{backups_json, overview_json, range_map_json, replication_json};
+use super::{Rest, answer, body};
+use crate::api::console::{
+    NewIndex, backups_json, index_json, overview_json, range_map_json, replication_json,
+};
 use crate::auth::Authorized;
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::response::Response;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use rangedb_diagnosis::Survey;
 use rangedb_gateway_core::errors::Failure;
+use rangedb_proto::v1::admin_server::Admin as _;
 use rangedb_proto::v1::backups_server::Backups as _;
 use rangedb_proto::v1::replication_server::Replication as _;
 use rangedb_proto::v1::{
-    ClusterStatusRequest, GetBackupStatusRequest, GetReplicationStatusRequest,
+    ClusterStatusRequest, GetBackupStatusRequest, GetReplicationStatusRequest, ListIndexesRequest,
 };
 use std::sync::Arc;
 use tonic::Status;
@@ -31,6 +36,8 @@ pub fn routes() -> Router<Arc<Rest>> {
         .route("/console/api/ranges", get(ranges))
         .route("/console/api/backups", get(backups))
         .route("/console/api/replication", get(replication))
+        .route("/console/api/events", get(events))
+        .route("/console/api/indexes", get(indexes).post(create_index))
 }
 
 async fn overview(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
@@ -63,11 +70,40 @@ async fn replication(State(rest): State<Arc<Rest>>, request: Request) -> Result<
     answer::document(&replication_json(status.get_ref()), DOCUMENT_BYTES, &rest.memory).await
 }
 
+async fn events(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
+    let (call, _) = Call::new(request, &[])?;
+    let survey = survey(&rest, &call).await?;
+    let bytes = document_bytes(&survey);
+    let events = rest.surveyor.events(survey).await.ok_or_else(stopping)?;
+    answer::document(&*events, bytes, &rest.memory).await
+}
+
+async fn indexes(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
+    let (call, _) = Call::new(request, &[])?;
+    let listed = rest.admin.list_indexes(call.request(ListIndexesRequest {})).await?;
+    let indexes: Vec<_> = listed.get_ref().indexes.iter().map(index_json).collect();
+    answer::document(&indexes, DOCUMENT_BYTES, &rest.memory).await
+}
+
+async fn create_index(
+    State(rest): State<Arc<Rest>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (call, body) = Call::new(request, &[])?;
+    let index: NewIndex = body::receive_short_json(&call, body, &rest.memory).await?;
+    let request = call.request(index.into_request().map_err(invalid_member)?);
+    rest.admin.create_index(request).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
 /// All calls of a survey need the same permission as its first one.
 async fn survey(rest: &Rest, call: &Call) -> Result<Arc<Survey>, Problem> {
     Authorized::check(call.request(ClusterStatusRequest {}))?;
-    let survey = rest.surveyor.survey().await;
-    survey.ok_or_else(|| Status::unavailable("this server is stopping; use another one").into())
+    rest.surveyor.survey().await.ok_or_else(stopping)
+}
+
+fn stopping() -> Problem {
+    Status::unavailable("this server is stopping; use another one").into()
 }
 
 fn document_bytes(survey: &Survey) -> usize {

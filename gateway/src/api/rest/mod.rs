@@ -35,7 +35,7 @@ pub use cors::allow_origins;
 pub use parsers::parse_rest_input;
 
 use super::grpc::{
-    AuthService, BackupsService, KeyValueService, QueryService, ReplicationService,
+    AdminService, AuthService, BackupsService, KeyValueService, QueryService, ReplicationService,
     SEEN_VERSION_METADATA, TransactionsService,
 };
 use super::{Entrance, Interface};
@@ -64,6 +64,7 @@ pub struct Rest {
     pub queries: QueryService,
     pub transactions: Arc<TransactionsService>,
     pub auth: Arc<AuthService>,
+    pub admin: Arc<AdminService>,
     pub backups: BackupsService,
     pub replication: ReplicationService,
     pub surveyor: Arc<Surveyor>,
