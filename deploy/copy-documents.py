@@ -31,5 +31,5 @@ def copy(source: Path, folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    for name in ("README.md", "CHANGELOG.md", "LICENSE", "docs"):
+    for name in ("README.md", "CHANGELOG.md", "LICENSE", "docs", "deploy/operator/crd.yaml"):
         copy(REPOSITORY / name, Path(sys.argv[1]))

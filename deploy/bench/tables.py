@@ -173,7 +173,10 @@ def queries_section(results: Results) -> dict[str, str]:
 
 def replication_section(results: Results) -> dict[str, str]:
     rows = [[it, number(median(results.rounds(it, "server"), "figure"))] for it in results.rows(replication.PART)]
-    caption = "[Replication](replication.md) between two clusters of three `server`, each on half of the processors:"
+    caption = (
+        "[Replication](../operate/replication.md) between two clusters of three `server`, "
+        "each on half of the processors:"
+    )
     return {caption: table(["what", "result"], rows)}
 
 
