@@ -1,4 +1,4 @@
-//! The calls of `rangedb-cli` in the documentation: all of them parse, and those of docs/operate/operating.md work.
+//! The calls of `rangedb-cli` in the documentation: all of them parse, and the routine tasks of docs/operate work.
 
 use crate::cli::{Cli, LIMIT};
 use crate::doctor::wait_until_healthy;
@@ -13,24 +13,32 @@ use rangedb_tests::{ProcessCluster, Topology, admin, wait};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// The sections of docs/operate/operating.md whose blocks are run, in this order. Sections that need a backup or a
+/// The sections of docs/operate whose blocks are run, in this order. Sections that need a backup or a
 /// disaster are run by the tests of those.
-const SECTIONS: [&str; 9] = [
-    "Check a cluster",
+const SECTIONS: [&str; 10] = [
+    "Check the cluster",
     "Collect a debug bundle",
-    "Restart and upgrade",
+    "Restart one server at a time",
+    "Upgrade to a new release",
     "Free disk space",
     "Split, move and merge ranges by hand",
     "Limit the size of a cache",
-    "Change settings of the running cluster",
+    "Change a cluster setting",
     "Drain and remove a storage node",
     "Replace a placement member",
 ];
 /// Commands that those tests run, in whichever section they are.
 const TESTED_ELSEWHERE: [&str; 3] = ["admin backup", "admin recover", "admin rewind"];
 
-fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+/// The Markdown files in a folder of the repository.
+fn pages(folder: &str) -> Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder))? {
+        paths.push(entry?.path());
+    }
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "md"));
+    paths.sort();
+    Ok(paths)
 }
 
 /// Why the command does not parse. A placeholder may stand for a value of any type.
@@ -68,18 +76,11 @@ fn every_documented_command_parses() -> Result<()> {
         "docs/internals/decisions",
         "client/python",
     ] {
-        for entry in std::fs::read_dir(repository().join(folder))? {
-            let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == "md") {
-                let found = commands(&std::fs::read_to_string(&path)?);
-                count += found.len();
-                errors.extend(
-                    found
-                        .iter()
-                        .filter_map(parse_error)
-                        .map(|it| format!("{}: {it}", path.display())),
-                );
-            }
+        for page in pages(folder)? {
+            let found = commands(&std::fs::read_to_string(&page)?);
+            count += found.len();
+            let wrong = found.iter().filter_map(parse_error);
+            errors.extend(wrong.map(|it| format!("{}: {it}", page.display())));
         }
     }
     ensure!(errors.is_empty(), "{}", errors.join("\n"));
@@ -105,6 +106,7 @@ async fn adapt(line: &str, cluster: &ProcessCluster, client: &Client) -> Result<
         ("debug.tar.gz", cluster.folder().join("debug.tar.gz").display().to_string()),
         ("bounds.txt", cluster.folder().join("bounds.txt").display().to_string()),
         ("/var/lib/rangedb/node", cluster.nodes[0].data_dir.display().to_string()),
+        ("/var/lib/rangedb/server/storage-node", cluster.nodes[0].data_dir.display().to_string()),
     ];
     Ok(replacements.iter().fold(line.to_owned(), |line, (from, to)| line.replace(from, to)))
 }
@@ -140,8 +142,10 @@ async fn run_documented(line: &str, cluster: &mut ProcessCluster, client: &Clien
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_of_the_operating_guide_work() -> Result<()> {
-    let documented =
-        commands(&std::fs::read_to_string(repository().join("docs/operate/operating.md"))?);
+    let mut documented = Vec::new();
+    for page in pages("docs/operate")? {
+        documented.extend(commands(&std::fs::read_to_string(page)?));
+    }
     let mut cluster = ProcessCluster::start(Topology { nodes: 4, ..Topology::default() }).await?;
     cluster.wait_until_replicated().await?;
     cluster.add_placement()?;
@@ -152,7 +156,7 @@ async fn the_commands_of_the_operating_guide_work() -> Result<()> {
         let blocks = documented.iter().filter(|it| it.section == section && !it.is_inline);
         let mut lines: Vec<_> = blocks.map(|command| command.arguments.join(" ")).collect();
         lines.retain(|line| !TESTED_ELSEWHERE.iter().any(|other| line.starts_with(other)));
-        ensure!(!lines.is_empty(), "docs/operate/operating.md has no commands under \"{section}\"");
+        ensure!(!lines.is_empty(), "docs/operate has no commands under \"{section}\"");
         for line in lines {
             run_documented(&line, &mut cluster, &client).await?;
         }
