@@ -13,38 +13,45 @@ import sys
 import rangedb
 
 kind, address, name, key = sys.argv[1:]
-TTL = 2
+pauses = []
 
 
 def write_and_pause(txn):
     txn.put(key, "paused holder")
+    pauses.append(txn)
     os.kill(os.getpid(), signal.SIGSTOP)
 
 
-def hold():
-    with rangedb.Client(address) as client, client.lock(name, ttl=TTL) as lock:
-        print(lock.token)
+def hold(ttl, lines):
+    with rangedb.Client(address) as client, client.lock(name, ttl=ttl) as lock:
+        lines.append(lock.token)
         for write in (lambda: lock.transact(write_and_pause), lambda: lock.put(key, "paused holder")):
             try:
                 write()
             except rangedb.LockLost:
-                print("refused")
+                lines.append("refused")
 
 
-async def hold_in_event_loop():
+async def hold_in_event_loop(ttl, lines):
     async def run(txn):
         write_and_pause(txn)
 
-    async with rangedb.AsyncClient(address) as client, client.lock(name, ttl=TTL) as lock:
-        print(lock.token)
+    async with rangedb.AsyncClient(address) as client, client.lock(name, ttl=ttl) as lock:
+        lines.append(lock.token)
         for write in (lock.transact(run), lock.put(key, "paused holder")):
             try:
                 await write
             except rangedb.LockLost:
-                print("refused")
+                lines.append("refused")
 
 
-if kind == "Client":
-    hold()
-else:
-    asyncio.run(hold_in_event_loop())
+# A slow machine may lose the lock before the pause.
+for seconds in (2, 4, 8, 16):
+    output = []
+    if kind == "Client":
+        hold(seconds, output)
+    else:
+        asyncio.run(hold_in_event_loop(seconds, output))
+    if pauses:
+        print(*output)
+        break

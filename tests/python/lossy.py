@@ -18,6 +18,10 @@ METHODS = {
     "/rangedb.v1.KeyValue/Conditional",
     "/rangedb.v1.KeyValue/CommitStatus",
     "/rangedb.v1.Transactions/Begin",
+    "/rangedb.v1.Transactions/Acquire",
+    "/rangedb.v1.Transactions/TakeSnapshot",
+    "/rangedb.v1.Transactions/Renew",
+    "/rangedb.v1.Transactions/Rollback",
 }
 COMMIT = "/rangedb.v1.Transactions/Commit"
 # Refused, as by a gateway of the release 49b7c6a0.

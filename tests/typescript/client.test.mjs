@@ -7,6 +7,7 @@ import { describe, it } from "node:test";
 import { inspect } from "node:util";
 import {
   Client,
+  ConflictError,
   InvalidArgumentError,
   NotSupportedError,
   NotTextError,
@@ -20,6 +21,31 @@ async function connect(options) {
 }
 
 describe("client", { concurrency: true }, () => {
+  it("commits an explicit transaction once, or reports its conflict", async () => {
+    const [db, prefix] = await connect();
+    const [winner, loser] = [await db.begin(), await db.begin()];
+    winner.put(prefix, "won");
+    equal(await winner.commit(), (await db.getEntry(prefix)).version);
+    equal(await loser.get(prefix), undefined);
+    loser.put(`${prefix}other`, "lost");
+    await rejects(loser.commit(), ConflictError);
+    await rejects(winner.commit(), InvalidArgumentError);
+    equal(await db.count({ prefix }), 1);
+  });
+
+  it("applies one branch of a conditional batch", async () => {
+    const [db, key] = await connect();
+    const absent = [{ key, exists: false }];
+    for (const expected of ["first", "again"]) {
+      const outcome = await db.conditional(absent, { [key]: "first" }, { otherwise: { [key]: "again" } });
+      const { value, version } = await db.getEntry(key);
+      deepEqual([value, outcome], [expected, { succeeded: expected === "first", version }]);
+    }
+    equal((await db.conditional(absent, { [key]: null })).succeeded, false);
+    await rejects(db.conditional(undefined, { [key]: null }), InvalidArgumentError);
+    equal(await db.get(key), "again");
+  });
+
   it("reads 10,000 keys at once, and earlier versions of keys", async () => {
     const [db, prefix] = await connect({ timeoutMs: 60_000 });
     const keys = Array.from({ length: 10_000 }, (_, number) => prefix + number);

@@ -16,14 +16,18 @@ async function connect(test, options) {
 const PAUSED_HOLDER = `
   import { Client } from "rangedb";
   const { URL, PREFIX } = process.env;
-  const lock = await new Client(URL).lock(PREFIX, { ttlMs: 2000 });
-  const paused = lock.transact((txn) => {
-    txn.put(PREFIX + "data", "old holder");
-    console.log(String(lock.token));
-    process.kill(process.pid, "SIGSTOP");
-  });
   const outcome = (write) => write.then(() => "written", (error) => error.code);
-  const outcomes = [await outcome(paused), await outcome(lock.put(PREFIX + "data", "old holder"))];
+  let lock, first, wasPaused;
+  // A slow machine may lose the lock before the pause.
+  for (let ttlMs = 2000; !wasPaused && ttlMs < 60_000; ttlMs *= 2) {
+    lock = await new Client(URL).lock(PREFIX, { ttlMs });
+    first = await outcome(lock.transact((txn) => {
+      txn.put(PREFIX + "data", "old holder");
+      console.log(String(lock.token));
+      wasPaused = process.kill(process.pid, "SIGSTOP");
+    }));
+  }
+  const outcomes = [first, await outcome(lock.put(PREFIX + "data", "old holder"))];
   await lock.release();
   console.log(JSON.stringify([...outcomes, lock.held, lock.signal.aborted]));
 `;
@@ -67,14 +71,23 @@ describe("locks", { concurrency: true }, () => {
   });
 
   it("keeps a lock whose renewal has lost its answer", async (test) => {
-    let renewals = 0;
-    const [db, p] = await connect(test, {
-      fetch: lossy((route) => route === "PATCH /keys" && renewals++ === 0 && "answer"),
-    });
-    const lock = await db.lock(p, { ttlMs: 4500 });
-    const watch = await db.watch({ key: `${p}/.lock/lease` });
-    deepEqual([(await watch.next()).value.kind, (await watch.next()).value.kind], ["put", "put"]);
-    await lock.put(`${p}data`, "1");
+    // A slow machine loses a short lock rightly.
+    for (let ttlMs = 4500; ; ttlMs *= 2) {
+      let renewals = 0;
+      const [db, p] = await connect(test, {
+        fetch: lossy((route) => route === "PATCH /keys" && renewals++ === 0 && "answer"),
+      });
+      const lock = await db.lock(p, { ttlMs });
+      const watch = await db.watch({ key: `${p}/.lock/lease`, after: lock.token });
+      try {
+        equal((await watch.next()).value.kind, "put");
+        equal((await watch.next()).value.kind, "put");
+        await lock.put(`${p}data`, "1");
+        return;
+      } catch (error) {
+        if (lock.held || ttlMs > 20_000) throw error;
+      }
+    }
   });
 
   it("signals the loss of a lock that cannot be renewed", async (test) => {

@@ -20,6 +20,18 @@ export interface BatchOptions extends CallOptions {
   conditions?: readonly Condition[] | undefined;
 }
 
+export interface ConditionalOptions extends Omit<BatchOptions, "conditions"> {
+  /** The batch for the case that a condition does not hold. */
+  otherwise?: Writes | undefined;
+}
+
+export interface ConditionalResult {
+  /** Whether all conditions held. */
+  succeeded: boolean;
+  /** That of the writes, or without any that of the reads. */
+  version: bigint;
+}
+
 interface Check {
   key: Uint8Array;
   holds: (entry: Entry | undefined) => boolean;
@@ -66,4 +78,28 @@ export function batchWork(writes: Writes, options: BatchOptions): Work<void, big
     }
   };
   return { run, result: (_, version) => version };
+}
+
+/** The serializable transaction that applies one of two batches. */
+export function conditionalWork(
+  conditions: readonly Condition[],
+  writes: Writes,
+  options: ConditionalOptions,
+): Work<boolean, ConditionalResult> {
+  checkOptions(options, ["ttlMs", "otherwise", ...CALL_OPTIONS]);
+  if (!Array.isArray(conditions)) throw new InvalidArgumentError("conditions must be an array", "conditions");
+  const { ttlMs, otherwise } = options;
+  const first = batchWork(writes, { ttlMs, conditions });
+  const second = otherwise === undefined ? undefined : batchWork(otherwise, { ttlMs });
+  const run = async (transaction: Transaction): Promise<boolean> => {
+    try {
+      await first.run(transaction);
+      return true;
+    } catch (error) {
+      if (!(error instanceof ConditionFailedError)) throw error;
+      await second?.run(transaction);
+      return false;
+    }
+  };
+  return { run, result: (succeeded, version) => ({ succeeded, version }) };
 }

@@ -1,7 +1,15 @@
 // The client. Owns: the public methods and their arguments. Must not know: connections and retries.
 
 import { type LockOptions, type TryLockOptions, tryLock, waitForLock } from "./acquire.js";
-import { type BatchOptions, batchWork, type Writes } from "./batch.js";
+import {
+  type BatchOptions,
+  batchWork,
+  type Condition,
+  type ConditionalOptions,
+  type ConditionalResult,
+  conditionalWork,
+  type Writes,
+} from "./batch.js";
 import { BOUNDS, type Bounds, checkOptions, type Data, pathOf, toKey, toMs, toSpan, toValue } from "./data.js";
 import { type Election, electionOf } from "./election.js";
 import type { Entry } from "./entry.js";
@@ -33,7 +41,7 @@ import {
   toKeys,
 } from "./reads.js";
 import { type ClientOptions, type Endpoints, settingsOf } from "./settings.js";
-import { type TransactOptions, transact, workOf } from "./transact.js";
+import { type OpenTransaction, openTransaction, type TransactOptions, transact, workOf } from "./transact.js";
 import type { Transaction } from "./transaction.js";
 import { ResumingWatch, type Watch, type WatchOptions } from "./watch.js";
 import { type ConditionOptions, conditionOf, Writer } from "./writes.js";
@@ -176,6 +184,21 @@ export class Client implements AsyncDisposable {
     const work = batchWork(writes, options);
     const isolation = options.conditions?.length ? "serializable" : "read_committed";
     return transact(this.#gateways, work, { ...options, isolation });
+  }
+
+  /** Applies the batch `writes` if all conditions hold, or else the batch `otherwise`. */
+  async conditional(
+    conditions: readonly Condition[],
+    writes: Writes,
+    options: ConditionalOptions = {},
+  ): Promise<ConditionalResult> {
+    return transact(this.#gateways, conditionalWork(conditions, writes, options), options);
+  }
+
+  /** Begins a transaction that the caller commits. It lives for `timeoutMs`, at least one minute and at most ten. */
+  async begin(options: TransactOptions = {}): Promise<OpenTransaction> {
+    checkOptions(options, ["isolation", ...CALL_OPTIONS]);
+    return openTransaction(this.#gateways, options);
   }
 
   /**

@@ -4,7 +4,7 @@
 // The interface of the package. No other module can be imported from outside.
 
 export type { LockOptions, TryLockOptions } from "./acquire.js";
-export type { BatchOptions, Condition, Writes } from "./batch.js";
+export type { BatchOptions, Condition, ConditionalOptions, ConditionalResult, Writes } from "./batch.js";
 export { Client, type IncrementOptions, type PutOptions } from "./client.js";
 export type { Bounds, Data, Version } from "./data.js";
 export type { Election, Leader } from "./election.js";
@@ -15,7 +15,7 @@ export type { Leadership, Lock } from "./lock.js";
 export type { Cell, QueryOptions, QueryParameter, QueryResult, QueryRows, QuerySummary } from "./query.js";
 export type { Entries, RangeQuery, ReadOptions } from "./reads.js";
 export type { ClientOptions, Endpoints } from "./settings.js";
-export type { Isolation, TransactOptions } from "./transact.js";
+export type { Isolation, OpenTransaction, TransactOptions } from "./transact.js";
 export type { Transaction } from "./transaction.js";
 export type { Watch, WatchOptions } from "./watch.js";
 export type { ConditionOptions } from "./writes.js";

@@ -18,6 +18,12 @@ export interface TransactOptions extends CallOptions {
   timeoutMs?: number | undefined;
 }
 
+/** A transaction from `begin`. To roll it back, drop it: servers keep nothing before the commit. */
+export interface OpenTransaction extends Transaction {
+  /** Ends the transaction, and returns its version. After a `ConflictError`, begin another one. */
+  commit(): Promise<bigint>;
+}
+
 /** What a transaction does, and what it returns once it is committed. */
 export interface Work<Returned, Result> {
   run: (transaction: Transaction) => Returned | Promise<Returned>;
@@ -39,11 +45,10 @@ export function workOf<Result>(run: (transaction: Transaction) => Result | Promi
   return { run, result: (returned) => returned };
 }
 
-export async function transact<Returned, Result>(
+function planOf(
   gateways: Gateways,
-  work: Work<Returned, Result>,
   { isolation = "serializable", timeoutMs = DEFAULT_TIMEOUT_MS, signal }: TransactOptions,
-): Promise<Result> {
+): { isolation: Isolation; deadline: number; options: CallOptions; settings: object } {
   if (!LEVELS.includes(isolation)) {
     throw new InvalidArgumentError(`the isolation level must be one of ${LEVELS.join(", ")}`, "isolation");
   }
@@ -51,6 +56,27 @@ export async function transact<Returned, Result>(
   const deadline = now() + totalMs;
   const options = { timeoutMs: Math.min(totalMs, gateways.timeoutMs), signal };
   const settings = { isolation, timeout_ms: Math.min(Math.max(totalMs, LIFETIME_MS_MIN), LIFETIME_MS_MAX) };
+  return { isolation, deadline, options, settings };
+}
+
+export async function openTransaction(gateways: Gateways, given: TransactOptions): Promise<OpenTransaction> {
+  const { isolation, options, settings } = planOf(gateways, given);
+  const { token, id } = await begin(gateways, settings, { losses: 0, spans: () => [] }, options);
+  const transaction = new TransactionRun(gateways, { ...options, at: isolation === "read_committed" ? undefined : id });
+  const end = async (): Promise<bigint> => {
+    transaction.close();
+    const content = transaction.toCommit(isolation === "serializable");
+    return content ? commit(gateways, token, content, (version) => version, options) : BigInt(id);
+  };
+  return Object.assign(transaction, { commit: end });
+}
+
+export async function transact<Returned, Result>(
+  gateways: Gateways,
+  work: Work<Returned, Result>,
+  given: TransactOptions,
+): Promise<Result> {
+  const { isolation, deadline, options, settings } = planOf(gateways, given);
   let transaction: TransactionRun | undefined;
   const spans = (): Span[] => transaction?.spans(isolation === "serializable") ?? [];
   for (let losses = 0; ; losses++) {
@@ -65,16 +91,15 @@ export async function transact<Returned, Result>(
       } finally {
         transaction.close();
       }
-      const content = transaction.toCommit();
+      const content = transaction.toCommit(isolation === "serializable");
       const result = (version: bigint): Result => work.result(returned, version);
       if (!content) return await release(gateways, begun).then(() => result(BigInt(id)));
-      if (isolation !== "serializable") content.reads = [];
       return await commit(gateways, token, content, result, options);
     } catch (error) {
       await release(gateways, begun);
       const waitMs = Math.min(PAUSE_MS_FIRST * 2 ** losses, PAUSE_MS_MAX) * between(0.5, 1);
       if (!(error instanceof ConflictError) || now() + waitMs >= deadline) throw error;
-      await pause(waitMs, [signal, gateways.closed]);
+      await pause(waitMs, [options.signal, gateways.closed]);
     }
   }
 }

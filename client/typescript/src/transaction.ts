@@ -128,11 +128,12 @@ export class TransactionRun implements Transaction {
   }
 
   close(): void {
+    this.#checkOpen();
     this.#isOpen = false;
   }
 
   /** Returns `undefined` if there is nothing to commit. */
-  toCommit(): Commit | undefined {
+  toCommit(withReads: boolean): Commit | undefined {
     if (this.#pendingReads > 0) {
       // As in `keys.forEach(async …)`: the writes that depend on these reads would be missing.
       throw new InvalidArgumentError("the function of transact must await its reads; nothing was written", "run");
@@ -148,7 +149,7 @@ export class TransactionRun implements Transaction {
       start_base64: toBase64(start),
       end_base64: toBase64(end),
     }));
-    return sorted[0] && { writes, reads: [...keys, ...spans], primary: sorted[0][0] };
+    return sorted[0] && { writes, reads: withReads ? [...keys, ...spans] : [], primary: sorted[0][0] };
   }
 
   /** The spans in which the run could have a conflict. */
@@ -160,7 +161,9 @@ export class TransactionRun implements Transaction {
 
   #checkOpen(): void {
     if (!this.#isOpen)
-      throw new InvalidArgumentError("the transaction has ended; use it only until its function returns");
+      throw new InvalidArgumentError(
+        "the transaction has ended; use it only until its function returns, or until its commit",
+      );
   }
 
   #write(write: OwnWrite): void {

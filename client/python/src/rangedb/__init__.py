@@ -4,7 +4,7 @@
 generated interface.
 """
 
-from rangedb._batch import Condition
+from rangedb._batch import Condition, ConditionalResult
 from rangedb._data import Entry
 from rangedb._query import AsyncRows, QueryResult, Rows
 from rangedb._range import AsyncEntries
@@ -50,6 +50,7 @@ __all__ = [
     "Client",
     "Condition",
     "ConditionFailed",
+    "ConditionalResult",
     "Conflict",
     "Election",
     "Entry",

@@ -6,6 +6,7 @@ A batch is a transaction, because the call `Conditional` cannot be repeated safe
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from rangedb._data import Data, Duration, Entry, to_count, to_key, to_value
 from rangedb._writer import Function
@@ -32,12 +33,45 @@ class Condition:
         return entry is not None and (entry.version == self._version or entry.value == self._value)
 
 
+class ConditionalResult(NamedTuple):
+    # Whether all conditions held.
+    succeeded: bool
+    # That of the writes, or without any that of the reads.
+    version: int
+
+
+def write_either(
+    conditions: Sequence[Condition],
+    then: Mapping[Data, Data | None],
+    otherwise: Mapping[Data, Data | None],
+    ttl: Duration | None,
+) -> Function[bool]:
+    """Returns the function of a serializable transaction that applies one of two batches."""
+    first, second = _write_if(then, ttl, conditions), _write_if(otherwise, ttl, ())
+
+    async def run(transaction: AsyncTransaction) -> bool:
+        try:
+            await first(transaction)
+        except ConditionFailed:
+            await second(transaction)
+            return False
+        return True
+
+    return run
+
+
 def write_all(
     writes: Mapping[Data, Data | None], ttl: Duration | None, conditions: Sequence[Condition]
 ) -> Function[None]:
     """Returns the function of a transaction that applies a batch. With conditions it must be serializable."""
     if not writes:
         raise InvalidArgument("the batch is empty", "writes")
+    return _write_if(writes, ttl, conditions)
+
+
+def _write_if(
+    writes: Mapping[Data, Data | None], ttl: Duration | None, conditions: Sequence[Condition]
+) -> Function[None]:
     if not isinstance(conditions, Sequence) or not all(isinstance(it, Condition) for it in conditions):
         raise InvalidArgument("conditions must be a list of Condition", "conditions")
 

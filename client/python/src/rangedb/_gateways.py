@@ -21,6 +21,7 @@ from rangedb._credentials import Credentials
 from rangedb._login import TokenRenewal
 from rangedb._runtime import Runtime, Stream
 from rangedb.errors import Failure, InvalidArgument, NotAuthenticated, Overloaded, RangeDBError, Unavailable, classify
+from rangedb.v1.admin_pb2_grpc import AdminStub
 from rangedb.v1.auth_pb2_grpc import AuthStub
 from rangedb.v1.key_value_pb2_grpc import KeyValueStub
 from rangedb.v1.queries_pb2_grpc import QueriesStub
@@ -73,6 +74,7 @@ class Gateway:
         self.address = address
         self.channel = runtime.channel(address, credentials, _OPTIONS + _process.channel_options())
         _process.register(self.channel, runtime.usage)
+        self.admin = AdminStub(self.channel)
         self.auth = AuthStub(self.channel)
         self.key_value = KeyValueStub(self.channel)
         self.queries = QueriesStub(self.channel)

@@ -24,6 +24,8 @@ from rangedb.v1.transactions_pb2 import TransactionWrite
 TTL_DEFAULT = 10.0
 _TTL_MIN = 1.0
 _RENEWAL_PAUSE = 0.1
+# With less time, every renewal at a slow gateway would be cut off.
+_RENEWAL_TIMEOUT_MIN = 3.0
 # Bounds of random pauses in seconds: after an attempt that failed, and after the expiry of another holder.
 _ERROR_PAUSE = (0.1, 0.3)
 _EXPIRY_PAUSE = (0.01, 0.05)
@@ -215,7 +217,7 @@ class Lease:
             self._lease_version, self._valid_until = response.version, sent + self._ttl
 
     def _renewal_timeout(self) -> float:
-        return min(self._ttl / 3, self._valid_until - time.monotonic(), self.writer.timeout)
+        return min(max(self._ttl / 3, _RENEWAL_TIMEOUT_MIN), self._valid_until - time.monotonic(), self.writer.timeout)
 
     async def _abandon(self) -> None:
         with contextlib.suppress(RangeDBError):

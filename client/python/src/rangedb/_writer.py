@@ -17,6 +17,7 @@ from typing import Any, Union
 
 from rangedb._data import Duration, in_seconds
 from rangedb._gateways import Gateway, Gateways
+from rangedb._pessimistic import KeyLocks
 from rangedb._runtime import Result
 from rangedb.errors import Conflict, InvalidArgument, NotSupported, OutcomeUnknown, RangeDBError
 from rangedb.transaction import LEVELS, AsyncTransaction, Isolation
@@ -82,20 +83,33 @@ class Writer:
         value: int = outcome.value
         return value
 
-    async def transact(self, run: Function[Result], isolation: Isolation, limit: Duration) -> tuple[Result, int]:
+    async def begin(self, isolation: Isolation, limit: Duration) -> AsyncTransaction:
+        transaction = self._transaction(await self._begin(isolation, _lifetime(limit)), isolation)
+        transaction._is_explicit = True
+        return transaction
+
+    async def commit(self, transaction: AsyncTransaction) -> int:
+        if not transaction._is_explicit or transaction._closed or transaction._gateways is not self.gateways:
+            raise InvalidArgument("commit needs an open transaction from begin of this client", "transaction")
+        transaction._close()
+        return await self._commit(transaction)
+
+    async def transact(
+        self, run: Function[Result], isolation: Isolation, limit: Duration, for_update: Sequence[bytes] = ()
+    ) -> tuple[Result, int]:
         """Runs a transaction until it commits. Returns its result and its version."""
-        if isolation not in LEVELS:
-            raise InvalidArgument(f"unknown isolation level `{isolation}`; use one of {', '.join(LEVELS)}", "isolation")
-        timeout = in_seconds(limit, "timeout")
-        deadline = time.monotonic() + timeout
-        lifetime = min(max(timeout, _LIFETIME), _LIFETIME_MAX)
+        deadline, lifetime = time.monotonic() + in_seconds(limit, "timeout"), _lifetime(limit)
         pause, losses = _RETRY_PAUSE_FIRST, 0
         transaction: AsyncTransaction | None = None
         while True:
             try:
+                if for_update:
+                    transaction = self._transaction(await self._begin(isolation, lifetime, pessimistic=True), isolation)
+                    locks = KeyLocks(transaction, for_update, min(deadline, time.monotonic() + lifetime))
+                    return await self._run_locked(run, transaction, locks)
                 reserve = transaction._spans_to_reserve() if transaction and losses >= _LOSSES_MIN else []
                 begun, reserved = await self._begin_attempt(isolation, lifetime, losses, reserve)
-                transaction = AsyncTransaction(self.gateways, self.timeout, begun, isolation == "serializable")
+                transaction = self._transaction(begun, isolation)
                 return await self._run_once(run, transaction, reserved)
             except Conflict:
                 wait = pause * random.uniform(0.5, 1.0)
@@ -162,6 +176,26 @@ class Writer:
                 self._seen = (version, time.monotonic())
         return version
 
+    def _transaction(self, begun: transactions.BeginResponse, isolation: Isolation) -> AsyncTransaction:
+        return AsyncTransaction(self.gateways, self.timeout, begun, isolation == "serializable")
+
+    async def _run_locked(
+        self, run: Function[Result], transaction: AsyncTransaction, locks: KeyLocks
+    ) -> tuple[Result, int]:
+        try:
+            await locks.take()
+            try:
+                result = await call_function(run, transaction)
+            finally:
+                transaction._close()
+            return result, await self._send_commit(transaction, await locks.send_writes(), locks.keys[0])
+        except Exception:
+            await locks.roll_back()
+            raise
+        finally:
+            # The locks of a cancelled caller expire.
+            locks.ended.set()
+
     async def _run_once(
         self, run: Function[Result], transaction: AsyncTransaction, reserved: bool
     ) -> tuple[Result, int]:
@@ -200,8 +234,14 @@ class Writer:
                 return transactions.BeginResponse(token=begun.token, id=begun.id), begun.reserved
         return await self._begin(isolation, lifetime), False
 
-    async def _begin(self, isolation: Isolation, lifetime: float) -> transactions.BeginResponse:
-        request = transactions.BeginRequest(isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000))
+    async def _begin(
+        self, isolation: Isolation, lifetime: float, pessimistic: bool = False
+    ) -> transactions.BeginResponse:
+        if isolation not in LEVELS:
+            raise InvalidArgument(f"unknown isolation level `{isolation}`; use one of {', '.join(LEVELS)}", "isolation")
+        request = transactions.BeginRequest(
+            isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000), pessimistic=pessimistic
+        )
         begun: transactions.BeginResponse
         begun = await self.gateways.unary(lambda it: it.transactions.Begin, request, self.timeout)
         self._record_version(begun.id)
@@ -211,11 +251,13 @@ class Writer:
         if not transaction._keys_to_commit():
             # All reads used one version, so a transaction without writes needs no commit.
             return transaction._id
-        messages = list(transaction._messages())
+        return await self._send_commit(transaction, list(transaction._messages()), min(transaction._keys_to_commit()))
+
+    async def _send_commit(
+        self, transaction: AsyncTransaction, messages: list[transactions.CommitRequest], primary: bytes
+    ) -> int:
         # All attempts have the same token and writes, so a repeated Commit is idempotent.
-        status_request = wire.CommitStatusRequest(
-            key=min(transaction._keys_to_commit()), transaction_id=transaction._id
-        )
+        status_request = wire.CommitStatusRequest(key=primary, transaction_id=transaction._id)
         timeout = self.timeout + transaction._written_bytes() / _COMMIT_BYTES_PER_SECOND
 
         async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> int:
@@ -240,6 +282,10 @@ def call_function(run: Function[Result], transaction: AsyncTransaction) -> Await
     if not inspect.isawaitable(work):
         raise InvalidArgument("transact needs an `async def` function; nothing was written", "run")
     return work
+
+
+def _lifetime(limit: Duration) -> float:
+    return min(max(in_seconds(limit, "timeout"), _LIFETIME), _LIFETIME_MAX)
 
 
 def _unknown_outcome(request: WriteRequest) -> OutcomeUnknown:

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 from rangedb._asyncio import AsyncioRuntime
-from rangedb._batch import Condition, write_all
+from rangedb._batch import Condition, ConditionalResult, write_all, write_either
 from rangedb._credentials import Folder, read_credentials
 from rangedb._data import (
     TTL_SECONDS_MAX,
@@ -28,6 +29,7 @@ from rangedb._data import (
     to_value,
 )
 from rangedb._gateways import Gateway, Gateways
+from rangedb._hold import Hold
 from rangedb._lease import TTL_DEFAULT, Lease, Leases
 from rangedb._query import AsyncRows, QueryResult, query_request, run_query
 from rangedb._range import AsyncEntries, count_range, read_keys, read_range
@@ -263,19 +265,45 @@ class AsyncClient:
         isolation: Isolation = "serializable" if conditions else "read_committed"
         return (await self._writer.transact(write_all(writes, ttl, conditions), isolation, timeout))[1]
 
+    async def conditional(
+        self,
+        conditions: Sequence[Condition],
+        then: Mapping[Data, Data | None],
+        *,
+        otherwise: Mapping[Data, Data | None] | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration = 30.0,
+    ) -> ConditionalResult:
+        """Applies the batch `then` if all conditions hold, or else the batch `otherwise`."""
+        run = write_either(conditions, then, otherwise or {}, ttl)
+        return ConditionalResult(*await self._writer.transact(run, "serializable", timeout))
+
     async def transact(
         self,
         run: Callable[[AsyncTransaction], Awaitable[Result]],
         *,
         isolation: Isolation = "serializable",
         timeout: Duration = 30.0,
+        for_update: Iterable[Data] = (),
     ) -> Result:
         """Runs an `async def` function in a transaction, commits, and returns the result of the function.
 
         After a conflict the function runs again, until `timeout` seconds have passed. Any other exception, and a
         cancellation before the function has returned, roll the transaction back.
         """
-        return (await self._writer.transact(run, isolation, timeout))[0]
+        return (await self._writer.transact(run, isolation, timeout, to_keys(for_update)))[0]
+
+    async def begin(self, *, isolation: Isolation = "serializable", timeout: Duration = 60.0) -> AsyncTransaction:
+        """Begins a transaction for `commit`. See `Client.begin`."""
+        return await self._writer.begin(isolation, timeout)
+
+    async def commit(self, transaction: AsyncTransaction) -> int:
+        """Ends a transaction from `begin`, and returns its version. May raise `Conflict`."""
+        return await self._writer.commit(transaction)
+
+    def hold(self, purpose: str, *, at: int | None = None) -> AbstractAsyncContextManager[int]:
+        """For `async with`: a version that stays readable. See `Client.hold`."""
+        return Hold(self._gateways, self._timeout, purpose, to_count(at or 0, "at"))
 
     def lock(
         self, name: Data, *, ttl: Duration = TTL_DEFAULT, timeout: Duration | None = None, value: Data = b""

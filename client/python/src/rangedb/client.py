@@ -7,10 +7,11 @@ requests, retries and connections.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Callable, Optional, Union
 
-from rangedb._batch import Condition
+from rangedb._batch import Condition, ConditionalResult
 from rangedb._blocking import BlockingRuntime, block_on
 from rangedb._credentials import Folder
 from rangedb._data import Data, Duration, Entry
@@ -288,20 +289,57 @@ class Client:
         to all written keys. Unless all `conditions` hold, the call raises `ConditionFailed` and writes nothing."""
         return block_on(self._client.batch(writes, conditions=conditions, ttl=ttl, timeout=timeout))
 
+    def conditional(
+        self,
+        conditions: Sequence[Condition],
+        then: Mapping[Data, Optional[Data]],
+        *,
+        otherwise: Optional[Mapping[Data, Optional[Data]]] = None,
+        ttl: Optional[Duration] = None,
+        timeout: Duration = 30.0,
+    ) -> ConditionalResult:
+        """Applies the batch `then` if all conditions hold, or else the batch `otherwise`. Both may be empty."""
+        return block_on(self._client.conditional(conditions, then, otherwise=otherwise, ttl=ttl, timeout=timeout))
+
     def transact(
         self,
         run: Callable[[Transaction], Result],
         *,
         isolation: Isolation = "serializable",
         timeout: Duration = 30.0,
+        for_update: Iterable[Data] = (),
     ) -> Result:
         """Runs a function in a transaction, commits, and returns the result of the function.
 
         After a conflict with another transaction the function runs again, until `timeout` seconds have passed, so its
         side effects may happen more than once. Any exception except `Conflict` rolls the transaction back and is
         propagated. The function must do its work before it returns: `async def` and generators are refused.
+
+        With keys in `for_update` the transaction is pessimistic: it waits until it has locked them, and then runs.
         """
-        return block_on(self._client.transact(_from_plain(run), isolation=isolation, timeout=timeout))
+        work = self._client.transact(_from_plain(run), isolation=isolation, timeout=timeout, for_update=for_update)
+        return block_on(work)
+
+    def begin(self, *, isolation: Isolation = "serializable", timeout: Duration = 60.0) -> Transaction:
+        """Begins a transaction for `commit`. It lives for `timeout` seconds, at least 60 and at most 600.
+
+        To roll it back, drop it: servers keep nothing before the commit.
+        """
+        return Transaction(block_on(self._client.begin(isolation=isolation, timeout=timeout)))
+
+    def commit(self, transaction: Transaction) -> int:
+        """Ends a transaction from `begin`, and returns its version. After `Conflict`, begin another one."""
+        return block_on(self._client.commit(transaction._transaction))
+
+    @contextmanager
+    def hold(self, purpose: str, *, at: Optional[int] = None) -> Iterator[int]:
+        """For `with`: the current version, or `at`, which stays readable until the block ends. For administrators."""
+        hold = self._client.hold(purpose, at=at)
+        version = block_on(hold.__aenter__())
+        try:
+            yield version
+        finally:
+            block_on(hold.__aexit__(None, None, None))
 
     def lock(
         self, name: Data, *, ttl: Duration = TTL_DEFAULT, timeout: Optional[Duration] = None, value: Data = b""

@@ -118,6 +118,7 @@ class AsyncTransaction:
         self._keys_read: set[bytes] = set()
         self._spans_read: list[Span] = []
         self._closed = False
+        self._is_explicit = False
 
     async def get(self, key: Data) -> Optional[bytes]:
         """Returns the value of a key, or `None`."""

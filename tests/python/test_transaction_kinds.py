@@ -1,0 +1,101 @@
+"""Explicit and pessimistic transactions, batches with two branches, and holds."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+import pytest
+from launcher import wait_until
+from rangedb import AsyncClient, Client, Condition, Conflict, InvalidArgument, _hold
+from rangedb.v1 import admin_pb2, admin_pb2_grpc
+from rangedb.v1.transactions_pb2 import AcquireRequest, RenewRequest, RollbackRequest
+
+LIMIT = 60
+
+
+def test_an_explicit_transaction_commits_once_or_reports_its_conflict(client, prefix):
+    winner, loser = client.begin(), client.begin()
+    assert loser.get(prefix) is None
+    loser.put(prefix + "other", "lost")
+    winner.put(prefix, "won")
+    assert client.get(prefix) is None
+    assert client.commit(winner) == client.get_entry(prefix).version
+    with pytest.raises(Conflict):
+        client.commit(loser)
+    for wrong in (lambda: client.commit(winner), lambda: client.transact(client.commit)):
+        with pytest.raises(InvalidArgument):
+            wrong()
+    assert client.count(prefix=prefix) == 1
+
+
+def test_a_conditional_applies_one_of_its_branches(client, prefix):
+    absent = [Condition(prefix, exists=False)]
+    for succeeded, value in ((True, b"first"), (False, b"again")):
+        outcome = client.conditional(absent, {prefix: "first"}, otherwise={prefix: "again"})
+        assert outcome.succeeded == succeeded and client.get_entry(prefix)[1:3] == (value, outcome.version)
+    assert not client.conditional(absent, {prefix: None}).succeeded and client.get(prefix) == b"again"
+
+
+def test_contending_pessimistic_transactions_lose_no_update(client, prefix):
+    keys = [prefix + "a", prefix + "b"]
+
+    def add(txn):
+        for key in keys:
+            txn.put(key, str(int(txn.get(key) or 0) + 1))
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(lambda step: client.transact(add, for_update=keys[::step], timeout=LIMIT), [1, -1] * 4))
+    assert client.get_many(keys) == [b"8", b"8"]
+
+
+def test_a_pessimistic_transaction_checks_the_reads_that_it_has_not_locked(client, prefix):
+    def copy(txn):
+        if (value := txn.get(prefix + "source")) is None:
+            client.put(prefix + "source", "new")
+        txn.put(prefix, value or "stale")
+
+    client.transact(copy, for_update=[prefix])
+    assert client.get(prefix) == b"new"
+
+
+@pytest.mark.parametrize("isolation", ["serializable", "snapshot", "read_committed"])
+def test_a_pessimistic_transaction_is_applied_once_despite_lost_answers(lossy, client, prefix, isolation):
+    async def add(txn):
+        txn.put(prefix, (await txn.get(prefix) or b"") + b"x")
+
+    async def main():
+        async with AsyncClient(lossy.address) as through:
+            await through.transact(add, isolation=isolation, for_update=[prefix + "locked"])
+
+    lossy.responses_lost.update(Acquire=1, TakeSnapshot=1, Commit=1)
+    asyncio.run(main())
+    assert client.get(prefix) == b"x" and not any(lossy.responses_lost.values())
+
+
+def test_locks_precede_the_function_are_renewed_and_end_with_its_failure(lossy, client, prefix):
+    def fail(txn):
+        assert lossy.requests_of("Acquire", AcquireRequest)[0].writes[0].key == prefix.encode()
+        txn.put(prefix, "v")
+        wait_until("a renewal", lambda: lossy.requests_of("Renew", RenewRequest), LIMIT)
+        raise KeyError
+
+    with Client(lossy.address) as through, pytest.raises(KeyError):
+        through.transact(fail, for_update=[prefix])
+    wait_until("the rollback", lambda: lossy.requests_of("Rollback", RollbackRequest), LIMIT)
+    assert client.get(prefix) is None
+
+
+def test_a_hold_is_renewed_until_its_block_ends(database, client, prefix, monkeypatch):
+    def holds():
+        with grpc.insecure_channel(database.address) as channel:
+            listed = admin_pb2_grpc.AdminStub(channel).ListHolds(admin_pb2.ListHoldsRequest(), timeout=LIMIT)
+        return [hold for hold in listed.holds if hold.purpose == prefix]
+
+    monkeypatch.setattr(_hold, "_RENEWAL_PAUSE", 0.05)
+    client.put(prefix, "old")
+    with client.hold(prefix) as version:
+        client.put(prefix, "new")
+        [first] = holds()
+        wait_until("a renewal", lambda: holds()[0].expires_ms > first.expires_ms, LIMIT)
+        assert [hold.version for hold in holds()] == [version] and client.get(prefix, at=version) == b"old"
+    assert not holds()
