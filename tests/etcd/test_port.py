@@ -69,7 +69,9 @@ class AsEtcd(WithSystem):
     @staticmethod
     def kind(folder):
         (folder / "settings.toml").write_text('gateway.memory_limit = "128MiB"')
-        return Etcd(folder, "--metrics=extensive") if IS_REFERENCE else Dev(folder, "--config", folder / "settings.toml")
+        return (
+            Etcd(folder, "--metrics=extensive") if IS_REFERENCE else Dev(folder, "--config", folder / "settings.toml")
+        )
 
     def test_etcdctl_puts_gets_and_deletes(self):
         self.assertEqual(self.etcdctl("put", "kv/a", "1"), "OK\n")

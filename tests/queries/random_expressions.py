@@ -1,7 +1,8 @@
 """Random queries with expressions, aliases, `DISTINCT`, `HAVING`, `OFFSET` and `NULLS`.
 
-Each part is a pair of texts, for RangeDB and for SQLite. They differ as in `random_queries`, and where SQLite tells whole
-doubles from integers, in `/` and in text. SQLite has neither `ILIKE` nor arrays, which it gets as `lower` and `json_each`.
+Each part is a pair of texts, for RangeDB and for SQLite. They differ as in `random_queries`, and where SQLite tells
+whole doubles from integers, in `/` and in text. SQLite has neither `ILIKE` nor arrays, which it gets as `lower` and
+`json_each`.
 """
 
 from random_queries import COMPARISONS, Generator, Query, literal
@@ -9,8 +10,8 @@ from random_queries import COMPARISONS, Generator, Query, literal
 # A regular expression for each form that a run must cover.
 FORMS = [
     *(rf" \{operator} " for operator in "+-*/%"),
-    *(rf"\b{name}\(" for name in "coalesce round abs lower upper length substr ANY".split()),
-    *(f"AS {name}" for name in "INTEGER REAL NUMERIC TEXT".split()),
+    *(rf"\b{name}\(" for name in ["coalesce", "round", "abs", "lower", "upper", "length", "substr", "ANY"]),
+    *(f"AS {name}" for name in ["INTEGER", "REAL", "NUMERIC", "TEXT"]),
     *["CASE WHEN", "CASE (?!WHEN)", "ILIKE", "IN tags", r"\) c\d", "SELECT DISTINCT", r"count\(DISTINCT", "HAVING"],
     *["OFFSET", "NULLS FIRST", "NULLS LAST", "ORDER BY (?!.*LIMIT)"],
 ]
@@ -68,7 +69,10 @@ class ExpressionGenerator(Generator):
         limit, offset = choice(limits), choice([0, 0, 1, 3, 40])
         ours += "" if limit is None else f" LIMIT {self.constant(limit)}"
         ours += f" OFFSET {self.constant(offset)}" if offset else ""
-        return ours, f"{select[1]} ORDER BY {listed(order + ties)[1]} LIMIT {-1 if limit is None else limit} OFFSET {offset}"
+        return (
+            ours,
+            f"{select[1]} ORDER BY {listed(order + ties)[1]} LIMIT {-1 if limit is None else limit} OFFSET {offset}",
+        )
 
     def some(self, items):
         return self.random.sample(items, self.random.randint(0, min(2, len(items))))
@@ -130,7 +134,10 @@ class ExpressionGenerator(Generator):
             is_mixed = any(isinstance(value, str) for value in field.values)
             return f"({field.path} + 0)" if is_mixed else field.path, field.column_for(0)
         inner, is_exact = lambda: self.number(depth - 1), self.is_summed
-        divisor = lambda: self.among(0, 2, -4, 0.5, *[3, 7] * (not is_exact))
+
+        def divisor():
+            return self.among(0, 2, -4, 0.5, *[3, 7] * (not is_exact))
+
         target = choice(["INTEGER", *["REAL", "NUMERIC"] * (not is_exact)])
         # Without parentheses both parsers must agree on the precedence.
         return self.one_of(
@@ -138,7 +145,9 @@ class ExpressionGenerator(Generator):
             lambda: form(choice(["{} * {}", "{} % {}"]), inner(), self.among(0, 3, -7, 2.5, 10, None)),
             lambda: form("{} / {}", inner(), divisor(), theirs="{} * 1.0 / {}"),
             lambda: form(choice(["- {}", "abs({})", "round({})", "CAST({} AS INTEGER)"]), inner()),
-            lambda: form("round({} * 1.0 / {}, {})", self.number(0), divisor(), self.among(-1, *[1, 2] * (not is_exact))),
+            lambda: form(
+                "round({} * 1.0 / {}, {})", self.number(0), divisor(), self.among(-1, *[1, 2] * (not is_exact))
+            ),
             lambda: form("length({})", self.text(depth - 1)),
             lambda: form(f"CAST(substr({{}}, {choice([1, 2, -3])}, 3) AS {target})", self.text(depth - 1)),
             lambda: self.alternatives(inner, lambda: self.among(0, -1.5), depth),
@@ -158,7 +167,9 @@ class ExpressionGenerator(Generator):
         )
 
     def alternatives(self, result, constant, depth):
-        branch = lambda: form("WHEN {} THEN {}", self.among(0, 1, 2, None), result())
+        def branch():
+            return form("WHEN {} THEN {}", self.among(0, 1, 2, None), result())
+
         return self.one_of(
             lambda: form("coalesce({}, {}, {})", result(), result(), constant()),
             lambda: form("CASE WHEN {} THEN {} ELSE {} END", self.truth(depth - 1), result(), constant()),
@@ -170,14 +181,22 @@ class ExpressionGenerator(Generator):
         if depth == 0:
             return self.predicate(choice(self.fields[1:]))
         kind, negation = choice([self.number, self.text]), choice(["", "NOT "])
-        inner, word = lambda: kind(depth - 1), lambda: self.one_of(lambda: self.among("a", "é", '"'), lambda: self.text(0))
+        inner, word = (
+            lambda: kind(depth - 1),
+            lambda: self.one_of(lambda: self.among("a", "é", '"'), lambda: self.text(0)),
+        )
         element = "CASE WHEN tags NOT NULL THEN {} %sIN (SELECT value FROM json_each(tags)) END"
-        pattern = lambda: self.among("%a%", "C_", "%É%", "%Z", "LIB%", "%_B%")
+
+        def pattern():
+            return self.among("%a%", "C_", "%É%", "%Z", "LIB%", "%_B%")
+
         return self.one_of(
             lambda: form(f"{{}} {choice(COMPARISONS)} {{}}", inner(), inner()),
             lambda: form(f"{{}} {negation}{choice(['BETWEEN {} AND {}', 'IN ({}, {})'])}", inner(), kind(0), kind(0)),
             lambda: form(f"{{}} IS {negation}NULL OR {{}} % 2", inner(), self.number(0)),
-            lambda: form(f"{{}} {negation}ILIKE {{}}", self.text(0), pattern(), theirs=f"lower({{}}) {negation}LIKE lower({{}})"),
+            lambda: form(
+                f"{{}} {negation}ILIKE {{}}", self.text(0), pattern(), theirs=f"lower({{}}) {negation}LIKE lower({{}})"
+            ),
             lambda: form(f"{{}} {negation}IN tags", word(), theirs=element % negation),
             lambda: form("{} = ANY(tags)", word(), theirs=element % ""),
         )

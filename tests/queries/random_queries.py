@@ -1,8 +1,8 @@
 """Random queries, each as RangeDB and as SQLite write it.
 
-The two texts differ only where docs/develop/queries.md states another rule than SQLite has: values of different types are not
-compared, `sum` and `avg` skip what is no number, and rows that `ORDER BY` leaves equal are in the order of their keys.
-The table of SQLite has for the field number N the columns `fN`, `fN_number` and `fN_text`.
+The two texts differ only where docs/develop/queries.md states another rule than SQLite has: values of different types
+are not compared, `sum` and `avg` skip what is no number, and rows that `ORDER BY` leaves equal are in the order of
+their keys. The table of SQLite has for the field number N the columns `fN`, `fN_number` and `fN_text`.
 """
 
 from dataclasses import dataclass, field
