@@ -58,7 +58,8 @@ fn simple_commands(line: &str) -> Vec<Vec<String>> {
             (None, '#') if word.is_none() => break,
             (None, ' ') => words.extend(word.take()),
             (None, ';' | '|' | '&' | '(' | ')' | '<' | '>' | '[' | '\\') => {
-                words.extend(word.take());
+                // In `2>`, the number belongs to the redirection.
+                words.extend(word.take().filter(|word| character != '>' || word != "2"));
                 commands.push(std::mem::take(&mut words));
             }
             _ => word.get_or_insert_default().push(character),
