@@ -17,7 +17,7 @@ pub struct ServedStore {
     pub prefix: Vec<u8>,
     /// Precedes the keys of its clients in native keys.
     pub keys_prefix: Vec<u8>,
-    /// Without them, nobody could open a store whose users a restore has left out, so it requires no login.
+    /// Without them, a store that was restored without its users requires no login, because none could succeed.
     pub has_cluster_users: bool,
 }
 
