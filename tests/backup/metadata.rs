@@ -34,6 +34,11 @@ async fn versions_go_on_above_those_of_a_source_whose_clock_was_ahead() -> Resul
     Administrator::of(&target.endpoints()).run(&format!("backup restore {url}")).await?;
     let delete = format!("backup delete {url} {}", old.0);
     Administrator::of(&target.endpoints()).fails(&delete, 1, "--cluster").await?;
+    // Once both clusters have backups there, the commands say whose they use.
+    let admin = Administrator::of(&target.endpoints());
+    admin.run(&format!("backup create {url} --wait")).await?;
+    admin.fails(&format!("backup list {url}"), 0, "backups of cluster").await?;
+    admin.fails(&format!("backup restore {url} --into own/"), 0, "also has backups of").await?;
     target.placement[0].kill()?;
     target.placement[0].start()?;
     target.wait_until_ready().await?;

@@ -17,12 +17,13 @@ pub struct Archive {
     store: Store,
     cluster: String,
     key: Option<EncryptionKey>,
+    other_clusters: Vec<String>,
 }
 
 impl Archive {
     /// Opens the archive of a cluster, and creates it if there is none.
     pub async fn create(store: Store, cluster: &str, key: Option<EncryptionKey>) -> Result<Self> {
-        let archive = Self { store, cluster: cluster.to_owned(), key };
+        let archive = Self { store, cluster: cluster.to_owned(), key, other_clusters: Vec::new() };
         archive.write(layout::MARKER, (), PutMode::Create).await?;
         archive.check().await?;
         Ok(archive)
@@ -30,7 +31,7 @@ impl Archive {
 
     /// Opens an archive that exists.
     pub async fn open(store: Store, cluster: &str, key: Option<EncryptionKey>) -> Result<Self> {
-        let archive = Self { store, cluster: cluster.to_owned(), key };
+        let archive = Self { store, cluster: cluster.to_owned(), key, other_clusters: Vec::new() };
         archive.check().await?;
         Ok(archive)
     }
@@ -57,7 +58,10 @@ impl Archive {
                 return Err(Error::Refused(message));
             }
         };
-        Self::open(store, cluster, key).await
+        let mut archive = Self::open(store, cluster, key).await?;
+        clusters.retain(|name| *name != archive.cluster);
+        archive.other_clusters = clusters;
+        Ok(archive)
     }
 
     /// Checks that the archive is still there. Without this, a folder that is not mounted would be filled anew.
@@ -89,6 +93,11 @@ impl Archive {
 
     pub fn cluster(&self) -> &str {
         &self.cluster
+    }
+
+    /// The other clusters that have an archive in the store. Empty unless [`Self::find`] has opened this one.
+    pub fn other_clusters(&self) -> &[String] {
+        &self.other_clusters
     }
 
     pub const fn is_encrypted(&self) -> bool {

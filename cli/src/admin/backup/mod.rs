@@ -84,7 +84,12 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Restore(arguments) => {
             let waits = arguments.waiting.waits();
             let message = restore_request(arguments, &backups.database).await?;
-            (during(STARTING, rpc.restore(request(options, message))).await, waits)
+            let job = written(during(STARTING, rpc.restore(request(options, message))).await)?;
+            // Only this response has the gateway's warning. Without a wait, it is printed with the job.
+            if waits && !job.message.is_empty() {
+                eprintln!("rangedb-cli: {}", job.message);
+            }
+            return backups.follow(job, waits).await;
         }
         Command::Cancel { job } => {
             let message = CancelBackupJobRequest { job_id: job };
@@ -171,8 +176,15 @@ impl<'a> Backups<'a> {
     }
 
     async fn list(&mut self, location: BackupLocation) -> Result<(), Failure> {
+        let names_cluster = !location.cluster_id.is_empty();
         let request = request(self.options, ListBackupsRequest { location: Some(location) });
         let listed = read(during("listing backups", self.rpc.list_backups(request)).await)?;
+        if !names_cluster {
+            eprintln!(
+                "backups of cluster {}; if the location has folders of other clusters, --cluster ID lists theirs",
+                listed.cluster_id
+            );
+        }
         let backups = listed.backups.into_iter().map(|it| BackupJson::new(&listed.cluster_id, it));
         output::print(self.options.output, &backups.collect::<Vec<_>>(), |it| BackupJson::table(it))
     }

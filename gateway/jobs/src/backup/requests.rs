@@ -122,6 +122,7 @@ impl Jobs {
         self.start(task, 0, &location.encryption_key).await
     }
 
+    /// The message of the returned job is empty, or warns that the backups of another cluster may have been meant.
     pub async fn restore(&self, request: RestoreRequest) -> Result<Job, JobError> {
         let RestoreRequest { location, version, prefix, into, metadata, bytes_per_second } =
             request;
@@ -151,7 +152,15 @@ impl Jobs {
         }
         let (location, prefix, into) = (location_of(&archive), prefix.into(), into.into());
         let task = Task::Restore(Restore { location, backup, to, prefix, into, metadata });
-        self.start(task, bytes_per_second, &given.encryption_key).await
+        let mut job = self.start(task, bytes_per_second, &given.encryption_key).await?;
+        let others = archive.other_clusters().join(", ");
+        if given.cluster_id.is_empty() && !others.is_empty() {
+            job.progress.message = format!(
+                "warning: restoring this cluster's own backup, but {} also has backups of {others}; --cluster chooses those",
+                archive.url()
+            );
+        }
+        Ok(job)
     }
 
     pub async fn rewind(&self, request: RewindRequest) -> Result<Job, JobError> {
