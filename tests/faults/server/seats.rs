@@ -117,6 +117,7 @@ async fn all_founders_are_replaced_under_load_and_the_successors_restart() -> Re
         let through = if index == 1 { &new[index] } else { &*founder };
         administer(through, &format!("{remove} --wait"), 0).await?;
         founder.expect_failure(REMOVED).await?;
+        ensure!(!founder.log()?.contains("fatal error"), "{}", founder.log()?);
         ensure!(administer(&new[index], &remove, 0).await?.contains("nothing to do"));
     }
     let client = Client::connect(endpoints(&new)).await?;

@@ -104,8 +104,12 @@ async fn serve<S: ProcessSettings, R: Running, E>(
         drop(logging);
         reason = format!("{reason} (the restart failed: {})", replace_process());
     }
+    if is_removed {
+        tracing::info!(reason, "removed from the cluster, exiting");
+        return Err(RunError::Removed(reason));
+    }
     tracing::error!(reason, "fatal error, exiting");
-    Err(if is_removed { RunError::Removed(reason) } else { RunError::Failed(reason) })
+    Err(RunError::Failed(reason))
 }
 
 /// Starts the program again under the same process id, so that no supervisor is needed. Returns only if that fails.
