@@ -278,6 +278,7 @@ class Import(WithDev):
         self.assert_refused("unfinished import", "admin", "etcd", "create", STORE)
         self.assertEqual(self.cli(*self.copy)["keys"], 4005)
         self.assertEqual(self.cli(*self.copy)["written"], 0)
+        self.assertIn("import --finish", self.etcdctl.refusal("get", "large"))
 
         # Changes come from a watch, or after a compaction from a comparison.
         for batch, is_compacted in enumerate([False, True]):
@@ -329,7 +330,10 @@ class Import(WithDev):
             wait_until("the command has ended", lambda: write(self.etcd, ("busy", "")) and finish.done())
             finish.result()
         self.assertEqual(self.cli("admin", "etcd", "list"), [])
-        self.cli(*self.copy, "--finish")
+        command = self.command(*self.copy, "--finish")
+        result = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=WAIT_SECONDS)
+        self.assertEqual(result.returncode, 0, result.stderr)
+        self.assertIn("users and roles are not copied", result.stderr)
         self.assert_refused("did not exist", "admin", "rewind", STORE, "--to", int(moment) - 1)
         self.assertEqual(contents(self.dev), contents(self.etcd))
 

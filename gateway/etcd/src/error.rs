@@ -70,7 +70,9 @@ pub enum Error {
     Conflict,
     #[error("rangedb: the key has {bytes} bytes; a key of this store has at most {bytes_max}")]
     KeyTooLong { bytes: usize, bytes_max: usize },
-    #[error("rangedb: the store does not exist; `rangedb-cli admin etcd create` creates it")]
+    #[error(
+        "rangedb: the store does not exist; if an etcd is being imported, `rangedb-cli admin etcd import --finish` creates it, otherwise `admin etcd create`"
+    )]
     NoStore,
     #[error("rangedb: the record of {of} has an unknown format")]
     Corrupt { of: &'static str },

@@ -65,7 +65,7 @@ pub(super) async fn import_store_users(
     };
     Ok(refusal.map(|why| {
         format!(
-            "{subject}, because {why}; add them, and run `etcdctl auth enable`, as an administrator"
+            "{subject}, because {why}; add them, and run `etcdctl auth enable`, as an administrator; until then, the store is open to every client if the cluster has no --certs-dir"
         )
     }))
 }

@@ -98,6 +98,10 @@ pub(super) async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Fa
     if finish {
         super::create(&mut admin, prefix.clone(), retention, revision).await?;
     }
+    eprintln!(
+        "rangedb-cli: warning: users and roles are not copied; create them {}. Until `etcdctl auth enable`, every client can read and change all keys of the store, unless its port requires the cluster's credentials",
+        if finish { "now" } else { "after --finish" }
+    );
     let json =
         ImportedJson { revision: revision.to_string(), keys, leases, written, finished: finish };
     output::print(admin.output, &json, |_| {
