@@ -88,6 +88,19 @@ impl OwnState<'_> {
         }
     }
 
+    fn wrong_member_text(&self, expected: PlacementId, found: PlacementId) -> String {
+        let address = self.peers.get(&expected).map_or("", String::as_str);
+        // Every server with --cluster-init takes the id 1, and its data folder keeps that id.
+        if !self.formed && self.id == PlacementId(1) && found == self.id {
+            return format!(
+                "{address} answers as placement member 1 too; start only one server with --cluster-init --peers, and the others with --join and new data folders (for separate services: correct --id or --peers)"
+            );
+        }
+        format!(
+            "--peers says that placement member {expected} is at {address}, but member {found} answers there; correct --peers"
+        )
+    }
+
     /// The cluster of a peer that belongs to another one than this member, which is in its quorum: the peer's address
     /// was reused.
     fn other_cluster(&self, answer: &PeerAnswer) -> Option<ClusterId> {
@@ -114,11 +127,7 @@ fn decide_among_members(
     let refuse = |text: String| Decision::Refuse(Failure(text));
     for (expected, answer) in answers {
         if answer.id != *expected {
-            let address = own.peers.get(expected).map_or("", String::as_str);
-            return own.misdirected(format!(
-                "--peers says that placement member {expected} is at {address}, but member {} answers there; correct --peers",
-                answer.id
-            ));
+            return own.misdirected(own.wrong_member_text(*expected, answer.id));
         }
     }
     let clusters: BTreeSet<ClusterId> =
@@ -440,6 +449,8 @@ mod tests {
     fn wrong_peers_are_refused() {
         let text = refusal(decision(1, None, false, &[fresh(4)]));
         assert!(text.contains("member 4 answers there"), "{text}");
+        let text = refusal(decision(1, None, false, &[fresh(1)]));
+        assert!(text.contains("only one server with --cluster-init"), "{text}");
         let other = PeerAnswer { peer_ids: [PlacementId(1), PlacementId(2)].into(), ..fresh(2) };
         let text = refusal(decision(1, None, false, &[other, fresh(3)]));
         assert!(text.contains("same list"), "{text}");
