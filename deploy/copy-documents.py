@@ -6,9 +6,9 @@ Everything keeps its path in the repository, so no link has to be changed.
 
 from __future__ import annotations
 
+import argparse
 import re
 import shutil
-import sys
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[1]
@@ -31,5 +31,8 @@ def copy(source: Path, folder: Path) -> None:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("folder", type=Path, help="where the copy goes; created if it is missing")
+    arguments = parser.parse_args()
     for name in ("README.md", "CHANGELOG.md", "LICENSE", "docs", "deploy/operator/crd.yaml"):
-        copy(REPOSITORY / name, Path(sys.argv[1]))
+        copy(REPOSITORY / name, arguments.folder)

@@ -128,5 +128,7 @@ def test_other_output_is_noticed(printed):
 
 
 def test_the_manual_of_the_archive_has_no_dead_link(tmp_path):
+    subprocess.run([sys.executable, REPOSITORY / "deploy/copy-documents.py", "--help"], cwd=tmp_path, check=True)
+    assert not list(tmp_path.iterdir())
     for script in ("deploy/copy-documents.py", "tests/packages/links.py"):
         subprocess.run([sys.executable, REPOSITORY / script, tmp_path], check=True)
