@@ -43,10 +43,13 @@ pub enum JobCommand {
     },
     /// Move a replica of a range to another node
     Move {
+        /// The range, as `admin ranges list` shows it
         #[arg(value_name = "ID")]
         range_id: u64,
+        /// Id of the node that has the replica, as `admin nodes list` shows it
         #[arg(long, value_name = "NODE")]
         from: u64,
+        /// Id of the node that gets the replica
         #[arg(long, value_name = "NODE")]
         to: u64,
         #[command(flatten)]
@@ -54,8 +57,10 @@ pub enum JobCommand {
     },
     /// Transfer the leadership of a range to another node
     TransferLeader {
+        /// The range, as `admin ranges list` shows it
         #[arg(value_name = "ID")]
         range_id: u64,
+        /// Id of the node that becomes the leader; it must have a replica of the range
         #[arg(long, value_name = "NODE")]
         to: u64,
         #[command(flatten)]
