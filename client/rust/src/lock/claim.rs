@@ -14,6 +14,8 @@ use tokio::time::Instant;
 const TTL_MIN: Duration = Duration::from_secs(1);
 /// A lease is renewed this often in its time to live, so that one renewal may fail.
 pub const RENEWALS_PER_TTL: u32 = 3;
+/// With less time, every renewal of a short lease at a slow gateway would be cut off.
+const RENEWAL_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 
 /// The keys of a lock.
 #[derive(Clone, Debug)]
@@ -126,8 +128,9 @@ impl Claim {
     /// Returns the lease after a renewal; `None` if it is lost. If an earlier renewal with an unknown outcome was
     /// applied, this one only learns its version, and the lease is valid as long as before.
     pub async fn renew(&self, lease: Lease) -> Result<Option<Lease>, Error> {
-        let timeout = self.client.options().timeout.min(self.ttl / RENEWALS_PER_TTL);
-        let (client, sent) = (self.client.with_timeout(timeout), Instant::now());
+        let sent = Instant::now();
+        let timeout = renewal_timeout(self.ttl, lease.valid_until.saturating_duration_since(sent));
+        let client = self.client.with_timeout(timeout.min(self.client.options().timeout));
         let unchanged = Condition::VersionIs(lease.version);
         match client.set_ttl_if(self.keys.lease.clone(), self.ttl, unchanged).await {
             Ok(version) => Ok(Some(Lease { version, valid_until: sent + self.ttl, ..lease })),
@@ -151,6 +154,31 @@ impl Claim {
     }
 }
 
+/// The time for one renewal of a lease that is valid for `left`. A call divides its time among the gateways, so with
+/// more than `left`, one that hangs could use up the lease.
+fn renewal_timeout(ttl: Duration, left: Duration) -> Duration {
+    (ttl / RENEWALS_PER_TTL).max(RENEWAL_TIMEOUT_MIN).min(left)
+}
+
 fn invalid(field: &str, message: &str) -> Error {
     Error::Invalid { field: field.to_owned(), message: message.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn a_slow_renewal_of_a_short_lease_is_not_cut_off_after_a_third() {
+        assert_eq!(renewal_timeout(3 * SECOND, 2 * SECOND), 2 * SECOND);
+        assert_eq!(renewal_timeout(6 * SECOND, 4 * SECOND), 3 * SECOND);
+    }
+
+    #[test]
+    fn a_renewal_of_a_long_lease_leaves_time_for_another_and_ends_with_the_lease() {
+        assert_eq!(renewal_timeout(30 * SECOND, 20 * SECOND), 10 * SECOND);
+        assert_eq!(renewal_timeout(30 * SECOND, SECOND), SECOND);
+    }
 }
