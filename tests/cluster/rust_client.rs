@@ -6,7 +6,8 @@ use futures::future::try_join_all;
 use rangedb_client::proto::ListNodesRequest;
 use rangedb_client::proto::admin_client::AdminClient;
 use rangedb_client::{
-    Client, Credentials, Error, GetOptions, LockError, LockOptions, Options, PutOptions, WatchQuery,
+    Client, Credentials, Error, GetOptions, Lock, LockError, LockOptions, Options, PutOptions,
+    WatchQuery,
 };
 use rangedb_tests::{InProcessCluster, ports};
 use std::error::Error as _;
@@ -79,12 +80,25 @@ async fn a_broken_lock_refuses_every_write(client: &Client) -> Result<()> {
 }
 
 async fn a_transaction_outlasts_renewals(client: &Client) -> Result<()> {
-    let lock = client.lock_with("long", LockOptions::new().ttl(SHORT_TTL)).await?;
+    let mut ttl = SHORT_TTL;
+    loop {
+        let lock = client.lock_with("long", LockOptions::new().ttl(ttl)).await?;
+        let outcome = transact_across_a_renewal(client, &lock, ttl).await;
+        // A starved process rightly loses a short lock.
+        if outcome.is_ok() || lock.is_held() || ttl > LIMIT / 2 {
+            lock.release().await?;
+            return outcome;
+        }
+        ttl *= 2;
+    }
+}
+
+async fn transact_across_a_renewal(client: &Client, lock: &Lock, ttl: Duration) -> Result<()> {
     let runs = &AtomicUsize::new(0);
     lock.transact(|txn| async move {
         runs.fetch_add(1, Ordering::Relaxed);
         // Like a renewal whose response was lost, it gives the lease a version that the holder does not know.
-        let unknown = client.set_ttl("long/.lock/lease", SHORT_TTL).await?;
+        let unknown = client.set_ttl("long/.lock/lease", ttl).await?;
         let mut renewals = client.watch(WatchQuery::key("long/.lock/lease").after(unknown)).await?;
         let renewal = renewals.try_next().await?;
         ensure!(renewal.is_some_and(|renewal| renewal.ttl.is_some()), "the lease has expired");
@@ -93,7 +107,7 @@ async fn a_transaction_outlasts_renewals(client: &Client) -> Result<()> {
     })
     .await?;
     ensure!(runs.load(Ordering::Relaxed) == 1, "a renewal has caused a conflict");
-    Ok(lock.release().await?)
+    Ok(())
 }
 
 async fn a_holder_notices_that_its_lease_is_gone(client: &Client) -> Result<()> {

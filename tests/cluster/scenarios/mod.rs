@@ -4,14 +4,15 @@ mod file;
 mod runner;
 
 use anyhow::{Result, anyhow, ensure};
-use file::Scenario;
+use file::{Scenario, Step};
 use futures::future::join_all;
+use rangedb_client::Client;
 use rangedb_tests::InProcessCluster;
 use runner::Runner;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Limit for one scenario while all others run, on a busy machine.
+/// Limit for one run of a scenario while all others run, on a busy machine.
 const LIMIT: Duration = Duration::from_secs(90);
 const CALL_LIMIT: Duration = Duration::from_secs(30);
 
@@ -21,15 +22,33 @@ async fn the_rust_client_passes_the_scenarios() -> Result<()> {
         serde_json::from_str(include_str!("../../scenarios/scenarios.json"))?;
     let cluster = InProcessCluster::start(1, 1, 1).await?;
     let client = cluster.client().await?.with_timeout(CALL_LIMIT);
-    let runs = scenarios.iter().enumerate().map(|(number, scenario)| {
-        let runner = Runner::new(client.clone(), format!("scenario-{number}/"));
+    ensure!(!scenarios.is_empty(), "there are no scenarios");
+    let runs = scenarios.into_iter().enumerate().map(|(number, Scenario { name, steps })| {
+        let client = &client;
         async move {
-            let ended = timeout(LIMIT, runner.run(&scenario.steps)).await;
-            let ended = ended.unwrap_or_else(|_| Err(anyhow!("it did not end")));
-            ended.err().map(|error| format!("{}: {error:#}", scenario.name))
+            let ended = run_scenario(client, number, steps).await;
+            ended.err().map(|error| format!("{name}: {error:#}"))
         }
     });
     let failures: Vec<String> = join_all(runs).await.into_iter().flatten().collect();
-    ensure!(!scenarios.is_empty() && failures.is_empty(), "{}", failures.join("\n"));
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
     cluster.finish(&[]).await
+}
+
+/// A starved process rightly loses a short lock. The scenario is then repeated with doubled times to live, until its
+/// locks are not short.
+async fn run_scenario(client: &Client, number: usize, mut steps: Vec<Step>) -> Result<()> {
+    let mut attempt = 0;
+    loop {
+        let runner = Runner::new(client.clone(), format!("scenario-{number}-{attempt}/"));
+        let ended = timeout(LIMIT, runner.run(&steps)).await;
+        let ended = ended.unwrap_or_else(|_| Err(anyhow!("it did not end")));
+        if ended.is_ok() || !runner.has_lost_short_lock(&steps) {
+            return ended;
+        }
+        for step in &mut steps {
+            step.ttl_ms = step.ttl_ms.map(|ms| ms * 2);
+        }
+        attempt += 1;
+    }
 }

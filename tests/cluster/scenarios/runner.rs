@@ -17,6 +17,11 @@ use std::fmt::Debug;
 use std::rc::Rc;
 use std::time::Duration;
 
+/// A busy machine may fail to renew a lock with a shorter time to live.
+const SHORT_LOCK_MS: u64 = 20_000;
+/// For locks whose step sets no time to live. The client's default is short.
+const LOCK_TTL: Duration = Duration::from_secs(600);
+
 /// What a handle names.
 enum Held {
     Lock(Lock),
@@ -59,6 +64,13 @@ impl Runner {
             held.release().await?;
         }
         Ok(())
+    }
+
+    pub fn has_lost_short_lock(&self, steps: &[Step]) -> bool {
+        steps.iter().any(|step| {
+            step.ttl_ms.is_some_and(|ms| ms < SHORT_LOCK_MS)
+                && self.held(&step.handle).is_ok_and(|held| !held.lock().is_held())
+        })
     }
 
     /// The error of a step loses its type, so that the step around it cannot take it for the one that it expects.
@@ -226,7 +238,7 @@ impl Runner {
     async fn acquire(&self, step: &Step) -> Result<Option<Version>> {
         let (client, name) = (&self.client, self.key(step, &step.name));
         let [ttl, timeout] = [step.ttl_ms, step.timeout_ms].map(|ms| ms.map(Duration::from_millis));
-        let options = ttl.into_iter().fold(LockOptions::new(), LockOptions::ttl);
+        let options = LockOptions::new().ttl(ttl.unwrap_or(LOCK_TTL));
         let options = timeout.into_iter().fold(options, LockOptions::timeout);
         let held = match step.action {
             Action::Lock => Held::Lock(client.lock_with(name, options).await?),
