@@ -10,19 +10,27 @@ import pytest
 from launcher import program, wait_until
 
 LIMIT = 60
+# A lock with this time to live is neither renewed nor expires in a test.
+HOUR = 3600
 STUBBORN_CHILD = "(trap '' TERM; echo started; sleep 100) & wait"
+
+
+def lock_command(gateway, name, ttl=HOUR, timeout=LIMIT):
+    options = ["--endpoints", gateway.address, "--timeout", f"{timeout}s"]
+    return [program("rangedb-cli"), *options, "lock", name, "--ttl", f"{ttl}s"]
 
 
 @pytest.fixture
 def command(database, prefix):
-    return [program("rangedb-cli"), "--endpoints", database.address, "lock", prefix]
+    return lock_command(database, prefix)
 
 
 @pytest.fixture
-def start(command):
+def start(database, prefix):
     started = []
 
-    def start(script, *flags):
+    def start(script, *flags, gateway=database, **times):
+        command = lock_command(gateway, prefix, **times)
         words = ["env", "--default-signal", *command, *flags, "--", "sh", "-c", script]
         started.append(subprocess.Popen(words, stdin=PIPE, stdout=PIPE, stderr=PIPE, text=True))
         return started[-1]
@@ -66,21 +74,51 @@ def test_signals_reach_the_command_and_its_children_end_with_it(start, client, p
     assert finish(process)[0] == code and client.count(prefix=prefix) == 0
 
 
-def test_a_lost_lock_ends_the_command_and_a_child_that_ignores_sigterm(start, client, prefix):
-    process = start(f"trap 'echo terminated; exit 0' TERM; {STUBBORN_CHILD}", "--ttl", "3s")
+def test_a_renewed_and_then_lost_lock_ends_the_command_and_a_child_that_ignores_sigterm(start, client, prefix):
+    def is_renewed():
+        lease, token = client.get_entries([f"{prefix}/.lock/lease", f"{prefix}/.lock/token"])
+        return lease and lease.version > token.version
+
+    # A starved process rightly loses a short lock, even before its command begins.
+    for ttl in (3, 6, 12, 24, 48):
+        process = start(f"trap 'echo terminated; exit 0' TERM; {STUBBORN_CHILD}", ttl=ttl)
+        process.stdout.readline()
+        wait_until("a renewal or the loss", lambda process=process: process.poll() is not None or is_renewed())
+        was_renewed = is_renewed()
+        client.delete_range(prefix=prefix)
+        with client.lock(prefix, ttl=HOUR) as next_holder:
+            code, out, errors = finish(process)
+            assert code in (3, 6) and "lost" in errors and next_holder.put(prefix, "still held")
+        if was_renewed and out:
+            break
+    assert was_renewed and (code, out) == (6, "terminated\n")
+
+
+def test_a_loss_after_the_last_renewal_is_not_reported_as_success(start, client, prefix):
+    process = start("echo started; read line")
     process.stdout.readline()
     client.delete_range(prefix=prefix)
-    with client.lock(prefix) as next_holder:
-        code, out, errors = finish(process)
-        assert (code, out) == (6, "terminated\n") and "lost" in errors
-        assert next_holder.put(prefix, "still held")
+    with client.lock(prefix, ttl=HOUR) as next_holder:
+        code, _, errors = finish(process, "\n")
+        assert code == 6 and "lost" in errors and next_holder.put(prefix, "still held")
 
 
-def test_the_command_does_not_outlive_a_killed_cli(start, client, prefix):
-    process = start(STUBBORN_CHILD, "--ttl", "3s")
+def test_an_unanswered_acquisition_is_not_reported_as_a_lost_lock(start, lossy):
+    lossy.responses_lost.update(Commit=1_000_000, CommitStatus=1_000_000)
+    # On a slow machine the time may pass before the request is sent.
+    for timeout in (1, 4, 16):
+        assert finish(start("echo started", "--wait", "0s", gateway=lossy, timeout=timeout))[:2] == (3, "")
+        if lossy.responses_lost["Commit"] < 1_000_000:
+            return
+    pytest.fail("no acquisition has reached the gateway")
+
+
+def test_the_command_does_not_outlive_a_killed_cli(start):
+    process = start("trap 'echo supervised' HUP; (trap '' HUP TERM; echo started; sleep 100) & wait; wait")
     process.stdout.readline()
-    lease, token = client.get_entries([f"{prefix}/.lock/lease", f"{prefix}/.lock/token"])
-    wait_until("the lock is renewed", lambda: client.get_entry(lease.key).version > token.version)
+    # Signals are passed on only after the watchdog has been told the process group.
+    process.send_signal(signal.SIGHUP)
+    assert process.stdout.readline() == "supervised\n"
     process.kill()
     assert finish(process)[0] == -signal.SIGKILL
 

@@ -8,9 +8,10 @@ use crate::data::keys::Encoding;
 use crate::support::connect::client;
 use crate::support::exit::{Exit, Failure};
 use crate::support::options::{Options, ttl};
+use bytes::Bytes;
 use job::{Job, Outcome};
 use nix::sys::signal::Signal;
-use rangedb_client::{Lock, LockError, LockOptions};
+use rangedb_client::{Client, Election, Lock, LockError, LockOptions};
 use rangedb_service::Period;
 use std::ffi::OsString;
 use std::process::Command;
@@ -48,8 +49,14 @@ pub struct LockArguments {
 
 /// Ends this process with the exit code of the command, if that has run to its end under the lock.
 pub async fn run(arguments: LockArguments, options: &Options) -> Result<(), Failure> {
-    let lock = acquire(&arguments, options).await?;
-    let outcome = run_command(&arguments.command, &lock).await;
+    let name = arguments.encoding.bytes(arguments.name.clone())?;
+    let client = client(options).await?;
+    let lock = acquire(&client, name.clone(), &arguments).await?;
+    let mut outcome = run_command(&arguments.command, &lock).await;
+    if outcome.is_ok() && is_broken(&lock, &client.elect(name)).await {
+        let message = "the lock was lost, and the command may have finished without it";
+        outcome = Err(Failure::new(Exit::OutcomeUnknown, message));
+    }
     if lock.is_held()
         && let Err(error) = lock.release().await
     {
@@ -67,14 +74,27 @@ pub async fn run(arguments: LockArguments, options: &Options) -> Result<(), Fail
     })
 }
 
-async fn acquire(arguments: &LockArguments, options: &Options) -> Result<Lock, Failure> {
-    let name = arguments.encoding.bytes(arguments.name.clone())?;
+async fn acquire(client: &Client, name: Bytes, arguments: &LockArguments) -> Result<Lock, Failure> {
     let how = arguments.ttl.into_iter().fold(LockOptions::new(), LockOptions::ttl);
     let how = arguments.wait.iter().fold(how, |how, wait| how.timeout(wait.get()));
-    client(options).await?.lock_with(name, how).await.map_err(|error| match error {
-        LockError::Database(error) => error.into(),
+    client.lock_with(name, how).await.map_err(|error| match error {
+        LockError::Database(error) => match Failure::from(error) {
+            // That exit code would tell a script that the command has begun. The write in doubt is only the lock's.
+            Failure { exit: Exit::OutcomeUnknown, .. } => Failure::new(
+                Exit::Unavailable,
+                "the cluster did not answer, so the command did not run; the lock may stay taken until it expires",
+            ),
+            failure => failure,
+        },
         other => Failure::not_met(other.to_string()),
     })
+}
+
+/// True if the lock is lost although its time has not passed here: its keys were deleted, or this machine was
+/// suspended. Only the next renewal would notice that. False if the cluster does not answer.
+async fn is_broken(lock: &Lock, election: &Election) -> bool {
+    let Ok(holder) = election.leader().await else { return false };
+    holder.is_none_or(|holder| holder.token != lock.token()) && lock.is_held()
 }
 
 async fn run_command(words: &[OsString], lock: &Lock) -> Result<Outcome, Failure> {
