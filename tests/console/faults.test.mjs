@@ -74,7 +74,9 @@ test("a killed node, and then ranges without a majority, appear within 10 s", as
   await shows(page, "#findings", JSON.parse(doctor).problems[0].problem);
 
   await page.click("nav >> text=Events");
-  await shows(page, "#event-list", "a storage node disconnected");
+  // Only the newest of these events counts, because a node also disconnects once when it first starts.
+  const newest = page.locator("#event-list li", { hasText: /a storage node (dis)?connected/ }).first();
+  await newest.filter({ hasText: "disconnected" }).waitFor();
   await shows(page, "#event-summary", "and 1 more (no response)");
 
   // A read that cannot succeed holds up nothing else.

@@ -206,6 +206,26 @@ test("pages list every branch once", async (t) => {
   await lists(page, branches.slice(100));
 });
 
+test("an empty page does not claim that the prefix has no keys", async (t) => {
+  await putAll(Array.from({ length: 101 }, (_, at) => `gone/${1000 + at}`));
+  const page = await browse(t, "gone/", 100);
+  await admin.delete("/keys/gone/1100");
+  await page.click("#next-page");
+  await shows(page, "#key-list", "This page has no keys");
+});
+
+test("a double click does not open a prefix as a key", async (t) => {
+  await putAll(["twice/a/key"]);
+  const page = await logIn(t, "", adminKey, "#keys?prefix=twice/");
+  await lists(page, ["a/"]);
+  const held = [];
+  await page.route(/\/keys\?/, (route) => held.push(route));
+  await page.dblclick("#key-list button");
+  await (await until("the prefix is requested", () => held[0])).continue();
+  await lists(page, ["key"]);
+  assert.equal(new URL(page.url()).hash, "#keys?prefix=twice/a/");
+});
+
 test("an address leads to the same key after a login, and to a query without running it", async (t) => {
   await put(Buffer.from("shared/a&b=#?%2F+ \xff", "latin1"), "found");
   const page = await logIn(t, "", adminKey, "#keys");
@@ -228,18 +248,32 @@ test("an address leads to the same key after a login, and to a query without run
   await shows(other, "#value", "found");
 });
 
+test("a phone scrolls to the value that an address names", async (t) => {
+  await putAll(Array.from({ length: 50 }, (_, at) => `phone/${at}`));
+  const page = await logIn(t, "", adminKey, "#query");
+  await page.setViewportSize({ width: 360, height: 640 });
+  await page.evaluate(() => location.assign("#keys?prefix=phone/&key=phone/9"));
+  await shows(page, "#key-list [aria-current]", "9");
+  await shows(page, "#value", "phone/9");
+  assert.ok((await page.locator("#value").boundingBox()).y < 640);
+});
+
 test("an index is created after a refusal, and appears among the events", async (t) => {
+  await put("<img src=x>&é/ann", '{"address":{"city":"Oslo"}}');
   const page = await logIn(t, "", adminKey, "#indexes");
   await page.click("#new-index");
   await page.fill("#index-name", "by-city");
-  await page.fill("#index-prefix", "people/");
+  await page.fill("#index-prefix", "<img src=x>&é/");
   await page.fill("#index-fields", "city..");
   await page.click("#index-create");
   await shows(page, "#index-problem", "cannot be indexed");
-  await page.fill("#index-fields", 'address.city, "last, first"');
+  await page.fill("#index-fields", 'address.city, "<b>,  c"');
   await page.click("#index-create");
   await shows(page, "#index-list .badge", "ready");
-  assert.deepEqual(await page.locator("#index-list code").allTextContents(), ["address.city", '"last, first"']);
+  assert.deepEqual(await page.locator("#index-list code").allInnerTexts(), ["address.city", '"<b>,  c"']);
+  assert.equal(await page.textContent("#index-list a"), "<img src=x>&é/");
+  await page.click("#index-list a");
+  await lists(page, ["ann"]);
   await page.click("nav >> text=Events");
   await shows(page, "#event-list", "an index was created index=by-city");
 });
@@ -285,7 +319,7 @@ test("a role sees only its prefixes, and nothing of the cluster", async (t) => {
 });
 
 test("a query shows exact numbers and text as text, and an error moves the cursor", async (t) => {
-  const name = '<img src=x onerror=alert(1)> "],[';
+  const name = '<img src=x onerror=alert(1)>  "],[';
   await put("sales/1", `{"name":${JSON.stringify(name)},"total":18446744073709551617,"tags":[1,{"a":","}]}`);
   await send("/auth/roles/sales", { grants: ["read:sales/"] });
   await send("/auth/users/sam", { password: "correct horse", roles: ["sales"] });
@@ -295,7 +329,7 @@ test("a query shows exact numbers and text as text, and an error moves the curso
   await page.fill("#query-parameters", JSON.stringify(name));
   await page.keyboard.press("Control+Enter");
   await shows(page, "#query-summary", "examined 1 in 1 range");
-  const cells = await page.locator("#query-rows td").allTextContents();
+  const cells = await page.locator("#query-rows td").allInnerTexts();
   assert.deepEqual(cells, [name, "18446744073709551617", '[1,{"a":","}]', "NULL"]);
   await shows(page, "#query-notices", "`t1` does not occur");
   await page.click("#explain");

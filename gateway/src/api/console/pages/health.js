@@ -27,7 +27,7 @@ export function showHealth({ overview, node }) {
   else showVerdict("good", "Healthy", "Everything is available");
 
   const responding = processes.filter((process) => process.figures);
-  const checked = `${servers.filter((it) => it.responds).length} of ${counted(servers.length, "server")} respond`;
+  const checked = `${servers.filter((it) => it.responds).length} of ${counted(servers.length, "server")} responding`;
   fill(find("summary"), cluster ? `${checked} · cluster ${cluster.id.slice(0, 8)}` : checked);
   const [up, all] = [responding, processes].map((list) => list.filter((it) => it.kind === "node").length);
   const figures = [

@@ -65,7 +65,7 @@ function indexRow({ name, prefix_base64, fields, is_ready, replicas, ready_repli
   const built = `built on ${count(ready_replicas)} of ${counted(replicas, "replica")}`;
   const text = make(
     "div",
-    make("p", make("b", name), " on ", keys, " by", ...fields.flatMap((field) => [" ", make("code", field)])),
+    make("p", make("b", name), " on ", keys, " by", ...fields.flatMap((field) => [" ", make("code.data", field)])),
     make("p.gauge", meter(ready_replicas / replicas, tone), built, down_replicas > 0 && `, ${down_replicas} down`),
     ...problems.map((problem) => make("p.error", ...sentence(problem))),
   );

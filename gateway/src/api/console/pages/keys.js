@@ -56,14 +56,13 @@ export class KeyBrowser {
   }
 
   /** Shows what an address names. @param {URLSearchParams} state */
-  restore(state) {
+  async restore(state) {
     const [key, separator] = [state.get("key"), state.get("separator") ?? ""];
     prefixInput.value = state.get("prefix") ?? keyText(this.#readable[0] ?? "");
     followInput.checked = state.has("follow");
     choose(find("separator"), [":", "none"].includes(separator) ? separator : "/");
-    if (key) this.#value.open(parseKey(key));
-    else this.#value.close();
-    this.#search("replaceState");
+    await Promise.all([key ? this.#value.open(parseKey(key)) : this.#value.close(), this.#search("replaceState")]);
+    revealChosenKey();
   }
 
   /** Ends the requests. */
@@ -108,7 +107,10 @@ export class KeyBrowser {
     });
     find("next-page").addEventListener("click", () => this.#turnTo([...this.#starts, this.#next ?? ""]));
     find("previous-page").addEventListener("click", () => this.#turnTo(this.#starts.slice(0, -1)));
-    onItem(list, (name) => (this.#level.isBranch(atob(name)) ? this.#enter(atob(name)) : this.#open(atob(name))));
+    onItem(list, (name) => {
+      if (this.#level.isBranch(atob(name))) this.#enter(atob(name));
+      else this.#open(atob(name)).then(revealChosenKey);
+    });
     onItem(find("key-path"), (length) => this.#enter(this.#level.prefix.slice(0, Number(length))));
     onItem(find("change-list"), (name) => this.#open(atob(name.split(" ")[0])));
     for (const element of [list, prefixInput]) element.addEventListener("keydown", (event) => this.#step(event));
@@ -239,31 +241,36 @@ export class KeyBrowser {
   #showTree(rows) {
     const [level, path] = [this.#level, this.#level.path.filter((prefix) => this.#mayRead(prefix))];
     const parent = path.at(-1) ?? "";
-    const changed = new Set(this.#changes.map((change) => level.rowOf(keyOf(change.key, change.key_base64))));
+    const changed = new Map(this.#changes.map((it) => [level.rowOf(keyOf(it.key, it.key_base64)), it.version]));
     const entrance = rows.find((row) => row === this.#value.key) ?? rows[0];
     const items = rows.map((row) => {
-      const isDated = changed.has(row) || !level.isBranch(row);
-      const written = make(changed.has(row) ? "span.changed" : "span.muted", versionMoment(this.#rows.get(row) ?? "0"));
+      const version = (level.isBranch(row) ? changed : this.#rows).get(row);
+      const written = version && make(changed.has(row) ? "span.changed" : "span.muted", versionMoment(version));
       const name = make("span.data.cut", keyText(row.slice(parent.length) || row));
-      const button = item(btoa(row), name, isDated && written);
+      const button = item(btoa(row), name, written);
       // Tab enters the list once; the arrow keys move within it.
       button.tabIndex = row === entrance ? 0 : -1;
       if (row === this.#value.key) button.setAttribute("aria-current", "true");
       return make(level.isBranch(row) ? "li.branch" : "li", button);
     });
     const isEmpty = rows.length === 0 && find("list-problem").hidden;
-    fill(list, ...items, isEmpty && make("li.empty", level.prefix ? "No key has this prefix." : "There are no keys."));
+    const isOnlyPage = this.#starts.length === 1 && this.#next === null;
+    const absence = level.prefix ? "No key has this prefix." : "There are no keys.";
+    fill(list, ...items, isEmpty && make("li.empty", isOnlyPage ? absence : "This page has no keys."));
     fill(find("key-path"), ...(level.separator ? path.map(pathRow) : []));
     list.style.setProperty("--depth", `${level.separator ? path.length : 0}`);
   }
 
   #show() {
+    // Until the read ends, the rows are those of the previous level or page.
+    if (list.hasAttribute("aria-busy")) return;
     const rows = [...this.#rows.keys()].sort();
     const surplus = rows.splice(PAGE_ROWS_MAX);
     for (const row of surplus) this.#rows.delete(row);
     this.#next = surplus[0] ?? this.#next;
     this.#showTree(rows);
     const branches = rows.filter((row) => this.#level.isBranch(row)).length;
+    find("page-summary").hidden = !find("list-problem").hidden;
     fill(
       find("page-summary"),
       branches > 0 && `${branches} ${branches === 1 ? "prefix" : "prefixes"}, `,
@@ -289,6 +296,12 @@ function pathRow(prefix, depth, path) {
   const row = make("li.branch", item(`${prefix.length}`, name));
   row.style.setProperty("--depth", `${depth}`);
   return row;
+}
+
+/** Scrolls to the row, and to the value, which a narrow window shows below the list. */
+function revealChosenKey() {
+  for (const shown of [list.querySelector("[aria-current]"), find("entry")])
+    shown?.scrollIntoView({ block: "nearest" });
 }
 
 /** @param {string} problem Empty while changes arrive. */

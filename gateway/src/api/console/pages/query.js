@@ -144,8 +144,11 @@ function elements(json) {
 /** The JSON of a cell, or that of a string with its start. @param {string} json */
 function cellText(json) {
   if (json.length <= CELL_CHARACTERS_MAX) return json;
-  return JSON.stringify(`${(json.startsWith('"') ? JSON.parse(json) : json).slice(0, CELL_CHARACTERS_MAX)}…`);
+  return JSON.stringify(`${unquoted(json).slice(0, CELL_CHARACTERS_MAX)}…`);
 }
+
+/** @param {string} json @returns {string} */
+const unquoted = (json) => (json.startsWith('"') ? JSON.parse(json) : json);
 
 /** @param {Result} result @param {number} seconds */
 function show({ columns, rows, statistics, notices = [] }, seconds) {
@@ -153,7 +156,7 @@ function show({ columns, rows, statistics, notices = [] }, seconds) {
     rows.some((row) => row[at] !== "null") && rows.every((row) => /^[-\dn]/.test(row[at]));
   const classes = columns.map((_, at) => (isNumeric(at) ? ".number" : ""));
   const cell = (/** @type {string} */ json, /** @type {number} */ at) =>
-    make(`td${classes[at]}`, json === "null" ? make("span.muted", "NULL") : json[0] === '"' ? JSON.parse(json) : json);
+    make(`td${classes[at]}`, json === "null" ? make("span.muted", "NULL") : make("span.data", unquoted(json)));
   fill(find("query-columns"), ...columns.map((name, at) => make(`th${classes[at]}`, name)));
   fill(find("query-rows"), ...rows.map((row) => make("tr", ...row.map(cell))));
   find("query-result").hidden = false;
