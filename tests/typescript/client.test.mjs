@@ -39,11 +39,91 @@ describe("client", { concurrency: true }, () => {
     for (const expected of ["first", "again"]) {
       const outcome = await db.conditional(absent, { [key]: "first" }, { otherwise: { [key]: "again" } });
       const { value, version } = await db.getEntry(key);
-      deepEqual([value, outcome], [expected, { succeeded: expected === "first", version }]);
+      deepEqual([value, outcome], [expected, { succeeded: expected === "first", version, entries: [] }]);
     }
     equal((await db.conditional(absent, { [key]: null })).succeeded, false);
     await rejects(db.conditional(undefined, { [key]: null }), InvalidArgumentError);
     equal(await db.get(key), "again");
+  });
+
+  it("accepts empty branches", async () => {
+    const [db, key] = await connect();
+    equal((await db.conditional([{ key, exists: true }], {}, { otherwise: { [key]: "new" } })).succeeded, false);
+    equal((await db.conditional([{ key, value: "new" }], { [key]: null }, { otherwise: [] })).succeeded, true);
+    for (const wrong of [undefined, Promise.resolve({ [key]: "1" })]) {
+      await rejects(db.conditional([], wrong), InvalidArgumentError);
+    }
+    await rejects(db.batch({ [key]: "1" }, { conditions: { key, exists: true } }), InvalidArgumentError);
+  });
+
+  it("reads the keys of a branch as they are before its writes", async () => {
+    const [db, key] = await connect();
+    await db.put(`${key}other`, "1");
+    const options = { reads: [key, `${key}other`], otherwiseReads: [key] };
+    for (const expected of [[undefined, "1"], ["new"]]) {
+      const { entries } = await db.conditional([{ key, exists: false }], { [key]: "new" }, options);
+      deepEqual(
+        entries.map((entry) => entry?.value),
+        expected,
+      );
+    }
+  });
+
+  it("resumes a transaction with its snapshot, writes and conflicts", async () => {
+    for (const changed of ["unrelated", "read", "span/new", "checked"]) {
+      const [[db, p], [other]] = [await connect(), await connect()];
+      await db.put(`${p}deleted`, "1");
+      const txn = await db.begin();
+      await Promise.all([txn.get(`${p}read`), txn.range({ prefix: `${p}span/` }).toArray()]);
+      txn.check(`${p}checked`);
+      txn.put(`${p}put`, "", { ttlMs: 600_000 });
+      txn.delete(`${p}deleted`);
+      const saved = txn.save();
+      await rejects(txn.commit(), InvalidArgumentError);
+      for (const wrong of [saved.slice(0, -1), "{}"]) throws(() => other.resume(wrong), InvalidArgumentError);
+      await db.put(p + changed, "1");
+      const keys = [`${p}put`, `${p}deleted`];
+      deepEqual(await other.resume(saved).getMany([...keys, p + changed]), ["", undefined, undefined]);
+      if (changed === "unrelated") {
+        const version = await other.resume(saved).commit();
+        const [put, deleted] = await db.getEntries(keys);
+        ok(put.version === version && put.ttlMs && !deleted);
+      } else {
+        await rejects(other.resume(saved).commit(), ConflictError);
+      }
+    }
+  });
+
+  it("reads many keys at one version also at the level read_committed", async () => {
+    const [other, p] = await connect();
+    const keys = [`${p}a`, `${p}b`];
+    let [last, count] = [Promise.resolve(), 0];
+    const writingBefore = (url, init) => {
+      const value = String(count++);
+      last = last.then(() => other.batch(keys.map((key) => [key, value]))).then(() => fetch(url, init));
+      return last;
+    };
+    const [db] = await connect({ fetch: writingBefore });
+    const [a, b] = await db.transact((txn) => txn.getMany(keys), { isolation: "read_committed" });
+    ok(a !== undefined && a === b, `${a} and ${b}`);
+  });
+
+  it("stops reading many keys at the first failure", async () => {
+    let requests = 0;
+    const [db, p] = await connect({ timeoutMs: 60_000, fetch: (url, init) => ++requests && fetch(url, init) });
+    const keys = ["_/reserved", ...Array.from({ length: 2000 }, (_, n) => p + n)];
+    await rejects(db.getMany(keys, { at: await db.put(p, "1") }), { code: "system_key_refused" });
+    equal(await db.get(p), "1");
+    ok(requests < keys.length, `${requests} requests`);
+  });
+
+  it("deletes nothing if a bound is empty or missing", async () => {
+    const [db, p] = await connect();
+    await db.put(p, "1");
+    for (const bounds of [{}, { prefix: "" }, { prefix: undefined }, { start: p }, { start: "", end: `${p}z` }]) {
+      await rejects(db.deleteRange(bounds), InvalidArgumentError);
+    }
+    equal(await db.get(p), "1");
   });
 
   it("reads 10,000 keys at once, and earlier versions of keys", async () => {

@@ -85,6 +85,13 @@ export function transactions(db: rangedb.Client, isolation: types.Isolation): Pr
   return db.transact(run, { ...call, isolation } satisfies types.TransactOptions);
 }
 
+export async function branchesAndSavedTransactions(db: rangedb.Client): Promise<(types.Entry | undefined)[]> {
+  const txn: types.OpenTransaction = db.resume((await db.begin(call)).save(), call);
+  await txn.getEntries(["a"]);
+  const options: types.ConditionalOptions = { ...call, otherwise: {}, reads: ["a"], otherwiseReads: ["b"] };
+  return (await db.conditional([{ key: "a", version: await txn.commit() }], {}, options)).entries;
+}
+
 export async function watches(db: rangedb.Client): Promise<bigint> {
   const options: types.WatchOptions = {
     ...bounds,

@@ -83,6 +83,23 @@ describe("queries", { concurrency: true }, () => {
     }
   });
 
+  it("waits for a slow query while its gateway answers, and yields the rows before an error", async () => {
+    const { readable, writable } = new TransformStream();
+    const writer = writable.getWriter();
+    const send = (text) => writer.write(new TextEncoder().encode(text));
+    send('{"columns":["a"],"version":"1"}\n');
+    let checks = 0;
+    const slow = async (url) => {
+      if (url.includes("/query")) return new Response(readable);
+      if (++checks === 2) send('{"row":[1]}\n{"error":{"code":"too_large","detail":"","retry":"never"}}\n');
+      return new Response("{}");
+    };
+    const stream = await new Client((await database()).url, { fetch: slow }).queryStream("", [], { timeoutMs: 50 });
+    const rows = stream[Symbol.asyncIterator]();
+    deepEqual((await rows.next()).value, { a: 1 });
+    await rejects(rows.next(), InvalidArgumentError);
+  });
+
   it("refuses wrong queries and parameters", async () => {
     const db = new Client((await database()).url);
     await rejects(db.query("SELECT a FROM 'b' UNION"), { field: "sql", message: /^line 1, column 19: .*UNION/ });

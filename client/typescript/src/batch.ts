@@ -5,6 +5,7 @@ import { checkOptions, compare, type Data, toKey, toTtlMs, toValue, toVersion, t
 import type { Entry } from "./entry.js";
 import { ConditionFailedError, InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions } from "./gateways.js";
+import { toKeys } from "./reads.js";
 import type { Work } from "./transact.js";
 import type { Transaction } from "./transaction.js";
 
@@ -23,6 +24,10 @@ export interface BatchOptions extends CallOptions {
 export interface ConditionalOptions extends Omit<BatchOptions, "conditions"> {
   /** The batch for the case that a condition does not hold. */
   otherwise?: Writes | undefined;
+  /** The keys to read if all conditions hold. */
+  reads?: readonly Data[] | undefined;
+  /** The keys to read if one does not. */
+  otherwiseReads?: readonly Data[] | undefined;
 }
 
 export interface ConditionalResult {
@@ -30,7 +35,11 @@ export interface ConditionalResult {
   succeeded: boolean;
   /** That of the writes, or without any that of the reads. */
   version: bigint;
+  /** Those of `reads` or `otherwiseReads`, as they were before the writes. */
+  entries: (Entry | undefined)[];
 }
+
+type Pair = readonly [Uint8Array, Uint8Array | null];
 
 interface Check {
   key: Uint8Array;
@@ -55,51 +64,64 @@ function checkOf(condition: Condition): Check {
   throw new InvalidArgumentError("a condition has a key and one of version, value and exists", "conditions");
 }
 
-function pairsOf(writes: Writes): (readonly [Uint8Array, Uint8Array | null])[] {
-  const isObject = typeof writes === "object" && writes !== null;
-  const pairs = !isObject ? [] : Symbol.iterator in writes ? [...writes] : Object.entries(writes);
-  if (pairs.length === 0 || !pairs.every((pair) => Array.isArray(pair) && pair.length === 2)) {
-    throw new InvalidArgumentError("a batch needs writes: { key: value }, a Map, or [key, value] pairs", "writes");
+function checksOf(conditions: readonly Condition[]): Check[] {
+  if (!Array.isArray(conditions)) throw new InvalidArgumentError("conditions must be an array", "conditions");
+  return conditions.map(checkOf);
+}
+
+function pairsOf(writes: Writes, lengthMin: number): Pair[] {
+  // A promise that was not awaited would be an empty batch.
+  if (typeof writes === "object" && writes !== null && !(writes instanceof Promise)) {
+    const pairs = Symbol.iterator in writes ? [...writes] : Object.entries(writes);
+    if (pairs.length >= lengthMin && pairs.every((pair) => Array.isArray(pair) && pair.length === 2)) {
+      return pairs.map(([key, value]) => [toKey(key), value === null ? null : toValue(value)]);
+    }
   }
-  return pairs.map(([key, value]) => [toKey(key), value === null ? null : toValue(value)]);
+  throw new InvalidArgumentError("a batch needs writes: { key: value }, a Map, or [key, value] pairs", "writes");
+}
+
+async function firstFailure(transaction: Transaction, checks: Check[]): Promise<ConditionFailedError | undefined> {
+  const entries = await transaction.getEntries(checks.map(({ key }) => key));
+  const failed = checks.findIndex(({ holds }, index) => !holds(entries[index]));
+  return failed < 0 ? undefined : new ConditionFailedError(entries[failed]?.version, failed);
+}
+
+function writeAll(transaction: Transaction, pairs: Pair[], ttlMs: number | undefined): void {
+  for (const [key, value] of pairs) {
+    if (value === null) transaction.delete(key);
+    else transaction.put(key, value, { ttlMs });
+  }
 }
 
 /** The transaction of a batch, which returns its version. With conditions it must be serializable. */
 export function batchWork(writes: Writes, options: BatchOptions): Work<void, bigint> {
   checkOptions(options, ["ttlMs", "conditions", ...CALL_OPTIONS]);
-  const [pairs, checks, ttlMs] = [pairsOf(writes), (options.conditions ?? []).map(checkOf), toTtlMs(options.ttlMs)];
+  const [pairs, checks, ttlMs] = [pairsOf(writes, 1), checksOf(options.conditions ?? []), toTtlMs(options.ttlMs)];
   const run = async (transaction: Transaction): Promise<void> => {
-    const entries = await Promise.all(checks.map(({ key }) => transaction.getEntry(key)));
-    const failed = checks.findIndex(({ holds }, index) => !holds(entries[index]));
-    if (failed >= 0) throw new ConditionFailedError(entries[failed]?.version, failed);
-    for (const [key, value] of pairs) {
-      if (value === null) transaction.delete(key);
-      else transaction.put(key, value, { ttlMs });
-    }
+    const failure = await firstFailure(transaction, checks);
+    if (failure) throw failure;
+    writeAll(transaction, pairs, ttlMs);
   };
   return { run, result: (_, version) => version };
 }
 
-/** The serializable transaction that applies one of two batches. */
+/** The serializable transaction that applies one of two branches. */
 export function conditionalWork(
   conditions: readonly Condition[],
   writes: Writes,
   options: ConditionalOptions,
-): Work<boolean, ConditionalResult> {
-  checkOptions(options, ["ttlMs", "otherwise", ...CALL_OPTIONS]);
-  if (!Array.isArray(conditions)) throw new InvalidArgumentError("conditions must be an array", "conditions");
-  const { ttlMs, otherwise } = options;
-  const first = batchWork(writes, { ttlMs, conditions });
-  const second = otherwise === undefined ? undefined : batchWork(otherwise, { ttlMs });
-  const run = async (transaction: Transaction): Promise<boolean> => {
-    try {
-      await first.run(transaction);
-      return true;
-    } catch (error) {
-      if (!(error instanceof ConditionFailedError)) throw error;
-      await second?.run(transaction);
-      return false;
-    }
+): Work<Omit<ConditionalResult, "version">, ConditionalResult> {
+  checkOptions(options, ["ttlMs", "otherwise", "reads", "otherwiseReads", ...CALL_OPTIONS]);
+  const { otherwise = [], reads = [], otherwiseReads = [] } = options;
+  const [checks, ttlMs] = [checksOf(conditions), toTtlMs(options.ttlMs)];
+  const first = { pairs: pairsOf(writes, 0), keys: toKeys(reads) };
+  const second = { pairs: pairsOf(otherwise, 0), keys: toKeys(otherwiseReads) };
+  const run = async (transaction: Transaction): Promise<Omit<ConditionalResult, "version">> => {
+    const succeeded = !(await firstFailure(transaction, checks));
+    const { pairs, keys } = succeeded ? first : second;
+    const entries = await transaction.getEntries(keys);
+    writeAll(transaction, pairs, ttlMs);
+    return { succeeded, entries };
   };
-  return { run, result: (succeeded, version) => ({ succeeded, version }) };
+  return { run, result: (outcome, version) => ({ ...outcome, version }) };
 }

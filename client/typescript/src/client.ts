@@ -41,7 +41,14 @@ import {
   toKeys,
 } from "./reads.js";
 import { type ClientOptions, type Endpoints, settingsOf } from "./settings.js";
-import { type OpenTransaction, openTransaction, type TransactOptions, transact, workOf } from "./transact.js";
+import {
+  type OpenTransaction,
+  openTransaction,
+  resumeTransaction,
+  type TransactOptions,
+  transact,
+  workOf,
+} from "./transact.js";
 import type { Transaction } from "./transaction.js";
 import { ResumingWatch, type Watch, type WatchOptions } from "./watch.js";
 import { type ConditionOptions, conditionOf, Writer } from "./writes.js";
@@ -123,7 +130,7 @@ export class Client implements AsyncDisposable {
     return readQuery(this.#gateways, sql, parameters, options);
   }
 
-  /** Like `query`, for results of any size. `timeoutMs` limits the beginning, and `signal` also ends the iteration. */
+  /** Like `query`, for results of any size. `timeoutMs` limits the beginning, and the wait for a gateway that hangs. */
   async queryStream<Row = Record<string, Cell>>(
     sql: string,
     parameters: readonly QueryParameter[] = [],
@@ -186,7 +193,7 @@ export class Client implements AsyncDisposable {
     return transact(this.#gateways, work, { ...options, isolation });
   }
 
-  /** Applies the batch `writes` if all conditions hold, or else the batch `otherwise`. */
+  /** Applies the batch `writes` if all conditions hold, or else the batch `otherwise`. Both may be empty. */
   async conditional(
     conditions: readonly Condition[],
     writes: Writes,
@@ -199,6 +206,12 @@ export class Client implements AsyncDisposable {
   async begin(options: TransactOptions = {}): Promise<OpenTransaction> {
     checkOptions(options, ["isolation", ...CALL_OPTIONS]);
     return openTransaction(this.#gateways, options);
+  }
+
+  /** Continues a saved transaction, within its lifetime. Resume it once: copies can commit separately. */
+  resume(saved: string, options: CallOptions = {}): OpenTransaction {
+    checkOptions(options, CALL_OPTIONS);
+    return resumeTransaction(this.#gateways, saved, options);
   }
 
   /**

@@ -99,6 +99,13 @@ export class Gateways {
     if (urls[this.#current] === gateway) this.#current = (this.#current + 1) % urls.length;
   }
 
+  /** Whether this gateway answers at all, if only with a refusal. */
+  async responds(gateway: string, limit: Limit): Promise<boolean> {
+    const call: Call<string> = { method: "GET", path: "/auth/whoami", read: (response) => response.text() };
+    const outcome = await this.#exchange(call, gateway, undefined, limit);
+    return "result" in outcome || !(outcome.maybeApplied || outcome.unreachable);
+  }
+
   /** Sends a request until it succeeds, fails for good, or reaches its limit. */
   async call<Result>(call: Call<Result>, limit: Limit): Promise<Result> {
     const lastStart = limit.deadline - Math.min((limit.deadline - now()) * LAST_SHARE, ATTEMPT_MS_MIN);

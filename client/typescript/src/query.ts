@@ -7,7 +7,7 @@ import { FailedAnswer, failureOfException, failureOfProblem, type Problem } from
 import type { Call, Gateways } from "./gateways.js";
 import { LineStream } from "./lines.js";
 import { momentOf, READ_OPTIONS, type ReadOptions } from "./reads.js";
-import { onAbort } from "./waiting.js";
+import { onAbort, pause } from "./waiting.js";
 
 /** A JSON value. Integers beyond ±2^53 are `bigint`s. A key or value that is not UTF-8 is `{ base64: "…" }`. */
 export type Cell = null | boolean | number | bigint | string | Cell[] | { [member: string]: Cell };
@@ -90,12 +90,18 @@ export async function streamQuery<Row>(
   const read = async (response: Response, gateway: string): Promise<QueryRows<Row>> => {
     const reader = new ResultReader<Row>(response);
     while (reader.summary.columns.length === 0) await reader.receive();
-    return rowsOf(reader, gateway, [options.signal, gateways.closed]);
+    return rowsOf(reader, gateways, gateway, options);
   };
   return gateways.call({ ...requestOf(sql, parameters, options), read, isStream: true }, gateways.limit(options));
 }
 
-function rowsOf<Row>(reader: ResultReader<Row>, gateway: string, signals: (AbortSignal | undefined)[]): QueryRows<Row> {
+function rowsOf<Row>(
+  reader: ResultReader<Row>,
+  gateways: Gateways,
+  gateway: string,
+  options: QueryOptions,
+): QueryRows<Row> {
+  const signals = [options.signal, gateways.closed];
   const stopListening = onAbort(signals, () => reader.lines.close());
   let isClosed = false;
   const close = (): void => {
@@ -112,16 +118,35 @@ function rowsOf<Row>(reader: ResultReader<Row>, gateway: string, signals: (Abort
       while (isWanted()) {
         for (const row of reader.rows.splice(0)) if (isWanted()) yield row;
         if (reader.isComplete) return;
-        await reader.receive();
+        const received = new AbortController();
+        void hangs(gateways, gateway, options.timeoutMs, received.signal).then((does) => does && reader.lines.close());
+        await reader.receive().finally(() => received.abort(null));
       }
     } catch (thrown) {
-      if (isWanted()) throw failureOfException(thrown, gateway, true).error;
+      for (const row of reader.rows.splice(0)) if (isWanted()) yield row;
+      if (!isWanted()) return;
+      const { error, final } = failureOfException(thrown, gateway, true);
+      if (!final) gateways.leave(gateway);
+      throw error;
     } finally {
       close();
     }
   }
   const [rows, dispose] = [iterate(), async () => close()];
   return { summary: reader.summary, close, [Symbol.asyncIterator]: () => rows, [Symbol.asyncDispose]: dispose };
+}
+
+/** A query that finds no rows is silent, too, so another request checks the gateway. False once `signal` is aborted. */
+async function hangs(
+  gateways: Gateways,
+  gateway: string,
+  timeoutMs: number | undefined,
+  signal: AbortSignal,
+): Promise<boolean> {
+  do {
+    await pause(timeoutMs ?? gateways.timeoutMs, [signal]);
+  } while (!signal.aborted && (await gateways.responds(gateway, gateways.limit({ timeoutMs, signal }))));
+  return !signal.aborted;
 }
 
 function requestOf(sql: string, parameters: unknown, options: QueryOptions): Omit<Call<never>, "read"> {

@@ -46,6 +46,8 @@ export const READ_OPTIONS = ["at", "maxAgeMs", ...CALL_OPTIONS];
 export const RANGE_QUERY = [...BOUNDS, "limit", "reverse", "keysOnly"];
 const PAGE_ENTRIES_MAX = 1000;
 const KEYS_MAX = 10_000;
+/** Half of a client's requests, so that its other calls need not wait. */
+const KEYS_IN_FLIGHT_MAX = 32;
 
 export function momentOf({ at, maxAgeMs }: ReadOptions): Record<string, bigint | number | undefined> {
   return {
@@ -76,15 +78,26 @@ export async function readKeys(
   keys: Uint8Array[],
   options: ReadOptions,
 ): Promise<(Entry | undefined)[]> {
-  const limit = gateways.limit(options);
-  if (options.at !== undefined || keys.length === 0) {
-    return Promise.all(keys.map((key) => gateways.call(getCall(key, options), limit)));
-  }
+  if (options.at !== undefined || keys.length === 0) return readEach(gateways, keys, options);
   // The answer has the entry of each condition, whether it holds or not.
   const body = JSON.stringify({ conditions: keys.map((key) => ({ key_base64: toBase64(key), exists: true })) });
   const read = async (response: Response): Promise<(EntryJson | null)[]> => (await response.json()).current;
-  const values = await gateways.call({ method: "POST", path: "/batch", body, read }, limit);
+  const values = await gateways.call({ method: "POST", path: "/batch", body, read }, gateways.limit(options));
   return values.map((value, index) => (value ? entryOf(value, keys[index]) : undefined));
+}
+
+/** The time limit applies to each key. */
+async function readEach(gateways: Gateways, keys: Uint8Array[], options: ReadOptions): Promise<(Entry | undefined)[]> {
+  const entries = keys.map((): Entry | undefined => undefined);
+  // A loop that throws closes the generator, which ends the other loops.
+  const unread = (function* () {
+    yield* keys.entries();
+  })();
+  const read = async (): Promise<void> => {
+    for (const [at, key] of unread) entries[at] = await gateways.call(getCall(key, options), gateways.limit(options));
+  };
+  await Promise.all(keys.slice(0, KEYS_IN_FLIGHT_MAX).map(read));
+  return entries;
 }
 
 export function readCount(gateways: Gateways, span: Span, options: ReadOptions): Promise<number> {

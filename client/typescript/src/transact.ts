@@ -5,7 +5,7 @@ import { type Begun, begin, release } from "./begin.js";
 import { type Span, toMs } from "./data.js";
 import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
 import { type CallOptions, type Gateways, readVersion } from "./gateways.js";
-import { type Commit, type Transaction, TransactionRun } from "./transaction.js";
+import { type Commit, type Content, type Transaction, TransactionRun } from "./transaction.js";
 import { between, now, pause, TIMER_MS_MAX } from "./waiting.js";
 
 /** docs/develop/consistency.md describes the guarantees of each level. */
@@ -22,6 +22,14 @@ export interface TransactOptions extends CallOptions {
 export interface OpenTransaction extends Transaction {
   /** Ends the transaction, and returns its version. After a `ConflictError`, begin another one. */
   commit(): Promise<bigint>;
+  /** Ends the transaction in this process, and returns its state for `Client.resume`. */
+  save(): string;
+}
+
+interface Saved extends Content {
+  token: string;
+  id: string;
+  isolation: Isolation;
 }
 
 /** What a transaction does, and what it returns once it is committed. */
@@ -62,13 +70,31 @@ function planOf(
 export async function openTransaction(gateways: Gateways, given: TransactOptions): Promise<OpenTransaction> {
   const { isolation, options, settings } = planOf(gateways, given);
   const { token, id } = await begin(gateways, settings, { losses: 0, spans: () => [] }, options);
+  return openFrom(gateways, { token, id, isolation, writes: [], reads: [] }, options);
+}
+
+export function resumeTransaction(gateways: Gateways, saved: string, options: CallOptions): OpenTransaction {
+  try {
+    return openFrom(gateways, JSON.parse(saved), options);
+  } catch {
+    throw new InvalidArgumentError("resume needs the unchanged text that save has returned", "saved");
+  }
+}
+
+function openFrom(gateways: Gateways, saved: Saved, options: CallOptions): OpenTransaction {
+  const { token, id, isolation } = saved;
   const transaction = new TransactionRun(gateways, { ...options, at: isolation === "read_committed" ? undefined : id });
+  transaction.restore(saved);
+  const save = (): string => {
+    transaction.close();
+    return JSON.stringify({ token, id, isolation, ...transaction.content(isolation === "serializable") });
+  };
   const end = async (): Promise<bigint> => {
     transaction.close();
     const content = transaction.toCommit(isolation === "serializable");
     return content ? commit(gateways, token, content, (version) => version, options) : BigInt(id);
   };
-  return Object.assign(transaction, { commit: end });
+  return Object.assign(transaction, { commit: end, save });
 }
 
 export async function transact<Returned, Result>(

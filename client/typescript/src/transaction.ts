@@ -25,6 +25,7 @@ import {
   RANGE_QUERY,
   type RangeQuery,
   type ReadOptions,
+  readKeys,
   readRange,
   toKeys,
   toLimit,
@@ -38,6 +39,7 @@ export interface Transaction {
   getEntry(key: Data): Promise<Entry | undefined>;
   /** Returns the values of several keys as text, in the order of the keys. */
   getMany(keys: readonly Data[]): Promise<(string | undefined)[]>;
+  getEntries(keys: readonly Data[]): Promise<(Entry | undefined)[]>;
   /** The entries of a range. All of them are read at once, so give large ranges a `limit`. */
   range(query?: RangeQuery): Entries;
   /** Writes a key at the commit. It expires `ttlMs` after that. */
@@ -56,9 +58,12 @@ interface OwnWrite {
 }
 
 /** The members of a commit beside its token. */
-export interface Commit {
-  writes: object[];
-  reads: object[];
+export interface Content {
+  writes: { op: string; key_base64: string; value_base64?: string; ttl_ms?: number | undefined }[];
+  reads: ({ key_base64: string } | { start_base64: string; end_base64: string })[];
+}
+
+export interface Commit extends Content {
   /** The smallest written key, in base64. */
   primary: string;
 }
@@ -100,7 +105,18 @@ export class TransactionRun implements Transaction {
   }
 
   async getMany(keys: readonly Data[]): Promise<(string | undefined)[]> {
-    return Promise.all(toKeys(keys).map((key) => this.get(key)));
+    return (await this.getEntries(keys)).map((entry) => entry?.value);
+  }
+
+  async getEntries(keys: readonly Data[]): Promise<(Entry | undefined)[]> {
+    const all = toKeys(keys);
+    return this.#read(async () => {
+      const own = all.map((key) => this.#writes.get(toBase64(key)));
+      const others = all.filter((_, at) => !own[at]);
+      for (const key of others) this.#keysRead.add(toBase64(key));
+      const stored = (await readKeys(this.#gateways, others, this.#options)).reverse();
+      return own.map((write) => (write ? entryOfOwn(write, false) : stored.pop()));
+    });
   }
 
   range(query: RangeQuery = {}): Entries {
@@ -134,6 +150,11 @@ export class TransactionRun implements Transaction {
 
   /** Returns `undefined` if there is nothing to commit. */
   toCommit(withReads: boolean): Commit | undefined {
+    const content = this.content(withReads);
+    return content.writes[0] && { ...content, primary: content.writes[0].key_base64 };
+  }
+
+  content(withReads: boolean): Content {
     if (this.#pendingReads > 0) {
       // As in `keys.forEach(async …)`: the writes that depend on these reads would be missing.
       throw new InvalidArgumentError("the function of transact must await its reads; nothing was written", "run");
@@ -149,7 +170,21 @@ export class TransactionRun implements Transaction {
       start_base64: toBase64(start),
       end_base64: toBase64(end),
     }));
-    return sorted[0] && { writes, reads: withReads ? [...keys, ...spans] : [], primary: sorted[0][0] };
+    return { writes, reads: withReads ? [...keys, ...spans] : [] };
+  }
+
+  /** Continues after the `content` of another run. */
+  restore({ writes, reads }: Content): void {
+    for (const { op, key_base64, value_base64, ttl_ms } of writes) {
+      const key = fromBase64(key_base64);
+      if (value_base64 !== undefined) this.put(key, fromBase64(value_base64), { ttlMs: ttl_ms });
+      else if (op === "delete") this.delete(key);
+      else this.check(key);
+    }
+    for (const read of reads) {
+      if ("key_base64" in read) this.#keysRead.add(read.key_base64);
+      else this.#spansRead.push({ start: fromBase64(read.start_base64), end: fromBase64(read.end_base64) });
+    }
   }
 
   /** The spans in which the run could have a conflict. */
@@ -162,7 +197,7 @@ export class TransactionRun implements Transaction {
   #checkOpen(): void {
     if (!this.#isOpen)
       throw new InvalidArgumentError(
-        "the transaction has ended; use it only until its function returns, or until its commit",
+        "the transaction has ended; use it only until its function returns, or until commit or save",
       );
   }
 
