@@ -69,7 +69,7 @@ def test_the_async_client_has_all_that_the_client_has(name):
     for plain, awaited in PROTOCOLS.items():
         assert hasattr(asynchronous, awaited) == hasattr(blocking, plain)
     if name == "Client":
-        assert list(inspect.signature(asynchronous).parameters) == list(inspect.signature(blocking).parameters)
+        assert list(inspect.signature(asynchronous).parameters) == [*inspect.signature(blocking).parameters, "pipeline"]
 
 
 def test_a_client_belongs_to_the_event_loop_of_its_first_call(database):

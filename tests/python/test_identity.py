@@ -55,8 +55,7 @@ def test_files_are_read_as_windows_saves_them(secure, monkeypatch, tmp_path, enc
 @pytest.fixture
 def auth(secure):
     with Client(secure.address, certs_dir=secure.certs, api_key=secure.admin_key, timeout=START_SECONDS) as admin:
-        admin.get("k")
-        yield auth_pb2_grpc.AuthStub(admin._gateways._gateways[0].channel)
+        yield auth_pb2_grpc.AuthStub(admin.channel())
 
 
 def test_a_login_is_renewed_for_calls_and_watches(secure, auth):
@@ -76,6 +75,29 @@ def test_a_login_is_renewed_for_calls_and_watches(secure, auth):
         client.put("n", "0")
     with pytest.raises(InvalidArgument, match="only sent over TLS"):
         Client(secure.address, login=("ann", "correct horse"))
+
+
+def test_concurrent_calls_share_a_refused_login(secure):
+    async def main():
+        async with AsyncClient(secure.address, login=("eve", "wrong"), certs_dir=secure.certs, timeout=START_SECONDS) as db:
+            with mock.patch.object(gateway := db._gateways._create_gateways()[0], "auth", wraps=gateway.auth) as spy:
+                errors = await asyncio.gather(*(db.get("n") for _ in range(20)), return_exceptions=True)
+                return set(map(type, errors)), spy.Login.call_count
+
+    assert asyncio.run(main()) == ({NotAuthenticated}, 1)
+
+
+def test_the_channel_and_the_pipeline_have_the_renewed_login(secure, auth):
+    auth.PutUser(auth_pb2.PutUserRequest(name="bob", password="correct horse", roles=["admin"], set_roles=True, create=True))
+
+    async def main():
+        options = {"certs_dir": secure.certs, "timeout": START_SECONDS, "pipeline": True}
+        async with AsyncClient(secure.address, login=("bob", "correct horse"), **options) as db:
+            for count in (1, 2):
+                await auth_pb2_grpc.AuthStub(await db.channel()).RevokeTokens(auth_pb2.RevokeTokensRequest(username="bob"))
+                assert await db.increment("bob") == count
+
+    asyncio.run(main())
 
 
 def test_missing_and_wrong_credentials_are_refused(secure):

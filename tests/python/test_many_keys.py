@@ -83,3 +83,39 @@ def test_likely_mistakes_are_refused(client, prefix):
     ):
         with pytest.raises(InvalidArgument):
             call()
+
+
+@pytest.mark.parametrize("what", [{"version": 0}, {"exists": "false"}])
+def test_a_condition_that_can_never_hold_is_refused(what):
+    with pytest.raises(InvalidArgument):
+        Condition("key", **what)
+
+
+@pytest.mark.parametrize("wrong", [{"key": 1}, {"": "1"}, [("key", "1")]])
+def test_a_wrong_branch_is_refused_also_if_it_is_not_taken(client, prefix, wrong):
+    with pytest.raises(InvalidArgument):
+        client.conditional([Condition(prefix, exists=False)], {prefix: "1"}, otherwise=wrong)
+    assert client.get(prefix) is None
+
+
+def test_a_stale_read_includes_a_write_that_commit_status_has_confirmed(lossy, prefix):
+    lossy.responses_lost.update(Put=1000, CommitStatus=1000)
+    with Client(lossy.address, timeout=2) as through:
+        with pytest.raises(OutcomeUnknown) as raised:
+            through.put(prefix, "1")
+        lossy.responses_lost.clear()
+        assert through.commit_status(raised.value)
+        assert through.get_many([prefix], max_age=60) == [b"1"]
+
+
+def test_a_range_can_be_awaited_again_after_a_cancellation(database, client, prefix):
+    async def main():
+        async with AsyncClient(database.address) as db:
+            entries = db.range(prefix=prefix)
+            asyncio.current_task().cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await entries
+            return await entries
+
+    client.put(prefix, "1")
+    assert [entry.value for entry in asyncio.run(main())] == [b"1"]

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 
@@ -109,3 +110,22 @@ def test_wrong_queries_and_parameters_are_refused(database):
             with pytest.raises(InvalidArgument) as refused:
                 client.query("SELECT * FROM 'b' WHERE a = $1", parameters)
             assert refused.value.field == "parameters", parameters
+
+
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
+def test_a_stream_whose_gateway_fails_raises_and_the_client_leaves_it(gateways, client, prefix, fault):
+    client.batch({f"{prefix}{n:02}": "x" * 50_000 for n in range(40)})
+    # The result exceeds the buffers of the connection.
+    sql = f"SELECT _key, {', '.join(f'_value AS v{n}' for n in range(40))} FROM $1"
+    with Client([it.address for it in gateways]) as db, db.query_stream(sql, [prefix], timeout=5) as rows:
+        keys, serving = [], db._gateways._current
+        gateways[serving].signal(fault)
+        try:
+            with pytest.raises(Unavailable, match="timeout" if fault == signal.SIGSTOP else None):
+                keys.extend(row["_key"] for row in rows)
+            with pytest.raises(Unavailable):
+                next(rows)
+            assert keys == [f"{prefix}{n:02}" for n in range(len(keys))]
+            assert db._gateways._current != serving and db.count(prefix=prefix) == 40
+        finally:
+            gateways[serving].kill()

@@ -1,6 +1,7 @@
 """Explicit and pessimistic transactions, batches with two branches, and holds."""
 
 import asyncio
+import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
@@ -99,3 +100,85 @@ def test_a_hold_is_renewed_until_its_block_ends(database, client, prefix, monkey
         wait_until("a renewal", lambda: holds()[0].expires_ms > first.expires_ms, LIMIT)
         assert [hold.version for hold in holds()] == [version] and client.get(prefix, at=version) == b"old"
     assert not holds()
+
+
+def test_a_branch_reads_keys_as_they_are_before_its_writes(client, prefix):
+    absent, other = [Condition(prefix, exists=False)], prefix + "other"
+    client.put(other, "1")
+    for expected in ([None, b"1"], [b"new"]):
+        outcome = client.conditional(absent, {prefix: "new"}, reads=[prefix, other], otherwise_reads=[prefix])
+        assert [entry and entry.value for entry in outcome.entries] == expected
+
+
+@pytest.mark.parametrize("changed", [None, "read", "span/new", "checked"])
+def test_a_resumed_transaction_keeps_its_snapshot_writes_and_conflicts(database, client, prefix, changed):
+    client.put(prefix + "deleted", "1")
+    txn = client.begin()
+    txn.get(prefix + "read")
+    txn.range(prefix=prefix + "span/")
+    txn.check(prefix + "checked")
+    txn.put(prefix + "put", "", ttl=600)
+    txn.delete(prefix + "deleted")
+    saved = client.save(txn)
+    client.put(prefix + (changed or "unrelated"), "1")
+    with Client(database.address) as other:
+        for wrong in (lambda: client.commit(txn), lambda: other.resume(saved[:-1]), lambda: other.resume(b"")):
+            with pytest.raises(InvalidArgument):
+                wrong()
+        resumed = other.resume(saved)
+        assert resumed.get_many([prefix + "put", prefix + "deleted"]) == [b"", None]
+        if changed:
+            assert other.resume(saved).get(prefix + changed) is None
+            with pytest.raises(Conflict):
+                other.commit(resumed)
+        else:
+            version = other.commit(resumed)
+            put, deleted = client.get_entries([prefix + "put", prefix + "deleted"])
+            assert put.version == version and put.ttl and deleted is None
+
+
+@pytest.mark.parametrize("isolation", ["serializable", "snapshot", "read_committed"])
+def test_keys_that_are_locked_during_the_function_lose_no_update(database, client, prefix, isolation):
+    keys = [prefix + "b", prefix + "a"]
+
+    async def add(txn):
+        *values, step = await asyncio.gather(*map(txn.get_for_update, keys), txn.get(prefix))
+        for key, value in zip(keys, values):
+            txn.put(key, str(int(value or 0) + int(step)))
+        return await txn.get_for_update(keys[0])
+
+    async def main():
+        async with AsyncClient(database.address) as db:
+            runs = [db.transact(add, pessimistic=True, isolation=isolation, timeout=LIMIT) for _ in range(4)]
+            return await asyncio.gather(*runs)
+
+    client.put(prefix, "2")
+    assert sorted(asyncio.run(main())) == [b"2", b"4", b"6", b"8"]
+    assert client.get_many(keys) == [b"8", b"8"]
+
+
+def test_the_victim_of_a_deadlock_runs_again_even_if_it_ignores_the_conflict(client, prefix):
+    keys, locked = [prefix + "a", prefix + "b"], set()
+
+    def append(first, second):
+        def run(txn):
+            txn.put(first, (txn.get_for_update(first) or b"") + b"x")
+            locked.add(first)
+            wait_until("both locks", lambda: len(locked) == 2, LIMIT)
+            with contextlib.suppress(Conflict):
+                txn.put(second, (txn.get_for_update(second) or b"") + b"x")
+
+        client.transact(run, pessimistic=True, timeout=LIMIT)
+
+    with ThreadPoolExecutor(2) as threads:
+        list(threads.map(append, keys, keys[::-1]))
+    assert client.get_many(keys) == [b"xx", b"xx"]
+
+
+def test_a_pessimistic_transaction_need_not_lock_and_no_other_can(lossy, client, prefix):
+    lossy.responses_lost["Commit"] = 1000
+    with Client(lossy.address, timeout=2) as through:
+        through.transact(lambda txn: txn.put(prefix, "1"), pessimistic=True)
+    assert client.transact(lambda txn: txn.range(prefix=prefix), pessimistic=True)[0].value == b"1"
+    with pytest.raises(InvalidArgument, match="pessimistic"):
+        client.transact(lambda txn: txn.get_for_update(prefix))

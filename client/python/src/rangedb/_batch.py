@@ -5,10 +5,10 @@ A batch is a transaction, because the call `Conditional` cannot be repeated safe
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from rangedb._data import Data, Duration, Entry, to_count, to_key, to_value
+from rangedb._data import Data, Duration, Entry, to_count, to_key, to_keys, to_ttl_ms, to_value
 from rangedb._writer import Function
 from rangedb.errors import ConditionFailed, InvalidArgument
 from rangedb.transaction import AsyncTransaction
@@ -22,6 +22,10 @@ class Condition:
     ) -> None:
         if sum(it is not None for it in (version, value, exists)) != 1:
             raise InvalidArgument("a condition has a key and one of version, value and exists", "conditions")
+        if version == 0:
+            raise InvalidArgument("no value has version 0; use exists=False for an absent key", "version")
+        if exists not in (None, True, False):
+            raise InvalidArgument(f"exists is {exists!r}; it must be True or False", "exists")
         self.key = to_key(key)
         self._version = None if version is None else to_count(version, "version")
         self._value = None if value is None else to_value(value)
@@ -38,24 +42,35 @@ class ConditionalResult(NamedTuple):
     succeeded: bool
     # That of the writes, or without any that of the reads.
     version: int
+    # The keys that the executed branch has read, as they were before its writes.
+    entries: list[Entry | None]
+
+
+class Branch:
+    """Reads and writes. They are validated at once, so that a mistake in a rarely taken branch shows."""
+
+    def __init__(self, writes: Mapping[Data, Data | None], ttl: Duration | None, reads: Iterable[Data] = ()) -> None:
+        if not hasattr(writes, "items"):
+            raise InvalidArgument("the writes must be a dictionary of keys and values", "writes")
+        self._writes = {to_key(key): None if value is None else to_value(value) for key, value in writes.items()}
+        self._ttl_ms = to_ttl_ms(ttl) if any(value is not None for value in self._writes.values()) else 0
+        self._reads = to_keys(reads)
+
+    async def apply(self, transaction: AsyncTransaction) -> list[Entry | None]:
+        for key, value in self._writes.items():
+            transaction._write(key, value, self._ttl_ms)
+        return await transaction._read_many(self._reads)
 
 
 def write_either(
-    conditions: Sequence[Condition],
-    then: Mapping[Data, Data | None],
-    otherwise: Mapping[Data, Data | None],
-    ttl: Duration | None,
-) -> Function[bool]:
-    """Returns the function of a serializable transaction that applies one of two batches."""
-    first, second = _write_if(then, ttl, conditions), _write_if(otherwise, ttl, ())
+    conditions: Sequence[Condition], then: Branch, otherwise: Branch
+) -> Function[tuple[bool, list[Entry | None]]]:
+    """Returns the function of a serializable transaction that applies one of two branches."""
+    _check_types(conditions)
 
-    async def run(transaction: AsyncTransaction) -> bool:
-        try:
-            await first(transaction)
-        except ConditionFailed:
-            await second(transaction)
-            return False
-        return True
+    async def run(transaction: AsyncTransaction) -> tuple[bool, list[Entry | None]]:
+        succeeded = await _first_failure(transaction, conditions) is None
+        return succeeded, await (then if succeeded else otherwise).apply(transaction)
 
     return run
 
@@ -66,24 +81,25 @@ def write_all(
     """Returns the function of a transaction that applies a batch. With conditions it must be serializable."""
     if not writes:
         raise InvalidArgument("the batch is empty", "writes")
-    return _write_if(writes, ttl, conditions)
+    _check_types(conditions)
+    branch = Branch(writes, ttl)
+
+    async def run(transaction: AsyncTransaction) -> None:
+        if failure := await _first_failure(transaction, conditions):
+            raise failure
+        await branch.apply(transaction)
+
+    return run
 
 
-def _write_if(
-    writes: Mapping[Data, Data | None], ttl: Duration | None, conditions: Sequence[Condition]
-) -> Function[None]:
+def _check_types(conditions: Sequence[Condition]) -> None:
     if not isinstance(conditions, Sequence) or not all(isinstance(it, Condition) for it in conditions):
         raise InvalidArgument("conditions must be a list of Condition", "conditions")
 
-    async def run(transaction: AsyncTransaction) -> None:
-        entries = await transaction._read_many([condition.key for condition in conditions])
-        for index, (condition, entry) in enumerate(zip(conditions, entries)):
-            if not condition._holds(entry):
-                raise ConditionFailed(entry.value, entry.version, index) if entry else ConditionFailed(None, 0, index)
-        for key, value in writes.items():
-            if value is None:
-                transaction.delete(key)
-            else:
-                transaction.put(key, value, ttl=ttl)
 
-    return run
+async def _first_failure(transaction: AsyncTransaction, conditions: Sequence[Condition]) -> ConditionFailed | None:
+    entries = await transaction._read_many([condition.key for condition in conditions])
+    for index, (condition, entry) in enumerate(zip(conditions, entries)):
+        if not condition._holds(entry):
+            return ConditionFailed(entry.value, entry.version, index) if entry else ConditionFailed(None, 0, index)
+    return None

@@ -19,6 +19,7 @@ import grpc
 from rangedb import _process
 from rangedb._credentials import Credentials
 from rangedb._login import TokenRenewal
+from rangedb._pipeline import use_pipeline
 from rangedb._runtime import Runtime, Stream
 from rangedb.errors import Failure, InvalidArgument, NotAuthenticated, Overloaded, RangeDBError, Unavailable, classify
 from rangedb.v1.admin_pb2_grpc import AdminStub
@@ -91,7 +92,10 @@ class Gateway:
 class Gateways:
     """All gateways that the client was given."""
 
-    def __init__(self, runtime: Runtime, endpoints: Union[str, Sequence[str], None], credentials: Credentials) -> None:
+    def __init__(
+        self, runtime: Runtime, endpoints: Union[str, Sequence[str], None], credentials: Credentials, pipeline: bool
+    ) -> None:
+        self._pipeline = pipeline
         self.runtime = runtime
         self._addresses = addresses(endpoints)
         self._credentials = credentials
@@ -115,7 +119,7 @@ class Gateways:
     def for_child(self, runtime: Runtime) -> Gateways:
         """The same gateways, with channels of this process."""
         _process.keep_inherited()
-        gateways = Gateways(runtime, self._addresses, self._credentials)
+        gateways = Gateways(runtime, self._addresses, self._credentials, self._pipeline)
         gateways.closed = self.closed
         return gateways
 
@@ -213,6 +217,9 @@ class Gateways:
                 _process.check_after_fork(self.runtime.usage.is_asyncio)
                 credentials = self._credentials.channel
                 self._gateways = [Gateway(self.runtime, address, credentials) for address in self._addresses]
+                if self._pipeline:
+                    for gateway in self._gateways:
+                        use_pipeline(self.runtime, gateway.key_value)
             return self._gateways
 
     def _is_final(self, failure: Failure, refusals: int) -> bool:

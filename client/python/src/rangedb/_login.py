@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 
 from rangedb._runtime import Event, Runtime
-from rangedb.errors import InvalidArgument
+from rangedb.errors import InvalidArgument, classify
 from rangedb.v1.auth_pb2 import LoginRequest
 
 
@@ -35,6 +35,8 @@ class TokenRenewal:
         self._electing = threading.Lock()
         # Set at the end of the login that is in progress.
         self._running: Event | None = None
+        # The last refused login. Its waiters do not send the same password again.
+        self._refusal: tuple[Event, grpc.RpcError] | None = None
 
     async def token(self, log_in: Any, seconds: float, refused: str) -> str:
         """Logs in if there is no token but the one that was `refused`. Raises `grpc.RpcError`."""
@@ -44,11 +46,17 @@ class TokenRenewal:
             with self._electing:
                 running = self._running = self._running or own
             if running is not own and await running.wait(deadline - time.monotonic()):
+                if (refusal := self._refusal) and refusal[0] is running:
+                    raise refusal[1]
                 continue
             try:
                 call = log_in(self._login.request, timeout=deadline - time.monotonic())
                 self._login.token = (await self._runtime.response(call)).token
                 break
+            except grpc.RpcError as error:
+                if classify(error).final:
+                    self._refusal = (own, error)
+                raise
             finally:
                 if running is own:
                     self._running = None

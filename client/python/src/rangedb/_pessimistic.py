@@ -1,17 +1,17 @@
-"""Transactions that lock keys before their function runs (`docs/internals/pessimistic.md`).
+"""The locks of pessimistic transactions (`docs/internals/pessimistic.md`).
 
-The token changes only before and after the function, so its reads may run concurrently.
+Invariant: calls that change the token never overlap, and only a rollback follows a failed Acquire.
 """
 
 from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable
+from collections.abc import AsyncIterator
 
+from rangedb._gateways import Gateways
 from rangedb._runtime import Event
-from rangedb.errors import RangeDBError
-from rangedb.transaction import AsyncTransaction
+from rangedb.errors import Conflict, RangeDBError
 from rangedb.v1 import transactions_pb2 as wire
 
 # In seconds. Others may take the locks four seconds after the last renewal.
@@ -21,54 +21,89 @@ _WAIT_MIN = 1.0
 
 
 class KeyLocks:
-    """The locks of one run. They are taken in the order of the keys, which avoids deadlocks."""
+    """The locks of one run, and the token that covers them."""
 
-    def __init__(self, transaction: AsyncTransaction, keys: Iterable[bytes], deadline: float) -> None:
-        self.keys = sorted(set(keys))
-        self._transaction = transaction
-        self._gateways = transaction._gateways
+    def __init__(self, gateways: Gateways, token: bytes, deadline: float) -> None:
+        self._gateways = gateways
+        self._token = token
         self._deadline = deadline
+        self._has_snapshot = False
         # A key of an Acquire without a response: the token does not cover it.
         self._unfinished = b""
-        self.ended: Event = self._gateways.runtime.event()
+        self._failure: RangeDBError | None = None
+        # Set at the end of the call that is changing the token.
+        self._changing: Event | None = None
+        # The first locked key.
+        self.primary = b""
+        self.ended: Event = gateways.runtime.event()
 
-    async def take(self) -> None:
-        """The snapshot comes last, so that it includes the writes of all earlier holders."""
-        transaction = self._transaction
-        for key in self.keys:
-            await self._acquire([wire.TransactionWrite(key=key, check=wire.TransactionWrite.Check())])
-            if key == self.keys[0]:
-                self._gateways.runtime.spawn(self._keep_renewed(), "rangedb-transaction-renewal")
-        request = wire.TakeSnapshotRequest(token=transaction._token)
-        taken = await self._gateways.unary(lambda it: it.transactions.TakeSnapshot, request, transaction._timeout)
-        transaction._token = transaction._context.transaction = taken.token
+    async def lock(self, key: bytes, read: bool = False) -> bytes | None:
+        """Returns the committed value. The first call with `read` chooses the snapshot."""
+        write = wire.TransactionWrite(key=key, check=wire.TransactionWrite.Check())
+        async with self._turn():
+            [value] = (await self._acquire([write], read)).values
+        return value.value if value.found else None
 
-    async def send_writes(self) -> list[wire.CommitRequest]:
-        """Returns the messages of the Commit, which has only the reads."""
-        messages = list(self._transaction._messages())
-        for message in messages:
-            if message.writes:
-                await self._acquire(list(message.writes))
-                message.ClearField("writes")
-        messages[0].token = self._transaction._token
-        return messages
+    async def read_token(self, timeout: float) -> bytes:
+        """The snapshot is taken as late as possible, so that it includes the writes of earlier holders of the locks."""
+        async with self._turn():
+            if not self._has_snapshot:
+                request = wire.TakeSnapshotRequest(token=self._token)
+                taken = await self._gateways.unary(lambda it: it.transactions.TakeSnapshot, request, timeout)
+                self._token, self._has_snapshot = taken.token, True
+        return self._token
+
+    async def send_writes(self, messages: list[wire.CommitRequest]) -> None:
+        """Leaves only the reads in the messages of the Commit."""
+        if messages[0].writes and not self.primary:
+            await self.lock(messages[0].writes[0].key)
+        async with self._turn():
+            for message in messages:
+                if message.writes:
+                    await self._acquire(list(message.writes), read=False)
+                    message.ClearField("writes")
+        messages[0].token = self._token
 
     async def roll_back(self) -> None:
         """After a failure the locks expire."""
-        request = wire.RollbackRequest(token=self._transaction._token, key=self._unfinished)
+        self.ended.set()
+        request = wire.RollbackRequest(token=self._token, key=self._unfinished)
         with contextlib.suppress(RangeDBError):
             await self._gateways.unary(lambda it: it.transactions.Rollback, request, _RENEWAL_TIMEOUT)
 
-    async def _acquire(self, writes: list[wire.TransactionWrite]) -> None:
-        request = wire.AcquireRequest(token=self._transaction._token, writes=writes)
+    @contextlib.asynccontextmanager
+    async def _turn(self) -> AsyncIterator[None]:
+        while self._changing:
+            await self._changing.wait(None)
+        if self._unfinished or self.ended.is_set():
+            raise self._failure or Conflict("the transaction has ended, or its wait for a lock was cancelled")
+        own = self._changing = self._gateways.runtime.event()
+        try:
+            yield
+        finally:
+            self._changing = None
+            own.set()
+
+    async def _acquire(self, writes: list[wire.TransactionWrite], read: bool) -> wire.AcquireResponse:
+        request = wire.AcquireRequest(token=self._token, writes=writes, read=read)
         self._unfinished = writes[0].key
         wait = max(self._deadline - time.monotonic(), _WAIT_MIN)
-        acquired = await self._gateways.unary(lambda it: it.transactions.Acquire, request, wait)
-        self._transaction._token, self._unfinished = acquired.token, b""
+        acquired: wire.AcquireResponse
+        try:
+            acquired = await self._gateways.unary(lambda it: it.transactions.Acquire, request, wait)
+        except RangeDBError as failure:
+            self._failure = failure
+            raise
+        self._token, self._unfinished = acquired.token, b""
+        self._has_snapshot |= read
+        if not self.primary:
+            self.primary = writes[0].key
+            self._gateways.runtime.spawn(self._keep_renewed(), "rangedb-transaction-renewal")
+        return acquired
 
     async def _keep_renewed(self) -> None:
         while not await self.ended.wait(_RENEWAL_PAUSE) and not self._gateways.closed:
-            request = wire.RenewRequest(token=self._transaction._token)
+            request = wire.RenewRequest(token=self._token)
             # If the locks are lost, the Commit fails.
             with contextlib.suppress(RangeDBError):
                 await self._gateways.unary(lambda it: it.transactions.Renew, request, _RENEWAL_TIMEOUT)

@@ -19,7 +19,7 @@ import grpc
 from rangedb._blocking import block_on
 from rangedb._gateways import Gateway, Gateways
 from rangedb._runtime import Stream
-from rangedb.errors import InvalidArgument, NotSupported, RangeDBError, classify
+from rangedb.errors import InvalidArgument, NotSupported, RangeDBError, Unavailable, classify
 from rangedb.v1.key_value_pb2 import RequestContext
 from rangedb.v1.queries_pb2 import ExecuteRequest, ExecuteResponse, QueryRequest, QueryResponse
 
@@ -60,9 +60,11 @@ class _Reader:
         self._stream: Stream | None = None
         self.summary = QueryResult()
         self.is_complete = False
+        self._is_silent = False
 
     async def open(self, gateway: Gateway, whole_time: float | None, part_time: float | None) -> list[dict[str, Any]]:
         """Returns the first rows."""
+        self._gateway, self._is_silent = gateway, False
         try:
             self._stream = self._gateways.stream(gateway.queries.Execute, self._request, timeout=whole_time)
             return await self.read(part_time)
@@ -78,7 +80,7 @@ class _Reader:
     async def read(self, seconds: float | None) -> list[dict[str, Any]]:
         """Returns the rows of the next response."""
         assert self._stream is not None
-        timer = None if seconds is None else self._gateways.runtime.timer(seconds, self.cancel)
+        timer = None if seconds is None else self._gateways.runtime.timer(seconds, self._time_out)
         try:
             response = await self._stream.read()
             if response is None:
@@ -99,6 +101,21 @@ class _Reader:
     def cancel(self) -> None:
         if self._stream is not None:
             self._stream.cancel()
+
+    def fail(self, error: grpc.RpcError) -> RangeDBError:
+        """Returns the error for a failed `read`. Later calls avoid a gateway that has failed."""
+        if self._gateways.closed:
+            return RangeDBError("the client is closed")
+        failure = classify(error)
+        if not failure.final:
+            self._gateways.leave(self._gateway)
+        if self._is_silent:
+            return Unavailable(f"{self._gateway.address} sent no part of the result within the timeout")
+        return failure.error
+
+    def _time_out(self) -> None:
+        self._is_silent = True
+        self.cancel()
 
     def _accept(self, response: ExecuteResponse) -> list[dict[str, Any]]:
         summary, part = self.summary, response.part
@@ -139,7 +156,7 @@ class _Rows:
                 self._ready.extend(await self._reader.read(self._timeout))
             except grpc.RpcError as error:
                 if not self._is_closed:
-                    raise classify(error).error from error
+                    raise self._reader.fail(error) from error
         return bool(self._ready)
 
     def _close(self) -> None:

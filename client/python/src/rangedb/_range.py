@@ -67,8 +67,13 @@ class AsyncEntries(AsyncIterator[Entry], Coroutine[Any, Any, list[Entry]]):
         return self._listing
 
     async def _list(self) -> list[Entry]:
-        while not self._finished:
-            self._ready.extend(await self._next_page())
+        try:
+            while not self._finished:
+                self._ready.extend(await self._next_page())
+        except BaseException:
+            # The next `await` goes on after the entries so far.
+            self._listing = None
+            raise
         entries, self._ready = list(self._ready), deque()
         return entries
 

@@ -88,25 +88,28 @@ class Writer:
         transaction._is_explicit = True
         return transaction
 
-    async def commit(self, transaction: AsyncTransaction) -> int:
+    def close_explicit(self, transaction: AsyncTransaction) -> None:
         if not transaction._is_explicit or transaction._closed or transaction._gateways is not self.gateways:
-            raise InvalidArgument("commit needs an open transaction from begin of this client", "transaction")
+            raise InvalidArgument("the call needs an open transaction from begin of this client", "transaction")
         transaction._close()
+
+    async def commit(self, transaction: AsyncTransaction) -> int:
+        self.close_explicit(transaction)
         return await self._commit(transaction)
 
     async def transact(
-        self, run: Function[Result], isolation: Isolation, limit: Duration, for_update: Sequence[bytes] = ()
+        self, run: Function[Result], isolation: Isolation, limit: Duration, for_update: Sequence[bytes] | None = None
     ) -> tuple[Result, int]:
-        """Runs a transaction until it commits. Returns its result and its version."""
+        """Runs a transaction until it commits. Returns its result and its version. Any `for_update` is pessimistic."""
         deadline, lifetime = time.monotonic() + in_seconds(limit, "timeout"), _lifetime(limit)
         pause, losses = _RETRY_PAUSE_FIRST, 0
         transaction: AsyncTransaction | None = None
         while True:
             try:
-                if for_update:
+                if for_update is not None:
                     transaction = self._transaction(await self._begin(isolation, lifetime, pessimistic=True), isolation)
-                    locks = KeyLocks(transaction, for_update, min(deadline, time.monotonic() + lifetime))
-                    return await self._run_locked(run, transaction, locks)
+                    locks = KeyLocks(self.gateways, transaction._token, min(deadline, time.monotonic() + lifetime))
+                    return await self._run_locked(run, transaction, locks, for_update)
                 reserve = transaction._spans_to_reserve() if transaction and losses >= _LOSSES_MIN else []
                 begun, reserved = await self._begin_attempt(isolation, lifetime, losses, reserve)
                 transaction = self._transaction(begun, isolation)
@@ -124,7 +127,7 @@ class Writer:
         request = wire.CommitStatusRequest.FromString(unknown.status_request)
         status: wire.CommitStatusResponse
         status = await self.gateways.unary(lambda it: it.key_value.CommitStatus, request, self.timeout)
-        return status.version if status.committed else None
+        return self._record_version(status.version) if status.committed else None
 
     async def _repeat_deletion(self, request: wire.DeleteRangeRequest) -> int:
         request.context.retry = True
@@ -180,15 +183,22 @@ class Writer:
         return AsyncTransaction(self.gateways, self.timeout, begun, isolation == "serializable")
 
     async def _run_locked(
-        self, run: Function[Result], transaction: AsyncTransaction, locks: KeyLocks
+        self, run: Function[Result], transaction: AsyncTransaction, locks: KeyLocks, keys: Sequence[bytes]
     ) -> tuple[Result, int]:
+        transaction._locks = locks
         try:
-            await locks.take()
+            # The same order in all transactions avoids deadlocks.
+            for key in sorted(set(keys)):
+                await locks.lock(key)
             try:
                 result = await call_function(run, transaction)
             finally:
                 transaction._close()
-            return result, await self._send_commit(transaction, await locks.send_writes(), locks.keys[0])
+            messages = list(transaction._messages())
+            await locks.send_writes(messages)
+            if not locks.primary:
+                return result, transaction._id
+            return result, await self._send_commit(transaction, messages, locks.primary)
         except Exception:
             await locks.roll_back()
             raise

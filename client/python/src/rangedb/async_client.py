@@ -10,8 +10,11 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
+from grpc import aio
+
+from rangedb import _saved
 from rangedb._asyncio import AsyncioRuntime
-from rangedb._batch import Condition, ConditionalResult, write_all, write_either
+from rangedb._batch import Branch, Condition, ConditionalResult, write_all, write_either
 from rangedb._credentials import Folder, read_credentials
 from rangedb._data import (
     TTL_SECONDS_MAX,
@@ -41,6 +44,7 @@ from rangedb.errors import ConditionFailed, InvalidArgument, OutcomeUnknown
 from rangedb.lock import Acquisition, AsyncLock
 from rangedb.transaction import AsyncTransaction, Isolation
 from rangedb.v1 import key_value_pb2 as wire
+from rangedb.v1.transactions_pb2 import BeginRequest
 
 
 class AsyncClient:
@@ -48,6 +52,8 @@ class AsyncClient:
 
     It can be created anywhere, and belongs to the event loop of its first call. Any number of tasks may share it.
     Every call can be cancelled. A cancelled write may still be applied, as a whole.
+
+    With `pipeline`, small reads and writes that begin together share one request, which is faster for many tasks.
     """
 
     def __init__(
@@ -58,9 +64,10 @@ class AsyncClient:
         api_key: str | None = None,
         certs_dir: Folder | None = None,
         login: tuple[str, str] | None = None,
+        pipeline: bool = False,
     ) -> None:
         self._timeout = _to_timeout(timeout)
-        gateways = Gateways(self._create_runtime(), endpoints, read_credentials(api_key, certs_dir, login))
+        gateways = Gateways(self._create_runtime(), endpoints, read_credentials(api_key, certs_dir, login), pipeline)
         self._state = Leases(Writer(gateways, self._timeout))
 
     @property
@@ -271,12 +278,15 @@ class AsyncClient:
         then: Mapping[Data, Data | None],
         *,
         otherwise: Mapping[Data, Data | None] | None = None,
+        reads: Iterable[Data] = (),
+        otherwise_reads: Iterable[Data] = (),
         ttl: Duration | None = None,
         timeout: Duration = 30.0,
     ) -> ConditionalResult:
         """Applies the batch `then` if all conditions hold, or else the batch `otherwise`."""
-        run = write_either(conditions, then, otherwise or {}, ttl)
-        return ConditionalResult(*await self._writer.transact(run, "serializable", timeout))
+        run = write_either(conditions, Branch(then, ttl, reads), Branch(otherwise or {}, ttl, otherwise_reads))
+        (succeeded, entries), version = await self._writer.transact(run, "serializable", timeout)
+        return ConditionalResult(succeeded, version, entries)
 
     async def transact(
         self,
@@ -285,13 +295,15 @@ class AsyncClient:
         isolation: Isolation = "serializable",
         timeout: Duration = 30.0,
         for_update: Iterable[Data] = (),
+        pessimistic: bool = False,
     ) -> Result:
         """Runs an `async def` function in a transaction, commits, and returns the result of the function.
 
         After a conflict the function runs again, until `timeout` seconds have passed. Any other exception, and a
         cancellation before the function has returned, roll the transaction back.
         """
-        return (await self._writer.transact(run, isolation, timeout, to_keys(for_update)))[0]
+        keys = to_keys(for_update)
+        return (await self._writer.transact(run, isolation, timeout, keys if keys or pessimistic else None))[0]
 
     async def begin(self, *, isolation: Isolation = "serializable", timeout: Duration = 60.0) -> AsyncTransaction:
         """Begins a transaction for `commit`. See `Client.begin`."""
@@ -300,6 +312,25 @@ class AsyncClient:
     async def commit(self, transaction: AsyncTransaction) -> int:
         """Ends a transaction from `begin`, and returns its version. May raise `Conflict`."""
         return await self._writer.commit(transaction)
+
+    def save(self, transaction: AsyncTransaction) -> bytes:
+        """Ends a transaction from `begin` in this process, and returns its state for `resume`."""
+        self._writer.close_explicit(transaction)
+        return _saved.save(transaction)
+
+    def resume(self, saved: bytes) -> AsyncTransaction:
+        """Continues a saved transaction. See `Client.resume`."""
+        return _saved.resume(self._gateways, self._timeout, saved)
+
+    async def channel(self) -> aio.Channel:
+        """Returns a channel for the stubs of `rangedb.v1`. See `Client.channel`."""
+
+        async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> Gateway:
+            await self._gateways.runtime.response(gateway.transactions.Begin(BeginRequest(), timeout=seconds))
+            return gateway
+
+        channel: aio.Channel = (await self._gateways.call(attempt, self._timeout)).channel
+        return channel
 
     def hold(self, purpose: str, *, at: int | None = None) -> AbstractAsyncContextManager[int]:
         """For `async with`: a version that stays readable. See `Client.hold`."""

@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import TracebackType
-from typing import Callable, Optional, Union
+from typing import Callable, Optional, Union, cast
+
+import grpc
 
 from rangedb._batch import Condition, ConditionalResult
 from rangedb._blocking import BlockingRuntime, block_on
@@ -295,11 +297,25 @@ class Client:
         then: Mapping[Data, Optional[Data]],
         *,
         otherwise: Optional[Mapping[Data, Optional[Data]]] = None,
+        reads: Iterable[Data] = (),
+        otherwise_reads: Iterable[Data] = (),
         ttl: Optional[Duration] = None,
         timeout: Duration = 30.0,
     ) -> ConditionalResult:
-        """Applies the batch `then` if all conditions hold, or else the batch `otherwise`. Both may be empty."""
-        return block_on(self._client.conditional(conditions, then, otherwise=otherwise, ttl=ttl, timeout=timeout))
+        """Applies the batch `then` if all conditions hold, or else the batch `otherwise`. Both may be empty.
+
+        The `entries` of the result are those of the keys `reads`, or else `otherwise_reads`, before the writes.
+        """
+        work = self._client.conditional(
+            conditions,
+            then,
+            otherwise=otherwise,
+            reads=reads,
+            otherwise_reads=otherwise_reads,
+            ttl=ttl,
+            timeout=timeout,
+        )
+        return block_on(work)
 
     def transact(
         self,
@@ -308,6 +324,7 @@ class Client:
         isolation: Isolation = "serializable",
         timeout: Duration = 30.0,
         for_update: Iterable[Data] = (),
+        pessimistic: bool = False,
     ) -> Result:
         """Runs a function in a transaction, commits, and returns the result of the function.
 
@@ -316,8 +333,11 @@ class Client:
         propagated. The function must do its work before it returns: `async def` and generators are refused.
 
         With keys in `for_update` the transaction is pessimistic: it waits until it has locked them, and then runs.
+        Then, or with `pessimistic`, the function can lock keys with `get_for_update`.
         """
-        work = self._client.transact(_from_plain(run), isolation=isolation, timeout=timeout, for_update=for_update)
+        work = self._client.transact(
+            _from_plain(run), isolation=isolation, timeout=timeout, for_update=for_update, pessimistic=pessimistic
+        )
         return block_on(work)
 
     def begin(self, *, isolation: Isolation = "serializable", timeout: Duration = 60.0) -> Transaction:
@@ -330,6 +350,21 @@ class Client:
     def commit(self, transaction: Transaction) -> int:
         """Ends a transaction from `begin`, and returns its version. After `Conflict`, begin another one."""
         return block_on(self._client.commit(transaction._transaction))
+
+    def save(self, transaction: Transaction) -> bytes:
+        """Ends a transaction from `begin` in this process, and returns its state for `resume`."""
+        return self._client.save(transaction._transaction)
+
+    def resume(self, saved: bytes) -> Transaction:
+        """Continues a saved transaction, within its lifetime. Resume it once: copies can commit separately."""
+        return Transaction(self._client.resume(saved))
+
+    def channel(self) -> grpc.Channel:
+        """Returns the channel of a gateway that answers, with valid credentials, for the stubs of `rangedb.v1`.
+
+        Calls on it are not retried; after a failure, call this again. The client closes the channel.
+        """
+        return cast(grpc.Channel, block_on(self._client.channel()))
 
     @contextmanager
     def hold(self, purpose: str, *, at: Optional[int] = None) -> Iterator[int]:

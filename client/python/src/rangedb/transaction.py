@@ -1,4 +1,4 @@
-"""Optimistic transactions.
+"""Transactions.
 
 Owns: the reads and writes of a transaction, and the messages of its Commit. Must not know: when it is retried.
 Invariant: Commit sends every key and span whose content the function could observe.
@@ -27,6 +27,7 @@ from rangedb._data import (
     to_value,
 )
 from rangedb._gateways import Gateways
+from rangedb._pessimistic import KeyLocks
 from rangedb._range import AsyncEntries, read_keys, read_range
 from rangedb._runtime import Result
 from rangedb.errors import InvalidArgument
@@ -61,6 +62,10 @@ class Transaction:
     def get(self, key: Data) -> Optional[bytes]:
         """Returns the value of a key, or `None`."""
         return block_on(self._transaction.get(key))
+
+    def get_for_update(self, key: Data) -> Optional[bytes]:
+        """In a pessimistic transaction: waits until it has locked a key, and returns its value."""
+        return block_on(self._transaction.get_for_update(key))
 
     def get_many(self, keys: Iterable[Data]) -> list[Optional[bytes]]:
         """Returns the values of up to 10,000 keys in their order, with `None` for an absent one."""
@@ -107,7 +112,7 @@ class AsyncTransaction:
         self._gateways = gateways
         self._timeout = timeout
         self._token = begun.token
-        self._context = RequestContext(transaction=begun.token)
+        self._locks: Optional[KeyLocks] = None
         self._id = begun.id
         self._serializable = serializable
         # `None` is a delete.
@@ -128,6 +133,14 @@ class AsyncTransaction:
             return self._writes[name]
         response = await self._read(name)
         return response.value if response.found else None
+
+    async def get_for_update(self, key: Data) -> Optional[bytes]:
+        """See `Transaction.get_for_update`."""
+        self._check_open()
+        if self._locks is None:
+            raise InvalidArgument("get_for_update needs transact(function, pessimistic=True)", "pessimistic")
+        name = to_key(key)
+        return self._writes.get(name, await self._locks.lock(name, read=True))
 
     async def get_many(self, keys: Iterable[Data]) -> list[Optional[bytes]]:
         """See `Transaction.get_many`."""
@@ -151,7 +164,7 @@ class AsyncTransaction:
         own = {key: self._own_entry(key, keys_only) for key in self._writes if key in span}
         # Each own write can hide one stored entry.
         asked = limit + len(own) if limit else limit
-        found = read_range(self._gateways, self._timeout, span, asked, reverse, keys_only, self._context)
+        found = read_range(self._gateways, self._timeout, span, asked, reverse, keys_only, await self._context())
         entries = _overlay({entry.key: entry async for entry in found}, own)
         result = sorted(entries.values(), reverse=reverse)[:limit]
         if limit != 0:
@@ -161,30 +174,34 @@ class AsyncTransaction:
     def put(self, key: Data, value: Data, *, ttl: Optional[Duration] = None) -> None:
         """Writes a key when the transaction commits. The key expires `ttl` seconds later."""
         self._check_open()
-        name, written, ttl_ms = to_key(key), to_value(value), to_ttl_ms(ttl)
-        self._writes[name], self._ttls[name] = written, ttl_ms
+        self._write(to_key(key), to_value(value), to_ttl_ms(ttl))
 
     def delete(self, key: Data) -> None:
         """Deletes a key when the transaction commits."""
         self._check_open()
-        name = to_key(key)
-        self._writes[name], self._ttls[name] = None, 0
+        self._write(to_key(key), None, 0)
 
     def check(self, key: Data) -> None:
         """See `Transaction.check`."""
         self._check_open()
         self._checks.add(to_key(key))
 
+    def _write(self, key: bytes, value: Optional[bytes], ttl_ms: int) -> None:
+        self._writes[key], self._ttls[key] = value, 0 if value is None else ttl_ms
+
+    async def _context(self) -> RequestContext:
+        return RequestContext(transaction=await self._locks.read_token(self._timeout) if self._locks else self._token)
+
     def _keys_to_commit(self) -> set[bytes]:
         return self._checks | self._writes.keys()
 
     async def _read_many(self, keys: list[bytes]) -> list[Optional[Entry]]:
-        entries = await read_keys(self._gateways, self._timeout, keys, self._context)
+        entries = await read_keys(self._gateways, self._timeout, keys, await self._context())
         self._keys_read.update(keys)
         return entries
 
     async def _read(self, key: bytes) -> GetResponse:
-        request = GetRequest(key=key, context=self._context)
+        request = GetRequest(key=key, context=await self._context())
         response: GetResponse = await self._gateways.unary(lambda it: it.key_value.Get, request, self._timeout)
         self._keys_read.add(key)
         return response
@@ -195,7 +212,7 @@ class AsyncTransaction:
 
     def _check_open(self) -> None:
         if self._closed:
-            raise InvalidArgument("the transaction has ended; use it only inside the function passed to transact")
+            raise InvalidArgument("the transaction has ended; use it only until its function returns, or until commit or save")
 
     def _close(self) -> None:
         self._closed = True

@@ -1,0 +1,42 @@
+"""The state with which another process continues a transaction.
+
+It has a CRC-32 of the rest, the id in eight bytes, and the messages of the Commit. Without the checksum, a shortened
+state could commit a part of the writes.
+"""
+
+from __future__ import annotations
+
+import zlib
+
+from rangedb._data import Span
+from rangedb._gateways import Gateways
+from rangedb.errors import InvalidArgument
+from rangedb.transaction import AsyncTransaction
+from rangedb.v1 import transactions_pb2 as wire
+
+
+def save(transaction: AsyncTransaction) -> bytes:
+    content = transaction._id.to_bytes(8, "big") + b"".join(it.SerializeToString() for it in transaction._messages())
+    return _checksum(content) + content
+
+
+def resume(gateways: Gateways, timeout: float, saved: bytes) -> AsyncTransaction:
+    if not isinstance(saved, bytes) or saved[:4] != _checksum(saved[4:]):
+        raise InvalidArgument("resume needs the unchanged bytes that save has returned", "saved")
+    # Protobuf merges concatenated messages.
+    commit = wire.CommitRequest.FromString(saved[12:])
+    begun = wire.BeginResponse(token=commit.token, id=int.from_bytes(saved[4:12], "big"))
+    transaction = AsyncTransaction(gateways, timeout, begun, serializable=commit.HasField("reads"))
+    transaction._is_explicit = True
+    for write in commit.writes:
+        if write.HasField("check"):
+            transaction.check(write.key)
+        else:
+            transaction._write(write.key, write.put if write.HasField("put") else None, write.ttl_ms)
+    transaction._keys_read.update(commit.reads.keys)
+    transaction._spans_read.extend(Span(span.start, span.end) for span in commit.reads.spans)
+    return transaction
+
+
+def _checksum(content: bytes) -> bytes:
+    return zlib.crc32(content).to_bytes(4, "big")
