@@ -55,6 +55,8 @@ def test_files_are_read_as_windows_saves_them(secure, monkeypatch, tmp_path, enc
 @pytest.fixture
 def auth(secure):
     with Client(secure.address, certs_dir=secure.certs, api_key=secure.admin_key, timeout=START_SECONDS) as admin:
+        # A gateway answers before the first range has a leader.
+        admin.get("k")
         yield auth_pb2_grpc.AuthStub(admin.channel())
 
 
@@ -77,6 +79,7 @@ def test_a_login_is_renewed_for_calls_and_watches(secure, auth):
         Client(secure.address, login=("ann", "correct horse"))
 
 
+@pytest.mark.usefixtures("auth")
 def test_concurrent_calls_share_a_refused_login(secure):
     async def main():
         async with AsyncClient(secure.address, login=("eve", "wrong"), certs_dir=secure.certs, timeout=START_SECONDS) as db:

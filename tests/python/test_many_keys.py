@@ -5,6 +5,7 @@ import pickle
 
 import pytest
 from rangedb import AsyncClient, Client, Condition, ConditionFailed, InvalidArgument, OutcomeUnknown
+from rangedb.v1.key_value_pb2 import PutRequest
 
 
 def test_every_asynchronous_range_is_awaited_iterated_or_a_task(database, prefix):
@@ -98,14 +99,18 @@ def test_a_wrong_branch_is_refused_also_if_it_is_not_taken(client, prefix, wrong
     assert client.get(prefix) is None
 
 
-def test_a_stale_read_includes_a_write_that_commit_status_has_confirmed(lossy, prefix):
+def test_a_stale_read_includes_a_write_that_commit_status_has_confirmed(lossy, client, prefix):
     lossy.responses_lost.update(Put=1000, CommitStatus=1000)
-    with Client(lossy.address, timeout=2) as through:
-        with pytest.raises(OutcomeUnknown) as raised:
-            through.put(prefix, "1")
-        lossy.responses_lost.clear()
+    with Client(lossy.address, timeout=2) as cut_off, pytest.raises(OutcomeUnknown) as raised:
+        cut_off.put(prefix, "1")
+    lossy.responses_lost.clear()
+    later = client.put(prefix + "later", "1")
+    with Client(lossy.address) as through:
         assert through.commit_status(raised.value)
         assert through.get_many([prefix], max_age=60) == [b"1"]
+        # The confirmed version may be so old that servers could not recognize a retry with it.
+        through.put(prefix, "2")
+    assert lossy.requests_of("Put", PutRequest)[-1].context.seen_version >= later
 
 
 def test_a_range_can_be_awaited_again_after_a_cancellation(database, client, prefix):

@@ -5,7 +5,7 @@ import signal
 from unittest import mock
 
 import pytest
-from rangedb import AsyncClient, ConditionFailed, NotANumber, PermissionDenied
+from rangedb import AsyncClient, ConditionFailed, NotANumber, PermissionDenied, RangeDBError
 
 
 def test_concurrent_calls_share_a_stream_and_fail_separately(database, client, prefix):
@@ -38,7 +38,7 @@ def test_increments_count_once_although_their_gateway_fails(gateways, client, pr
                 serving.signal(fault)
 
     async def main():
-        async with AsyncClient([it.address for it in gateways], pipeline=True) as db:
+        async with AsyncClient([it.address for it in gateways], pipeline=True, timeout=30) as db:
             serving = gateways[db._gateways._current]
             try:
                 await asyncio.gather(*(count(db, serving) for _ in range(20)))
@@ -48,3 +48,31 @@ def test_increments_count_once_although_their_gateway_fails(gateways, client, pr
     sums = []
     asyncio.run(main())
     assert sorted(sums) == list(range(1, 101)) and client.get(prefix) == b"100"
+
+
+def test_an_operation_leaves_the_gateway_time_to_report_its_failure(database, prefix):
+    async def main():
+        async with AsyncClient(database.address, pipeline=True) as db:
+            stub = db._gateways._create_gateways()[0].key_value
+            send = stub.Pipeline
+
+            def noting(requests, timeout):
+                [request] = requests
+                margins_ms.append(timeout * 1000 - request.operations[0].timeout_ms)
+                return send(iter([request]), timeout=timeout)
+
+            stub.Pipeline = noting
+            await db.put(prefix, "1")
+
+    margins_ms = []
+    asyncio.run(main())
+    assert margins_ms[0] > 10
+
+
+def test_closing_the_client_ends_calls_that_are_not_sent_yet(database, prefix):
+    async def main():
+        db = AsyncClient(database.address, pipeline=True, timeout=60)
+        with pytest.raises(RangeDBError, match="closed"):
+            await asyncio.wait_for(asyncio.gather(db.get(prefix), db.close()), 30)
+
+    asyncio.run(main())

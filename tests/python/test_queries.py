@@ -121,7 +121,8 @@ def test_a_stream_whose_gateway_fails_raises_and_the_client_leaves_it(gateways, 
         keys, serving = [], db._gateways._current
         gateways[serving].signal(fault)
         try:
-            with pytest.raises(Unavailable, match="timeout" if fault == signal.SIGSTOP else None):
+            # Either the timeout or an unanswered ping ends the stream of a paused gateway.
+            with pytest.raises(Unavailable, match="^(?!CANCELLED)"):
                 keys.extend(row["_key"] for row in rows)
             with pytest.raises(Unavailable):
                 next(rows)

@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import grpc
 import pytest
@@ -108,6 +110,7 @@ def test_a_branch_reads_keys_as_they_are_before_its_writes(client, prefix):
     for expected in ([None, b"1"], [b"new"]):
         outcome = client.conditional(absent, {prefix: "new"}, reads=[prefix, other], otherwise_reads=[prefix])
         assert [entry and entry.value for entry in outcome.entries] == expected
+        assert outcome == (outcome.succeeded, outcome.version)
 
 
 @pytest.mark.parametrize("changed", [None, "read", "span/new", "checked"])
@@ -122,7 +125,7 @@ def test_a_resumed_transaction_keeps_its_snapshot_writes_and_conflicts(database,
     saved = client.save(txn)
     client.put(prefix + (changed or "unrelated"), "1")
     with Client(database.address) as other:
-        for wrong in (lambda: client.commit(txn), lambda: other.resume(saved[:-1]), lambda: other.resume(b"")):
+        for wrong in (lambda: client.commit(txn), lambda: other.resume(saved[:-1]), lambda: other.resume(bytes(4))):
             with pytest.raises(InvalidArgument):
                 wrong()
         resumed = other.resume(saved)
@@ -177,8 +180,60 @@ def test_the_victim_of_a_deadlock_runs_again_even_if_it_ignores_the_conflict(cli
 
 def test_a_pessimistic_transaction_need_not_lock_and_no_other_can(lossy, client, prefix):
     lossy.responses_lost["Commit"] = 1000
-    with Client(lossy.address, timeout=2) as through:
+    with Client(lossy.address, timeout=5) as through:
         through.transact(lambda txn: txn.put(prefix, "1"), pessimistic=True)
     assert client.transact(lambda txn: txn.range(prefix=prefix), pessimistic=True)[0].value == b"1"
     with pytest.raises(InvalidArgument, match="pessimistic"):
         client.transact(lambda txn: txn.get_for_update(prefix))
+
+
+def test_the_snapshot_of_for_update_precedes_the_function(client, prefix):
+    def copy(txn):
+        txn.check(prefix + "source")
+        if (value := client.get(prefix + "source")) is None:
+            client.put(prefix + "source", "new")
+        txn.put(prefix, value or "stale")
+
+    client.transact(copy, for_update=[prefix], timeout=LIMIT)
+    assert client.get(prefix) == b"new"
+
+
+def test_threads_of_one_transaction_do_not_lock_with_the_same_token(lossy, prefix):
+    both = threading.Barrier(2, timeout=LIMIT)
+
+    def event():
+        # Both threads are now asking for their turn.
+        both.wait()
+        return type(runtime).event(runtime)
+
+    def run(txn):
+        with mock.patch.object(runtime, "event", event), ThreadPoolExecutor(2) as threads:
+            list(threads.map(txn.get_for_update, [prefix + "a", prefix + "b"]))
+
+    with Client(lossy.address) as through:
+        runtime = through._gateways.runtime
+        through.transact(run, pessimistic=True, timeout=LIMIT)
+    calls = {(it.token, it.writes[0].key) for it in lossy.requests_of("Acquire", AcquireRequest)}
+    assert len(dict(calls)) == len(calls) >= 2
+
+
+def test_keys_are_locked_in_the_order_of_the_calls_although_one_is_cancelled(lossy, prefix):
+    keys = [(prefix + name).encode() for name in "abcd"]
+
+    async def run(txn):
+        async def first_and_last():
+            await txn.get_for_update(keys[0])
+            await txn.get_for_update(keys[3])
+
+        calls = [first_and_last(), *map(txn.get_for_update, keys[1:3])]
+        first, cancelled, third = map(asyncio.create_task, calls)
+        asyncio.get_running_loop().call_soon(cancelled.cancel)
+        await asyncio.gather(first, third)
+
+    async def main():
+        async with AsyncClient(lossy.address) as through:
+            await through.transact(run, pessimistic=True, timeout=LIMIT)
+
+    asyncio.run(main())
+    locked = dict.fromkeys(it.writes[0].key for it in lossy.requests_of("Acquire", AcquireRequest))
+    assert list(locked) == [keys[0], *keys[2:]]

@@ -6,7 +6,7 @@ A batch is a transaction, because the call `Conditional` cannot be repeated safe
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from rangedb._data import Data, Duration, Entry, to_count, to_key, to_keys, to_ttl_ms, to_value
 from rangedb._writer import Function
@@ -37,13 +37,18 @@ class Condition:
         return entry is not None and (entry.version == self._version or entry.value == self._value)
 
 
-class ConditionalResult(NamedTuple):
+class _Outcome(NamedTuple):
     # Whether all conditions held.
     succeeded: bool
     # That of the writes, or without any that of the reads.
     version: int
+
+
+class ConditionalResult(_Outcome):
+    """Programs unpack it as `succeeded, version`, so `entries` is only an attribute."""
+
     # The keys that the executed branch has read, as they were before its writes.
-    entries: list[Entry | None]
+    entries = cast("Sequence[Entry | None]", ())
 
 
 class Branch:

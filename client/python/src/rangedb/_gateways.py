@@ -19,7 +19,7 @@ import grpc
 from rangedb import _process
 from rangedb._credentials import Credentials
 from rangedb._login import TokenRenewal
-from rangedb._pipeline import use_pipeline
+from rangedb._pipeline import Pipeline
 from rangedb._runtime import Runtime, Stream
 from rangedb.errors import Failure, InvalidArgument, NotAuthenticated, Overloaded, RangeDBError, Unavailable, classify
 from rangedb.v1.admin_pb2_grpc import AdminStub
@@ -96,6 +96,7 @@ class Gateways:
         self, runtime: Runtime, endpoints: Union[str, Sequence[str], None], credentials: Credentials, pipeline: bool
     ) -> None:
         self._pipeline = pipeline
+        self._pipelines: list[Pipeline] = []
         self.runtime = runtime
         self._addresses = addresses(endpoints)
         self._credentials = credentials
@@ -126,6 +127,8 @@ class Gateways:
     async def close(self) -> None:
         with self._creating:
             self.closed = True
+        for pipeline in self._pipelines:
+            pipeline.close()
         await self.runtime.close([gateway.channel for gateway in self._gateways])
         self.runtime.usage.is_open = False
 
@@ -218,8 +221,7 @@ class Gateways:
                 credentials = self._credentials.channel
                 self._gateways = [Gateway(self.runtime, address, credentials) for address in self._addresses]
                 if self._pipeline:
-                    for gateway in self._gateways:
-                        use_pipeline(self.runtime, gateway.key_value)
+                    self._pipelines = [Pipeline(self.runtime, gateway.key_value) for gateway in self._gateways]
             return self._gateways
 
     def _is_final(self, failure: Failure, refusals: int) -> bool:

@@ -6,7 +6,9 @@ Invariant: calls that change the token never overlap, and only a rollback follow
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
+from collections import deque
 from collections.abc import AsyncIterator
 
 from rangedb._gateways import Gateways
@@ -31,8 +33,9 @@ class KeyLocks:
         # A key of an Acquire without a response: the token does not cover it.
         self._unfinished = b""
         self._failure: RangeDBError | None = None
-        # Set at the end of the call that is changing the token.
-        self._changing: Event | None = None
+        # An event for each call that needs the token, in the order of arrival. Only the first one is set.
+        self._turns: deque[Event] = deque()
+        self._queueing = threading.Lock()
         # The first locked key.
         self.primary = b""
         self.ended: Event = gateways.runtime.event()
@@ -45,7 +48,7 @@ class KeyLocks:
         return value.value if value.found else None
 
     async def read_token(self, timeout: float) -> bytes:
-        """The snapshot is taken as late as possible, so that it includes the writes of earlier holders of the locks."""
+        """Takes the snapshot if there is none. It includes the writes of earlier holders of the locks."""
         async with self._turn():
             if not self._has_snapshot:
                 request = wire.TakeSnapshotRequest(token=self._token)
@@ -73,16 +76,20 @@ class KeyLocks:
 
     @contextlib.asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:
-        while self._changing:
-            await self._changing.wait(None)
-        if self._unfinished or self.ended.is_set():
-            raise self._failure or Conflict("the transaction has ended, or its wait for a lock was cancelled")
-        own = self._changing = self._gateways.runtime.event()
+        own = self._gateways.runtime.event()
+        with self._queueing:
+            self._turns.append(own)
+            self._turns[0].set()
         try:
+            await own.wait(None)
+            if self._unfinished or self.ended.is_set():
+                raise self._failure or Conflict("the transaction has ended, or its wait for a lock was cancelled")
             yield
         finally:
-            self._changing = None
-            own.set()
+            with self._queueing:
+                self._turns.remove(own)
+                if self._turns:
+                    self._turns[0].set()
 
     async def _acquire(self, writes: list[wire.TransactionWrite], read: bool) -> wire.AcquireResponse:
         request = wire.AcquireRequest(token=self._token, writes=writes, read=read)

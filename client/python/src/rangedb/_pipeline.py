@@ -24,21 +24,26 @@ _FIELDS = {"Get": "get", "BatchGet": "batch_get", "Put": "put", "Delete": "delet
 _OPERATIONS_MAX = 256
 _REQUEST_BYTES_MAX = 16 << 10
 _TIMEOUT_MS_MAX = 60_000
+# The gateway gets less time than the caller, so that its error arrives in time and the outcome is known.
+_MARGIN_MS_MAX = 100
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 
 _Calls = list[tuple[wire.PipelineOperation, "asyncio.Future[Any]"]]
 
 
-def use_pipeline(runtime: Runtime, stub: Any) -> None:
-    pipeline = _Pipeline(runtime, stub)
-    for method, field in _FIELDS.items():
-        setattr(stub, method, partial(pipeline.call, getattr(stub, method), field))
-
-
-class _Pipeline:
+class Pipeline:
     def __init__(self, runtime: Runtime, stub: Any) -> None:
         self._runtime, self._stub = runtime, stub
         self._unsent: _Calls = []
+        # The calls without a result, and their time limits.
+        self._open: dict[asyncio.Future[Any], asyncio.TimerHandle] = {}
+        for method, field in _FIELDS.items():
+            setattr(stub, method, partial(self.call, getattr(stub, method), field))
+
+    def close(self) -> None:
+        """A task that is cancelled before its start cannot fail its calls."""
+        for result in self._open:
+            _fail(result, _lost("the client is closed"))
 
     def call(self, separate: Any, field: str, request: Any, timeout: float) -> Any:
         context = request.context
@@ -51,8 +56,9 @@ class _Pipeline:
         timeout_ms = math.ceil(min(max(timeout * 1000, 1), _TIMEOUT_MS_MAX))
         loop = asyncio.get_running_loop()
         result = loop.create_future()
-        timer = loop.call_later(timeout_ms / 1000, lambda: _fail(result, _lost("no result within the timeout")))
-        result.add_done_callback(lambda _: timer.cancel())
+        self._open[result] = loop.call_later(timeout_ms / 1000, lambda: _fail(result, _lost("no result in time")))
+        result.add_done_callback(lambda _: self._open.pop(result).cancel())
+        timeout_ms -= min(timeout_ms // 10, _MARGIN_MS_MAX)
         operation = wire.PipelineOperation(tag=len(self._unsent), timeout_ms=timeout_ms, **{field: request})
         self._unsent.append((operation, result))
         return result
@@ -61,7 +67,7 @@ class _Pipeline:
         if self._unsent is calls:
             self._unsent = []
         request = wire.PipelineRequest(operations=[operation for operation, _ in calls])
-        seconds = max(operation.timeout_ms for operation, _ in calls) / 1000
+        seconds = (max(operation.timeout_ms for operation, _ in calls) + _MARGIN_MS_MAX) / 1000
         try:
             stream = self._runtime.stream(self._stub.Pipeline(iter([request]), timeout=seconds))
             while (response := await stream.read()) is not None:

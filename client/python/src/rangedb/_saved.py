@@ -21,7 +21,7 @@ def save(transaction: AsyncTransaction) -> bytes:
 
 
 def resume(gateways: Gateways, timeout: float, saved: bytes) -> AsyncTransaction:
-    if not isinstance(saved, bytes) or saved[:4] != _checksum(saved[4:]):
+    if not isinstance(saved, bytes) or len(saved) <= 12 or saved[:4] != _checksum(saved[4:]):
         raise InvalidArgument("resume needs the unchanged bytes that save has returned", "saved")
     # Protobuf merges concatenated messages.
     commit = wire.CommitRequest.FromString(saved[12:])

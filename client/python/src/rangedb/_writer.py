@@ -127,7 +127,7 @@ class Writer:
         request = wire.CommitStatusRequest.FromString(unknown.status_request)
         status: wire.CommitStatusResponse
         status = await self.gateways.unary(lambda it: it.key_value.CommitStatus, request, self.timeout)
-        return self._record_version(status.version) if status.committed else None
+        return self._record_version(status.version, is_recent=False) if status.committed else None
 
     async def _repeat_deletion(self, request: wire.DeleteRangeRequest) -> int:
         request.context.retry = True
@@ -135,7 +135,7 @@ class Writer:
             response = await self.gateways.unary(lambda it: it.key_value.DeleteRange, request, self.timeout)
         except RangeDBError as failed:
             raise _unknown_outcome(request) from failed
-        return self._record_version(response.version)
+        return self._record_version(response.version, is_recent=False)
 
     async def _write(self, request: WriteRequest, method: Callable[[Gateway], Any]) -> Any:
         """Returns the response, or the version if all responses were lost.
@@ -173,10 +173,10 @@ class Writer:
             version = (await self._begin("read_committed", _LIFETIME)).id
         return version
 
-    def _record_version(self, version: int) -> int:
+    def _record_version(self, version: int, is_recent: bool = True) -> int:
         with self._recording:
             if version > self._seen[0]:
-                self._seen = (version, time.monotonic())
+                self._seen = (version, time.monotonic() if is_recent else self._seen[1])
         return version
 
     def _transaction(self, begun: transactions.BeginResponse, isolation: Isolation) -> AsyncTransaction:
@@ -190,6 +190,9 @@ class Writer:
             # The same order in all transactions avoids deadlocks.
             for key in sorted(set(keys)):
                 await locks.lock(key)
+            if keys:
+                # Without a snapshot, `check` would miss the writes of others while the function runs.
+                await locks.read_token(self.timeout)
             try:
                 result = await call_function(run, transaction)
             finally:

@@ -286,7 +286,9 @@ class AsyncClient:
         """Applies the batch `then` if all conditions hold, or else the batch `otherwise`."""
         run = write_either(conditions, Branch(then, ttl, reads), Branch(otherwise or {}, ttl, otherwise_reads))
         (succeeded, entries), version = await self._writer.transact(run, "serializable", timeout)
-        return ConditionalResult(succeeded, version, entries)
+        result = ConditionalResult(succeeded, version)
+        result.entries = entries
+        return result
 
     async def transact(
         self,
