@@ -104,8 +104,9 @@ describe("client", { concurrency: true }, () => {
       return last;
     };
     const [db] = await connect({ fetch: writingBefore });
-    const [a, b] = await db.transact((txn) => txn.getMany(keys), { isolation: "read_committed" });
-    ok(a !== undefined && a === b, `${a} and ${b}`);
+    const [a, ...others] = await db.transact((txn) => txn.getMany([...keys, keys[0]]), { isolation: "read_committed" });
+    ok(a !== undefined);
+    deepEqual(others, [a, a]);
   });
 
   it("stops reading many keys at the first failure", async () => {
@@ -115,6 +116,16 @@ describe("client", { concurrency: true }, () => {
     await rejects(db.getMany(keys, { at: await db.put(p, "1") }), { code: "system_key_refused" });
     equal(await db.get(p), "1");
     ok(requests < keys.length, `${requests} requests`);
+  });
+
+  it("has one time limit for all keys of an earlier version", async () => {
+    const slow = (_, { signal }) =>
+      new Promise((resolve, reject) => {
+        signal.onabort = reject;
+        setTimeout(resolve, 20, new Response("1", { headers: { ETag: '"1"' } }));
+      });
+    const [db, key] = await connect({ fetch: slow });
+    await rejects(db.getMany(Array(2000).fill(key), { at: 1n, timeoutMs: 500 }), UnavailableError);
   });
 
   it("deletes nothing if a bound is empty or missing", async () => {

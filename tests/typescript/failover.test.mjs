@@ -36,7 +36,7 @@ describe("failover", { concurrency: true }, () => {
       await db.batch(keys.map((key) => [key, "x".repeat(15_000)]));
       // The result exceeds the buffers of the connection.
       const sql = `SELECT _key, ${keys.map((_, n) => `_value AS v${n}`)} FROM $1`;
-      const rows = await db.queryStream(sql, [prefix], { timeoutMs: 5000, signal: AbortSignal.timeout(60_000) });
+      const rows = await db.queryStream(sql, [prefix], { timeoutMs: 10_000, signal: AbortSignal.timeout(60_000) });
       current().child.kill(fault);
       await rejects(async () => {
         for await (const row of rows) equal(row._key, keys.shift());

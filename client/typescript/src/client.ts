@@ -102,7 +102,7 @@ export class Client implements AsyncDisposable {
 
   async getEntries(keys: readonly Data[], options: Omit<ReadOptions, "maxAgeMs"> = {}): Promise<(Entry | undefined)[]> {
     checkOptions(options, ["at", ...CALL_OPTIONS]);
-    return readKeys(this.#gateways, toKeys(keys), options);
+    return readKeys(this.#gateways, toKeys(keys), options, this.#gateways.limit(options));
   }
 
   /** The entries of a range, all at one version. They are fetched page by page; `timeoutMs` applies to each. */

@@ -16,6 +16,7 @@ import {
 import { type Entry, type EntryJson, entryOf, record } from "./entry.js";
 import { InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type Call, type CallOptions, type Gateways } from "./gateways.js";
+import type { Limit } from "./waiting.js";
 
 export interface ReadOptions extends CallOptions {
   /** Reads this version instead of the latest. */
@@ -72,29 +73,33 @@ export function toKeys(keys: readonly Data[]): Uint8Array[] {
   throw new InvalidArgumentError(`keys must be an array of at most ${KEYS_MAX} keys`, "keys");
 }
 
-/** A batch reads only the latest version, so an earlier one takes a request for each key. */
+/** A batch reads only the latest version, so an earlier one takes a request for each key. Without `limit`, each has its own. */
 export async function readKeys(
   gateways: Gateways,
   keys: Uint8Array[],
   options: ReadOptions,
+  limit?: Limit,
 ): Promise<(Entry | undefined)[]> {
-  if (options.at !== undefined || keys.length === 0) return readEach(gateways, keys, options);
+  const send = <Result>(call: Call<Result>): Promise<Result> => gateways.call(call, limit ?? gateways.limit(options));
+  if (options.at !== undefined || keys.length === 0) return readEach(keys, (key) => send(getCall(key, options)));
   // The answer has the entry of each condition, whether it holds or not.
   const body = JSON.stringify({ conditions: keys.map((key) => ({ key_base64: toBase64(key), exists: true })) });
   const read = async (response: Response): Promise<(EntryJson | null)[]> => (await response.json()).current;
-  const values = await gateways.call({ method: "POST", path: "/batch", body, read }, gateways.limit(options));
+  const values = await send({ method: "POST", path: "/batch", body, read });
   return values.map((value, index) => (value ? entryOf(value, keys[index]) : undefined));
 }
 
-/** The time limit applies to each key. */
-async function readEach(gateways: Gateways, keys: Uint8Array[], options: ReadOptions): Promise<(Entry | undefined)[]> {
+async function readEach(
+  keys: Uint8Array[],
+  get: (key: Uint8Array) => Promise<Entry | undefined>,
+): Promise<(Entry | undefined)[]> {
   const entries = keys.map((): Entry | undefined => undefined);
   // A loop that throws closes the generator, which ends the other loops.
   const unread = (function* () {
     yield* keys.entries();
   })();
   const read = async (): Promise<void> => {
-    for (const [at, key] of unread) entries[at] = await gateways.call(getCall(key, options), gateways.limit(options));
+    for (const [at, key] of unread) entries[at] = await get(key);
   };
   await Promise.all(keys.slice(0, KEYS_IN_FLIGHT_MAX).map(read));
   return entries;
