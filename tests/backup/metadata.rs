@@ -68,6 +68,7 @@ async fn users_and_settings_come_back_and_secrets_are_stored_only_encrypted() ->
         ensure!(text.contains("_/partitions/") && !text.contains("backup"), "{text}");
         ensure!(["_/auth/", "secrets"].iter().all(|it| text.contains(it) == has_secrets), "{text}");
     }
+    admin.fails(&format!("backup create {url}/plain --wait"), 0, "contain no users").await?;
     admin.run(&format!("backup schedule {encrypted}")).await?;
     let listed = admin.run("meta list _/").await?.to_string();
     ensure!(

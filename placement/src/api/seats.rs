@@ -375,7 +375,9 @@ fn removal_steps(leader: &LeaderState, after: &Roster, removal: &ServerRemoval) 
     for node_id in present.filter(|node_id| removal.node_ids.contains(node_id)) {
         let replicas = leader
             .with_state(|state, view, _| view.count_replicas_on(state, &Span::all(), node_id));
-        steps.push(format!("move the replicas of node {node_id} to other nodes ({replicas} left)"));
+        steps.push(format!(
+            "move the replicas of node {node_id} to other nodes ({replicas} in all)"
+        ));
         let ending = if removal.is_lost { "" } else { ", which ends the server" };
         steps.push(format!("remove node {node_id}{ending}"));
     }

@@ -15,7 +15,7 @@ use crate::support::options::Options;
 use crate::support::output::milliseconds;
 use crate::support::progress::{Progress, during};
 use crate::support::{confirm, connect, files, output};
-use arguments::RestoreArguments;
+use arguments::{Destination, RestoreArguments};
 use rangedb_backup::{Archive, Catalog, EncryptionKey, MetadataFile, Store, read_metadata};
 use rangedb_client::{Client, FailoverChannel, Version};
 use rangedb_proto::v1::backup_job::State;
@@ -63,13 +63,14 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
     let rpc = &mut backups.rpc;
     let (started, waits) = match command {
         Command::Create { place, incremental, bandwidth, wait } => {
-            let (location, bytes_per_second) = (Some(place.location()?), bandwidth.get());
+            let (location, bytes_per_second) =
+                (Some(destination(place, options)?), bandwidth.get());
             let message = CreateBackupRequest { location, incremental, bytes_per_second };
             (during(STARTING, rpc.create_backup(request(options, message))).await, wait)
         }
         Command::Schedule { place, full, log, keep, bandwidth } => {
             let message = ScheduleBackupsRequest {
-                location: Some(place.location()?),
+                location: Some(destination(place, options)?),
                 full_interval_ms: milliseconds(full),
                 log,
                 keep_ms: keep.map_or(0, milliseconds),
@@ -110,6 +111,15 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Metadata { .. } => unreachable!("it needs no gateway, and has run above"),
     };
     backups.follow(written(started)?, waits).await
+}
+
+/// The location of new backups. Warns if they would lack users, which a cluster with TLS may have.
+fn destination(place: Destination, options: &Options) -> Result<BackupLocation, Failure> {
+    let location = place.location()?;
+    if location.encryption_key.is_empty() && options.certs_dir.is_some() {
+        eprintln!("rangedb-cli: warning: without --key-file, backups contain no users or API keys");
+    }
+    Ok(location)
 }
 
 pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(), Failure> {

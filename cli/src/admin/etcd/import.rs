@@ -99,7 +99,7 @@ pub(super) async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Fa
         super::create(&mut admin, prefix.clone(), retention, revision).await?;
     }
     eprintln!(
-        "rangedb-cli: warning: users and roles are not copied; create them {}. Until `etcdctl auth enable`, every client can read and change all keys of the store, unless its port requires the cluster's credentials",
+        "rangedb-cli: warning: users and roles are not copied; create them {}. If the etcd port asks for the cluster's logins, those work instead. Otherwise every client can read and change all keys until `etcdctl auth enable`",
         if finish { "now" } else { "after --finish" }
     );
     let json =

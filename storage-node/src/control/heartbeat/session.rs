@@ -49,7 +49,7 @@ pub struct NodeInfo {
 pub enum PlacementLinkError {
     #[error("placement refused this node: {0}")]
     Refused(String),
-    #[error("placement refused this node: {0}")]
+    #[error("{0}")]
     Removed(String),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
