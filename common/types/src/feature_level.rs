@@ -21,8 +21,10 @@ impl FeatureLevel {
     pub const FIRST: Self = Self(1);
     /// The level of the release `49b7c6a0`.
     pub const SECOND: Self = Self(2);
-    /// Not released yet: its formats may still change.
+    /// The level of version 0.2.0.
     pub const THIRD: Self = Self(3);
+    /// Not released yet: its formats may still change.
+    pub const FOURTH: Self = Self(4);
 
     /// The level after this one.
     #[must_use]
@@ -65,7 +67,7 @@ pub struct SupportedLevels {
 
 impl SupportedLevels {
     /// The levels that this release supports.
-    pub const THIS_RELEASE: Self = Self { min: FeatureLevel::FIRST, max: FeatureLevel::THIRD };
+    pub const THIS_RELEASE: Self = Self { min: FeatureLevel::FIRST, max: FeatureLevel::FOURTH };
 
     #[must_use]
     pub fn contains(self, level: FeatureLevel) -> bool {
