@@ -104,6 +104,7 @@ async fn forged_raft_messages_neither_end_a_node_nor_remove_its_replica() -> Res
         let frame = wire::RaftMessages {
             hello: Some(hello.clone()),
             messages: vec![message],
+            support: Some(wire::SupportHeader::default()),
             ..Default::default()
         };
         let mut rpc = RaftTransportClient::new(channel.clone());

@@ -13,8 +13,9 @@ use tokio::time::timeout;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl PlacementClient {
-    /// Checks the releases of all running processes, until that has succeeded once. Above the first feature level the
-    /// cluster has no such process. If the leader does not answer, the check passes, and the next call repeats it.
+    /// Checks the releases of all running processes, until that has succeeded once. A cluster above the levels of the
+    /// skipped releases has no such process. If the leader does not answer, the check passes, and the next call repeats
+    /// it.
     ///
     /// # Errors
     /// This process must end.
@@ -23,7 +24,7 @@ impl PlacementClient {
         leader: &Leader,
         levels: &FeatureGate,
     ) -> Result<(), SkippedRelease> {
-        if levels.cluster().target > FeatureLevel::FIRST
+        if levels.cluster().target > FeatureLevel::NEWEST_SKIPPED
             || self.has_checked_releases.load(Ordering::Relaxed)
         {
             return Ok(());

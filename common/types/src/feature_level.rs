@@ -25,6 +25,8 @@ impl FeatureLevel {
     pub const THIRD: Self = Self(3);
     /// Not released yet: its formats may still change.
     pub const FOURTH: Self = Self(4);
+    /// The level of the newest release that cannot run beside this one.
+    pub const NEWEST_SKIPPED: Self = Self::SECOND;
 
     /// The level after this one.
     #[must_use]
@@ -87,10 +89,14 @@ impl SupportedLevels {
     /// Checks that this release can run beside `process`, whose newest level is `max`.
     ///
     /// # Errors
-    /// `SkippedRelease` if that process is of `c098985`, the only release that ends at the first level.
+    /// `SkippedRelease` if that process is of `c098985` or `49b7c6a0`, and another release lies between the two.
     pub fn check_peer(self, process: &str, max: FeatureLevel) -> Result<(), SkippedRelease> {
-        if max == FeatureLevel::FIRST && self.max > FeatureLevel::SECOND {
-            return Err(SkippedRelease { process: process.to_owned() });
+        if max <= FeatureLevel::NEWEST_SKIPPED && self.max > max.next() {
+            let (release, steps) = match max {
+                FeatureLevel::SECOND => ("49b7c6a0", "0.2.0 first"),
+                _ => ("c098985", "49b7c6a0 first and then to 0.2.0"),
+            };
+            return Err(SkippedRelease { process: process.to_owned(), release, steps });
         }
         Ok(())
     }
@@ -123,16 +129,19 @@ pub struct UnsupportedLevel {
     pub supported: SupportedLevels,
 }
 
-/// A process of the cluster is two releases older than this one. The releases are named by their commits, because both
-/// older ones have the version 0.1.0.
+/// A process of the cluster is at least two releases older than this one. The releases before 0.2.0 are named by their
+/// commits, because they all have the version 0.1.0.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{process} runs the release c098985, which cannot run beside version {}; upgrade all processes to the release \
-     49b7c6a0 first, or stop all of them and then start the new version",
+    "{process} runs the release {release}, which cannot run beside version {}; upgrade all processes to the release \
+     {steps}, or stop all of them and then start the new version",
     env!("CARGO_PKG_VERSION")
 )]
 pub struct SkippedRelease {
     pub process: String,
+    release: &'static str,
+    /// The releases through which a rolling upgrade leads.
+    steps: &'static str,
 }
 
 /// The feature levels of a cluster.
@@ -242,9 +251,13 @@ mod tests {
         let this = SupportedLevels::THIS_RELEASE;
         let text = this.check_peer("node 2", FeatureLevel::FIRST).unwrap_err().to_string();
         assert!(text.starts_with("node 2 runs the release c098985"), "{text}");
-        assert!(text.contains("49b7c6a0 first"), "{text}");
-        assert_eq!(this.check_peer("node 2", SECOND), Ok(()));
-        let previous = SupportedLevels { max: SECOND, ..this };
-        assert_eq!(previous.check_peer("node 2", FeatureLevel::FIRST), Ok(()));
+        assert!(text.contains("49b7c6a0 first and then to 0.2.0"), "{text}");
+        let text = this.check_peer("node 2", SECOND).unwrap_err().to_string();
+        assert!(text.starts_with("node 2 runs the release 49b7c6a0"), "{text}");
+        assert!(text.contains("to the release 0.2.0 first, or stop"), "{text}");
+        assert_eq!(this.check_peer("node 2", FeatureLevel::THIRD), Ok(()));
+        let previous = SupportedLevels { max: FeatureLevel::THIRD, ..this };
+        assert_eq!(previous.check_peer("node 2", SECOND), Ok(()));
+        assert!(previous.check_peer("node 2", FeatureLevel::FIRST).is_err());
     }
 }

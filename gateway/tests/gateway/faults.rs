@@ -10,7 +10,6 @@ use rangedb_proto::internal::v1::node_error::{
 };
 use rangedb_service::{Bytes, Period};
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -76,9 +75,8 @@ async fn a_hanging_node_does_not_use_up_the_deadline() {
     server.shutdown().await.unwrap();
 }
 
-/// A gateway for nodes of the newest release, and its client. No attempt times out before the test does.
+/// A gateway and its client. No attempt times out before the test does.
 async fn without_timeouts(fake: &Fake) -> (rangedb_gateway::Server, rangedb_client::Client) {
-    fake.store.is_newest_release.store(true, Ordering::SeqCst);
     let mut settings = fake.settings();
     (settings.attempt_timeout, settings.stall_timeout) = (Period(3 * LIMIT), Period(3 * LIMIT));
     let server = fake.gateway(settings).await;

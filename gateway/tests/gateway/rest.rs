@@ -47,7 +47,7 @@ async fn a_value_is_written_read_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_increment_at_a_node_of_an_older_release_asks_for_the_upgrade() {
+async fn an_increment_below_its_feature_level_asks_for_the_upgrade() {
     let fake = Fake::start(1).await;
     let server = fake.gateway(fake.settings()).await;
     let refused = send(&server, "POST /increment/a", &[], b"").await;

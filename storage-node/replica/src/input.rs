@@ -54,11 +54,6 @@ pub enum Input {
         frozen: bool,
     },
     Unreachable(ReplicaId),
-    /// A leader on a node of the previous release became quiescent.
-    Quiesce {
-        from: ReplicaId,
-        point: QuiescePoint,
-    },
     SnapshotSent {
         to: ReplicaId,
         installed: bool,
@@ -81,13 +76,4 @@ pub enum Notice {
     Commit(LogPosition),
     /// The leader of this term has no lease that counts the follower, and will have none. It must not be lost either.
     Release { term: u64 },
-    /// For a follower on a node of the previous release.
-    Quiesce(QuiescePoint),
-}
-
-/// The leader's term and last index when it became quiescent. Followers at another point stay active.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct QuiescePoint {
-    pub term: u64,
-    pub index: u64,
 }

@@ -39,7 +39,7 @@ pub use self::apply_queue::ApplyBudget;
 pub use self::core::{Effects, InvalidMessage, Persisted, Replica};
 pub use self::error::{ProposeError, ReadError};
 pub use self::halt::Halt;
-pub use self::input::{Input, Notice, QuiescePoint};
+pub use self::input::{Input, Notice};
 pub use self::options::ReplicaOptions;
 pub use self::written_keys::WrittenKeys;
 

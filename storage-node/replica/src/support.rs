@@ -96,8 +96,6 @@ fn micros(time: MonotonicTime) -> u64 {
 /// What a node knows about one other node.
 #[derive(Default)]
 struct Peer {
-    /// Its frames have no support: it runs the previous release.
-    is_previous_release: bool,
     /// The stream, the process and the newest round for which `promise` was given.
     requested: (StreamId, u64, u64),
     promise: Option<Arc<Support>>,
@@ -121,14 +119,13 @@ impl Peer {
     /// When frames last travelled in both directions.
     fn last_contact(&self) -> Option<MonotonicTime> {
         let (heard, _) = self.heard?;
-        if self.is_previous_release { Some(heard) } else { Some(heard.min(self.granted?.1)) }
+        Some(heard.min(self.granted?.1))
     }
 }
 
 /// The state of another node, as far as the replicas of this node depend on it. They are woken when it changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeStatus {
-    pub is_previous_release: bool,
     /// It begins rounds, and returns those of this node.
     pub is_reachable: bool,
     /// It was unreachable for a little longer than [`ReplicaOptions::peer_down_after`], so its replicas count as down.
@@ -220,7 +217,6 @@ impl SupportTable {
     ) -> ReceivedFrame {
         let State { round, last_epoch, peers } = &mut *self.state.lock();
         let peer = peers.entry(from).or_default();
-        peer.is_previous_release = false;
         let (known_stream, known_process, known_round) = peer.requested;
         let is_same_stream = (known_stream, known_process) == (stream, header.process_id);
         if !is_same_stream {
@@ -264,19 +260,6 @@ impl SupportTable {
         })
     }
 
-    /// Handles a frame of the previous release, which counts like a round (`core/previous_release.rs`).
-    pub fn receive_without_header(&self, (from, stream): (NodeId, StreamId), now: MonotonicTime) {
-        let State { last_epoch, peers, .. } = &mut *self.state.lock();
-        let peer = peers.entry(from).or_default();
-        peer.is_previous_release = true;
-        end_support(peer.support.take());
-        if peer.requested.0 != stream {
-            peer.retire_promise();
-        }
-        peer.requested = (stream, 0, 0);
-        promise(peer, last_epoch, self.options.election_timeout().max(LEASE_PROMISE_MAX), now);
-    }
-
     /// Begins a new epoch for a node, so that all bindings to it end with the present promise.
     pub(crate) fn renew_epoch(&self, node_id: NodeId) {
         if let Some(peer) = self.state.lock().peers.get_mut(&node_id) {
@@ -315,12 +298,11 @@ impl SupportTable {
     pub fn status(&self, node_id: NodeId, now: MonotonicTime) -> NodeStatus {
         let mut state = self.state.lock();
         let peer = state.peers.entry(node_id).or_default();
-        let returns_rounds = peer.is_previous_release
-            || peer.granted.is_some_and(|(_, at)| now.since(at) < self.options.election_timeout());
+        let returns_rounds =
+            peer.granted.is_some_and(|(_, at)| now.since(at) < self.options.election_timeout());
         let is_reachable = returns_rounds && peer.heard.is_some_and(|(_, until)| now < until);
         let silence = now.since(peer.last_contact().unwrap_or(self.started));
         NodeStatus {
-            is_previous_release: peer.is_previous_release,
             is_reachable,
             is_down: !is_reachable && silence > self.options.peer_down_after + LEASE_PROMISE_MAX,
             promised: peer.promise.as_ref().filter(|it| it.is_valid(now)).map(|it| it.epoch),

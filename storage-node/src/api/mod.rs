@@ -31,7 +31,6 @@ use futures::stream::BoxStream;
 use rangedb_host::{blocking, catch_panic};
 use rangedb_multiraft::store::consistency_checks::ChecksumResult;
 use rangedb_multiraft::store::{ProposeError, ReplicaHandle, Store};
-use rangedb_multiraft::transport::{NodeIdentity, check_hello};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_server::Node;
 use rangedb_types::{RangeId, Span, Timestamp};
@@ -54,7 +53,6 @@ pub struct NodeService {
     pub detector: Arc<Detector>,
     pub abandoned: Arc<Abandoned>,
     pub reclaimer: Arc<Reclaimer>,
-    pub identity: NodeIdentity,
 }
 
 impl NodeService {
@@ -130,17 +128,6 @@ impl Node for NodeService {
         request: Request<Streaming<wire::WaitForReport>>,
     ) -> Result<Response<Self::DetectDeadlocksStream>, Status> {
         Ok(Response::new(self.detector.serve(request.into_inner())?))
-    }
-
-    async fn push_closed_timestamps(
-        &self,
-        request: Request<wire::ClosedTimestamps>,
-    ) -> Result<Response<wire::ClosedTimestampsAck>, Status> {
-        let message = request.into_inner();
-        check_hello(self.identity, message.hello.as_ref())?;
-        let accepted_range_ids =
-            crate::execution::closed_timestamps::receive(&self.store, &message);
-        Ok(Response::new(wire::ClosedTimestampsAck { accepted_range_ids }))
     }
 
     async fn take_abandoned_intents(

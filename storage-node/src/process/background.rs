@@ -115,13 +115,11 @@ impl SharedParts {
     /// Returns where transactions report which other transactions they wait for.
     pub(super) fn start_execution_tasks(&self, context: &Context) -> Arc<dyn WaitForEdges> {
         let Self { store, states, background, engine_writers, connections, .. } = self;
-        let (identity, addresses) = (connections.identity, Arc::clone(&connections.addresses));
         let sender = ClosedTimestampSender::new(
             store.clone(),
             Arc::clone(states),
             self.oracle(),
-            identity,
-            addresses,
+            connections.identity.node_id,
         );
         background.run(sender.run());
         let indexes = IndexUpkeep::new(store.clone(), self.engine(), Arc::clone(&states.indexes));

@@ -82,7 +82,7 @@ fn allowed_callers(path: &str) -> ProcessKinds {
             | "NotifyChanges"
             | "Compact" => GATEWAY,
             "ReplicaChecksum" => NODE_OR_GATEWAY,
-            "DetectDeadlocks" | "PushClosedTimestamps" => STORAGE_NODE,
+            "DetectDeadlocks" => STORAGE_NODE,
             _ => ProcessKinds::NONE,
         },
         "rangedb.internal.v1.Incarnations" => PLACEMENT.and(ProcessKind::StorageNode),

@@ -34,7 +34,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tonic::Code;
 use topology::{AddressFeed, RangeFeed};
 
 /// The time limit for opening a stream, and the pauses between attempts.
@@ -129,15 +128,7 @@ impl PlacementFeed for ListingFeed {
             }
             end = FeedEnd::Interrupted;
         };
-        // A placement without this service has no jobs and no stores. After a listing, such an answer is that of
-        // another server at its address.
-        let lacks_service =
-            error.refusal().is_some_and(|status| status.code() == Code::Unimplemented);
-        if lacks_service && self.0.listing.borrow().is_none() {
-            self.0.publish(ListJobsResponse::default());
-        } else {
-            tracing::debug!(%error, "could not list the backup jobs");
-        }
+        tracing::debug!(%error, "could not list the backup jobs");
         end
     }
 }

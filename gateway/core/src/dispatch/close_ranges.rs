@@ -1,7 +1,7 @@
 //! Closes a version in many ranges with one request to each node that leads some of them.
 //!
 //! There is one attempt, and a failure is no error: the caller reads the history of the ranges that were not proven
-//! unchanged, with all the rules for retries. Nodes of older releases prove none.
+//! unchanged, with all the rules for retries.
 
 use super::Dispatcher;
 use crate::admission::Origin;

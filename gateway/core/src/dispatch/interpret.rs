@@ -19,8 +19,6 @@ use std::sync::Arc;
 /// Larger values are omitted from errors: gRPC sends errors in headers, which clients limit to 8 to 16 KiB in total.
 const ERROR_VALUE_BYTES_MAX: usize = rangedb_proto::error::DETAIL_BYTES_MAX;
 
-/// How nodes of feature level 1 refuse an operation that they do not know.
-const UNKNOWN_OPERATION: &str = "the request has no operation";
 /// How the refusal of a version begins that the oracle has not reached.
 const FUTURE_VERSION: &str = "the read version is in the future";
 
@@ -151,14 +149,6 @@ fn interpret_error(
         Some(Kind::ReadOnly(guard)) if guard.temporary => Failure::PrefixClosed { message },
         Some(Kind::ReadOnly(_)) => Failure::ReadOnly { message },
         Some(Kind::IncrementRefused(refused)) => increment_refused(refused.reason(), message),
-        Some(Kind::Invalid(_))
-            if matches!(operation, Operation::Increment(..)) && message == UNKNOWN_OPERATION =>
-        {
-            increment_refused(Reason::LevelInactive, message)
-        }
-        Some(Kind::Invalid(_)) if matches!(operation, Operation::Query(_)) => {
-            query_refused(message)
-        }
         Some(Kind::Invalid(_)) => Failure::Invalid { field: "request", message },
         Some(Kind::Fenced(_)) => Failure::Fenced { message },
         Some(Kind::StorageFull(_)) => Failure::StorageFull { message },
@@ -182,14 +172,6 @@ fn condition_failed(current: Option<NodeValue>) -> Failure {
             (if fits { detached(&value) } else { Bytes::new() }, Timestamp(version))
         });
     Failure::ConditionFailed { current }
-}
-
-fn query_refused(message: String) -> Failure {
-    if message != UNKNOWN_OPERATION {
-        return Failure::Invalid { field: "request", message };
-    }
-    let message = "a storage node runs a release without queries; upgrade all processes";
-    Failure::NotAvailable { feature: "query", message: message.to_owned() }
 }
 
 fn increment_refused(reason: Reason, message: String) -> Failure {

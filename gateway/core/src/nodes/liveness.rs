@@ -11,8 +11,8 @@ const SILENT_AFTER: Duration = Duration::from_millis(700);
 /// The state of one stream.
 #[derive(Default)]
 pub(super) struct Liveness {
-    /// Nodes of older releases send no signs of life, and never count as silent.
-    sends_signs: bool,
+    /// A message has arrived. The time in which a stream opens does not count as silence.
+    is_open: bool,
     /// Since when the node owes an answer and has sent nothing.
     awaited_since: Option<Instant>,
     /// A request has ended without an answer since then.
@@ -24,8 +24,8 @@ impl Liveness {
         self.awaited_since.get_or_insert(now);
     }
 
-    pub(super) fn record_message(&mut self, is_sign: bool, owes_answers: bool, now: Instant) {
-        self.sends_signs |= is_sign;
+    pub(super) fn record_message(&mut self, owes_answers: bool, now: Instant) {
+        self.is_open = true;
         self.awaited_since = owes_answers.then_some(now);
         self.has_unanswered = false;
     }
@@ -36,7 +36,7 @@ impl Liveness {
 
     /// True if other replicas should be asked.
     pub(super) fn is_silent(&self, now: Instant) -> bool {
-        self.sends_signs && self.has_waited(SILENT_AFTER, now)
+        self.is_open && self.has_waited(SILENT_AFTER, now)
     }
 
     /// True if the stream should be replaced.
@@ -59,13 +59,13 @@ mod tests {
         let at = |ms| start + Duration::from_millis(ms);
         let mut node = Liveness::default();
         node.record_request(at(0));
-        assert!(!node.is_silent(at(60_000)), "it has never sent a sign");
-        node.record_message(true, false, at(100));
+        assert!(!node.is_silent(at(60_000)), "the stream is not open yet");
+        node.record_message(false, at(100));
         assert!(!node.is_silent(at(60_000)), "it owes nothing");
         node.record_request(at(1_000));
         node.record_request(at(1_600));
         assert!(!node.is_silent(at(1_700)) && node.is_silent(at(1_701)));
-        node.record_message(true, true, at(1_800));
+        node.record_message(true, at(1_800));
         assert!(!node.is_silent(at(2_500)) && node.is_silent(at(2_501)));
         let timeout = Duration::from_secs(1);
         assert!(!node.is_stalled(timeout, at(60_000)), "its requests may still be answered");

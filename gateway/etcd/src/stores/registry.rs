@@ -6,13 +6,9 @@ use rangedb_placement_client::{AdminRpc, PlacementClient, PlacementError};
 use rangedb_proto::internal::v1::AddEtcdStoreRequest;
 use rangedb_proto::v1::{EtcdStore, ListEtcdStoresRequest, RemoveEtcdStoreRequest};
 use tokio::time::Instant;
-use tonic::Code;
 
 fn failure(error: PlacementError) -> Failure {
     match error.refusal() {
-        Some(status) if status.code() == Code::Unimplemented => super::refused(
-            "etcd stores need feature level 2; finish the upgrade of the cluster first".to_owned(),
-        ),
         Some(status) => {
             Failure::ChangeRefused { code: status.code(), message: status.message().to_owned() }
         }
@@ -29,10 +25,6 @@ pub async fn list(
         |mut rpc: AdminRpc| async move { rpc.list_etcd_stores(ListEtcdStoresRequest {}).await };
     match placement.call_admin(list, deadline).await {
         Ok(listed) => Ok(listed.stores),
-        // A member of an older release has none.
-        Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
-            Ok(Vec::new())
-        }
         Err(error) => Err(Failure::PlacementUnavailable { why: error.to_string() }),
     }
 }

@@ -58,12 +58,7 @@ pub(super) async fn span_matches(
 
 /// The number of entries of a page, if the puts begin with them.
 fn matching_puts(page: &NodeScanResult, puts: &[(&Bytes, &Bytes)]) -> Option<usize> {
-    // A node of an older release returns the entries.
-    let entries = page.entries.iter().map(|entry| (&entry.key, &entry.value));
-    let (count, stored) = match page.checksum {
-        Some(checksum) => (usize::try_from(page.count).ok()?, checksum),
-        None => (entries.len(), checksum::of_entries(entries)),
-    };
+    let (count, stored) = (usize::try_from(page.count).ok()?, page.checksum?);
     (checksum::of_entries(puts.get(..count)?.iter().copied()) == stored).then_some(count)
 }
 
@@ -93,10 +88,9 @@ pub(super) async fn compare_keys(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_proto::internal::v1::NodeEntry;
 
     #[test]
-    fn pages_of_new_and_old_nodes_match_only_with_the_same_keys_and_values() {
+    fn pages_match_only_with_the_same_keys_and_values() {
         let puts =
             [("a", "12"), ("b", "")].map(|(key, value)| (Bytes::from(key), Bytes::from(value)));
         let puts = puts.each_ref().map(|(key, value)| (key, value));
@@ -111,18 +105,8 @@ mod tests {
         ] {
             let (count, checksum) =
                 (stored.len() as u64, Some(checksum::of_entries(stored.clone())));
-            let new = NodeScanResult { count, checksum, ..NodeScanResult::default() };
-            let entries = stored.iter().map(|&(key, value)| NodeEntry {
-                key: key.into(),
-                value: value.into(),
-                ..NodeEntry::default()
-            });
-            let old = NodeScanResult { entries: entries.collect(), ..NodeScanResult::default() };
-            assert_eq!(
-                [new, old].map(|page| matching_puts(&page, &puts)),
-                [expected; 2],
-                "{stored:?}"
-            );
+            let page = NodeScanResult { count, checksum, ..NodeScanResult::default() };
+            assert_eq!(matching_puts(&page, &puts), expected, "{stored:?}");
         }
     }
 }

@@ -11,7 +11,6 @@ use rangedb_types::{Span, Timestamp};
 use std::ops::Deref;
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::Code;
 
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The part of the byte limit of a key space that placement divides among the nodes.
@@ -106,16 +105,7 @@ impl Jobs {
         let followed = self.call(request, |rpc, it| async move {
             rpc.max_decoding_message_size(usize::MAX).follow_metadata(it).await
         });
-        match followed.await {
-            // A member without this call does not support the feature level either.
-            Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
-                Ok(wire::FollowMetadataResponse {
-                    version: self.now().await?.0,
-                    ..Default::default()
-                })
-            }
-            followed => Ok(followed?),
-        }
+        Ok(followed.await?)
     }
 
     /// Adds all but the key spaces, which it returns.
@@ -132,35 +122,24 @@ impl Jobs {
         Ok(imported.await?)
     }
 
-    /// Returns what was left out. A placement that is too old has no users of stores.
+    /// Returns what was left out.
     pub(super) async fn import_store_users(
         &self,
         request: wire::ImportStoreUsersRequest,
     ) -> Result<Vec<String>, JobError> {
-        match self
-            .call(request, |mut rpc, it| async move { rpc.import_store_users(it).await })
-            .await
-        {
-            Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
-                Ok(Vec::new())
-            }
-            imported => Ok(imported?.skipped),
-        }
+        let imported =
+            self.call(request, |mut rpc, it| async move { rpc.import_store_users(it).await });
+        Ok(imported.await?.skipped)
     }
 
-    /// The stores of the etcd API in a portable snapshot. None if placement is too old to read it.
+    /// The stores of the etcd API in a portable snapshot.
     pub(super) async fn read_etcd_stores(
         &self,
         snapshot: bytes::Bytes,
     ) -> Result<Vec<EtcdStore>, JobError> {
         let request = wire::MetadataBytes { snapshot };
-        match self.call(request, |mut rpc, it| async move { rpc.read_etcd_stores(it).await }).await
-        {
-            Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
-                Ok(Vec::new())
-            }
-            read => Ok(read?.stores),
-        }
+        let read = self.call(request, |mut rpc, it| async move { rpc.read_etcd_stores(it).await });
+        Ok(read.await?.stores)
     }
 
     /// Returns when every storage node that is up follows the rules.

@@ -67,12 +67,7 @@ async fn has_guard(run: &Run) -> Result<bool, JobError> {
     let request = CheckWriteGuardsRequest {};
     let check =
         run.jobs.call(request, |mut rpc, it| async move { rpc.check_write_guards(it).await });
-    match check.await {
-        Err(error) if error.refusal().is_some_and(|it| it.code() == tonic::Code::Unimplemented) => {
-            Ok(false)
-        }
-        checked => Ok(checked?.guarded_job_ids.contains(&run.job.id)),
-    }
+    Ok(check.await?.guarded_job_ids.contains(&run.job.id))
 }
 
 /// Waits for the writes that have passed before the guard. Each range has its own time limit.

@@ -9,7 +9,6 @@ use rangedb_proto::v1::{Eviction, Keyspace};
 use rangedb_types::Span;
 use serde::de::DeserializeOwned;
 use std::ops::Deref;
-use tonic::Code;
 
 /// The cluster as links and exports see it.
 #[derive(Clone)]
@@ -80,13 +79,7 @@ impl Replication {
         let request = wire::ListReplicationRequest { credentials_of };
         let listed =
             self.call(request, |mut rpc, it| async move { rpc.list_replication(it).await });
-        match listed.await {
-            // A member without this call has no links.
-            Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
-                Ok(Stored::default())
-            }
-            listed => Stored::decode(listed?),
-        }
+        Stored::decode(listed.await?)
     }
 
     /// Returns what is stored after the change; for a claim, with the credentials of the link.
@@ -96,13 +89,6 @@ impl Replication {
         let request = wire::ChangeReplicationRequest { change, credentials_of };
         let changed =
             self.call(request, |mut rpc, it| async move { rpc.change_replication(it).await });
-        match changed.await {
-            Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
-                Err(LinkError::refused(
-                    "replication needs feature level 2; finish the upgrade with `admin upgrade finalise` first",
-                ))
-            }
-            changed => Stored::decode(changed?),
-        }
+        Stored::decode(changed.await?)
     }
 }

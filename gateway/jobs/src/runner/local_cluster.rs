@@ -34,7 +34,6 @@ pub struct LocalCluster {
 pub struct Listing {
     /// Ordered by id.
     pub jobs: Vec<Job>,
-    /// Empty from a placement of an earlier release.
     pub encrypted_job_ids: Vec<u64>,
     pub stores: Vec<EtcdStore>,
     pub links: Vec<Link>,

@@ -103,8 +103,7 @@ fn figures_json(kind: ServerKind, report: &ProcessReport) -> Value {
     let results = served().flat_map(|it| &it.results);
     let failures = results.filter(|(result, _)| FAILURES.contains(&result.as_str()));
     json!({
-        // Earlier releases do not name their process.
-        "process": if report.process.is_empty() { &report.instance } else { &report.process },
+        "process": report.process,
         "release": report.software_version,
         "is_ready": report.not_ready.is_none(),
         "is_encrypted": report.encryption.is_some(),

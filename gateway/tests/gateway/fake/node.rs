@@ -4,11 +4,11 @@ use super::store::{Fault, Store, invalid, refusal};
 use futures::stream::{BoxStream, StreamExt as _};
 use rangedb_proto::internal::v1::node_server::{Node, NodeServer};
 use rangedb_proto::internal::v1::{
-    ChangedSpans, ClosedTimestamps, ClosedTimestampsAck, CompactRequest, CompactResponse,
-    DataRequest, DataRequests, DataResponse, DataResponses, DeadlockFound, NotifyChangesRequest,
-    ReclaimRequest, ReclaimResponse, ReplicaChecksumRequest, ReplicaChecksumResponse,
-    StartConsistencyCheckRequest, StartConsistencyCheckResponse, TakeAbandonedIntentsRequest,
-    TakeAbandonedIntentsResponse, WaitForReport,
+    ChangedSpans, CompactRequest, CompactResponse, DataRequest, DataRequests, DataResponse,
+    DataResponses, DeadlockFound, NotifyChangesRequest, ReclaimRequest, ReclaimResponse,
+    ReplicaChecksumRequest, ReplicaChecksumResponse, StartConsistencyCheckRequest,
+    StartConsistencyCheckResponse, TakeAbandonedIntentsRequest, TakeAbandonedIntentsResponse,
+    WaitForReport,
 };
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -66,13 +66,6 @@ impl Node for FakeNode {
         Err(Status::unimplemented("the fake has no deadlock detector"))
     }
 
-    async fn push_closed_timestamps(
-        &self,
-        _: Request<ClosedTimestamps>,
-    ) -> Result<Response<ClosedTimestampsAck>, Status> {
-        Err(Status::unimplemented("the fake closes no timestamps"))
-    }
-
     async fn take_abandoned_intents(
         &self,
         _: Request<TakeAbandonedIntentsRequest>,
@@ -101,7 +94,6 @@ impl Node for FakeNode {
         request: Request<Streaming<DataRequests>>,
     ) -> Result<Response<Self::DataStream>, Status> {
         let (node, store) = (self.node, Arc::clone(&self.store));
-        let sends_signs = store.is_newest_release.load(std::sync::atomic::Ordering::SeqCst);
         let sign = DataResponses { is_sign_of_life: true, ..DataResponses::default() };
         let answers = request
             .into_inner()
@@ -112,14 +104,12 @@ impl Node for FakeNode {
                 let responses = answers?.into_iter().flatten().collect();
                 Ok(DataResponses { responses, ..DataResponses::default() })
             })
-            .filter(move |message: &Result<DataResponses, Status>| {
+            .filter(|message: &Result<DataResponses, Status>| {
                 let is_empty = message.as_ref().is_ok_and(|it| it.responses.is_empty());
-                std::future::ready(!(sends_signs && is_empty))
+                std::future::ready(!is_empty)
             })
             .take_until(self.cancel.clone().cancelled_owned());
-        Ok(Response::new(
-            futures::stream::iter(sends_signs.then_some(Ok(sign))).chain(answers).boxed(),
-        ))
+        Ok(Response::new(futures::stream::iter([Ok(sign)]).chain(answers).boxed()))
     }
 
     async fn replica_checksum(

@@ -62,8 +62,6 @@ pub struct Store {
     pub placement_down: AtomicBool,
     /// Placement answers all calls but those for backup jobs.
     pub jobs_down: AtomicBool,
-    /// Nodes greet with a sign of life and then send nothing but answers, and they plan queries.
-    pub is_newest_release: AtomicBool,
     pub addresses: watch::Sender<wire::NodeAddresses>,
     pub changes: watch::Sender<wire::RangeChanges>,
     nodes: u64,
@@ -83,7 +81,6 @@ impl Store {
             lookups: AtomicUsize::new(0),
             placement_down: AtomicBool::new(false),
             jobs_down: AtomicBool::new(false),
-            is_newest_release: AtomicBool::new(false),
             addresses: watch::channel(wire::NodeAddresses::default()).0,
             changes: watch::channel(wire::RangeChanges::default()).0,
             nodes,
@@ -241,12 +238,12 @@ impl Store {
             Operation::TransactionStep(_) | Operation::History(_) | Operation::CloseRanges(_) => {
                 refusal(Kind::Invalid(wire::node_error::Invalid::default()))
             }
-            Operation::Query(_) if self.is_newest_release.load(Ordering::SeqCst) => {
-                Answer::Query(Box::default())
-            }
-            // As a node of feature level 1 does.
-            Operation::Increment(_) | Operation::Query(_) => {
-                invalid("the request has no operation")
+            Operation::Query(_) => Answer::Query(Box::default()),
+            // As in a cluster at feature level 1.
+            Operation::Increment(_) => {
+                let mut refused = wire::node_error::IncrementRefused::default();
+                refused.set_reason(wire::node_error::increment_refused::Reason::LevelInactive);
+                refusal(Kind::IncrementRefused(refused))
             }
             Operation::CloseTimestamp(_) => {
                 Answer::CloseTimestamp(wire::NodeCloseTimestampResult { index: 0 })

@@ -116,7 +116,6 @@ fn a_removed_leader_steps_down_before_its_data_is_deleted() {
         epoch,
         span: range.span.clone(),
         message: None,
-        quiesce: None,
         support_epoch: None,
         removal_proof: Some(newer.clone()),
     });

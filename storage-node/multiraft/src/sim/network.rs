@@ -118,7 +118,6 @@ impl RaftSender for SimTransport {
                 span: (*message.span).clone(),
                 message: message.message,
                 removal_proof: message.removal_proof.map(|range| (*range).clone()),
-                quiesce: message.quiesce,
                 support_epoch: message.support_epoch,
             },
             header: None,

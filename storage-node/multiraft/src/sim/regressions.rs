@@ -506,7 +506,6 @@ fn a_replica_is_not_removed_while_it_installs_a_snapshot() {
         epoch,
         span: range.span.clone(),
         message: None,
-        quiesce: None,
         support_epoch: None,
         removal_proof: Some(RangeDescriptor { epoch, ..range }),
     });

@@ -49,7 +49,7 @@ impl SimCluster {
     /// The header of a frame that a running node sends now.
     pub(super) fn header(&mut self, at: usize, to: NodeId) -> FrameHeader {
         let node = &self.nodes[at];
-        let support = node.running.as_ref().map(|running| running.store.support().header(to));
+        let support = node.running.as_ref().expect("the node runs").store.support().header(to);
         let stream = self.streams.between(node.id, to).id;
         FrameHeader {
             from: node.id,

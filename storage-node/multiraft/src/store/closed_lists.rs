@@ -83,7 +83,7 @@ impl Store {
     }
 
     /// Adds a timestamp that is closed in one range.
-    pub fn add_closed_timestamp(&self, range_id: RangeId, timestamp: Timestamp, index: u64) {
+    fn add_closed_timestamp(&self, range_id: RangeId, timestamp: Timestamp, index: u64) {
         if let Some(handle) = self.replica(range_id) {
             let closed = ClosedTimestamp { timestamp, index };
             handle.closed_timestamps().add(closed, handle.applied_index());

@@ -61,16 +61,10 @@ impl Shared {
             self.peers.record_frame(from, now);
         }
         self.peers.set_disk_state(from, header.disk);
-        let Some(support) = &header.support else {
-            if !header.is_stalled {
-                self.support.receive_without_header((from, header.stream), now);
-            }
-            return None;
-        };
-        let frame = self.support.receive((from, header.stream), support, now);
+        let frame = self.support.receive((from, header.stream), &header.support, now);
         if frame.has_new_round {
             self.sender.request_frame(from);
-            self.warn_of_different_timeout(from, support.election_timeout_ms.into());
+            self.warn_of_different_timeout(from, header.support.election_timeout_ms.into());
         }
         if let Some(round_trip) = frame.round_trip {
             let metric = metrics::ROUND_TRIP.with_label_values(&[&from.get().to_string()]);

@@ -17,7 +17,7 @@ use rangedb_replica::command::BoundaryChange;
 use rangedb_replica::lease::Lease;
 use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_replica::proposals::{CommitReply, WriteProposal};
-use rangedb_replica::{Input, ProposeError, QuiescePoint, ReadError, WrittenKeys};
+use rangedb_replica::{Input, ProposeError, ReadError, WrittenKeys};
 use rangedb_types::{
     Epoch, MonotonicClock, RangeDescriptor, RangeId, Replica, ReplicaId, Timestamp,
 };
@@ -66,7 +66,6 @@ pub(super) struct PublishedState {
     pub last_index: u64,
     pub leadership: Option<Leadership>,
     pub lease: Lease,
-    pub quiesce_point: Option<QuiescePoint>,
     pub caught_up: Vec<ReplicaId>,
     pub down: Vec<ReplicaId>,
     pub min_match_index: u64,
@@ -123,7 +122,6 @@ impl ReplicaHandle {
                 last_index: 0,
                 leadership: None,
                 lease: Lease::default(),
-                quiesce_point: None,
                 caught_up: Vec::new(),
                 down: Vec::new(),
                 min_match_index: 0,
@@ -303,12 +301,6 @@ impl ReplicaHandle {
     /// The way to the fences and range tombstones of an engine snapshot that is taken after this call.
     pub fn index_cursor(&self) -> IndexCursor {
         self.indexes.cursor()
-    }
-
-    /// The point at which the replica is quiescent together with replicas of the previous release. Cleared before the
-    /// replica votes or sends any other message.
-    pub fn quiesce_point(&self) -> Option<QuiescePoint> {
-        self.published.read().quiesce_point
     }
 
     /// The closed timestamps of the range, as far as this replica knows them.

@@ -39,6 +39,13 @@ impl RaftInbox {
         frame: wire::RaftMessages,
     ) -> Result<(), Status> {
         let wire::RaftMessages { support, is_stalled, messages, notices, .. } = frame;
+        // The sender runs a release whose leaders take every answer for a promise, which this release does not give.
+        let Some(support) = support else {
+            metrics::DROPPED
+                .with_label_values(&[dropped::NO_SUPPORT])
+                .inc_by(messages.len() as u64);
+            return Ok(());
+        };
         let header =
             FrameHeader { from, stream, support, is_stalled, disk: disk_state(frame.disk) };
         let epoch = self.receiver.receive_header(&header);

@@ -26,4 +26,5 @@ pub(super) mod dropped {
     pub const UNREACHABLE: &str = "unreachable";
     pub const FORBIDDEN: &str = "forbidden";
     pub const MALFORMED: &str = "malformed";
+    pub const NO_SUPPORT: &str = "no_support";
 }

@@ -24,15 +24,13 @@ pub(crate) use inbox::RaftInbox;
 pub use outbox::Outbox;
 pub use reachability::ReachabilityChecker;
 pub use settings::TransportSettings;
-pub use wire::check_hello;
-pub(crate) use wire::{decode_inbound, encode_parts, hello};
+pub(crate) use wire::{check_hello, decode_inbound, encode_parts, hello};
 
 use raft::eraftpb::{Message, MessageType};
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::{
     ClosedTimestampUpdate, FolderProcess, RangeNotice, SupportHeader,
 };
-use rangedb_replica::QuiescePoint;
 use rangedb_replica::support::{StreamId, SupportEpoch};
 use rangedb_types::{
     ClusterId, DiskState, Epoch, NodeId, RangeDescriptor, RangeId, ReplicaId, Span,
@@ -58,8 +56,7 @@ impl NodeIdentity {
     }
 }
 
-/// A message to a replica on another node: exactly one of a Raft message, a removal proof or a quiesce message; with
-/// none of them it is a stale check.
+/// A message to a replica on another node: a Raft message or a removal proof. With neither it is a stale check.
 #[derive(Clone, Debug)]
 pub struct Outbound {
     pub to_node: NodeId,
@@ -72,7 +69,6 @@ pub struct Outbound {
     pub message: Option<Message>,
     /// A descriptor that shows that `to_replica` was removed, or its range merged away.
     pub removal_proof: Option<Arc<RangeDescriptor>>,
-    pub quiesce: Option<QuiescePoint>,
     /// In a follower's answer: the epoch to which it is bound.
     pub support_epoch: Option<SupportEpoch>,
 }
@@ -92,8 +88,7 @@ pub enum Attachment {
 pub struct FrameHeader {
     pub from: NodeId,
     pub stream: StreamId,
-    /// Absent in frames of the previous release.
-    pub support: Option<SupportHeader>,
+    pub support: SupportHeader,
     pub is_stalled: bool,
     pub disk: DiskState,
 }
@@ -109,7 +104,6 @@ pub struct Inbound {
     pub span: Span,
     pub message: Option<Message>,
     pub removal_proof: Option<RangeDescriptor>,
-    pub quiesce: Option<QuiescePoint>,
     /// For a leader's message the epoch in which it has arrived, for a follower's answer the one that it names.
     pub support_epoch: Option<SupportEpoch>,
 }
@@ -131,7 +125,7 @@ impl Inbound {
 
     /// True for a stale check: a replica asks whether it is still a member of its range (TiKV has the same term).
     pub const fn is_stale_check(&self) -> bool {
-        self.message.is_none() && self.removal_proof.is_none() && self.quiesce.is_none()
+        self.message.is_none() && self.removal_proof.is_none()
     }
 }
 

@@ -55,9 +55,13 @@ fn outbound(message: Message) -> Outbound {
         span: Arc::new(Span { start: b"a".to_vec(), end: b"m".to_vec() }),
         message: Some(message),
         removal_proof: None,
-        quiesce: None,
         support_epoch: None,
     }
+}
+
+fn frame(hello: Option<wire::RaftHello>, messages: Vec<wire::RaftMessage>) -> wire::RaftMessages {
+    let support = Some(wire::SupportHeader::default());
+    wire::RaftMessages { hello, messages, support, ..Default::default() }
 }
 
 struct Receiver(mpsc::UnboundedSender<Inbound>);
@@ -211,15 +215,27 @@ async fn messages_that_must_not_be_sent_are_dropped() {
     let channel = endpoint.connect().await.expect("connects");
     let messages = [MessageType::MsgPropose, MessageType::MsgHeartbeatResponse]
         .map(|kind| super::wire::encode(&outbound(message(kind, 4)), ONE));
-    let frame = wire::RaftMessages {
-        hello: Some(super::hello(identity(ONE), TWO)),
-        messages: messages.to_vec(),
-        ..Default::default()
-    };
+    let frame = frame(Some(super::hello(identity(ONE), TWO)), messages.to_vec());
     RaftTransportClient::new(channel).raft(stream::iter([frame])).await.expect("taken");
     let kind = node.next().await.message.expect("a message").get_msg_type();
     assert_eq!(kind, MessageType::MsgHeartbeatResponse);
     outbox.stop().await;
+    node.stop().await;
+}
+
+/// A leader of the release 49b7c6a0 would take the answer to its heartbeat for a promise, and extend its lease.
+#[tokio::test]
+async fn a_frame_without_support_is_dropped() {
+    let mut node = Node::start(identity(TWO), "127.0.0.1:0").await;
+    let endpoint = grpc::endpoint(&node.address.to_string()).expect("an address");
+    let channel = endpoint.connect().await.expect("connects");
+    let heartbeat = |index| {
+        vec![super::wire::encode(&outbound(message(MessageType::MsgHeartbeat, index)), ONE)]
+    };
+    let first = frame(Some(super::hello(identity(ONE), TWO)), heartbeat(1));
+    let frames = [wire::RaftMessages { support: None, ..first }, frame(None, heartbeat(2))];
+    RaftTransportClient::new(channel).raft(stream::iter(frames)).await.expect("taken");
+    assert_eq!(node.next().await.message.expect("a message").index, 2);
     node.stop().await;
 }
 
@@ -230,7 +246,7 @@ async fn streams_of_other_clusters_and_for_other_nodes_are_rejected() {
     let channel = endpoint.connect().await.expect("connects");
     let refuse = async |hello: Option<wire::RaftHello>, from: NodeId| {
         let message = super::wire::encode(&outbound(message(MessageType::MsgHeartbeat, 1)), from);
-        let frame = wire::RaftMessages { hello, messages: vec![message], ..Default::default() };
+        let frame = frame(hello, vec![message]);
         let mut client = RaftTransportClient::new(channel.clone());
         client.raft(stream::iter([frame])).await.expect_err("refused").code()
     };

@@ -6,7 +6,6 @@ use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use rangedb_proto::convert::Malformed;
 use rangedb_proto::internal::v1 as wire;
-use rangedb_replica::QuiescePoint;
 use rangedb_replica::support::SupportEpoch;
 use rangedb_types::{NodeId, RangeDescriptor, RangeId, ReplicaId, Span};
 use tonic::Status;
@@ -28,7 +27,7 @@ pub(crate) fn hello(identity: NodeIdentity, to: NodeId) -> wire::RaftHello {
 ///
 /// # Errors
 /// The sender belongs to another cluster, or the stream was meant for another node.
-pub fn check_hello(
+pub(crate) fn check_hello(
     identity: NodeIdentity,
     hello: Option<&wire::RaftHello>,
 ) -> Result<NodeId, Status> {
@@ -74,8 +73,6 @@ pub(super) fn encode(outbound: &Outbound, from_node: NodeId) -> wire::RaftMessag
     message.epoch = Some(outbound.epoch.into());
     message.start = outbound.span.start.clone().into();
     message.end = outbound.span.end.clone().into();
-    message.quiesce =
-        outbound.quiesce.map(|point| wire::QuiescePoint { term: point.term, index: point.index });
     message.support_epoch = outbound.support_epoch.map_or(0, |epoch| epoch.0.get());
     message.removal_proof = outbound.removal_proof.as_deref().map(Into::into);
     message
@@ -123,7 +120,6 @@ pub(crate) fn decode_inbound(
         span,
         message: decode_message(message)?,
         removal_proof,
-        quiesce: message.quiesce.map(|point| QuiescePoint { term: point.term, index: point.index }),
         support_epoch: SupportEpoch::from_wire(message.support_epoch),
     })
 }

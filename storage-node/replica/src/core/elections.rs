@@ -54,10 +54,6 @@ impl Replica {
         self.elections.started_without_log = true;
     }
 
-    fn is_promised(&self, now: MonotonicTime) -> bool {
-        self.elections.binding.is_some() || self.previous_release.is_promised(now)
-    }
-
     /// True if the message asks for a vote, or asks this replica to campaign, and must be ignored.
     pub(super) fn must_ignore_candidate(&self, message: &Message, now: MonotonicTime) -> bool {
         let is_timeout_now = match message.get_msg_type() {
@@ -69,7 +65,7 @@ impl Replica {
         self.must_not_vote(now)
             || (is_timeout_now && cannot_lead)
             || self.may_lack_lost_entries(message)
-            || self.would_break_promise(message, now)
+            || self.would_break_promise(message)
     }
 
     /// True while the replica may have forgotten a promise or an acknowledged entry.
@@ -92,7 +88,7 @@ impl Replica {
         );
     }
 
-    fn would_break_promise(&self, message: &Message, now: MonotonicTime) -> bool {
+    fn would_break_promise(&self, message: &Message) -> bool {
         let is_vote_request = matches!(
             message.get_msg_type(),
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
@@ -101,14 +97,14 @@ impl Replica {
         is_vote_request
             && message.term >= self.term()
             && message.context != CAMPAIGN_TRANSFER
-            && self.is_promised(now)
+            && self.elections.binding.is_some()
     }
 
     /// True if the next tick has to be skipped, because it would start an election.
     pub(super) fn must_not_campaign(&self, now: MonotonicTime) -> bool {
         let raft = &self.node.raft;
         let would_campaign = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        let has_promised = would_campaign && self.is_promised(now);
+        let has_promised = would_campaign && self.elections.binding.is_some();
         !self.is_leader() && (self.is_in_start_up_silence(now) || has_promised)
     }
 

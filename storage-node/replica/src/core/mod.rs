@@ -18,7 +18,6 @@ mod leader_transfer;
 mod leadership;
 mod lost_entries;
 mod message_check;
-mod previous_release;
 mod propose;
 mod quiescence;
 mod ready;
@@ -44,7 +43,6 @@ use compaction::LogRetention;
 use elections::ElectionState;
 use group_commit::GroupCommit;
 use leadership::LeadershipState;
-use previous_release::PreviousRelease;
 use quiescence::QuiescenceState;
 use raft::eraftpb::{Message, MessageType};
 use raft::{RawNode, SnapshotStatus, StateRole};
@@ -82,7 +80,6 @@ pub struct Replica {
     /// Of the node.
     support: Arc<SupportTable>,
     notices: Vec<(Member, Notice)>,
-    previous_release: PreviousRelease,
 }
 
 impl Replica {
@@ -124,7 +121,6 @@ impl Replica {
             quiescence: QuiescenceState::default(),
             support,
             notices: Vec::new(),
-            previous_release: PreviousRelease::default(),
         })
     }
 
@@ -203,7 +199,6 @@ impl Replica {
                 self.set_frozen(frozen);
                 self.handle_applied(position, descriptor, &changes);
             }
-            Input::Quiesce { from, point } => self.follow_quiesce(from, point),
             Input::Unreachable(peer) => self.node.report_unreachable(peer.get()),
             Input::SnapshotSent { to, installed } => {
                 self.log_retention.snapshots_sending.remove(&to.get());
@@ -337,7 +332,7 @@ impl Replica {
         self.assert_may_vote(vote_before, now);
     }
 
-    /// Gives the promise for a message of a leader that was stepped.
+    /// Binds this follower after a message of its leader was stepped.
     fn record_leader_contact(
         &mut self,
         (from, term): (ReplicaId, u64),
@@ -349,9 +344,8 @@ impl Replica {
             return;
         }
         self.drop_outdated_binding();
-        match support {
-            Some((node_id, epoch)) => self.bind(from, node_id, epoch),
-            None => self.previous_release.promise(now),
+        if let Some((node_id, epoch)) = support {
+            self.bind(from, node_id, epoch);
         }
     }
 

@@ -6,7 +6,7 @@
 
 use super::Replica;
 use super::rejoining::is_about_rejoining;
-use crate::input::{Input, Notice, QuiescePoint};
+use crate::input::Input;
 use crate::lease::is_majority;
 use raft::ProgressState;
 use raft::eraftpb::MessageType;
@@ -19,7 +19,7 @@ const TICKS_WITHOUT_HEARTBEATS: u32 = 2;
 pub(super) struct QuiescenceState {
     is_quiescent: bool,
     /// The number of ticks as leader since the replica was quiescent.
-    pub active_ticks: u32,
+    active_ticks: u32,
 }
 
 /// What a leader without pending work has to do for one follower.
@@ -31,8 +31,6 @@ enum FollowerNeed {
     Heartbeats,
     /// It waits without ticks once it knows the commit index.
     CommitNotice,
-    /// Its node runs the previous release.
-    Quiesce,
 }
 
 impl Replica {
@@ -62,7 +60,6 @@ impl Replica {
                 && !is_about_rejoining(message)
         });
         if !(is_late_answer && self.is_leader()) {
-            self.end_quiesce(input);
             self.wake(now);
         }
     }
@@ -101,19 +98,18 @@ impl Replica {
     }
 
     fn need_of(&self, member: &Member, now: MonotonicTime) -> FollowerNeed {
-        let node = self.support.status(member.node_id, now);
-        let complete = self.node.raft.prs().get(member.replica_id.get()).filter(|progress| {
+        let progress = self.node.raft.prs().get(member.replica_id.get());
+        let has_whole_log = progress.is_some_and(|progress| {
             progress.matched == self.last_index()
                 && progress.state != ProgressState::Snapshot
                 && progress.pending_request_snapshot == raft::INVALID_INDEX
         });
-        match complete {
-            _ if !node.is_reachable => FollowerNeed::Unreachable,
-            Some(it) if node.is_previous_release && self.is_ready_for_quiesce(it) => {
-                FollowerNeed::Quiesce
-            }
-            Some(_) if self.is_follower_bound(member.replica_id) => FollowerNeed::CommitNotice,
-            _ => FollowerNeed::Heartbeats,
+        if !self.support.status(member.node_id, now).is_reachable {
+            FollowerNeed::Unreachable
+        } else if has_whole_log && self.is_follower_bound(member.replica_id) {
+            FollowerNeed::CommitNotice
+        } else {
+            FollowerNeed::Heartbeats
         }
     }
 
@@ -128,14 +124,8 @@ impl Replica {
     fn quiesce_leader(&mut self, needs: &[(Member, FollowerNeed)]) {
         let last = self.last_position();
         for (member, need) in needs {
-            match need {
-                FollowerNeed::CommitNotice => self.notify_commit(*member, last),
-                FollowerNeed::Quiesce => {
-                    let point = QuiescePoint { term: last.term, index: last.index };
-                    self.previous_release.point = Some(point);
-                    self.notices.push((*member, Notice::Quiesce(point)));
-                }
-                FollowerNeed::Unreachable | FollowerNeed::Heartbeats => {}
+            if *need == FollowerNeed::CommitNotice {
+                self.notify_commit(*member, last);
             }
         }
         self.quiescence = QuiescenceState { is_quiescent: true, active_ticks: 0 };
@@ -158,7 +148,7 @@ impl Replica {
     }
 
     /// True if the whole log is committed and applied, and the range is not frozen.
-    pub(super) fn is_log_applied(&self) -> bool {
+    fn is_log_applied(&self) -> bool {
         let last = self.last_index();
         !self.frozen
             && !self.is_apply_blocked()

@@ -1,17 +1,18 @@
 //! Simulation: the replicas of one range run in one thread, over a simulated network and simulated disks.
 //!
-//! Time is counted in ticks and randomness comes from a seed, so a seed reproduces its run exactly. There is no support
-//! between the nodes, and thus no lease: the simulation of whole nodes in `multiraft` has both.
+//! Time is counted in ticks and randomness comes from a seed, so a seed reproduces its run exactly. Unless a test sets
+//! `has_frames`, there is no support between the nodes, and thus no lease: the simulation of whole nodes in `multiraft`
+//! has both.
 
 mod batching;
 mod commit_answers;
 mod disk;
 mod engine_stalls;
+mod frames;
 mod guards;
 mod invalid_messages;
 mod lagging_follower;
 mod lost_entries;
-mod previous_release;
 mod random_faults;
 mod read_rounds;
 mod rejoining;
@@ -21,8 +22,8 @@ use super::apply::{Applier, CommittedEntry, Outcome};
 use super::log_storage::{LogStorage, SnapshotData, SnapshotSource};
 use super::membership::conf_state;
 use super::proposals::{CommitReply, WriteProposal};
-use super::support::{StreamId, SupportTable};
-use super::{INITIAL_POSITION, Input, Notice, Replica, ReplicaOptions};
+use super::support::SupportTable;
+use super::{INITIAL_POSITION, Input, Replica, ReplicaOptions};
 use crate::error::ProposeError;
 use parking_lot::Mutex;
 use raft::eraftpb::{HardState, Message, MessageType};
@@ -77,8 +78,10 @@ struct Cluster {
     now: MonotonicTime,
     results: WriteResults,
     answered_at_commit: Arc<Mutex<Vec<u64>>>,
-    /// Running nodes exchange frames as the previous release does, so that idle ranges become quiescent.
+    /// Running nodes exchange rounds and notices, so that followers are bound and idle ranges become quiescent.
     has_frames: bool,
+    /// The number of processes that were started.
+    starts: u64,
     /// Zero unless a test sets it: most tests expect effects without a passage of time.
     batch_delay: Duration,
     /// The nodes that sync on an interval. Their timers never fire.
@@ -125,6 +128,7 @@ impl Cluster {
             results: WriteResults::default(),
             answered_at_commit: Arc::default(),
             has_frames: false,
+            starts: 0,
             batch_delay: Duration::ZERO,
             deferring: Vec::new(),
             levels: FeatureGate::default(),
@@ -177,7 +181,10 @@ impl Cluster {
         let snapshots = Box::new(self.snapshots.clone());
         let storage = LogStorage::new(ReplicaId(id), log, snapshots, state, members);
         let options = ReplicaOptions { batch_delay: self.batch_delay, sync_interval, ..options() };
-        let support = node.support.insert(Arc::new(SupportTable::new(id, options, self.now)));
+        // Support epochs are counted from the id of the process, and those of two processes must differ.
+        self.starts += 1;
+        let support = SupportTable::new(self.starts << 32, options, self.now);
+        let support = node.support.insert(Arc::new(support));
         let replica = Replica::new(
             ReplicaId(id),
             Arc::clone(&node.applier.descriptor),
@@ -315,10 +322,14 @@ impl Cluster {
     }
 
     fn deliver(&mut self, message: Message) {
-        let now = self.now;
-        let node = self.nodes.get_mut(&message.to);
-        if let Some(replica) = node.and_then(|node| node.replica.as_mut()) {
-            replica.step(Input::Message(message), now);
+        let to = message.to;
+        let input = self.input_for(message);
+        self.step_if_running(to, input);
+    }
+
+    fn step_if_running(&mut self, id: u64, input: Input) {
+        if self.nodes.get(&id).is_some_and(|node| node.replica.is_some()) {
+            self.step(id, input);
         }
     }
 
@@ -338,28 +349,11 @@ impl Cluster {
 
     fn tick(&mut self) {
         self.now = self.now + options().tick;
-        let (now, mut quiesced) = (self.now, Vec::new());
-        let running: Vec<u64> =
-            self.nodes.iter().filter(|it| it.1.replica.is_some()).map(|it| *it.0).collect();
-        for (id, node) in &mut self.nodes {
-            let (Some(replica), Some(support)) = (&mut node.replica, &node.support) else {
-                continue;
-            };
-            for from in running.iter().filter(|from| self.has_frames && *from != id) {
-                support.receive_without_header((NodeId(*from), StreamId(1)), now);
-            }
-            replica.tick(now);
-            for (member, notice) in replica.take_notices() {
-                if let Notice::Quiesce(point) = notice {
-                    quiesced.push((
-                        member.node_id.get(),
-                        Input::Quiesce { from: ReplicaId(*id), point },
-                    ));
-                }
-            }
+        if self.has_frames {
+            self.exchange_frames();
         }
-        for (to, input) in quiesced.into_iter().filter(|(to, _)| running.contains(to)) {
-            self.step(to, input);
+        for replica in self.nodes.values_mut().filter_map(|node| node.replica.as_mut()) {
+            replica.tick(self.now);
         }
     }
 

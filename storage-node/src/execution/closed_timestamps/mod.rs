@@ -2,8 +2,6 @@
 
 mod lists;
 pub mod metrics;
-mod previous_release;
 mod sender;
 
-pub use previous_release::receive;
 pub use sender::ClosedTimestampSender;

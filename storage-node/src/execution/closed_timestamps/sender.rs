@@ -5,12 +5,10 @@
 
 use super::lists::{Closed, Lists};
 use super::metrics::FollowerAges;
-use super::previous_release::PreviousRelease;
 use crate::execution::TimestampSource;
 use crate::execution::state::ExecutionStates;
 use futures::{StreamExt as _, stream};
 use rangedb_multiraft::store::{Leadership, ReplicaChanges, ReplicaHandle, Store};
-use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_replica::support::Support;
 use rangedb_types::{NodeId, RangeId, Timestamp, invariant};
 use std::collections::{BTreeMap, HashSet};
@@ -37,7 +35,6 @@ pub struct ClosedTimestampSender {
     /// The supports that were valid in the last round. The leases of all listed ranges rest on them.
     supports: BTreeMap<NodeId, Arc<Support>>,
     lists: Lists,
-    previous_release: PreviousRelease,
 }
 
 /// A range without a lease, whose leadership a quorum must confirm.
@@ -52,11 +49,10 @@ impl ClosedTimestampSender {
         store: Store,
         states: Arc<ExecutionStates>,
         timestamps: Arc<dyn TimestampSource>,
-        identity: NodeIdentity,
-        addresses: Arc<AddressBook>,
+        node_id: NodeId,
     ) -> Self {
         Self {
-            node_id: identity.node_id,
+            node_id,
             changes: store.replica_changes(),
             store,
             states,
@@ -64,7 +60,6 @@ impl ClosedTimestampSender {
             unsettled: HashSet::new(),
             supports: BTreeMap::new(),
             lists: Lists::default(),
-            previous_release: PreviousRelease::new(identity, addresses),
         }
     }
 
@@ -85,7 +80,6 @@ impl ClosedTimestampSender {
 
     /// Closes a timestamp that was fetched before the round began.
     async fn round(&mut self, version: Timestamp) {
-        self.previous_release.begin_round(&self.store, version);
         let visited = self.take_ranges_to_visit(version);
         visited.iter().for_each(|range_id| self.lists.unlist(*range_id));
         let epochs = self.supports.iter().map(|(node_id, it)| (*node_id, it.epoch().0.get()));
@@ -96,14 +90,11 @@ impl ClosedTimestampSender {
             tokio::task::consume_budget().await;
         }
         self.send(version);
-        self.previous_release.add(self.lists.listed());
         let confirmed = confirm(unconfirmed).await;
         if !confirmed.is_empty() {
             confirmed.iter().for_each(|closed| self.lists.close_once(closed));
             self.send(version);
-            self.previous_release.add(confirmed.iter());
         }
-        self.previous_release.send(&self.store).await;
     }
 
     /// The order matters. A listed range that is not returned had its lease when the supports were read, and no write at
@@ -152,8 +143,7 @@ impl ClosedTimestampSender {
             return None;
         }
         self.unsettled.insert(range_id);
-        let is_left_to_followers = self.previous_release.add_if_quiescent(&handle, &closed);
-        (!is_left_to_followers).then_some(Unconfirmed { handle, leadership, closed })
+        Some(Unconfirmed { handle, leadership, closed })
     }
 
     fn send(&mut self, version: Timestamp) {

@@ -300,7 +300,7 @@ impl Connection {
                 }
             }
             let owes_answers = state.table.load().sent > 0;
-            state.liveness.record_message(message.is_sign_of_life, owes_answers, now);
+            state.liveness.record_message(owes_answers, now);
             state.is_held_back
         };
         if is_held_back {

@@ -78,7 +78,7 @@ fn batch_requests_get_what_the_others_and_the_memory_of_the_node_leave() {
     assert_eq!(connection.take_sent().len(), 84);
     let (_, _normal) = submit(&connection, STREAM, 400);
     assert_eq!(connection.take_sent().len(), 300);
-    // As a node of the previous release does.
+    // A credit of 0 is no limit.
     grant(&connection, 0);
     assert_eq!(connection.take_sent().len(), 400);
 }
@@ -177,7 +177,7 @@ fn a_silent_node_keeps_requests_for_leaders_until_their_ranges_are_given_up() {
     let given_up = BTreeSet::from([RangeId(1)]);
     connection.give_up(&given_up, later);
     assert!(!connection.end_expired(later) && connection.ranges_in_silence(later).is_empty());
-    assert!(first.try_recv().is_err() && stale.try_recv().is_err(), "a node without signs of life");
+    assert!(first.try_recv().is_err() && stale.try_recv().is_err(), "the stream is not open yet");
 
     connection.receive(DataResponses { is_sign_of_life: true, ..DataResponses::default() });
     assert_eq!(connection.ranges_in_silence(later), [RangeId(1), RangeId(2)].into());

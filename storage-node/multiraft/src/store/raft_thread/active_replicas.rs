@@ -54,8 +54,7 @@ impl ActiveReplicas {
 
 /// The part of a node's status on which the leaders of this node depend.
 fn status_for_leaders(status: NodeStatus) -> NodeStatus {
-    let promised = status.promised.filter(|_| status.is_previous_release);
-    NodeStatus { promised, has_earlier_promise: false, ..status }
+    NodeStatus { promised: None, has_earlier_promise: false, ..status }
 }
 
 impl RaftThread {

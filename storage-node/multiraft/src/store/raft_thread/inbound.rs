@@ -45,10 +45,6 @@ impl RaftThread {
             InvalidMessage::Sender.count();
             return;
         }
-        if let Some(point) = inbound.quiesce {
-            self.step_replica(range_id, Input::Quiesce { from: inbound.from_replica, point }, now);
-            return;
-        }
         let Some(message) = &inbound.message else { return };
         let has_data = self.replicas.get(&range_id).is_some_and(|it| it.core.is_initialised());
         if !has_data && !self.prepare_receiver(&inbound, message, now) {
@@ -124,7 +120,6 @@ impl RaftThread {
             span: Arc::new(inbound.span.clone()),
             message: None,
             removal_proof: Some(proof),
-            quiesce: None,
             support_epoch: None,
         });
         // Ensures that the next pass sends it, even if this node has no replica of the range.

@@ -265,7 +265,7 @@ impl RaftThread {
             && let Some(mut driver) = self.replicas.remove(&range_id)
         {
             driver.begin_removal(&self.shared);
-            driver.take_notices(&mut self.outbound, &mut self.attachments);
+            driver.take_notices(&mut self.attachments);
         }
         self.shared.registry.write().remove(range_id);
         self.shared.damaged.remove(range_id);

@@ -272,7 +272,7 @@ impl RaftThread {
             let deferred = driver.core.take_deferred_entries(now)?;
             Self::send_entries(&self.apply_thread, range_id, deferred);
             let effects = driver.ready(&self.shared, now);
-            driver.take_notices(&mut self.outbound, &mut self.attachments);
+            driver.take_notices(&mut self.attachments);
             if !driver.core.is_quiescent() {
                 self.active_replicas.add_active(range_id);
             }

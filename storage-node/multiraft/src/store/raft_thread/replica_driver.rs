@@ -10,9 +10,7 @@ use crate::transport::{Attachment, Outbound};
 use raft::eraftpb::{Message, MessageType};
 use rangedb_proto::internal::v1::RangeNotice;
 use rangedb_replica::lease::Lease;
-use rangedb_replica::{
-    Effects, Input, Notice, Persisted, ProposeError, QuiescePoint, ReadError, Replica,
-};
+use rangedb_replica::{Effects, Input, Notice, Persisted, ProposeError, ReadError, Replica};
 use rangedb_types::{MonotonicTime, NodeId, Replica as Member, ReplicaId, Span, invariant};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -49,7 +47,6 @@ struct RaftStatus {
     last_index: u64,
     leadership: Option<Leadership>,
     lease: Lease,
-    quiesce_point: Option<QuiescePoint>,
     min_match_index: u64,
 }
 
@@ -194,21 +191,12 @@ impl ReplicaDriver {
     }
 
     /// Addresses the notices of the core. Call after the state was published.
-    pub fn take_notices(
-        &mut self,
-        out: &mut Vec<Outbound>,
-        attach: &mut Vec<(NodeId, Attachment)>,
-    ) {
+    pub fn take_notices(&mut self, attach: &mut Vec<(NodeId, Attachment)>) {
         let range_id = self.handle.range_id().get();
         for (member, notice) in self.core.take_notices() {
             let (term, commit_index) = match notice {
                 Notice::Commit(position) => (position.term, position.index),
                 Notice::Release { term } => (term, 0),
-                Notice::Quiesce(point) => {
-                    let envelope = self.envelope(member.node_id, member.replica_id);
-                    out.push(Outbound { quiesce: Some(point), ..envelope });
-                    continue;
-                }
             };
             let notice = RangeNotice { range_id, term, commit_index };
             attach.push((member.node_id, Attachment::Notice(notice)));
@@ -231,7 +219,6 @@ impl ReplicaDriver {
             span: Arc::clone(&self.span),
             message: None,
             removal_proof: None,
-            quiesce: None,
             support_epoch: None,
         }
     }
@@ -254,7 +241,6 @@ impl ReplicaDriver {
             last_index: core.last_index(),
             leadership: leadership_of(core).filter(|_| !self.is_removing),
             lease: core.lease(),
-            quiesce_point: core.quiesce_point(),
             min_match_index: core.min_match_index(),
         };
         if self.published == now {
@@ -281,7 +267,6 @@ impl ReplicaDriver {
             published.last_index = now.last_index;
             published.leadership = now.leadership;
             published.lease = now.lease.clone();
-            published.quiesce_point = now.quiesce_point;
             if !now.is_leader {
                 (published.caught_up, published.down) = (Vec::new(), Vec::new());
                 published.follower_lag = 0;
