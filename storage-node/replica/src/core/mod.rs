@@ -295,8 +295,10 @@ impl Replica {
         }
         let (from, term, committed) = (ReplicaId(message.from), message.term, message.commit);
         let log_end = (message.index, message.log_term);
-        let is_transfer = kind == T::MsgTimeoutNow
-            || (kind == T::MsgRequestVote && message.context == raft::CAMPAIGN_TRANSFER);
+        // A delayed transfer of an earlier term says nothing about the leader to which this replica is bound.
+        let is_transfer = term >= self.term()
+            && (kind == T::MsgTimeoutNow
+                || (kind == T::MsgRequestVote && message.context == raft::CAMPAIGN_TRANSFER));
         self.plan_bulk_apply(&message, now);
         let committed_before = self.node.raft.raft_log.committed;
         self.step_raft(message, now);
@@ -316,7 +318,7 @@ impl Replica {
                 }
             }
             T::MsgRequestPreVote => self.outrun_stale_candidate(from, log_end, now),
-            _ if is_transfer && self.term() >= term => self.drop_outdated_binding(),
+            _ if is_transfer => self.drop_outdated_binding(),
             _ => {}
         }
     }

@@ -5,6 +5,7 @@
 //! has both.
 
 mod batching;
+mod bindings;
 mod commit_answers;
 mod disk;
 mod engine_stalls;
