@@ -164,13 +164,13 @@ case $part in
         ;;
     helm-values) tests/kubernetes/run.sh test_values ;;
     helm)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 49b7c6a0)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh e2105349)
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         tests/kubernetes/run.sh test_chart "$programs"
         ;;
     operator)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 49b7c6a0)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh e2105349)
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         RANGEDB_TEST_ROUNDS=500 operator_cargo test --profile operator --quiet
@@ -243,7 +243,7 @@ case $part in
         ;;
     fuzz) tests/fuzz/run.sh "$@" ;;
     upgrade)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 49b7c6a0)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh e2105349)
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         run_tests -E 'test(/^previous_release::/)'

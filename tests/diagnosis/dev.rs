@@ -9,6 +9,7 @@ use rangedb_tests::child::Child;
 use rangedb_tests::dev::{self, OWN_DISK};
 use rangedb_tests::processes::STOP_LIMIT;
 use rangedb_tests::{admin, usage, wait};
+use rangedb_types::SupportedLevels;
 use std::path::Path;
 
 const MIB: u64 = 1 << 20;
@@ -82,7 +83,8 @@ async fn a_fresh_dev_is_healthy_until_it_is_asked_for_more_replicas_than_nodes()
     let complains = ["too few", "BLOCKED", "BACKUPS"].iter().any(|it| status.stdout.contains(it));
     ensure!(status.code == Some(0) && !complains, "{status:?}");
     let (code, upgrade) = dev.cli.json("admin upgrade status").await?;
-    ensure!(code == 0 && upgrade["active_level"] == 3, "{upgrade:#}");
+    let newest = SupportedLevels::THIS_RELEASE.max.get();
+    ensure!(code == 0 && upgrade["active_level"] == newest, "{upgrade:#}");
     dev.stop().await?;
 
     // A second node still gets a replica of every range.

@@ -1,4 +1,4 @@
-//! Today's programs together with the real ones of the previous release, which has feature level 2. `make upgrade-test`
+//! Today's programs together with the real ones of the previous release, which has feature level 3. `make upgrade-test`
 //! builds those and names their folder in `RANGEDB_PREVIOUS_BIN_DIR`; without it these tests fail.
 
 use crate::cli::{Cli, LIMIT};
@@ -13,9 +13,12 @@ use rangedb_tests::{ProcessCluster, ServerProcess, Topology, Workload, admin, se
 use std::path::{Path, PathBuf};
 
 const PREVIOUS_BIN_DIR: &str = "RANGEDB_PREVIOUS_BIN_DIR";
-/// What a program of the previous release says in a cluster of level 3.
-const REFUSAL: &str = "feature level 3 is needed, and this release supports feature levels 1 to 2; start a RangeDB \
-    release that supports level 3";
+/// The newest feature levels of the two releases.
+const PREVIOUS: u32 = 3;
+const THIS: u32 = PREVIOUS + 1;
+/// What a program of the previous release says in a cluster of today's level.
+const REFUSAL: &str = "feature level 4 is needed, and this release supports feature levels 1 to 3; start a RangeDB \
+    release that supports level 4";
 /// Messages about such a program.
 const REFUSED: &[&str] = &[REFUSAL, "refused a gateway", "refused a storage node"];
 
@@ -82,7 +85,7 @@ async fn a_cluster_under_load_is_upgraded_goes_back_and_is_finalised() -> Result
     let mut load = Load::start(cluster.endpoints()).await?;
 
     ensure!(roll(&mut cluster, &mut load, |it| it.program_dir = None).await? == "finalise");
-    expect_levels(&client, 2, 3).await?;
+    expect_levels(&client, PREVIOUS, THIS).await?;
     // The previous programs must read the ranges and the metadata that today's have written.
     admin::split_at(&client, b"t").await?;
     succeed(&cli, "admin keyspaces set sessions/ --ttl-default 1h").await?;
@@ -90,13 +93,13 @@ async fn a_cluster_under_load_is_upgraded_goes_back_and_is_finalised() -> Result
 
     let back = |it: &mut ServerProcess| it.program_dir = Some(programs.clone());
     ensure!(roll(&mut cluster, &mut load, back).await? == "done");
-    expect_levels(&client, 2, 2).await?;
+    expect_levels(&client, PREVIOUS, PREVIOUS).await?;
     ensure!(succeed(&cli, "admin keyspaces list").await?.contains("sessions/"));
     admin::verify_replicas(&client).await?;
 
     ensure!(roll(&mut cluster, &mut load, |it| it.program_dir = None).await? == "finalise");
     succeed(&cli, "admin upgrade finalise").await?;
-    expect_levels(&client, 3, 3).await?;
+    expect_levels(&client, THIS, THIS).await?;
     load.check_progress().await?;
     load.stop().await?;
     let finished = workload.stop().await?;
@@ -115,7 +118,7 @@ async fn a_cluster_under_load_is_upgraded_goes_back_and_is_finalised() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_founded_by_both_releases_stays_at_level_2_while_new_processes_join() -> Result<()>
+async fn a_cluster_founded_by_both_releases_stays_at_level_3_while_new_processes_join() -> Result<()>
 {
     let programs = previous_programs()?;
     let mut cluster = ProcessCluster::prepare(&Topology { placement: 2, ..smallest() })?;
@@ -124,7 +127,7 @@ async fn a_cluster_founded_by_both_releases_stays_at_level_2_while_new_processes
     let mut cluster = cluster.start_all().await?;
     let (client, cli) = (cluster.client().await?, Cli::of(&cluster));
     client.put("key", "value").await?;
-    expect_levels(&client, 2, 3).await?;
+    expect_levels(&client, PREVIOUS, THIS).await?;
 
     cluster.add_node()?.start()?;
     cluster.add_node()?.start()?;
@@ -134,7 +137,7 @@ async fn a_cluster_founded_by_both_releases_stays_at_level_2_while_new_processes
     wait::until("the member is added", LIMIT, async || succeed(&cli, &add).await).await?;
     cluster.wait_until_ready().await?;
     cluster.wait_until_replicated().await?;
-    expect_levels(&client, 2, 3).await?;
+    expect_levels(&client, PREVIOUS, THIS).await?;
 
     for server in cluster.servers() {
         server.stop().await?;
@@ -142,33 +145,33 @@ async fn a_cluster_founded_by_both_releases_stays_at_level_2_while_new_processes
         server.start()?;
         server.wait_until_ready().await?;
     }
-    expect_levels(&client, 2, 2).await?;
+    expect_levels(&client, PREVIOUS, PREVIOUS).await?;
     ensure!(client.get("key").await?.is_some_and(|found| found.value == "value"));
     ensure!(admin::verify_replicas(&client).await? == 3);
     cluster.finish(&[PEER_LOST, &["an even number of placement members"]].concat()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_is_still_at_level_1_is_upgraded_and_finalised() -> Result<()> {
+async fn a_cluster_that_is_still_at_level_2_is_upgraded_and_finalised() -> Result<()> {
     let programs = previous_programs()?;
     let mut cluster = ProcessCluster::prepare(&Topology::default())?;
-    // One member that supports only the first level founds the cluster at that level.
+    // One member that ends at the second level founds the cluster at that level.
     cluster.servers().for_each(|server| server.program_dir = Some(programs.clone()));
     let founder = &mut cluster.placement[0];
     (founder.program_dir, founder.is_next) = (None, true);
-    founder.environment.push(("RANGEDB_TEST_LEVEL_MAX".to_owned(), "1".to_owned()));
+    founder.environment.push(("RANGEDB_TEST_LEVEL_MAX".to_owned(), "2".to_owned()));
     let mut cluster = cluster.start_all().await?;
     cluster.placement[0].program_dir = Some(programs);
     cluster.placement[0].restart_as(false).await?;
     cluster.wait_until_replicated().await?;
     let (client, cli) = (cluster.client().await?, Cli::of(&cluster));
-    expect_levels(&client, 1, 2).await?;
+    expect_levels(&client, 2, PREVIOUS).await?;
 
     let mut load = Load::start(cluster.endpoints()).await?;
     ensure!(roll(&mut cluster, &mut load, |it| it.program_dir = None).await? == "finalise");
-    expect_levels(&client, 1, 3).await?;
+    expect_levels(&client, 2, THIS).await?;
     succeed(&cli, "admin upgrade finalise").await?;
-    expect_levels(&client, 3, 3).await?;
+    expect_levels(&client, THIS, THIS).await?;
     load.check_progress().await?;
     load.stop().await?;
     admin::verify_replicas(&client).await?;
@@ -182,7 +185,7 @@ async fn a_new_cluster_refuses_nodes_and_gateways_of_the_previous_release() -> R
     cluster.placement[0].start()?;
     check_refusal(&mut cluster.nodes[0], &programs).await?;
     check_refusal(&mut cluster.gateways[0], &programs).await?;
-    expect_levels(&cluster.client().await?, 3, 3).await?;
+    expect_levels(&cluster.client().await?, THIS, THIS).await?;
     cluster.finish(&[PEER_LOST, REFUSED].concat()).await
 }
 
@@ -204,8 +207,8 @@ async fn each_release_restores_the_backups_of_the_other() -> Result<()> {
         ensure!(succeed(&Cli::of(target), "admin keyspaces list").await?.contains(name));
     }
     // A restore does not change the level.
-    expect_levels(&previous.client().await?, 2, 2).await?;
-    expect_levels(&today.client().await?, 3, 3).await?;
+    expect_levels(&previous.client().await?, PREVIOUS, PREVIOUS).await?;
+    expect_levels(&today.client().await?, THIS, THIS).await?;
     previous.finish(PEER_LOST).await?;
     today.finish(PEER_LOST).await
 }
@@ -223,11 +226,11 @@ async fn the_folder_of_dev_goes_back_until_it_is_finalised() -> Result<()> {
             dev.client.get(format!("round/{earlier}")).await?.context("it was acknowledged")?;
         }
         let is_today = **program != previous;
-        expect_levels(&dev.client, 2, if is_today { 3 } else { 2 }).await?;
+        expect_levels(&dev.client, PREVIOUS, if is_today { THIS } else { PREVIOUS }).await?;
         if round == 3 {
             let finalise = async || succeed(&dev.cli, "admin upgrade finalise").await;
             wait::until("the upgrade is finalised", LIMIT, finalise).await?;
-            expect_levels(&dev.client, 3, 3).await?;
+            expect_levels(&dev.client, THIS, THIS).await?;
         }
         dev.stop().await?;
     }

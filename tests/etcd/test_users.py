@@ -217,18 +217,19 @@ class Backups(WithFolder):
         self.assertEqual(root("get", "a"), "a\n1\n")
 
     @unittest.skipUnless(PREVIOUS_RELEASE, "RANGEDB_PREVIOUS_BIN_DIR is not set")
-    def test_the_previous_release_restores_no_user_of_a_store(self):
+    def test_the_previous_release_restores_the_users_of_a_store(self):
         self.system.cli("auth", "user", "create", "native", "--no-password")
         with unittest.mock.patch.dict(os.environ, RANGEDB_BIN_DIR=PREVIOUS_RELEASE):
             old = self.enter(SecureServer(self.folder / "old"))
         self.restore(old, self.encrypted, "etcd/")
-        self.assertEqual(administrator(old)("get", "a"), "a\n1\n")
+        self.assertEqual(client(old, "root:store password")("get", "a"), "a\n1\n")
+        self.assertIn("user name is empty", client(old, None).refusal("get", "a"))
         self.assertEqual([it["name"] for it in old.cli("auth", "user", "list")], ["native"])
         self.assert_refused_natively(old, "store password", self.old_token)
         old.servers[0].stop()
         old.servers[0].command[0] = os.path.join(os.environ["RANGEDB_BIN_DIR"], "rangedb-cli")
         old.restart_server(0)
-        self.assertIn("feature level 3", administrator(old).refusal("user", "add", "root:pw"))
+        self.assertEqual(client(old, "root:store password")("get", "a"), "a\n1\n")
 
 
 if __name__ == "__main__":

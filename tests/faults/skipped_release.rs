@@ -1,5 +1,5 @@
-//! A rolling upgrade straight from c098985 is refused. `rangedb-next`, limited to the feature levels of an earlier
-//! release, stands for that release.
+//! A rolling upgrade straight from c098985 or 49b7c6a0 is refused. `rangedb-next`, limited to the feature levels of an
+//! earlier release, stands for that release.
 
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::logs::PEER_LOST;
@@ -7,16 +7,22 @@ use rangedb_tests::{ProcessCluster, ServerProcess, Topology};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
-const ADVICE: &str =
-    "upgrade all processes to the release 49b7c6a0 first, or stop all of them and then start";
+const ADVICE: &str = "or stop all of them and then start the new version";
 const EXPECTED: &[&str] = &[ADVICE, "no longer ready to serve", "an even number of placement"];
 
 /// The releases by their newest feature level.
 #[derive(Clone, Copy)]
 enum Release {
-    Skipped = 1,
-    Previous = 2,
+    FirstLevel = 1,
+    SecondLevel = 2,
+    Previous = 3,
     This,
+}
+
+/// The processes with which a cluster began.
+struct Old {
+    release: Release,
+    addresses: Vec<String>,
 }
 
 fn choose(server: &mut ServerProcess, release: Release) {
@@ -32,24 +38,29 @@ async fn restart(server: &mut ServerProcess, release: Release) -> Result<()> {
     server.start()
 }
 
-/// The server ends with a line that names both commits and one of the processes at `old`.
-async fn expect_refusal(server: &mut ServerProcess, old: &[String]) -> Result<()> {
+/// The server ends with a line that names one of the old processes, its release, and the next one.
+async fn expect_refusal(server: &mut ServerProcess, old: &Old) -> Result<()> {
     server.wait_for_failure(LIMIT).await?;
     let log = std::fs::read_to_string(&server.log)?;
     let last = log.lines().next_back().context("it logs the reason")?;
-    let names = |address| last.contains(&format!("{address} runs the release c098985"));
-    ensure!(old.iter().any(names) && last.contains(ADVICE), "{last}");
+    let (name, next) = match old.release {
+        Release::FirstLevel => ("c098985", "49b7c6a0"),
+        _ => ("49b7c6a0", "0.2.0"),
+    };
+    let names = |address| last.contains(&format!("{address} runs the release {name}"));
+    let advises = last.contains(&format!("to the release {next} first")) && last.contains(ADVICE);
+    ensure!(old.addresses.iter().any(names) && advises, "{last}");
     Ok(())
 }
 
-async fn start_skipped(placement: usize) -> Result<(ProcessCluster, Vec<String>)> {
+async fn start_skipped(release: Release, placement: usize) -> Result<(ProcessCluster, Old)> {
     let topology = Topology { placement, nodes: 1, gateways: 1, ..Topology::default() };
     let mut cluster = ProcessCluster::prepare(&topology)?;
-    cluster.servers().for_each(|server| choose(server, Release::Skipped));
+    cluster.servers().for_each(|server| choose(server, release));
     let addresses = cluster.servers().map(|server| server.grpc.clone()).collect();
     let cluster = cluster.start_all().await?;
     cluster.client().await?.put("key", "value").await?;
-    Ok((cluster, addresses))
+    Ok((cluster, Old { release, addresses }))
 }
 
 async fn finish(mut cluster: ProcessCluster) -> Result<()> {
@@ -59,19 +70,31 @@ async fn finish(mut cluster: ProcessCluster) -> Result<()> {
     cluster.finish(&[PEER_LOST, EXPECTED].concat()).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn no_process_starts_beside_c098985_until_all_have_the_previous_release() -> Result<()> {
-    let (mut cluster, old) = start_skipped(3).await?;
+/// Each kind of process of this release is refused. Then all processes get the release `next`.
+async fn refuse_and_upgrade(cluster: &mut ProcessCluster, old: &Old, next: Release) -> Result<()> {
     for server in [&mut cluster.gateways[0], &mut cluster.nodes[0], &mut cluster.placement[0]] {
         restart(server, Release::This).await?;
-        expect_refusal(server, &old).await?;
-        restart(server, Release::Previous).await?;
+        expect_refusal(server, old).await?;
+        restart(server, next).await?;
     }
     for member in &mut cluster.placement[1..] {
-        restart(member, Release::Previous).await?;
+        restart(member, next).await?;
     }
-    cluster.wait_until_ready().await?;
-    // The cluster is still at the first level.
+    cluster.wait_until_ready().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_process_starts_beside_c098985() -> Result<()> {
+    let (mut cluster, old) = start_skipped(Release::FirstLevel, 3).await?;
+    refuse_and_upgrade(&mut cluster, &old, Release::SecondLevel).await?;
+    finish(cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_process_starts_beside_49b7c6a0_until_all_have_the_previous_release() -> Result<()> {
+    let (mut cluster, old) = start_skipped(Release::SecondLevel, 3).await?;
+    refuse_and_upgrade(&mut cluster, &old, Release::Previous).await?;
+    // The cluster is still at the second level.
     for server in [&mut cluster.placement[0], &mut cluster.nodes[0], &mut cluster.gateways[0]] {
         restart(server, Release::This).await?;
         server.wait_until_ready().await?;
@@ -81,7 +104,16 @@ async fn no_process_starts_beside_c098985_until_all_have_the_previous_release() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_of_c098985_is_restarted_at_once_and_then_refuses_that_release() -> Result<()> {
-    let (mut cluster, old) = start_skipped(1).await?;
+    restart_at_once(Release::FirstLevel).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_of_49b7c6a0_is_restarted_at_once_and_then_refuses_that_release() -> Result<()> {
+    restart_at_once(Release::SecondLevel).await
+}
+
+async fn restart_at_once(skipped: Release) -> Result<()> {
+    let (mut cluster, old) = start_skipped(skipped, 1).await?;
     restart(&mut cluster.placement[0], Release::This).await?;
     expect_refusal(&mut cluster.placement[0], &old).await?;
 
@@ -94,7 +126,7 @@ async fn a_cluster_of_c098985_is_restarted_at_once_and_then_refuses_that_release
 
     // A stray old program ends, and the cluster does not.
     for server in [&mut cluster.gateways[0], &mut cluster.nodes[0]] {
-        restart(server, Release::Skipped).await?;
+        restart(server, skipped).await?;
         expect_refusal(server, &old).await?;
         restart(server, Release::This).await?;
     }

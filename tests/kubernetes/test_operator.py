@@ -19,7 +19,7 @@ from load import Writer
 from operated import OPERATOR_IMAGE, RELEASE, ClaimGuard, Cluster, Killer, RestartGuard
 
 # The newest feature level of each release, and its image.
-PREVIOUS, THIS, NEXT = 2, 3, 4
+PREVIOUS, THIS, NEXT = 3, 4, 5
 IMAGES = {PREVIOUS: "rangedb:previous", THIS: "rangedb:local", NEXT: "rangedb:next"}
 RANGES = 8
 

@@ -12,7 +12,7 @@ import compare
 from harness import Database
 from launcher import Launcher, scratch_folder
 
-# The previous release reads these two as one double.
+# These two are one double. Both releases tell them apart.
 WIDE = {"wide/1": str(3 * 2**126 + 1), "wide/2": str(3 * 2**126 - 1)}
 
 
@@ -39,7 +39,6 @@ def ask(db, sql, parameters=()):
 
 def check_random_queries(previous, today, is_node_previous):
     sqlite, generators = compare.prepare(today, compare.Generated(), random.Random(1))
-    refused = 0
     for query in (generator.query() for generator in generators * 150):
         status, old_answer = ask(previous, query.ours, query.parameters)
         new_status, answer = ask(today, query.ours, query.parameters)
@@ -49,14 +48,13 @@ def check_random_queries(previous, today, is_node_previous):
             compare.check(today, query, sqlite.execute(query.theirs).fetchall(), no_index=False)
         else:
             assert new_status == 501 and "upgrade" in str(answer), (query, answer)
-            refused += 1
-    assert refused > 100 if is_node_previous else refused == 0, refused
+            assert is_node_previous and status != 200, (query, "only new forms of SQL need an upgrade")
 
 
 def check_wide_integers(db):
     db.load(WIDE)
     sql = f"SELECT count(*), max(_value) FROM 'wide/' WHERE _value = {WIDE['wide/1']} GROUP BY _value, none"
-    assert ask(db, sql)[1]["rows"] == [[2, 3 * 2**126]]
+    assert ask(db, sql)[1]["rows"] == [[1, int(WIDE["wide/1"])]]
 
 
 def main():

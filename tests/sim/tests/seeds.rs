@@ -94,7 +94,7 @@ fn round_trips(scenario: &str) -> BTreeMap<String, u8> {
 fn writes_have_the_round_trips_of_the_manual_and_those_of_etcd_fewer_than_at_level_2() {
     let manual =
         fs::read_to_string(format!("{REPOSITORY}/docs/internals/life-of-a-write.md")).unwrap();
-    let [newest, previous] = ["round-trips", "round-trips-at-previous-level"].map(round_trips);
+    let [newest, previous] = ["round-trips", "round-trips-at-second-level"].map(round_trips);
     assert_eq!(newest.len(), 6);
     for (write, count) in &newest {
         assert!(manual.contains(&format!("\n| {write} | {count} |")), "{newest:?}");

@@ -61,7 +61,8 @@ impl Plan {
         let level = match seed % 7 {
             0..2 => FeatureLevel::FIRST,
             2 => FeatureLevel::SECOND,
-            _ => FeatureLevel::THIRD,
+            3 => FeatureLevel::THIRD,
+            _ => FeatureLevel::FOURTH,
         };
         Self { level, ..Self::of_seed(seed) }
     }

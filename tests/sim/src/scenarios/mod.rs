@@ -12,7 +12,8 @@ use crate::plan::NEWEST_LEVEL;
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Scenario {
     RoundTrips,
-    RoundTripsAtPreviousLevel,
+    #[value(alias = "round-trips-at-previous-level")]
+    RoundTripsAtSecondLevel,
     Proposals,
     Regions,
     Overload,
@@ -23,7 +24,7 @@ impl Scenario {
     pub async fn run(self) {
         let result = match self {
             Self::RoundTrips => writes::count_round_trips(NEWEST_LEVEL).await,
-            Self::RoundTripsAtPreviousLevel => writes::count_round_trips(NEWEST_LEVEL - 1).await,
+            Self::RoundTripsAtSecondLevel => writes::count_round_trips(2).await,
             Self::Proposals => writes::count_proposals().await,
             Self::Regions => regions::run().await,
             Self::Overload => overload::run().await,
