@@ -107,7 +107,7 @@ async fn claim_newer_generation(cluster: &ProcessCluster) -> Result<()> {
     let secured = cluster.secured()?;
     let node = secured.certificates.processes.issue(&[&secured.certificates.process_uri(NODE)])?;
     let caller = secured.connect(&cluster.placement[0].grpc, Some(&node)).await?;
-    let hello = HelloRequest { generation: u64::MAX }.encode_to_vec();
+    let hello = HelloRequest { generation: u64::MAX, caller: None }.encode_to_vec();
     Ok(caller.attempt("rangedb.internal.v1.Placement/Hello", hello.into()).await?)
 }
 

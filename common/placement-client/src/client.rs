@@ -1,5 +1,6 @@
 //! A client for placement that finds its leader.
 
+use crate::checks::CheckResult;
 use crate::cluster_selection::SelectionError;
 use crate::outage_log::OutageLog;
 use crate::{LEADER_METADATA, PlacementError};
@@ -66,6 +67,7 @@ pub struct PlacementClient {
     /// Held during a search, so that concurrent callers share one search.
     pub(crate) search: tokio::sync::Mutex<()>,
     pub(crate) has_checked_releases: AtomicBool,
+    pub(crate) last_check: watch::Sender<CheckResult>,
 }
 
 #[derive(Default)]
@@ -131,6 +133,7 @@ impl PlacementClient {
             members: watch::Sender::default(),
             search: tokio::sync::Mutex::new(()),
             has_checked_releases: AtomicBool::new(false),
+            last_check: watch::Sender::default(),
         })
     }
 
@@ -340,7 +343,7 @@ impl PlacementClient {
         }
     }
 
-    fn known_leader(&self) -> Option<Leader> {
+    pub(crate) fn known_leader(&self) -> Option<Leader> {
         self.state.lock().leader.clone()
     }
 

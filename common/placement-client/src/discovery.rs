@@ -7,7 +7,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use rangedb_host::SystemRandom;
 use rangedb_proto::destination::refusing_cluster;
-use rangedb_proto::internal::v1::{HelloRequest, HelloResponse};
+use rangedb_proto::internal::v1::{CallerReport, HelloRequest, HelloResponse};
 use rangedb_service::grpc::PeerChannel;
 use rangedb_types::{ClusterId, Random as _};
 use std::sync::Arc;
@@ -113,7 +113,7 @@ impl PlacementClient {
     /// Determines the cluster of the addresses, and binds the client to it.
     async fn first_contact(&self, addresses: &[String]) -> Result<ClusterId, String> {
         let mut requests: FuturesUnordered<_> =
-            addresses.iter().cloned().map(|address| self.send_hello(address, None)).collect();
+            addresses.iter().cloned().map(|address| self.send_hello(address, None, None)).collect();
         let limit = Instant::now() + FIRST_CONTACT_TIMEOUT;
         let mut answers = Vec::new();
         let mut failures = Vec::new();
@@ -153,7 +153,7 @@ impl PlacementClient {
 
     /// Asks a member for the leader. Fails if the member belongs to another cluster.
     async fn check_member(&self, address: String, own: ClusterId) -> Answer {
-        let (address, answer) = self.send_hello(address, Some(own)).await;
+        let (address, answer) = self.send_hello(address, Some(own), None).await;
         let other = match &answer {
             Ok((_, hello)) => cluster_of(hello),
             Err(refusal) => refusing_cluster(refusal),
@@ -177,15 +177,16 @@ impl PlacementClient {
         Answer { address, result }
     }
 
-    async fn send_hello(
+    pub(crate) async fn send_hello(
         &self,
         address: String,
         own: Option<ClusterId>,
+        caller: Option<CallerReport>,
     ) -> (String, Result<(PeerChannel, HelloResponse), Status>) {
         let answer = match self.channel(&address) {
             Ok(channel) => {
                 let mut client = placement_client(member_channel(channel.clone(), own));
-                let request = HelloRequest { generation: self.placement_generation() };
+                let request = HelloRequest { generation: self.placement_generation(), caller };
                 match timeout(HELLO_TIMEOUT, client.hello(request)).await {
                     Ok(Ok(response)) => {
                         if !self.is_expected(&address, own, response.get_ref()) {
@@ -233,12 +234,12 @@ fn root_cause(refusal: &Status) -> String {
 }
 
 /// The cluster of the member; `None` if it does not belong to one yet.
-fn cluster_of(hello: &HelloResponse) -> Option<ClusterId> {
+pub(crate) fn cluster_of(hello: &HelloResponse) -> Option<ClusterId> {
     hello.cluster_id.parse().ok()
 }
 
 /// True if the member reports itself as the leader. Its own address may differ from the one that was called.
-fn claims_leadership(called_address: &str, hello: &HelloResponse) -> bool {
+pub(crate) fn claims_leadership(called_address: &str, hello: &HelloResponse) -> bool {
     let own = hello.members.iter().find(|member| member.id == hello.member_id);
     hello.leader_address == called_address
         || own.is_some_and(|member| member.address == hello.leader_address)

@@ -54,6 +54,7 @@ use tokio_util::task::TaskTracker;
 use tonic::service::Routes as TonicRoutes;
 
 /// Time limits at shutdown: for open calls, for background work of finished calls, and for the remaining tasks.
+/// Together they are the [`STOP_LIMIT`](rangedb_service::shutdown::STOP_LIMIT) of a process.
 const CALLS_DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 const OPERATIONS_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const TASKS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -112,6 +113,7 @@ pub struct Server {
     http: Option<JoinHandle<()>>,
     /// The open calls of the HTTP server, and the server of the etcd port.
     http_calls: TaskTracker,
+    memory: CallMemory,
     failure: watch::Receiver<Option<String>>,
 }
 
@@ -197,6 +199,7 @@ async fn start_server(
     readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
     let cluster = Arc::clone(&dispatcher.cluster);
     cluster.start(&dispatcher.nodes, &dispatcher.routes, &background);
+    cluster.start_checks(address.clone(), Arc::clone(&dispatcher.nodes), &background);
     Arc::clone(&dispatcher).start_failover(&background);
     readiness::keep_timestamp_recent(Arc::clone(&dispatcher), &background);
     background.run(resolve_abandoned(Arc::clone(&dispatcher)));
@@ -263,7 +266,7 @@ async fn start_server(
         .add_service(reflection()?.build_v1().map_err(StartError::Reflection)?)
         .add_service(reflection()?.build_v1alpha().map_err(StartError::Reflection)?);
 
-    let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory.clone()));
+    let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory.clone()), &placement);
     let services = Arc::new(GrpcRouter::new(entrance.clone(), key_value, services));
     let http_calls =
         HttpCalls { entrance, hosts: hosts.clone(), open: TaskTracker::new(), stop: stop.clone() };
@@ -301,6 +304,7 @@ async fn start_server(
     );
     let grpc = tokio::spawn(grpc);
     let open_http_calls = http_calls.open.clone();
+    let clients = http::ClientKind::Applications { calls_max: http_calls.entrance.calls_max() };
     let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());
     let rest_routes = rest::allow_origins(rest_routes, cors_origins);
     let http_routes = http::router_for(process_health, &hosts).merge(rest_routes);
@@ -309,7 +313,7 @@ async fn start_server(
         grpc_address.port(),
     );
     let console = console::url(http_address, security.is_enabled());
-    let (clients, stopped) = (http::ClientKind::Applications, background.cancel.clone());
+    let stopped = background.cancel.clone();
     let http = http.map(|port| http::serve_clients(port, http_routes, clients, security, stopped));
     tracing::info!(grpc = %grpc_address, http = %http_address, %console, "gateway listens");
     Ok(Server {
@@ -326,6 +330,7 @@ async fn start_server(
         grpc,
         http,
         http_calls: open_http_calls,
+        memory,
         failure,
     })
 }
@@ -428,6 +433,10 @@ impl Running for Server {
         self.failed().await
     }
 
+    fn drain_delay(&self) -> Duration {
+        self.drain_delay
+    }
+
     async fn stop(self) -> Result<(), impl std::error::Error> {
         self.shutdown().await
     }
@@ -471,7 +480,7 @@ impl Server {
     }
 
     /// Shuts the gateway down: reports that it is not ready, still accepts calls for `drain_delay`, then finishes
-    /// open calls and ends all tasks. Takes at most about 10 s after `drain_delay`.
+    /// open calls and ends all tasks. Takes at most 9 s after `drain_delay`.
     pub async fn shutdown(mut self) -> Result<(), ShutdownError> {
         self.health.stop();
         self.leaving.cancel();
@@ -485,7 +494,10 @@ impl Server {
         let calls = join(&mut self.grpc, self.http_calls.wait());
         if timeout(CALLS_DRAIN_TIMEOUT, calls).await.is_err() {
             self.grpc.abort();
-            result = Err(ShutdownError::CallsCutOff);
+            // A client that is paused keeps its connection open, also without a call.
+            if self.memory.has_open_calls() {
+                result = Err(ShutdownError::CallsCutOff);
+            }
         }
         // Background work of finished calls may complete while the storage nodes are still connected.
         self.operations.close();

@@ -1,8 +1,8 @@
 //! Determines whether the gateway is ready, and keeps its newest timestamp recent.
 //!
-//! Ready means: placement answers, the leader of at least one range can be reached, and callers can be recognised.
-//! Invariants: readiness does not depend on any single range; a short failure, such as an election, does not make a
-//! ready gateway unready.
+//! Ready means: placement answers, the leader of at least one range can be reached, no leader is out of reach that
+//! another gateway would serve, and callers can be recognised. Invariants: a range that no gateway can serve does not
+//! affect readiness; a short failure, such as an election, does not make a ready gateway unready.
 //!
 //! A gateway becomes ready after a successful linearizable read. From then on the probe asks only placement, because
 //! reads would keep idle ranges from becoming quiescent. It reads again only if placement names no leader: a new leader
@@ -124,6 +124,7 @@ impl Probe {
         } else {
             self.expect_timestamps()?;
         }
+        self.check_unreached_leaders()?;
         let routes = match self.reachable_routes(deadline).await {
             Ok(_) if !reads => return Ok(()),
             Err(reason) if !reads && reason == NO_LEADER => {
@@ -148,6 +149,16 @@ impl Probe {
         } else {
             Err("placement returns no timestamps".to_owned())
         }
+    }
+
+    /// Fails if clients are better served by another gateway. Placement's answer may be a second old, so it is compared
+    /// with the present streams.
+    fn check_unreached_leaders(&self) -> Result<(), String> {
+        let Dispatcher { cluster, nodes, .. } = &*self.dispatcher;
+        let unreached = cluster.placement.unreached_leaders();
+        unreached.into_iter().find(|node_id| !nodes.is_up(*node_id)).map_or(Ok(()), |node_id| {
+            Err(format!("this gateway cannot call node {node_id}, which leads ranges; others can"))
+        })
     }
 
     /// At least one range whose leader can be reached.

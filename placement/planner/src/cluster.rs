@@ -1,9 +1,9 @@
 //! The nodes with their replica, leader and load counts, which are kept up to date while a plan is built.
 
 use crate::{ClusterView, Liveness, NodeView, RangeView};
+use rangedb_types::slow_disk::is_clearly_slower;
 use rangedb_types::{DiskSpace, DiskState, NodeId, Replica, ReplicaRole, Tier};
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 /// A disk fuller than this receives no replicas for balancing: it would soon have to give them away again.
 pub(crate) const BALANCING_FILL_PERCENT_MAX: u64 = 75;
@@ -57,6 +57,8 @@ pub(crate) struct Node<'a> {
     pub(crate) is_slow: bool,
     /// Its disk is full, while some other node's disk is not.
     pub(crate) is_full: bool,
+    /// More gateways can call another node that may lead.
+    pub(crate) is_unreached: bool,
 }
 
 impl Node<'_> {
@@ -78,6 +80,7 @@ impl Node<'_> {
             && !self.view.catching_up
             && !self.is_slow
             && !self.is_full
+            && !self.is_unreached
     }
 
     /// True if the node may receive new replicas.
@@ -130,11 +133,7 @@ impl Node<'_> {
     }
 }
 
-/// A disk that syncs a write faster than this is not slow, however fast the others are.
-const SLOW_SYNC: Duration = Duration::from_millis(100);
-/// How much slower than the median disk a slow one is. If all disks are slow, moving leaders does not help.
-const SLOW_FACTOR: u32 = 4;
-
+/// Compares each disk with the median one. If all disks are slow, moving leaders does not help.
 fn mark_slow(nodes: &mut [Node<'_>], tier: Tier) {
     let of_tier = nodes.iter().filter(|node| node.view.tier == tier);
     let known = of_tier.filter(|node| node.is_up() && !node.view.disk_sync.is_zero());
@@ -143,8 +142,7 @@ fn mark_slow(nodes: &mut [Node<'_>], tier: Tier) {
     // Of two disks, the faster one is the median.
     let Some(middle) = times.len().checked_sub(1).map(|last| times[last / 2]) else { return };
     for node in nodes.iter_mut().filter(|node| node.view.tier == tier) {
-        let time = node.view.disk_sync;
-        node.is_slow = time >= SLOW_SYNC && time >= middle * SLOW_FACTOR;
+        node.is_slow = is_clearly_slower(node.view.disk_sync, middle);
     }
 }
 
@@ -153,6 +151,14 @@ fn mark_full(nodes: &mut [Node<'_>]) {
     let is_full = |node: &Node<'_>| node.view.disk >= DiskState::Full;
     if nodes.iter().any(|node| node.is_up() && !is_full(node)) {
         nodes.iter_mut().for_each(|node| node.is_full = is_full(node));
+    }
+}
+
+/// Compares only with nodes that may lead, so that this rule never excludes the last of them.
+fn mark_unreached(nodes: &mut [Node<'_>]) {
+    let candidates = nodes.iter().filter(|node| node.may_lead());
+    if let Some(fewest) = candidates.map(|node| node.view.unreached_by_gateways).min() {
+        nodes.iter_mut().for_each(|it| it.is_unreached = it.view.unreached_by_gateways > fewest);
     }
 }
 
@@ -182,12 +188,14 @@ impl<'a> Cluster<'a> {
                 incoming_bytes: 0,
                 is_slow: false,
                 is_full: false,
+                is_unreached: false,
             })
             .collect();
         for tier in Tier::ALL {
             mark_slow(&mut nodes, tier);
         }
         mark_full(&mut nodes);
+        mark_unreached(&mut nodes);
         nodes.sort_unstable_by_key(|node| node.view.node_id);
         let has_localities = nodes.windows(2).any(|pair| pair[0].locality != pair[1].locality);
         let [has_hot_nodes, has_cold_nodes] =

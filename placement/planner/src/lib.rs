@@ -32,6 +32,7 @@ mod steps;
 mod target;
 mod tiers;
 mod under_replication;
+mod unreached;
 mod view;
 mod wanted;
 
@@ -62,6 +63,7 @@ fn add_needed_steps(plan: &mut PlanBuilder<'_>) {
     for index in by_urgency(plan) {
         replica_checker::check(plan, index);
     }
+    unreached::move_leaders(plan);
     drain::move_leaders_off_bad_disks(plan);
     drain::drain(plan);
     merge::resume_merges(plan);

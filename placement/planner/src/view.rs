@@ -28,6 +28,10 @@ pub struct NodeView {
     pub accepts_replicas: bool,
     /// Has just restarted and is behind: it gets no leaderships yet.
     pub catching_up: bool,
+    /// The number of gateways that cannot call it. It gets no leaderships while another node has a lower number.
+    pub unreached_by_gateways: usize,
+    /// That has lasted for seconds, so the node also loses its leaderships to such a node.
+    pub is_unreached_for_long: bool,
     /// It is in the region that is preferred for leaders.
     pub preferred: bool,
     /// It is preferred, but was away a moment ago: no leaderships come from other regions yet.
@@ -59,6 +63,8 @@ impl NodeView {
             draining: false,
             accepts_replicas: true,
             catching_up: false,
+            unreached_by_gateways: 0,
+            is_unreached_for_long: false,
             preferred: false,
             just_returned: false,
             region: String::new(),

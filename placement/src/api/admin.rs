@@ -146,7 +146,10 @@ impl PlacementAdmin for Services {
             misplaced_ranges: misplaced.ranges as u64,
             misplaced_ranges_blocked: misplaced.blocked as u64,
             damage: convert::damage(&leader),
+            broken_links: leader.with_state(|_, view, now| view.broken_links.lasting(now)),
+            slow_disks: crate::leader::slow_disks(&leader),
             power_failures: crate::leader::power_failures(&leader),
+            time_ahead_ms: self.timestamps.time_ahead_ms(),
         }))
     }
 

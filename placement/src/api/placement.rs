@@ -49,6 +49,17 @@ impl Services {
             .collect()
     }
 
+    /// Counts the check of a node or gateway. The leader returns the nodes with leaders that the caller is missing.
+    fn record_check(&self, caller: wire::CallerReport) -> Vec<u64> {
+        let leader = self.leader.borrow().clone().filter(|_| !caller.unreached_node_ids.is_empty());
+        let unreached = leader.map(|leader| {
+            let all = self.consensus.callers();
+            leader.with_state(|_, view, now| view.unreached_leaders(&caller, &all, now))
+        });
+        self.consensus.record_caller(caller);
+        unreached.unwrap_or_default()
+    }
+
     /// The leader's address; empty if it is unknown, or this member leads and does not serve yet.
     fn leader_address(&self) -> String {
         let leadership = self.consensus.leadership().borrow().clone();
@@ -81,7 +92,9 @@ impl Placement for Services {
         let is_node =
             matches!(peer, Some(PeerIdentity::Process(kinds)) if !kinds.intersects(gateways));
         let known = if is_node { 0 } else { request.get_ref().generation };
+        let caller = request.into_inner().caller;
         Ok(Response::new(wire::HelloResponse {
+            unreached_leader_node_ids: caller.map(|it| self.record_check(it)).unwrap_or_default(),
             generation: self.consensus.check_generation(known),
             cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
             member_id: self.id.get(),

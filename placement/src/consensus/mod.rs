@@ -6,9 +6,11 @@
 //!
 //! `docs/internals/placement.md` lists the faults of openraft 0.9 that this module guards against, with their tests.
 
+mod callers;
 mod confirm;
 mod contacts;
 mod core;
+mod election;
 pub(crate) mod engine;
 mod error;
 mod folder_check;
@@ -33,12 +35,14 @@ mod quorum_health;
 pub(crate) mod recovery;
 mod releases;
 mod service;
+mod slow_disks;
 mod state_machine;
 mod store;
 mod tuning;
 mod types;
 mod vote_check;
 mod watchdog;
+mod write_times;
 
 #[cfg(test)]
 pub(crate) mod tests;

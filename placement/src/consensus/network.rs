@@ -1,9 +1,11 @@
 //! Sends messages to other members: openraft's messages over the `Consensus` service, and probes.
 
+use super::callers::Callers;
 use super::contacts::Contacts;
 use super::identity::Identity;
-use super::types::{Member, RaftError, TypeConfig};
+use super::types::{LogId, Member, RaftError, TypeConfig};
 use super::watchdog::Watchdog;
+use super::write_times::WriteTimes;
 use crate::state::StoreId;
 use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RemoteError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
@@ -41,10 +43,10 @@ pub(super) struct Network {
     own: Arc<Identity>,
     security: Security,
     connections: Arc<Mutex<HashMap<String, PeerChannel>>>,
-    /// True once a call of another member has arrived that was meant for this one.
-    is_reached: Arc<AtomicBool>,
+    pub(super) callers: Arc<Callers>,
     pub(super) contacts: Arc<Contacts>,
     pub(super) watchdog: Arc<Watchdog>,
+    pub(super) write_times: Arc<WriteTimes>,
     pub(super) folder_check: Arc<FolderCheck>,
 }
 
@@ -53,14 +55,16 @@ impl Network {
         own: Arc<Identity>,
         security: Security,
         folder_check: Arc<FolderCheck>,
+        write_times: Arc<WriteTimes>,
     ) -> Self {
         Self {
             own,
             security,
             connections: Arc::default(),
-            is_reached: Arc::default(),
+            callers: Arc::default(),
             contacts: Arc::default(),
             watchdog: Arc::default(),
+            write_times,
             folder_check,
         }
     }
@@ -95,21 +99,16 @@ impl Network {
         Ok(PeerChannel::new(endpoint.with_security(&self.security, ProcessKind::Placement)))
     }
 
-    /// True if another member has reached this one since its start. Its own calls prove nothing about its address.
+    /// True if another member has reached this one in the last seconds. Its own calls prove nothing about its address.
     pub(super) fn is_reached(&self) -> bool {
-        self.is_reached.load(Ordering::Relaxed)
-    }
-
-    /// Records a call that has passed the check of its envelope.
-    pub(super) fn record_call(&self) {
-        self.is_reached.store(true, Ordering::Relaxed);
+        !self.callers.members().is_empty()
     }
 
     pub(super) fn record_probe(&self, metadata: &MetadataMap, probe: &wire::ProbeRequest) {
         let own = &self.own;
         let is_for_this = metadata.get(MEMBER_METADATA).is_none_or(|id| *id == own.id.to_string());
         if is_for_this && probe.from_id != own.id.get() && probe.cluster_id == own.cluster_text() {
-            self.record_call();
+            self.callers.record_member(PlacementId(probe.from_id));
         }
     }
 
@@ -136,7 +135,7 @@ impl Network {
         address: &str,
         timeout: Duration,
     ) -> Option<wire::ProbeResponse> {
-        self.send_probe(self.new_channel(address).ok()?, MetadataMap::new(), timeout).await
+        self.send_probe(self.new_channel(address).ok()?, MetadataMap::new(), false, timeout).await
     }
 
     /// Like [`Self::probe`], over the connection that is kept for a member. The answer may be that of another process.
@@ -146,11 +145,37 @@ impl Network {
         address: &str,
         timeout: Duration,
     ) -> Option<wire::ProbeResponse> {
+        self.probe_known(id, address, false, timeout).await
+    }
+
+    /// Like [`Self::probe_member`]. The member first probes the other voters, and reports whether it can be elected.
+    pub(super) async fn probe_with_quorum_check(
+        &self,
+        id: PlacementId,
+        address: &str,
+        timeout: Duration,
+    ) -> Option<wire::ProbeResponse> {
+        self.probe_known(id, address, true, timeout).await
+    }
+
+    async fn probe_known(
+        &self,
+        id: PlacementId,
+        address: &str,
+        checks_quorum: bool,
+        timeout: Duration,
+    ) -> Option<wire::ProbeResponse> {
         let (channel, mut metadata) = (self.channel(address).ok()?, MetadataMap::new());
         metadata.insert(MEMBER_METADATA, id.get().into());
-        let answer = self.send_probe(channel.clone(), metadata, timeout).await?;
+        let Some(answer) = self.send_probe(channel.clone(), metadata, checks_quorum, timeout).await
+        else {
+            self.write_times.forget(id);
+            return None;
+        };
         if answer.id != id.get() || answer.cluster_id != self.own.cluster_text() {
             channel.reconnect();
+        } else if id != self.own.id {
+            self.write_times.record(id, answer.write_times);
         }
         Some(answer)
     }
@@ -159,12 +184,14 @@ impl Network {
         &self,
         channel: PeerChannel,
         metadata: MetadataMap,
+        checks_quorum: bool,
         timeout: Duration,
     ) -> Option<wire::ProbeResponse> {
         let request = wire::ProbeRequest {
             cluster_id: self.own.cluster_text(),
             from_id: self.own.id.get(),
             from_store_id: self.own.store_id.to_string(),
+            checks_quorum,
         };
         let request = tonic::Request::from_parts(metadata, Default::default(), request);
         let answer = tokio::time::timeout(timeout, client(channel).probe(request)).await;
@@ -197,7 +224,8 @@ impl RaftNetworkFactory<TypeConfig> for Network {
         // The configured peers take precedence over the address in the membership, so that a member can move.
         let address = self.own.peers.get(&target).unwrap_or(&member.address).clone();
         let refused = AtomicBool::new(false);
-        Peer { network: self.clone(), target, address, member: member.clone(), refused }
+        let (network, member) = (self.clone(), member.clone());
+        Peer { network, target, address, member, refused, unanswered: None }
     }
 }
 
@@ -209,6 +237,8 @@ pub(super) struct Peer {
     member: Member,
     /// True if the last message was refused. Only the first refusal is logged.
     refused: AtomicBool,
+    /// The last entry of an append that has got no answer.
+    unanswered: Option<LogId>,
 }
 
 enum Call {
@@ -248,6 +278,7 @@ impl Peer {
         let (metadata, answer, _) = answer.map_err(|status| self.failed(status))?.into_parts();
         self.network.folder_check.check_sender(&metadata).map_err(|status| self.failed(status))?;
         self.network.contacts.answered(self.target, Instant::now());
+        self.network.write_times.record(self.target, answer.write_times);
         self.refused.store(false, Ordering::Relaxed);
         let result: Result<Response, RaftError<E>> =
             serde_json::from_slice(&answer.payload).map_err(|error| NetworkError::new(&error))?;
@@ -277,12 +308,25 @@ impl Peer {
 }
 
 impl RaftNetwork<TypeConfig> for Peer {
+    /// openraft cancels an append after one heartbeat interval, and repeats it with all entries that it has by then. A
+    /// member with a slow disk would never answer in time. So the repetition has no further entries, and needs no sync.
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
+        mut rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<PlacementId>, CallError<openraft::error::Infallible>> {
-        self.call(Call::Append, &rpc).await
+        let is_repeated = |entry: &super::types::Entry| Some(entry.log_id) == self.unanswered;
+        let count = rpc.entries.iter().position(is_repeated).map_or(usize::MAX, |at| at + 1);
+        let is_cut = count < rpc.entries.len();
+        rpc.entries.truncate(count);
+        let last = rpc.entries.last().map(|entry| entry.log_id);
+        self.unanswered = last.or(self.unanswered);
+        let answer = self.call(Call::Append, &rpc).await?;
+        self.unanswered = None;
+        Ok(match answer {
+            AppendEntriesResponse::Success if is_cut => AppendEntriesResponse::PartialSuccess(last),
+            answer => answer,
+        })
     }
 
     async fn install_snapshot(

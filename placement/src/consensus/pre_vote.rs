@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A member that no other one has reached waits this many election timeouts longer. As the leader it might be out of
-/// reach for nodes and gateways, too; but it may be the only one that can win.
+/// A member waits this many election timeouts longer if no other one reaches it, or if more nodes and gateways reach
+/// another one. As the leader it would serve fewer of them; but it may be the only one that can win.
 const UNREACHED_TIMEOUTS: u32 = 3;
 
 /// True if this member may campaign. `configs` are the voter sets that must each agree (two in a joint configuration);
@@ -54,13 +54,14 @@ pub(super) async fn run(core: Arc<Core>) {
     loop {
         tokio::time::sleep(tuning.heartbeat / 4).await;
         let Some(configs) = voters(&core).filter(|_| !core.network.watchdog.is_stalled()) else {
+            quorum_since = None;
             continue;
         };
         let others: BTreeSet<PlacementId> =
             configs.iter().flatten().copied().filter(|id| *id != core.own.id).collect();
         // Otherwise a member with a long delay would keep it, and lose every election.
         if core.has_live_leader() {
-            jitter = SystemRandom.jitter(spread);
+            (jitter, quorum_since) = (SystemRandom.jitter(spread), None);
         }
         // The lease that voters granted to the last leader, and a random time, so that not all members campaign at
         // once.
@@ -73,15 +74,17 @@ pub(super) async fn run(core: Arc<Core>) {
         // A leader may have sent a message while the other voters were asked.
         let still_no_leader = core.no_leader_since() + election_delay <= Instant::now();
         let unreached_delay = tuning.election_timeout_max * UNREACHED_TIMEOUTS;
-        let defers = !others.is_empty()
-            && !core.network.is_reached()
-            && quorum_since.is_none_or(|since: Instant| since.elapsed() < unreached_delay);
-        let could_win = still_no_leader && may_campaign(core.own.id, &configs, &answers);
+        let has_leader = answers.iter().map(|(id, answer)| (*id, answer.leader_alive)).collect();
+        let could_win = still_no_leader && may_campaign(core.own.id, &configs, &has_leader);
+        let defers = could_win
+            && !others.is_empty()
+            && quorum_since.is_none_or(|since: Instant| since.elapsed() < unreached_delay)
+            && (!core.network.is_reached() || !core.better_called(&answers).await.is_empty());
         quorum_since = could_win.then(|| quorum_since.unwrap_or_else(Instant::now));
         let pause = if could_win && !defers {
             tracing::info!(reachable = answers.len() + 1, "no leader; starting an election");
             CAMPAIGNS.inc();
-            if core.raft.trigger().elect().await.is_err() {
+            if super::election::campaign(&core, answers.into_keys().collect()).await.is_err() {
                 return;
             }
             tuning.election_timeout_min / 2
@@ -93,12 +96,15 @@ pub(super) async fn run(core: Arc<Core>) {
     }
 }
 
-async fn ask_voters(core: &Core, others: &BTreeSet<PlacementId>) -> BTreeMap<PlacementId, bool> {
+async fn ask_voters(
+    core: &Core,
+    others: &BTreeSet<PlacementId>,
+) -> BTreeMap<PlacementId, ProbeResponse> {
     let addresses = others.iter().filter_map(|id| Some((*id, core.address_of(*id)?)));
     let answers = core.network.probe_all(addresses, core.tuning.heartbeat * 2).await;
     let valid = |(id, answer): (PlacementId, Option<ProbeResponse>)| {
         let answer = answer?;
-        core.is_member(id, &answer).then_some((id, answer.leader_alive))
+        core.is_member(id, &answer).then_some((id, answer))
     };
     answers.into_iter().filter_map(valid).collect()
 }

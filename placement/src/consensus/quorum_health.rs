@@ -10,7 +10,7 @@ impl Consensus {
         self.core.network.watchdog.is_stalled_for_long()
     }
 
-    /// True if the quorum has other voters, and no member has reached this one since its start. It can lead
+    /// True if the quorum has other voters, and no member has reached this one for seconds. It can lead
     /// nevertheless, because votes and acknowledgements are responses to its own calls.
     #[must_use]
     pub fn is_unreached(&self) -> bool {

@@ -74,7 +74,7 @@ impl Service {
                 return Err(Status::failed_precondition(error.to_string()));
             }
         }
-        self.core.network.record_call();
+        self.core.network.callers.record_member(PlacementId(request.from_id));
         Ok(())
     }
 
@@ -86,7 +86,8 @@ impl Service {
             .map_err(|error| Status::internal(format!("the response cannot be encoded: {error}")))?
             .into();
         let store_id = self.core.own.store_id.to_string();
-        Ok(self.response(wire::ConsensusResponse { payload, store_id }))
+        let write_times = Some(self.core.network.write_times.own().into());
+        Ok(self.response(wire::ConsensusResponse { payload, store_id, write_times }))
     }
 
     /// A response that names the incarnation of this member.
@@ -182,7 +183,9 @@ impl ConsensusService for Service {
         request: Request<wire::ProbeRequest>,
     ) -> Result<Response<wire::ProbeResponse>, Status> {
         self.core.network.record_probe(request.metadata(), request.get_ref());
-        let from = PlacementId(request.into_inner().from_id);
+        let request = request.into_inner();
+        let can_be_elected = request.checks_quorum && self.core.can_be_elected().await;
+        let from = PlacementId(request.from_id);
         let metrics = self.core.raft.metrics().borrow().clone();
         let known = self.core.store_of(from);
         Ok(Response::new(wire::ProbeResponse {
@@ -190,7 +193,7 @@ impl ConsensusService for Service {
             id: self.core.own.id.get(),
             store_id: self.core.own.store_id.to_string(),
             leader_id: metrics.current_leader.map_or(0, PlacementId::get),
-            leader_alive: self.core.has_live_leader(),
+            leader_alive: self.core.has_live_leader() || self.core.is_in_slow_election(),
             known_store_id: known.map(|known| known.to_string()).unwrap_or_default(),
             last_log_index: metrics.last_log_index.unwrap_or_default(),
             peer_ids: self.core.own.peers.keys().map(|id| id.get()).collect(),
@@ -199,6 +202,9 @@ impl ConsensusService for Service {
             persisted_level: self.core.own.levels().cluster().target.get().into(),
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
             region: self.core.own.region.clone(),
+            callers: Some(self.core.network.callers.count()),
+            can_be_elected,
+            write_times: Some(self.core.network.write_times.own().into()),
         }))
     }
 
@@ -210,6 +216,10 @@ impl ConsensusService for Service {
         if !contiguous(message.prev_log_id.map(|log_id| log_id.index), &message.entries) {
             REFUSED.with_label_values(&["gap"]).inc();
             return Err(Status::invalid_argument("the entries do not follow each other"));
+        }
+        // The leader cancels the call if a slow disk delays the answer.
+        if self.core.newest_vote.is(&message.vote) {
+            self.core.record_leader_message();
         }
         let result = match self.core.begin_call() {
             Ok(_call) => self.core.raft.append_entries(message).await,

@@ -6,7 +6,9 @@
 //! it.
 
 mod backups;
+mod callers;
 mod control_loop;
+mod drains;
 mod gateways;
 mod operator;
 mod plan_scope;
@@ -18,6 +20,7 @@ mod region;
 mod replication;
 mod seats;
 mod sessions;
+mod slow_disks;
 mod state;
 mod upgrade;
 pub mod view;
@@ -29,6 +32,7 @@ pub(crate) use power_failure::power_failures;
 pub(crate) use replication::replication_warnings;
 pub(crate) use seats::{JOIN_ADVICE, Roster, ServerReport};
 pub use sessions::Session;
+pub(crate) use slow_disks::slow_disks;
 pub use state::LeaderState;
 pub(crate) use state::index_to_wire;
 pub use upgrade::{Process, Upgrade};
@@ -117,7 +121,8 @@ async fn run_loops(leader: Arc<LeaderState>, timestamps: Arc<TimestampService>) 
     tokio::select! {
         () = control_loop::run(&leader) => {}
         () = recovery::run(&leader) => {}
+        () = callers::run(&leader, &timestamps) => {}
         () = region::run(&leader, &timestamps) => {}
-        () = seats::run(&leader) => {}
+        () = seats::run(&leader, &timestamps) => {}
     }
 }

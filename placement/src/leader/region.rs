@@ -31,20 +31,19 @@ pub(super) async fn run(leader: &LeaderState, timestamps: &TimestampService) {
         let steady: BTreeSet<_> = fit.into_iter().filter(is_steady).collect();
         if !steady.is_empty() {
             tracing::info!(region, "handing the leadership to the preferred region");
-            leader.consensus.hand_over(steady).await;
+            timestamps.hand_over(steady).await;
             fit_since.clear();
         }
     }
 }
 
-/// The voters in the region that respond, have caught up and are not being removed; none if this member is to stay.
+/// The possible successors in the region that as many processes can call as this member; none if it is to stay.
 async fn successors(leader: &LeaderState, region: &str) -> BTreeSet<PlacementId> {
     let consensus = &leader.consensus;
-    if consensus.region() == region || consensus.read(State::is_recovering) {
+    if consensus.region() == region {
         return BTreeSet::new();
     }
-    let voters =
-        leader.roster_in_motion().map_or_else(|| consensus.voters(), |it| it.staying_voters());
-    let regions = consensus.regions_of(&voters & &consensus.caught_up_members()).await;
-    regions.into_iter().filter(|(_, own)| own == region).map(|(id, _)| id).collect()
+    let regions = consensus.regions_of(leader.possible_successors()).await;
+    let inside = regions.into_iter().filter(|(_, own)| own == region).map(|(id, _)| id).collect();
+    consensus.called_as_well(inside).await
 }

@@ -8,7 +8,7 @@ use super::write_guards::PublishedGuards;
 use crate::consensus::Consensus;
 use crate::leader::operator::OperatorController;
 use crate::leader::range_jobs::RangeJobs;
-use crate::leader::view::{KeyspaceShares, View};
+use crate::leader::view::{ArrivingCalls, KeyspaceShares, View};
 use crate::metrics::HEARTBEATS;
 use crate::settings::Deployment;
 use crate::state::{Index, NodeRecord, NodeState, State};
@@ -204,8 +204,8 @@ impl LeaderState {
     }
 
     pub(super) fn update_reachability(&self) {
-        let now = self.now();
-        self.consensus.read(|state| self.view.lock().update_reachability(state, now));
+        let (now, calls) = (self.now(), ArrivingCalls::of(&self.consensus));
+        self.consensus.read(|state| self.view.lock().update_reachability(state, &calls, now));
     }
 
     /// The number of ranges that had fewer live replicas than wanted at the last plan.

@@ -61,7 +61,7 @@ async fn announce(
     let found = client.hello(HelloRequest::default()).await.ok()?.into_inner();
     if found.cluster_id == cluster_id && found.generation < generation {
         tracing::info!(address, "stopping a placement member that a recovery has replaced");
-        client.hello(HelloRequest { generation }).await.ok()?;
+        client.hello(HelloRequest { generation, caller: None }).await.ok()?;
     }
     Some(())
 }

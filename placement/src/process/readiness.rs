@@ -35,7 +35,7 @@ pub(crate) async fn watch(
             } else if !consensus.is_formed() {
                 Err("the quorum is not formed yet".to_owned())
             } else if !consensus.has_working_quorum().await {
-                Err(no_quorum(&consensus))
+                Err(no_quorum(&consensus).await)
             } else if consensus.is_unreached() {
                 Err("no other placement member has reached this one at its address".to_owned())
             } else if consensus.read(State::cluster_id).is_none() {
@@ -69,8 +69,16 @@ fn recovery(consensus: &Consensus, leader: &CurrentLeaderState) -> Option<String
     consensus.read(|state| leader.recovery.unfinished_work(state))
 }
 
-/// The reason while there is no leader. The member cannot tell which of the others is missing.
-fn no_quorum(consensus: &Consensus) -> String {
+/// The reason while this member has no leader. If no member has one, it cannot tell which of the others is missing.
+async fn no_quorum(consensus: &Consensus) -> String {
+    if consensus.others_have_a_leader().await {
+        let fault = match (consensus.is_unreached(), consensus.has_live_leader()) {
+            (true, _) => "no other placement member has reached this one at its address",
+            (false, false) => "the leader cannot call this member",
+            (false, true) => "this member cannot call the leader",
+        };
+        return format!("the other placement members have a leader, but {fault}");
+    }
     let members = consensus.members();
     let names: Vec<_> =
         members.iter().map(|member| format!("{} at {}", member.id, member.address)).collect();

@@ -5,4 +5,5 @@
 
 pub mod damage;
 pub mod metrics;
+pub mod placement_contact;
 pub mod watchdog;

@@ -15,6 +15,7 @@ use crate::execution::keyspaces::KnownRules;
 use crate::execution::txn::{TransactionExecutor, WaitForEdges};
 use crate::health::damage::DamageTasks;
 use crate::health::metrics::{self, MetricSampler};
+use crate::health::placement_contact::{self, PlacementContact};
 use crate::health::watchdog::{self, Stall, Watchdog};
 use crate::space::caches::KeyspaceManager;
 use crate::space::disk_monitor::{self, DiskMonitor};
@@ -22,6 +23,7 @@ use crate::space::expiry::ExpirySweeper;
 use crate::space::gc::GarbageCollector;
 use rangedb_multiraft::merge::Merger;
 use rangedb_multiraft::removals;
+use rangedb_proto::internal::v1::CallerReport;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
@@ -49,6 +51,7 @@ impl SharedParts {
         let watchdog = Watchdog::new(store.clone(), self.engine(), log, pool, Arc::clone(outbox));
         let stalled = watchdog.stall.subscribe();
         background.every(watchdog::CHECK_INTERVAL, watchdog);
+        self.start_placement_checks(context);
         if let Some(keys) = opened.data_dir.keys() {
             background.spawn(|stop| Arc::clone(keys).maintain(KIND, stop));
         }
@@ -63,6 +66,20 @@ impl SharedParts {
             restart: context.restart.clone(),
         };
         HealthReports { stalled, damage: damage.start(background) }
+    }
+
+    fn start_placement_checks(&self, context: &Context) {
+        let Self { store, background, connections, timestamps, .. } = self;
+        let report =
+            CallerReport { address: context.info.address.clone(), ..CallerReport::default() };
+        background.run(Arc::clone(&context.placement).check_members(move || report.clone()));
+        let contact = PlacementContact::new(
+            store.clone(),
+            Arc::clone(&connections.outbox),
+            Arc::clone(&context.placement),
+            Arc::clone(timestamps),
+        );
+        background.every(placement_contact::CHECK_INTERVAL, contact);
     }
 
     pub(super) fn start_space_tasks(&self, context: &Context, executor: &Arc<TransactionExecutor>) {

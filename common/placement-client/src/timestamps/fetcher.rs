@@ -52,7 +52,11 @@ impl Fetcher {
                 continue;
             };
             let status = match self.open_stream(&leader).await {
-                Ok(batches) => self.receive(batches, &mut backoff).await,
+                Ok(batches) => tokio::select! {
+                    biased;
+                    status = self.receive(batches, &mut backoff) => status,
+                    () = self.placement.leader_replaced(&leader) => Status::unavailable("another member leads"),
+                },
                 Err(status) => status,
             };
             self.close_stream();

@@ -144,6 +144,7 @@ impl Placement for Member {
             member_id: self.index as u64 + 1,
             leader_address: self.quorum.address_of_leader(),
             members: members.collect(),
+            unreached_leader_node_ids: Vec::new(),
         }))
     }
 

@@ -80,7 +80,12 @@ impl FeatureLevelSync {
             Err(_) => return StreamEnd::Broken,
         };
         loop {
-            match answers.message().await {
+            let answer = tokio::select! {
+                biased;
+                answer = answers.message() => answer,
+                () = placement.leader_replaced(&leader) => Ok(None),
+            };
+            match answer {
                 Ok(Some(levels)) => {
                     let levels = ClusterLevels::from(levels);
                     if let Err(error) = self.levels.supported().check(levels.target) {

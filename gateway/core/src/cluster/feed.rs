@@ -47,14 +47,15 @@ pub trait StreamFeed: Send {
 impl<S: StreamFeed> PlacementFeed for S {
     async fn connect(&mut self, placement: &PlacementClient) -> FeedEnd {
         let deadline = Instant::now() + OPEN_TIMEOUT;
-        let channel = match placement.leader_channel(deadline).await {
-            Ok(channel) => channel,
+        let leader = match placement.leader(deadline).await {
+            Ok(leader) => leader,
             Err(error) => {
                 tracing::debug!(%error, watch = S::NAME, "no placement leader to watch");
                 return FeedEnd::Failed;
             }
         };
-        let opened = tokio::time::timeout_at(deadline, self.open(placement_client(channel))).await;
+        let rpc = placement_client(leader.channel.clone());
+        let opened = tokio::time::timeout_at(deadline, self.open(rpc)).await;
         let mut messages = match opened {
             Ok(Ok(messages)) => messages.into_inner(),
             Ok(Err(status)) => {
@@ -69,9 +70,16 @@ impl<S: StreamFeed> PlacementFeed for S {
             }
         };
         let mut end = FeedEnd::Failed;
-        while let Ok(Some(message)) = next_message::<S>(&mut messages).await {
-            end = FeedEnd::Interrupted;
-            self.receive(message);
+        let receiving = async {
+            while let Ok(Some(message)) = next_message::<S>(&mut messages).await {
+                end = FeedEnd::Interrupted;
+                self.receive(message);
+            }
+        };
+        tokio::select! {
+            biased;
+            () = receiving => {}
+            () = placement.leader_replaced(&leader) => {}
         }
         placement.invalidate_leader();
         end

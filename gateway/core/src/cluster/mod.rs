@@ -28,8 +28,8 @@ use parking_lot::RwLock;
 use rangedb_host::Tasks;
 use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
-use rangedb_proto::internal::v1::{ListJobsRequest, ListJobsResponse};
-use rangedb_types::Timestamp;
+use rangedb_proto::internal::v1::{CallerReport, ListJobsRequest, ListJobsResponse};
+use rangedb_types::{NodeId, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -69,6 +69,19 @@ impl Cluster {
         tasks.run(self.follow(AddressFeed { nodes, placement }));
         tasks.run(self.follow(RangeFeed { routes: Arc::clone(routes), revision: 0 }));
         tasks.run(self.follow(ListingFeed(Arc::clone(self))));
+    }
+
+    /// Tells the members of placement once a second which nodes this gateway, at `address`, cannot call.
+    pub fn start_checks(&self, address: String, nodes: Arc<Nodes>, tasks: &Tasks) {
+        tasks.run(Arc::clone(&self.placement).check_members(move || {
+            let unreached = nodes.ids().into_iter().filter(|node_id| !nodes.is_up(*node_id));
+            CallerReport {
+                address: address.clone(),
+                is_gateway: true,
+                unreached_node_ids: unreached.map(NodeId::get).collect(),
+                ..CallerReport::default()
+            }
+        }));
     }
 
     /// Connects a feed again whenever it ends. The pauses have jitter, so that gateways do not reconnect at the same time.

@@ -55,7 +55,7 @@ impl Placement for FakePlacement {
             cluster_id: "f".repeat(32),
             member_id: 1,
             leader_address: self.address.clone(),
-            members: Vec::new(),
+            ..HelloResponse::default()
         }))
     }
 

@@ -117,6 +117,8 @@ impl View {
                     disk_sync: stats.disk_sync,
                     // A replica that rejoins after a power failure refuses a leadership.
                     catching_up: stats.rejoining_replicas > 0,
+                    unreached_by_gateways: self.gateway_reach.unreached_by(node.node_id),
+                    is_unreached_for_long: self.gateway_reach.has_lasted(node.node_id, now),
                     disk: stats.disk,
                     tier: node.tier,
                     region: node.locality.region.clone(),

@@ -1,5 +1,6 @@
 //! Combines reports of several nodes: which nodes can be relied on, and which learners do not receive their data.
 
+use super::broken_links::ArrivingCalls;
 use super::learners::{FAILED_AFTER, LearnerContext};
 use super::reachability::ContactReport;
 use super::{ReportedRange, SUSPECT_AFTER, View};
@@ -16,8 +17,13 @@ pub(super) const LEADER_COOLDOWN: Duration = Duration::from_secs(10);
 const LEARNER_DISCOVERY: Duration = Duration::from_secs(10);
 
 impl View {
-    /// Compares what the live nodes report about their connections to each other.
-    pub fn update_reachability(&mut self, state: &State, now: MonotonicTime) {
+    /// Compares what the live nodes and the gateways report about their connections.
+    pub fn update_reachability(
+        &mut self,
+        state: &State,
+        calls: &ArrivingCalls,
+        now: MonotonicTime,
+    ) {
         let is_alive = |node_id: &NodeId| {
             let node = self.nodes.get(node_id);
             node.is_some_and(|it| {
@@ -43,6 +49,8 @@ impl View {
             // A failure to reach a dead node says nothing about the node that tried.
             .filter(|report| live.contains_key(&report.to))
             .collect();
+        self.gateway_reach.update(&live.keys().copied().collect(), &calls.reports, now);
+        self.broken_links.update(&live, &reports, calls, now);
         if self.reachability.update(&live, &reports, now) {
             self.node_changes += 1;
             for node_id in live.keys() {

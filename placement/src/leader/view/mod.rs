@@ -5,7 +5,9 @@
 //! stored: the first heartbeats of every stream hold a full report.
 
 mod allowances;
+mod broken_links;
 mod cluster_view;
+mod gateway_reach;
 mod health;
 mod keyspaces;
 mod learners;
@@ -14,11 +16,14 @@ mod range_changes;
 mod reachability;
 mod usage;
 
+pub use broken_links::ArrivingCalls;
 pub use cluster_view::{dev_policy, policy};
 pub use keyspaces::{KeyspaceShares, KeyspaceUse};
 pub use range_changes::RangeChanges;
 
 use crate::state::State;
+use broken_links::BrokenLinks;
+use gateway_reach::GatewayReach;
 use learners::Learners;
 use new_leaders::NewLeaders;
 use rangedb_planner::{BUSY_REQUESTS_MIN, Liveness, PendingMerge};
@@ -56,6 +61,7 @@ pub struct NodeStats {
     pub available_bytes: u64,
     pub used_bytes: u64,
     pub replicas: u64,
+    pub leaders: u64,
     /// How long the node's disk takes to sync a write; zero if unknown.
     pub disk_sync: Duration,
     pub disk: DiskState,
@@ -164,6 +170,8 @@ pub struct View {
     /// Those of `ranges` that have a learner.
     with_learners: BTreeSet<RangeId>,
     reachability: Reachability,
+    gateway_reach: GatewayReach,
+    pub broken_links: BrokenLinks,
     learners: Learners,
     pub new_leaders: NewLeaders,
     /// By prefix: the last use of each key space in which every range was counted exactly once.
@@ -181,6 +189,8 @@ impl View {
             ranges: BTreeMap::new(),
             with_learners: BTreeSet::new(),
             reachability: Reachability::default(),
+            gateway_reach: GatewayReach::default(),
+            broken_links: BrokenLinks::default(),
             learners: Learners::default(),
             new_leaders: NewLeaders::default(),
             complete_uses: BTreeMap::new(),
@@ -262,6 +272,7 @@ impl View {
             available_bytes: heartbeat.available_bytes,
             used_bytes: heartbeat.used_bytes,
             replicas: heartbeat.replicas,
+            leaders: heartbeat.leaders,
             disk_sync: Duration::from_micros(heartbeat.disk_sync_micros),
             disk: disk_state(heartbeat.disk),
             sync_interval_ms: heartbeat.sync_interval_ms,

@@ -56,6 +56,7 @@ impl SimCluster {
             stream,
             support,
             is_stalled: false,
+            reaches_placement: true,
             disk: DiskState::default(),
         }
     }

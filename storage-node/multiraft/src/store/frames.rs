@@ -8,8 +8,10 @@ use super::{Store, thread_index};
 use crate::transport::{FrameHeader, Inbound, RaftReceiver};
 use rangedb_proto::internal::v1::{ClosedTimestampUpdate, RangeNotice};
 use rangedb_replica::support::{SupportEpoch, SupportTable};
+use rangedb_types::slow_disk::{RecentWaits, STALL_MAX};
 use rangedb_types::{MonotonicTime, NodeId, RangeId};
 use std::sync::Arc;
+use std::time::Duration;
 
 impl Store {
     /// The promises between this node and others.
@@ -61,6 +63,7 @@ impl Shared {
             self.peers.record_frame(from, now);
         }
         self.peers.set_disk_state(from, header.disk);
+        self.peers.set_reaches_placement(from, header.reaches_placement);
         let frame = self.support.receive((from, header.stream), &header.support, now);
         if frame.has_new_round {
             self.sender.request_frame(from);
@@ -88,8 +91,8 @@ impl Shared {
         }
     }
 
-    /// The inboxes take notices without a limit: a node with a stalled Raft thread begins no rounds, and then gets only
-    /// releases.
+    /// The inboxes take notices without a limit: a node with a stalled Raft thread soon begins no rounds, and then gets
+    /// only releases.
     pub(super) fn receive_notices(&self, mut notices: Vec<RangeNotice>) {
         let threads = self.raft_threads.get().expect("set before the threads start");
         for (index, thread) in threads.iter().enumerate() {
@@ -108,27 +111,40 @@ pub struct Rounds {
     shared: Arc<Shared>,
     /// For each Raft thread: its count of steps, and when that was first seen.
     threads: Vec<(StepCounter, u64, MonotonicTime)>,
+    checked_at: MonotonicTime,
+    /// The times for which threads were blocked, and then continued.
+    waits: RecentWaits,
 }
 
 impl Rounds {
     pub(super) fn new(shared: Arc<Shared>, threads: impl Iterator<Item = StepCounter>) -> Self {
         let now = shared.clock.now();
-        Self { shared, threads: threads.map(|counter| (counter, 0, now)).collect() }
+        let threads = threads.map(|counter| (counter, 0, now)).collect();
+        Self { shared, threads, checked_at: now, waits: RecentWaits::default() }
     }
 
-    /// False if a thread has taken no step for half a promise. A shorter stall, such as a slow fsync, costs no lease.
+    /// False if a thread has taken no step for half a promise, and clearly faster nodes can take over. A shorter stall,
+    /// such as a slow fsync, costs no lease.
     pub fn begin(&mut self) -> bool {
-        let now = self.shared.clock.now();
+        let (now, support) = (self.shared.clock.now(), &self.shared.support);
+        let checked_at = std::mem::replace(&mut self.checked_at, now);
+        let mut stall = Duration::ZERO;
         for (counter, steps, since) in &mut self.threads {
             let present = counter.get();
             if std::mem::replace(steps, present) != present {
+                // A thread that hung says nothing about the time of its next sync.
+                if now.since(*since) <= STALL_MAX {
+                    self.waits.record(checked_at.since(*since), now);
+                }
                 *since = now;
             }
+            stall = stall.max(now.since(*since));
         }
-        let stall_max = self.shared.settings.replica.promise_length() / 2;
-        let works = self.threads.iter().all(|(_, _, since)| now.since(*since) <= stall_max);
+        support.set_blocked_time(self.waits.longest(now).max(stall));
+        let works = stall <= self.shared.settings.replica.promise_length() / 2
+            || stall < support.tolerated_stall(now);
         if works {
-            self.shared.support.begin_round(now);
+            support.begin_round(now);
         }
         works
     }

@@ -17,6 +17,7 @@ struct PeerRecord {
     /// The last election timeout, different from this node's, that the node reported; 0 if there was none.
     timeout_ms: AtomicU64,
     disk: SharedDiskState,
+    reaches_placement: AtomicBool,
 }
 
 /// The last activity of a node.
@@ -59,6 +60,20 @@ impl PeerStates {
         peer.disk.set(state, false);
         let any = peers.values().any(|peer| peer.disk.state() >= DiskState::Full);
         self.any_full.store(any, Ordering::Relaxed);
+    }
+
+    /// Stores whether a node reported that it reaches placement's leader.
+    pub fn set_reaches_placement(&self, node_id: NodeId, reaches: bool) {
+        if let Some(peer) = self.peers.read().get(&node_id) {
+            peer.reaches_placement.store(reaches, Ordering::Relaxed);
+        }
+    }
+
+    /// The nodes whose last frame reported that they reach placement's leader.
+    pub fn reaching_placement(&self) -> Vec<NodeId> {
+        let peers = self.peers.read();
+        let reaching = peers.iter().filter(|(_, it)| it.reaches_placement.load(Ordering::Relaxed));
+        reaching.map(|(node_id, _)| *node_id).collect()
     }
 
     /// The disk state of this node.

@@ -2,7 +2,7 @@
 //! when a thread counts as stalled.
 
 use super::Store;
-use rangedb_types::{DiskState, ReplicaRole};
+use rangedb_types::{DiskState, NodeId, ReplicaRole};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -38,17 +38,36 @@ impl Store {
         self.shared.settings.replica.election_timeout()
     }
 
+    /// The time without progress after which this node is clearly slower than the nodes that could take over.
+    #[must_use]
+    pub fn tolerated_stall(&self) -> Duration {
+        self.shared.support.tolerated_stall(self.now())
+    }
+
     /// Records whether a Raft thread is stalled, for [`super::ReplicaHandle::is_stalled`].
     pub fn set_raft_thread_stalled(&self, index: usize, is_stalled: bool) {
         self.raft_threads[index].is_stalled.store(is_stalled, Ordering::Relaxed);
     }
 
-    /// Transfers leaderships to voters that have caught up, and whose nodes are not stalled. Leaves out the ranges of
-    /// stalled Raft threads, which would execute the transfers only when they are no longer needed.
+    /// Transfers leaderships to nodes that are not stalled.
     pub fn transfer_leaders_from_stalled_node(&self) {
         let (now, limit) = (self.now(), self.election_timeout());
-        let mut working = self.shared.peers.activity();
-        working.retain(|peer| now.since(peer.at) <= limit);
+        let peers = self.shared.peers.activity().into_iter();
+        let working = peers.filter(|peer| now.since(peer.at) <= limit);
+        self.transfer_leaders_to(&working.map(|peer| peer.node_id).collect::<Vec<_>>());
+    }
+
+    /// The other nodes that reach placement's leader, and exchange rounds with this node.
+    #[must_use]
+    pub fn nodes_reaching_placement(&self) -> Vec<NodeId> {
+        let (mut nodes, now) = (self.shared.peers.reaching_placement(), self.now());
+        nodes.retain(|node_id| self.shared.support.status(*node_id, now).is_reachable);
+        nodes
+    }
+
+    /// Transfers leaderships to voters on these nodes that have caught up. Leaves out the ranges of stalled Raft threads,
+    /// which would execute the transfers only when they are no longer needed.
+    pub fn transfer_leaders_to(&self, nodes: &[NodeId]) {
         for status in self.statuses().iter().filter(|status| status.is_leader) {
             let range = &status.descriptor;
             if self.raft_thread(range.range_id).is_stalled.load(Ordering::Relaxed) {
@@ -57,7 +76,7 @@ impl Store {
             let candidates = range.replicas.iter().filter(|member| {
                 member.role == ReplicaRole::Voter
                     && status.caught_up.contains(&member.replica_id)
-                    && working.iter().any(|peer| peer.node_id == member.node_id)
+                    && nodes.contains(&member.node_id)
             });
             let best = candidates.min_by_key(|it| self.disk_of(it.node_id) >= DiskState::Full);
             if let Some(target) = best {

@@ -43,6 +43,7 @@ pub(super) struct PeerOutbox {
 pub(super) struct OwnState {
     pub disk: Arc<SharedDiskState>,
     pub is_stalled: AtomicBool,
+    pub reaches_placement: AtomicBool,
     pub support: Arc<SupportTable>,
 }
 
@@ -223,6 +224,7 @@ fn encode_frame(
     let mut frame = wire::RaftMessages {
         disk: wire::DiskState::from(own.disk.state()).into(),
         is_stalled: own.is_stalled.load(Ordering::Relaxed),
+        reaches_placement: own.reaches_placement.load(Ordering::Relaxed),
         support: Some(own.support.header(to)),
         ..wire::RaftMessages::default()
     };

@@ -38,7 +38,9 @@ impl RaftInbox {
         stream: StreamId,
         frame: wire::RaftMessages,
     ) -> Result<(), Status> {
-        let wire::RaftMessages { support, is_stalled, messages, notices, .. } = frame;
+        let wire::RaftMessages {
+            reaches_placement, support, is_stalled, messages, notices, ..
+        } = frame;
         // The sender runs a release whose leaders take every answer for a promise, which this release does not give.
         let Some(support) = support else {
             metrics::DROPPED
@@ -46,8 +48,14 @@ impl RaftInbox {
                 .inc_by(messages.len() as u64);
             return Ok(());
         };
-        let header =
-            FrameHeader { from, stream, support, is_stalled, disk: disk_state(frame.disk) };
+        let header = FrameHeader {
+            from,
+            stream,
+            support,
+            is_stalled,
+            reaches_placement,
+            disk: disk_state(frame.disk),
+        };
         let epoch = self.receiver.receive_header(&header);
         metrics::RECEIVED.inc_by((messages.len() + notices.len()) as u64);
         for message in &messages {

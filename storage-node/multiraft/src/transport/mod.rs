@@ -90,6 +90,8 @@ pub struct FrameHeader {
     pub stream: StreamId,
     pub support: SupportHeader,
     pub is_stalled: bool,
+    /// The sender gets timestamps from placement.
+    pub reaches_placement: bool,
     pub disk: DiskState,
 }
 

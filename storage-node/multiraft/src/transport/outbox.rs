@@ -43,7 +43,12 @@ impl Outbox {
             identity,
             queue_bytes_max: usize::try_from(queue_bytes).unwrap_or(usize::MAX),
             addresses,
-            own: Arc::new(OwnState { disk: Arc::default(), is_stalled: false.into(), support }),
+            own: Arc::new(OwnState {
+                disk: Arc::default(),
+                is_stalled: false.into(),
+                reaches_placement: false.into(),
+                support,
+            }),
             connections: RwLock::default(),
             runtime,
             tasks: Tasks::default(),
@@ -59,6 +64,11 @@ impl Outbox {
     /// nodes from taking over the ranges that it leads.
     pub fn set_heartbeats_paused(&self, paused: bool) {
         self.own.is_stalled.store(paused, Ordering::Relaxed);
+    }
+
+    /// Sets what the frames say about this node's contact with placement's leader.
+    pub fn set_reaches_placement(&self, reaches: bool) {
+        self.own.reaches_placement.store(reaches, Ordering::Relaxed);
     }
 
     /// Calls `begin_round` several times a second, and sends each round that it begins, until [`Outbox::stop`].

@@ -142,6 +142,8 @@ impl Heartbeat {
         // Enabled again before each heartbeat is built, so that no change is missed.
         let change = changed.notified();
         tokio::pin!(change);
+        let leader = session.leader.clone();
+        let mut replaced = std::pin::pin!(self.link.client.leader_replaced(&leader));
         let mut has_changed = false;
         let mut last_heartbeat = Instant::now();
         loop {
@@ -158,6 +160,7 @@ impl Heartbeat {
                     Ok(None) => return SessionEnd::Broken("placement ended the stream".to_owned()),
                     Err(status) => return self.session_failed(&session, &status),
                 },
+                () = &mut replaced => return SessionEnd::Broken("another member leads".to_owned()),
                 result = &mut measuring => {
                     match result {
                         Ok(result) => {
@@ -255,7 +258,8 @@ impl Heartbeat {
             indexes: self.commands.indexes.progress().iter().map(report::index).collect(),
             ..builder.build(&*self.commands.replicas, measurements)
         };
-        let stalled = self.stall.borrow().map_or(0, |stall| stall.length.as_micros());
+        let stalled = self.stall.borrow().map(|stall| stall.length).max(self.meter.hung_for());
+        let stalled = stalled.unwrap_or_default().as_micros();
         let stalled = u64::try_from(stalled).unwrap_or(u64::MAX);
         heartbeat.disk_sync_micros = heartbeat.disk_sync_micros.max(stalled);
         metrics::HEARTBEATS.inc();

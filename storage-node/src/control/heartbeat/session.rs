@@ -102,7 +102,7 @@ pub struct PlacementLink {
 pub struct PlacementSession {
     pub(super) reports: mpsc::Sender<NodeReport>,
     pub(super) commands: Streaming<NodeCommand>,
-    leader: Leader,
+    pub(super) leader: Leader,
 }
 
 impl PlacementSession {

@@ -57,6 +57,7 @@ impl Placement for FakePlacement {
             member_id: 1,
             leader_address: self.address.clone(),
             members: vec![member],
+            unreached_leader_node_ids: Vec::new(),
         }))
     }
 

@@ -1,0 +1,180 @@
+//! Which processes can call this member, and which voters more of them can call (`docs/internals/broken-links.md`).
+//!
+//! The answers to a member's own calls prove nothing about its address: a leader behind a closed port keeps its quorum.
+//! So each member counts the calls that arrive. Nodes and gateways call all members, so the counts do not depend on
+//! which member leads, and a leadership that follows them comes to rest.
+
+use super::core::Core;
+use super::handle::Consensus;
+use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::Mutex;
+use rangedb_proto::internal::v1::{CallerReport, ProbeResponse};
+use rangedb_types::PlacementId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Nodes and gateways call once a second, and count for this time.
+const CALLER_KEPT: Duration = Duration::from_secs(2);
+/// A leader calls its followers several times a second, and they probe it once a second.
+const MEMBER_KEPT: Duration = Duration::from_secs(5);
+/// Further callers are not counted.
+const CALLERS_MAX: usize = 20_000;
+/// Longer lists and texts of a report are ignored.
+const UNREACHED_MAX: usize = 1_024;
+const ADDRESS_BYTES_MAX: usize = 512;
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The calls that have recently arrived at this member.
+#[derive(Default)]
+pub(super) struct Callers {
+    /// By the id of the process.
+    reports: Mutex<BTreeMap<u64, (Instant, Arc<CallerReport>)>>,
+    members: Mutex<BTreeMap<PlacementId, Instant>>,
+}
+
+impl Callers {
+    fn record(&self, mut report: CallerReport, now: Instant) {
+        report.unreached_node_ids.truncate(UNREACHED_MAX);
+        report.unreached_members.retain(|address| address.len() <= ADDRESS_BYTES_MAX);
+        report.unreached_members.truncate(super::MEMBERS_MAX);
+        let mut reports = self.reports.lock();
+        let has_room = reports.len() < CALLERS_MAX || reports.contains_key(&report.process_id);
+        if has_room && report.address.len() <= ADDRESS_BYTES_MAX {
+            reports.insert(report.process_id, (now, Arc::new(report)));
+        }
+    }
+
+    fn recent(&self, now: Instant) -> Vec<Arc<CallerReport>> {
+        let mut reports = self.reports.lock();
+        reports.retain(|_, (at, _)| now.duration_since(*at) < CALLER_KEPT);
+        reports.values().map(|(_, report)| Arc::clone(report)).collect()
+    }
+
+    /// The number of nodes and gateways that can call this member.
+    pub(super) fn count(&self) -> u32 {
+        u32::try_from(self.recent(Instant::now()).len()).unwrap_or(u32::MAX)
+    }
+
+    /// Records a call of another member that was meant for this one.
+    pub(super) fn record_member(&self, id: PlacementId) {
+        let (mut members, now) = (self.members.lock(), Instant::now());
+        members.retain(|_, at| now.duration_since(*at) < MEMBER_KEPT);
+        if members.len() < CALLERS_MAX {
+            members.insert(id, now);
+        }
+    }
+
+    /// The other members that can call this one.
+    pub(super) fn members(&self) -> BTreeSet<PlacementId> {
+        let members = self.members.lock();
+        members.iter().filter(|(_, at)| at.elapsed() < MEMBER_KEPT).map(|(id, _)| *id).collect()
+    }
+}
+
+impl Core {
+    /// The answers of those of the members that respond.
+    async fn probe_members(
+        &self,
+        ids: BTreeSet<PlacementId>,
+    ) -> BTreeMap<PlacementId, ProbeResponse> {
+        let others = ids.into_iter().filter(|id| *id != self.own.id);
+        let addresses = others.filter_map(|id| Some((id, self.address_of(id)?)));
+        let answers = self.network.probe_all(Vec::from_iter(addresses), PROBE_TIMEOUT).await;
+        let answers = answers.into_iter().filter_map(|(id, answer)| Some((id, answer?)));
+        answers.filter(|(id, answer)| self.is_member(*id, answer)).collect()
+    }
+
+    /// Of the members that have answered, have more callers than this one and can be elected: those with the most.
+    pub(super) async fn better_called(
+        &self,
+        answers: &BTreeMap<PlacementId, ProbeResponse>,
+    ) -> BTreeSet<PlacementId> {
+        let own = self.network.callers.count();
+        let better = answers.iter().filter(|(_, answer)| answer.callers > Some(own));
+        let checks: Vec<_> = better.map(|(id, _)| self.callers_if_electable(*id)).collect();
+        let counts: Vec<_> = join_all(checks).await.into_iter().flatten().collect();
+        let most = counts.iter().map(|(_, count)| *count).max().filter(|most| *most > own);
+        counts.into_iter().filter(|(_, count)| Some(*count) == most).map(|(id, _)| id).collect()
+    }
+
+    async fn callers_if_electable(&self, id: PlacementId) -> Option<(PlacementId, u32)> {
+        let address = self.address_of(id)?;
+        let answer = self.network.probe_with_quorum_check(id, &address, 2 * PROBE_TIMEOUT).await?;
+        (answer.can_be_elected && self.is_member(id, &answer)).then_some((id, answer.callers?))
+    }
+
+    /// True if this member is not stalled, and its calls reach a majority of the voters. Returns as soon as they have.
+    pub(super) async fn can_be_elected(&self) -> bool {
+        let voters: Vec<_> = {
+            let metrics = self.raft.server_metrics();
+            metrics.borrow().membership_config.membership().voter_ids().collect()
+        };
+        let mut probes = FuturesUnordered::new();
+        for id in voters.iter().filter(|id| **id != self.own.id) {
+            probes.push(self.probe_members(BTreeSet::from([*id])));
+        }
+        let mut reached = 1;
+        while 2 * reached <= voters.len() {
+            let Some(answers) = probes.next().await else { return false };
+            reached += answers.len();
+        }
+        !self.network.watchdog.is_stalled()
+    }
+}
+
+impl Consensus {
+    /// Records the check of a node or gateway.
+    pub(crate) fn record_caller(&self, report: CallerReport) {
+        self.core.network.callers.record(report, Instant::now());
+    }
+
+    /// The newest report of each node and gateway that can call this member.
+    pub(crate) fn callers(&self) -> Vec<Arc<CallerReport>> {
+        self.core.network.callers.recent(Instant::now())
+    }
+
+    /// The other members that can call this one.
+    pub(crate) fn calling_members(&self) -> BTreeSet<PlacementId> {
+        self.core.network.callers.members()
+    }
+
+    /// Those of the members that would serve more nodes and gateways as the leader than this one; of them, the best.
+    pub(crate) async fn better_called(&self, ids: BTreeSet<PlacementId>) -> BTreeSet<PlacementId> {
+        self.core.better_called(&self.core.probe_members(ids).await).await
+    }
+
+    /// Those of the other members that respond, and have no fewer callers than this one. A hand-over to any other member
+    /// would be undone. Members of version 0.2.0 count no callers, and are included.
+    pub(crate) async fn called_as_well(&self, ids: BTreeSet<PlacementId>) -> BTreeSet<PlacementId> {
+        let answers = self.core.probe_members(ids).await.into_iter();
+        let own = self.core.network.callers.count();
+        let equal = answers.filter(|(_, answer)| answer.callers.is_none_or(|count| count >= own));
+        equal.map(|(id, _)| id).collect()
+    }
+
+    /// True if another member follows a leader, or is one.
+    pub(crate) async fn others_have_a_leader(&self) -> bool {
+        self.core.probe_members(self.voters()).await.values().any(|answer| answer.leader_alive)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_caller_counts_once_and_only_while_its_checks_arrive() {
+        let (callers, start) = (Callers::default(), Instant::now());
+        let report = |process_id| CallerReport { process_id, ..CallerReport::default() };
+        let second = Duration::from_secs(1);
+        callers.record(report(1), start);
+        callers.record(report(2), start);
+        callers.record(report(2), start + second);
+        assert_eq!(callers.recent(start + second).len(), 2);
+        assert_eq!(callers.recent(start + CALLER_KEPT), [Arc::new(report(2))]);
+        assert!(callers.recent(start + CALLER_KEPT + second).is_empty());
+    }
+}
