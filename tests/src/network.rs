@@ -33,6 +33,15 @@ const TABLE_READS_MAX: usize = 3;
 /// One direction between two processes: from the first to the second.
 pub type Link = (Process, Process);
 
+/// What a cut holds back.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Blocked {
+    /// The bytes in this direction, on the connections of both processes.
+    Bytes(Link),
+    /// Both directions of the connections that the first process opens.
+    Calls(Link),
+}
+
 /// The network. Clones share their state; the proxies end when the last clone is dropped.
 #[derive(Clone)]
 pub struct Network {
@@ -43,7 +52,7 @@ pub struct Network {
 struct Shared {
     /// Process ids, for the identification of peers.
     running: Mutex<HashMap<Process, u32>>,
-    cut: watch::Sender<HashSet<Link>>,
+    cut: watch::Sender<HashSet<Blocked>>,
     delays: Mutex<HashMap<Link, Duration>>,
     end: CancellationToken,
 }
@@ -52,7 +61,7 @@ struct Shared {
 #[must_use = "the links are healed when this is dropped"]
 pub struct Cut {
     network: Network,
-    links: Vec<Link>,
+    links: Vec<Blocked>,
 }
 
 impl Drop for Cut {
@@ -121,7 +130,15 @@ impl Network {
 
     /// Cuts links. None of them may already be cut.
     pub fn cut(&self, links: impl IntoIterator<Item = Link>) -> Cut {
-        let links: Vec<_> = links.into_iter().collect();
+        self.block(links.into_iter().map(Blocked::Bytes).collect())
+    }
+
+    /// Cuts the connections that the first process of each link opens to the second, as a firewall at a port does.
+    pub fn cut_calls(&self, links: impl IntoIterator<Item = Link>) -> Cut {
+        self.block(links.into_iter().map(Blocked::Calls).collect())
+    }
+
+    fn block(&self, links: Vec<Blocked>) -> Cut {
         self.shared.cut.send_modify(|cut| cut.extend(links.iter().copied()));
         Cut { network: self.clone(), links }
     }
@@ -152,7 +169,7 @@ impl Proxy {
         let (there, back) = ((from, self.to), (self.to, from));
         // The TCP handshake needs both directions.
         for link in [there, back] {
-            healed(&mut self.shared.cut.subscribe(), link).await;
+            healed(&mut self.shared.cut.subscribe(), link, there).await;
         }
         let server = match early {
             Some(server) => server,
@@ -163,16 +180,18 @@ impl Proxy {
         let (from_dialler, to_dialler) = dialler.into_split();
         let (from_server, to_server) = server.into_split();
         tokio::try_join!(
-            forward(from_dialler, to_server, &self.shared, there),
-            forward(from_server, to_dialler, &self.shared, back),
+            forward(from_dialler, to_server, &self.shared, there, there),
+            forward(from_server, to_dialler, &self.shared, back, there),
         )?;
         Ok(())
     }
 }
 
-async fn healed(cut: &mut watch::Receiver<HashSet<Link>>, link: Link) {
+/// Waits until bytes may take `link`, on a connection that was opened in the direction `call`.
+async fn healed(cut: &mut watch::Receiver<HashSet<Blocked>>, link: Link, call: Link) {
+    let blocks = [Blocked::Bytes(link), Blocked::Calls(call)];
     // Fails only if the sender was dropped, and every proxy keeps it alive.
-    let _closed = cut.wait_for(|cut| !cut.contains(&link)).await;
+    let _closed = cut.wait_for(|cut| !blocks.iter().any(|it| cut.contains(it))).await;
 }
 
 async fn forward(
@@ -180,6 +199,7 @@ async fn forward(
     mut to: OwnedWriteHalf,
     shared: &Shared,
     link: Link,
+    call: Link,
 ) -> io::Result<()> {
     let mut cut = shared.cut.subscribe();
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -190,7 +210,7 @@ async fn forward(
             wait::let_run(delay).await;
         }
         // The end of a connection does not cross a cut link either.
-        healed(&mut cut, link).await;
+        healed(&mut cut, link, call).await;
         match read? {
             0 => return to.shutdown().await,
             length => to.write_all(&buffer[..length]).await?,

@@ -4,6 +4,8 @@
 //! remedy that can lose data is named only after the one that cannot.
 
 mod availability;
+mod broken_links;
+mod clusters;
 mod holds;
 mod storage;
 
@@ -60,16 +62,19 @@ pub struct Diagnosis {
 pub fn diagnose(survey: &Survey) -> Vec<Diagnosis> {
     let servers = survey.servers();
     let mut rules = Diagnoses { survey, servers: &servers, found: Vec::new() };
+    rules.check_clusters();
     match &survey.cluster {
         Ok(cluster) => {
             rules.check_ranges(cluster);
             rules.check_members(cluster);
             rules.check_nodes(cluster);
+            rules.check_links(cluster);
             rules.check_reported_problems(cluster);
             rules.check_storage(cluster);
             rules.check_upgrade(cluster);
             rules.check_settings(cluster);
             rules.check_holds(cluster);
+            rules.check_cluster_time(cluster);
         }
         Err(why) => rules.explain_missing_leader(why),
     }
@@ -307,6 +312,20 @@ impl<'a> Diagnoses<'a> {
                     remedy,
                 );
             }
+        }
+    }
+
+    fn check_cluster_time(&mut self, cluster: &ClusterFacts) {
+        let minutes = cluster.status.time_ahead_ms / 60_000;
+        if minutes > 0 {
+            let problem = format!(
+                "the cluster's time is {} h {} min ahead of the clocks, and advances at half speed: times to live last twice as long, and a time or an age names a wrong moment",
+                minutes / 60,
+                minutes % 60
+            );
+            let remedy = "check the clocks of placement; they catch up in twice that time. Until then give `--to` and `--at` as \
+                versions (docs/operate/troubleshooting.md#clocks-differ)";
+            self.add(Warning, "cluster_time", problem, remedy);
         }
     }
 

@@ -6,7 +6,7 @@ use rangedb_proto::v1::{
     UpgradeStatus, VersionHold,
 };
 use rangedb_report::ProcessReport;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
@@ -117,8 +117,28 @@ impl Survey {
         self.of_kind(ServerKind::Gateway).any(|gateway| gateway.report.is_ok())
     }
 
-    /// What a gateway does not reach although others do. Empty for members and nodes.
+    /// A sentence if the gateways belong to more than one cluster.
+    pub fn mixed_clusters(&self) -> Option<String> {
+        let mut clusters = BTreeMap::<&str, Vec<&str>>::new();
+        for gateway in self.of_kind(ServerKind::Gateway) {
+            if let Some(id) = gateway.report.as_ref().ok().and_then(|it| it.cluster_id.as_deref()) {
+                clusters.entry(id).or_default().push(&gateway.address);
+            }
+        }
+        let listed = clusters.iter().map(|(id, all)| format!("{} to cluster {id}", all.join(", ")));
+        let listed: Vec<_> = listed.collect();
+        (listed.len() > 1)
+            .then(|| format!("the endpoints belong to different clusters: {}", listed.join("; ")))
+    }
+
+    /// What a gateway does not reach although others do. Empty for members and nodes, and for a gateway whose broken
+    /// links placement lists: that one reaches the leader, and the fault may be at the other end.
     pub fn unreached_by(&self, process: &SurveyedProcess) -> Vec<String> {
+        let address = process.report.as_ref().map_or(&process.address, |report| &report.address);
+        let mut links = self.cluster.iter().flat_map(|cluster| &cluster.status.broken_links);
+        if links.any(|link| link.from_address == *address) {
+            return Vec::new();
+        }
         let is_own =
             |it: &&CutOff| process.kind == ServerKind::Gateway && it.gateway == process.address;
         self.cut_off.iter().filter(is_own).map(|it| it.target.clone()).collect()

@@ -7,7 +7,7 @@ use rangedb_tests::server::{Server, endpoints, start_all};
 use rangedb_tests::{admin, child, http, wait};
 use serde_json::{Value, json};
 
-async fn run(gateways: &[String], command: &str) -> Result<Value> {
+pub(super) async fn run(gateways: &[String], command: &str) -> Result<Value> {
     let line = format!("--endpoints {} --output json admin {command}", gateways.join(","));
     let words: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
     let output = child::run("rangedb-cli", &words, READY_LIMIT).await?;

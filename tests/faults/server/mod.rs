@@ -1,5 +1,6 @@
 //! Clusters of `rangedb-cli server`: they form in any order, survive the loss of one, grow, and refuse mistakes.
 
+mod broken_links;
 mod diagnosis;
 mod recovery;
 mod regions;

@@ -74,7 +74,10 @@ impl Diagnoses<'_> {
         for process in self.survey.of_kind(ServerKind::Placement) {
             let mut members = cluster.status.placement.iter().filter(|it| it.id == process.id);
             let lags = members.any(|it| it.role == "down" || it.lag_entries > Some(MEMBER_LAG_MAX));
-            if lags && process.report.is_ok() && !self.is_absent(process) {
+            let mut links = cluster.status.broken_links.iter();
+            let is_explained =
+                self.is_absent(process) || links.any(|link| link.to_address == process.address);
+            if lags && process.report.is_ok() && !is_explained {
                 let name = self.name(process);
                 let problem = format!("{name} runs, but does not keep up with placement's leader");
                 let remedy = "check its disk, and the network between the members";

@@ -3,7 +3,7 @@
 use super::{healthy, replica};
 use crate::rolling::{RollingAction, RollingGoal, next_step};
 use crate::{CutOff, ServerKind, Survey, SurveyedProcess, diagnose};
-use rangedb_proto::v1::{NodeStatus, PendingWork, ProcessStatus, VersionHold};
+use rangedb_proto::v1::{BrokenLink, NodeStatus, PendingWork, ProcessStatus, VersionHold};
 use rangedb_report::ProcessReport;
 use std::time::Duration;
 
@@ -142,6 +142,27 @@ fn a_server_that_is_cut_off_is_one_finding() {
     reports(&mut survey, "c").for_each(|report| report.not_ready = Some("no leader".into()));
     survey.cut_off.push(CutOff { gateway: "c:8081".into(), target: "placement's leader".into() });
     assert_eq!(survey.rules(), ["cut_off"]);
+}
+
+/// Regression: the servers that could not call a closed port were reported as cut off.
+#[test]
+fn a_broken_link_is_reported_with_its_direction() {
+    let mut survey = four_servers();
+    let link =
+        |(from, to): (&str, &str)| BrokenLink { from_address: from.into(), to_address: to.into() };
+    let closed = [("b:7001", "a:7001"), ("b:8081", "a:7001"), ("c:8081", "a:7001")];
+    survey.facts().status.broken_links = closed.map(link).into();
+    survey.facts().status.placement[0].role = "down".into();
+    survey.cut_off.push(CutOff { gateway: "b:8081".into(), target: "node 3 at a:7001".into() });
+    assert_eq!(survey.rules(), ["broken_link"]);
+    assert_eq!(
+        diagnose(&survey)[0].problem,
+        "the server at a:7001 runs, but cannot be called by the server at b:7001, the server at c:7001; calls in the \
+         other direction work"
+    );
+    survey.facts().status.broken_links.push(link(("a:7001", "b:7001")));
+    let problem = &diagnose(&survey)[0].problem;
+    assert!(problem.lines().count() == 2 && !problem.contains("direction"), "{problem}");
 }
 
 #[test]
