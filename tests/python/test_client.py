@@ -1,6 +1,5 @@
 """Every method of the client, and the errors it raises."""
 
-import os
 import pickle
 import time
 from datetime import timedelta
@@ -83,7 +82,7 @@ def test_ranges_have_bounds_order_and_limits(client, prefix):
     assert {entry.value for entry in client.range(prefix=prefix, keys_only=True)} == {b""}
     assert list(client.range(prefix=prefix, limit=0)) == []
     assert list(client.range(prefix=prefix + "x")) == []
-    assert len(list(client.range(keys[0], limit=3))) == 3
+    assert len(list(client.range(start=keys[0], limit=3))) == 3
     assert client.count(prefix=prefix) == 20 and client.count(keys[3], keys[6]) == 3
     assert client.count(prefix=prefix + "x") == 0
     for wrong in (dict(limit=-1), dict(start="a")):
@@ -194,17 +193,12 @@ def test_errors_can_be_sent_to_another_process():
     assert pickle.loads(pickle.dumps(LockLost(b"job"))).name == b"job"
 
 
-def test_refused_connections_fail_at_once():
-    began = time.monotonic()
-    with Client([f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"]) as client:
+def test_refused_connections_are_named_at_the_timeout():
+    with Client([f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"], timeout=1) as client:
         for call in (lambda: client.get("k"), lambda: client.put("k", "v"), lambda: client.transact(print)):
             with pytest.raises(Unavailable, match="refused") as failed:
                 call()
-            assert failed.value.retryable
-    took = time.monotonic() - began
-    print(f"speed: three refused calls: {took:.2f} s")
-    if os.environ.get("RANGEDB_TEST_SPEED") == "1":
-        assert took < 3
+            assert failed.value.retryable and "TLS" not in str(failed.value)
 
 
 def test_endpoints_come_from_a_string_a_list_or_the_environment(database, monkeypatch):

@@ -90,7 +90,7 @@ def test_a_failed_release_does_not_hide_the_exception_of_the_block(lossy, prefix
 
 
 def test_leaders_are_observed_although_a_read_fails(client, prefix, monkeypatch):
-    def fail_once():
+    def fail_once(timeout):
         monkeypatch.undo()
         raise Unavailable("an outage")
 

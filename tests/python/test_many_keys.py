@@ -29,10 +29,9 @@ def test_reads_at_any_replica_include_own_writes_and_continue_after_a_break(clie
     version = client.batch(dict.fromkeys(keys, "1"))
     assert [entry.version for entry in client.get_entries(keys, **how)] == [version] * 2
     assert client.count(prefix=prefix, **how) == 2
-    pages = client._client.range(prefix=prefix, **how)
-    entries = pages._blocking()
+    entries = client.range(prefix=prefix, **how)
     next(entries)
-    pages._stream = None
+    entries._entries._stream = None
     client.put(prefix + "c", "later")
     assert [entry.key.decode() for entry in entries] == keys[1:]
 

@@ -6,8 +6,9 @@ generated interface.
 
 from rangedb._batch import Condition, ConditionalResult
 from rangedb._data import Entry
+from rangedb._misuse import ANY_VERSION
 from rangedb._query import AsyncRows, QueryResult, Rows
-from rangedb._range import AsyncEntries
+from rangedb._range import AsyncEntries, Entries, EntryList
 from rangedb._watch import AsyncWatch, Change, Watch
 from rangedb.async_client import AsyncClient
 from rangedb.client import Client
@@ -28,6 +29,7 @@ from rangedb.errors import (
     PermissionDenied,
     QuotaExceeded,
     RangeDBError,
+    RangeDBWarning,
     ReadOnly,
     StorageFull,
     Unavailable,
@@ -37,6 +39,7 @@ from rangedb.lock import AsyncLock, Lock
 from rangedb.transaction import AsyncTransaction, Isolation, Transaction
 
 __all__ = [
+    "ANY_VERSION",
     "AsyncClient",
     "AsyncElection",
     "AsyncEntries",
@@ -53,7 +56,9 @@ __all__ = [
     "ConditionalResult",
     "Conflict",
     "Election",
+    "Entries",
     "Entry",
+    "EntryList",
     "InvalidArgument",
     "Isolation",
     "KeyspaceFull",
@@ -72,6 +77,7 @@ __all__ = [
     "QueryResult",
     "QuotaExceeded",
     "RangeDBError",
+    "RangeDBWarning",
     "ReadOnly",
     "Rows",
     "StorageFull",

@@ -25,7 +25,7 @@ def _ignore_error(future: asyncio.Future[Any]) -> None:
         future.exception()
 
 
-def _cancelled_call() -> aio.AioRpcError:
+def cancelled_call() -> aio.AioRpcError:
     return aio.AioRpcError(grpc.StatusCode.CANCELLED, aio.Metadata(), aio.Metadata(), "the call was cancelled", None)
 
 
@@ -39,7 +39,7 @@ async def _wait_for_call(call: Any, step: Awaitable[Any]) -> Any:
         call.cancel()
         raise
     if future.cancelled():
-        raise _cancelled_call()
+        raise cancelled_call()
     return future.result()
 
 
@@ -55,7 +55,7 @@ class AsyncioStream:
 
     async def read(self) -> Any:
         if self._interrupted:
-            raise _cancelled_call()
+            raise cancelled_call()
         try:
             response = await _wait_for_call(self._call, self._call.read())
         except asyncio.CancelledError:
@@ -100,14 +100,17 @@ class ResumableTask:
         self._start = start
         self._task: asyncio.Task[None] | None = None
 
-    async def run(self, work: Callable[[], Work[None]]) -> None:
+    async def run(self, work: Callable[[], Work[None]], seconds: float | None = None) -> bool:
         task = self._task = self._task or self._start(work())
-        await asyncio.wait([task])
+        await asyncio.wait([task], timeout=seconds)
+        if not task.done():
+            return False
         if self._task is task:
             self._task = None
         if task.cancelled():
             raise RangeDBError("the client is closed")
         task.result()
+        return True
 
 
 class AsyncioRuntime:

@@ -13,6 +13,7 @@ from typing import Any, cast
 
 import grpc
 
+from rangedb._asyncio import cancelled_call
 from rangedb._process import Usage, stream_refusal
 from rangedb._runtime import ChannelOptions, Result, Work
 
@@ -37,6 +38,7 @@ def block_on(work: Work[Result]) -> Result:
 class BlockingStream:
     def __init__(self, call: Any, usage: Usage) -> None:
         self._call, self._usage = call, usage
+        self._interrupted = False
         running = object()
 
         def end() -> None:
@@ -55,10 +57,17 @@ class BlockingStream:
 
     async def read(self) -> Any:
         self._usage.check_own()
+        if self._interrupted:
+            raise cancelled_call()
         try:
             response = next(self._call, None)
         except grpc.RpcError:
             self._end()
+            raise
+        except BaseException:
+            # A signal handler has raised. gRPC still waits for this response, and refuses to read another one.
+            self._interrupted = True
+            self.cancel()
             raise
         if response is None:
             self._end()
@@ -82,11 +91,39 @@ class BlockingEvent:
         return self._event.wait(None if seconds is None else min(seconds, threading.TIMEOUT_MAX))
 
 
-class Inline:
-    """A thread is never cancelled, so there is nothing to resume."""
+class ResumableThread:
+    """gRPC cannot limit one read of a stream, so work with a time limit gets a thread. For one caller at a time."""
 
-    async def run(self, work: Callable[[], Work[None]]) -> None:
-        await work()
+    def __init__(self, usage: Usage) -> None:
+        self._usage = usage
+        # Set at the end of the work in the thread. `None` if there is none, or its result was taken.
+        self._done: BlockingEvent | None = None
+        self._error: Exception | None = None
+
+    async def run(self, work: Callable[[], Work[None]], seconds: float | None = None) -> bool:
+        if self._done is not None:
+            # The thread does not exist in a forked process.
+            self._usage.check_own()
+        elif seconds is None:
+            await work()
+            return True
+        else:
+            self._done = BlockingEvent()
+            threading.Thread(target=self._work, args=(work, self._done), name="rangedb-watch", daemon=True).start()
+        if not await self._done.wait(seconds):
+            return False
+        error, self._error, self._done = self._error, None, None
+        if error is not None:
+            raise error
+        return True
+
+    def _work(self, work: Callable[[], Work[None]], done: BlockingEvent) -> None:
+        try:
+            block_on(work())
+        except Exception as error:
+            self._error = error
+        finally:
+            done.set()
 
 
 class BlockingRuntime:
@@ -122,8 +159,8 @@ class BlockingRuntime:
         timer.start()
         return timer
 
-    def resumable(self) -> Inline:
-        return Inline()
+    def resumable(self) -> ResumableThread:
+        return ResumableThread(self.usage)
 
     def spawn(self, work: Work[None], name: str) -> None:
         threading.Thread(target=block_on, args=(work,), name=name, daemon=True).start()

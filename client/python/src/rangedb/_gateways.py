@@ -153,7 +153,7 @@ class Gateways:
         """
         began = time.monotonic()
         last_attempt = began + timeout - min(timeout * _LAST_SHARE, _ATTEMPT_SHORTEST)
-        pause, refusals, maybe_applied = _PAUSE_FIRST, 0, False
+        pause, maybe_applied = _PAUSE_FIRST, False
         refused_token = ""
         while True:
             self._check_usable()
@@ -182,20 +182,22 @@ class Gateways:
                 refused_token = token
                 continue
             maybe_applied |= is_sent and failure.maybe_applied
-            refusals = refusals + 1 if failure.refused else 0
             wait = pause * random.uniform(0.5, 1.0)
             if isinstance(failure.error, Overloaded):
                 wait = max(wait, min(failure.error.retry_after, _RETRY_AFTER_LONGEST) * random.uniform(1.0, 1.5))
             if not failure.final:
                 # Also after the last attempt, or calls with a short timeout would never leave a gateway that hangs.
                 self._switch_from(position)
-            if self._is_final(failure, refusals) or time.monotonic() + wait >= last_attempt:
+            if failure.final or time.monotonic() + wait >= last_attempt:
                 break
             await self.runtime.sleep(wait)
+            # A busy process wakes late. An attempt without time would hide the cause, and make a known outcome unknown.
+            if time.monotonic() >= last_attempt:
+                break
             pause = min(pause * 2, _PAUSE_LONGEST)
         if maybe_applied and resolve_outcome is not None:
             return await resolve_outcome(failure.error)
-        if not self._reached and isinstance(failure.error, Unavailable) and self._credentials.advice:
+        if not self._reached and failure.disconnected and self._credentials.advice:
             raise Unavailable(f"{failure.error}; {self._credentials.advice}") from cause
         raise failure.error from cause
 
@@ -223,10 +225,6 @@ class Gateways:
                 if self._pipeline:
                     self._pipelines = [Pipeline(self.runtime, gateway.key_value) for gateway in self._gateways]
             return self._gateways
-
-    def _is_final(self, failure: Failure, refusals: int) -> bool:
-        """True if a retry cannot help: the error is final, or all gateways refuse the first connection."""
-        return failure.final or (not self._reached and refusals >= len(self._gateways))
 
     def _switch_from(self, position: int) -> None:
         # Another thread may already have switched.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 
 from rangedb._gateways import Gateways
+from rangedb._misuse import OneUse
 from rangedb.errors import RangeDBError
 from rangedb.v1 import admin_pb2 as wire
 
@@ -17,9 +18,11 @@ class Hold:
     def __init__(self, gateways: Gateways, timeout: float, purpose: str, version: int) -> None:
         self._gateways = gateways
         self._timeout = timeout
+        self._once = OneUse("hold")
         self._request = wire.HoldVersionRequest(version=version, ttl_ms=_TTL_MS, purpose=purpose)
 
     async def __aenter__(self) -> int:
+        self._once.use()
         hold = await self._send()
         self._request.hold_id = hold.hold_id
         self._ended = self._gateways.runtime.event()

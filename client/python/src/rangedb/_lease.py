@@ -7,12 +7,17 @@ the token key is written only by an acquisition, so its version is the fencing t
 from __future__ import annotations
 
 import contextlib
+import math
 import random
 import secrets
 import time
-from typing import NamedTuple
+from collections.abc import Awaitable
+from typing import Any, NamedTuple
 
 from rangedb._data import KEY_BYTES_MAX, Data, Duration, in_seconds, key_after, to_bytes, to_ttl_ms, to_value
+from rangedb._gateways import Gateway
+from rangedb._limit import Limit, to_wait
+from rangedb._misuse import warn
 from rangedb._runtime import Event
 from rangedb._watch import AsyncWatch
 from rangedb._writer import Writer
@@ -26,6 +31,8 @@ _TTL_MIN = 1.0
 _RENEWAL_PAUSE = 0.1
 # With less time, every renewal at a slow gateway would be cut off.
 _RENEWAL_TIMEOUT_MIN = 3.0
+# A lock counts as lost this share of its time to live early, because the cluster's clocks may be off.
+_CLOCK_MARGIN = 0.1
 # Bounds of random pauses in seconds: after an attempt that failed, and after the expiry of another holder.
 _ERROR_PAUSE = (0.1, 0.3)
 _EXPIRY_PAUSE = (0.01, 0.05)
@@ -90,6 +97,10 @@ class Lease:
         # On the monotonic clock, counted from before a request was sent: the lease key lives at least this long.
         self._valid_until = 0.0
         self._released = False
+        # The release has found the keys of another holder, or none.
+        self._was_broken = False
+        # The application has asked for the release, or has dropped the lock.
+        self._is_given_up = False
         self.ended = self._runtime.event()
 
     @property
@@ -101,21 +112,23 @@ class Lease:
             self.ended.set()
         return not self.ended.is_set()
 
-    async def try_acquire(self) -> bool:
-        return await self._attempt() is None
+    @property
+    def _label(self) -> str:
+        return repr(self.keys.name.decode(errors="replace"))
+
+    async def try_acquire(self, timeout: float) -> bool:
+        return await self._attempt(Limit.of(timeout)) is None
 
     async def acquire(self, timeout: Duration | None) -> None:
-        timeout = None if timeout is None else in_seconds(timeout, "timeout")
-        if timeout is not None and not timeout >= 0:
-            raise InvalidArgument(f"the timeout is {timeout} s; it must not be negative", "timeout")
-        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        total = math.inf if timeout is None else to_wait(timeout)
+        deadline, limit = time.monotonic() + total, Limit(self.writer.timeout, total)
         removals = _Removals(self.writer, self.keys.lease)
         try:
             while True:
                 removals.seen.clear()
                 failure: RangeDBError = LockTimeout(self.keys.name)
                 try:
-                    wait = await self._attempt()
+                    wait = await self._attempt(limit)
                 except RangeDBError as error:
                     if not error.retryable:
                         raise
@@ -134,18 +147,45 @@ class Lease:
         finally:
             removals.stop()
 
-    async def release(self) -> None:
+    async def release(self, timeout: float, warns_of_loss: bool = True) -> None:
         if self._gateways.is_inherited:
             return
+        is_first, self._is_given_up = not self._is_given_up, True
+        was_held = self.held
         self.ended.set()
-        if not self._released:
-            await self._runtime.complete(self._delete(wire.KeyCondition(key=self.keys.token, version_is=self.token)))
-            self._released = True
+        try:
+            if not self._released:
+                await self._runtime.complete(self._release(timeout))
+        finally:
+            if is_first and warns_of_loss and (self._was_broken or not was_held) and not self._gateways.closed:
+                warn(
+                    f"the lock {self._label} was lost before its release, so others may have held it meanwhile; "
+                    "only the writes of the lock itself are safe from that"
+                )
 
-    async def _attempt(self) -> float | None:
+    def drop(self) -> None:
+        """Ends the renewals. The garbage collector calls it in any thread, so it must not set an event."""
+        is_first, self._is_given_up = not self._is_given_up, True
+        if is_first and self in self._leases.renewed and not self.ended.is_set() and not self._gateways.is_inherited:
+            warn(f"the lock {self._label} was dropped without a release, and expires; use `with`, or keep the object")
+
+    async def _release(self, timeout: float) -> None:
+        request = self._deletion(wire.KeyCondition(key=self.keys.token, version_is=self.token))
+        # After an attempt whose response was lost, the keys may be missing because that one has deleted them.
+        is_repeated = False
+
+        def attempt(gateway: Gateway, seconds: float, repeated: bool) -> Awaitable[Any]:
+            nonlocal is_repeated
+            is_repeated = repeated
+            return self._runtime.response(gateway.key_value.Conditional(request, timeout=seconds))
+
+        response = await self._gateways.call(attempt, timeout)
+        self._released, self._was_broken = True, not (response.succeeded or is_repeated)
+
+    async def _attempt(self, limit: Limit) -> float | None:
         """Returns `None` if the lock is held now, or else the seconds until another attempt is due."""
         for _ in range(_LATE_ACQUISITIONS_MAX):
-            if (wait := await self._write_keys()) is not None:
+            if (wait := await self._write_keys(limit.step())) is not None:
                 return wait
             if time.monotonic() < self._valid_until:
                 self._leases.renewed.add(self)
@@ -153,7 +193,7 @@ class Lease:
                 return None
         raise Unavailable("acquiring the lock takes longer than its time to live")
 
-    async def _write_keys(self) -> float | None:
+    async def _write_keys(self, timeout: float) -> float | None:
         """Returns the seconds until the lease of another holder has expired, if there is one."""
         lease = TransactionWrite(key=self.keys.lease, put=self._value, ttl_ms=self._ttl_ms)
         token = TransactionWrite(key=self.keys.token, put=self._id)
@@ -164,7 +204,7 @@ class Lease:
         )
         sent = time.monotonic()
         try:
-            response = await self._conditional(request)
+            response = await self._conditional(request, timeout)
         except (RangeDBError, GeneratorExit):
             raise
         except BaseException:
@@ -173,7 +213,7 @@ class Lease:
             raise
         if response.succeeded:
             self.token = self._lease_version = response.version
-            self._valid_until = sent + self._ttl
+            self._valid_until = sent + self._ttl * (1 - _CLOCK_MARGIN)
         else:
             current, holder = response.current[0], response.values[0]
             expires_in = current.ttl_ms / 1000 or self._ttl
@@ -181,13 +221,16 @@ class Lease:
                 return expires_in + random.uniform(*_EXPIRY_PAUSE)
             # An earlier attempt was applied, and its response was lost.
             self.token, self._lease_version = holder.version, current.version
-            self._valid_until = sent + expires_in
+            self._valid_until = sent + expires_in - self._ttl * _CLOCK_MARGIN
         return None
 
     async def _keep_renewed(self) -> None:
         try:
             while self.held:
-                if await self.ended.wait(max(self._valid_until - self._ttl * 2 / 3 - time.monotonic(), 0)):
+                due = self._valid_until - self._ttl * (2 / 3 - _CLOCK_MARGIN)
+                if await self.ended.wait(max(due - time.monotonic(), 0)):
+                    return
+                if self._is_given_up:
                     return
                 try:
                     await self._renew()
@@ -214,25 +257,26 @@ class Lease:
                 self.ended.set()
             return
         if self.held:
-            self._lease_version, self._valid_until = response.version, sent + self._ttl
+            self._lease_version, self._valid_until = response.version, sent + self._ttl * (1 - _CLOCK_MARGIN)
 
     def _renewal_timeout(self) -> float:
         return min(max(self._ttl / 3, _RENEWAL_TIMEOUT_MIN), self._valid_until - time.monotonic(), self.writer.timeout)
 
     async def _abandon(self) -> None:
+        request = self._deletion(wire.KeyCondition(key=self.keys.token, value_is=self._id))
         with contextlib.suppress(RangeDBError):
-            await self._delete(wire.KeyCondition(key=self.keys.token, value_is=self._id))
+            await self._conditional(request, self.writer.timeout)
 
-    async def _delete(self, is_own: wire.KeyCondition) -> None:
+    def _deletion(self, is_own: wire.KeyCondition) -> wire.ConditionalRequest:
         deletes = [
             wire.ConditionalOperation(write=TransactionWrite(key=key, delete=TransactionWrite.Delete()))
             for key in (self.keys.lease, self.keys.token)
         ]
-        await self._conditional(wire.ConditionalRequest(conditions=[is_own], then=deletes))
+        return wire.ConditionalRequest(conditions=[is_own], then=deletes)
 
-    async def _conditional(self, request: wire.ConditionalRequest) -> wire.ConditionalResponse:
+    async def _conditional(self, request: wire.ConditionalRequest, timeout: float) -> wire.ConditionalResponse:
         response: wire.ConditionalResponse
-        response = await self._gateways.unary(lambda it: it.key_value.Conditional, request, self.writer.timeout)
+        response = await self._gateways.unary(lambda it: it.key_value.Conditional, request, timeout)
         return response
 
 
@@ -257,14 +301,15 @@ class _Removals:
 
     async def _follow(self, watch: AsyncWatch) -> None:
         try:
-            async with watch:
-                # The key may have been removed before the watch began.
+            await watch
+            # The key may have been removed before the watch began.
+            self.seen.set()
+            async for _ in watch:
                 self.seen.set()
-                async for _ in watch:
-                    self.seen.set()
         except RangeDBError:
             pass
         finally:
+            watch._close()
             self._watch = None
             if self._writer.gateways.closed:
                 self.seen.set()

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 
 from rangedb._gateways import Gateways
+from rangedb._limit import CLEAN_UP_SHORTEST, Limit
 from rangedb._runtime import Event
 from rangedb.errors import Conflict, RangeDBError
 from rangedb.v1 import transactions_pb2 as wire
@@ -67,12 +68,13 @@ class KeyLocks:
                     message.ClearField("writes")
         messages[0].token = self._token
 
-    async def roll_back(self) -> None:
+    async def roll_back(self, limit: Limit) -> None:
         """After a failure the locks expire."""
         self.ended.set()
         request = wire.RollbackRequest(token=self._token, key=self._unfinished)
+        timeout = min(limit.step(CLEAN_UP_SHORTEST), _RENEWAL_TIMEOUT)
         with contextlib.suppress(RangeDBError):
-            await self._gateways.unary(lambda it: it.transactions.Rollback, request, _RENEWAL_TIMEOUT)
+            await self._gateways.unary(lambda it: it.transactions.Rollback, request, timeout)
 
     @contextlib.asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:

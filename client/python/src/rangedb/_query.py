@@ -18,6 +18,7 @@ import grpc
 
 from rangedb._blocking import block_on
 from rangedb._gateways import Gateway, Gateways
+from rangedb._misuse import OMITTED, OneReader, warn
 from rangedb._runtime import Stream
 from rangedb.errors import InvalidArgument, NotSupported, RangeDBError, Unavailable, classify
 from rangedb.v1.key_value_pb2 import RequestContext
@@ -135,6 +136,7 @@ class _Rows:
         self._reader = _Reader(gateways, request)
         self._ready: deque[dict[str, Any]] = deque()
         self._is_closed = False
+        self._fetching = OneReader()
 
     @property
     def summary(self) -> QueryResult:
@@ -146,14 +148,21 @@ class _Rows:
             return await self._reader.open(gateway, None, seconds)
 
         if not (self.summary.columns or self._is_closed):
-            self._ready.extend(await self._gateways.call(attempt, self._timeout, long=True))
+            with self._fetching:
+                self._ready.extend(await self._gateways.call(attempt, self._timeout, long=True))
+
+    async def _enter(self) -> None:
+        if self._is_closed:
+            warn("this query is closed, and has no more rows; call query_stream again for each `with`")
+        await self._begin()
 
     async def _fetch(self) -> bool:
         """Waits for rows. False at the end."""
         await self._begin()
         while not (self._ready or self._reader.is_complete or self._is_closed):
             try:
-                self._ready.extend(await self._reader.read(self._timeout))
+                with self._fetching:
+                    self._ready.extend(await self._reader.read(self._timeout))
             except grpc.RpcError as error:
                 if not self._is_closed:
                     raise self._reader.fail(error) from error
@@ -178,7 +187,7 @@ class Rows(_Rows, Iterator[dict[str, Any]]):
         self._close()
 
     def __enter__(self) -> Rows:
-        block_on(self._begin())
+        block_on(self._enter())
         return self
 
     def __exit__(self, *_exception: object) -> None:
@@ -198,7 +207,7 @@ class AsyncRows(_Rows, AsyncIterator[dict[str, Any]]):
         self._close()
 
     async def __aenter__(self) -> AsyncRows:
-        await self._begin()
+        await self._enter()
         return self
 
     async def __aexit__(self, *_exception: object) -> None:
@@ -212,6 +221,9 @@ def query_request(
         raise InvalidArgument(f"the query is of type {type(sql).__name__}; it must be str", "sql")
     if not isinstance(parameters, (list, tuple)):
         raise InvalidArgument("the parameters must be a list or a tuple, also if there is only one", "parameters")
+    if cursor is None:
+        warn('with cursor=None the result has no next page; pass cursor="" for the first page, or omit the cursor')
+    cursor = None if cursor is OMITTED else cursor
     if not (cursor is None or (isinstance(cursor, str) and cursor.isascii())):
         raise InvalidArgument('the cursor must be "" or that of the previous page', "cursor")
     try:

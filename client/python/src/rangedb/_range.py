@@ -16,21 +16,72 @@ import grpc
 from rangedb._blocking import block_on
 from rangedb._data import Entry, Span, key_after, to_count, to_seconds
 from rangedb._gateways import Gateway, Gateways
+from rangedb._limit import Limit
+from rangedb._misuse import OneReader
 from rangedb._runtime import Stream, Work
-from rangedb.errors import InvalidArgument, classify
+from rangedb.errors import InvalidArgument, RangeDBError, classify
 from rangedb.v1.key_value_pb2 import BatchGetRequest, BatchGetResponse, RangeRequest, RangeResponse, RequestContext
+
+
+class EntryList(list[Entry]):
+    """All entries of a read."""
+
+    # The version of the read, also if there is no entry.
+    version = 0
+
+
+class Entries(Iterator[Entry]):
+    """The entries of a span, fetched on demand. After an error or an interruption the iteration can go on."""
+
+    def __init__(self, entries: AsyncEntries) -> None:
+        self._entries = entries
+
+    def __del__(self) -> None:
+        self.close()
+
+    @property
+    def version(self) -> int:
+        """The version of the read, also if it has no entry. A watch with it as `after_version` has all later changes.
+
+        Before the iteration, this fetches the first page.
+        """
+        if not (self._entries._version or self._entries._finished):
+            block_on(self._entries._fetch())
+        return self._entries.version
+
+    def __next__(self) -> Entry:
+        entries = self._entries
+        while not entries._ready:
+            if entries._finished:
+                raise StopIteration
+            block_on(entries._fetch())
+        return entries._ready.popleft()
+
+    def close(self) -> None:
+        """Ends the read before its last entry."""
+        self._entries._ready.clear()
+        self._entries._finish()
 
 
 class AsyncEntries(AsyncIterator[Entry], Coroutine[Any, Any, list[Entry]]):
     """The entries of a span. `await` returns them as a list, and `async for` fetches them on demand. After a
     cancellation the iteration can go on. It is a coroutine, so that it can become a task."""
 
-    def __init__(self, finished: bool) -> None:
-        self._finished = finished
+    def __init__(self) -> None:
+        self._finished = False
+        self._version = 0
         self._ready: deque[Entry] = deque()
-        self._listing: Optional[Work[list[Entry]]] = None
+        self._reader = OneReader()
+        self._listing: Optional[Work[EntryList]] = None
 
-    def __await__(self) -> Generator[Any, None, list[Entry]]:
+    @property
+    def version(self) -> int:
+        """The version of the read, also if it has no entry. It is known after `await`, or once the loop has begun."""
+        if not self._version:
+            raise RangeDBError("the range has no version yet; read its entries first")
+        return self._version
+
+    def __await__(self) -> Generator[Any, None, EntryList]:
         return self._coroutine().__await__()
 
     def send(self, value: Any) -> Any:
@@ -46,7 +97,7 @@ class AsyncEntries(AsyncIterator[Entry], Coroutine[Any, Any, list[Entry]]):
         while not self._ready:
             if self._finished:
                 raise StopAsyncIteration
-            self._ready.extend(await self._next_page())
+            await self._fetch()
         return self._ready.popleft()
 
     async def aclose(self) -> None:
@@ -54,58 +105,70 @@ class AsyncEntries(AsyncIterator[Entry], Coroutine[Any, Any, list[Entry]]):
         self._ready.clear()
         self._finish()
 
-    def _blocking(self) -> Iterator[Entry]:
-        try:
-            while not self._finished:
-                yield from block_on(self._next_page())
-        finally:
-            self._finish()
-
-    def _coroutine(self) -> Work[list[Entry]]:
+    def _coroutine(self) -> Work[EntryList]:
         # Created on demand, because Python warns of a coroutine that is never awaited.
         self._listing = self._listing or self._list()
         return self._listing
 
-    async def _list(self) -> list[Entry]:
+    async def _list(self) -> EntryList:
         try:
             while not self._finished:
-                self._ready.extend(await self._next_page())
+                await self._fetch()
         except BaseException:
             # The next `await` goes on after the entries so far.
             self._listing = None
             raise
-        entries, self._ready = list(self._ready), deque()
+        entries, self._ready = EntryList(self._ready), deque()
+        entries.version = self._version
         return entries
 
+    async def _fetch(self) -> None:
+        with self._reader:
+            self._ready.extend(await self._next_page())
+
     @abstractmethod
-    async def _next_page(self) -> list[Entry]: ...
+    async def _next_page(self) -> list[Entry]:
+        """Also sets the version."""
 
     def _finish(self) -> None:
         self._finished = True
 
 
 class _StoredEntries(AsyncEntries):
-    def __init__(self, gateways: Gateways, timeout: float, request: RangeRequest, finished: bool) -> None:
-        super().__init__(finished)
+    def __init__(self, gateways: Gateways, timeout: float, request: RangeRequest, wants_entries: bool) -> None:
+        super().__init__()
         self._gateways = gateways
         self._timeout = timeout
         # Asks for the entries that have not arrived yet.
         self._request = request
+        self._wants_entries = wants_entries
         self._stream: Optional[Stream] = None
 
     async def _next_page(self) -> list[Entry]:
-        page = await self._receive()
+        try:
+            page = await self._receive()
+            found = () if page is None else page.entries
+            entries = [Entry(it.key, it.value, it.version, to_seconds(it.ttl_ms)) for it in found]
+        except BaseException:
+            # After an interruption the page may be lost. The next stream repeats it.
+            if self._stream is not None:
+                self._stream.cancel()
+            self._stream = None
+            raise
         if page is None:
             self._finish()
             return []
+        self._version = self._version or page.version
         request = self._request
         limited = request.limit > 0
         _advance(request, page)
-        if (limited and request.limit == 0) or (request.end and request.start >= request.end):
+        is_at_end = (limited and request.limit == 0) or (request.end and request.start >= request.end)
+        if is_at_end or not self._wants_entries:
             self._finish()
-        return [Entry(entry.key, entry.value, entry.version, to_seconds(entry.ttl_ms)) for entry in page.entries]
+        return entries if self._wants_entries else []
 
     async def _receive(self) -> Optional[RangeResponse]:
+        limit = Limit.of(self._timeout)
         # A stream breaks if its gateway fails or its timeout expires. The next stream continues after the last entry,
         # at the same version. If its first page is empty, there are no more entries.
         if self._stream is not None:
@@ -116,7 +179,7 @@ class _StoredEntries(AsyncEntries):
                 failure = classify(error)
                 if failure.final and not self._gateways.needs_login(failure):
                     raise failure.error from error
-        return None if self._finished else await self._gateways.call(self._open, self._timeout)
+        return None if self._finished else await self._gateways.call(self._open, limit.step())
 
     async def _open(self, gateway: Gateway, seconds: float, _repeated: bool) -> Optional[RangeResponse]:
         stream = self._gateways.stream(gateway.key_value.Range, self._request, timeout=seconds)
@@ -145,12 +208,13 @@ def read_range(
     request = RangeRequest(
         start=span.start,
         end=span.end,
-        limit=to_count(limit or 0, "limit"),
+        # A read without entries still has a version.
+        limit=1 if limit == 0 else to_count(limit or 0, "limit"),
         reverse=reverse,
-        keys_only=keys_only,
+        keys_only=keys_only or limit == 0,
         context=context,
     )
-    return _StoredEntries(gateways, timeout, request, finished=limit == 0)
+    return _StoredEntries(gateways, timeout, request, wants_entries=limit != 0)
 
 
 async def read_keys(

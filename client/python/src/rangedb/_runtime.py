@@ -47,10 +47,10 @@ class Timer(Protocol):
 
 
 class Resumable(Protocol):
-    """Work that continues if its caller is cancelled."""
+    """Work that continues if its caller is cancelled, or stops waiting."""
 
-    async def run(self, work: Callable[[], Work[None]]) -> None:
-        """Waits for the work that a cancelled call has left, or else for `work`."""
+    async def run(self, work: Callable[[], Work[None]], seconds: float | None = None) -> bool:
+        """Waits for the work that an earlier call has left, or else for `work`. Returns whether it ended in time."""
 
 
 class Runtime(Protocol):

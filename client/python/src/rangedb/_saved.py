@@ -10,6 +10,7 @@ import zlib
 
 from rangedb._data import Span
 from rangedb._gateways import Gateways
+from rangedb._limit import Limit
 from rangedb.errors import InvalidArgument
 from rangedb.transaction import AsyncTransaction
 from rangedb.v1 import transactions_pb2 as wire
@@ -26,7 +27,7 @@ def resume(gateways: Gateways, timeout: float, saved: bytes) -> AsyncTransaction
     # Protobuf merges concatenated messages.
     commit = wire.CommitRequest.FromString(saved[12:])
     begun = wire.BeginResponse(token=commit.token, id=int.from_bytes(saved[4:12], "big"))
-    transaction = AsyncTransaction(gateways, timeout, begun, serializable=commit.HasField("reads"))
+    transaction = AsyncTransaction(gateways, Limit(timeout), begun, serializable=commit.HasField("reads"))
     transaction._is_explicit = True
     for write in commit.writes:
         if write.HasField("check"):

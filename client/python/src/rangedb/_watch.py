@@ -8,6 +8,7 @@ after all changes of its transaction have arrived.
 from __future__ import annotations
 
 import random
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Generator, Iterable, Iterator
 from types import TracebackType
@@ -16,8 +17,10 @@ from typing import Any, Literal, NamedTuple, Optional
 import grpc
 
 from rangedb._blocking import block_on
-from rangedb._data import Entry, Span, to_count, to_seconds
+from rangedb._data import Duration, Entry, Span, to_count, to_seconds
 from rangedb._gateways import Gateway, Gateways
+from rangedb._limit import to_wait
+from rangedb._misuse import OneReader, warn
 from rangedb._runtime import Stream
 from rangedb.errors import InvalidArgument, Overloaded, RangeDBError, classify
 from rangedb.v1 import key_value_pb2 as wire
@@ -62,12 +65,13 @@ class Watch(Iterator[Change]):
     """The changes of some keys, as an iterator without an end.
 
     After a failure it goes on at any gateway, without a lost or repeated change. `version` is the version up to which
-    all changes were returned: with it as `after_version`, another watch goes on after this one. Only `close` may be
-    called by other threads.
+    all changes were returned: with it as `after_version`, another watch goes on after this one. The iteration can go on
+    after an exception of a signal handler. One thread at a time may read from it, and any may call `close`.
     """
 
     def __init__(self, watch: AsyncWatch) -> None:
         self._watch = watch
+        self._reader = OneReader()
         block_on(watch._begin())
 
     @property
@@ -75,6 +79,7 @@ class Watch(Iterator[Change]):
         return self._watch.version
 
     def __enter__(self) -> Watch:
+        self._watch._warn_if_closed()
         return self
 
     def __exit__(
@@ -86,8 +91,17 @@ class Watch(Iterator[Change]):
         """Ends the watch. An iteration in another thread ends, too."""
         self._watch._close()
 
+    def poll(self, timeout: Duration) -> Optional[Change]:
+        """Returns the next change, or `None` if none arrives within `timeout` seconds. No change is lost by that.
+
+        Raises `RangeDBError` if the watch is closed.
+        """
+        with self._reader:
+            return block_on(self._watch.poll(timeout))
+
     def __next__(self) -> Change:
-        change = block_on(self._watch._next())
+        with self._reader:
+            change = block_on(self._watch._next())
         if change is None:
             raise StopIteration
         return change
@@ -125,6 +139,7 @@ class AsyncWatch(AsyncIterator[Change]):
         return self._begin().__await__()
 
     async def __aenter__(self) -> AsyncWatch:
+        self._warn_if_closed()
         return await self._begin()
 
     async def __aexit__(self, *_exception: object) -> None:
@@ -133,6 +148,13 @@ class AsyncWatch(AsyncIterator[Change]):
     async def close(self) -> None:
         """Ends the watch. An iteration in another task ends, too."""
         self._close()
+
+    async def poll(self, timeout: Duration) -> Optional[Change]:
+        """See `Watch.poll`."""
+        change = await self._next(time.monotonic() + to_wait(timeout))
+        if change is None and self._closed.is_set():
+            raise RangeDBError("the watch is closed")
+        return change
 
     async def __anext__(self) -> Change:
         change = await self._next()
@@ -152,17 +174,21 @@ class AsyncWatch(AsyncIterator[Change]):
         if self._stream is None and not self._closed.is_set():
             await self._receiving.run(self._receive)
 
+    def _warn_if_closed(self) -> None:
+        if self._closed.is_set():
+            warn("this watch is closed, and has no more changes; call watch again for each `with`")
+
     def _close(self) -> None:
         self._closed.set()
         if self._stream is not None:
             self._stream.cancel()
 
-    async def _next(self) -> Optional[Change]:
-        """Returns `None` if the watch is closed."""
+    async def _next(self, deadline: Optional[float] = None) -> Optional[Change]:
+        """Returns `None` if the watch is closed, or at the deadline."""
         while not self._ready:
-            if self._closed.is_set():
+            seconds = None if deadline is None else max(deadline - time.monotonic(), 0)
+            if self._closed.is_set() or not await self._receiving.run(self._receive, seconds):
                 return None
-            await self._receiving.run(self._receive)
         change = self._ready.popleft()
         if not self._ready:
             self._version = self._request.after_version
@@ -183,6 +209,10 @@ class AsyncWatch(AsyncIterator[Change]):
             failure = classify(error)
             if failure.final and not self._gateways.needs_login(failure) and not self._closed.is_set():
                 raise failure.error from error
+        except BaseException:
+            # After an interruption the response may be lost. The next stream repeats it.
+            self._stream.cancel()
+            raise
         if not self._closed.is_set():
             self._gateways.leave(self._gateway)
             await self._reopen()

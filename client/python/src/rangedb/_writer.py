@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import math
 import random
 import secrets
 import threading
@@ -17,6 +18,7 @@ from typing import Any, Union
 
 from rangedb._data import Duration, in_seconds
 from rangedb._gateways import Gateway, Gateways
+from rangedb._limit import CLEAN_UP_SHORTEST, Limit, to_timeout
 from rangedb._pessimistic import KeyLocks
 from rangedb._runtime import Result
 from rangedb.errors import Conflict, InvalidArgument, NotSupported, OutcomeUnknown, RangeDBError
@@ -65,26 +67,32 @@ class Writer:
         writer._seen = self._seen
         return writer
 
-    async def write(self, request: WriteRequest, method: Callable[[Gateway], Any]) -> int:
+    def seconds(self, timeout: Duration | None) -> float:
+        """The timeout of a call: its own, or else that of the client."""
+        return self.timeout if timeout is None else to_timeout(timeout)
+
+    async def write(self, request: WriteRequest, method: Callable[[Gateway], Any], limit: Limit) -> int:
         """Writes one key or deletes a range, and returns the version."""
-        outcome = await self._write(request, method)
+        outcome = await self._write(request, method, limit)
         return outcome if isinstance(outcome, int) else outcome.version
 
-    async def increment(self, request: wire.IncrementRequest) -> int:
+    async def increment(self, request: wire.IncrementRequest, limit: Limit) -> int:
         """Returns the sum."""
-        outcome = await self._write(request, lambda it: it.key_value.Increment)
+        outcome = await self._write(request, lambda it: it.key_value.Increment, limit)
         if isinstance(outcome, int):
             # The status has only the version. A repeated request counts nothing, and returns the sum.
             request.context.retry = True
             try:
-                outcome = await self.gateways.unary(lambda it: it.key_value.Increment, request, self.timeout)
+                outcome = await self.gateways.unary(lambda it: it.key_value.Increment, request, limit.step())
             except RangeDBError as failed:
                 raise _unknown_outcome(request) from failed
         value: int = outcome.value
         return value
 
-    async def begin(self, isolation: Isolation, limit: Duration) -> AsyncTransaction:
-        transaction = self._transaction(await self._begin(isolation, _lifetime(limit)), isolation)
+    async def begin(self, isolation: Isolation, timeout: Duration) -> AsyncTransaction:
+        total = _to_total(timeout)
+        limit = Limit(min(total, self.timeout) if total > 0 else self.timeout)
+        transaction = self._transaction(await self._begin(isolation, _lifetime(total), limit), isolation, limit)
         transaction._is_explicit = True
         return transaction
 
@@ -93,26 +101,30 @@ class Writer:
             raise InvalidArgument("the call needs an open transaction from begin of this client", "transaction")
         transaction._close()
 
-    async def commit(self, transaction: AsyncTransaction) -> int:
+    async def commit(self, transaction: AsyncTransaction, timeout: Duration | None) -> int:
+        limit = Limit.of(transaction._limit.step() if timeout is None else to_timeout(timeout))
         self.close_explicit(transaction)
+        transaction._limit = limit
         return await self._commit(transaction)
 
     async def transact(
-        self, run: Function[Result], isolation: Isolation, limit: Duration, for_update: Sequence[bytes] | None = None
+        self, run: Function[Result], isolation: Isolation, timeout: Duration, for_update: Sequence[bytes] | None = None
     ) -> tuple[Result, int]:
         """Runs a transaction until it commits. Returns its result and its version. Any `for_update` is pessimistic."""
-        deadline, lifetime = time.monotonic() + in_seconds(limit, "timeout"), _lifetime(limit)
+        total = _to_total(timeout)
+        deadline, lifetime, limit = time.monotonic() + total, _lifetime(total), Limit(self.timeout, total)
         pause, losses = _RETRY_PAUSE_FIRST, 0
         transaction: AsyncTransaction | None = None
         while True:
             try:
                 if for_update is not None:
-                    transaction = self._transaction(await self._begin(isolation, lifetime, pessimistic=True), isolation)
+                    begun = await self._begin(isolation, lifetime, limit, pessimistic=True)
+                    transaction = self._transaction(begun, isolation, limit)
                     locks = KeyLocks(self.gateways, transaction._token, min(deadline, time.monotonic() + lifetime))
                     return await self._run_locked(run, transaction, locks, for_update)
                 reserve = transaction._spans_to_reserve() if transaction and losses >= _LOSSES_MIN else []
-                begun, reserved = await self._begin_attempt(isolation, lifetime, losses, reserve)
-                transaction = self._transaction(begun, isolation)
+                begun, reserved = await self._begin_attempt(isolation, lifetime, limit, losses, reserve)
+                transaction = self._transaction(begun, isolation, limit)
                 return await self._run_once(run, transaction, reserved)
             except Conflict:
                 wait = pause * random.uniform(0.5, 1.0)
@@ -121,56 +133,56 @@ class Writer:
             await self.gateways.runtime.sleep(wait)
             pause, losses = min(pause * 2, _RETRY_PAUSE_LONGEST), losses + 1
 
-    async def commit_status(self, unknown: OutcomeUnknown) -> int | None:
+    async def commit_status(self, unknown: OutcomeUnknown, timeout: float) -> int | None:
         if isinstance(unknown, _DeletionUnknown):
-            return await self._repeat_deletion(wire.DeleteRangeRequest.FromString(unknown.status_request))
+            return await self._repeat_deletion(wire.DeleteRangeRequest.FromString(unknown.status_request), timeout)
         request = wire.CommitStatusRequest.FromString(unknown.status_request)
         status: wire.CommitStatusResponse
-        status = await self.gateways.unary(lambda it: it.key_value.CommitStatus, request, self.timeout)
+        status = await self.gateways.unary(lambda it: it.key_value.CommitStatus, request, timeout)
         return self._record_version(status.version, is_recent=False) if status.committed else None
 
-    async def _repeat_deletion(self, request: wire.DeleteRangeRequest) -> int:
+    async def _repeat_deletion(self, request: wire.DeleteRangeRequest, timeout: float) -> int:
         request.context.retry = True
         try:
-            response = await self.gateways.unary(lambda it: it.key_value.DeleteRange, request, self.timeout)
+            response = await self.gateways.unary(lambda it: it.key_value.DeleteRange, request, timeout)
         except RangeDBError as failed:
             raise _unknown_outcome(request) from failed
         return self._record_version(response.version, is_recent=False)
 
-    async def _write(self, request: WriteRequest, method: Callable[[Gateway], Any]) -> Any:
+    async def _write(self, request: WriteRequest, method: Callable[[Gateway], Any], limit: Limit) -> Any:
         """Returns the response, or the version if all responses were lost.
 
         All attempts have the same request id and seen version, so that servers recognize retries.
         """
         request.context.request_id = secrets.token_bytes(16)
-        request.context.seen_version = await self._seen_version()
+        request.context.seen_version = await self._seen_version(limit)
 
         def attempt(gateway: Gateway, seconds: float, repeated: bool) -> Awaitable[Any]:
             request.context.retry = repeated
             return self.gateways.runtime.response(method(gateway)(request, timeout=seconds))
 
         outcome = await self.gateways.call(
-            attempt, self.timeout, lambda error: self._resolve_outcome(_unknown_outcome(request), error)
+            attempt, limit.step(), lambda error: self._resolve_outcome(_unknown_outcome(request), error, limit)
         )
         self._record_version(outcome if isinstance(outcome, int) else outcome.version)
         return outcome
 
-    async def _resolve_outcome(self, unknown: OutcomeUnknown, error: RangeDBError) -> int:
+    async def _resolve_outcome(self, unknown: OutcomeUnknown, error: RangeDBError, limit: Limit) -> int:
         """Returns the version of a write that failed with `error` but may have been applied. Raises if it was not."""
         try:
-            version = await self.commit_status(unknown)
+            version = await self.commit_status(unknown, limit.step())
         except RangeDBError as failed:
             raise unknown from failed
         if version is None:
             raise error
         return version
 
-    async def _seen_version(self) -> int:
+    async def _seen_version(self, limit: Limit) -> int:
         """Returns a version that is older than any write that starts later."""
         version, seen_at = self._seen
         if not version or time.monotonic() - seen_at > _SEEN_AGE_MAX:
             # The id of a new transaction is a current timestamp. An open transaction uses no resources on servers.
-            version = (await self._begin("read_committed", _LIFETIME)).id
+            version = (await self._begin("read_committed", _LIFETIME, limit)).id
         return version
 
     def _record_version(self, version: int, is_recent: bool = True) -> int:
@@ -179,8 +191,8 @@ class Writer:
                 self._seen = (version, time.monotonic() if is_recent else self._seen[1])
         return version
 
-    def _transaction(self, begun: transactions.BeginResponse, isolation: Isolation) -> AsyncTransaction:
-        return AsyncTransaction(self.gateways, self.timeout, begun, isolation == "serializable")
+    def _transaction(self, begun: transactions.BeginResponse, isolation: Isolation, limit: Limit) -> AsyncTransaction:
+        return AsyncTransaction(self.gateways, limit, begun, isolation == "serializable")
 
     async def _run_locked(
         self, run: Function[Result], transaction: AsyncTransaction, locks: KeyLocks, keys: Sequence[bytes]
@@ -192,7 +204,7 @@ class Writer:
                 await locks.lock(key)
             if keys:
                 # Without a snapshot, `check` would miss the writes of others while the function runs.
-                await locks.read_token(self.timeout)
+                await locks.read_token(transaction._limit.step())
             try:
                 result = await call_function(run, transaction)
             finally:
@@ -203,7 +215,7 @@ class Writer:
                 return result, transaction._id
             return result, await self._send_commit(transaction, messages, locks.primary)
         except Exception:
-            await locks.roll_back()
+            await locks.roll_back(transaction._limit)
             raise
         finally:
             # The locks of a cancelled caller expire.
@@ -228,11 +240,12 @@ class Writer:
     async def _release(self, transaction: AsyncTransaction) -> None:
         """Ends the reservation of an attempt that may have sent no Commit. After a failure it expires."""
         request = transactions.RollbackRequest(token=transaction._token)
+        timeout = min(transaction._limit.step(CLEAN_UP_SHORTEST), _RELEASE_TIMEOUT)
         with contextlib.suppress(RangeDBError):
-            await self.gateways.unary(lambda it: it.transactions.Rollback, request, _RELEASE_TIMEOUT)
+            await self.gateways.unary(lambda it: it.transactions.Rollback, request, timeout)
 
     async def _begin_attempt(
-        self, isolation: Isolation, lifetime: float, losses: int, reserve: Sequence[transactions.ReadSpan]
+        self, isolation: Isolation, lifetime: float, limit: Limit, losses: int, reserve: Sequence[transactions.ReadSpan]
     ) -> tuple[transactions.BeginResponse, bool]:
         """Also returns whether spans are reserved."""
         if reserve:
@@ -242,13 +255,13 @@ class Writer:
             # A gateway of an older release does not know the call.
             with contextlib.suppress(NotSupported):
                 begun: transactions.BeginAgainResponse
-                begun = await self.gateways.unary(lambda it: it.transactions.BeginAgain, request, self.timeout)
+                begun = await self.gateways.unary(lambda it: it.transactions.BeginAgain, request, limit.step())
                 self._record_version(begun.id)
                 return transactions.BeginResponse(token=begun.token, id=begun.id), begun.reserved
-        return await self._begin(isolation, lifetime), False
+        return await self._begin(isolation, lifetime, limit), False
 
     async def _begin(
-        self, isolation: Isolation, lifetime: float, pessimistic: bool = False
+        self, isolation: Isolation, lifetime: float, limit: Limit, pessimistic: bool = False
     ) -> transactions.BeginResponse:
         if isolation not in LEVELS:
             raise InvalidArgument(f"unknown isolation level `{isolation}`; use one of {', '.join(LEVELS)}", "isolation")
@@ -256,7 +269,7 @@ class Writer:
             isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000), pessimistic=pessimistic
         )
         begun: transactions.BeginResponse
-        begun = await self.gateways.unary(lambda it: it.transactions.Begin, request, self.timeout)
+        begun = await self.gateways.unary(lambda it: it.transactions.Begin, request, limit.step())
         self._record_version(begun.id)
         return begun
 
@@ -271,7 +284,7 @@ class Writer:
     ) -> int:
         # All attempts have the same token and writes, so a repeated Commit is idempotent.
         status_request = wire.CommitStatusRequest(key=primary, transaction_id=transaction._id)
-        timeout = self.timeout + transaction._written_bytes() / _COMMIT_BYTES_PER_SECOND
+        timeout = transaction._limit.step() + transaction._written_bytes() / _COMMIT_BYTES_PER_SECOND
 
         async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> int:
             if len(messages) == 1:
@@ -284,7 +297,9 @@ class Writer:
         def resolve_outcome(error: RangeDBError) -> Awaitable[int]:
             # If it was not committed, the transaction has ended and must run again.
             unknown = OutcomeUnknown(status_request.SerializeToString())
-            return self._resolve_outcome(unknown, Conflict(str(error)) if error.retryable else error)
+            return self._resolve_outcome(
+                unknown, Conflict(str(error)) if error.retryable else error, transaction._limit
+            )
 
         return self._record_version(await self.gateways.call(attempt, timeout, resolve_outcome, long=len(messages) > 1))
 
@@ -297,8 +312,16 @@ def call_function(run: Function[Result], transaction: AsyncTransaction) -> Await
     return work
 
 
-def _lifetime(limit: Duration) -> float:
-    return min(max(in_seconds(limit, "timeout"), _LIFETIME), _LIFETIME_MAX)
+def _to_total(timeout: Duration) -> float:
+    """The time for all runs of a transaction. Without any, there is one run."""
+    total = in_seconds(timeout, "timeout")
+    if math.isnan(total):
+        raise InvalidArgument("the timeout is not a number", "timeout")
+    return total
+
+
+def _lifetime(total: float) -> float:
+    return min(max(total, _LIFETIME), _LIFETIME_MAX)
 
 
 def _unknown_outcome(request: WriteRequest) -> OutcomeUnknown:

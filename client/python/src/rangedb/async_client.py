@@ -34,6 +34,8 @@ from rangedb._data import (
 from rangedb._gateways import Gateway, Gateways
 from rangedb._hold import Hold
 from rangedb._lease import TTL_DEFAULT, Lease, Leases
+from rangedb._limit import Limit, to_timeout
+from rangedb._misuse import ANY_VERSION, OMITTED, span_to_read, warn, warns_of_lone_start
 from rangedb._query import AsyncRows, QueryResult, query_request, run_query
 from rangedb._range import AsyncEntries, count_range, read_keys, read_range
 from rangedb._runtime import Result, Runtime
@@ -66,9 +68,9 @@ class AsyncClient:
         login: tuple[str, str] | None = None,
         pipeline: bool = False,
     ) -> None:
-        self._timeout = _to_timeout(timeout)
+        seconds = to_timeout(timeout)
         gateways = Gateways(self._create_runtime(), endpoints, read_credentials(api_key, certs_dir, login), pipeline)
-        self._state = Leases(Writer(gateways, self._timeout))
+        self._state = Leases(Writer(gateways, seconds))
 
     @property
     def _leases(self) -> Leases:
@@ -101,68 +103,98 @@ class AsyncClient:
             await self._gateways.close()
 
     async def get(
-        self, key: Data, *, at: int | None = None, max_age: Duration | None = None, follower: bool = False
+        self,
+        key: Data,
+        *,
+        at: int | None = None,
+        max_age: Duration | None = None,
+        follower: bool = False,
+        timeout: Duration | None = None,
     ) -> bytes | None:
         """Returns the value of a key, or `None`: the latest, the one `at` a version, or one up to `max_age` s old."""
-        entry = await self.get_entry(key, at=at, max_age=max_age, follower=follower)
+        entry = await self.get_entry(key, at=at, max_age=max_age, follower=follower, timeout=timeout)
         return entry and entry.value
 
     async def get_entry(
-        self, key: Data, *, at: int | None = None, max_age: Duration | None = None, follower: bool = False
+        self,
+        key: Data,
+        *,
+        at: int | None = None,
+        max_age: Duration | None = None,
+        follower: bool = False,
+        timeout: Duration | None = None,
     ) -> Entry | None:
         """Like `get`, with the version and the remaining time to live."""
         request = wire.GetRequest(key=to_key(key), context=self._read_context(at, max_age, follower))
-        response: wire.GetResponse = await self._gateways.unary(lambda it: it.key_value.Get, request, self._timeout)
+        response: wire.GetResponse = await self._gateways.unary(
+            lambda it: it.key_value.Get, request, self._seconds(timeout)
+        )
         if not response.found:
             return None
         return Entry(request.key, response.value, response.version, to_seconds(response.ttl_ms))
 
     async def get_many(
-        self, keys: Iterable[Data], *, at: int | None = None, max_age: Duration | None = None, follower: bool = False
+        self,
+        keys: Iterable[Data],
+        *,
+        at: int | None = None,
+        max_age: Duration | None = None,
+        follower: bool = False,
+        timeout: Duration | None = None,
     ) -> list[bytes | None]:
         """Returns the values of up to 10,000 keys at one version, in their order, with `None` for an absent one."""
-        entries = await self.get_entries(keys, at=at, max_age=max_age, follower=follower)
+        entries = await self.get_entries(keys, at=at, max_age=max_age, follower=follower, timeout=timeout)
         return [entry and entry.value for entry in entries]
 
     async def get_entries(
-        self, keys: Iterable[Data], *, at: int | None = None, max_age: Duration | None = None, follower: bool = False
+        self,
+        keys: Iterable[Data],
+        *,
+        at: int | None = None,
+        max_age: Duration | None = None,
+        follower: bool = False,
+        timeout: Duration | None = None,
     ) -> list[Entry | None]:
         """Like `get_many`, with the versions and the remaining times to live."""
         context = self._read_context(at, max_age, follower)
-        return await read_keys(self._gateways, self._timeout, to_keys(keys), context)
+        return await read_keys(self._gateways, self._seconds(timeout), to_keys(keys), context)
 
+    @warns_of_lone_start
     def range(
         self,
         start: Data = b"",
         end: Data = b"",
         *,
-        prefix: Data | None = None,
+        prefix: Data | None = OMITTED,
         limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
         at: int | None = None,
         max_age: Duration | None = None,
         follower: bool = False,
+        timeout: Duration | None = None,
     ) -> AsyncEntries:
         """For `await` or `async for`: the entries from `start` to `end` (exclusive), or with `prefix`."""
         context = self._read_context(at, max_age, follower)
         return read_range(
-            self._gateways, self._timeout, to_span(start, end, prefix), limit, reverse, keys_only, context
+            self._gateways, self._seconds(timeout), span_to_read(start, end, prefix), limit, reverse, keys_only, context
         )
 
+    @warns_of_lone_start
     async def count(
         self,
         start: Data = b"",
         end: Data = b"",
         *,
-        prefix: Data | None = None,
+        prefix: Data | None = OMITTED,
         at: int | None = None,
         max_age: Duration | None = None,
         follower: bool = False,
+        timeout: Duration | None = None,
     ) -> int:
         """Returns the number of keys from `start` to `end` (exclusive), or with `prefix`."""
         context = self._read_context(at, max_age, follower)
-        return await count_range(self._gateways, self._timeout, to_span(start, end, prefix), context)
+        return await count_range(self._gateways, self._seconds(timeout), span_to_read(start, end, prefix), context)
 
     async def query(
         self,
@@ -173,12 +205,12 @@ class AsyncClient:
         max_age: Duration | None = None,
         follower: bool = False,
         no_index: bool = False,
-        cursor: str | None = None,
+        cursor: str | None = OMITTED,
         timeout: Duration | None = None,
     ) -> QueryResult:
         """Runs SQL over the JSON values of a prefix, and returns all rows. See `Client.query`."""
         request = query_request(sql, parameters, self._read_context(at, max_age, follower), no_index, cursor)
-        return await run_query(self._gateways, self._query_timeout(timeout), request)
+        return await run_query(self._gateways, self._seconds(timeout), request)
 
     def query_stream(
         self,
@@ -189,35 +221,36 @@ class AsyncClient:
         max_age: Duration | None = None,
         follower: bool = False,
         no_index: bool = False,
-        cursor: str | None = None,
+        cursor: str | None = OMITTED,
         timeout: Duration | None = None,
     ) -> AsyncRows:
         """For `async with` and `async for`: the rows of a query. See `Client.query_stream`."""
         request = query_request(sql, parameters, self._read_context(at, max_age, follower), no_index, cursor)
-        return AsyncRows(self._gateways, self._query_timeout(timeout), request)
-
-    def _query_timeout(self, timeout: Duration | None) -> float:
-        return self._timeout if timeout is None else _to_timeout(timeout)
+        return AsyncRows(self._gateways, self._seconds(timeout), request)
 
     def watch(
         self,
-        prefix: Data | None = None,
+        prefix: Data | None = OMITTED,
         *,
         start: Data = b"",
         end: Data = b"",
         after_version: int = 0,
         previous: bool = False,
         keys_only: bool = False,
-        key: Data | None = None,
+        key: Data | None = OMITTED,
         kinds: Iterable[ChangeKind] = (),
+        timeout: Duration | None = None,
     ) -> AsyncWatch:
         """For `async with` and `async for`: the changes after the begin of the watch, or above `after_version`."""
-        if key is not None:
-            if start or end or prefix is not None:
+        has_bounds = start or end or (prefix is not None and prefix is not OMITTED)
+        if key is None and not has_bounds:
+            warn("key=None selects all keys; if that is meant, omit the key")
+        elif key is not None and key is not OMITTED:
+            if has_bounds:
                 raise InvalidArgument("use either key, prefix, or start and end", "key")
             start, end = key, key_after(to_key(key))
-        span = to_span(start, end, prefix)
-        return watch(self._gateways, self._timeout, span, after_version, previous, keys_only, kinds)
+        span = span_to_read(start, end, prefix)
+        return watch(self._gateways, self._seconds(timeout), span, after_version, previous, keys_only, kinds)
 
     async def put(
         self,
@@ -226,39 +259,45 @@ class AsyncClient:
         *,
         ttl: Duration | None = None,
         if_absent: bool = False,
-        if_version: int | None = None,
+        if_version: int | None = ANY_VERSION,
+        timeout: Duration | None = None,
     ) -> int:
         """Writes a key that expires after `ttl` seconds, and returns the version. May raise `ConditionFailed`."""
         condition = _condition(if_absent, if_version)
         request = wire.PutRequest(key=to_key(key), value=to_value(value), condition=condition, ttl_ms=to_ttl_ms(ttl))
-        return await self._write(request, lambda it: it.key_value.Put)
+        return await self._write(request, lambda it: it.key_value.Put, timeout)
 
-    async def set_ttl(self, key: Data, ttl: Duration | None, *, if_version: int | None = None) -> int:
+    async def set_ttl(
+        self, key: Data, ttl: Duration | None, *, if_version: int | None = ANY_VERSION, timeout: Duration | None = None
+    ) -> int:
         """Lets an existing key expire `ttl` seconds from now, or never, and returns the version of this write."""
         condition = _condition(False, if_version)
         request = wire.PutRequest(key=to_key(key), keep_value=True, condition=condition, ttl_ms=to_ttl_ms(ttl))
-        return await self._write(request, lambda it: it.key_value.Put)
+        return await self._write(request, lambda it: it.key_value.Put, timeout)
 
-    async def delete(self, key: Data, *, if_version: int | None = None) -> int:
+    async def delete(self, key: Data, *, if_version: int | None = ANY_VERSION, timeout: Duration | None = None) -> int:
         """Deletes a key, if it exists, and returns the version of the write."""
         request = wire.DeleteRequest(key=to_key(key), condition=_condition(False, if_version))
-        return await self._write(request, lambda it: it.key_value.Delete)
+        return await self._write(request, lambda it: it.key_value.Delete, timeout)
 
-    async def delete_range(self, start: Data = b"", end: Data = b"", *, prefix: Data | None = None) -> int:
+    async def delete_range(
+        self, start: Data = b"", end: Data = b"", *, prefix: Data | None = None, timeout: Duration | None = None
+    ) -> int:
         """Deletes all keys of a range at one version, and returns it. See `Client.delete_range`."""
         span = to_span(start, end, prefix)
         if not (prefix or (start and end)):
             raise InvalidArgument("give a prefix, or a start and an end; none of them may be empty", "prefix")
         request = wire.DeleteRangeRequest(start=span.start, end=span.end)
-        return await self._writer.write(request, lambda it: it.key_value.DeleteRange)
+        return await self._writer.write(request, lambda it: it.key_value.DeleteRange, Limit.of(self._seconds(timeout)))
 
-    async def increment(self, key: Data, by: int = 1, *, ttl: Duration | None = None) -> int:
+    async def increment(
+        self, key: Data, by: int = 1, *, ttl: Duration | None = None, timeout: Duration | None = None
+    ) -> int:
         """Adds to the decimal number in a key, and returns the sum. `ttl` applies if the call creates the key."""
         if not isinstance(by, int) or not -(1 << 63) <= by < 1 << 63:
             raise InvalidArgument(f"cannot add {by!r}; it must be a signed 64-bit integer", "by")
-        return await self._writer.increment(
-            wire.IncrementRequest(key=to_key(key), delta=int(by), ttl_ms=to_ttl_ms(ttl))
-        )
+        request = wire.IncrementRequest(key=to_key(key), delta=int(by), ttl_ms=to_ttl_ms(ttl))
+        return await self._writer.increment(request, Limit.of(self._seconds(timeout)))
 
     async def batch(
         self,
@@ -311,32 +350,34 @@ class AsyncClient:
         """Begins a transaction for `commit`. See `Client.begin`."""
         return await self._writer.begin(isolation, timeout)
 
-    async def commit(self, transaction: AsyncTransaction) -> int:
+    async def commit(self, transaction: AsyncTransaction, *, timeout: Duration | None = None) -> int:
         """Ends a transaction from `begin`, and returns its version. May raise `Conflict`."""
-        return await self._writer.commit(transaction)
+        return await self._writer.commit(transaction, timeout)
 
     def save(self, transaction: AsyncTransaction) -> bytes:
         """Ends a transaction from `begin` in this process, and returns its state for `resume`."""
         self._writer.close_explicit(transaction)
         return _saved.save(transaction)
 
-    def resume(self, saved: bytes) -> AsyncTransaction:
+    def resume(self, saved: bytes, *, timeout: Duration | None = None) -> AsyncTransaction:
         """Continues a saved transaction. See `Client.resume`."""
-        return _saved.resume(self._gateways, self._timeout, saved)
+        return _saved.resume(self._gateways, self._seconds(timeout), saved)
 
-    async def channel(self) -> aio.Channel:
+    async def channel(self, *, timeout: Duration | None = None) -> aio.Channel:
         """Returns a channel for the stubs of `rangedb.v1`. See `Client.channel`."""
 
         async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> Gateway:
             await self._gateways.runtime.response(gateway.transactions.Begin(BeginRequest(), timeout=seconds))
             return gateway
 
-        channel: aio.Channel = (await self._gateways.call(attempt, self._timeout)).channel
+        channel: aio.Channel = (await self._gateways.call(attempt, self._seconds(timeout))).channel
         return channel
 
-    def hold(self, purpose: str, *, at: int | None = None) -> AbstractAsyncContextManager[int]:
+    def hold(
+        self, purpose: str, *, at: int | None = None, timeout: Duration | None = None
+    ) -> AbstractAsyncContextManager[int]:
         """For `async with`: a version that stays readable. See `Client.hold`."""
-        return Hold(self._gateways, self._timeout, purpose, to_count(at or 0, "at"))
+        return Hold(self._gateways, self._seconds(timeout), purpose, to_count(at or 0, "at"))
 
     def lock(
         self, name: Data, *, ttl: Duration = TTL_DEFAULT, timeout: Duration | None = None, value: Data = b""
@@ -347,21 +388,26 @@ class AsyncClient:
         """
         return Acquisition(AsyncLock._acquire(Lease(self._leases, name, ttl, value), timeout))
 
-    async def try_lock(self, name: Data, *, ttl: Duration = TTL_DEFAULT, value: Data = b"") -> AsyncLock | None:
+    async def try_lock(
+        self, name: Data, *, ttl: Duration = TTL_DEFAULT, value: Data = b"", timeout: Duration | None = None
+    ) -> AsyncLock | None:
         """Like `lock`, but returns `None` at once if another holder has the lock."""
-        lease = Lease(self._leases, name, ttl, value)
-        return AsyncLock(lease) if await lease.try_acquire() else None
+        lock = AsyncLock(Lease(self._leases, name, ttl, value))
+        return lock if await lock._lease.try_acquire(self._seconds(timeout)) else None
 
     def elect(self, name: Data) -> AsyncElection:
         """Returns the election with this name, to campaign in it or to observe its leader."""
         return AsyncElection(self._leases, name)
 
-    async def commit_status(self, unknown: OutcomeUnknown) -> int | None:
+    async def commit_status(self, unknown: OutcomeUnknown, *, timeout: Duration | None = None) -> int | None:
         """Returns the version of a write after `OutcomeUnknown`, or `None` if it was not applied and never will be."""
-        return await self._writer.commit_status(unknown)
+        return await self._writer.commit_status(unknown, self._seconds(timeout))
 
     def _create_runtime(self) -> Runtime:
         return AsyncioRuntime()
+
+    def _seconds(self, timeout: Duration | None) -> float:
+        return self._state.writer.seconds(timeout)
 
     def _read_context(self, at: int | None, max_age: Duration | None, follower: bool) -> wire.RequestContext | None:
         if follower:
@@ -382,25 +428,27 @@ class AsyncClient:
         stale = wire.Consistency(stale=wire.Consistency.Stale(max_age_ms=math.ceil(max_age * 1000)))
         return wire.RequestContext(consistency=stale, session_version=self._writer.newest_version)
 
-    async def _write(self, request: wire.PutRequest | wire.DeleteRequest, method: Callable[[Gateway], Any]) -> int:
+    async def _write(
+        self, request: wire.PutRequest | wire.DeleteRequest, method: Callable[[Gateway], Any], timeout: Duration | None
+    ) -> int:
+        limit = Limit.of(self._seconds(timeout))
         try:
-            return await self._writer.write(request, method)
+            return await self._writer.write(request, method, limit)
         except ConditionFailed as failed:
             if failed.value != b"":
                 raise
         # Error responses do not contain large values.
-        entry = await self.get_entry(request.key)
+        entry = await self.get_entry(request.key, timeout=limit.step())
         raise ConditionFailed(entry.value, entry.version) if entry else ConditionFailed(None, 0)
 
 
-def _to_timeout(timeout: Duration) -> float:
-    seconds = in_seconds(timeout, "timeout")
-    if not seconds > 0:
-        raise InvalidArgument("the timeout must be positive", "timeout")
-    return seconds
-
-
 def _condition(if_absent: bool, if_version: int | None) -> wire.Condition | None:
+    if if_version is None and not if_absent:
+        warn(
+            "with if_version=None the write has no condition; for a key that must not exist use if_absent=True "
+            "or Condition(key, exists=False), and for no condition omit if_version or pass rangedb.ANY_VERSION"
+        )
+    if_version = None if if_version is ANY_VERSION else if_version
     if if_absent and if_version is not None:
         raise InvalidArgument("use either if_absent or if_version", "condition")
     if if_absent:

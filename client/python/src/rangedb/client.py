@@ -19,7 +19,9 @@ from rangedb._credentials import Folder
 from rangedb._data import Data, Duration, Entry
 from rangedb._gateways import Gateways
 from rangedb._lease import TTL_DEFAULT
+from rangedb._misuse import ANY_VERSION, OMITTED, warns_of_lone_start
 from rangedb._query import QueryResult, Rows, query_request
+from rangedb._range import Entries
 from rangedb._runtime import Result, Runtime
 from rangedb._watch import ChangeKind, Watch
 from rangedb.async_client import AsyncClient
@@ -38,8 +40,9 @@ class Client:
     """A client of a RangeDB cluster. Thread-safe. After a fork it connects anew.
 
     `endpoints` are the gateways, as "a:8081,b:8081" or a list. The default is `RANGEDB_ENDPOINTS`, or 127.0.0.1:8081
-    if that is not set. `timeout` is the timeout of one call in seconds, including retries. Keys and values are bytes,
-    or strings that are encoded as UTF-8. Wherever a time is given in seconds, a `timedelta` works, too.
+    if that is not set. `timeout` is the timeout of one call in seconds, including retries; each call can have its own.
+    Keys and values are bytes, or strings that are encoded as UTF-8. Wherever a time is given in seconds, a `timedelta`
+    works, too.
 
     For a cluster with TLS, `certs_dir` is a folder with `ca.crt`, and with `client.crt` and `client.key` if the client
     authenticates with a certificate. Otherwise `api_key` is an API key or a token; it is only sent over TLS. The
@@ -75,7 +78,13 @@ class Client:
         block_on(self._client.close())
 
     def get(
-        self, key: Data, *, at: Optional[int] = None, max_age: Optional[Duration] = None, follower: bool = False
+        self,
+        key: Data,
+        *,
+        at: Optional[int] = None,
+        max_age: Optional[Duration] = None,
+        follower: bool = False,
+        timeout: Optional[Duration] = None,
     ) -> Optional[bytes]:
         """Returns the value of a key, or `None`. Linearizable: includes all writes acknowledged before the call.
 
@@ -83,13 +92,19 @@ class Client:
         most this many seconds old and includes the writes of this client. With `follower` the read is
         linearizable, but a follower serves it. All reads take one of these three.
         """
-        return block_on(self._client.get(key, at=at, max_age=max_age, follower=follower))
+        return block_on(self._client.get(key, at=at, max_age=max_age, follower=follower, timeout=timeout))
 
     def get_entry(
-        self, key: Data, *, at: Optional[int] = None, max_age: Optional[Duration] = None, follower: bool = False
+        self,
+        key: Data,
+        *,
+        at: Optional[int] = None,
+        max_age: Optional[Duration] = None,
+        follower: bool = False,
+        timeout: Optional[Duration] = None,
     ) -> Optional[Entry]:
         """Like `get`, but also returns the version, which conditional writes need, and the remaining time to live."""
-        return block_on(self._client.get_entry(key, at=at, max_age=max_age, follower=follower))
+        return block_on(self._client.get_entry(key, at=at, max_age=max_age, follower=follower, timeout=timeout))
 
     def get_many(
         self,
@@ -98,9 +113,10 @@ class Client:
         at: Optional[int] = None,
         max_age: Optional[Duration] = None,
         follower: bool = False,
+        timeout: Optional[Duration] = None,
     ) -> list[Optional[bytes]]:
         """Returns the values of up to 10,000 keys at one version, in their order, with `None` for an absent one."""
-        return block_on(self._client.get_many(keys, at=at, max_age=max_age, follower=follower))
+        return block_on(self._client.get_many(keys, at=at, max_age=max_age, follower=follower, timeout=timeout))
 
     def get_entries(
         self,
@@ -109,26 +125,29 @@ class Client:
         at: Optional[int] = None,
         max_age: Optional[Duration] = None,
         follower: bool = False,
+        timeout: Optional[Duration] = None,
     ) -> list[Optional[Entry]]:
         """Like `get_many`, with the versions and the remaining times to live."""
-        return block_on(self._client.get_entries(keys, at=at, max_age=max_age, follower=follower))
+        return block_on(self._client.get_entries(keys, at=at, max_age=max_age, follower=follower, timeout=timeout))
 
+    @warns_of_lone_start
     def range(
         self,
         start: Data = b"",
         end: Data = b"",
         *,
-        prefix: Optional[Data] = None,
+        prefix: Optional[Data] = OMITTED,
         limit: Optional[int] = None,
         reverse: bool = False,
         keys_only: bool = False,
         at: Optional[int] = None,
         max_age: Optional[Duration] = None,
         follower: bool = False,
-    ) -> Iterator[Entry]:
+        timeout: Optional[Duration] = None,
+    ) -> Entries:
         """Returns the entries from `start` to `end` (exclusive), or of all keys with `prefix`, at one version.
 
-        The iterator fetches them page by page.
+        The iterator fetches them page by page, each within `timeout`, and has the `version` of the read.
         """
         entries = self._client.range(
             start,
@@ -140,21 +159,25 @@ class Client:
             at=at,
             max_age=max_age,
             follower=follower,
+            timeout=timeout,
         )
-        return entries._blocking()
+        return Entries(entries)
 
+    @warns_of_lone_start
     def count(
         self,
         start: Data = b"",
         end: Data = b"",
         *,
-        prefix: Optional[Data] = None,
+        prefix: Optional[Data] = OMITTED,
         at: Optional[int] = None,
         max_age: Optional[Duration] = None,
         follower: bool = False,
+        timeout: Optional[Duration] = None,
     ) -> int:
         """Returns the number of keys from `start` to `end` (exclusive), or with `prefix`."""
-        return block_on(self._client.count(start, end, prefix=prefix, at=at, max_age=max_age, follower=follower))
+        work = self._client.count(start, end, prefix=prefix, at=at, max_age=max_age, follower=follower, timeout=timeout)
+        return block_on(work)
 
     def query(
         self,
@@ -165,7 +188,7 @@ class Client:
         max_age: Optional[Duration] = None,
         follower: bool = False,
         no_index: bool = False,
-        cursor: Optional[str] = None,
+        cursor: Optional[str] = OMITTED,
         timeout: Optional[Duration] = None,
     ) -> QueryResult:
         """Runs a SELECT, EXPLAIN or DESCRIBE over the JSON values of a prefix, at one version, and returns all rows.
@@ -196,7 +219,7 @@ class Client:
         max_age: Optional[Duration] = None,
         follower: bool = False,
         no_index: bool = False,
-        cursor: Optional[str] = None,
+        cursor: Optional[str] = OMITTED,
         timeout: Optional[Duration] = None,
     ) -> Rows:
         """Like `query`, for results of any size: the iterator fetches the rows as they are consumed.
@@ -205,25 +228,27 @@ class Client:
         """
         client = self._client
         request = query_request(sql, parameters, client._read_context(at, max_age, follower), no_index, cursor)
-        return Rows(client._gateways, client._query_timeout(timeout), request)
+        return Rows(client._gateways, client._seconds(timeout), request)
 
     def watch(
         self,
-        prefix: Optional[Data] = None,
+        prefix: Optional[Data] = OMITTED,
         *,
         start: Data = b"",
         end: Data = b"",
         after_version: int = 0,
         previous: bool = False,
         keys_only: bool = False,
-        key: Optional[Data] = None,
+        key: Optional[Data] = OMITTED,
         kinds: Iterable[ChangeKind] = (),
+        timeout: Optional[Duration] = None,
     ) -> Watch:
         """Returns an iterator over the changes of all keys with `prefix`, or from `start` to `end` (exclusive).
 
         It has every change that is committed after this call, or above `after_version`. If those changes are no longer
         kept, the call raises `VersionTooOld`. With `previous` each change also has the entry that it replaced.
-        `key` selects one key instead of a range, and `kinds` some kinds of changes.
+        `key` selects one key instead of a range, and `kinds` some kinds of changes. `timeout` limits the beginning of
+        the watch; `Watch.poll` limits the wait for a change.
         """
         return Watch(
             self._client.watch(
@@ -235,6 +260,7 @@ class Client:
                 keys_only=keys_only,
                 key=key,
                 kinds=kinds,
+                timeout=timeout,
             )
         )
 
@@ -245,39 +271,54 @@ class Client:
         *,
         ttl: Optional[Duration] = None,
         if_absent: bool = False,
-        if_version: Optional[int] = None,
+        if_version: Optional[int] = ANY_VERSION,
+        timeout: Optional[Duration] = None,
     ) -> int:
         """Writes a key and returns the version of the write.
 
         The key expires after `ttl` seconds. Without `ttl` it does not expire, even if it had a time to live before,
         unless its key space has a default. With `if_absent` the key must not exist; with `if_version` it must have this
-        version. Otherwise the call raises `ConditionFailed`.
+        version. Otherwise the call raises `ConditionFailed`. `if_version=None` is no condition, and gets a warning;
+        `ANY_VERSION` gets none.
         """
-        return block_on(self._client.put(key, value, ttl=ttl, if_absent=if_absent, if_version=if_version))
+        return block_on(
+            self._client.put(key, value, ttl=ttl, if_absent=if_absent, if_version=if_version, timeout=timeout)
+        )
 
-    def set_ttl(self, key: Data, ttl: Optional[Duration], *, if_version: Optional[int] = None) -> int:
+    def set_ttl(
+        self,
+        key: Data,
+        ttl: Optional[Duration],
+        *,
+        if_version: Optional[int] = ANY_VERSION,
+        timeout: Optional[Duration] = None,
+    ) -> int:
         """Lets an existing key expire `ttl` seconds from now, or never if `ttl` is `None`, and returns the version of
         this write. The value stays as it is. Raises `ConditionFailed` if the key does not exist."""
-        return block_on(self._client.set_ttl(key, ttl, if_version=if_version))
+        return block_on(self._client.set_ttl(key, ttl, if_version=if_version, timeout=timeout))
 
-    def delete(self, key: Data, *, if_version: Optional[int] = None) -> int:
+    def delete(self, key: Data, *, if_version: Optional[int] = ANY_VERSION, timeout: Optional[Duration] = None) -> int:
         """Deletes a key, if it exists, and returns the version of the write. `if_version` works as in `put`."""
-        return block_on(self._client.delete(key, if_version=if_version))
+        return block_on(self._client.delete(key, if_version=if_version, timeout=timeout))
 
-    def delete_range(self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = None) -> int:
+    def delete_range(
+        self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = None, timeout: Optional[Duration] = None
+    ) -> int:
         """Deletes all keys from `start` to `end` (exclusive), or with `prefix`, at one version, and returns it.
 
         No bound may be empty, so that a variable without a value does not delete everything.
         """
-        return block_on(self._client.delete_range(start, end, prefix=prefix))
+        return block_on(self._client.delete_range(start, end, prefix=prefix, timeout=timeout))
 
-    def increment(self, key: Data, by: int = 1, *, ttl: Optional[Duration] = None) -> int:
+    def increment(
+        self, key: Data, by: int = 1, *, ttl: Optional[Duration] = None, timeout: Optional[Duration] = None
+    ) -> int:
         """Adds to the decimal number in a key, atomically, and returns the sum. An absent key counts as 0.
 
         `ttl` applies if this call creates the key; a key that exists keeps its time to live. Raises `NotANumber` for
         another value, and `Overflow` if the sum does not fit into a signed 64-bit integer.
         """
-        return block_on(self._client.increment(key, by, ttl=ttl))
+        return block_on(self._client.increment(key, by, ttl=ttl, timeout=timeout))
 
     def batch(
         self,
@@ -343,33 +384,33 @@ class Client:
     def begin(self, *, isolation: Isolation = "serializable", timeout: Duration = 60.0) -> Transaction:
         """Begins a transaction for `commit`. It lives for `timeout` seconds, at least 60 and at most 600.
 
-        To roll it back, drop it: servers keep nothing before the commit.
+        None of its calls takes longer than `timeout`. To roll it back, drop it: servers keep nothing before the commit.
         """
         return Transaction(block_on(self._client.begin(isolation=isolation, timeout=timeout)))
 
-    def commit(self, transaction: Transaction) -> int:
+    def commit(self, transaction: Transaction, *, timeout: Optional[Duration] = None) -> int:
         """Ends a transaction from `begin`, and returns its version. After `Conflict`, begin another one."""
-        return block_on(self._client.commit(transaction._transaction))
+        return block_on(self._client.commit(transaction._transaction, timeout=timeout))
 
     def save(self, transaction: Transaction) -> bytes:
         """Ends a transaction from `begin` in this process, and returns its state for `resume`."""
         return self._client.save(transaction._transaction)
 
-    def resume(self, saved: bytes) -> Transaction:
+    def resume(self, saved: bytes, *, timeout: Optional[Duration] = None) -> Transaction:
         """Continues a saved transaction, within its lifetime. Resume it once: copies can commit separately."""
-        return Transaction(self._client.resume(saved))
+        return Transaction(self._client.resume(saved, timeout=timeout))
 
-    def channel(self) -> grpc.Channel:
+    def channel(self, *, timeout: Optional[Duration] = None) -> grpc.Channel:
         """Returns the channel of a gateway that answers, with valid credentials, for the stubs of `rangedb.v1`.
 
         Calls on it are not retried; after a failure, call this again. The client closes the channel.
         """
-        return cast(grpc.Channel, block_on(self._client.channel()))
+        return cast(grpc.Channel, block_on(self._client.channel(timeout=timeout)))
 
     @contextmanager
-    def hold(self, purpose: str, *, at: Optional[int] = None) -> Iterator[int]:
+    def hold(self, purpose: str, *, at: Optional[int] = None, timeout: Optional[Duration] = None) -> Iterator[int]:
         """For `with`: the current version, or `at`, which stays readable until the block ends. For administrators."""
-        hold = self._client.hold(purpose, at=at)
+        hold = self._client.hold(purpose, at=at, timeout=timeout)
         version = block_on(hold.__aenter__())
         try:
             yield version
@@ -381,22 +422,25 @@ class Client:
     ) -> Lock:
         """Waits until it holds the lock with this name, and returns it. Use the result in a `with` statement.
 
-        A thread renews the lock until it is released. If this process dies or hangs, the lock expires after `ttl`
-        seconds. After `timeout` seconds the call raises `LockTimeout`. `value` describes the holder to others. A lock
-        is not re-entrant, and waiting callers get it in any order.
+        A thread renews the lock until it is released. If this process dies or hangs, or drops the result, the lock
+        expires after `ttl` seconds. After `timeout` seconds the call raises `LockTimeout`. `value` describes the holder
+        to others. A lock is not re-entrant, and waiting callers get it in any order. Its keys begin with
+        `NAME/.lock/`, so choose a name apart from the data, such as "locks/reports".
         """
         return Lock(block_on(self._client.lock(name, ttl=ttl, timeout=timeout, value=value)))
 
-    def try_lock(self, name: Data, *, ttl: Duration = TTL_DEFAULT, value: Data = b"") -> Optional[Lock]:
+    def try_lock(
+        self, name: Data, *, ttl: Duration = TTL_DEFAULT, value: Data = b"", timeout: Optional[Duration] = None
+    ) -> Optional[Lock]:
         """Like `lock`, but returns `None` at once if another holder has the lock."""
-        lock = block_on(self._client.try_lock(name, ttl=ttl, value=value))
+        lock = block_on(self._client.try_lock(name, ttl=ttl, value=value, timeout=timeout))
         return None if lock is None else Lock(lock)
 
     def elect(self, name: Data) -> Election:
         """Returns the election with this name, to campaign in it or to observe its leader."""
         return Election(self._client.elect(name))
 
-    def commit_status(self, unknown: OutcomeUnknown) -> Optional[int]:
+    def commit_status(self, unknown: OutcomeUnknown, *, timeout: Optional[Duration] = None) -> Optional[int]:
         """Returns the final outcome of a write after `OutcomeUnknown`: its version, or `None` if it was not applied and
         never will be. A `delete_range` that was not applied is applied by this call."""
-        return block_on(self._client.commit_status(unknown))
+        return block_on(self._client.commit_status(unknown, timeout=timeout))

@@ -29,17 +29,17 @@ class Leader(NamedTuple):
 class Leadership(Lock):
     """The lock of an election."""
 
-    def resign(self) -> None:
+    def resign(self, *, timeout: Duration | None = None) -> None:
         """The same as `release`."""
-        self.release()
+        self.release(timeout=timeout)
 
 
 class AsyncLeadership(AsyncLock):
     """A `Leadership` for asyncio."""
 
-    async def resign(self) -> None:
+    async def resign(self, *, timeout: Duration | None = None) -> None:
         """The same as `release`."""
-        await self.release()
+        await self.release(timeout=timeout)
 
 
 class Election:
@@ -52,13 +52,16 @@ class Election:
         """Waits until this caller is the leader. Others see `value`. `ttl` and `timeout` are those of `Client.lock`."""
         return Leadership(block_on(self._election.campaign(value, ttl=ttl, timeout=timeout)))
 
-    def leader(self) -> Leader | None:
+    def leader(self, *, timeout: Duration | None = None) -> Leader | None:
         """Returns the current leader, or `None` if there is none."""
-        return block_on(self._election.leader())
+        return block_on(self._election.leader(timeout=timeout))
 
-    def observe(self) -> Generator[Leader | None, None, None]:
-        """Yields the current leader or `None`, and then each change, without an end. A short term may be skipped."""
-        leaders = self._election.observe()
+    def observe(self, *, timeout: Duration | None = None) -> Generator[Leader | None, None, None]:
+        """Yields the current leader or `None`, and then each change, without an end. A short term may be skipped.
+
+        `timeout` limits the wait for the first result.
+        """
+        leaders = self._election.observe(timeout=timeout)
         try:
             while True:
                 yield block_on(leaders.__anext__())
@@ -79,23 +82,23 @@ class AsyncElection:
         """For `async with` or `await`: waits until this caller is the leader. Others see `value`."""
         return Acquisition(AsyncLeadership._acquire(Lease(self._leases, self._keys.name, ttl, value), timeout))
 
-    async def leader(self) -> Leader | None:
+    async def leader(self, *, timeout: Duration | None = None) -> Leader | None:
         """Returns the current leader, or `None` if there is none."""
-        lease, token = await self._leases.read(self._keys, self._leases.writer.timeout)
+        lease, token = await self._leases.read(self._keys, self._leases.writer.seconds(timeout))
         return Leader(lease.value, token.version) if lease.found and token.found else None
 
-    def observe(self) -> AsyncLeaders:
+    def observe(self, *, timeout: Duration | None = None) -> AsyncLeaders:
         """For `async for`: the current leader or `None`, and then each change. A short term may be skipped."""
-        return AsyncLeaders(self)
+        return AsyncLeaders(self, self._leases.writer.seconds(timeout))
 
 
 class AsyncLeaders(AsyncIterator["Leader | None"]):
     """The leaders of an election. After a cancellation the iteration can go on."""
 
-    def __init__(self, election: AsyncElection) -> None:
-        self._election = election
+    def __init__(self, election: AsyncElection, timeout: float) -> None:
+        self._election, self._timeout = election, timeout
         writer, span = election._leases.writer, to_span(b"", b"", election._keys.prefix)
-        self._watch = watch(writer.gateways, writer.timeout, span, after_version=0, previous=False, keys_only=True)
+        self._watch = watch(writer.gateways, timeout, span, after_version=0, previous=False, keys_only=True)
         # Whether the leader may have changed since it was read.
         self._stale = True
         # The token that was returned last; 0 for no leader, and `None` before the first result.
@@ -109,7 +112,7 @@ class AsyncLeaders(AsyncIterator["Leader | None"]):
                 self._stale = change.kind != "put" or change.key != self._election._keys.lease
                 continue
             try:
-                leader = await self._election.leader()
+                leader = await self._election.leader(timeout=self._timeout)
             except RangeDBError as error:
                 # Like a watch, an observation that has begun waits for the end of an outage.
                 if not error.retryable or self._token is None:

@@ -6,6 +6,7 @@ Owns: the exceptions, and the classification of failed gRPC calls. Must not know
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple, Optional, cast
 
 import grpc
@@ -18,6 +19,10 @@ class RangeDBError(Exception):
     """A call failed. If `retryable` is true, nothing was applied and the call can be repeated after a pause."""
 
     retryable = False
+
+
+class RangeDBWarning(RuntimeWarning):
+    """A call is probably a mistake, or a lock was lost or dropped. `warnings.simplefilter` can make it an error."""
 
 
 class InvalidArgument(RangeDBError, ValueError):
@@ -170,6 +175,8 @@ class Failure(NamedTuple):
     maybe_applied: bool = False
     # The connection failed, so nothing was sent.
     refused: bool = False
+    # The peer has closed the connection, as a gateway with TLS does with a client without it.
+    disconnected: bool = False
 
 
 # Codes that gRPC generates itself if a connection breaks or a deadline expires, or if a response exceeds a limit of the
@@ -185,6 +192,8 @@ _LOST = (
 # Start of the gRPC message for failed connections. If a later version of gRPC changes the text, such writes are treated
 # as possibly applied, which is slower but equally safe.
 _NO_CONNECTION = "failed to connect to all addresses"
+# Parts of the messages of gRPC for a peer that was not reached at all, or does not answer.
+_NO_PEER = re.compile("refused|timed out|timeout|resol|unreachable|no route", re.IGNORECASE)
 
 
 def classify(failed: grpc.RpcError) -> Failure:
@@ -195,10 +204,11 @@ def classify(failed: grpc.RpcError) -> Failure:
     detail = _detail_of(call)
     if detail is not None:
         return _classify_detail(detail, code, message)
+    disconnected = code is grpc.StatusCode.UNAVAILABLE and not _NO_PEER.search(message)
     if code is grpc.StatusCode.UNAVAILABLE and message.startswith(_NO_CONNECTION):
-        return Failure(Unavailable(message), refused=True)
+        return Failure(Unavailable(message), refused=True, disconnected=disconnected)
     if code in _LOST:
-        return Failure(Unavailable(f"{code.name}: {message}"), maybe_applied=True)
+        return Failure(Unavailable(f"{code.name}: {message}"), maybe_applied=True, disconnected=disconnected)
     return Failure(_error_of_code(code, message), final=True)
 
 

@@ -6,6 +6,7 @@ every guarded transaction has the token key among its reads, so it cannot commit
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -13,6 +14,7 @@ from rangedb._batch import Condition, write_all
 from rangedb._blocking import block_on
 from rangedb._data import Data, Duration, in_seconds, to_key, to_value
 from rangedb._lease import Lease
+from rangedb._misuse import OneUse
 from rangedb._runtime import Result, Work
 from rangedb._writer import Function, call_function
 from rangedb.errors import LockLost, RangeDBError
@@ -47,33 +49,36 @@ class Lock(_State):
     """A lock that was acquired, and is renewed until it is released. Thread-safe.
 
     Its writes are guarded: they are applied only if no other holder has acquired the lock since, and raise `LockLost`
-    otherwise. The end of a `with` statement releases it.
+    otherwise. The end of a `with` statement releases it, with a warning if it was lost before.
+
+    The object stands for one acquisition, so a second `with` raises. If it is dropped, the lock expires.
     """
 
     def __init__(self, lock: AsyncLock) -> None:
         self._lock, self._lease = lock, lock._lease
 
     def __enter__(self: BlockingHeld) -> BlockingHeld:
+        self._lock._enter()
         return self
 
     def __exit__(self, *exception: object) -> None:
         block_on(self._lock.__aexit__(*exception))
 
-    def release(self) -> None:
+    def release(self, *, timeout: Duration | None = None) -> None:
         """Lets another caller have the lock. If the call fails, the lock expires. A second release does nothing."""
-        block_on(self._lock.release())
+        block_on(self._lock.release(timeout=timeout))
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Waits until the lock is lost or released. Returns `False` if it is still held after `timeout` seconds."""
         return block_on(self._lock.wait_lost(timeout))
 
-    def put(self, key: Data, value: Data, *, ttl: Duration | None = None) -> int:
+    def put(self, key: Data, value: Data, *, ttl: Duration | None = None, timeout: Duration = 30.0) -> int:
         """A guarded `Client.put`."""
-        return block_on(self._lock.put(key, value, ttl=ttl))
+        return block_on(self._lock.put(key, value, ttl=ttl, timeout=timeout))
 
-    def delete(self, key: Data) -> int:
+    def delete(self, key: Data, *, timeout: Duration = 30.0) -> int:
         """A guarded `Client.delete`."""
-        return block_on(self._lock.delete(key))
+        return block_on(self._lock.delete(key, timeout=timeout))
 
     def batch(
         self,
@@ -96,39 +101,49 @@ class AsyncLock(_State):
 
     def __init__(self, lease: Lease) -> None:
         self._lease = lease
+        self._once = OneUse("lock or campaign")
+        weakref.finalize(self, lease.drop).atexit = False
 
     @classmethod
     async def _acquire(cls: type[Held], lease: Lease, timeout: Duration | None) -> Held:
+        # The object exists first, so that the lease is dropped with it if the caller is interrupted.
+        lock = cls(lease)
         await lease.acquire(timeout)
-        return cls(lease)
+        return lock
+
+    def _enter(self) -> None:
+        self._once.use()
+        if not self.held:
+            raise LockLost(self.name)
 
     async def __aenter__(self: Held) -> Held:
+        self._enter()
         return self
 
     async def __aexit__(self, *exception: object) -> None:
         try:
-            await self.release()
+            await self._lease.release(self._lease.writer.timeout, not isinstance(exception[1], LockLost))
         except RangeDBError:
             # The lock expires by itself, and the exception of the block says more.
             if exception[0] is None:
                 raise
 
-    async def release(self) -> None:
+    async def release(self, *, timeout: Duration | None = None) -> None:
         """See `Lock.release`."""
-        await self._lease.release()
+        await self._lease.release(self._lease.writer.seconds(timeout))
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """See `Lock.wait_lost`."""
         seconds = None if timeout is None else in_seconds(timeout, "timeout")
         return not self.held or await self._lease.ended.wait(seconds)
 
-    async def put(self, key: Data, value: Data, *, ttl: Duration | None = None) -> int:
+    async def put(self, key: Data, value: Data, *, ttl: Duration | None = None, timeout: Duration = 30.0) -> int:
         """A guarded `AsyncClient.put`."""
-        return await self.batch({to_key(key): to_value(value)}, ttl=ttl)
+        return await self.batch({to_key(key): to_value(value)}, ttl=ttl, timeout=timeout)
 
-    async def delete(self, key: Data) -> int:
+    async def delete(self, key: Data, *, timeout: Duration = 30.0) -> int:
         """A guarded `AsyncClient.delete`."""
-        return await self.batch({to_key(key): None})
+        return await self.batch({to_key(key): None}, timeout=timeout)
 
     async def batch(
         self,
@@ -166,15 +181,17 @@ class Acquisition(Coroutine[Any, Any, Held]):
 
     def __init__(self, acquire: Work[Held]) -> None:
         self._acquire = acquire
+        self._once = OneUse("lock or campaign")
 
     async def __aenter__(self) -> Held:
-        self._lock = await self._acquire
-        return self._lock
+        self._lock = await self
+        return await self._lock.__aenter__()
 
     async def __aexit__(self, *exception: object) -> None:
         await self._lock.__aexit__(*exception)
 
     def __await__(self) -> Generator[Any, None, Held]:
+        self._once.use()
         return self._acquire.__await__()
 
     def send(self, value: Any) -> Any:

@@ -22,13 +22,14 @@ from rangedb._data import (
     to_key,
     to_keys,
     to_seconds,
-    to_span,
     to_ttl_ms,
     to_value,
 )
 from rangedb._gateways import Gateways
+from rangedb._limit import Limit
+from rangedb._misuse import OMITTED, span_to_read, warns_of_lone_start
 from rangedb._pessimistic import KeyLocks
-from rangedb._range import AsyncEntries, read_keys, read_range
+from rangedb._range import AsyncEntries, EntryList, read_keys, read_range
 from rangedb._runtime import Result
 from rangedb.errors import InvalidArgument
 from rangedb.v1 import transactions_pb2 as wire
@@ -53,7 +54,7 @@ class Transaction:
     """Consistent reads, and writes that are applied atomically.
 
     `Client.transact` creates the transaction, commits it after the function has returned, and rolls it back if the
-    function raises. Reads include the transaction's own writes. Not thread-safe.
+    function raises. Reads include the transaction's own writes, and have its timeout. Not thread-safe.
     """
 
     def __init__(self, transaction: AsyncTransaction) -> None:
@@ -71,23 +72,23 @@ class Transaction:
         """Returns the values of up to 10,000 keys in their order, with `None` for an absent one."""
         return block_on(self._transaction.get_many(keys))
 
+    @warns_of_lone_start
     def range(
         self,
         start: Data = b"",
         end: Data = b"",
         *,
-        prefix: Optional[Data] = None,
+        prefix: Optional[Data] = OMITTED,
         limit: Optional[int] = None,
         reverse: bool = False,
         keys_only: bool = False,
-    ) -> list[Entry]:
+    ) -> EntryList:
         """Returns the entries from `start` to `end` (exclusive), or of all keys with `prefix`.
 
         The transaction's own writes have version 0.
         """
-        return block_on(
-            self._transaction.range(start, end, prefix=prefix, limit=limit, reverse=reverse, keys_only=keys_only)
-        )
+        entries = self._transaction.range(start, end, prefix=prefix, limit=limit, reverse=reverse, keys_only=keys_only)
+        return block_on(entries._list())
 
     def put(self, key: Data, value: Data, *, ttl: Optional[Duration] = None) -> None:
         """Writes a key when the transaction commits. The key expires `ttl` seconds later."""
@@ -108,9 +109,9 @@ class AsyncTransaction:
     Reads are awaited, and may run concurrently. `put` and `delete` are not awaited: the commit sends them.
     """
 
-    def __init__(self, gateways: Gateways, timeout: float, begun: wire.BeginResponse, serializable: bool) -> None:
+    def __init__(self, gateways: Gateways, limit: Limit, begun: wire.BeginResponse, serializable: bool) -> None:
         self._gateways = gateways
-        self._timeout = timeout
+        self._limit = limit
         self._token = begun.token
         self._locks: Optional[KeyLocks] = None
         self._id = begun.id
@@ -151,22 +152,25 @@ class AsyncTransaction:
         values.update((entry.key, entry.value) for entry in stored if entry)
         return [values.get(name) for name in names]
 
+    @warns_of_lone_start
     def range(
-        self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = None,
+        self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = OMITTED,
         limit: Optional[int] = None, reverse: bool = False, keys_only: bool = False,
     ) -> AsyncEntries:
         """For `await` or `async for`. All entries are read at once. See `Transaction.range`."""
-        return _OnePage(lambda: self._read_range(to_span(start, end, prefix), limit, reverse, keys_only))
+        return _OnePage(lambda: self._read_range(span_to_read(start, end, prefix), limit, reverse, keys_only))
 
-    async def _read_range(self, span: Span, limit: Optional[int], reverse: bool, keys_only: bool) -> list[Entry]:
+    async def _read_range(self, span: Span, limit: Optional[int], reverse: bool, keys_only: bool) -> EntryList:
         self._check_open()
         limit = limit and to_count(limit, "limit")
         own = {key: self._own_entry(key, keys_only) for key in self._writes if key in span}
         # Each own write can hide one stored entry.
         asked = limit + len(own) if limit else limit
-        found = read_range(self._gateways, self._timeout, span, asked, reverse, keys_only, await self._context())
+        context = await self._context()
+        found = read_range(self._gateways, self._limit.step(), span, asked, reverse, keys_only, context)
         entries = _overlay({entry.key: entry async for entry in found}, own)
-        result = sorted(entries.values(), reverse=reverse)[:limit]
+        result = EntryList(sorted(entries.values(), reverse=reverse)[:limit])
+        result.version = found._version
         if limit != 0:
             self._spans_read.append(_read_span(span, result, limit, reverse))
         return result
@@ -190,19 +194,21 @@ class AsyncTransaction:
         self._writes[key], self._ttls[key] = value, 0 if value is None else ttl_ms
 
     async def _context(self) -> RequestContext:
-        return RequestContext(transaction=await self._locks.read_token(self._timeout) if self._locks else self._token)
+        token = await self._locks.read_token(self._limit.step()) if self._locks else self._token
+        return RequestContext(transaction=token)
 
     def _keys_to_commit(self) -> set[bytes]:
         return self._checks | self._writes.keys()
 
     async def _read_many(self, keys: list[bytes]) -> list[Optional[Entry]]:
-        entries = await read_keys(self._gateways, self._timeout, keys, await self._context())
+        context = await self._context()
+        entries = await read_keys(self._gateways, self._limit.step(), keys, context)
         self._keys_read.update(keys)
         return entries
 
     async def _read(self, key: bytes) -> GetResponse:
         request = GetRequest(key=key, context=await self._context())
-        response: GetResponse = await self._gateways.unary(lambda it: it.key_value.Get, request, self._timeout)
+        response: GetResponse = await self._gateways.unary(lambda it: it.key_value.Get, request, self._limit.step())
         self._keys_read.add(key)
         return response
 
@@ -267,12 +273,13 @@ class AsyncTransaction:
 
 
 class _OnePage(AsyncEntries):
-    def __init__(self, read: Callable[[], Awaitable[list[Entry]]]) -> None:
-        super().__init__(finished=False)
+    def __init__(self, read: Callable[[], Awaitable[EntryList]]) -> None:
+        super().__init__()
         self._read = read
 
     async def _next_page(self) -> list[Entry]:
         entries = await self._read()
+        self._version = entries.version
         self._finish()
         return entries
 
