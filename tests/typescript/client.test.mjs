@@ -14,7 +14,7 @@ import {
   UnavailableError,
   VersionTooOldError,
 } from "rangedb";
-import { database, freeAddress, newPrefix } from "../support/launcher.mjs";
+import { database, freeAddress, newPrefix, waitUntil } from "../support/launcher.mjs";
 
 async function connect(options) {
   return [new Client((await database()).url, options), newPrefix()];
@@ -359,12 +359,11 @@ describe("client", { concurrency: true }, () => {
     await rejects(db.watch({ prefix: p, after: version - (86_400_000n << 18n) }), VersionTooOldError);
   });
 
-  it("says at once that nothing listens at its address", async () => {
-    let attempts = 0;
-    const counting = (url, init) => ++attempts && fetch(url, init);
-    const db = new Client(await freeAddress(), { fetch: counting });
-    await rejects(db.put("a", "1"), (error) => error instanceof UnavailableError && /ECONNREFUSED/.test(error.message));
-    equal(attempts, 1);
+  it("says at its timeout that nothing listens at its address", async () => {
+    const db = new Client(await freeAddress(), { timeoutMs: 1000 });
+    const isRefusal = (error) => error instanceof UnavailableError && /ECONNREFUSED/.test(error.message);
+    // On a slow machine the last attempt may time out instead.
+    await waitUntil("the refusal", () => db.get("a").catch(isRefusal));
   });
 
   it("does not take the pages of another server for data", async (test) => {

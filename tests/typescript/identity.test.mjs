@@ -36,7 +36,8 @@ const CALLER = `
 
 const UNTRUSTING = `
   import { Client } from "rangedb";
-  await new Client("https://" + process.env.ADDRESS).get("a").catch((error) => console.log(error.message));
+  const db = new Client("https://" + process.env.ADDRESS, { timeoutMs: 3000 });
+  await db.get("a").catch((error) => console.log(error.message));
 `;
 
 it("uses API keys and logins over TLS", async (test) => {

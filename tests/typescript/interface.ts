@@ -131,6 +131,16 @@ export async function locks(): Promise<void> {
   db.close();
 }
 
+export async function versionsAndTimeLimits(db: rangedb.Client, unknown: rangedb.OutcomeUnknownError): Promise<void> {
+  const entries: types.VersionedEntries = db.range(bounds);
+  [(await entries.toArray()).version, entries.version] satisfies bigint[];
+  (await (await db.watch({ after: entries.version })).poll(1)) satisfies types.Change | undefined;
+  await (await db.begin()).commit(call);
+  await (await db.tryLock("a", call))?.release(call);
+  await (await db.elect("a").campaign("me")).resign(call);
+  await unknown.resolve(call);
+}
+
 export function errors(error: unknown): unknown {
   if (error instanceof rangedb.InvalidArgumentError) return error.field;
   if (error instanceof rangedb.ConditionFailedError) return [error.version, error.index];

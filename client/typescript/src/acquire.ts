@@ -2,7 +2,7 @@
 
 import { checkOptions, type Data, randomId, toMs, toValue } from "./data.js";
 import { InvalidArgumentError, LockTimeoutError, RangeDBError } from "./errors.js";
-import type { Gateways } from "./gateways.js";
+import { CALL_OPTIONS, type Gateways, type StepOptions } from "./gateways.js";
 import { Lease, type LockKeys } from "./lease.js";
 import { HeldLock } from "./lock.js";
 import { between, now, pause } from "./waiting.js";
@@ -15,14 +15,16 @@ export interface TryLockOptions {
   value?: Data | undefined;
   /** Ends the wait. It has no effect on a lock that is already held. */
   signal?: AbortSignal | undefined;
-}
-
-export interface LockOptions extends TryLockOptions {
-  /** The longest wait for another holder; unlimited by default. A request has the time limit of the client. */
+  /** The time limit of the call; by default that of the client. */
   timeoutMs?: number | undefined;
 }
 
-const TRY_OPTIONS = ["ttlMs", "value", "signal"];
+export interface LockOptions extends TryLockOptions {
+  /** The longest wait for another holder or for the cluster; unlimited by default. With 0 there is one attempt. */
+  timeoutMs?: number | undefined;
+}
+
+const LOCK_OPTIONS = ["ttlMs", "value", ...CALL_OPTIONS];
 const DEFAULT_TTL_MS = 10_000;
 const TTL_MS_MIN = 1000;
 const WATCH_PAUSE_MS = 1000;
@@ -50,16 +52,17 @@ class Claim {
   }
 
   /** Returns the lock, or the milliseconds for which another holder has it. */
-  async attempt(): Promise<HeldLock | number> {
+  async attempt(time: Omit<StepOptions, "signal">): Promise<HeldLock | number> {
+    const limit = this.#lease.gateways.limit({ ...time, signal: this.#signal });
     this.#isUnsure = true;
-    const grant = await this.#lease.acquire(this.#value, this.#lease.gateways.limit({ signal: this.#signal }));
+    const grant = await this.#lease.acquire(this.#value, limit);
     this.#isUnsure = false;
     return typeof grant === "number" ? grant : new HeldLock(this.#lease, grant);
   }
 
   /** A lock that a failed attempt has taken would block others until it expires. */
   finish(): void {
-    if (this.#isUnsure) this.#lease.release().catch(() => {});
+    if (this.#isUnsure) this.#lease.release(this.#lease.gateways.limit({})).catch(() => {});
   }
 }
 
@@ -111,14 +114,14 @@ export async function tryLock(
   keys: LockKeys,
   options: TryLockOptions,
 ): Promise<HeldLock | undefined> {
-  checkOptions(options, TRY_OPTIONS);
+  checkOptions(options, LOCK_OPTIONS);
   const claim = await Claim.of(gateways, keys, options);
-  const outcome = await claim.attempt().finally(() => claim.finish());
+  const outcome = await claim.attempt({ timeoutMs: options.timeoutMs }).finally(() => claim.finish());
   return typeof outcome === "number" ? undefined : outcome;
 }
 
 export async function waitForLock(gateways: Gateways, keys: LockKeys, options: LockOptions): Promise<HeldLock> {
-  checkOptions(options, [...TRY_OPTIONS, "timeoutMs"]);
+  checkOptions(options, LOCK_OPTIONS);
   const { timeoutMs = Number.POSITIVE_INFINITY, signal } = options;
   const deadline = now() + (timeoutMs === 0 ? 0 : toMs(timeoutMs, "timeoutMs", Number.POSITIVE_INFINITY));
   const claim = await Claim.of(gateways, keys, options);
@@ -126,7 +129,7 @@ export async function waitForLock(gateways: Gateways, keys: LockKeys, options: L
   try {
     for (;;) {
       const removed = removals.arm();
-      const outcome = await claim.attempt().catch((error: unknown) => {
+      const outcome = await claim.attempt(timeoutMs === 0 ? {} : { deadline }).catch((error: unknown) => {
         if (error instanceof RangeDBError && error.retryable) return error;
         throw error;
       });

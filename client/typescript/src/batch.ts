@@ -8,6 +8,7 @@ import { CALL_OPTIONS, type CallOptions } from "./gateways.js";
 import { toKeys } from "./reads.js";
 import type { Work } from "./transact.js";
 import type { Transaction } from "./transaction.js";
+import { isUnset, warnOnce } from "./warnings.js";
 
 /** Keys with their new values, as an object, a `Map` or a list of pairs. `null` deletes a key. */
 export type Writes = Readonly<Record<string, Data | null>> | Iterable<readonly [Data, Data | null]>;
@@ -96,6 +97,9 @@ function writeAll(transaction: Transaction, pairs: Pair[], ttlMs: number | undef
 /** The transaction of a batch, which returns its version. With conditions it must be serializable. */
 export function batchWork(writes: Writes, options: BatchOptions): Work<void, bigint> {
   checkOptions(options, ["ttlMs", "conditions", ...CALL_OPTIONS]);
+  if (isUnset(options, "conditions")) {
+    warnOnce("with conditions: undefined the batch has no condition; if that is meant, pass conditions: []");
+  }
   const [pairs, checks, ttlMs] = [pairsOf(writes, 1), checksOf(options.conditions ?? []), toTtlMs(options.ttlMs)];
   const run = async (transaction: Transaction): Promise<void> => {
     const failure = await firstFailure(transaction, checks);

@@ -3,7 +3,7 @@
 
 import { compare, type Span, toBase64 } from "./data.js";
 import { InvalidArgumentError } from "./errors.js";
-import type { CallOptions, Gateways } from "./gateways.js";
+import type { Gateways, StepOptions } from "./gateways.js";
 
 export interface Begun {
   token: string;
@@ -16,13 +16,13 @@ const LOSSES_MIN = 3;
 /** Beyond these limits, neighbouring spans are joined. */
 const SPANS_MAX = 10_000;
 const BYTES_MAX = 1 << 20;
-const RELEASE_TIMEOUT_MS = 1000;
+const RELEASE_TIMEOUT_MS = 400;
 
 export async function begin(
   gateways: Gateways,
   settings: object,
   { losses, spans }: { losses: number; spans: () => Span[] },
-  options: CallOptions,
+  options: StepOptions,
 ): Promise<Begun> {
   if (losses >= LOSSES_MIN) {
     const body = { ...settings, lost_attempts: losses, reserve: joined(spans()) };
@@ -43,7 +43,7 @@ export async function release(gateways: Gateways, begun: Begun | undefined): Pro
   await post(gateways, "/transactions/commit", body, { timeoutMs: RELEASE_TIMEOUT_MS }).catch(() => undefined);
 }
 
-async function post<Answer>(gateways: Gateways, path: string, body: object, options: CallOptions): Promise<Answer> {
+async function post<Answer>(gateways: Gateways, path: string, body: object, options: StepOptions): Promise<Answer> {
   const read = (response: Response): Promise<Answer> => response.json();
   return gateways.call({ method: "POST", path, body: JSON.stringify(body), read }, gateways.limit(options));
 }

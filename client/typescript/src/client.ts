@@ -10,7 +10,18 @@ import {
   conditionalWork,
   type Writes,
 } from "./batch.js";
-import { BOUNDS, type Bounds, checkOptions, type Data, pathOf, toKey, toMs, toSpan, toValue } from "./data.js";
+import {
+  BOUNDS,
+  type Bounds,
+  checkOptions,
+  type Data,
+  pathOf,
+  toKey,
+  toMs,
+  toSpan,
+  toSpanToRead,
+  toValue,
+} from "./data.js";
 import { type Election, electionOf } from "./election.js";
 import type { Entry } from "./entry.js";
 import { InvalidArgumentError } from "./errors.js";
@@ -28,8 +39,6 @@ import {
   streamQuery,
 } from "./query.js";
 import {
-  type Entries,
-  entriesOf,
   getCall,
   RANGE_QUERY,
   type RangeQuery,
@@ -37,8 +46,9 @@ import {
   type ReadOptions,
   readCount,
   readKeys,
-  readRange,
   toKeys,
+  type VersionedEntries,
+  versionedEntries,
 } from "./reads.js";
 import { type ClientOptions, type Endpoints, settingsOf } from "./settings.js";
 import {
@@ -106,16 +116,15 @@ export class Client implements AsyncDisposable {
   }
 
   /** The entries of a range, all at one version. They are fetched page by page; `timeoutMs` applies to each. */
-  range(options: RangeQuery & ReadOptions = {}): Entries {
+  range(options: RangeQuery & ReadOptions = {}): VersionedEntries {
     checkOptions(options, [...RANGE_QUERY, ...READ_OPTIONS]);
-    const span = toSpan(options);
-    return entriesOf(() => readRange(this.#gateways, span, options));
+    return versionedEntries(this.#gateways, toSpanToRead(options), options);
   }
 
   /** Returns the number of keys in a range. */
   async count(options: Bounds & ReadOptions = {}): Promise<number> {
     checkOptions(options, [...BOUNDS, ...READ_OPTIONS]);
-    return readCount(this.#gateways, toSpan(options), options);
+    return readCount(this.#gateways, toSpanToRead(options), options);
   }
 
   /**
@@ -226,7 +235,7 @@ export class Client implements AsyncDisposable {
     return transact(this.#gateways, workOf(run), options);
   }
 
-  /** Waits for a lock. It is renewed in the background until it is released. */
+  /** Waits for a lock. It is renewed in the background until it is released. Its keys begin with `NAME/.lock/`. */
   async lock(name: Data, options: LockOptions = {}): Promise<Lock> {
     return waitForLock(this.#gateways, lockKeysOf(name), options);
   }

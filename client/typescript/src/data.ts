@@ -2,6 +2,7 @@
 // calls. Invariant: text and bytes are converted without loss, or not at all.
 
 import { InvalidArgumentError } from "./errors.js";
+import { isUnset, warnOnce } from "./warnings.js";
 
 /** A key or a value. Text is encoded as UTF-8. */
 export type Data = string | Uint8Array;
@@ -114,6 +115,15 @@ export function toSpan({ prefix, start, end }: Bounds): Span {
   let length = first.length;
   while (first[length - 1] === 0xff) length--;
   return { start: first, end: first.slice(0, length).map((byte, at) => (at === length - 1 ? byte + 1 : byte)) };
+}
+
+/** Like `toSpan`, for calls to which a missing prefix gives all keys. */
+export function toSpanToRead(bounds: Bounds): Span {
+  const span = toSpan(bounds);
+  if (isUnset(bounds, "prefix") && span.start.length + span.end.length === 0) {
+    warnOnce('prefix: undefined selects all keys; if that is meant, omit the prefix or pass prefix: ""');
+  }
+  return span;
 }
 
 export function contains({ start, end }: Span, key: Uint8Array): boolean {

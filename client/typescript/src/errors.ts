@@ -121,20 +121,23 @@ export class VersionTooOldError extends RangeDBError {
   }
 }
 
+/** The members of `CallOptions`. */
+type ResolveOptions = { timeoutMs?: number | undefined; signal?: AbortSignal | undefined };
+
 /** A write may have been applied, or may still be. Calling the method again could apply it twice; `resolve` cannot. */
 export class OutcomeUnknownError<Result = unknown> extends RangeDBError {
   override readonly name = "OutcomeUnknownError";
-  readonly #repeat: () => Promise<Result>;
+  readonly #repeat: (options: ResolveOptions) => Promise<Result>;
 
-  constructor(cause: unknown, repeat: () => Promise<Result>) {
+  constructor(cause: unknown, repeat: (options: ResolveOptions) => Promise<Result>) {
     const reason = cause instanceof Error ? ` (${cause.message})` : "";
     super("outcome_unknown", `the write may have been applied${reason}; resolve() completes it once`, { cause });
     this.#repeat = repeat;
   }
 
   /** Sends the same write again. It is applied once in all, and has the result of the original call. */
-  resolve(): Promise<Result> {
-    return this.#repeat();
+  resolve({ timeoutMs, signal }: ResolveOptions = {}): Promise<Result> {
+    return this.#repeat({ timeoutMs, signal });
   }
 }
 

@@ -15,6 +15,12 @@ export interface CallOptions {
   signal?: AbortSignal | undefined;
 }
 
+/** The options of one step of a call that has several, such as a read of a transaction. */
+export interface StepOptions extends CallOptions {
+  /** The end of the whole call, on the clock of `now`. */
+  deadline?: number | undefined;
+}
+
 export const CALL_OPTIONS = ["timeoutMs", "signal"];
 
 /** A request that can be sent several times. */
@@ -49,6 +55,8 @@ const ATTEMPT_SHARE = 0.5;
 const ATTEMPT_MS_MIN = 500;
 /** No attempt starts in this last part of a call's time: a late answer would make a known outcome unknown. */
 const LAST_SHARE = 0.2;
+/** A step that begins shortly before the deadline of its call would otherwise end with an unknown outcome. */
+const STEP_MS_MIN = 800;
 
 export async function readVersion(response: Response): Promise<bigint> {
   return BigInt(String((await response.json()).version));
@@ -61,8 +69,6 @@ export class Gateways {
   readonly #streamSlots = new Slots();
   readonly #closing = new AbortController();
   #current: number;
-  /** A gateway has answered before, so the endpoints are right. */
-  #reached = false;
   #login: Promise<string> | undefined;
 
   constructor(settings: Settings) {
@@ -83,9 +89,10 @@ export class Gateways {
     this.#closing.abort(new RangeDBError("closed", "the client is closed"));
   }
 
-  /** The limit of a call that begins now. */
-  limit({ timeoutMs = this.timeoutMs, signal }: CallOptions): Limit {
-    return { deadline: now() + toMs(timeoutMs, "timeoutMs", TIMER_MS_MAX), signal };
+  /** The limit of a call or step that begins now. */
+  limit({ timeoutMs = this.timeoutMs, signal, deadline = Number.POSITIVE_INFINITY }: StepOptions): Limit {
+    const own = now() + toMs(timeoutMs, "timeoutMs", TIMER_MS_MAX);
+    return { deadline: Math.min(own, Math.max(deadline, now() + STEP_MS_MIN)), signal };
   }
 
   /** The limit of a call that this caller starts, and for which others may wait. */
@@ -111,7 +118,6 @@ export class Gateways {
     const lastStart = limit.deadline - Math.min((limit.deadline - now()) * LAST_SHARE, ATTEMPT_MS_MIN);
     let maybeApplied = call.isRepeated ?? false;
     let mayLogIn = this.#settings.login !== undefined && call.path !== LOGIN_PATH;
-    let unreachable = 0;
     try {
       for (let pauseMs = PAUSE_MS_FIRST; ; pauseMs = Math.min(pauseMs * 2, PAUSE_MS_MAX)) {
         const outcome = await this.#attempt(call, limit, lastStart);
@@ -123,14 +129,14 @@ export class Gateways {
           mayLogIn = false;
           continue;
         }
-        unreachable = outcome.unreachable ? unreachable + 1 : 0;
-        const isWrongAddress = !this.#reached && unreachable >= this.#settings.urls.length;
         // The gateway has rolled a commit back that met a locked key. A read only has to wait.
         const isFinal = outcome.final && !(error.code === "key_locked" && !call.ifUnknown);
         const requestedMs = error instanceof OverloadedError ? Math.min(error.retryAfterMs, RETRY_AFTER_MS_MAX) : 0;
         const waitMs = Math.max(pauseMs * between(0.5, 1), requestedMs * between(1, 1.5));
-        if (isFinal || isWrongAddress || now() + waitMs >= lastStart) throw error;
+        if (isFinal || now() + waitMs >= lastStart) throw error;
         await pause(waitMs, [limit.signal, this.closed]);
+        // A busy process wakes late. An attempt without time would hide the cause, and make a known outcome unknown.
+        if (now() >= lastStart) throw error;
       }
     } catch (error) {
       if (maybeApplied && call.ifUnknown) return call.ifUnknown(error);
@@ -193,7 +199,6 @@ export class Gateways {
         redirect: "manual",
         cache: "no-store",
       });
-      this.#reached = true;
       if (response.status === 200) return { result: await call.read(response, gateway) };
       const failure = await failureOfResponse(response, gateway);
       const isAbsent = response.status === 404 && failure.error.code === "condition_failed";

@@ -13,7 +13,7 @@ export * from "./errors.js";
 export type { CallOptions } from "./gateways.js";
 export type { Leadership, Lock } from "./lock.js";
 export type { Cell, QueryOptions, QueryParameter, QueryResult, QueryRows, QuerySummary } from "./query.js";
-export type { Entries, RangeQuery, ReadOptions } from "./reads.js";
+export type { Entries, RangeQuery, ReadOptions, VersionedEntries } from "./reads.js";
 export type { ClientOptions, Endpoints } from "./settings.js";
 export type { Isolation, OpenTransaction, TransactOptions } from "./transact.js";
 export type { Transaction } from "./transaction.js";

@@ -8,6 +8,9 @@ import { type Call, type Gateways, readVersion } from "./gateways.js";
 import { getCall } from "./reads.js";
 import { type Limit, now } from "./waiting.js";
 
+/** A lock counts as lost this share of its time to live early, because the cluster's clocks may be off. */
+export const CLOCK_MARGIN = 0.1;
+
 export interface LockKeys {
   /** The name in messages. */
   label: string;
@@ -80,13 +83,14 @@ export class Lease {
     const leftMs = succeeded ? this.ttlMs : (current[0]?.expires_in_ms ?? this.ttlMs);
     // With this id, an earlier attempt was applied, and its answer was lost.
     if (!succeeded && values[0]?.value !== this.#id) return leftMs;
-    if (now() >= sent + leftMs) {
+    const validUntil = sent + leftMs - this.ttlMs * CLOCK_MARGIN;
+    if (now() >= validUntil) {
       throw new UnavailableError("unavailable", `the lock ${this.keys.label} expired before the answer arrived`);
     }
     return {
       token: BigInt(succeeded ? version : String(values[0]?.version)),
       leaseVersion: BigInt(succeeded ? version : String(current[0]?.version)),
-      validUntil: sent + leftMs,
+      validUntil,
     };
   }
 
@@ -100,7 +104,7 @@ export class Lease {
         { method: "PATCH", path, headers, read: readVersion, isUrgent: true },
         limit,
       );
-      return { ...grant, leaseVersion, validUntil: sent + this.ttlMs };
+      return { ...grant, leaseVersion, validUntil: sent + this.ttlMs * (1 - CLOCK_MARGIN) };
     } catch (error) {
       if (!(error instanceof ConditionFailedError)) throw error;
     }
@@ -110,10 +114,17 @@ export class Lease {
     return lease && token?.version === grant.token ? { ...grant, leaseVersion: lease.version } : undefined;
   }
 
-  /** Deletes the keys, if they are still this caller's. */
-  async release(): Promise<void> {
+  /** Deletes the keys, if they are still this caller's. Returns false if they certainly were not. */
+  async release(limit: Limit): Promise<boolean> {
     const deletes = [this.keys.lease, this.keys.token].map((key) => ({ op: "delete", key_base64: toBase64(key) }));
     const call = conditional({ key_base64: toBase64(this.keys.token), value: this.#id }, deletes, []);
-    await this.gateways.call(call, this.gateways.limit({}));
+    let attempts = 0;
+    const headers = (): Record<string, string> => {
+      attempts++;
+      return {};
+    };
+    const { succeeded } = await this.gateways.call({ ...call, headers }, limit);
+    // An earlier attempt may have deleted them.
+    return succeeded || attempts > 1;
   }
 }

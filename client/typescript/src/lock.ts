@@ -1,18 +1,19 @@
-// A lock that is held. Owns: its renewal, its loss, and guarded writes. Must not know: how it was acquired. Invariant: a
-// guarded write commits only if the token key still has the version of the acquisition.
+// A lock that is held. Owns: its interface, and guarded writes. Must not know: how it is acquired and renewed. Invariant:
+// a guarded write commits only if the token key still has the version of the acquisition.
 
 import { type BatchOptions, batchWork, type Writes } from "./batch.js";
 import { checkOptions, type Data, toValue } from "./data.js";
-import { LockLostError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions } from "./gateways.js";
+import { Holding } from "./holding.js";
 import type { Grant, Lease } from "./lease.js";
 import { transact, type Work, workOf } from "./transact.js";
 import type { Transaction } from "./transaction.js";
-import { now, onAbort, pause } from "./waiting.js";
+import { warn, warnOnce } from "./warnings.js";
 
 /**
  * A lock, which is renewed in the background until it is released or lost. Its writes are guarded: they throw
- * `LockLostError`, and write nothing, once it is no longer held.
+ * `LockLostError`, and write nothing, once it is no longer held. A loss also causes a warning. The object stands for one
+ * acquisition: nothing acquires it again.
  */
 export interface Lock extends AsyncDisposable {
   /** The fencing token. It is greater than those of all earlier holders. */
@@ -27,43 +28,44 @@ export interface Lock extends AsyncDisposable {
   /** Like `Client.transact`, and always serializable. */
   transact<Result>(run: (transaction: Transaction) => Result | Promise<Result>, options?: CallOptions): Promise<Result>;
   /** Lets the next holder in. If this fails, the lock expires. Further calls do nothing. */
-  release(): Promise<void>;
+  release(options?: CallOptions): Promise<void>;
 }
 
 /** The lock of an election. */
 export interface Leadership extends Lock {
   /** The same as `release`. */
-  resign(): Promise<void>;
+  resign(options?: CallOptions): Promise<void>;
 }
 
-/** The lease is renewed after this share of its time. It is also the time limit of one renewal. */
-const RENEWAL_SHARE = 1 / 3;
-/** With less time, every renewal at a slow gateway would be cut off. */
-const RENEWAL_MS_MIN = 3000;
-const RETRY_PAUSE_MS = 100;
+/**
+ * Reports locks that the program has dropped. It must not end their renewals: engines may collect a variable that is not
+ * used again while its function is still running and relies on the lock.
+ */
+const unreferenced = typeof FinalizationRegistry === "undefined" ? undefined : new FinalizationRegistry(warnIfHeld);
+
+function warnIfHeld(holding: Holding): void {
+  if (holding.held)
+    warn(`the lock ${holding.lease.keys.label} can no longer be released; it is held until the client closes`);
+}
 
 export class HeldLock implements Leadership {
   readonly token: bigint;
-  readonly #lease: Lease;
-  readonly #ending = new AbortController();
-  #grant: Grant;
+  readonly #holding: Holding;
   #released: Promise<void> | undefined;
+  #isUsed = false;
 
   constructor(lease: Lease, grant: Grant) {
     this.token = grant.token;
-    this.#lease = lease;
-    this.#grant = grant;
-    const stopListening = onAbort([lease.gateways.closed], () => this.#end("its client is closed"));
-    void this.#keepRenewing().finally(stopListening);
+    this.#holding = new Holding(lease, grant);
+    unreferenced?.register(this, this.#holding);
   }
 
   get held(): boolean {
-    if (now() >= this.#grant.validUntil) this.#end("it could not be renewed in time");
-    return !this.signal.aborted;
+    return this.#holding.held;
   }
 
   get signal(): AbortSignal {
-    return this.#ending.signal;
+    return this.#holding.signal;
   }
 
   async put(key: Data, value: Data, options: BatchOptions = {}): Promise<bigint> {
@@ -86,24 +88,23 @@ export class HeldLock implements Leadership {
     return this.#guarded(workOf(run), options);
   }
 
-  async release(): Promise<void> {
+  async release(options: CallOptions = {}): Promise<void> {
+    checkOptions(options, CALL_OPTIONS);
     if (this.#released) return this.#released.catch(() => {});
-    this.#released = this.#lease.release();
-    this.#end("it was released");
+    this.#released = this.#holding.release(this.#holding.lease.gateways.limit(options));
+    this.#holding.end("it was released");
     return this.#released;
   }
 
-  resign(): Promise<void> {
-    return this.release();
+  resign(options?: CallOptions): Promise<void> {
+    return this.release(options);
   }
 
-  [Symbol.asyncDispose](): Promise<void> {
-    return this.release();
-  }
-
-  #end(reason: string): void {
-    if (this.signal.aborted) return;
-    this.#ending.abort(new LockLostError("lock_lost", `the lock ${this.#lease.keys.label} is not held: ${reason}`));
+  /** `await using` reads this member at the beginning of its block. */
+  get [Symbol.asyncDispose](): () => Promise<void> {
+    if (this.#isUsed) warnOnce("a lock is used in a second `await using`, which does not acquire it; call lock again");
+    this.#isUsed = true;
+    return () => this.release();
   }
 
   #checkHeld(): void {
@@ -113,33 +114,13 @@ export class HeldLock implements Leadership {
   /** The token key is among the reads of the commit, so a change of the holder is a conflict. */
   #guarded<Returned, Result>(work: Work<Returned, Result>, { timeoutMs, signal }: CallOptions): Promise<Result> {
     this.#checkHeld();
+    const { lease } = this.#holding;
     const run = async (transaction: Transaction): Promise<Returned> => {
-      const token = await transaction.getEntry(this.#lease.keys.token);
-      if (token?.version !== this.token) this.#end("it has another holder, or was deleted");
+      const token = await transaction.getEntry(lease.keys.token);
+      if (token?.version !== this.token) this.#holding.lose("it has another holder, or was deleted");
       this.#checkHeld();
       return work.run(transaction);
     };
-    return transact(this.#lease.gateways, { ...work, run }, { isolation: "serializable", timeoutMs, signal });
-  }
-
-  async #keepRenewing(): Promise<void> {
-    const { signal } = this;
-    const intervalMs = this.#lease.ttlMs * RENEWAL_SHARE;
-    for (let leastMs = 0; ; ) {
-      const leftMs = this.#grant.validUntil - now();
-      await pause(Math.max(leftMs - this.#lease.ttlMs + intervalMs, Math.min(leastMs, leftMs)), [signal], true);
-      if (!this.held) return;
-      try {
-        const limitMs = Math.min(Math.max(intervalMs, RENEWAL_MS_MIN), this.#lease.gateways.timeoutMs);
-        const deadline = Math.min(now() + limitMs, this.#grant.validUntil);
-        const renewed = await this.#lease.renew(this.#grant, { deadline, signal });
-        if (!renewed) this.#end("it has expired, or was deleted");
-        else if (this.held) this.#grant = renewed;
-        leastMs = 0;
-      } catch {
-        // Any error may pass. If it does not, the lock is lost at the end of its time.
-        leastMs = RETRY_PAUSE_MS;
-      }
-    }
+    return transact(lease.gateways, { ...work, run }, { isolation: "serializable", timeoutMs, signal });
   }
 }

@@ -8,6 +8,7 @@ import type { Call, Gateways } from "./gateways.js";
 import { LineStream } from "./lines.js";
 import { momentOf, READ_OPTIONS, type ReadOptions } from "./reads.js";
 import { onAbort, pause } from "./waiting.js";
+import { isUnset, warnOnce } from "./warnings.js";
 
 /** A JSON value. Integers beyond ±2^53 are `bigint`s. A key or value that is not UTF-8 is `{ base64: "…" }`. */
 export type Cell = null | boolean | number | bigint | string | Cell[] | { [member: string]: Cell };
@@ -156,6 +157,9 @@ function requestOf(sql: string, parameters: unknown, options: QueryOptions): Omi
   const { cursor } = options;
   if (cursor !== undefined && typeof cursor !== "string") {
     throw new InvalidArgumentError('the cursor must be "" or that of the previous page', "cursor");
+  }
+  if (isUnset(options, "cursor")) {
+    warnOnce('with cursor: undefined the result has no next page; pass cursor: "" for the first page, or omit it');
   }
   // Gateways of earlier releases refuse the member.
   const page = cursor === undefined ? "" : `,"cursor":${JSON.stringify(cursor)}`;

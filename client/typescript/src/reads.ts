@@ -14,7 +14,7 @@ import {
   type Version,
 } from "./data.js";
 import { type Entry, type EntryJson, entryOf, record } from "./entry.js";
-import { InvalidArgumentError } from "./errors.js";
+import { InvalidArgumentError, RangeDBError } from "./errors.js";
 import { CALL_OPTIONS, type Call, type CallOptions, type Gateways } from "./gateways.js";
 import type { Limit } from "./waiting.js";
 
@@ -38,7 +38,18 @@ export interface Entries extends AsyncIterable<Entry> {
   toArray(): Promise<Entry[]>;
 }
 
+/** The entries of `Client.range`. Each iteration is a new read. */
+export interface VersionedEntries extends Entries {
+  /**
+   * The version of the last read, also if it has no entry. A watch `after` it has all later changes. Throws until a loop
+   * has begun, or `toArray` has returned.
+   */
+  readonly version: bigint;
+  toArray(): Promise<Entry[] & { readonly version: bigint }>;
+}
+
 interface PageJson {
+  version: string;
   entries: EntryJson[];
   cursor?: string;
 }
@@ -122,20 +133,51 @@ export async function* readRange(
   gateways: Gateways,
   span: Span,
   options: RangeQuery & ReadOptions,
+  onVersion?: (version: bigint) => void,
 ): AsyncGenerator<Entry> {
   const query = { ...span, reverse: options.reverse, keys_only: options.keysOnly };
   let position: Record<string, string | bigint | number | undefined> = momentOf(options);
-  for (let left = toLimit(options.limit); left > 0; ) {
-    const path = pathOf("/keys", undefined, { ...query, ...position, limit: Math.min(left, PAGE_ENTRIES_MAX) });
+  let left = toLimit(options.limit);
+  do {
+    // A read without entries still has a version.
+    const limit = Math.max(Math.min(left, PAGE_ENTRIES_MAX), 1);
+    const path = pathOf("/keys", undefined, { ...query, ...position, limit });
     const read = (response: Response): Promise<PageJson> => response.json();
-    const { entries, cursor } = await gateways.call({ method: "GET", path, read }, gateways.limit(options));
-    for (const entry of entries) {
+    const { entries, cursor, version } = await gateways.call({ method: "GET", path, read }, gateways.limit(options));
+    onVersion?.(BigInt(version));
+    for (const entry of entries.slice(0, left)) {
       options.signal?.throwIfAborted();
       yield entryOf(entry);
     }
     left = cursor === undefined ? 0 : left - entries.length;
     position = { cursor };
-  }
+  } while (left > 0);
+}
+
+export function versionedEntries(gateways: Gateways, span: Span, options: RangeQuery & ReadOptions): VersionedEntries {
+  let last: bigint | undefined;
+  const iterate = (onVersion?: (version: bigint) => void): AsyncGenerator<Entry> =>
+    readRange(gateways, span, options, (version) => {
+      last = version;
+      onVersion?.(version);
+    });
+  const entries = {
+    [Symbol.asyncIterator]: () => iterate(),
+    async toArray(): Promise<Entry[]> {
+      let value = 0n;
+      const keep = (version: bigint): void => {
+        value = version;
+      };
+      return Object.defineProperty(await entriesOf(() => iterate(keep)).toArray(), "version", { value });
+    },
+  };
+  const get = (): bigint => {
+    if (last === undefined)
+      throw new RangeDBError("no_version", "the range has no version yet; read its entries first");
+    return last;
+  };
+  // It is not enumerable, so that logging and copying the object never throw.
+  return Object.defineProperty<Entries>(entries, "version", { get }) as VersionedEntries;
 }
 
 export function entriesOf(iterate: () => AsyncGenerator<Entry>): Entries {

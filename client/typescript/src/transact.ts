@@ -2,9 +2,9 @@
 // Must not know: what they read and write. Invariant: a function runs again only if its last run can never commit.
 
 import { type Begun, begin, release } from "./begin.js";
-import { type Span, toMs } from "./data.js";
+import { checkOptions, type Span, toMs } from "./data.js";
 import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
-import { type CallOptions, type Gateways, readVersion } from "./gateways.js";
+import { CALL_OPTIONS, type CallOptions, type Gateways, readVersion, type StepOptions } from "./gateways.js";
 import { type Commit, type Content, type Transaction, TransactionRun } from "./transaction.js";
 import { between, now, pause, TIMER_MS_MAX } from "./waiting.js";
 
@@ -14,14 +14,14 @@ export type Isolation = "serializable" | "snapshot" | "read_committed";
 export interface TransactOptions extends CallOptions {
   /** `serializable` by default. */
   isolation?: Isolation | undefined;
-  /** After this time the function is not run again; 30,000 by default. */
+  /** The time limit of all runs together; 30,000 by default. */
   timeoutMs?: number | undefined;
 }
 
 /** A transaction from `begin`. To roll it back, drop it: servers keep nothing before the commit. */
 export interface OpenTransaction extends Transaction {
   /** Ends the transaction, and returns its version. After a `ConflictError`, begin another one. */
-  commit(): Promise<bigint>;
+  commit(options?: CallOptions): Promise<bigint>;
   /** Ends the transaction in this process, and returns its state for `Client.resume`. */
   save(): string;
 }
@@ -89,10 +89,13 @@ function openFrom(gateways: Gateways, saved: Saved, options: CallOptions): OpenT
     transaction.close();
     return JSON.stringify({ token, id, isolation, ...transaction.content(isolation === "serializable") });
   };
-  const end = async (): Promise<bigint> => {
+  const end = async (own: CallOptions = {}): Promise<bigint> => {
+    checkOptions(own, CALL_OPTIONS);
+    const { timeoutMs = options.timeoutMs, signal = options.signal } = own;
+    const steps = { timeoutMs, ...gateways.limit({ timeoutMs, signal }) };
     transaction.close();
     const content = transaction.toCommit(isolation === "serializable");
-    return content ? commit(gateways, token, content, (version) => version, options) : BigInt(id);
+    return content ? commit(gateways, token, content, (version) => version, steps) : BigInt(id);
   };
   return Object.assign(transaction, { commit: end, save });
 }
@@ -102,7 +105,8 @@ export async function transact<Returned, Result>(
   work: Work<Returned, Result>,
   given: TransactOptions,
 ): Promise<Result> {
-  const { isolation, deadline, options, settings } = planOf(gateways, given);
+  const { isolation, deadline, settings, ...plan } = planOf(gateways, given);
+  const options = { ...plan.options, deadline };
   let transaction: TransactionRun | undefined;
   const spans = (): Span[] => transaction?.spans(isolation === "serializable") ?? [];
   for (let losses = 0; ; losses++) {
@@ -136,26 +140,27 @@ function commit<Result>(
   token: string,
   { writes, reads, primary }: Commit,
   result: (version: bigint) => Result,
-  options: CallOptions,
+  options: StepOptions,
 ): Promise<Result> {
   // Without `first_attempt`: a browser repeats a request by itself if its connection breaks.
   const body = JSON.stringify({ token, writes, reads });
   const read = async (response: Response): Promise<Result> => result(await readVersion(response));
 
-  const send = ({ timeoutMs = gateways.timeoutMs, signal }: CallOptions, isRepeated: boolean): Promise<Result> => {
+  const send = (steps: StepOptions, isRepeated: boolean): Promise<Result> => {
     const ifUnknown = async (cause: unknown): Promise<Result> => {
       // The gateway reports a conflict only after it has rolled the transaction back.
       if (cause instanceof ConflictError) throw cause;
-      const outcome = isRepeated ? "unknown" : await rollBack(gateways, token, primary, { timeoutMs, signal });
-      if (outcome === "committed") return send({ timeoutMs, signal }, true);
-      if (outcome === "unknown") throw new OutcomeUnknownError(cause, () => send({}, true));
+      const outcome = isRepeated ? "unknown" : await rollBack(gateways, token, primary, steps);
+      if (outcome === "committed") return send(steps, true);
+      if (outcome === "unknown") throw new OutcomeUnknownError(cause, async (again) => send(again, true));
       if (!(cause instanceof RangeDBError && cause.retryable)) throw cause;
       throw new ConflictError("transaction_aborted", `the commit was rolled back: ${cause.message}`, { cause });
     };
-    const limit = gateways.limit({
-      timeoutMs: Math.min(timeoutMs + body.length / COMMIT_BYTES_PER_MS, TIMER_MS_MAX),
+    const { deadline, signal } = gateways.limit(steps);
+    const limit = {
+      deadline: Math.min(deadline + body.length / COMMIT_BYTES_PER_MS, now() + TIMER_MS_MAX - 1),
       signal,
-    });
+    };
     return gateways.call({ method: "POST", path: "/transactions/commit", body, read, isRepeated, ifUnknown }, limit);
   };
   return send(options, false);
@@ -166,7 +171,7 @@ async function rollBack(
   gateways: Gateways,
   token: string,
   primary: string,
-  options: CallOptions,
+  options: StepOptions,
 ): Promise<"rolled_back" | "committed" | "unknown"> {
   const body = JSON.stringify({ token, key_base64: primary });
   const read = (response: Response): Promise<unknown> => response.json();

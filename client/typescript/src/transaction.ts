@@ -11,13 +11,13 @@ import {
   type Span,
   toBase64,
   toKey,
-  toSpan,
+  toSpanToRead,
   toTtlMs,
   toValue,
 } from "./data.js";
 import { type Entry, record } from "./entry.js";
 import { ConflictError, InvalidArgumentError, VersionTooOldError } from "./errors.js";
-import type { Gateways } from "./gateways.js";
+import type { Gateways, StepOptions } from "./gateways.js";
 import {
   type Entries,
   entriesOf,
@@ -70,7 +70,7 @@ export interface Commit extends Content {
 
 export class TransactionRun implements Transaction {
   readonly #gateways: Gateways;
-  readonly #options: ReadOptions;
+  readonly #options: ReadOptions & StepOptions;
   /** Keys are in base64 here. */
   readonly #writes = new Map<string, OwnWrite>();
   readonly #checks = new Map<string, OwnWrite>();
@@ -80,7 +80,7 @@ export class TransactionRun implements Transaction {
   #isOpen = true;
 
   /** `options` are those of all its reads. */
-  constructor(gateways: Gateways, options: ReadOptions) {
+  constructor(gateways: Gateways, options: ReadOptions & StepOptions) {
     this.#gateways = gateways;
     this.#options = options;
   }
@@ -121,7 +121,7 @@ export class TransactionRun implements Transaction {
 
   range(query: RangeQuery = {}): Entries {
     checkOptions(query, RANGE_QUERY);
-    const span = toSpan(query);
+    const span = toSpanToRead(query);
     const read = (): Promise<Entry[]> => this.#read(() => this.#readRange(span, query));
     return entriesOf(async function* () {
       yield* await read();

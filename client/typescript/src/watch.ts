@@ -10,7 +10,8 @@ import {
   pathOf,
   type Span,
   toKey,
-  toSpan,
+  toMs,
+  toSpanToRead,
   toVersion,
   type Version,
 } from "./data.js";
@@ -19,7 +20,8 @@ import { InvalidArgumentError, NotAuthenticatedError, OverloadedError, RangeDBEr
 import { EventStream, type ServerEvent } from "./events.js";
 import { failureOfProblem } from "./failure.js";
 import { CALL_OPTIONS, type CallOptions, type Gateways } from "./gateways.js";
-import { between, onAbort, pause } from "./waiting.js";
+import { between, onAbort, pause, TIMER_MS_MAX } from "./waiting.js";
+import { isUnset, warnOnce } from "./warnings.js";
 
 export interface WatchOptions extends Bounds, CallOptions {
   /** Only this key, instead of bounds. */
@@ -45,6 +47,8 @@ export interface WatchOptions extends Bounds, CallOptions {
 export interface Watch extends AsyncIterableIterator<Change>, AsyncDisposable {
   /** All changes up to this version were returned. With it as `after`, another watch goes on after this one. */
   readonly version: bigint;
+  /** The next change, or `undefined` if none arrives in time. No change is lost by that. Throws once the watch is closed. */
+  poll(timeoutMs: number): Promise<Change | undefined>;
   /** Ends the watch, and an iteration that waits for a change. */
   close(): void;
 }
@@ -55,14 +59,24 @@ interface Connection {
   first: ServerEvent;
 }
 
+interface Pending {
+  version: bigint;
+  result: Promise<IteratorResult<Change>>;
+  /** Aborted when the result is known. */
+  settled: AbortSignal;
+}
+
 const PAUSE_MS_MIN = 20;
 const PAUSE_MS_MAX = 200;
 
 function spanOf(options: WatchOptions): Span {
-  if (options.key === undefined) return toSpan(options);
-  if ([options.prefix, options.start, options.end].some((bound) => bound !== undefined)) {
-    throw new InvalidArgumentError("use either key, or bounds", "key");
+  const hasBounds = [options.prefix, options.start, options.end].some((bound) => bound !== undefined);
+  if (options.key === undefined) {
+    if (isUnset(options, "key") && !hasBounds)
+      warnOnce("key: undefined selects all keys; if that is meant, omit the key");
+    return toSpanToRead(options);
   }
+  if (hasBounds) throw new InvalidArgumentError("use either key, or bounds", "key");
   const start = toKey(options.key);
   return { start, end: append(start, "\0") };
 }
@@ -78,6 +92,8 @@ export class ResumingWatch implements Watch {
   /** Another cluster refuses to continue the watch, whatever its versions are. */
   #clusterId: string | undefined;
   #version: bigint;
+  /** The wait that a `poll` has begun, and the version before it. The next call takes its result. */
+  #pending: Pending | undefined;
 
   private constructor(gateways: Gateways, options: WatchOptions) {
     checkOptions(options, ["key", ...BOUNDS, "after", "previous", "keysOnly", "kinds", ...CALL_OPTIONS]);
@@ -96,7 +112,7 @@ export class ResumingWatch implements Watch {
   }
 
   get version(): bigint {
-    return this.#version;
+    return this.#pending?.version ?? this.#version;
   }
 
   close(): void {
@@ -106,7 +122,22 @@ export class ResumingWatch implements Watch {
   }
 
   next(): Promise<IteratorResult<Change>> {
-    return this.#changes.next();
+    const pending = this.#pending;
+    if (!pending) return this.#changes.next();
+    this.#pending = undefined;
+    return pending.result;
+  }
+
+  async poll(timeoutMs: number): Promise<Change | undefined> {
+    const waitMs = timeoutMs === 0 ? 0 : toMs(timeoutMs, "timeoutMs", TIMER_MS_MAX);
+    this.#pending ??= this.#beginWait();
+    const pending = this.#pending;
+    await pause(waitMs, [pending.settled]);
+    // A concurrent call may have taken the result.
+    if (!pending.settled.aborted || this.#pending !== pending) return undefined;
+    const { done, value } = await this.next();
+    if (done) throw new RangeDBError("closed", "the watch is closed");
+    return value;
   }
 
   return(): Promise<IteratorResult<Change>> {
@@ -124,6 +155,14 @@ export class ResumingWatch implements Watch {
 
   get #isOpen(): boolean {
     return !this.#ending.signal.aborted;
+  }
+
+  #beginWait(): Pending {
+    const [version, settling] = [this.#version, new AbortController()];
+    const result = this.#changes.next();
+    const settle = (): void => settling.abort(null);
+    result.then(settle, settle);
+    return { version, result, settled: settling.signal };
   }
 
   async *#iterate(): AsyncGenerator<Change, undefined> {

@@ -67,7 +67,7 @@ export class Writer {
     };
     const ifUnknown = async (cause: unknown): Promise<never> => {
       if (FINAL_REFUSALS.some((refusal) => cause instanceof refusal)) throw cause;
-      throw new OutcomeUnknownError(cause, () => send(this.#gateways.limit({}), true));
+      throw new OutcomeUnknownError(cause, async (again) => send(this.#gateways.limit(again), true));
     };
     return send(limit, false);
   }

@@ -1,0 +1,212 @@
+// Calls that are probably mistakes, locks that are lost, and servers that hang or start late: none goes unnoticed.
+
+import { deepEqual, equal, match, ok, rejects, throws } from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { describe, it } from "node:test";
+import { Client, ConflictError, OutcomeUnknownError, UnavailableError } from "rangedb";
+import {
+  database,
+  freeAddress,
+  newFolder,
+  newPrefix,
+  Server,
+  startGateway,
+  startScript,
+  waitUntil,
+} from "../support/launcher.mjs";
+
+const HOUR_MS = 3_600_000;
+const SECOND = { timeoutMs: 1000 };
+
+async function connect(test, options) {
+  const db = new Client((await database()).url, options);
+  test.after(() => db.close());
+  return [db, newPrefix()];
+}
+
+/** Runs statements in a process of their own, because some warnings appear once in a process. Returns the warnings. */
+async function warningsOf(statements) {
+  const source = `
+    import { setTimeout } from "node:timers/promises";
+    import { setFlagsFromString } from "node:v8";
+    import { runInNewContext } from "node:vm";
+    import { Client } from "rangedb";
+    setFlagsFromString("--expose-gc");
+    const [db, p, gc, warnings] = [new Client(process.env.URL), process.env.PREFIX, runInNewContext("gc"), []];
+    process.removeAllListeners("warning");
+    process.on("warning", ({ name, message }) => name === "RangeDBWarning" && warnings.push(message));
+    ${statements}
+    await setTimeout(0);
+    console.log(JSON.stringify(warnings));`;
+  return JSON.parse(await startScript(source, { URL: (await database()).url, PREFIX: newPrefix() }).line());
+}
+
+function checkWarnings(warnings, patterns) {
+  equal(warnings.length, patterns.length, warnings.join("\n"));
+  for (const [at, pattern] of patterns.entries()) match(warnings[at], pattern);
+}
+
+async function freeze({ child }) {
+  child.kill("SIGSTOP");
+  await waitUntil("the stop", () => readFileSync(`/proc/${child.pid}/status`, "utf8").includes("(stopped)"));
+}
+
+async function checkTimesOut(call) {
+  const began = performance.now();
+  await rejects(call, (error) => error instanceof UnavailableError || error instanceof OutcomeUnknownError, `${call}`);
+  const tookMs = Math.round(performance.now() - began);
+  if (process.env.RANGEDB_TEST_SPEED === "1") ok(tookMs <= 3000, `${call} took ${tookMs} ms`);
+  return tookMs;
+}
+
+/** Has every call of a client. Its own timeout is never reached. */
+function callsOf(db, p) {
+  return [
+    () => db.get(p, SECOND),
+    () => db.getBytes(p, SECOND),
+    () => db.getEntry(p, SECOND),
+    () => db.getMany([p], SECOND),
+    () => db.getEntries([p], { ...SECOND, at: 1n }),
+    () => db.range({ prefix: p, ...SECOND }).toArray(),
+    () => db.count({ prefix: p, ...SECOND }),
+    () => db.query('SELECT * FROM "a"', [], SECOND),
+    () => db.queryStream('SELECT * FROM "a"', [], SECOND),
+    () => db.watch({ prefix: p, ...SECOND }),
+    () => db.put(p, "v", SECOND),
+    () => db.setTtl(p, 1, SECOND),
+    () => db.delete(p, SECOND),
+    () => db.deleteRange({ prefix: p, ...SECOND }),
+    () => db.increment(p, 1, SECOND),
+    () => db.batch({ [p]: "v" }, SECOND),
+    () => db.conditional([], { [p]: "v" }, SECOND),
+    () => db.begin(SECOND),
+    () => db.transact((txn) => txn.put(p, "v"), SECOND),
+    () => db.lock(`${p}free`, SECOND),
+    () => db.tryLock(`${p}free`, SECOND),
+    () => db.elect(`${p}free`).campaign("me", SECOND),
+    () => db.elect(`${p}free`).leader(SECOND),
+    () => db.elect(`${p}free`).observe(SECOND).next(),
+  ];
+}
+
+describe("mistakes", () => {
+  it("keeps the timeout of every call at a frozen server", { timeout: 120_000 }, async (test) => {
+    const gateway = await startGateway((await database()).placement);
+    const [db, p] = [new Client(gateway.url, { timeoutMs: HOUR_MS }), newPrefix()];
+    test.after(() => Promise.all([db.close(), gateway.kill()]));
+    const [held, released, leadership] = await Promise.all([
+      db.lock(`${p}held`, { ttlMs: HOUR_MS }),
+      db.lock(`${p}released`, { ttlMs: HOUR_MS }),
+      db.elect(`${p}led`).campaign("me", { ttlMs: HOUR_MS }),
+    ]);
+    const [watch, writer] = await Promise.all([db.watch({ prefix: `${p}quiet` }), db.begin()]);
+    const reader = db.resume((await db.begin()).save(), SECOND);
+    writer.put(p, "v");
+    await db.put(p, "v");
+    await freeze(gateway);
+    const calls = [
+      ...callsOf(db, p),
+      () => held.put(p, "v", SECOND),
+      () => held.delete(p, SECOND),
+      () => held.batch({ [p]: "v" }, SECOND),
+      () => held.transact(() => {}, SECOND),
+      () => released.release(SECOND),
+      () => leadership.resign(SECOND),
+      () => reader.get(p),
+      () => reader.getMany([p]),
+      () => reader.range({ prefix: p }).toArray(),
+      () => writer.commit(SECOND),
+    ];
+    const unknown = db.put(p, "v", SECOND).catch((error) => error);
+    const [change, ...times] = await Promise.all([watch.poll(1000), ...calls.map(checkTimesOut)]);
+    // On a slow machine the put ends before it is sent.
+    const error = await unknown;
+    if (error instanceof OutcomeUnknownError) times.push(await checkTimesOut(() => error.resolve(SECOND)));
+    equal(change, undefined);
+    console.log(`speed: the slowest call at a frozen server: ${Math.max(...times)} ms, bound 3000 ms`);
+    const untimed = ["constructor", "close", "resume"];
+    for (const name of Object.getOwnPropertyNames(Client.prototype)) {
+      ok(untimed.includes(name) || calls.join().includes(`db.${name}(`), `${name} is not tested`);
+    }
+  });
+
+  it("waits for a database that starts later", async (test) => {
+    const [grpc, http] = [await freeAddress(), await freeAddress()];
+    let refusals = 0;
+    const counting = (url, init) => fetch(url, init).finally(() => refusals++);
+    const written = new Client(http, { timeoutMs: 120_000, fetch: counting }).put("a", "1").catch((error) => error);
+    await waitUntil("a refused connection", () => refusals > 0);
+    const flags = ["--data-dir", join(newFolder(), "data"), "--listen", grpc, "--http-listen", http];
+    const server = new Server("rangedb-cli", "dev", ...flags);
+    test.after(() => server.kill());
+    equal(typeof (await written), "bigint");
+  });
+
+  it("watches from the version of a range, also of an empty one", async (test) => {
+    const [db, p] = await connect(test);
+    const empty = db.range({ prefix: p });
+    throws(() => empty.version, /read its entries first/);
+    for await (const _ of empty) ok(false);
+    const version = await db.put(p, "1");
+    const [all, none] = await Promise.all([1, 0].map((limit) => db.range({ prefix: p, limit }).toArray()));
+    ok(empty.version < version && version <= all.version && version <= none.version);
+    deepEqual([all.length, none], [1, []]);
+    equal((await (await db.watch({ prefix: p, after: empty.version })).next()).value.version, version);
+  });
+
+  it("loses no change when a poll times out", async (test) => {
+    const [db, p] = await connect(test);
+    const watch = await db.watch({ prefix: p });
+    equal(await watch.poll(1), undefined);
+    const version = await db.put(p, "1");
+    await db.get(p);
+    ok(watch.version < version, "the change was not returned yet");
+    equal((await watch.poll(60_000)).version, version);
+    watch.close();
+    await rejects(watch.poll(60_000), { code: "closed" });
+  });
+
+  it("names the key of a conflict", async (test) => {
+    const [db, p] = await connect(test);
+    const txn = await db.begin();
+    await txn.get(`${p}read`);
+    txn.put(p, "1");
+    await db.put(`${p}read`, "changed");
+    await rejects(txn.commit(), (error) => error instanceof ConflictError && error.message.includes(`${p}read`));
+  });
+
+  it("warns once of each option that is undefined and then means something else", async () => {
+    const warnings = await warningsOf(`
+      const sql = \`SELECT _key FROM "\${p}" LIMIT 1\`;
+      await db.batch({ [p]: "1" }, { conditions: [] });
+      await db.count({ prefix: undefined, start: p, end: p + "z" });
+      await db.query(sql, [], { cursor: "" });
+      if (warnings.length > 0) warnings.push("a safe form");
+      for (const _ of [1, 2]) {
+        await db.batch({ [p]: "1" }, { conditions: undefined });
+        db.range({ prefix: undefined });
+        (await db.watch({ key: undefined })).close();
+        await db.query(sql, [], { cursor: undefined });
+      }`);
+    checkWarnings(warnings, [/conditions: undefined/, /prefix: undefined/, /key: undefined/, /cursor: undefined/]);
+  });
+
+  it("warns of a lock that is used twice, broken, lost or dropped", async () => {
+    const warnings = await warningsOf(`
+      const lock = (name) => db.lock(p + name, { ttlMs: ${HOUR_MS} });
+      const kept = await lock("kept");
+      await kept.release();
+      await kept[Symbol.asyncDispose]();
+      const twice = await lock("twice");
+      for (const _ of [1, 2]) await twice[Symbol.asyncDispose]();
+      const [broken, lost] = [await lock("broken"), await lock("lost")];
+      await db.deleteRange({ prefix: p });
+      await broken.release();
+      await lost.put(p, "1").catch(() => {});
+      await lost.release();
+      await lock("dropped").then(() => {});
+      for (let round = 0; round < 100 && warnings.length < 4; round++) await setTimeout(10).then(() => gc());`);
+    checkWarnings(warnings, [/second `await using`/, /broken" was lost/, /lost" was lost/, /dropped" can no longer/]);
+  });
+});
