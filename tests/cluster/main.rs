@@ -28,6 +28,7 @@ mod rest;
 mod rest_live_data;
 mod reused_address;
 mod rust_client;
+mod rust_client_edges;
 mod scenarios;
 mod settings;
 mod shell;

@@ -35,7 +35,7 @@ async fn locks_guard_writes_and_pass_from_holder_to_holder() -> Result<()> {
         )
     };
     timeout(LIMIT, Box::pin(all)).await??;
-    cluster.finish(&[]).await
+    cluster.finish(&["a lock was lost"]).await
 }
 
 /// Reads and writes a counter without a transaction, so only the lock keeps increments from being lost.

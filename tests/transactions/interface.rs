@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
-use rangedb_client::{Client, Error, TransactionOptions, TransactionScope};
+use rangedb_client::{Client, Credentials, Error, Options, TransactionOptions, TransactionScope};
 use rangedb_tests::child::{Output, run};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::{InProcessCluster, ProcessCluster, Topology, ports, speed, wait};
@@ -45,7 +45,8 @@ async fn a_wrong_address_is_named_at_once_and_a_gateway_that_restarts_is_waited_
 {
     let absent = [ports::free_address()?, ports::free_address()?];
     let begun = Instant::now();
-    let refused = Client::connect(absent.clone()).await.err().context("nothing listens there")?;
+    let lazy = Client::connect_lazy(absent.clone(), &Credentials::default(), Options::default())?;
+    let refused = lazy.fail_fast().ping().await.err().context("nothing listens there")?;
     speed::at_most("the refusal", begun.elapsed(), AT_ONCE)?;
     ensure!(matches!(refused, Error::NoGateway { refused: true, .. }), "{refused:?}");
     ensure!(absent.iter().all(|address| refused.to_string().contains(address)), "{refused}");
@@ -178,7 +179,7 @@ async fn a_lock_is_waited_for_longer_than_a_call_and_named_if_the_time_is_over()
     while begun.elapsed() < time + Duration::from_secs(1) {
         let impatient = client.with_timeout(Duration::from_secs(2)).put("k", "3").await;
         let Err(Error::Conflict { message }) = &impatient else { bail!("{impatient:?}") };
-        ensure!(message.contains("holds the key"), "{message}");
+        ensure!(message.contains("holds the key `k`"), "{message}");
     }
     ensure!(!waiting.is_finished(), "it gave up");
     let version = holder.commit().await?;

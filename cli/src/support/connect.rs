@@ -57,7 +57,10 @@ pub async fn client(options: &Options) -> Result<Client, Failure> {
     }
     let client_options =
         rangedb_client::Options { timeout: options.timeout(), ..Default::default() };
-    Ok(Client::connect_as(options.gateways(), &credentials(options)?, client_options).await?)
+    let client = Client::connect_lazy(options.gateways(), &credentials(options)?, client_options)?;
+    let client = client.fail_fast();
+    client.ping().await?;
+    Ok(client)
 }
 
 /// Like [`client`], but connects only for the first call, and to the gateways in their order. Administration must also
@@ -70,7 +73,7 @@ pub fn lazy(options: &Options) -> Result<Client, Failure> {
 pub fn lazy_as(options: &Options, credentials: &Credentials) -> Result<Client, Failure> {
     let timeout = options.timeout();
     let in_order = rangedb_client::Options { timeout, prefer_first: true, ..Default::default() };
-    Ok(Client::connect_lazy(options.gateways(), credentials, in_order)?)
+    Ok(Client::connect_lazy(options.gateways(), credentials, in_order)?.fail_fast())
 }
 
 /// The options with a gateway in front that reaches placement's leader. One that is cut off accepts a call, and fails

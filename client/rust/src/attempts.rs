@@ -22,6 +22,13 @@ const ATTEMPT_SHORTEST: Duration = Duration::from_millis(500);
 /// A write that had no effect so far is not retried in this last part of its time (at most [`ATTEMPT_SHORTEST`]). If
 /// the response of such an attempt were late, a known outcome would become unknown.
 const UNAPPLIED_SHARE: f64 = 0.2;
+/// Longer timeouts, such as `Duration::MAX`, would overflow the clock.
+const TIMEOUT_LONGEST: Duration = Duration::from_secs(365 * 86_400);
+
+/// The end of a timeout that begins now.
+pub fn deadline_after(timeout: Duration) -> Instant {
+    Instant::now() + timeout.min(TIMEOUT_LONGEST)
+}
 
 /// The share of the remaining time that one attempt gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +60,7 @@ pub struct Attempts {
 
 impl Attempts {
     pub fn new(timeout: Duration, write: Option<WriteId>) -> Self {
-        let attempt_began = Instant::now();
+        let (attempt_began, timeout) = (Instant::now(), timeout.min(TIMEOUT_LONGEST));
         let deadline = attempt_began + timeout;
         let unapplied_deadline = deadline - timeout.mul_f64(UNAPPLIED_SHARE).min(ATTEMPT_SHORTEST);
         let time_share = TimeShare::Short;
@@ -220,6 +227,13 @@ mod tests {
         assert!(half <= minute / 2 && half > minute * 4 / 10, "{half:?}");
         let most = short.with_time_share(TimeShare::Long).attempt_time(3);
         assert!(most <= minute * 3 / 4 && most > minute * 6 / 10, "{most:?}");
+    }
+
+    #[test]
+    fn the_longest_duration_is_a_valid_timeout() {
+        let day = Duration::from_secs(86_400);
+        assert!(Attempts::new(Duration::MAX, None).attempt_time(1) > day);
+        assert!(deadline_after(Duration::MAX) > Instant::now() + day);
     }
 
     #[tokio::test]

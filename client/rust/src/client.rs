@@ -2,13 +2,14 @@
 //!
 //! Must not know: the calls themselves, which the modules above add to [`Client`].
 
-use crate::attempts::Attempts;
+use crate::attempts::{Attempts, deadline_after};
 use crate::credentials::{AuthenticatedChannel, Credentials};
 use crate::endpoints::{Endpoints, Gateway};
 use crate::error::{AttemptError, Error, classify_status};
 use crate::retry_budget::RetryBudget;
 use crate::version_tracker::VersionTracker;
 use crate::{Version, WriteId};
+use rangedb_grpc::CONNECT_TIMEOUT;
 use rangedb_host::SystemRandom;
 use rangedb_proto::v1::BatchGetRequest;
 use rangedb_proto::v1::admin_client::AdminClient;
@@ -16,12 +17,18 @@ use rangedb_proto::v1::key_value_client::KeyValueClient;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 /// Metadata of a BatchGet response: a version below that of any write that starts later.
 pub(crate) const SEEN_VERSION_METADATA: &str = "rangedb-seen-version";
 /// Maximum delay of a write by fetching a recent version first.
 const RENEW_TIMEOUT: Duration = Duration::from_millis(500);
+/// Minimum time for one step of a call that has several, such as the commit of a transaction, or the query for its
+/// outcome. A step that begins shortly before the deadline would otherwise end with an unknown outcome.
+const STEP_SHORTEST: Duration = Duration::from_millis(800);
+/// How long after its own timeouts the transport may take to report them.
+const TRANSPORT_MARGIN: Duration = Duration::from_millis(200);
 /// Maximum size of a response. A page may contain an entry of the maximum size beside 4 MiB of others.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 
@@ -49,6 +56,10 @@ impl Default for Options {
 pub struct Client {
     shared: Arc<Shared>,
     options: Options,
+    /// The end of the call of which the calls of this client are the steps.
+    deadline: Option<Instant>,
+    /// See [`Client::fail_fast`].
+    fails_fast: bool,
 }
 
 /// The final error of a call.
@@ -62,12 +73,13 @@ pub(crate) struct Shared {
     pub(crate) endpoints: Endpoints,
     pub(crate) versions: VersionTracker,
     pub(crate) retry_budget: RetryBudget,
+    uses_tls: bool,
 }
 
 impl Client {
     /// Connects to one of the gateways (`HOST:PORT`). Starts with a random one, which distributes clients over all
-    /// gateways, and tries the others if it does not respond. Fails immediately if all addresses refuse the connection.
-    /// Once a gateway has responded, the client retries while it restarts.
+    /// gateways, and tries the others if it does not respond. Retries until the timeout, so a program may start shortly
+    /// before its database.
     ///
     /// ```no_run
     /// # async fn run() -> Result<(), rangedb_client::Error> {
@@ -110,8 +122,7 @@ impl Client {
         E::Item: Into<String>,
     {
         let client = Self::connect_lazy(endpoints, credentials, options)?;
-        let reached = client.fetch_version().await;
-        reached.map_err(|error| error.with_tls_hint(credentials.security().is_enabled()))?;
+        client.ping().await?;
         Ok(client)
     }
 
@@ -136,14 +147,46 @@ impl Client {
         let prefer_first = options.prefer_first;
         let endpoints = Endpoints::new(addresses, prefer_first, credentials, &mut SystemRandom)?;
         let (versions, retry_budget) = (VersionTracker::default(), RetryBudget::default());
-        Ok(Self { shared: Arc::new(Shared { endpoints, versions, retry_budget }), options })
+        let uses_tls = credentials.security().is_enabled();
+        let shared = Arc::new(Shared { endpoints, versions, retry_budget, uses_tls });
+        Ok(Self { shared, options, deadline: None, fails_fast: false })
+    }
+
+    /// Waits until a gateway responds, as [`Self::connect`] does.
+    ///
+    /// # Errors
+    /// As for [`Self::connect_as`].
+    pub async fn ping(&self) -> Result<(), Error> {
+        self.fetch_version().await.map_err(|error| error.with_tls_hint(self.shared.uses_tls))
+    }
+
+    /// A client with the same connections, whose calls fail at once with [`Error::NoGateway`] if every address refuses
+    /// connections and none has ever responded. For interactive tools, where that means a wrong address.
+    #[must_use]
+    pub fn fail_fast(&self) -> Self {
+        Self { fails_fast: true, ..self.clone() }
     }
 
     /// A client with a different timeout that shares the connections of this one.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        let options = Options { timeout, ..self.options };
-        Self { shared: Arc::clone(&self.shared), options }
+        Self { options: Options { timeout, ..self.options }, ..self.clone() }
+    }
+
+    /// A client for the steps of a call that ends within `limit`. An earlier deadline stays.
+    pub(crate) fn within(&self, limit: Duration) -> Self {
+        let deadline = deadline_after(limit);
+        Self {
+            deadline: Some(self.deadline.map_or(deadline, |it| it.min(deadline))),
+            ..self.clone()
+        }
+    }
+
+    /// The timeout of a call or step that begins now.
+    pub(crate) fn step_timeout(&self) -> Duration {
+        let Some(deadline) = self.deadline else { return self.options.timeout };
+        let left = deadline.saturating_duration_since(Instant::now());
+        self.options.timeout.min(left.max(STEP_SHORTEST))
     }
 
     /// The options of this client.
@@ -244,7 +287,7 @@ impl Client {
 
     /// The retry policy of an idempotent call.
     pub(crate) fn attempts(&self) -> Attempts {
-        Attempts::new(self.options.timeout, None)
+        Attempts::new(self.step_timeout(), None)
     }
 
     /// Like [`Self::repeat`], with another retry policy.
@@ -262,7 +305,8 @@ impl Client {
         loop {
             let gateway = endpoints.current();
             let time = attempts.attempt_time(endpoints.len());
-            match attempt(&gateway, time).await {
+            let ended = timeout(attempt_limit(time), attempt(&gateway, time)).await;
+            match ended.unwrap_or_else(|_| Err(no_response())) {
                 Ok(response) => {
                     gateway.mark_reached();
                     attempts.accepted(&self.shared.retry_budget);
@@ -299,12 +343,14 @@ impl Client {
     {
         let endpoints = &self.shared.endpoints;
         let write = self.new_write().await;
-        let mut attempts = Attempts::new(self.options.timeout, Some(write));
+        let mut attempts = Attempts::new(self.step_timeout(), Some(write));
         let _open = self.shared.retry_budget.begin_call();
         loop {
             let gateway = endpoints.current();
             let time = attempts.attempt_time(endpoints.len());
-            match attempt(key_value(&gateway), write, attempts.maybe_applied(), time).await {
+            let sent = attempt(key_value(&gateway), write, attempts.maybe_applied(), time);
+            let ended = timeout(attempt_limit(time), sent).await;
+            match ended.map_or_else(|_| Err(no_response()), |it| it.map_err(classify_status)) {
                 Ok(response) => {
                     let version = version_of(&response);
                     gateway.mark_reached();
@@ -313,8 +359,8 @@ impl Client {
                     self.record_session_version(Version(version));
                     return Ok(response);
                 }
-                Err(status) => {
-                    self.handle_failure(&gateway, &mut attempts, classify_status(status)).await?;
+                Err(attempt_error) => {
+                    self.handle_failure(&gateway, &mut attempts, attempt_error).await?;
                 }
             }
         }
@@ -329,8 +375,9 @@ impl Client {
         let attempt_error = match attempt_error {
             AttemptError::NotApplied(Error::NoGateway { message, refused }) => {
                 match self.shared.endpoints.connect_error(gateway, refused, &message) {
-                    // A retry cannot help, unless an earlier attempt was sent.
-                    error @ Error::NoGateway { refused: true, .. } if !attempts.maybe_applied() => {
+                    error @ Error::NoGateway { refused: true, .. }
+                        if self.fails_fast && !attempts.maybe_applied() =>
+                    {
                         AttemptError::Final(error)
                     }
                     error => AttemptError::NotApplied(error),
@@ -373,13 +420,24 @@ impl Client {
     /// cannot be fetched, the write starts anyway.
     async fn renew_newest_version(&self) {
         if self.shared.versions.needs_renewal() {
-            let timeout = RENEW_TIMEOUT.min(self.options.timeout / 2);
-            let renewed = self.with_timeout(timeout).fetch_version().await;
-            if let Err(error) = renewed {
+            let time = RENEW_TIMEOUT.min(self.options.timeout / 2);
+            let brief = self.with_timeout(time);
+            // A connection that is being established would hold the read for longer.
+            if let Ok(Err(error)) = timeout(time + TRANSPORT_MARGIN, brief.fetch_version()).await {
                 tracing::debug!(%error, "could not fetch a recent version");
             }
         }
     }
+}
+
+/// The time after which an attempt is abandoned. The timeout of its request covers neither the wait for a connection nor
+/// the body of the response. One connection attempt gets its time, because its failure proves that nothing was sent.
+fn attempt_limit(time: Duration) -> Duration {
+    time.max(CONNECT_TIMEOUT) + TRANSPORT_MARGIN
+}
+
+fn no_response() -> AttemptError {
+    AttemptError::MaybeApplied("no complete response in time".to_owned())
 }
 
 /// Creates a request with a `grpc-timeout` header.

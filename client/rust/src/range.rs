@@ -202,7 +202,7 @@ impl Client {
         let query = query.consistency(consistency);
         let request = query.into_request(self);
         let request = RangeRequest { context: context.or(request.context), ..request };
-        let page_time = self.options().timeout;
+        let page_time = self.step_timeout();
         let opened = self.read(move |mut rpc, time| {
             let request = request.clone();
             // Without a `grpc-timeout` header, because the whole read may take longer than one page.

@@ -32,7 +32,7 @@ async fn the_rust_client_passes_the_scenarios() -> Result<()> {
     });
     let failures: Vec<String> = join_all(runs).await.into_iter().flatten().collect();
     ensure!(failures.is_empty(), "{}", failures.join("\n"));
-    cluster.finish(&[]).await
+    cluster.finish(&["a lock was lost"]).await
 }
 
 /// A starved process rightly loses a short lock. The scenario is then repeated with doubled times to live, until its

@@ -47,7 +47,8 @@ impl LockOptions {
         self
     }
 
-    /// The maximum time to wait for another holder. By default there is none.
+    /// The maximum time to wait for another holder or for the cluster. By default there is none. With zero, there is one
+    /// attempt, which has the timeout of the client.
     #[must_use]
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -64,11 +65,11 @@ impl LockOptions {
 
 impl Client {
     /// Acquires a lock, and waits as long as it has another holder or the cluster is unavailable. Clients in all
-    /// languages exclude each other. The keys of the lock begin with `NAME/.lock/`.
+    /// languages exclude each other. The keys of the lock begin with `NAME/.lock/`, so choose a name apart from the data.
     ///
     /// ```no_run
     /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::LockError> {
-    /// let lock = client.lock("reports").await?;
+    /// let lock = client.lock("locks/reports").await?;
     /// lock.put("reports/today", "done").await?;
     /// lock.release().await?;
     /// # Ok(()) }
@@ -95,8 +96,9 @@ impl Client {
         let claim = Claim::new(self.clone(), name.into(), options.ttl, options.value)?;
         let (began, mut removals) = (Instant::now(), None);
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LONGEST);
+        let client = if options.timeout.is_zero() { self } else { &self.within(options.timeout) };
         loop {
-            let attempt = claim.acquire().await;
+            let attempt = claim.acquire(client).await;
             let left = options.timeout.saturating_sub(began.elapsed());
             match attempt {
                 Ok(Acquisition::Acquired(lease)) => return Ok(Lock::start(claim, lease)),
@@ -138,7 +140,7 @@ impl Client {
         options: LockOptions,
     ) -> Result<Option<Lock>, Error> {
         let claim = Claim::new(self.clone(), name.into(), options.ttl, options.value)?;
-        let attempt = claim.acquire().await?;
+        let attempt = claim.acquire(self).await?;
         Ok(match attempt {
             Acquisition::Acquired(lease) => Some(Lock::start(claim, lease)),
             Acquisition::Taken { .. } => None,

@@ -87,18 +87,24 @@ impl Claim {
         Ok(Self { client, keys: LockKeys::new(name)?, ttl, value, id })
     }
 
-    /// Acquires the lock unless it has another holder.
-    pub async fn acquire(&self) -> Result<Acquisition, Error> {
-        match self.write_keys().await? {
+    /// How long a holder relies on a lease that lasts for `left`. A tenth of the time to live is kept back, because the
+    /// cluster's clocks may be off.
+    pub fn trusted(&self, left: Duration) -> Duration {
+        left.saturating_sub(self.ttl / 10)
+    }
+
+    /// Acquires the lock unless it has another holder. `client` has the deadline of the caller.
+    pub async fn acquire(&self, client: &Client) -> Result<Acquisition, Error> {
+        match self.write_keys(client).await? {
             // The call was slow, for example during a failover. The next one learns how long the lease really lasts.
             Acquisition::Acquired(lease) if lease.valid_until <= Instant::now() => {
-                self.write_keys().await
+                self.write_keys(client).await
             }
             acquisition => Ok(acquisition),
         }
     }
 
-    async fn write_keys(&self) -> Result<Acquisition, Error> {
+    async fn write_keys(&self, client: &Client) -> Result<Acquisition, Error> {
         let LockKeys { lease, token, .. } = &self.keys;
         let writes = Operations::new()
             .put_with_ttl(lease.clone(), self.value.clone(), self.ttl)
@@ -108,10 +114,11 @@ impl Claim {
             .then(writes)
             .otherwise(Operations::new().get(token.clone()));
         let sent = Instant::now();
-        let mut outcome = self.client.conditional(conditional).await?;
+        let mut outcome = client.conditional(conditional).await?;
         let at = outcome.version;
         let Some(lease) = outcome.current.pop().flatten() else {
-            let lease = Lease { token: at, version: at, valid_until: sent + self.ttl };
+            let lease =
+                Lease { token: at, version: at, valid_until: sent + self.trusted(self.ttl) };
             return Ok(Acquisition::Acquired(lease));
         };
         let expires_in = lease.expires_in.unwrap_or(self.ttl);
@@ -119,7 +126,7 @@ impl Claim {
             Some(token) if token.value == self.id => Acquisition::Acquired(Lease {
                 token: token.version,
                 version: lease.version,
-                valid_until: sent + expires_in,
+                valid_until: sent + self.trusted(expires_in),
             }),
             _ => Acquisition::Taken { at, expires_in },
         })
@@ -133,7 +140,9 @@ impl Claim {
         let client = self.client.with_timeout(timeout.min(self.client.options().timeout));
         let unchanged = Condition::VersionIs(lease.version);
         match client.set_ttl_if(self.keys.lease.clone(), self.ttl, unchanged).await {
-            Ok(version) => Ok(Some(Lease { version, valid_until: sent + self.ttl, ..lease })),
+            Ok(version) => {
+                Ok(Some(Lease { version, valid_until: sent + self.trusted(self.ttl), ..lease }))
+            }
             Err(Error::ConditionFailed { current: None }) => Ok(None),
             Err(Error::ConditionFailed { current: Some(current) }) => {
                 // If the token is still this one, the lease that was read before it belongs to it.
@@ -145,12 +154,12 @@ impl Claim {
         }
     }
 
-    /// Deletes the keys unless they belong to a later holder.
-    pub async fn release(&self, token: Version) -> Result<(), Error> {
+    /// Deletes the keys unless they belong to a later holder. Returns whether the token was still this one.
+    pub async fn release(&self, token: Version) -> Result<bool, Error> {
         let keys = &self.keys;
         let deletes = Operations::new().delete(keys.lease.clone()).delete(keys.token.clone());
         let conditional = Conditional::new().version_is(keys.token.clone(), token).then(deletes);
-        self.client.conditional(conditional).await.map(drop)
+        Ok(self.client.conditional(conditional).await?.succeeded)
     }
 }
 

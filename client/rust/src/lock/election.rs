@@ -57,7 +57,7 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::LockError> {
-    /// let leadership = client.elect("scheduler").campaign("10.0.0.7:9000").await?;
+    /// let leadership = client.elect("locks/scheduler").campaign("10.0.0.7:9000").await?;
     /// leadership.put("schedule/next", "02:00").await?;
     /// leadership.resign().await?;
     /// # Ok(()) }

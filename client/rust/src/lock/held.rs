@@ -6,6 +6,7 @@ use super::validity::Validity;
 use crate::{Error, PutOptions, Transaction, TransactionOptions, TransactionScope, Version};
 use bytes::Bytes;
 use rangedb_host::Backoff;
+use rangedb_types::text::excerpt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,7 +23,8 @@ const PAUSE_LONGEST: Duration = Duration::from_millis(500);
 /// A process that was paused may continue after another one has acquired the lock. So write through the lock: its writes
 /// are guarded, and the database refuses them from then on.
 ///
-/// Dropping it releases the lock in the background. If the program ends before that, the lock expires.
+/// Dropping it releases the lock in the background. If the program ends before that, the lock expires. A lock that
+/// is lost before its release logs one warning with `tracing`.
 #[derive(Debug)]
 #[must_use = "the lock is released when this is dropped"]
 pub struct Lock {
@@ -36,6 +38,8 @@ struct Holder {
     claim: Claim,
     token: Version,
     validity: Validity,
+    /// The lock was given up, or its loss was logged.
+    is_over: AtomicBool,
 }
 
 /// Gives the errors of a transaction the type of the caller.
@@ -50,13 +54,15 @@ impl<E: From<LockError>> From<Error> for CallerError<E> {
 impl Lock {
     pub(super) fn start(claim: Claim, lease: Lease) -> Self {
         let validity = Validity::until(lease.valid_until);
-        let holder = Arc::new(Holder { claim, token: lease.token, validity });
+        let is_over = AtomicBool::new(false);
+        let holder = Arc::new(Holder { claim, token: lease.token, validity, is_over });
         let renewed = Arc::clone(&holder);
         tokio::spawn(async move {
             tokio::select! {
                 () = renewed.validity.ended() => {}
                 () = renewed.renew_until_lost(lease) => renewed.validity.end(),
             }
+            renewed.give_up();
         });
         Self { holder, is_released: AtomicBool::new(false) }
     }
@@ -147,7 +153,7 @@ impl Lock {
     /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::LockError> {
     /// use rangedb_client::LockError;
     ///
-    /// let lock = client.lock("reports").await?;
+    /// let lock = client.lock("locks/reports").await?;
     /// lock.transact(|txn| async move {
     ///     if let Some(draft) = txn.get("reports/draft").await? {
     ///         txn.put("reports/final", draft);
@@ -184,9 +190,9 @@ impl Lock {
     /// # Errors
     /// See [`Error`]. The lock is no longer renewed in any case, and expires.
     pub async fn release(&self) -> Result<(), Error> {
-        self.holder.validity.end();
+        let was_held = self.holder.give_up();
         if !self.is_released.load(Ordering::Relaxed) {
-            self.holder.claim.release(self.holder.token).await?;
+            self.holder.release(was_held).await?;
             self.is_released.store(true, Ordering::Relaxed);
         }
         Ok(())
@@ -211,7 +217,7 @@ impl Lock {
     /// Reads the token key in a serializable transaction, whose commit therefore fails if the holder changes. Returns
     /// false if the lock is lost already.
     async fn guard(&self, txn: &TransactionScope) -> Result<bool, Error> {
-        let Holder { claim, token, validity } = &*self.holder;
+        let Holder { claim, token, validity, .. } = &*self.holder;
         let found = txn.values(vec![claim.keys.token.clone()]).await?.pop().flatten();
         if found.is_none_or(|found| found.version != *token) {
             validity.end();
@@ -230,13 +236,13 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        self.holder.validity.end();
+        let was_held = self.holder.give_up();
         if !*self.is_released.get_mut()
             && let Ok(runtime) = Handle::try_current()
         {
             let holder = Arc::clone(&self.holder);
             runtime.spawn(async move {
-                if let Err(error) = holder.claim.release(holder.token).await {
+                if let Err(error) = holder.release(was_held).await {
                     tracing::debug!(%error, "a lock that was dropped is left to expire");
                 }
             });
@@ -245,9 +251,34 @@ impl Drop for Lock {
 }
 
 impl Holder {
+    /// Ends the validity, and logs a loss if it had ended before. Returns whether the lock was held until now.
+    fn give_up(&self) -> bool {
+        // In this order, because a concurrent call ends the validity only after it has set `is_over`.
+        let is_valid = self.validity.is_valid();
+        let is_first = !self.is_over.swap(true, Ordering::SeqCst);
+        self.validity.end();
+        if is_first && !is_valid {
+            self.log_loss();
+        }
+        is_first && is_valid
+    }
+
+    /// Deletes the keys. Only this call notices a lock that was broken after its last renewal.
+    async fn release(&self, was_held: bool) -> Result<(), Error> {
+        if !self.claim.release(self.token).await? && was_held {
+            self.log_loss();
+        }
+        Ok(())
+    }
+
+    fn log_loss(&self) {
+        let name = excerpt(&self.claim.keys.name);
+        tracing::warn!(name, "a lock was lost before its release");
+    }
+
     /// Returns when the lease is gone. After other failures it tries again; the end of the validity limits that.
     async fn renew_until_lost(&self, mut lease: Lease) {
-        let reserve = self.claim.ttl - self.claim.ttl / RENEWALS_PER_TTL;
+        let reserve = self.claim.trusted(self.claim.ttl - self.claim.ttl / RENEWALS_PER_TTL);
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LONGEST);
         loop {
             if let Some(due) = lease.valid_until.checked_sub(reserve) {

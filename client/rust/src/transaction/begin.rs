@@ -38,7 +38,8 @@ impl Client {
         pessimistic: bool,
     ) -> Result<(Bytes, Version), Error> {
         let request = begin_request(options, pessimistic);
-        let begun = self.repeat(|gateway, time| {
+        let client = if options.timeout.is_zero() { self } else { &self.within(options.timeout) };
+        let begun = client.repeat(|gateway, time| {
             let (mut rpc, request) = (transactions(gateway), timed(request, time));
             async move { rpc.begin(request).await.map_err(classify_status) }
         });

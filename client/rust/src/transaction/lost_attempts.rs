@@ -16,7 +16,7 @@ const LOSSES_MIN: u32 = 3;
 /// Beyond these limits, neighbouring spans are joined.
 const SPANS_MAX: usize = 10_000;
 const BYTES_MAX: usize = 1 << 20;
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The attempts of one transaction.
 #[derive(Default)]

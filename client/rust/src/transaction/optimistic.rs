@@ -6,6 +6,7 @@ use super::scope::TransactionScope;
 use crate::error::{Error, classify_status};
 use crate::{Client, Version};
 use std::ops::Deref;
+use std::time::Duration;
 
 /// A transaction that the caller commits. [`Client::transact`] commits automatically and retries after conflicts. Reads
 /// and writes are methods of [`TransactionScope`]. A dropped transaction needs no cleanup.
@@ -74,10 +75,17 @@ impl Transaction {
     /// [`Error::Conflict`]: nothing was applied. [`Error::TransactionUnknown`]: the outcome could not be determined.
     /// See [`Error`].
     pub async fn commit(self) -> Result<Version, Error> {
+        let limit = self.scope.client().options().timeout;
+        self.commit_within(limit).await
+    }
+
+    /// `limit` is shared by the commit and the query for its outcome.
+    pub(super) async fn commit_within(self, limit: Duration) -> Result<Version, Error> {
         let ended = self.scope.close()?;
         let Some(primary_key) = ended.primary_key() else { return Ok(ended.id) };
         let messages = ended.messages()?;
-        ended.client.send_commit(messages, classify_status, (ended.id, primary_key)).await
+        let client = ended.client.within(limit);
+        client.send_commit(messages, classify_status, (ended.id, primary_key)).await
     }
 
     /// Rolls the transaction back. No request is needed, because the servers do not know it before its commit.

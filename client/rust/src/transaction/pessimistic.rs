@@ -4,6 +4,7 @@ use super::begin::{Isolation, TransactionOptions, transactions};
 use super::commit::CommitMessages;
 use super::overlay::{OwnWrites, overlay, read_span, widen_limit};
 use super::saved::{SavedLocks, SavedTransaction};
+use crate::attempts::deadline_after;
 use crate::client::timed;
 use crate::error::{AttemptError, Error, classify_status};
 use crate::range::{Entry, RangeQuery};
@@ -168,7 +169,7 @@ impl Client {
         (isolation, time_left): (Isolation, Duration),
         state: State,
     ) -> PessimisticTransaction {
-        let end = Instant::now() + time_left;
+        let end = deadline_after(time_left);
         let shared = Arc::new(Mutex::new(state));
         let renewal = tokio::spawn(keep_alive(self.clone(), Arc::clone(&shared)));
         let token_lock = tokio::sync::Mutex::default();
@@ -466,7 +467,8 @@ impl PessimisticTransaction {
             attempt_error => attempt_error,
         };
         let key = self.shared.lock().primary_key.clone().unwrap_or_default();
-        let committed = self.client.send_commit(commit, classify, (self.id, key)).await;
+        let client = self.client.within(self.client.options().timeout);
+        let committed = client.send_commit(commit, classify, (self.id, key)).await;
         // After a conflict the gateway has rolled the transaction back. After other errors it still holds its locks,
         // and can be committed again or rolled back.
         let closed = matches!(

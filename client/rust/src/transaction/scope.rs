@@ -110,6 +110,10 @@ impl TransactionScope {
         slot
     }
 
+    pub(super) fn client(&self) -> &Client {
+        &self.shared.client
+    }
+
     /// True if a call failed because of a conflict.
     pub(crate) fn has_conflict(&self) -> bool {
         self.shared.state.lock().has_conflict

@@ -4,6 +4,7 @@ use super::begin::{Isolation, TransactionOptions};
 use super::lost_attempts::LostAttempts;
 use super::optimistic::Transaction;
 use super::scope::TransactionScope;
+use crate::attempts::deadline_after;
 use crate::{Client, Error, Version};
 use bytes::Bytes;
 use rangedb_host::Backoff;
@@ -27,7 +28,7 @@ struct RetrySchedule {
 impl RetrySchedule {
     fn new(timeout: Duration) -> Self {
         let backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_LONGEST);
-        Self { deadline: Instant::now() + timeout, backoff }
+        Self { deadline: deadline_after(timeout), backoff }
     }
 
     /// Waits until the next run. Returns false if there is not enough time for one.
@@ -130,13 +131,14 @@ impl Client {
         } else {
             options.timeout
         });
+        let client = self.within(schedule.time_left());
         let mut attempts = LostAttempts::default();
         loop {
             let timeout = schedule.time_left();
-            let txn = attempts.begin(self, TransactionOptions { timeout, ..options }).await?;
+            let txn = attempts.begin(&client, TransactionOptions { timeout, ..options }).await?;
             let done = run(txn.share()).await;
             let (is_lost, result) = match done {
-                Ok(value) => match txn.commit().await {
+                Ok(value) => match txn.commit_within(schedule.time_left()).await {
                     Ok(_) => (false, Ok(value)),
                     Err(error) => (matches!(error, Error::Conflict { .. }), Err(error.into())),
                 },
@@ -160,10 +162,11 @@ impl Client {
         F: Fn(Transaction) -> R,
         R: Future<Output = Result<T, Error>>,
     {
-        let mut schedule = RetrySchedule::new(self.options().timeout);
+        let mut schedule = RetrySchedule::new(self.step_timeout());
+        let client = self.within(schedule.time_left());
         let mut attempts = LostAttempts::default();
         loop {
-            let result = run(attempts.begin(self, options).await?).await;
+            let result = run(attempts.begin(&client, options).await?).await;
             attempts.release(self).await;
             if !matches!(result, Err(Error::Conflict { .. })) || !schedule.next().await {
                 return result;

@@ -43,10 +43,12 @@ pub enum Failure {
     /// The value of the key is no number, or the sum does not fit. Nothing was written.
     #[error("{message}")]
     IncrementRefused { reason: increment_refused::Reason, message: String },
-    #[error("range {range_id} could not be reached before the deadline: {why}")]
+    #[error("the deadline passed while the call waited for range {range_id}: {why}")]
     RangeUnavailable { range_id: RangeId, why: String },
     #[error("placement could not be reached before the deadline: {why}")]
     PlacementUnavailable { why: String },
+    #[error("this gateway belongs to another cluster than the call expects; nothing was done")]
+    OtherCluster,
     #[error("too many requests are waiting; nothing was written, try again after a pause")]
     Overloaded,
     /// Nothing was written.
@@ -62,7 +64,8 @@ pub enum Failure {
     Fenced { message: String },
     /// Another transaction wrote the key after this transaction's snapshot.
     #[error(
-        "the key was written at {version}, after the transaction began; run the transaction again"
+        "the key `{}` was written at {version}, after the transaction began; run the transaction again",
+        rangedb_types::text::excerpt(.key)
     )]
     WriteConflict { key: Bytes, version: Timestamp },
     /// The transaction is the youngest of a wait-for cycle: each waits for the next, the last for the first.
@@ -86,7 +89,7 @@ pub enum Failure {
     #[error("the ranges of the keys kept changing; try again")]
     SeveralRanges,
     /// The other transaction is still running at the deadline of this call.
-    #[error("another transaction, {id}, holds the key; nothing was written, try again")]
+    #[error("another transaction, {id}, holds the key `{}`; nothing was written, try again", rangedb_types::text::excerpt(.key))]
     KeyLocked { key: Bytes, id: Timestamp },
     #[error("corrupt data was found: {message}")]
     Corrupt { message: String },
