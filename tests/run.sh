@@ -74,12 +74,12 @@ fi
 
 say "=== tests: $part"
 case $part in
-    sim) run_steps sim-seeds sim-checks sim-layers ;;
+    sim) run_steps sim-seeds sim-lasting sim-links sim-checks sim-layers ;;
     faults) run_steps rounds engines blackbox ;;
     load) run_steps load-clients load-cache load-backups ;;
     queries) run_steps queries-long indexes ;;
     web) run_steps openapi typescript-long console ;;
-    etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-watches etcd-patroni etcd-clients ;;
+    etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-closed etcd-watches etcd-connections etcd-patroni etcd-clients ;;
     kubernetes) run_steps etcd-kubernetes helm operator ;;
     packages) run_steps packages-use install without-rocksdb ;;
     services) run_steps compose systemd ;;
@@ -185,7 +185,7 @@ case $part in
         build_tests dev
         tests/queries/run.sh long "$programs"
         ;;
-    etcd-port | etcd-certificates | etcd-maintenance | etcd-snapshots | etcd-stores | etcd-users | etcd-watches | etcd-patroni | etcd-clients | etcd-kubernetes)
+    etcd-port | etcd-certificates | etcd-maintenance | etcd-snapshots | etcd-stores | etcd-users | etcd-closed | etcd-watches | etcd-connections | etcd-patroni | etcd-clients | etcd-kubernetes)
         build_tests dev
         tests/etcd/run.sh "${part#etcd-}" "$programs"
         ;;
@@ -199,7 +199,8 @@ case $part in
         ;;
     etcd-logins)
         build_tests dev
-        tests/etcd/run.sh users "$programs" Borders
+        tests/etcd/run.sh users "$programs" Borders Leases Logins
+        tests/etcd/run.sh closed "$programs" Removal
         ;;
     etcd-compare)
         build_tests dev
@@ -232,6 +233,14 @@ case $part in
     chaos-transactions) fresh_seeds --work transactions ;;
     chaos-keys) fresh_seeds --work keys,increments,watches ;;
     sim-seeds) fresh_seeds ;;
+    sim-lasting) fresh_seeds --lasting ;;
+    sim-links)
+        simulate links --jobs "$(nproc)" --barrier drop,reject,silent
+        for scenario in slow-disks hung-disk; do
+            simulate batch --jobs "$(nproc)" --seeds 4 --scenario "$scenario"
+            simulate batch --jobs "$(nproc)" --seeds 4 --scenario "$scenario" --separate
+        done
+        ;;
     sim-checks)
         simulate planted
         simulate batch --jobs "$(nproc)" --seeds 6 --twice
@@ -249,6 +258,7 @@ case $part in
         run_tests -E 'test(/^previous_release::/)'
         tests/queries/run.sh previous "$programs"
         tests/etcd/run.sh users "$programs" -k previous_release
+        tests/etcd/run.sh closed "$programs" -k previous_release
         ;;
     packages-use)
         deploy/setup.sh package

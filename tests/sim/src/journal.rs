@@ -16,6 +16,7 @@ pub const FAULTS: &str = "faults injected";
 thread_local! {
     static EVENTS: RefCell<BTreeMap<Vec<u8>, VecDeque<String>>> = RefCell::default();
     static WARNINGS: RefCell<VecDeque<String>> = RefCell::default();
+    static SUMMARY: RefCell<String> = RefCell::default();
     static COUNTERS: RefCell<BTreeMap<String, u64>> = RefCell::default();
 }
 
@@ -70,6 +71,15 @@ pub fn reached(path: &str) {
 
 pub fn counters() -> BTreeMap<String, u64> {
     COUNTERS.with_borrow(Clone::clone)
+}
+
+/// Keeps what a scenario has measured, for the line that reports the run.
+pub fn set_summary(summary: String) {
+    SUMMARY.set(summary);
+}
+
+pub fn summary() -> String {
+    SUMMARY.with_borrow(Clone::clone)
 }
 
 /// Ends the run with the verdict of a judge, and the last events of the keys concerned.

@@ -2,10 +2,12 @@
 //!
 //! The seed chooses a `plan`. A `run` starts its `cluster`, and lets `work`, `faults` and an `administrator` act on it at
 //! the same time. Each kind of work has its judge, and `health` is the last one. The `scenarios` are fixed runs that
-//! count. `runner` has the commands.
+//! count, or have one fault that lasts. `runner` has the commands.
 
 #[cfg(target_os = "linux")]
 mod administrator;
+#[cfg(target_os = "linux")]
+mod clock_errors;
 #[cfg(target_os = "linux")]
 mod cluster;
 #[cfg(target_os = "linux")]
@@ -18,6 +20,8 @@ mod faults;
 mod health;
 #[cfg(target_os = "linux")]
 mod journal;
+#[cfg(target_os = "linux")]
+mod leaders;
 #[cfg(target_os = "linux")]
 mod logs;
 #[cfg(target_os = "linux")]

@@ -65,6 +65,9 @@ pub struct Overrides {
     /// Inject no faults
     #[arg(long, conflicts_with = "faults")]
     pub no_faults: bool,
+    /// End the faults with some that last, which one seed in four does by itself
+    #[arg(long, conflicts_with = "no_faults")]
+    pub lasting: bool,
     /// Request no changes of ranges, servers or the feature level
     #[arg(long)]
     pub no_administrator: bool,
@@ -103,10 +106,14 @@ pub struct Limits {
 pub struct Plan {
     /// Of the first cluster.
     pub shape: Shape,
+    /// Each member shares its process and its disk with a node and a gateway. Only scenarios have that.
+    pub has_whole_servers: bool,
     pub limits: Limits,
     pub work: Vec<Work>,
     pub faults: Vec<Fault>,
     pub fault_time: Duration,
+    /// After `fault_time`, a minority of the servers gets faults that last until the others have shown progress.
+    pub has_lasting_faults: bool,
     pub has_administrator: bool,
     /// The seed has chosen everything.
     pub is_whole: bool,
@@ -135,10 +142,13 @@ impl Plan {
                 nodes: overrides.nodes.unwrap_or(nodes),
                 gateways: random::number(2..=3),
             },
+            has_whole_servers: false,
             limits: Limits::choose(),
             work,
             faults: if overrides.no_faults { Vec::new() } else { faults },
             fault_time: Duration::from_secs(overrides.seconds.unwrap_or(random::number(55..=65))),
+            has_lasting_faults: overrides.lasting
+                || (!overrides.no_faults && random::apart(|| random::one_in(4))),
             has_administrator: !overrides.no_administrator,
             is_whole: *overrides == Overrides::default(),
             retention: Duration::from_secs(*random::pick(&[10, 15, 30])),
@@ -198,6 +208,7 @@ impl fmt::Display for Plan {
         )?;
         writeln!(formatter, "settings: level {first_level}, retention {retention:?}, {limits:?}")?;
         writeln!(formatter, "work: {}", names(&self.work))?;
-        write!(formatter, "faults for {fault_time:?}: {}", names(&self.faults))
+        let lasting = if self.has_lasting_faults { ", then lasting ones" } else { "" };
+        write!(formatter, "faults for {fault_time:?}: {}{lasting}", names(&self.faults))
     }
 }

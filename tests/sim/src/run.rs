@@ -31,10 +31,14 @@ async fn direct(scene: &'static Scene) -> Result<()> {
     let steps = async { verdict("administrator", administrator::run(scene).await) };
     tasks.push(("administrator", tokio::task::spawn_local(steps)));
     sleep(WORK_BEFORE_FAULTS).await;
-    tokio::join!(faults::run(scene), async {
+    let ((), stricken) = tokio::join!(faults::run(scene), async {
         sleep(scene.plan.fault_time).await;
         scene.faults_end.cancel();
+        scene.cluster().servers().into_iter().filter(|it| !it.is_ready()).collect::<Vec<_>>()
     });
+    if scene.plan.has_lasting_faults {
+        faults::lasting::run(scene.cluster(), &stricken).await?;
+    }
     scene.calm_since.set(Some(now()));
     announce("all faults have ended");
     sleep(WORK_AFTER_FAULTS).await;

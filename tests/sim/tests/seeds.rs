@@ -51,8 +51,8 @@ fn transactions_and_indexes_pass_with_the_same_trace_if_logs_are_printed() {
 }
 
 #[test]
-fn watches_and_backups_pass() {
-    trace_of(&short_run(3));
+fn watches_and_backups_pass_with_faults_that_last() {
+    trace_of(&format!("{} --lasting", short_run(3)));
 }
 
 #[test]
@@ -115,6 +115,36 @@ fn a_write_from_the_preferred_region_crosses_regions_once_also_after_an_outage()
 #[test]
 fn a_delay_of_all_writes_causes_refusals_and_distance_alone_does_not() {
     trace_of("1 --scenario=overload");
+}
+
+#[test]
+fn times_to_live_and_ages_hold_when_the_leader_of_placement_stops_or_crashes() {
+    trace_of("1 --scenario=time");
+}
+
+#[test]
+fn writes_go_on_while_the_link_between_the_leaders_of_placement_and_of_a_range_is_cut() {
+    simulate("links 5 --barrier=silent");
+}
+
+#[test]
+fn writes_go_on_while_no_server_can_call_the_leader_of_placement() {
+    simulate("links 20");
+}
+
+#[test]
+fn writes_go_on_while_only_two_servers_can_call_each_other() {
+    simulate("links 17,24 --barrier=reject");
+}
+
+#[test]
+fn writes_succeed_while_every_sync_takes_700_ms() {
+    trace_of("1 --scenario=slow-disks");
+}
+
+#[test]
+fn a_server_whose_disk_hangs_loses_its_leaderships() {
+    trace_of("1 --scenario=hung-disk");
 }
 
 /// The bugs that the product once had. `make sim` looks for all planted ones.

@@ -4,8 +4,13 @@ use parking_lot::Mutex;
 use rangedb_sim_world::{is_on_thread, random};
 use std::time::Duration;
 
+const HUNG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 #[derive(Default)]
 pub(crate) struct Device {
+    /// The exact time of every sync.
+    sync_time: Mutex<Option<Duration>>,
+    is_hung: Mutex<bool>,
     /// The longest extra time of a sync.
     slowness: Mutex<Option<Duration>>,
     /// On a full disk: how many more writes fit into the released reserves.
@@ -15,6 +20,18 @@ pub(crate) struct Device {
 impl Device {
     pub fn set_slow(&self, slowness: Option<Duration>) {
         *self.slowness.lock() = slowness;
+    }
+
+    pub fn set_sync_time(&self, time: Option<Duration>) {
+        *self.sync_time.lock() = time;
+    }
+
+    pub fn sync_time(&self) -> Option<Duration> {
+        *self.sync_time.lock()
+    }
+
+    pub fn set_hung(&self, is_hung: bool) {
+        *self.is_hung.lock() = is_hung;
     }
 
     pub fn set_full(&self, is_full: bool) {
@@ -36,7 +53,26 @@ impl Device {
     }
 
     pub fn wait_for_sync(&self) {
-        wait(random::micros(200..=3000) + self.delay());
+        self.wait_for_sync_of(random::micros(200..=3000) + self.delay());
+    }
+
+    /// Waits for a sync that ends after this time, unless the disk hangs.
+    pub fn wait_for_sync_of(&self, time: Duration) {
+        wait(time);
+        while is_on_thread() && *self.is_hung.lock() {
+            wait(HUNG_CHECK_INTERVAL);
+        }
+    }
+
+    /// A sync that the stores do not need for their contents. It takes time only if all syncs are slow, or hang.
+    pub fn wait_for_extra_sync(&self) {
+        if self.delays_all_syncs() {
+            self.wait_for_sync_of(self.sync_time().unwrap_or_default());
+        }
+    }
+
+    pub fn delays_all_syncs(&self) -> bool {
+        self.sync_time().is_some() || *self.is_hung.lock()
     }
 
     /// A write to the page cache takes no time, unless a slow disk stalls it. Other threads may run in either case.

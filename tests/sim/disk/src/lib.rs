@@ -22,7 +22,7 @@ use rangedb_sim_tables::Tables;
 use rangedb_sim_world::Disk;
 use rangedb_types::DiskSpace;
 use std::any::{Any, TypeId};
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -44,6 +44,8 @@ pub struct SimDisk {
     /// A node's engine, or a member's database.
     tables: Arc<Store<Tables>>,
     logs: Arc<Store<Logs>>,
+    /// The database of a member that shares the disk with a node.
+    second_tables: OnceCell<Arc<Store<Tables>>>,
     has_engine: Cell<bool>,
     supplied: RefCell<BTreeMap<TypeId, Supplier>>,
 }
@@ -56,27 +58,45 @@ impl SimDisk {
             folder: folder.into(),
             tables: Store::new(&device),
             logs: Store::new(&device),
+            second_tables: OnceCell::new(),
             device,
             has_engine: Cell::default(),
             supplied: RefCell::default(),
         })
     }
 
+    /// Makes room for both a member and a node. Call before either starts.
+    pub fn share(&self) {
+        self.second_tables.get_or_init(|| Store::new(&self.device));
+    }
+
     /// Call after the process was killed. All writes that have reached the kernel remain.
     pub fn crash(&self) {
         self.tables.crash();
         self.logs.crash();
+        self.second_tables.get().into_iter().for_each(|tables| tables.crash());
     }
 
     /// Call after the machine has lost power. Each store keeps what was synced, and sometimes the oldest of the rest.
     pub fn lose_power(&self) {
         self.tables.lose_power();
         self.logs.lose_power();
+        self.second_tables.get().into_iter().for_each(|tables| tables.lose_power());
     }
 
     /// Delays all syncs and some other writes by up to this time.
     pub fn set_slow(&self, slowness: Option<Duration>) {
         self.device.set_slow(slowness);
+    }
+
+    /// Makes every sync take exactly this time, also those of small files.
+    pub fn set_sync_time(&self, time: Option<Duration>) {
+        self.device.set_sync_time(time);
+    }
+
+    /// No sync ends while the disk hangs. Reads go on, and so do writes that follow no sync.
+    pub fn set_hung(&self, is_hung: bool) {
+        self.device.set_hung(is_hung);
     }
 
     /// A full disk reports no free space. Writes wait once they have used up the reserves, whose size the seed chooses.
@@ -91,6 +111,7 @@ impl SimDisk {
         }
         self.tables.replace(Tables::default());
         self.logs.replace(Logs::default());
+        self.second_tables.get().into_iter().for_each(|tables| tables.replace(Tables::default()));
         self.has_engine.set(false);
     }
 
@@ -109,6 +130,9 @@ impl SimDisk {
         }
         self.tables.replace(other.tables.snapshot());
         self.logs.replace(other.logs.snapshot());
+        if let Some(tables) = other.second_tables.get() {
+            self.second_tables.get_or_init(|| Store::new(&self.device)).replace(tables.snapshot());
+        }
         self.has_engine.set(other.has_engine.get());
     }
 
@@ -132,13 +156,18 @@ impl Disk for SimDisk {
             self.tables.sync();
             Some(Box::new(DiskEngine::open(&self.tables)))
         } else if kind == TypeId::of::<Box<dyn Database>>() {
-            self.tables.sync();
-            Some(Box::new(DiskDatabase::open(&self.tables)))
+            let tables = self.second_tables.get().unwrap_or(&self.tables);
+            tables.sync();
+            Some(Box::new(DiskDatabase::open(tables)))
         } else if kind == TypeId::of::<Arc<dyn RaftLog>>() {
             Some(Box::new(DiskLog::open(&self.logs)))
         } else {
             self.supplied.borrow().get(&kind).map(|supplier| supplier())
         }
+    }
+
+    fn sync_file(&self) {
+        self.device.wait_for_extra_sync();
     }
 
     fn space(&self) -> DiskSpace {

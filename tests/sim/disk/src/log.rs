@@ -98,8 +98,12 @@ impl RaftLog for DiskLog {
         self.store.read(|logs| logs.keys().copied().collect())
     }
 
-    /// The real purge also syncs. The trait does not promise it, so this one leaves more for a power cut to lose.
+    /// The real purge also syncs. The trait does not promise it, so this one leaves more for a power cut to lose, except
+    /// on a disk where the time of that sync matters.
     fn purge(&self) -> Result<Vec<ReplicaId>, LogError> {
+        if self.store.device.delays_all_syncs() && self.store.has_unsynced_writes() {
+            self.store.write(LogWrite::default(), Durability::Synced);
+        }
         Ok(self.replicas().into_iter().filter(|_| random::one_in(PURGES_PER_REQUEST)).collect())
     }
 

@@ -7,7 +7,7 @@ use crate::device::Device;
 use parking_lot::Mutex;
 use rangedb_engine::{Durability, WriteBatch};
 use rangedb_sim_tables::Tables;
-use rangedb_sim_world::{is_on_thread, random};
+use rangedb_sim_world::{is_on_thread, now, random};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +59,17 @@ pub(crate) struct SpaceWaits {
     pub retries: u64,
 }
 
+/// A sync that is under way, or waits for the previous one.
+struct GroupSync {
+    begins: Duration,
+    ends: Duration,
+    /// The number of its last write.
+    covers: usize,
+}
+
 struct State<C: Contents> {
+    /// At most two, in order. Only while the device has an exact sync time.
+    syncs: Vec<GroupSync>,
     visible: Stage<C>,
     durable: Stage<C>,
     /// The number of the newest write that has asked for a sync.
@@ -70,7 +80,22 @@ struct State<C: Contents> {
 impl<C: Contents> State<C> {
     fn new(contents: C) -> Self {
         let (visible, durable) = (Stage::new(contents.clone()), Stage::new(contents));
-        Self { visible, durable, must_sync: 0, space_waits: SpaceWaits::default() }
+        let (syncs, space_waits) = Default::default();
+        Self { syncs, visible, durable, must_sync: 0, space_waits }
+    }
+
+    /// When this write is durable. As in RocksDB and raft-engine, one sync runs at a time, and the writes that arrive
+    /// meanwhile share the next one.
+    fn join_sync(&mut self, number: usize, time: Duration) -> Duration {
+        self.syncs.retain(|sync| sync.ends > now());
+        let fits = |sync: &&mut GroupSync| sync.covers >= number || sync.begins > now();
+        if let Some(sync) = self.syncs.iter_mut().find(fits) {
+            sync.covers = sync.covers.max(number);
+            return sync.ends;
+        }
+        let begins = self.syncs.last().map_or(now(), |sync| sync.ends);
+        self.syncs.push(GroupSync { begins, ends: begins + time, covers: number });
+        begins + time
     }
 }
 
@@ -112,13 +137,25 @@ impl<C: Contents> Store<C> {
 
     /// Writes that begin during the sync are not covered by it.
     pub fn sync(&self) {
+        if !self.has_unsynced_writes() {
+            return self.device.wait_for_extra_sync();
+        }
         let newest = self.state.lock().durable.newest();
         self.sync_to(newest);
     }
 
+    pub fn has_unsynced_writes(&self) -> bool {
+        !self.state.lock().durable.later.is_empty()
+    }
+
     fn sync_to(&self, number: usize) {
         if self.state.lock().durable.applied < number {
-            self.device.wait_for_sync();
+            if let Some(time) = self.device.sync_time() {
+                let ends = self.state.lock().join_sync(number, time);
+                self.device.wait_for_sync_of(ends.saturating_sub(now()));
+            } else {
+                self.device.wait_for_sync();
+            }
             self.state.lock().durable.advance_to(number);
         }
     }

@@ -1,6 +1,7 @@
+use crate::SimDisk;
 use crate::store::{Contents, Store};
 use rangedb_engine::Durability::{Buffered, Synced};
-use rangedb_sim_world::Machine;
+use rangedb_sim_world::{Machine, now};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,6 +48,43 @@ async fn kill_during_a_sync(store: Arc<Store<String>>) {
 fn a_kill_keeps_all_writes_and_a_later_power_cut_any_prefix_with_the_synced_ones() {
     let found = rangedb_sim_world::run(1, || survivors(write_around_a_sync));
     assert_eq!(found, ["ab", "abc", "abcd"]);
+}
+
+#[test]
+fn writes_that_arrive_during_a_slow_sync_share_the_next_one() {
+    let ends = rangedb_sim_world::run(1, || async {
+        let store: Arc<Store<String>> = Store::new(&Arc::default());
+        store.device.set_sync_time(Some(Duration::from_secs(10)));
+        let writers = [(0, Synced), (1, Buffered), (2, Synced), (3, Synced)].map(|(begin, how)| {
+            let store = Arc::clone(&store);
+            Machine::current().spawn(rangedb_host::blocking(move || {
+                rangedb_host::thread::sleep(Duration::from_secs(begin));
+                store.write('a', how);
+                now().as_secs()
+            }))
+        });
+        let mut ends = Vec::new();
+        for writer in writers {
+            ends.push(writer.await.unwrap());
+        }
+        ends
+    });
+    assert_eq!(ends, [10, 10, 20, 20]);
+}
+
+#[test]
+fn the_sync_of_a_real_file_waits_for_a_slow_disk() {
+    let end = rangedb_sim_world::run(1, || async {
+        let disk = SimDisk::new("unused");
+        disk.set_sync_time(Some(Duration::from_secs(10)));
+        Machine::current().set_disk(disk);
+        let folder = std::fs::File::open(".").unwrap();
+        rangedb_host::blocking(move || folder.sync_all().and_then(|()| folder.sync_data()))
+            .await
+            .unwrap();
+        now().as_secs()
+    });
+    assert_eq!(end, 20);
 }
 
 #[test]

@@ -4,6 +4,7 @@ pub mod admin;
 mod copies;
 mod server;
 mod settings;
+mod whole;
 
 pub use copies::Copies;
 pub use server::{Claim, Exit, Role, Server};
@@ -54,8 +55,12 @@ impl Cluster {
         let installation = Rc::new(Installation::new(plan));
         let cluster = Self { name, installation, membership, servers, split_keys };
         for _ in 0..shape.members {
-            let member = cluster.add(Role::Member);
+            let member =
+                cluster.add(if plan.has_whole_servers { Role::Whole } else { Role::Member });
             cluster.installation.members.borrow_mut().insert(member.number, member.address());
+        }
+        if plan.has_whole_servers {
+            return cluster;
         }
         for (role, count) in [(Role::Node, shape.nodes), (Role::Gateway, shape.gateways)] {
             for _ in 0..count {
@@ -104,7 +109,8 @@ impl Cluster {
     }
 
     pub fn servers_of(&self, role: Role) -> Vec<Rc<Server>> {
-        self.servers().into_iter().filter(|server| server.role == role).collect()
+        let has_role = |server: &Rc<Server>| [role, Role::Whole].contains(&server.role);
+        self.servers().into_iter().filter(has_role).collect()
     }
 
     /// Adds a server with an empty folder, which the caller starts.
@@ -152,6 +158,14 @@ impl Cluster {
     pub fn client_of(&self, gateway: usize) -> Client {
         let endpoints = self.endpoints();
         connect(vec![endpoints[gateway % endpoints.len()].clone()])
+    }
+
+    /// A client of these gateways, for the calling machine. It begins with the first one.
+    pub fn client_in_order(gateways: &[Rc<Server>]) -> Client {
+        let endpoints = gateways.iter().map(|it| format!("{}:{CLIENT_PORT}", it.host));
+        let options = Options { prefer_first: true, ..Options::default() };
+        Client::connect_lazy(endpoints, &Credentials::default(), options)
+            .expect("the endpoints are valid")
     }
 
     pub fn endpoints(&self) -> Vec<String> {

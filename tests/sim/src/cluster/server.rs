@@ -1,6 +1,7 @@
 //! One server on a machine of its own, and its supervisor. A process that ends without being asked fails the run.
 
 use super::settings::{CLIENT_PORT, Installation, PEER_PORT};
+use super::whole::WholeServer;
 use crate::journal;
 use anyhow::Result;
 use rangedb_host::SystemClock;
@@ -28,6 +29,9 @@ pub enum Role {
     Member,
     Node,
     Gateway,
+    /// All three in one process.
+    #[strum(serialize = "server")]
+    Whole,
 }
 
 pub struct Server {
@@ -186,6 +190,12 @@ impl Server {
             Role::Gateway => {
                 let start = rangedb_gateway::start_at(installed.gateway(self.host), release);
                 Ok(process.serve(start, rangedb_gateway::Server::is_ready).await?)
+            }
+            Role::Whole => {
+                self.disk.share();
+                let start =
+                    WholeServer::start(installed, self.number, self.host, self.machine.name());
+                process.serve(start, WholeServer::is_ready).await
             }
         }
     }

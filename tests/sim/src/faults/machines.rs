@@ -1,6 +1,7 @@
 //! Faults of processes, clocks and disks.
 
 use super::strike::{Strike, names};
+use crate::clock_errors;
 use crate::cluster::{Claim, Role};
 use crate::plan::Fault;
 use futures::future::join_all;
@@ -64,7 +65,9 @@ pub async fn drift_clocks(strike: &Strike) {
     servers.iter().for_each(|server| server.machine.set_drift_ppm(-drift_ppm));
     victim.set_drift_ppm(drift_ppm);
     let victims = format!("{victim} by {drift_ppm} ppm, the others by {}", -drift_ppm);
-    strike.during(victims, strike.wait(random::millis(4000..=15_000))).await;
+    let time = random::millis(4000..=15_000);
+    clock_errors::add_drift(drift_ppm, time);
+    strike.during(victims, strike.wait(time)).await;
     for server in servers {
         server.machine.set_drift_ppm(0);
         set_clock_error(server.machine, 0);
@@ -80,6 +83,9 @@ pub async fn jump_clock(strike: &Strike) {
     let error_ms = signed(random::number(1..=longest));
     set_clock_error(victim.machine, error_ms);
     let time = random::millis(1000..=12_000);
+    if !matches!(victim.role, Role::Node | Role::Gateway) {
+        clock_errors::add_jump(error_ms, time, members);
+    }
     strike.during(format!("{victim} by {error_ms} ms"), strike.wait(time)).await;
     set_clock_error(victim.machine, 0);
 }

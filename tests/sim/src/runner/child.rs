@@ -1,7 +1,7 @@
 //! The process in which one seed runs.
 
 use crate::plan::{Overrides, Plan, Work};
-use crate::scenarios::Scenario;
+use crate::scenarios::{Parameters, Scenario};
 use crate::{counters, journal, logs, planted, run};
 use anyhow::{Result, ensure};
 use rangedb_service::process::exit;
@@ -28,6 +28,8 @@ pub struct RunOptions {
     /// Run a fixed scenario instead of a plan
     #[arg(long, conflicts_with = "Overrides")]
     scenario: Option<Scenario>,
+    #[command(flatten)]
+    parameters: Parameters,
     /// Switch on a bug of `planted --list`
     #[arg(long, value_name = "BUG")]
     plant: Option<String>,
@@ -78,7 +80,7 @@ impl Child {
         let (work, is_whole) =
             (plan.work.clone(), plan.is_whole && self.options.scenario.is_none());
         if let Some(scenario) = self.options.scenario {
-            scenario.run().await;
+            scenario.run(&self.options.parameters).await;
         } else {
             println!("seed {}\n{}", self.seed, plan.to_string().trim_end());
             run::run(plan).await;
@@ -117,6 +119,8 @@ pub struct Report {
     pub operations: u64,
     pub faults: u64,
     pub work: Vec<String>,
+    /// What a scenario has measured.
+    pub summary: String,
     /// How often each rare path was reached.
     pub paths: BTreeMap<String, u64>,
 }
@@ -130,6 +134,7 @@ impl Report {
             operations: paths.remove(journal::JUDGED).unwrap_or_default(),
             faults: paths.remove(journal::FAULTS).unwrap_or_default(),
             work: work.iter().map(|kind| <&str>::from(kind).to_owned()).collect(),
+            summary: journal::summary(),
             paths,
         }
     }

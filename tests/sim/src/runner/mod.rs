@@ -4,6 +4,7 @@
 
 mod batch;
 mod child;
+mod links;
 mod parent;
 mod search;
 
@@ -30,6 +31,8 @@ enum Command {
         #[command(flatten)]
         options: RunOptions,
     },
+    /// Runs the scenario `links` for many cases, and prints a line for each
+    Links(links::Links),
     /// Checks that the planted bugs are found
     Planted(search::Search),
     /// Runs one seed in this process, as a debugger needs it. The current directory must be empty
@@ -50,6 +53,7 @@ fn execute(matches: &ArgMatches) -> Result<bool> {
     match Command::from_arg_matches(matches)? {
         Command::Run { seed, .. } => until_signal(run(Launch::new(seed, &run_flags(matches)))),
         Command::Batch { batch, .. } => until_signal(batch.run(&run_flags(matches))),
+        Command::Links(links) => until_signal(links.run()),
         Command::Planted(search) => until_signal(search.run()),
         Command::Child(child) => match child.run()? {},
     }

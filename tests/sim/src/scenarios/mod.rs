@@ -1,36 +1,95 @@
-//! Fixed runs that count what a write costs. Simulated time passes only on links and disks, so with a long delay on the
-//! links the duration of a call is its number of round trips.
+//! Fixed runs that have one fault that lasts, or count what a write costs. Simulated time passes only on links and disks,
+//! so with a long delay on the links the duration of a call is its number of round trips.
 
+mod disks;
+pub mod links;
 mod overload;
 mod regions;
 mod setup;
+mod time;
+mod trio;
 mod writes;
 
 use crate::journal;
 use crate::plan::NEWEST_LEVEL;
+use anyhow::{Result, ensure};
+use links::Case;
+use rangedb_sim_world::network::Barrier;
+use std::time::Duration;
+use trio::Layout;
+
+pub const BARRIERS: [&str; 3] = ["drop", "reject", "silent"];
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Scenario {
     RoundTrips,
-    #[value(alias = "round-trips-at-previous-level")]
-    RoundTripsAtSecondLevel,
+    RoundTripsAtPreviousLevel,
     Proposals,
     Regions,
     Overload,
+    Time,
+    Links,
+    SlowDisks,
+    HungDisk,
+}
+
+/// Flags that single scenarios read.
+#[derive(clap::Args)]
+pub struct Parameters {
+    /// For links: the calls that fail; `links --help` explains it
+    #[arg(long, default_value = "5", requires = "scenario")]
+    case: Case,
+    /// For links: how they fail
+    #[arg(long, default_value = "drop", value_parser = BARRIERS, requires = "scenario")]
+    barrier: String,
+    /// For slow-disks: the time of every sync
+    #[arg(long, default_value = "700", requires = "scenario")]
+    sync_ms: u64,
+    /// For slow-disks and hung-disk: run separate services instead of whole servers
+    #[arg(long, requires = "scenario")]
+    separate: bool,
+}
+
+impl Parameters {
+    fn barrier(&self) -> Barrier {
+        match self.barrier.as_str() {
+            "drop" => Barrier::Drop,
+            "reject" => Barrier::Reject,
+            _ => Barrier::Silent,
+        }
+    }
+
+    const fn layout(&self) -> Layout {
+        if self.separate { Layout::Separate { gateways: 3 } } else { Layout::WholeServers }
+    }
 }
 
 impl Scenario {
     /// The process of the machine `director`. It returns only if the scenario passes.
-    pub async fn run(self) {
+    pub async fn run(self, parameters: &Parameters) {
         let result = match self {
             Self::RoundTrips => writes::count_round_trips(NEWEST_LEVEL).await,
-            Self::RoundTripsAtSecondLevel => writes::count_round_trips(2).await,
+            Self::RoundTripsAtPreviousLevel => writes::count_round_trips(NEWEST_LEVEL - 1).await,
             Self::Proposals => writes::count_proposals().await,
             Self::Regions => regions::run().await,
             Self::Overload => overload::run().await,
+            Self::Time => time::run().await,
+            Self::Links => links::run(parameters.case, parameters.barrier()).await,
+            Self::SlowDisks => {
+                disks::slow(parameters.layout(), Duration::from_millis(parameters.sync_ms)).await
+            }
+            Self::HungDisk => disks::hung(parameters.layout()).await,
         };
         if let Err(error) = result {
             journal::fail("scenario", &[], format_args!("{error:#}"));
         }
     }
+}
+
+/// Fails if there are findings. The summary is reported in either case.
+fn verdict(findings: &[String], summary: String) -> Result<()> {
+    ensure!(findings.is_empty(), "{}: {summary}", findings.join(", "));
+    println!("{summary}");
+    journal::set_summary(summary);
+    Ok(())
 }

@@ -8,7 +8,7 @@ mod etcd;
 mod expiry;
 mod increments;
 mod indexes;
-mod keys;
+pub mod keys;
 mod links;
 mod locks;
 mod transactions;

@@ -22,7 +22,8 @@ enum Segment {
     Reset,
 }
 
-/// One end of a connection. The two ends are neighbours in [`ENDS`], so the peer of `index` is `index ^ 1`.
+/// One end of a connection. The two ends are neighbours in [`ENDS`], so the peer of `index` is `index ^ 1`. The
+/// first of them has opened the connection.
 struct End {
     machine: Machine,
     /// What this end has sent, with the earliest arrival. Invariant: if there is any, one `deliver` is due.
@@ -83,7 +84,8 @@ fn deliver(ends: &mut [End], from: usize) {
     if !sender.state().has_power.get() || (ends[from].is_closed && ends[to].is_closed) {
         return ends[from].sent.clear();
     }
-    if !network::delivers(sender, ends[to].machine) {
+    let is_barred = network::barrier(ends[from & !1].machine, ends[from | 1].machine).is_some();
+    if is_barred || !network::delivers(sender, ends[to].machine) {
         return deliver_at(now() + random::millis(200..=800), from);
     }
     while let Some((_, segment)) = ends[from].sent.pop_front_if(|(arrival, _)| *arrival <= now()) {
@@ -117,10 +119,10 @@ pub(crate) fn close_all(machine: Machine) {
     });
 }
 
-pub(crate) fn reset_all(one: Machine, other: Machine) {
+pub(crate) fn reset_opened(caller: Machine, callee: Machine) {
     ENDS.with_borrow_mut(|ends| {
         for pair in ends.chunks_mut(2) {
-            if [(one, other), (other, one)].contains(&(pair[0].machine, pair[1].machine)) {
+            if (pair[0].machine, pair[1].machine) == (caller, callee) {
                 pair.iter_mut().for_each(End::reset);
             }
         }
@@ -131,9 +133,9 @@ pub(crate) fn reset_all(one: Machine, other: Machine) {
 pub(crate) struct Stream(usize);
 
 impl Stream {
-    pub fn pair(one: Machine, other: Machine) -> (Self, Self) {
+    pub fn pair(caller: Machine, callee: Machine) -> (Self, Self) {
         ENDS.with_borrow_mut(|ends| {
-            ends.extend([End::new(one), End::new(other)]);
+            ends.extend([End::new(caller), End::new(callee)]);
             (Self(ends.len() - 2), Self(ends.len() - 1))
         })
     }

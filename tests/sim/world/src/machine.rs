@@ -22,6 +22,8 @@ const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 pub trait Disk {
     fn store(&self, folder: &Path, kind: TypeId) -> Option<Box<dyn Any>>;
     fn space(&self) -> DiskSpace;
+    /// Takes the time of an `fsync` of a real file.
+    fn sync_file(&self);
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -185,6 +187,11 @@ impl fmt::Debug for Machine {
 }
 
 impl MachineState {
+    pub fn sync_file(&self) {
+        let disk = self.disk.borrow().clone();
+        disk.into_iter().for_each(|disk| disk.sync_file());
+    }
+
     fn process(&self) -> &'static Process {
         self.process.get().unwrap_or_else(|| panic!("{} has no process", self.name))
     }

@@ -19,8 +19,20 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 const CONNECT_ATTEMPTS: u32 = 7;
 const FIRST_FREE_PORT: u16 = 40_000;
 
+/// What a firewall does to the connections that one machine opens to another. Those that the other one opens work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Barrier {
+    /// Open connections are reset, and attempts to connect get no answer.
+    Drop,
+    /// Open connections are reset, and attempts to connect are refused.
+    Reject,
+    /// Open connections lose all packets in both directions, and attempts to connect get no answer.
+    Silent,
+}
+
 #[derive(Clone, Copy, Default)]
 struct Link {
+    barrier: Option<Barrier>,
     /// Faults may overlap, so each cut needs its repair.
     cuts: u32,
     delay: Duration,
@@ -52,6 +64,18 @@ pub fn repair(from: Machine, to: Machine) {
     with_link(from, to, |link| link.cuts -= 1);
 }
 
+/// Keeps `caller` from calling `callee`, or lets it again.
+pub fn set_barrier(caller: Machine, callee: Machine, barrier: Option<Barrier>) {
+    with_link(caller, callee, |link| link.barrier = barrier);
+    if matches!(barrier, Some(Barrier::Drop | Barrier::Reject)) {
+        connection::reset_opened(caller, callee);
+    }
+}
+
+pub(crate) fn barrier(caller: Machine, callee: Machine) -> Option<Barrier> {
+    with_link(caller, callee, |link| link.barrier)
+}
+
 /// Adds this to the time of each packet, which is otherwise below a millisecond.
 pub fn set_delay(from: Machine, to: Machine, delay: Duration) {
     with_link(from, to, |link| link.delay = delay);
@@ -59,7 +83,8 @@ pub fn set_delay(from: Machine, to: Machine, delay: Duration) {
 
 /// Breaks all connections between two machines, as a firewall does. The data on the way is lost.
 pub fn reset_connections(one: Machine, other: Machine) {
-    connection::reset_all(one, other);
+    connection::reset_opened(one, other);
+    connection::reset_opened(other, one);
 }
 
 /// Changes what a name resolves to.
@@ -136,9 +161,11 @@ pub(crate) async fn connect(from: Machine, address: String) -> io::Result<Socket
         let (answer, round_trip) = oneshot::channel::<()>();
         events::add(now() + latency(from, to) + latency(to, from), || drop(answer));
         let _dropped = round_trip.await;
-        if delivers(from, to) && delivers(to, from) && from.is_running() {
-            let backlog =
-                backlog(to, port).ok_or(io::Error::from_raw_os_error(libc::ECONNREFUSED))?;
+        let barrier = barrier(from, to);
+        let is_answered = matches!(barrier, None | Some(Barrier::Reject));
+        if is_answered && delivers(from, to) && delivers(to, from) && from.is_running() {
+            let backlog = backlog(to, port).filter(|_| barrier.is_none());
+            let backlog = backlog.ok_or(io::Error::from_raw_os_error(libc::ECONNREFUSED))?;
             let socket = |stream, peer: Machine, port| Socket::Simulated {
                 stream: Box::new(stream),
                 peer: SocketAddr::new(peer.ip(), port),

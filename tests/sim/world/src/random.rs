@@ -2,16 +2,26 @@
 
 use rand::rngs::SmallRng;
 use rand::{Rng as _, RngCore as _, SeedableRng as _};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 thread_local! {
+    static SEED: Cell<u64> = const { Cell::new(0) };
     static GENERATOR: RefCell<SmallRng> = RefCell::new(SmallRng::seed_from_u64(0));
 }
 
 pub(crate) fn seed(seed: u64) {
+    SEED.set(seed);
     GENERATOR.set(SmallRng::seed_from_u64(seed));
+}
+
+/// Draws from a generator that depends on the seed alone, so that all other choices of the seed stay the same.
+pub fn apart<T>(draw: impl FnOnce() -> T) -> T {
+    let shared = GENERATOR.replace(SmallRng::seed_from_u64(!SEED.get()));
+    let drawn = draw();
+    GENERATOR.set(shared);
+    drawn
 }
 
 pub fn fill(bytes: &mut [u8]) {

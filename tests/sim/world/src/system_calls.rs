@@ -150,6 +150,23 @@ unsafe extern "C" fn write(file: c_int, bytes: *const u8, length: usize) -> isiz
     forward!(libc::SYS_write, file, bytes, length)
 }
 
+/// Small files are real ones, but their syncs wait for the machine's disk.
+#[unsafe(no_mangle)]
+extern "C" fn fsync(file: c_int) -> c_int {
+    if IS_SIMULATED.get() {
+        Machine::current().state().sync_file();
+    }
+    forward!(libc::SYS_fsync, file)
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn fdatasync(file: c_int) -> c_int {
+    if IS_SIMULATED.get() {
+        Machine::current().state().sync_file();
+    }
+    forward!(libc::SYS_fdatasync, file)
+}
+
 /// A killed process closes no files, so it would keep the lock of its data folder.
 #[unsafe(no_mangle)]
 extern "C" fn flock(file: c_int, operation: c_int) -> c_int {

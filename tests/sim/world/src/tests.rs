@@ -1,3 +1,4 @@
+use crate::network::Barrier;
 use crate::{Machine, network, now, run};
 use rangedb_host::net::{Socket, listen};
 use std::io::ErrorKind;
@@ -48,6 +49,29 @@ fn a_machine_without_power_is_silent_and_resets_old_connections_after_its_start(
         server.start(echo());
         assert_eq!(socket.read_u8().await.unwrap_err().kind(), ErrorKind::ConnectionReset);
     });
+}
+
+#[test]
+fn a_barrier_stops_only_the_connections_that_its_caller_opens() {
+    for (barrier, on_open, on_new) in [
+        (Barrier::Drop, Some(ErrorKind::ConnectionReset), None),
+        (Barrier::Reject, Some(ErrorKind::ConnectionReset), Some(ErrorKind::ConnectionRefused)),
+        (Barrier::Silent, None, None),
+    ] {
+        run(1, move || async move {
+            let (server, mut socket) = connected_server().await;
+            let caller = Machine::current();
+            network::set_barrier(server, caller, Some(barrier));
+            socket.write_u8(1).await.unwrap();
+            assert_eq!(socket.read_u8().await.unwrap(), 1);
+            socket.write_u8(2).await.unwrap();
+            network::set_barrier(caller, server, Some(barrier));
+            let read = timeout(MINUTE, socket.read_u8()).await;
+            assert_eq!(read.ok().map(|it| it.unwrap_err().kind()), on_open);
+            let new = timeout(MINUTE, network::connect(caller, "server:7".to_owned())).await;
+            assert_eq!(new.ok().map(|it| it.err().unwrap().kind()), on_new);
+        });
+    }
 }
 
 #[test]

@@ -5,14 +5,17 @@ use super::history::{Call, Lease, Read, Tenure};
 use super::keys::{put, txn};
 use super::store::{Caller, Failure};
 use crate::journal;
+use crate::plan::Fault;
 use anyhow::{Result, bail};
 use rangedb_etcd::wire::{self, lock_client::LockClient};
 use rangedb_sim_world::{now, random};
 use std::time::Duration;
 use tonic::{Response, Status};
 
-/// Gateways count a time to live on their own clocks, which may run this much too fast.
-const CLOCK_RATE_MAX: f64 = 1.1;
+/// Gateways count a time to live on their own clocks, which run this much too fast in a run with drift.
+const DRIFTING_RATE_MAX: f64 = 1.1;
+/// In other runs they gain only what the simulation adds for computing.
+const STEADY_RATE_MAX: f64 = 1.01;
 
 /// Grants leases with keys, renews them, sometimes at the last moment, and revokes them or lets them expire.
 pub async fn hold_leases(caller: Caller<'_>) -> Result<()> {
@@ -48,8 +51,10 @@ pub async fn contend(caller: Caller<'_>) -> Result<()> {
     Ok(())
 }
 
-fn earliest_end(sent: Duration, ttl: i64) -> Duration {
-    sent + Duration::from_secs(ttl.unsigned_abs()).div_f64(CLOCK_RATE_MAX)
+fn earliest_end(caller: Caller<'_>, sent: Duration, ttl: i64) -> Duration {
+    let drifts = caller.store.scene.plan.faults.contains(&Fault::ClockDrift);
+    let rate_max = if drifts { DRIFTING_RATE_MAX } else { STEADY_RATE_MAX };
+    sent + Duration::from_secs(ttl.unsigned_abs()).div_f64(rate_max)
 }
 
 struct Holder<'a> {
@@ -60,7 +65,7 @@ struct Holder<'a> {
 impl<'a> Holder<'a> {
     async fn grant(caller: Caller<'a>, ttl: i64) -> Option<Self> {
         let (valid_until, request) =
-            (earliest_end(now(), ttl), wire::LeaseGrantRequest { ttl, id: 0 });
+            (earliest_end(caller, now(), ttl), wire::LeaseGrantRequest { ttl, id: 0 });
         let id = caller.attempt(caller.leases().lease_grant(request)).await.ok()?.id;
         Some(Self { caller, lease: Lease { id, valid_until, missed: None } })
     }
@@ -97,7 +102,7 @@ impl<'a> Holder<'a> {
         };
         let Some(answer) = self.attempt(renewal).await?.flatten() else { return Ok(()) };
         if answer.ttl > 0 {
-            self.lease.valid_until = earliest_end(sent, answer.ttl);
+            self.lease.valid_until = earliest_end(self.caller, sent, answer.ttl);
         } else {
             journal::reached("etcd: a lease is renewed too late");
             self.lease.missed = self.lease.missed.or(Some(now()));

@@ -43,7 +43,7 @@ impl Store {
             let request = CreateEtcdStoreRequest {
                 prefix: PREFIX.into(),
                 retention_ms: RETENTION_MS,
-                imported_revision: 0,
+                ..Default::default()
             };
             scene.cluster().client().admin().create_etcd_store(request).await?;
             let range = wire::RangeRequest { key: "any".into(), ..Default::default() };

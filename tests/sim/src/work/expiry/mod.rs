@@ -1,8 +1,8 @@
 //! Values with a time to live exist below their expiry, for no read or condition at or above it, and are then removed.
 //!
 //! Each key has one writer, so its content at every version is known. A round is one write and some reads at the same
-//! time, mostly within milliseconds of the expiry. It is judged by the oracle's timestamps before and after it, never by
-//! a clock.
+//! time, mostly within milliseconds of the expiry. It is judged by the oracle's timestamps before and after it, and by
+//! the callers' clock.
 
 mod calls;
 mod timeline;
@@ -99,7 +99,10 @@ impl ExpiringKey<'_> {
             observations.push(Observation { found, at: None, began, ended });
         } else {
             match outcome(written)? {
-                Outcome::Committed(version) => self.apply(write, Version(version), value)?,
+                Outcome::Committed(version) => {
+                    self.apply(write, Version(version), value)?;
+                    self.timeline.set_call(began, ended);
+                }
                 Outcome::Refused => {}
                 Outcome::Unknown => return Ok(None),
             }

@@ -1,9 +1,11 @@
 //! What a key with a single writer holds at each version, and whether reads agree with that.
 
-use anyhow::{Context as _, Result};
+use crate::clock_errors;
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use rangedb_client::Version;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// The version and the value of a key, if it exists.
@@ -23,6 +25,8 @@ pub struct Observation {
 pub struct Timeline {
     /// The content from each version on. An expiry is entered in advance.
     contents: BTreeMap<Version, Content>,
+    /// When each value with a time to live may expire, by the callers' clock.
+    ends: BTreeMap<Version, RangeInclusive<Duration>>,
 }
 
 impl Timeline {
@@ -32,6 +36,32 @@ impl Timeline {
         // "The expiry is the millisecond of the commit, plus the time to live, plus one."
         let expiry = ttl_ms.map(|ttl_ms| Version::new(version.physical_ms() + ttl_ms + 1, 0));
         self.contents.extend(expiry.map(|expiry| (expiry, None)));
+    }
+
+    /// Notes when the last write was sent and answered. "A time to live lasts up to a millisecond longer than asked,
+    /// never shorter."
+    pub fn set_call(&mut self, began: Duration, ended: Duration) {
+        if let Some((written, expiry)) = self.last_write().zip(self.expiry()) {
+            let (longest, slack) = (expiry.since(written), Duration::from_millis(1));
+            self.ends.entry(written).or_insert(began + longest - slack..=ended + longest);
+        }
+    }
+
+    /// Checks a linearizable read, which was placed at `version`, by the callers' clock.
+    fn check_time(&self, observation: &Observation, version: Version) -> Result<()> {
+        let mut earlier = self.contents.range(..=version).rev();
+        let written = earlier.find_map(|(at, content)| content.as_ref().map(|_| at));
+        let Some(end) = written.and_then(|at| self.ends.get(at)) else { return Ok(()) };
+        let error = clock_errors::total();
+        let is_in_time = match observation.found {
+            None => observation.ended + error >= *end.start(),
+            Some(_) => observation.began <= *end.end() + error,
+        };
+        ensure!(
+            is_in_time,
+            "{observation:?} of a value that ends in {end:?}, give or take {error:?}"
+        );
+        Ok(())
     }
 
     pub fn at(&self, version: Version) -> Content {
@@ -68,6 +98,9 @@ impl Timeline {
             let version = version.with_context(|| {
                 format!("{observation:?} fits no version from {from} to {to} of {self:?}")
             })?;
+            if observation.at.is_none() {
+                self.check_time(&observation, version)?;
+            }
             placed.push((observation.ended, version));
         }
         Ok(())

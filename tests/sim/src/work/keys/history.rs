@@ -3,6 +3,7 @@
 //! No search is needed, because versions order the writes. A read is placed at the earliest version that explains
 //! what it found. No operation may lie before one that had ended when it began, whatever their keys.
 
+use crate::clock_errors;
 use crate::work::callers::Outcome;
 use anyhow::{Context as _, Result, bail, ensure};
 use rangedb_client::{Condition, Version};
@@ -177,10 +178,10 @@ impl History {
         position.with_context(|| format!("the keys had no such state at version {floor} or later"))
     }
 
-    /// The age counts in the oracle's time, which may advance at half the speed of a clock that is a tenth slow.
+    /// Wrong clocks add their error to the age, but the oracle keeps half the speed of a clock that is a tenth slow.
     fn stale_floor(&self, number: Number, max_age: Duration, order: &Order) -> Version {
         let Operation { begun, session, .. } = self.operations[number];
-        let reach = max_age * 9 / 4 + Duration::from_secs(1);
+        let reach = (max_age + clock_errors::total()).min(max_age * 9 / 4 + Duration::from_secs(1));
         let older = self.operations.partition_point(|other| other.begun + reach < begun);
         let own = session.and_then(|it| order.sessions.get(&it)).map(|own| own.before(number));
         order.all.before(older.saturating_sub(1)).max(own.unwrap_or_default())

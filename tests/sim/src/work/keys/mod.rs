@@ -2,6 +2,7 @@
 //! at most once, and weaker reads must keep the promises of `docs/develop/consistency.md`.
 
 mod history;
+pub mod plain;
 mod reads;
 mod recorder;
 mod writes;

@@ -1,15 +1,18 @@
 //! A process that acquires the lock again and again, and writes through it.
 
 use super::ledger::{DATA_PREFIX, Ledger, NAME};
-use crate::journal;
 use crate::scene::Scene;
 use crate::work::answers::{answer, any_client, outcome};
+use crate::{clock_errors, journal};
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use rangedb_client::{Client, Lock, LockError, LockOptions, Version};
 use rangedb_judges::watch_history::Outcome;
 use rangedb_sim_world::{Machine, now, random};
+use std::time::Duration;
 use tokio::time::sleep;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 struct Holder<'a> {
     ledger: &'a Ledger,
@@ -35,8 +38,8 @@ impl Holder<'_> {
     /// Returns true if it has acquired the lock, and a write was committed.
     async fn take_turn(&self, writes: u64) -> Result<bool> {
         let value = Bytes::from(format!("{} at {:?}", Machine::current(), now()));
-        let options =
-            LockOptions::new().ttl(random::millis(1000..=4000)).timeout(random::millis(0..=8000));
+        let (ttl, suspensions) = (random::millis(1000..=4000), self.ledger.own_suspensions());
+        let options = LockOptions::new().ttl(ttl).timeout(random::millis(0..=8000));
         let earlier = self.ledger.newest_token();
         let hold = async |lock: &Lock| {
             ensure!(Some(lock.token()) > earlier, "the token {} follows {earlier:?}", lock.token());
@@ -44,7 +47,11 @@ impl Holder<'_> {
             self.ledger.last_holder.set(Some(Machine::current()));
             journal::reached("locks: acquisitions");
             journal::judged(1);
-            self.hold(lock, writes).await
+            tokio::select! {
+                biased;
+                result = self.check_exclusion(lock, ttl, suspensions) => result,
+                result = self.hold(lock, writes) => result,
+            }
         };
         let failure = match random::below(4) {
             0 => match answer(self.client.try_lock_with(NAME, options.value(value.clone())).await)?
@@ -66,6 +73,20 @@ impl Holder<'_> {
             LockError::Database(error) => answer::<()>(Err(error)).map(|_| false),
             failure => Err(failure.into()),
         }
+    }
+
+    /// A lock that its client reports as held has no later holder, unless clocks were wrong by more than a tenth of its
+    /// time to live, or the machine was suspended. Returns only with a violation.
+    async fn check_exclusion(&self, lock: &Lock, ttl: Duration, suspensions: u64) -> Result<bool> {
+        while lock.is_held()
+            && clock_errors::total() <= ttl / 10
+            && self.ledger.own_suspensions() == suspensions
+        {
+            let (own, newest) = (lock.token(), self.ledger.newest_token());
+            ensure!(newest == Some(own), "{own} is held, although {newest:?} has the lock");
+            sleep(CHECK_INTERVAL).await;
+        }
+        std::future::pending().await
     }
 
     async fn hold(&self, lock: &Lock, writes: u64) -> Result<bool> {

@@ -1,5 +1,4 @@
-//! What the holders of the lock and its observers have learned, checked as it arrives. Only versions count: that a client
-//! believes to hold the lock is no promise.
+//! What the holders of the lock and its observers have learned, checked as it arrives.
 
 use crate::journal;
 use anyhow::{Result, ensure};
@@ -25,11 +24,17 @@ pub struct Ledger {
     /// The tokens of the holders that have not begun to release the lock.
     pub in_use: RefCell<BTreeSet<Version>>,
     pub last_holder: Cell<Option<Machine>>,
+    /// How often each holder was suspended, which its clock does not count.
+    pub suspensions: RefCell<BTreeMap<&'static str, u64>>,
 }
 
 impl Ledger {
     pub fn newest_token(&self) -> Option<Version> {
         self.holders.borrow().keys().next_back().copied()
+    }
+
+    pub fn own_suspensions(&self) -> u64 {
+        self.suspensions.borrow().get(Machine::current().name()).copied().unwrap_or(0)
     }
 
     pub fn add_holder(&self, token: Version, value: Bytes) -> Result<()> {

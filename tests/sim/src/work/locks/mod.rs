@@ -39,7 +39,7 @@ async fn compete(scene: &'static Scene, ledger: &'static Ledger) -> Result<()> {
         if let Some(holder) = ledger.last_holder.get()
             && !scene.faults_end.is_cancelled()
         {
-            interrupt(holder).await;
+            interrupt(holder, ledger).await;
         }
     }
     while machines.iter().any(|machine| machine.is_running()) {
@@ -48,12 +48,15 @@ async fn compete(scene: &'static Scene, ledger: &'static Ledger) -> Result<()> {
     scene.eventually("renewals keep a lock", async || outlast_ttl(scene).await).await
 }
 
-async fn interrupt(holder: Machine) {
+async fn interrupt(holder: Machine, ledger: &Ledger) {
     let (what, interrupt): (_, fn(Machine)) = match random::below(3) {
         0 => ("killed", Machine::kill),
         1 => ("paused", Machine::pause),
         // Its clock does not count the time, so only the database can tell it that the lock is lost.
-        _ => ("suspended", Machine::suspend),
+        _ => {
+            *ledger.suspensions.borrow_mut().entry(holder.name()).or_default() += 1;
+            ("suspended", Machine::suspend)
+        }
     };
     journal::record(NAME, format_args!("{holder} is {what}"));
     journal::reached(&format!("locks: a holder was {what}"));
