@@ -34,6 +34,7 @@ struct StatusJson {
     /// Empty if no region is preferred.
     leader_region: String,
     leader_region_notes: Vec<String>,
+    slow_disks: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -76,6 +77,7 @@ impl StatusJson {
             misplaced_blocked: status.misplaced_ranges_blocked,
             leader_region: status.leader_region.clone(),
             leader_region_notes: status.leader_region_notes.clone(),
+            slow_disks: status.slow_disks.clone(),
             operators: status.operators.iter().map(operator).collect(),
             pending: status
                 .pending
@@ -131,6 +133,9 @@ fn text(json: &StatusJson, status: &ClusterStatusResponse) -> String {
         });
         parts.push(format!("\n{}", output::table(&["RANGE", "OPERATOR", "REASON"], rows)));
     }
+    if !json.slow_disks.is_empty() {
+        parts.push(format!("\nSLOW DISKS\n{}", json.slow_disks.join("\n")));
+    }
     if !json.damage.is_empty() {
         parts.push(format!("\nDAMAGE\n{}", json.damage.join("\n")));
     }
@@ -176,6 +181,8 @@ mod tests {
             misplaced_ranges_blocked: 1,
             leader_region: "r".into(),
             leader_region_notes: vec!["n".into()],
+            slow_disks: vec!["s".into()],
+            time_ahead_ms: 0,
         };
         let json = StatusJson::new(&status);
         assert_eq!(
@@ -187,7 +194,7 @@ mod tests {
                 r#""operators":[{"range_id":1,"description":"w","reason":"y","what":"w","why":"y"}],"#,
                 r#""pending":[{"reason":"too few nodes","why":"too few nodes"}],"damage":["d"],"#,
                 r#""power_failures":["p"],"misplaced":2,"misplaced_blocked":1,"#,
-                r#""leader_region":"r","leader_region_notes":["n"]}"#
+                r#""leader_region":"r","leader_region_notes":["n"],"slow_disks":["s"]}"#
             )
         );
         let text = text(&json, &status);

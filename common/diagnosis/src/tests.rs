@@ -178,6 +178,8 @@ fn each_fault_is_found_by_its_rule_only() {
         ("logged_error", |it| it.report("g1").last_error = Some("a thread panicked".into())),
         ("clock", |it| it.report("p2").clock_ms += 6000),
         ("clock", |it| it.report("p2").clock_ms -= 6000),
+        ("cluster_time", |it| it.facts().status.time_ahead_ms = 61_000),
+        ("disk_slow", |it| it.facts().status.slow_disks.push("the disk of node 1".into())),
         ("leader_region", |it| it.facts().status.leader_region_notes.push("east leads".into())),
         ("setting", |it| {
             it.facts().settings.push(ConfigEntry { warning: "even".into(), ..Default::default() })

@@ -15,6 +15,7 @@ pub mod pacer;
 pub mod planted;
 pub mod random;
 pub mod range;
+pub mod slow_disk;
 pub mod text;
 pub mod tier;
 pub mod timestamp;

@@ -106,7 +106,7 @@ async fn run(core: Arc<Core>, mut rounds: Rounds, mut queue: mpsc::Receiver<Call
             continue;
         }
         ROUNDS.inc();
-        let limit = core.tuning.election_timeout_max;
+        let limit = core.tuning.election_timeout_max + core.disk_delay();
         let result = tokio::time::timeout(limit, rounds.next(&core)).await;
         let result = result.unwrap_or(Err(LeadershipError::Timeout));
         if result == Err(LeadershipError::Timeout) {

@@ -43,6 +43,8 @@ pub(super) struct Core {
     pub(super) newest_vote: NewestVote,
     /// A handover is in it while it runs, and proposals wait until it is empty: a candidate needs the whole log.
     pub(super) handovers: TaskTracker,
+    /// Not empty while this member runs an election that waits for slow disks.
+    pub(super) slow_elections: TaskTracker,
     /// The calls that wait for openraft. Closed once shutdown has begun.
     calls: TaskTracker,
     started: Instant,
@@ -72,6 +74,7 @@ impl Core {
             network,
             tuning,
             newest_vote,
+            slow_elections: TaskTracker::new(),
             calls: TaskTracker::new(),
             started: Instant::now(),
             leader_contact: Mutex::default(),
@@ -209,13 +212,17 @@ impl Core {
             (metrics.state == ServerState::Leader, metrics.millis_since_quorum_ack)
         };
         if is_leader {
+            let limit = self.tuning.election_timeout_max + self.disk_delay();
             return !self.network.watchdog.is_stalled()
-                && since_quorum.is_some_and(|ms| {
-                    Duration::from_millis(ms) < self.tuning.election_timeout_max
-                });
+                && since_quorum.is_some_and(|ms| Duration::from_millis(ms) < limit);
         }
         let message_at = self.leader_contact.lock().message_at;
         message_at.is_some_and(|message_at| message_at.elapsed() < self.tuning.election_timeout_max)
+    }
+
+    /// True while this member's election waits for slow disks, so that other members must not begin another one.
+    pub(super) fn is_in_slow_election(&self) -> bool {
+        !self.slow_elections.is_empty() && !self.network.watchdog.is_stalled()
     }
 
     /// The time of the last contact with a leader, or with a candidate that may become one.

@@ -14,7 +14,7 @@ use super::state_machine::{OpenError, StateMachine};
 use super::store::{Store, StoreOptions};
 use super::tuning::{MEMBERS_MAX, Tuning};
 use super::types::Raft;
-use super::{folder_check, formation, metadata_sync, pre_vote};
+use super::{folder_check, formation, metadata_sync, pre_vote, slow_disks, watchdog};
 use crate::state::{Command, Response, State, StoreId};
 use openraft::error::Fatal;
 use parking_lot::Mutex;
@@ -113,6 +113,7 @@ impl Consensus {
             Arc::clone(&own),
             security,
             FolderCheck::open(&data_dir, folder_check).await?,
+            Arc::clone(&store.write_times),
         );
         let newest_vote = NewestVote::default();
         let log = LogStore::new(store.clone(), id, newest_vote.clone());
@@ -140,7 +141,8 @@ impl Consensus {
         tasks.run(report_failure(Arc::clone(&core)));
         tasks.run(persist_levels(Arc::clone(&core)));
         let watched = Arc::clone(&core);
-        tasks.run(async move { watched.network.watchdog.run(&watched.raft).await });
+        tasks.run(async move { watchdog::run(&watched).await });
+        tasks.run(slow_disks::run(Arc::clone(&core)));
         let membership_change = tokio::sync::Mutex::new(());
         let stopped = Mutex::new(false);
         Arc::new(Self { core, wall, confirmer, leadership, tasks, membership_change, stopped })
@@ -172,7 +174,7 @@ impl Consensus {
 
     /// Executes a command through the quorum. Check `State::would_change` first: a command without effect still takes a
     /// log entry.
-    /// An error tells whether the command may still take effect.
+    /// An error tells whether the command may still take effect. Slow disks extend the deadline.
     pub async fn propose(
         &self,
         command: Command,
@@ -191,9 +193,9 @@ impl Consensus {
     }
 
     /// Confirms that this member leads at some moment after the call, and that `read` now returns everything that any
-    /// caller received as an answer before the call. Callers share quorum rounds.
+    /// caller received as an answer before the call. Callers share quorum rounds. Slow disks extend the deadline.
     pub async fn confirm_leadership(&self, deadline: Instant) -> Result<Term, LeadershipError> {
-        self.confirmer.confirm(deadline).await
+        self.confirmer.confirm(deadline + self.core.disk_delay()).await
     }
 
     /// As [`Self::confirm_leadership`], and then waits until no earlier leader hands out timestamps under its lease.
@@ -201,6 +203,7 @@ impl Consensus {
         &self,
         deadline: Instant,
     ) -> Result<Term, LeadershipError> {
+        let deadline = deadline + self.core.disk_delay();
         let term = self.confirmer.confirm(deadline).await?;
         self.confirmer.outwait_leases(deadline).await?;
         Ok(term)

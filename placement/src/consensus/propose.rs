@@ -18,7 +18,7 @@ pub(super) async fn propose(
     handed_over.map_err(|_| ProposeError::NotLeader { address: None })?;
     let call = core.begin_call().map_err(|_| ProposeError::Stopped)?;
     let logged = LoggedCommand::new(core.own.levels().active(), command);
-    let raft = core.raft.clone();
+    let (raft, deadline) = (core.raft.clone(), deadline + core.disk_delay());
     // The task outlives a cancelled caller, so that shutdown waits for the write, and openraft can deliver its answer.
     let writing = tokio::spawn(async move {
         let _call = call;

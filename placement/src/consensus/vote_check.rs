@@ -213,7 +213,7 @@ fn confirms(response: &wire::VoteCheckResponse, vote: &Vote) -> bool {
 }
 
 /// True if `members` are a majority of every configuration. While members change there are two.
-fn is_majority(membership: &Membership, members: &BTreeSet<PlacementId>) -> bool {
+pub(super) fn is_majority(membership: &Membership, members: &BTreeSet<PlacementId>) -> bool {
     let mut configurations = membership.get_joint_config().iter();
     configurations.all(|voters| voters.intersection(members).count() * 2 > voters.len())
 }

@@ -4,51 +4,71 @@
 //! Invariant: time counts in checks, not by a clock, so a process that is paused or gets no processor does not take
 //! itself for stalled.
 
+use super::core::Core;
 use super::types::Raft;
 use parking_lot::Mutex;
+use rangedb_types::slow_disk::STALL_MAX;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// After this time without progress, the member sends no messages of openraft, so that the others elect a leader …
-const SILENT_AFTER: Duration = Duration::from_millis(1500);
-/// … and after this time it is not ready.
-const NOT_READY_AFTER: Duration = Duration::from_secs(3);
+/// After this time without progress, the member sends no messages of openraft, so that the others elect a leader. If
+/// their disks are slow too, it waits longer. After [`STALL_MAX`] it is also not ready.
+const SILENT_AFTER_MIN: Duration = Duration::from_millis(1500);
 
-/// For how long this member has made no progress.
+#[derive(Clone, Copy, Default)]
+struct Stall {
+    /// For how long this member has made no progress.
+    length: Duration,
+    is_silent: bool,
+}
+
 #[derive(Default)]
-pub(super) struct Watchdog(Mutex<Duration>);
+pub(super) struct Watchdog(Mutex<Stall>);
 
 impl Watchdog {
+    /// True if the member has made no progress for at least one check.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.0.lock().length.is_zero()
+    }
+
     /// True if the member must neither lead nor campaign.
     pub(super) fn is_stalled(&self) -> bool {
-        *self.0.lock() >= SILENT_AFTER
+        self.0.lock().is_silent
     }
 
     pub(super) fn is_stalled_for_long(&self) -> bool {
-        *self.0.lock() >= NOT_READY_AFTER
+        self.0.lock().length >= STALL_MAX
     }
 
-    /// Never returns.
-    pub(super) async fn run(&self, raft: &Raft) {
-        loop {
-            let mut progress = std::pin::pin!(progress(raft));
-            while timeout(CHECK_INTERVAL, &mut progress).await.is_err() {
-                let was_stalled = self.is_stalled();
-                *self.0.lock() += CHECK_INTERVAL;
-                if self.is_stalled() && !was_stalled {
-                    tracing::info!(
-                        "consensus makes no progress; this member does not lead until it does"
-                    );
-                }
-            }
-            let length = std::mem::take(&mut *self.0.lock());
-            if length >= SILENT_AFTER {
-                tracing::info!(seconds = length.as_secs(), "consensus continues");
-            }
-            sleep(CHECK_INTERVAL).await;
+    fn set(&self, stall: Stall) {
+        let before = std::mem::replace(&mut *self.0.lock(), stall);
+        if stall.is_silent && !before.is_silent {
+            tracing::info!("consensus makes no progress; this member does not lead until it does");
+        } else if before.is_silent && !stall.is_silent {
+            tracing::info!(seconds = before.length.as_secs(), "consensus continues");
         }
+    }
+}
+
+/// Never returns.
+pub(super) async fn run(core: &Core) {
+    let (watchdog, times) = (&core.network.watchdog, &core.network.write_times);
+    loop {
+        let mut progress = std::pin::pin!(progress(&core.raft));
+        let (mut length, mut written) = (Duration::ZERO, times.total());
+        while timeout(CHECK_INTERVAL, &mut progress).await.is_err() {
+            // The core answers only after all earlier writes. Each one that ends is progress, unless it took clearly
+            // longer than those of the other members.
+            let (before, tolerated) = (written, core.tolerated_stall());
+            written = times.total();
+            let excused = written.saturating_sub(before).min(tolerated);
+            length = (length + CHECK_INTERVAL).saturating_sub(excused);
+            watchdog.set(Stall { length, is_silent: length >= SILENT_AFTER_MIN.max(tolerated) });
+        }
+        watchdog.set(Stall::default());
+        sleep(CHECK_INTERVAL).await;
     }
 }
 

@@ -12,9 +12,12 @@
 //! Invariants: a promise is never shortened, and an epoch that was found to be over is never extended. All messages that
 //! arrive in one epoch come from one stream, so no notice between them is missing.
 
+mod blocking;
+
 use crate::options::{LEASE_PROMISE_MAX, ReplicaOptions};
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1::{SupportGrant, SupportHeader};
+use rangedb_types::slow_disk::STALL_MAX;
 use rangedb_types::{MonotonicTime, NodeId};
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -106,6 +109,8 @@ struct Peer {
     support: Option<Arc<Support>>,
     /// The newest round that it has returned, and when that arrived.
     granted: Option<(u64, MonotonicTime)>,
+    /// The blocked time in its last frame, and when that arrived.
+    blocked: Option<(Duration, MonotonicTime)>,
 }
 
 impl Peer {
@@ -154,6 +159,8 @@ struct State {
     /// The time at which the newest round began, in microseconds; 0 before the first one.
     round: u64,
     last_epoch: u64,
+    /// The longest time in the last seconds for which a Raft thread of this node was blocked.
+    blocked: Duration,
     peers: BTreeMap<NodeId, Peer>,
 }
 
@@ -205,6 +212,7 @@ impl SupportTable {
             round: state.round,
             election_timeout_ms: u32::try_from(timeout_ms).unwrap_or(u32::MAX),
             grant,
+            blocked_ms: u32::try_from(state.blocked.as_millis()).unwrap_or(u32::MAX),
         }
     }
 
@@ -215,8 +223,9 @@ impl SupportTable {
         header: &SupportHeader,
         now: MonotonicTime,
     ) -> ReceivedFrame {
-        let State { round, last_epoch, peers } = &mut *self.state.lock();
+        let State { round, last_epoch, peers, .. } = &mut *self.state.lock();
         let peer = peers.entry(from).or_default();
+        peer.blocked = Some((Duration::from_millis(header.blocked_ms.into()).min(STALL_MAX), now));
         let (known_stream, known_process, known_round) = peer.requested;
         let is_same_stream = (known_stream, known_process) == (stream, header.process_id);
         if !is_same_stream {

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Heartbeats pause after this time without progress, or after one and a half election timeouts if that is longer.
-/// After twice the time, the node is stalled: the other nodes have noticed the pause by then.
+/// While the other nodes are slow too, they pause later. After twice the time, the node is stalled in any case.
 const PAUSE_AFTER_MIN: Duration = Duration::from_millis(1500);
 /// Pause between two rounds of transfers, each of which visits every range.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(1);
@@ -86,13 +86,15 @@ pub struct Watchdog {
 
 impl Periodic for Watchdog {
     async fn round(&mut self) {
-        let pause_after = PAUSE_AFTER_MIN.max(self.store.election_timeout() * 3 / 2);
-        self.record_progress(pause_after);
+        let earliest = PAUSE_AFTER_MIN.max(self.store.election_timeout() * 3 / 2);
         let is_log_full = self.log.is_waiting_for_space();
+        let pause_after =
+            if is_log_full { earliest } else { earliest.max(self.store.tolerated_stall()) };
+        self.record_progress(pause_after);
         let counts = |it: &Stall| !(is_log_full && matches!(it.thread, WatchedThread::Raft(_)));
         let longest = self.history.stalls(pause_after).filter(counts).max_by_key(|it| it.length);
         self.outbox.set_heartbeats_paused(is_log_full || longest.is_some());
-        let stall = longest.filter(|stall| stall.length >= 2 * pause_after);
+        let stall = longest.filter(|stall| stall.length >= 2 * earliest);
         self.publish(stall);
         self.until_transfer = self.until_transfer.saturating_sub(CHECK_INTERVAL);
         if stall.is_some() && self.until_transfer.is_zero() {

@@ -16,6 +16,9 @@ impl Diagnoses<'_> {
         self.add_sentences(Critical, "damage_unrepairable", &lasting, remedy);
         let remedy = "check the disks of these nodes; docs/operate/troubleshooting.md says what is repaired automatically";
         self.add_sentences(Warning, "damage", &other, remedy);
+        let remedy = "stop other work on these disks, or replace them: add a node and drain this one, or for a server \
+            run `admin servers remove`. Both also work while the disk hangs";
+        self.add_sentences(Warning, "disk_slow", &status.slow_disks, remedy);
 
         let (waiting, losses): (Vec<_>, Vec<_>) =
             status.power_failures.iter().cloned().partition(|it| it.starts_with("waiting: "));

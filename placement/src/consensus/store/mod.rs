@@ -12,6 +12,7 @@ mod btree;
 mod rocks;
 
 use super::types::{LogId, StorageError};
+use super::write_times::WriteTimes;
 use crate::consensus::engine::Engine;
 use crate::state::{BrokenInvariant, StoreId, UnsupportedCommand};
 use openraft::{AnyError, StorageIOError};
@@ -175,6 +176,7 @@ pub trait Database: Send + Sync {
 #[derive(Clone)]
 pub(super) struct Store {
     db: Arc<dyn Database>,
+    pub(super) write_times: Arc<WriteTimes>,
 }
 
 impl Store {
@@ -193,7 +195,7 @@ impl Store {
             Some(supplied) => supplied.into(),
             None => open_on_disk(path, options, had_cluster)?,
         };
-        let store = Self { db };
+        let store = Self { db, write_times: Arc::default() };
         match store.get::<Owner>(OWNER)? {
             Some(owner) if owner.store_id != store_id => {
                 Err(StoreError::Foreign { path: path.display().to_string(), found: owner.store_id })
@@ -224,7 +226,15 @@ impl Store {
     /// Writes a batch and syncs it. Blocks on the disk; while that is full, it waits for free space
     /// (`docs/internals/disk-states.md`).
     pub(super) fn write(&self, batch: Batch) -> Result<(), StoreError> {
-        Ok(self.db.write(&batch.changes)?)
+        Ok(self.write_times.measure(|| self.db.write(&batch.changes))?)
+    }
+
+    /// Makes a synced write that changes nothing.
+    pub(super) fn rewrite_owner(&self) -> Result<(), StoreError> {
+        let Some(owner) = self.get_raw(OWNER)? else { return Ok(()) };
+        let mut batch = Batch::default();
+        batch.put_raw(OWNER, &owner);
+        self.write(batch)
     }
 
     /// Rows of a table from a key on, in key order, until `visit` returns false.

@@ -4,10 +4,13 @@ use super::Replica;
 use super::binding::Binding;
 use super::rejoining::Rejoining;
 use crate::options::LEASE_PROMISE_MAX;
-use raft::CAMPAIGN_TRANSFER;
 use raft::eraftpb::{Message, MessageType};
+use raft::{CAMPAIGN_TRANSFER, StateRole};
 use rangedb_raft_log::LogPosition;
-use rangedb_types::{MonotonicTime, invariant};
+use rangedb_types::{MonotonicTime, ReplicaRole, invariant};
+
+/// An election timeout grows by this many syncs: the candidate's, a voter's, and one that the voter has in progress.
+const SYNCS_PER_ELECTION: u32 = 3;
 
 /// State that restricts the votes and campaigns of this replica.
 ///
@@ -31,6 +34,8 @@ pub(super) struct ElectionState {
     pub lost_entries: Option<LogPosition>,
     /// Set while a power failure may have cost the replica entries that it had acknowledged without a sync.
     pub rejoining: Option<Rejoining>,
+    /// When the election timer last advanced.
+    timer_advanced: MonotonicTime,
 }
 
 impl ElectionState {
@@ -44,6 +49,7 @@ impl ElectionState {
             last_leader_contact: now,
             lost_entries: None,
             rejoining: None,
+            timer_advanced: now,
         }
     }
 }
@@ -98,6 +104,33 @@ impl Replica {
             && message.term >= self.term()
             && message.context != CAMPAIGN_TRANSFER
             && self.elections.binding.is_some()
+    }
+
+    /// By how many ticks the election timer advances at this tick: by one, unless a majority has slow disks
+    /// (`docs/internals/slow-disks.md`).
+    pub(super) fn take_timer_ticks(&mut self, now: MonotonicTime) -> u32 {
+        let voters = self.descriptor.replicas.iter().filter(|it| it.role != ReplicaRole::Learner);
+        let needed = voters.clone().count() / 2;
+        let others = voters.filter(|it| it.replica_id != self.replica_id).map(|it| it.node_id);
+        let blocked = self.support.blocked_time_with(others, needed, now);
+        let ticks = if blocked.is_zero() {
+            1
+        } else {
+            let timeout = self.options.election_timeout();
+            let slow_timeout = timeout + blocked * SYNCS_PER_ELECTION;
+            let tick = self.options.tick.mul_f64(slow_timeout.div_duration_f64(timeout));
+            // A thread that syncs all the time ticks once per sync. Only a campaign makes up for that: followers keep
+            // the gaps between their turns.
+            let is_campaigning =
+                matches!(self.node.raft.state, StateRole::PreCandidate | StateRole::Candidate);
+            let ticks_max = if is_campaigning { SYNCS_PER_ELECTION } else { 1 };
+            let passed = now.since(self.elections.timer_advanced);
+            (1..=ticks_max).rev().find(|ticks| tick * *ticks <= passed).unwrap_or(0)
+        };
+        if ticks > 0 {
+            self.elections.timer_advanced = now;
+        }
+        ticks
     }
 
     /// True if the next tick has to be skipped, because it would start an election.

@@ -235,9 +235,12 @@ impl Replica {
             return;
         }
         if self.is_leader() {
-            self.tick_leader(now);
-        } else if !self.must_not_campaign(now) {
-            self.node.tick();
+            return self.tick_leader(now);
+        }
+        for _ in 0..self.take_timer_ticks(now) {
+            if !self.must_not_campaign(now) {
+                self.node.tick();
+            }
         }
     }
 

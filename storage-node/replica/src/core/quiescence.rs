@@ -90,10 +90,16 @@ impl Replica {
                 self.keep_in_contact(member.replica_id, self.quiescence.active_ticks == 1);
             }
         }
+        let timer_advances = self.take_timer_ticks(now) > 0;
         if self.quiescence.active_ticks > TICKS_WITHOUT_HEARTBEATS {
+            // Heartbeats keep their pace while the check of the quorum waits for slow disks.
+            let elapsed = &mut self.node.raft.election_elapsed;
+            *elapsed = elapsed.saturating_sub(usize::from(!timer_advances));
             self.node.tick();
         }
-        self.limit_leader_transfer();
+        if timer_advances {
+            self.limit_leader_transfer();
+        }
         self.decline_impossible_snapshot_requests();
     }
 

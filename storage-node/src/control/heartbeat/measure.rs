@@ -29,6 +29,8 @@ pub struct Meter {
     disk_capacity: u64,
     previous: Mutex<HashMap<RangeId, Reading>>,
     disk_sync: Mutex<SyncDurations>,
+    /// When the probe began that has not ended yet.
+    probe_began: Mutex<Option<Instant>>,
 }
 
 /// The counters of a range at one measurement.
@@ -128,6 +130,7 @@ impl Meter {
             disk_capacity,
             previous: Mutex::default(),
             disk_sync: Mutex::default(),
+            probe_began: Mutex::default(),
         }
     }
 
@@ -181,9 +184,18 @@ impl Meter {
         measurements.collect()
     }
 
+    /// For how long the disk has not answered the probe, if it hangs. On an idle node nothing else shows that.
+    pub(super) fn hung_for(&self) -> Option<Duration> {
+        let began = *self.probe_began.lock();
+        began.map(|at| at.elapsed()).filter(|time| *time >= rangedb_types::slow_disk::STALL_MAX)
+    }
+
     /// The duration of a synced write: that of the Raft log or of a probe, whichever is longer.
     fn measure_sync_duration(&self) -> Duration {
-        let probe = match probe(&self.path) {
+        *self.probe_began.lock() = Some(Instant::now());
+        let probed = probe(&self.path);
+        *self.probe_began.lock() = None;
+        let probe = match probed {
             Ok(time) => time,
             Err(error) => {
                 tracing::warn!(%error, "the disk cannot be probed");
