@@ -2,6 +2,7 @@
 //!
 //! Every round starts from the present state and view. A skipped round or a change of leader therefore only costs time.
 
+use super::drains::Drains;
 use super::plan_scope::{FullPlan, Outcome, PlanInputs, PlanScope, Scope};
 use super::state::LeaderState;
 use crate::consensus::{LeadershipError, ProposeError};
@@ -56,6 +57,7 @@ struct ControlLoop<'a> {
     /// How long the plan of the last round took.
     plan_duration: Duration,
     scope: PlanScope,
+    drains: Drains,
     last_rejection: Mutex<Option<String>>,
 }
 
@@ -67,6 +69,7 @@ pub(super) async fn run(leader: &Arc<LeaderState>) {
         confirmed_at: Instant::now(),
         plan_duration: Duration::ZERO,
         scope: PlanScope::default(),
+        drains: Drains::default(),
         last_rejection: Mutex::default(),
     };
     let mut revisions = leader.consensus.revisions();
@@ -277,18 +280,16 @@ impl ControlLoop<'_> {
         Ok(())
     }
 
-    /// Marks draining nodes as drained once neither the range map nor the node itself has any of its replicas.
-    async fn mark_drained(&self) -> Result<(), LeadershipLost> {
-        let drained: Vec<NodeId> = self.leader.with_state(|state, view, _| {
+    /// Marks draining nodes as drained once the range map has none of their replicas, and [`Drains`] agrees.
+    async fn mark_drained(&mut self) -> Result<(), LeadershipLost> {
+        let drained: Vec<NodeId> = self.leader.with_state(|state, view, now| {
             let draining = state.nodes().filter(|node| node.state == NodeState::Draining);
-            let empty = draining.filter(|node| {
-                view.has_full_report(node.node_id) && view.stats(node.node_id).replicas == 0
-            });
             let everything = Span::all();
-            empty
+            let unmapped = draining
                 .map(|node| node.node_id)
-                .filter(|node_id| view.count_replicas_on(state, &everything, *node_id) == 0)
-                .collect()
+                .filter(|node_id| view.count_replicas_on(state, &everything, *node_id) == 0);
+            let report = |id| (id, view.has_full_report(id).then(|| view.stats(id)));
+            self.drains.finished(unmapped.map(report), now)
         });
         for node_id in drained {
             let command = Command::SetNodeState { node_id, state: NodeState::Drained };
