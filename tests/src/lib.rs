@@ -30,6 +30,7 @@ pub mod server;
 pub mod small_disk;
 pub mod speed;
 pub mod spread;
+pub mod sync_delays;
 pub mod usage;
 pub mod wait;
 pub mod workload;

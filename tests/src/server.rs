@@ -22,6 +22,8 @@ pub struct Server {
     pub http_listen: Option<String>,
     /// The flags besides the addresses, separated by spaces.
     pub flags: String,
+    /// Further variables of its environment.
+    pub environment: Vec<(String, String)>,
     folder: PathBuf,
     child: Option<Child>,
     /// The length of the log before the last start.
@@ -35,6 +37,7 @@ impl Server {
             client: ports::free_address()?,
             http_listen: Some(ports::free_address()?),
             flags: flags.to_owned(),
+            environment: Vec::new(),
             folder: folder.to_owned(),
             child: None,
             old_log_bytes: 0,
@@ -75,6 +78,7 @@ impl Server {
         let mut words = vec![format!("--chdir={}", self.folder.display()), program];
         words.extend(line.split_whitespace().map(str::to_owned));
         let environment = ENVIRONMENT.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let environment = [&environment[..], &self.environment].concat();
         self.child =
             Some(Child::spawn_in("/usr/bin/env", &words, &environment, None, &self.log_file())?);
         Ok(())
