@@ -11,6 +11,7 @@ from random_queries import COMPARISONS, Generator, Query, literal
 FORMS = [
     *(rf" \{operator} " for operator in "+-*/%"),
     *(rf"\b{name}\(" for name in ["coalesce", "round", "abs", "lower", "upper", "length", "substr", "ANY"]),
+    *[r"\bnullif\(", r"\bifnull\("],
     *(f"AS {name}" for name in ["INTEGER", "REAL", "NUMERIC", "TEXT"]),
     *["CASE WHEN", "CASE (?!WHEN)", "ILIKE", "IN tags", r"\) c\d", "SELECT DISTINCT", r"count\(DISTINCT", "HAVING"],
     *["OFFSET", "NULLS FIRST", "NULLS LAST", "ORDER BY (?!.*LIMIT)"],
@@ -172,6 +173,8 @@ class ExpressionGenerator(Generator):
 
         return self.one_of(
             lambda: form("coalesce({}, {}, {})", result(), result(), constant()),
+            lambda: form("nullif({}, {})", result(), self.one_of(result, constant)),
+            lambda: form("ifnull({}, {})", result(), constant()),
             lambda: form("CASE WHEN {} THEN {} ELSE {} END", self.truth(depth - 1), result(), constant()),
             lambda: form("CASE {} % 3 {} {} END", self.number(0), branch(), branch()),
         )

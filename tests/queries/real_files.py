@@ -55,6 +55,9 @@ SELECT name, length(name) FROM "airports/" ORDER BY length(name) DESC, name LIMI
 SELECT city, state, count(*) FROM "airports/" GROUP BY city, state HAVING count(*) >= 5 ORDER BY city, state;
 SELECT count(*), count(age), avg(age) FROM "riots/";
 SELECT neighborhood, coalesce(age, -1) FROM "riots/" WHERE age IS NULL;
+SELECT count(*) AS weather FROM "weather/" GROUP BY weather ORDER BY weather DESC;
+SELECT max(price) symbol FROM "stocks/" GROUP BY symbol HAVING symbol > 'B' ORDER BY 1;
+SELECT avg(NULLIF(precipitation, 0)), count(nullif(weather, 'sun')) FROM "weather/";
 SELECT age FROM "riots/" ORDER BY age NULLS LAST
 """
 

@@ -62,22 +62,29 @@ impl<'q> Collector<'q> {
     /// # Errors
     /// `RowTooLarge`.
     pub fn add(&mut self, key: &[u8], value: &[u8], version: u64) -> Result<Progress, ResultError> {
+        let input = self.query.input(key, value, version);
+        let fields = self.query.fields.paths().len();
+        self.types.add_row(&input.fields, fields);
+        let progress = self.evaluate(&input);
+        self.types.add_cuts(input.cut.get(), fields);
+        progress
+    }
+
+    fn evaluate(&mut self, input: &Input<'_>) -> Result<Progress, ResultError> {
         let query = self.query;
-        let input = query.input(key, value, version);
-        self.types.add_row(&input.fields, query.fields.paths().len());
-        if query.filter.holds(&input) != Some(true) {
+        if query.filter.holds(input) != Some(true) {
             return Ok(Progress::Taken);
         }
         let progress = match &query.shape {
-            Shape::Rows { cells, order } if order.is_empty() => self.list(&input, cells)?,
+            Shape::Rows { cells, order } if order.is_empty() => self.list(input, cells)?,
             Shape::Rows { cells, order } => {
-                write_sort_key(&input, order, &mut self.key)?;
+                write_sort_key(input, order, &mut self.key)?;
                 if query.paging.has_passed(&self.key) {
                     return Ok(Progress::Taken);
                 }
-                self.sort(&input, cells)?
+                self.sort(input, cells)?
             }
-            Shape::Groups { by, aggregates, .. } => self.group(&input, by, aggregates)?,
+            Shape::Groups { by, aggregates, .. } => self.group(input, by, aggregates)?,
         };
         self.matched += u64::from(progress != Progress::Full);
         Ok(progress)
@@ -92,9 +99,7 @@ impl<'q> Collector<'q> {
     /// The bytes for [`FieldTypes::add_page`].
     #[must_use]
     pub fn field_types(&self) -> Vec<u8> {
-        let mut bytes = self.types.bytes.clone();
-        bytes.resize(self.query.fields.paths().len(), 0);
-        bytes
+        self.types.to_page(self.query.fields.paths().len())
     }
 
     /// The bytes for [`Merger::add`](crate::Merger::add).

@@ -4,6 +4,7 @@
 use crate::fields::{Fields, Row};
 use crate::json;
 use crate::like::Pattern;
+use crate::limits::FIELDS_MAX;
 use crate::number::Number;
 use crate::scalar::{OPERANDS_MAX, Scalar};
 use crate::value::Value;
@@ -21,6 +22,28 @@ pub enum Source {
     Field(usize),
 }
 
+/// A set of the fields from which a value can come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Origins(u128);
+
+impl Origins {
+    pub const NONE: Self = Self(0);
+    /// `_key`, `_version` or a constant.
+    pub const OTHER: Self = Self(1 << FIELDS_MAX);
+
+    pub const fn of_field(field: usize) -> Self {
+        Self(1 << field)
+    }
+
+    pub const fn with(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    pub const fn has_any(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+}
+
 /// A row or a group as an expression sees it.
 pub struct Input<'a> {
     pub key: &'a [u8],
@@ -32,13 +55,24 @@ pub struct Input<'a> {
     pub slots: &'a [Value<'a>],
     /// The text that functions and patterns may still read. At 0, the results of expressions are invalid.
     pub text_bytes_left: Cell<usize>,
+    /// For each of `slots`; may be empty.
+    pub slot_origins: &'a [Origins],
+    /// The origins of the texts of which a `CAST` has dropped characters.
+    pub cut: Cell<Origins>,
 }
 
 impl<'a> Input<'a> {
     pub fn of_group(slots: &'a [Value<'a>], text_bytes_left: usize) -> Self {
-        let (fields, text_bytes_left) =
-            (Fields::default().extract(&[]), Cell::new(text_bytes_left));
-        Self { key: &[], version: 0, fields, rounds_unsigned: false, slots, text_bytes_left }
+        Self {
+            key: &[],
+            version: 0,
+            fields: Fields::default().extract(&[]),
+            rounds_unsigned: false,
+            slots,
+            text_bytes_left: Cell::new(text_bytes_left),
+            slot_origins: &[],
+            cut: Cell::default(),
+        }
     }
 
     pub fn value(&self, source: Source) -> Value<'a> {
@@ -143,6 +177,31 @@ impl Expression {
         }
     }
 
+    /// The operands that can become the value of `CASE` or `coalesce`, except for `NULL`.
+    pub fn alternatives(&self) -> impl Iterator<Item = &Self> {
+        let (all, step) = match self {
+            Self::Coalesce(all) => (&all[..], 1),
+            Self::Case(all) => (&all[..], 2),
+            _ => (&[][..], 1),
+        };
+        let results = all.chunks(step).filter_map(<[Self]>::last);
+        results.filter(|it| !matches!(it, Self::Constant(Value::Null)))
+    }
+
+    /// The fields from which the text of this expression can come.
+    pub fn origins(&self, slots: &[Origins]) -> Origins {
+        match self {
+            Self::Source(Source::Field(field)) => Origins::of_field(*field),
+            Self::Slot(slot) => slots.get(*slot).copied().unwrap_or(Origins::OTHER),
+            Self::Call(_, operands) => operands[0].origins(slots),
+            Self::Coalesce(_) | Self::Case(_) => {
+                let computed = self.alternatives().filter(|it| !matches!(it, Self::Constant(_)));
+                computed.map(|it| it.origins(slots)).reduce(Origins::with).unwrap_or(Origins::OTHER)
+            }
+            _ => Origins::OTHER,
+        }
+    }
+
     #[inline]
     pub fn value<'a>(&'a self, input: &Input<'a>) -> Value<'a> {
         match self {
@@ -159,6 +218,9 @@ impl Expression {
                 let mut values = [const { Value::Null }; OPERANDS_MAX];
                 for (value, operand) in values.iter_mut().zip(operands) {
                     *value = operand.charged_value(input)?;
+                }
+                if scalar.drops_characters(&values[0]) {
+                    input.cut.update(|cut| cut.with(self.origins(input.slot_origins)));
                 }
                 scalar.apply(&values[..operands.len()])
             }

@@ -7,8 +7,8 @@ pub const TOKENS_MAX: usize = 1000;
 pub const NESTING_MAX: usize = 32;
 /// The arithmetic operators of a query. With [`NESTING_MAX`] it bounds the recursion of all functions on expressions.
 pub const OPERATORS_MAX: usize = 200;
-/// The copies of expressions that the parser makes for aliases, `BETWEEN`, `IN` and `CASE x WHEN`. They count with their
-/// text, their parameters, and [`TOKEN_BYTES`] for each token.
+/// The copies of expressions that the parser makes for aliases, `nullif`, `BETWEEN`, `IN` and `CASE x WHEN`. They count
+/// with their text, their parameters, and [`TOKEN_BYTES`] for each token.
 pub const COPIED_BYTES_MAX: usize = 512 << 10;
 pub const TOKEN_BYTES: usize = 256;
 /// All parameters together. Every page of every range receives them.

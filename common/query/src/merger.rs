@@ -10,6 +10,7 @@ use crate::framing::take_part;
 use crate::limits::{GROUP_TEXT_BYTES_MAX, GROUPS_MAX, HELD_BYTES_MAX, SORTED_ROWS_MAX};
 use crate::partial::{Groups, OVERHEAD_BYTES, SortedRows};
 use crate::query::{Query, Shape};
+use crate::types::FieldTypes;
 use crate::value::Value;
 use rangedb_types::Timestamp;
 use std::collections::BTreeSet;
@@ -32,6 +33,8 @@ pub struct Merger {
     is_page_cut: bool,
     sorted: SortedRows,
     groups: Groups,
+    /// Has only what the `CAST`s of grouped values have dropped.
+    types: FieldTypes,
 }
 
 impl Merger {
@@ -46,6 +49,7 @@ impl Merger {
             rows_to_skip,
             sorted: SortedRows::default(),
             groups: Groups::default(),
+            types: FieldTypes::default(),
         }
     }
 
@@ -65,6 +69,12 @@ impl Merger {
     #[must_use]
     pub fn held_rows(&self) -> u64 {
         (self.sorted.rows.len() + self.groups.states.len()) as u64
+    }
+
+    /// After [`Self::finish`]: the bytes for [`FieldTypes::add_page`] from the expressions of groups.
+    #[must_use]
+    pub fn field_types(&self) -> Vec<u8> {
+        self.types.to_page(self.query.fields.paths().len())
     }
 
     /// After the last row: the cursor for the rest of the result at this version. `None` unless `LIMIT` was reached.
@@ -169,10 +179,13 @@ impl Merger {
         let (mut sort_key, mut row, mut text_bytes_left) =
             (Vec::new(), Vec::new(), GROUP_TEXT_BYTES_MAX);
         let (mut distinct, mut distinct_bytes) = (BTreeSet::new(), 0);
+        let slot_sources = aggregates.iter().map(|it| &it.of).chain(by);
+        let slot_origins: Vec<_> = slot_sources.map(|it| it.origins(&[])).collect();
         for (position, (group, states)) in groups.into_iter().enumerate() {
             let slots = group_slots(&group, by.len(), aggregates, states);
+            let slots = slots.as_deref().ok_or(ResultError::Malformed)?;
             let input =
-                Input::of_group(slots.as_deref().ok_or(ResultError::Malformed)?, text_bytes_left);
+                Input { slot_origins: &slot_origins, ..Input::of_group(slots, text_bytes_left) };
             if having.holds(&input) == Some(true) {
                 write_sort_key(&input, order, &mut sort_key)?;
                 sort_key.extend_from_slice(&position.to_be_bytes());
@@ -185,6 +198,7 @@ impl Merger {
                 }
             }
             self.check_size(distinct_bytes)?;
+            self.types.add_cuts(input.cut.get(), query.fields.paths().len());
             text_bytes_left = input.text_bytes_left.get();
             if text_bytes_left == 0 {
                 return Err(ResultError::TooMuchText);

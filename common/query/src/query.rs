@@ -29,6 +29,8 @@ pub struct Query {
     pub(crate) offset: u64,
     pub(crate) paging: Paging,
     pub(crate) rounds_unsigned: bool,
+    /// A `CAST` that the parser has evaluated has dropped characters.
+    pub(crate) has_cut_constant: bool,
 }
 
 /// What a query makes of the rows that match.
@@ -107,6 +109,8 @@ impl Query {
             rounds_unsigned: self.rounds_unsigned,
             slots: &[],
             text_bytes_left: Cell::new(usize::MAX),
+            slot_origins: &[],
+            cut: Cell::default(),
         }
     }
 

@@ -38,6 +38,19 @@ impl Scalar {
         matches!(self, Self::Lower | Self::Upper | Self::Substr | Self::Cast(Type::Text))
     }
 
+    /// True for a `CAST` to a number of a text that is more than that number, or has no digits.
+    #[inline]
+    pub fn drops_characters(self, operand: &Value<'_>) -> bool {
+        match (self, operand) {
+            (Self::Cast(target), Value::String(text)) if target != Type::Text => {
+                let text = text.trim_ascii();
+                let mut mantissa = text.iter().take_while(|it| !b"eE".contains(it));
+                leading_number_end(text, target) < text.len() || !mantissa.any(u8::is_ascii_digit)
+            }
+            _ => false,
+        }
+    }
+
     /// `None` is `NULL`.
     pub fn apply(self, operands: &[Value<'_>]) -> Option<Value<'static>> {
         let first = operands.first()?;
@@ -121,8 +134,13 @@ fn cast(value: &Value<'_>, target: Type) -> Option<Value<'static>> {
     })
 }
 
-/// The number with which the text begins, or 0. An integer ends before a point or an exponent.
+/// The number with which the text begins, or 0.
 fn leading_number(text: &[u8], target: Type) -> Number {
+    Number::parse(&text[..leading_number_end(text, target)]).unwrap_or(Number::Integer(0))
+}
+
+/// An integer ends before a point or an exponent.
+fn leading_number_end(text: &[u8], target: Type) -> usize {
     let after_one_of = |bytes: &[u8], at: usize| {
         at + usize::from(text.get(at).is_some_and(|it| bytes.contains(it)))
     };
@@ -136,5 +154,5 @@ fn leading_number(text: &[u8], target: Type) -> Number {
             end = after_digits(exponent);
         }
     }
-    Number::parse(&text[..end]).unwrap_or(Number::Integer(0))
+    end
 }

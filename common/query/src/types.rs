@@ -1,12 +1,13 @@
 //! The types that a field has had in some rows.
 
+use crate::expression::Origins;
 use crate::fields::Row;
 use crate::json::number_end;
 use crate::value::Value;
 
 /// A set of types; empty if the field was always missing. The bits are sent between processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Types(u8);
+pub(crate) struct Types(u16);
 
 impl Types {
     pub const NONE: Self = Self(0);
@@ -15,10 +16,12 @@ impl Types {
     pub const NUMBER: Self = Self(4);
     /// Text such as `"9.4"` or `"9,4"`, but not `"01067"`.
     pub const NUMERIC_TEXT: Self = Self(8);
-    const EMPTY_TEXT: Self = Self(16);
-    const OTHER_TEXT: Self = Self(32);
+    pub const EMPTY_TEXT: Self = Self(16);
+    pub const OTHER_TEXT: Self = Self(32);
     pub const ARRAY: Self = Self(64);
     pub const OBJECT: Self = Self(128);
+    /// Accompanies [`Self::NUMERIC_TEXT`] for text such as `"9,4"`, which `CAST` does not read to its end.
+    pub const WITH_COMMA: Self = Self(256);
     pub const TEXT: Self = Self::NUMERIC_TEXT.with(Self::EMPTY_TEXT).with(Self::OTHER_TEXT);
 
     /// The type of valid JSON.
@@ -30,9 +33,20 @@ impl Types {
             [b'[', ..] => Self::ARRAY,
             [b'{', ..] => Self::OBJECT,
             [b'"', b'"'] => Self::EMPTY_TEXT,
-            [b'"', text @ .., b'"'] if is_numeric(text) => Self::NUMERIC_TEXT,
-            [b'"', ..] => Self::OTHER_TEXT,
+            [b'"', text @ .., b'"'] => Self::of_text(text),
             _ => Self::NUMBER,
+        }
+    }
+
+    fn of_text(text: &[u8]) -> Self {
+        match number_end(text, 0).map(|end| &text[end..]) {
+            Some([]) => Self::NUMERIC_TEXT,
+            Some([b',', digits @ ..])
+                if !digits.is_empty() && digits.iter().all(u8::is_ascii_digit) =>
+            {
+                Self::NUMERIC_TEXT.with(Self::WITH_COMMA)
+            }
+            _ => Self::OTHER_TEXT,
         }
     }
 
@@ -65,6 +79,12 @@ impl Types {
         self.has_any(Self::NUMERIC_TEXT) && !self.has_any(Self::OTHER_TEXT)
     }
 
+    /// True if there are several types besides null.
+    pub fn is_mixed(self) -> bool {
+        let all = [Self::BOOLEAN, Self::NUMBER, Self::TEXT, Self::ARRAY, Self::OBJECT];
+        all.into_iter().filter(|types| self.has_any(*types)).count() > 1
+    }
+
     /// Such as `number or null`.
     pub fn names(self) -> String {
         let names = [
@@ -80,32 +100,59 @@ impl Types {
     }
 }
 
-fn is_numeric(text: &[u8]) -> bool {
-    match number_end(text, 0).map(|end| &text[end..]) {
-        Some([]) => true,
-        Some([b',', digits @ ..]) => !digits.is_empty() && digits.iter().all(u8::is_ascii_digit),
-        _ => false,
-    }
-}
-
-/// The types of the fields of a query in the rows that were examined, as one byte for each field.
+/// What the examined rows have shown of the fields of a query.
+///
+/// | bytes | content |
+/// |---|---|
+/// | one for each field | the low byte of its [`Types`] |
+/// | one for each field | the high byte, and [`CUT`] |
+/// | one | [`CUT`] for text that is no field |
+///
+/// Release 0.2.0 sends only the first part, and ignores the others.
 #[derive(Clone, Debug, Default)]
 pub struct FieldTypes {
-    pub(crate) bytes: Vec<u8>,
+    bytes: Vec<u8>,
     /// Some rows were examined by a node whose release reports no types.
     pub(crate) is_incomplete: bool,
 }
 
+/// A `CAST` to a number has dropped characters.
+const CUT: u8 = 0x80;
+
 impl FieldTypes {
     pub(crate) fn add_row(&mut self, row: &Row<'_>, fields: usize) {
-        self.bytes.resize(fields, 0);
-        for (field, seen) in self.bytes.iter_mut().enumerate() {
-            *seen |= match row.text(field) {
+        self.bytes.resize(2 * fields + 1, 0);
+        for field in 0..fields {
+            let types = match row.text(field) {
                 // `_value` of a value that is not JSON.
-                [] if row.value(field) != Value::Null => Types::OTHER_TEXT.0,
-                json => Types::of_json(json).0,
+                [] if row.value(field) != Value::Null => Types::OTHER_TEXT,
+                json => Types::of_json(json),
             };
+            let [low, high] = types.0.to_le_bytes();
+            self.bytes[field] |= low;
+            self.bytes[fields + field] |= high;
         }
+    }
+
+    /// Notes the origins of texts of which a `CAST` has dropped characters.
+    #[inline]
+    pub(crate) fn add_cuts(&mut self, cut: Origins, fields: usize) {
+        if cut == Origins::NONE {
+            return;
+        }
+        self.bytes.resize(2 * fields + 1, 0);
+        for field in (0..fields).filter(|field| cut.has_any(Origins::of_field(*field))) {
+            self.bytes[fields + field] |= CUT;
+        }
+        if cut.has_any(Origins::OTHER) {
+            self.bytes[2 * fields] |= CUT;
+        }
+    }
+
+    pub(crate) fn to_page(&self, fields: usize) -> Vec<u8> {
+        let mut bytes = self.bytes.clone();
+        bytes.resize(2 * fields + 1, 0);
+        bytes
     }
 
     /// Adds the [`Collector::field_types`](crate::Collector::field_types) of a page.
@@ -117,7 +164,16 @@ impl FieldTypes {
         }
     }
 
-    pub(crate) fn of(&self, field: usize) -> Types {
-        Types(self.bytes.get(field).copied().unwrap_or(0))
+    pub(crate) fn of(&self, field: usize, fields: usize) -> Types {
+        Types(u16::from_le_bytes([self.byte(field), self.byte(fields + field) & !CUT]))
+    }
+
+    /// True if a `CAST` has dropped characters of this field, or with `None` of a text that is no field.
+    pub(crate) fn is_cut(&self, field: Option<usize>, fields: usize) -> bool {
+        self.byte(fields + field.unwrap_or(fields)) & CUT != 0
+    }
+
+    fn byte(&self, at: usize) -> u8 {
+        self.bytes.get(at).copied().unwrap_or(0)
     }
 }

@@ -43,7 +43,9 @@ impl QueryReader {
         if query.is_explain() || is_empty {
             return Vec::new();
         }
-        let mut notices = Notices::new(&query, report.field_types.clone(), report.rows_examined);
+        let mut types = report.field_types.clone();
+        types.add_page(&self.merger.field_types(), 0);
+        let mut notices = Notices::new(&query, types, report.rows_examined);
         if notices.wants_sample() {
             let now = Instant::now();
             let left = self.deadline.deadline().saturating_duration_since(now);

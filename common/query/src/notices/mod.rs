@@ -7,6 +7,7 @@
 
 mod usage;
 
+use crate::expression::Origins;
 use crate::fields::{FieldPath, Step};
 use crate::query::Query;
 use crate::sample::{Sample, sampled_value};
@@ -14,8 +15,11 @@ use crate::types::{FieldTypes, Types};
 use rangedb_types::text::{printable, shortened};
 use usage::{Mismatch, Usage, Usages};
 
-const NOTICES_MAX: usize = 8;
+/// One more notice lists the names of further fields.
+const FIELD_NOTICES_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 100;
+const CAST_RULE: &str =
+    "it reads only the number at the start of a text, so '1,50' is 1 and 'n/a' is 0";
 
 /// What is wrong with a field in all rows so far.
 #[derive(Clone, Copy)]
@@ -24,6 +28,10 @@ enum Finding {
     /// It never has one of these types, which this usage needs.
     WrongType(Types, Usage),
     OrderedAsText,
+    /// A `CAST` to a number has dropped characters of it.
+    Cut,
+    /// It has several types, and the query does not convert them.
+    Mixed,
 }
 
 /// Makes the notices of a query that has ended.
@@ -48,7 +56,8 @@ impl<'q> Notices<'q> {
     /// True while another row could change the notices.
     #[must_use]
     pub fn wants_sample(&self) -> bool {
-        !self.sample.is_full() && self.findings().next().is_some()
+        let is_open = |(_, finding)| !matches!(finding, Finding::Cut | Finding::Mixed);
+        !self.sample.is_full() && self.findings().any(is_open)
     }
 
     /// Adds a row of [`Query::sample_query`].
@@ -61,32 +70,78 @@ impl<'q> Notices<'q> {
     /// The notices, without control characters.
     #[must_use]
     pub fn finish(self) -> Vec<String> {
-        let mismatch = self.usages.first_mismatch.map(notice_of_mismatch).into_iter();
+        let mut notices = Vec::from_iter(self.usages.first_mismatch.map(notice_of_mismatch));
+        if self.query.has_cut_constant || self.types.is_cut(None, self.field_count()) {
+            notices.push(format!(
+                "CAST has dropped characters of `_key`, a constant or a parameter: {CAST_RULE}"
+            ));
+        }
         let rows = match (self.rows_examined, self.sample.rows) {
-            (0, 0) => return mismatch.collect(),
+            (0, 0) => return notices,
             (0, _) => "a sample of the first rows",
             _ => "the rows examined",
         };
-        let notice = |(field, finding): (usize, Finding)| {
-            let (name, types) = (shown(&self.path(field).to_string()), self.types.of(field));
-            match finding {
-                Finding::Missing => {
-                    format!("`{name}` does not occur in {rows}; {}", self.advice_if_missing(field))
-                }
-                Finding::WrongType(wanted, usage) => format!(
-                    "`{name}` is used as {}, but its type in {rows} is {}{}",
-                    wanted.names(),
-                    types.names(),
-                    advice_on_type(&name, types, wanted, usage)
-                        .map_or_else(String::new, |it| format!("; {it}"))
-                ),
-                Finding::OrderedAsText => format!(
-                    "`{name}` has numbers as text in {rows}, and as text '9' is greater than '10'; {}",
-                    advice_to_convert(&name)
-                ),
+        let mut findings = self.findings();
+        let first = findings.by_ref().take(FIELD_NOTICES_MAX);
+        notices.extend(first.map(|(field, finding)| self.notice(field, finding, rows)));
+        let more: Vec<_> = findings.map(|(field, _)| format!("`{}`", self.name(field))).collect();
+        if !more.is_empty() {
+            notices.push(format!("also check the names and types of {}", more.join(", ")));
+        }
+        notices
+    }
+
+    /// `rows` says where the finding was made.
+    fn notice(&self, field: usize, finding: Finding, rows: &str) -> String {
+        let (name, types) = (self.name(field), self.types_of(field));
+        let (fact, advice) = match finding {
+            Finding::Missing => {
+                (format!("`{name}` does not occur in {rows}"), Some(self.advice_if_missing(field)))
             }
+            Finding::WrongType(wanted, usage) => (
+                format!(
+                    "`{name}` is used as {}, but its type in {rows} is {}",
+                    wanted.names(),
+                    types.names()
+                ),
+                advice_on_type(&name, types, wanted, usage),
+            ),
+            Finding::OrderedAsText => (
+                format!(
+                    "`{name}` has numbers as text in {rows}, and as text '9' is greater than '10'"
+                ),
+                Some(advice_to_convert(&name, types)),
+            ),
+            Finding::Cut => (
+                format!("CAST has dropped characters of `{name}` in {rows}: {CAST_RULE}"),
+                Some(advice_to_convert(&name, types)),
+            ),
+            Finding::Mixed => (
+                format!(
+                    "`{name}` has mixed types in {rows}: {}. A comparison, sum or avg leaves out the values of \
+                     other types, and these sort and group apart",
+                    types.names()
+                ),
+                (types.has_any(Types::NUMBER) && types.has_any(Types::TEXT))
+                    .then(|| advice_to_convert(&name, types)),
+            ),
         };
-        mismatch.chain(self.findings().map(notice)).take(NOTICES_MAX).collect()
+        match advice {
+            Some(advice) => format!("{fact}; {advice}"),
+            None => fact,
+        }
+    }
+
+    fn field_count(&self) -> usize {
+        self.query.fields.paths().len()
+    }
+
+    fn types_of(&self, field: usize) -> Types {
+        self.types.of(field, self.field_count())
+    }
+
+    fn name(&self, field: usize) -> String {
+        shown(&self.path(field).to_string())
     }
 
     fn path(&self, field: usize) -> &FieldPath {
@@ -94,24 +149,36 @@ impl<'q> Notices<'q> {
     }
 
     fn findings(&self) -> impl Iterator<Item = (usize, Finding)> {
-        let fields = if self.types.is_incomplete { 0 } else { self.query.fields.paths().len() };
+        let fields = if self.types.is_incomplete { 0 } else { self.field_count() };
         (0..fields).filter_map(|field| Some((field, self.finding(field)?)))
     }
 
     fn finding(&self, field: usize) -> Option<Finding> {
-        let types = self.types.of(field);
+        let types = self.types_of(field);
         if types == Types::NONE {
             return Some(Finding::Missing);
         }
-        self.usages.of(field).find_map(|usage| {
+        if self.types.is_cut(Some(field), self.field_count()) {
+            return Some(Finding::Cut);
+        }
+        // `SELECT *` shows values of any type.
+        let is_only_shown = self.path(field).0.is_empty() && self.usages.of(field).next().is_none();
+        let is_mixed = types.is_mixed()
+            && !is_only_shown
+            && self.usages.unconverted.has_any(Origins::of_field(field));
+        let of_usage = self.usages.of(field).find_map(|usage| {
             let wanted = match usage {
-                Usage::ComparedWithField(other) => self.types.of(other).comparable(),
-                Usage::Ordered => return types.is_text_numeric().then_some(Finding::OrderedAsText),
+                Usage::ComparedWithField(other) => self.types_of(other).comparable(),
+                Usage::Ordered => {
+                    return (types.is_text_numeric() && !is_mixed)
+                        .then_some(Finding::OrderedAsText);
+                }
                 _ => usage.wanted(),
             };
             (wanted != Types::NONE && !types.has_any(wanted))
                 .then_some(Finding::WrongType(wanted, usage))
-        })
+        });
+        of_usage.or_else(|| is_mixed.then_some(Finding::Mixed))
     }
 
     fn advice_if_missing(&self, field: usize) -> String {
@@ -125,7 +192,7 @@ impl<'q> Notices<'q> {
         {
             format!("did you mean `{}`? Letter case and punctuation count", shown(&similar.name))
         } else if member.is_some_and(|member| self.query.aliases.contains(member)) {
-            "it is the alias of a column, which WHERE and other columns do not see: repeat its expression".to_owned()
+            "it is the alias of a column, which WHERE and other columns do not see, nor does GROUP BY if it is an aggregate: repeat its expression".to_owned()
         } else if let Some(text) = member
             && self.usages.of(field).any(is_compared)
             && self.query.sql.contains(&format!("\"{}\"", text.replace('"', "\"\"")))
@@ -165,7 +232,7 @@ fn advice_on_type(name: &str, types: Types, wanted: Types, usage: Usage) -> Opti
         let is_compared = matches!(usage, Usage::Compared(_));
         let quotes =
             if is_compared { "; to compare text, put the value in single quotes" } else { "" };
-        advice_to_convert(name) + quotes
+        advice_to_convert(name, types) + quotes
     } else if types.has_any(Types::NUMBER.with(Types::BOOLEAN)) && wanted == Types::TEXT {
         format!("compare it with a value without quotes, or write CAST({name} AS TEXT)")
     } else if types.has_any(Types::TEXT) && wanted != Types::ARRAY {
@@ -175,8 +242,21 @@ fn advice_on_type(name: &str, types: Types, wanted: Types, usage: Usage) -> Opti
     })
 }
 
-fn advice_to_convert(name: &str) -> String {
-    format!("import with --infer-types, or write CAST({name} AS REAL)")
+/// Advises a plain `CAST` only if it reads all of the text that was seen.
+fn advice_to_convert(name: &str, types: Types) -> String {
+    if types.has_any(Types::WITH_COMMA) {
+        "no CAST reads a comma, so import with --infer-types, or with --type COLUMN=decimal-comma"
+            .to_owned()
+    } else if types.has_any(Types::OTHER_TEXT) {
+        format!(
+            "not all of the text is a plain number: mend it and import with --infer-types, or leave out a word \
+             like 'n/a' with CAST(nullif({name}, 'n/a') AS REAL)"
+        )
+    } else if types.has_any(Types::EMPTY_TEXT) {
+        format!("import with --infer-types, or write CAST(nullif({name}, '') AS REAL)")
+    } else {
+        format!("import with --infer-types, or write CAST({name} AS REAL)")
+    }
 }
 
 /// Equal for `temp_max`, `tempMax` and `"Temp Max"`.

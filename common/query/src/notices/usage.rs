@@ -1,11 +1,11 @@
 //! Finds the places in a query that need a field or a computed value to have certain types.
 
 use crate::aggregate::Function;
-use crate::expression::{Expression, Source};
+use crate::expression::{Expression, Origins, Source};
 use crate::query::{Query, Shape};
 use crate::scalar::Scalar;
+use crate::sql::{StaticType, static_type};
 use crate::types::Types;
-use crate::value::Value;
 
 /// What a query does with a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +52,8 @@ pub struct Usages {
     /// Each with the position of its field.
     of_fields: Vec<(usize, Usage)>,
     pub first_mismatch: Option<Mismatch>,
+    /// The fields that occur outside of `CAST` and `IS NULL`, where their types matter.
+    pub unconverted: Origins,
 }
 
 impl Usages {
@@ -100,9 +102,14 @@ impl Usages {
     }
 
     fn visit(&mut self, query: &Query, expression: &Expression) {
+        self.unconverted = self.unconverted.with(unconverted_fields(expression));
+        self.visit_operands(query, expression);
+    }
+
+    fn visit_operands(&mut self, query: &Query, expression: &Expression) {
         let operands = expression.operands();
         for (position, operand) in operands.iter().enumerate() {
-            self.visit(query, operand);
+            self.visit_operands(query, operand);
             let usage = match expression {
                 Expression::Compare(..) => compared_with(query, &operands[1 - position]),
                 Expression::In(_, values) => Usage::Compared(
@@ -127,6 +134,22 @@ impl Usages {
     }
 }
 
+fn unconverted_fields(expression: &Expression) -> Origins {
+    match expression {
+        Expression::Source(Source::Field(field)) => Origins::of_field(*field),
+        // The parser also casts conditions, whose operands stay as they are.
+        Expression::Call(Scalar::Cast(_), operands)
+            if static_type(&operands[0]) != Some(StaticType::Condition) =>
+        {
+            Origins::NONE
+        }
+        Expression::IsNull(operand) if operand.source().is_some() => Origins::NONE,
+        _ => {
+            expression.operands().iter().map(unconverted_fields).fold(Origins::NONE, Origins::with)
+        }
+    }
+}
+
 /// The expression of rows from which an item of `GROUP BY`, `min` or `max` has its values; otherwise the same one.
 fn origin<'q>(query: &'q Query, expression: &'q Expression) -> &'q Expression {
     let (Expression::Slot(slot), Shape::Groups { by, aggregates, .. }) = (expression, &query.shape)
@@ -145,15 +168,17 @@ fn field_of(query: &Query, expression: &Expression) -> Option<usize> {
     match origin(query, expression) {
         Expression::Source(Source::Field(field)) => Some(*field),
         Expression::Coalesce(operands) => field_of(query, operands.first()?),
+        case @ Expression::Case(_) if case.alternatives().count() == 1 => {
+            field_of(query, case.alternatives().next()?)
+        }
         _ => None,
     }
 }
 
 /// The types that an expression can have besides `NULL`. No types: they depend on a field.
 fn known_types(query: &Query, expression: &Expression) -> Types {
-    let results: Vec<&Expression> = match origin(query, expression) {
-        Expression::Coalesce(all) => all.iter().collect(),
-        Expression::Case(all) => all.chunks(2).map(|it| &it[it.len() - 1]).collect(),
+    let values = match origin(query, expression) {
+        choice @ (Expression::Coalesce(_) | Expression::Case(_)) => choice.alternatives(),
         Expression::Constant(value) => return Types::comparable_with(value),
         Expression::Source(Source::Field(_)) => return Types::NONE,
         Expression::Source(Source::Key) => return Types::TEXT,
@@ -163,7 +188,6 @@ fn known_types(query: &Query, expression: &Expression) -> Types {
         }
         _ => return Types::BOOLEAN,
     };
-    let values = results.into_iter().filter(|it| !matches!(it, Expression::Constant(Value::Null)));
     let mut types = values.map(|it| known_types(query, it));
     types
         .try_fold(Types::NONE, |all, it| (it != Types::NONE).then(|| all.with(it)))

@@ -4,13 +4,14 @@ use super::lexer::Token;
 use super::parser::{Parsed, Parser};
 use super::typing::{self, as_number, folded};
 use crate::aggregate::{Aggregate, Function};
-use crate::expression::{Expression, Source};
+use crate::expression::{Comparison, Expression, Source};
 use crate::like::Pattern;
 use crate::limits::COLUMNS_MAX;
 use crate::scalar::{OPERANDS_MAX, Scalar, Type};
+use crate::value::Value;
 use rangedb_types::text::excerpt;
 
-const FUNCTIONS: &str = "count, sum, avg, min, max, coalesce, round, abs, lower, upper, length, substr, starts_with and contains";
+const FUNCTIONS: &str = "count, sum, avg, min, max, coalesce, ifnull, nullif, round, abs, lower, upper, length, substr, starts_with and contains";
 
 impl Parser<'_> {
     /// After the name of the function.
@@ -31,6 +32,8 @@ impl Parser<'_> {
             "coalesce" => {
                 self.arguments(name, (2, COLUMNS_MAX)).map(Expression::Coalesce).map(folded)
             }
+            "ifnull" => self.arguments(name, (2, 2)).map(Expression::Coalesce).map(folded),
+            "nullif" => self.null_if(name),
             "cast" => self.cast(),
             "starts_with" => self.search(Pattern::starts_with),
             "contains" => self.search(Pattern::contains),
@@ -70,8 +73,11 @@ impl Parser<'_> {
         if (min..=max).contains(&arguments.len()) {
             return Ok(arguments);
         }
-        let count =
-            if max == 1 { "one argument".to_owned() } else { format!("{min} to {max} arguments") };
+        let count = match max {
+            1 => "one argument".to_owned(),
+            _ if min == max => format!("{max} arguments"),
+            _ => format!("{min} to {max} arguments"),
+        };
         Err(self.error(name, format!("{}() takes {count}", name.text)))
     }
 
@@ -109,6 +115,23 @@ impl Parser<'_> {
         Ok(Expression::Slot(slot))
     }
 
+    /// `nullif(a, b)` is `CASE WHEN a = b THEN NULL ELSE a END`.
+    fn null_if(&mut self, name: Token<'_>) -> Parsed<Expression> {
+        let wrong_count = |it: &Self| it.error(name, format!("{}() takes 2 arguments", name.text));
+        let value = self.item(Self::expression)?;
+        if self.peek().is(")") {
+            return Err(wrong_count(self));
+        }
+        self.require(",")?;
+        let compared = self.count_copy(value.clone())?;
+        let is_equal = typing::compare(compared, Comparison::EQUAL, self.expression()?);
+        if self.peek().is(",") {
+            return Err(wrong_count(self));
+        }
+        let null = Expression::Constant(Value::Null);
+        Ok(folded(Expression::Case(vec![folded(is_equal), null, value.expression])))
+    }
+
     fn cast(&mut self) -> Parsed<Expression> {
         let operand = self.expression()?;
         self.require("AS")?;
@@ -120,6 +143,9 @@ impl Parser<'_> {
             "TEXT" | "VARCHAR" => Type::Text,
             _ => return Err(self.error(name, "CAST converts to INTEGER, REAL, NUMERIC or TEXT")),
         };
+        if let Expression::Constant(value) = &operand {
+            self.has_cut_constant |= Scalar::Cast(target).drops_characters(value);
+        }
         Ok(typing::call(Scalar::Cast(target), vec![operand]))
     }
 

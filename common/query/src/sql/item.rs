@@ -134,7 +134,8 @@ impl<'a> Parser<'a> {
 
     fn aliased(&self, name: Token<'_>) -> Option<&Item<'a>> {
         let name = name.content();
-        self.columns.iter().find(|it| it.is_alias && it.name == name).map(|column| &column.item)
+        let column = self.columns.iter().find(|it| it.is_alias && it.name == name)?;
+        Some(&column.item).filter(|it| !(self.is_in_group_by && has_aggregate(&it.expression)))
     }
 
     fn numbered(&self, number: Token<'_>) -> Parsed<&Item<'a>> {

@@ -16,3 +16,5 @@ mod select;
 mod shape;
 mod typing;
 mod unsupported;
+
+pub use typing::{StaticType, static_type};

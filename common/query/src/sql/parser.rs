@@ -49,6 +49,10 @@ pub struct Parser<'a> {
     pub columns: Vec<Column<'a>>,
     /// True in `WHERE` and inside an aggregate, where there are neither aggregates nor aliases.
     pub is_in_row: bool,
+    /// True in `GROUP BY`, which does not see the aliases of aggregates.
+    pub is_in_group_by: bool,
+    /// A `CAST` of a constant has dropped characters.
+    pub has_cut_constant: bool,
     /// The arithmetic operators so far.
     pub operators: usize,
     depth: usize,
@@ -70,6 +74,8 @@ impl<'a> Parser<'a> {
             aggregates: Vec::new(),
             columns: Vec::new(),
             is_in_row: false,
+            is_in_group_by: false,
+            has_cut_constant: false,
             operators: 0,
             depth: 0,
             copied_bytes: 0,
@@ -142,7 +148,7 @@ impl<'a> Parser<'a> {
         if self.copied_bytes > COPIED_BYTES_MAX {
             let limit = COPIED_BYTES_MAX >> 10;
             let message = format!(
-                "aliases, BETWEEN, IN and CASE repeat more than {limit} KiB of expressions"
+                "aliases, nullif, BETWEEN, IN and CASE repeat more than {limit} KiB of expressions"
             );
             return Err(self.error(copy.token, message));
         }

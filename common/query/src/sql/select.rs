@@ -58,6 +58,7 @@ impl Query {
             offset,
             paging: Paging::new(sql, parameters),
             rounds_unsigned: false,
+            has_cut_constant: parser.has_cut_constant,
         })
     }
 }
@@ -116,7 +117,9 @@ impl<'a> Parser<'a> {
         let mut clauses = Clauses { is_distinct, ..Clauses::default() };
         if self.accept("GROUP") {
             self.require("BY")?;
+            self.is_in_group_by = true;
             clauses.groups = self.items(Self::group_item)?;
+            self.is_in_group_by = false;
         }
         if self.accept("HAVING") {
             clauses.having = Some(self.item(Self::condition)?);

@@ -43,6 +43,11 @@ fn operators_and_functions_have_their_stated_results() {
             "coalesce(x, NULL, n), n > 1, (n > 1) + 1, (n > 1) = 1, 7 IN (1, n)",
             "7,true,2,true,true",
         ),
+        (
+            "nullif(n, 7.0), nullif(n, '7'), nullif(n, x), nullif(x, n), ifnull(x, n)",
+            "null,7,7,null,7",
+        ),
+        ("nullif(n > 1, 1), nullif(n > 1, 0) + 1, 1 / nullif(0, 0)", "null,2,null"),
         ("s ILIKE 'gR_ß%', 'A%' ILIKE 'aX%' ESCAPE 'X', s LIKE upper('g%')", "true,true,true"),
     ] {
         assert_eq!(result(&format!("SELECT {items} FROM ''"), &[row]), expected, "{items}");
@@ -132,6 +137,9 @@ fn names_resolve_as_the_manual_says() {
         ("a % 2 a FROM '' GROUP BY a", "null 1 0 1"),
         ("a % 2 b FROM '' GROUP BY b", "null 0 1"),
         ("a AS s, count(s) n FROM '' GROUP BY s HAVING n > 1", "1,2"),
+        ("count(*) AS s FROM '' GROUP BY s ORDER BY s DESC", "2 1 1 1"),
+        ("count(*) AS s FROM '' GROUP BY lower(s)", "1 3 1"),
+        ("count(*) AS s FROM '' GROUP BY s HAVING s = 'x'", "2"),
         ("s AS a FROM '' GROUP BY s ORDER BY sum(a) DESC LIMIT 1", r#""X""#),
     ] {
         assert_eq!(result(&format!("SELECT {sql}"), &ROWS), expected, "{sql}");
@@ -178,6 +186,8 @@ fn every_form_has_a_limit_of_size_or_depth() {
         (select(&nested("# * a", 201)), "200 arithmetic"),
         (select(&format!("coalesce({})", nested("#, a", 64))), "2 to 64"),
         (select(&nested("(# BETWEEN a AND b)", 30)), "512 KiB"),
+        (select(&nested("nullif(#, b)", 30)), "512 KiB"),
+        (select("nullif(a)"), "2 arguments"),
         (select(&nested("(# IN (a, b))", 30)), "512 KiB"),
         (select(&nested("CASE # WHEN 1 THEN 2 WHEN 2 THEN 1 END", 30)), "512 KiB"),
         (

@@ -3,6 +3,7 @@
 mod evaluation;
 mod expressions;
 mod language;
+mod notices;
 mod values;
 
 use crate::{Collector, Merger, Progress, Query, ResultError};
