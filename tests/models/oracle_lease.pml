@@ -2,8 +2,8 @@
  * The lease of the timestamp oracle (placement/src/consensus/lease.rs), for spin. tests/models/run.sh checks it.
  *
  * Property: a request that begins after a timestamp was received gets no timestamp of an earlier leader. A leader
- * begins above the windows of earlier ones (tested in placement/src/tso/oracle.rs), so its ballot stands for its
- * timestamps.
+ * begins above the timestamps of earlier ones, also where it goes on in a window that was ended (tested in
+ * placement/src/oracle/window/tests.rs), so its ballot stands for its timestamps.
  *
  * Every step may be delayed for any time or never happen, which covers paused members and lost or late messages. Any
  * member may campaign at any moment and voters promise nothing, which covers forced elections and transfers. A lease

@@ -244,7 +244,8 @@ impl RecoveryDriver<'_> {
             .flat_map(|range| range.replicas.iter().map(|it| it.replica_id.max(range.range_id)));
         let id_max = ids.max().unwrap_or(0);
         let newest = Timestamp(surveys.values().map(|it| it.newest_version).max().unwrap_or(0));
-        if self.propose(Command::RaiseCounters { id_max, newest }).await.is_ok() {
+        let now_ms = rangedb_types::WallClock::now_ms(&rangedb_host::SystemClock::new());
+        if self.propose(Command::raise_counters(id_max, newest, now_ms)).await.is_ok() {
             tracing::info!(nodes = surveys.len(), id_max, %newest, "placement is recovered");
         }
     }

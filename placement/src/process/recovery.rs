@@ -62,6 +62,8 @@ pub struct SurvivingState {
     pub last_entry: Option<(u64, u64)>,
     /// The engine of the new member: at first that of the source, or the default for a backup.
     pub engine: Engine,
+    /// The newest generation that is known to have existed. A lost survivor may have been recovered after the source.
+    pub newest_generation: u64,
     /// Of the new member, and of the source if that is encrypted.
     encryption: EncryptionSettings,
 }
@@ -100,7 +102,8 @@ impl SurvivingState {
             (State::from_snapshot(&bytes, SupportedLevels::THIS_RELEASE)?, None)
         };
         let cluster_id = state.cluster_id().ok_or_else(no_state)?;
-        Ok(Self { cluster_id, state, last_entry, engine, encryption })
+        let newest_generation = state.generation().number;
+        Ok(Self { cluster_id, state, last_entry, engine, newest_generation, encryption })
     }
 
     /// An id above those of all known members.
@@ -136,13 +139,14 @@ impl SurvivingState {
             return Err(RecoveryError::EncryptionNeedsLevel);
         }
         let keys = master_keys(&self.encryption, folder)?;
-        let mut state =
-            self.state.next_generation(SystemClock::new().now_ms()).map_err(SnapshotError::from)?;
+        let now_ms = SystemClock::new().now_ms().max(self.newest_generation + 1);
+        let mut state = self.state.next_generation(now_ms).map_err(SnapshotError::from)?;
         if let Some(ranges) = ranges {
             state.begin_range_recovery(ranges)?;
             // The seats of an earlier recovery may still be vacant.
             state.want_members(self.state.members().count().max(self.state.seats().wanted));
         }
+        let state = state.with_window_of(&self.state).map_err(SnapshotError::from)?;
         let (storage, supported) =
             (self.engine.format(&self.encryption), SupportedLevels::THIS_RELEASE);
         let data_dir =

@@ -11,6 +11,7 @@ use super::range_job::{RangeJob, StoredKey};
 use super::records::{Locality, NodeRecord, NodeState, StoreId};
 use super::recovery::RecoveryChange;
 use super::seats::Seats;
+use super::window::WindowEnd;
 use rangedb_types::{
     ClusterId, FeatureLevel, NodeId, PlacementId, RangeDescriptor, RangeId, SupportedLevels, Tier,
     Timestamp, UnsupportedLevel,
@@ -101,6 +102,10 @@ pub enum Command {
     ReportRanges(Vec<RangeDescriptor>),
     /// Allows the timestamp oracle to allocate timestamps below `until`. The limit never decreases.
     ExtendTimestamps { until: Timestamp },
+    /// As `ExtendTimestamps`, and records how far `until` is ahead of the oracle's time. Feature level 4.
+    ReserveTimestamps { until: Timestamp, lead_ms: u64 },
+    /// Leaves the rest of the window to the next oracle. Ignored if the window has another end. Feature level 4.
+    EndTimestamps(WindowEnd),
     /// Changes a runtime setting. `expected_version` 0 accepts any version.
     SetConfig { name: String, value: String, expected_version: u64 },
     /// Writes metadata that no other command owns. `value` is JSON.
@@ -147,6 +152,8 @@ pub enum Command {
     AddEtcdStore { prefix: StoredKey, retention_ms: u64, new_id: bool },
     /// Removes a store of the etcd API, if it exists. Feature level 2.
     RemoveEtcdStore { prefix: StoredKey },
+    /// Closes the prefix for a store of the etcd API that will be added, or opens a closed one. Feature level 4.
+    SetEtcdStoreClosed { prefix: StoredKey, is_closed: bool },
     /// Changes a backup job, with its hold and its encryption key. `now` is a timestamp of the oracle.
     ChangeBackupJob { change: Box<rangedb_jobs::backup::Change>, now: Timestamp },
     /// Changes a link or an export, with its hold and its credentials. `now` is a timestamp of the oracle. Feature level 2.

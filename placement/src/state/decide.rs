@@ -9,8 +9,7 @@ use super::ranges::RangeMap;
 use super::records::{Locality, MemberRecord, NodeRecord, NodeState, RangeRecord, StoreId};
 use super::{
     CLUSTER_ID, CONFIG, FIRST_RANGE, HOLDS, LEVELS, MEMBERS, META_PREFIX, NEXT_ID, NEXT_NODE_ID,
-    NODES, OWNED, RANGE_JOBS, RANGES, SAFE_POINT_FLOOR, State, TIMESTAMPS_UNTIL, TOKEN_KEY,
-    settings,
+    NODES, OWNED, RANGE_JOBS, RANGES, SAFE_POINT_FLOOR, State, TOKEN_KEY, settings,
 };
 use rangedb_types::{
     ClusterLevels, Epoch, FeatureLevel, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId,
@@ -58,12 +57,11 @@ impl State {
             Command::AllocateIds { count } => self.allocate(*count),
             Command::BootstrapFirstRange { node_id } => self.bootstrap(*node_id),
             Command::ReportRanges(ranges) => self.report(ranges),
-            Command::ExtendTimestamps { until } => {
-                let until = self.timestamps_until.max(*until);
-                let mut changes = vec![put(TIMESTAMPS_UNTIL, &until)];
-                changes.extend(self.history_start_of_window(until));
-                (Response::Timestamps { until }, changes)
+            Command::ExtendTimestamps { until } => self.extend_window(*until, None),
+            Command::ReserveTimestamps { until, lead_ms } => {
+                self.extend_window(*until, Some(*lead_ms))
             }
+            Command::EndTimestamps(end) => (DONE, self.end_window(*end).into_iter().collect()),
             Command::SetConfig { name, value, expected_version } => {
                 self.configure(name, value, *expected_version)
             }
@@ -122,6 +120,9 @@ impl State {
                 .add_etcd_store(prefix, *retention_ms, *new_id)
                 .map_or_else(rejected, |change| (DONE, vec![change])),
             Command::RemoveEtcdStore { prefix } => (DONE, self.remove_etcd_store(&prefix.0)),
+            Command::SetEtcdStoreClosed { prefix, is_closed } => self
+                .set_etcd_store_closed(&prefix.0, *is_closed)
+                .map_or_else(rejected, |changes| (DONE, changes)),
             Command::ChangeBackupJob { change, now } => self.change_backup_job(change, *now),
             Command::ChangeReplication { change, now } => self
                 .change_replication(change, *now)

@@ -7,8 +7,8 @@ use super::meta::Change;
 use super::meta::put;
 use super::recovery::ALL_VERSIONS;
 use super::{
-    CorruptState, HOLDS, MEMBERS, META_PREFIX, MetaEntry, NEXT_ID, NEXT_NODE_ID, RANGE_JOBS, State,
-    TIMESTAMPS_UNTIL,
+    Command, CorruptState, HOLDS, MEMBERS, META_PREFIX, MetaEntry, NEXT_ID, NEXT_NODE_ID,
+    RANGE_JOBS, State, TIMESTAMPS_UNTIL,
 };
 use rangedb_types::{NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -30,6 +30,15 @@ pub struct Generation {
     pub number: u64,
     /// The counters are not yet above what the nodes have seen: no timestamp is handed out, and nothing is scheduled.
     pub awaits_survey: bool,
+}
+
+impl Command {
+    /// The end of a recovery of placement. The window also reaches `now_ms`, the time of day, because the holds of a
+    /// recovery count from its end.
+    pub fn raise_counters(id_max: u64, newest: Timestamp, now_ms: u64) -> Self {
+        let by_clock = Timestamp::new(now_ms.saturating_sub(TIMESTAMP_MARGIN_MS), 0);
+        Self::RaiseCounters { id_max, newest: newest.max(by_clock) }
+    }
 }
 
 impl State {
@@ -60,6 +69,7 @@ impl State {
             put(NEXT_ID, &(hold_id + 1)),
             put(NEXT_NODE_ID, &(self.next_node_id + NODE_IDS_SKIPPED)),
             put(TIMESTAMPS_UNTIL, &until),
+            Self::forget_window_end(),
             put(
                 format!("{HOLDS}{hold_id}"),
                 &Hold { hold_id, version: ALL_VERSIONS, expires, purpose },
@@ -75,6 +85,21 @@ impl State {
             .filter(|it| !it.key.starts_with(MEMBERS) && !it.key.starts_with(RANGE_JOBS))
             .filter(|it| !changes.contains_key(&it.key));
         Self::restore(revision, kept.chain(changed))
+    }
+
+    /// This result of [`Self::next_generation`], with the window of the state from which it was made. So a wrong clock
+    /// of the command only lengthens the recovery's hold, and the clock of the started member decides the cluster's time.
+    ///
+    /// # Errors
+    /// `CorruptState` if an entry cannot be decoded.
+    pub fn with_window_of(&self, source: &Self) -> Result<Self, CorruptState> {
+        let entries = self.meta_list(META_PREFIX, "").map(|mut entry| {
+            if entry.key == TIMESTAMPS_UNTIL {
+                entry.value = source.timestamps_until.0.to_string();
+            }
+            entry
+        });
+        Self::restore(self.revision(), entries)
     }
 
     pub(super) fn raise_counters(&self, id_max: u64, newest: Timestamp) -> Vec<Change> {
@@ -100,7 +125,20 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{Command, Response};
+    use crate::state::Response;
+
+    #[test]
+    fn the_clock_of_the_started_member_decides_the_time_and_not_that_of_the_command() {
+        const DAY_MS: u64 = 86_400_000;
+        let (mut source, lost_at) = (State::default(), Timestamp::new(DAY_MS, 0));
+        source.apply(&Command::ExtendTimestamps { until: lost_at });
+        let next = source.next_generation(33 * DAY_MS).unwrap();
+        let mut state = next.with_window_of(&source).unwrap();
+        assert_eq!(state.timestamps_until(), lost_at);
+        state.apply(&Command::raise_counters(1, lost_at, 3 * DAY_MS));
+        assert_eq!(state.timestamps_until(), Timestamp::new(3 * DAY_MS, 0));
+        assert!(state.holds().any(|hold| hold.expires > state.timestamps_until()));
+    }
 
     #[test]
     fn a_new_generation_begins_above_what_nodes_have_seen_even_if_its_clock_is_behind() {

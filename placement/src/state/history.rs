@@ -14,7 +14,7 @@ pub const HISTORY_START: &str = "_/cluster/history_start";
 const RECLAIMED: &str = "_/cluster/reclaimed/";
 /// Maximum number of reclaimed prefixes. Beyond it the oldest reclaim counts as one of all keys.
 const RECLAIMED_MAX: usize = 1_000;
-/// How far the oracle extends its window ahead of its time.
+/// How far the oracle's first window is ahead of its time, and below feature level 4 any window at most.
 pub const WINDOW_MS: u64 = 3_000;
 /// The oracle rounds the end of its window up by at most this time.
 const WINDOW_ROUNDING_MS: u64 = 2;

@@ -25,6 +25,7 @@ mod seats;
 mod server_recovery;
 pub mod settings;
 mod snapshot;
+mod window;
 
 pub use claims::{GuardKind, GuardedPrefix};
 pub use command::{
@@ -52,6 +53,7 @@ pub use seats::{SeatOffer, Seats, ServerRemoval};
 pub use server_recovery::RangeRecovery;
 pub use settings::SettingView;
 pub use snapshot::SnapshotError;
+pub use window::{StoredWindow, WindowEnd};
 
 use index::INDEXES;
 use meta::MetaMap;

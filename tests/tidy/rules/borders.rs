@@ -328,7 +328,7 @@ mod tests {
             for path in [
                 "placement/src/state/mod.rs",
                 "placement/src/state.rs",
-                "placement/src/oracle/window.rs",
+                "placement/src/oracle/window/mod.rs",
                 "placement/planner/src/lib.rs",
                 "storage-node/mvcc/src/read.rs",
                 "storage-node/replica/src/core.rs",

@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The time that clients get for a renewal after an outage. It also covers leaps of the oracle's time at elections.
+/// The time that clients get for a renewal after an outage. It also covers leaps of the oracle's time.
 pub(super) const GRACE: Duration = Duration::from_secs(10);
 /// A revocation whose mark is not written again for this time is continued by a reaper.
 const REVOCATION_TIME: Duration = Duration::from_secs(3);

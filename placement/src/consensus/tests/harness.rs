@@ -46,6 +46,7 @@ pub(crate) struct Quorum {
     pub(crate) running: BTreeMap<u64, Running>,
     /// Members that run a release with a newer feature level.
     pub(crate) upgraded: BTreeSet<u64>,
+    upgraded_level: FeatureLevel,
 }
 
 impl Quorum {
@@ -57,6 +58,7 @@ impl Quorum {
             listeners: BTreeMap::new(),
             running: BTreeMap::new(),
             upgraded: BTreeSet::new(),
+            upgraded_level: FeatureLevel::SECOND,
         };
         for id in ids {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -78,14 +80,22 @@ impl Quorum {
 
     /// As [`Self::formed`], at feature level 2.
     pub(crate) async fn upgraded(ids: impl IntoIterator<Item = u64> + Clone) -> Self {
+        Self::at_level(ids, FeatureLevel::SECOND).await
+    }
+
+    pub(crate) async fn at_level(
+        ids: impl IntoIterator<Item = u64> + Clone,
+        level: FeatureLevel,
+    ) -> Self {
         let mut quorum = Self::prepare(ids.clone()).await;
+        quorum.upgraded_level = level;
         quorum.upgraded = ids.clone().into_iter().collect();
         for id in ids {
             quorum.start(id).await;
         }
-        until("level 2 is active", || {
+        until("the level is active", || {
             let mut levels = quorum.running.values().map(|one| one.consensus.core.own.levels());
-            levels.all(|levels| levels.is_active(FeatureLevel::SECOND)).then_some(())
+            levels.all(|levels| levels.is_active(level)).then_some(())
         })
         .await;
         quorum
@@ -109,7 +119,8 @@ impl Quorum {
         // Tasks of openraft may end after the member has stopped, and hold the lock until then. If a process ends, they
         // end with it.
         let opened = until("the folder's lock is free", || {
-            let max = FeatureLevel(if self.upgraded.contains(&id) { 2 } else { 1 });
+            let is_upgraded = self.upgraded.contains(&id);
+            let max = if is_upgraded { self.upgraded_level } else { FeatureLevel::FIRST };
             let supported = SupportedLevels { max, ..SupportedLevels::THIS_RELEASE };
             match DataDir::open_at(self.path(id), "placement", 1, supported) {
                 Err(DataDirError::InUse { .. }) => None,

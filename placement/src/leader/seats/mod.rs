@@ -9,6 +9,7 @@ pub(crate) use plan::{JOIN_ADVICE, Roster, ServerReport};
 
 use super::state::LeaderState;
 use crate::consensus::MembershipError;
+use crate::oracle::TimestampService;
 use crate::state::{Command, NodeRecord, NodeState, Response, Seats, State};
 use parking_lot::Mutex;
 use plan::{MemberFacts, NodeFacts, SeatStep};
@@ -91,9 +92,9 @@ impl LeaderState {
 }
 
 /// Runs for as long as the leadership term.
-pub(super) async fn run(leader: &LeaderState) {
+pub(super) async fn run(leader: &LeaderState, timestamps: &TimestampService) {
     loop {
-        let refusal = match run_round(leader).await {
+        let refusal = match run_round(leader, timestamps).await {
             Ok(true) => continue,
             Ok(false) => None,
             Err(error) => Some(error.to_string()),
@@ -107,7 +108,10 @@ pub(super) async fn run(leader: &LeaderState) {
 }
 
 /// True if it has made a step.
-async fn run_round(leader: &LeaderState) -> Result<bool, MembershipError> {
+async fn run_round(
+    leader: &LeaderState,
+    timestamps: &TimestampService,
+) -> Result<bool, MembershipError> {
     leader.consensus.leave_joint_membership(Instant::now() + STEP_TIMEOUT).await?;
     if leader.consensus.read(State::is_recovering) {
         return Ok(false);
@@ -115,7 +119,7 @@ async fn run_round(leader: &LeaderState) -> Result<bool, MembershipError> {
     let Some(roster) = leader.roster_in_motion() else { return Ok(false) };
     let mut result = Ok(false);
     for step in roster.steps() {
-        match execute(leader, &roster, step.clone()).await {
+        match execute(leader, timestamps, &roster, step.clone()).await {
             Ok(()) => {
                 tracing::info!(?step, "made a step with placement's seats");
                 return Ok(true);
@@ -128,6 +132,7 @@ async fn run_round(leader: &LeaderState) -> Result<bool, MembershipError> {
 
 async fn execute(
     leader: &LeaderState,
+    timestamps: &TimestampService,
     roster: &Roster,
     step: SeatStep,
 ) -> Result<(), MembershipError> {
@@ -143,7 +148,7 @@ async fn execute(
         SeatStep::RemoveMember(id) => {
             if id == consensus.id() {
                 // If that succeeds, the next leader removes this member, and this call is refused.
-                consensus.hand_over(roster.staying_voters()).await;
+                timestamps.hand_over(roster.staying_voters()).await;
             }
             consensus.remove_member(id, deadline).await
         }

@@ -8,8 +8,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// A member without peers logs a gap of this size between the last timestamp of a term and the first one of the next.
 const GAP_LOGGED_MS: u64 = 10 * 60 * 1_000;
-/// Timestamps that are further ahead of the clock are logged. Elections alone put them a few seconds ahead.
-const AHEAD_LOGGED_MS: u64 = 60 * 1_000;
+/// Timestamps that are further ahead of the clock are logged. A recovery alone puts them some seconds ahead.
+pub(super) const AHEAD_LOGGED_MS: u64 = 60 * 1_000;
 /// The last second with a four-digit year.
 const DATE_SECONDS_MAX: u64 = 253_402_300_799;
 

@@ -1,28 +1,30 @@
 //! Allocates batches of timestamps on the leader.
 //!
-//! A batch is allocated under the leader's lease, or after a quorum round. The window is extended ahead of the clock,
-//! but only while there are requests. A member allocates nothing before it has compared its clock with those of the
-//! other members, and repeats that regularly.
+//! A batch is allocated under the leader's lease, or after a quorum round, from the window that `window_keeper` commits.
+//! A member allocates nothing before it has compared its clock with those of the other members, and repeats that
+//! regularly.
 
 mod clock_monitor;
+mod window_keeper;
 
-use self::clock_monitor::ClockMonitor;
-use super::window::{BATCH_MAX, Oracle, WindowExtension};
+use self::clock_monitor::{AHEAD_LOGGED_MS, ClockMonitor};
+use super::window::{BATCH_MAX, Oracle, WINDOW_MS};
 use crate::consensus::{Consensus, LeadershipError, Term};
 use crate::metrics::TIMESTAMPS;
-use crate::state::{Command, Response};
+use crate::state::State;
 use parking_lot::Mutex;
 use rangedb_host::Tasks;
 use rangedb_placement_client::LocalOracle;
-use rangedb_types::{ClusterId, MonotonicClock, Timestamp, WallClock, invariant, planted};
+use rangedb_types::{
+    ClusterId, MonotonicClock, MonotonicTime, Timestamp, WallClock, invariant, planted,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
-/// How long one extension of the window may take.
-const EXTENSION_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long after a request the window is still extended, so that the next one need not wait.
+const KEEP_FOR: Duration = Duration::from_secs(1);
 /// The pause of a batch that would take the timestamps too far ahead.
 const LEAD_PAUSE: Duration = Duration::from_millis(2);
 
@@ -57,8 +59,10 @@ impl From<LeadershipError> for TimestampError {
 struct OracleState {
     /// The oracle of the last term in which this member's leadership was confirmed.
     oracle: Option<(Term, Oracle)>,
-    /// The requested extension of the window in that term.
-    wanted: Option<WindowExtension>,
+    /// Until then the window is extended whenever that is due.
+    kept_until: Option<MonotonicTime>,
+    /// The number of running handovers. Meanwhile nothing is allocated, and the window is not extended.
+    handovers: usize,
     /// All timestamps that this process has handed out, in any term, are below this one.
     allocated_end: Timestamp,
 }
@@ -71,19 +75,21 @@ pub struct TimestampService {
     compared: watch::Sender<bool>,
     current: Mutex<OracleState>,
     extend: Notify,
-    /// Counts finished extensions, successful or not.
+    /// Held while an extension or the end of the window is proposed.
+    proposing: tokio::sync::Mutex<()>,
+    /// Counts finished extensions and handovers, successful or not.
     extended: watch::Sender<u64>,
     tasks: Tasks,
 }
 
 enum Attempt {
     Allocated(Timestamp),
-    /// The window must be extended first; wait for the end of the next extension.
+    /// The window must be extended first; wait for the end of the next extension or handover.
     NeedsWindow,
     /// Leadership was confirmed for another caller in a later term.
     LaterTerm,
-    /// The timestamps are too far ahead of the time for a batch of this size.
-    TooEarly,
+    /// The timestamps are too far ahead of the time; try again after this pause.
+    TooEarly(Duration),
     /// The replicated window is wrong, and the member stops.
     Halted,
 }
@@ -101,10 +107,11 @@ impl TimestampService {
             compared: watch::channel(false).0,
             current: Mutex::default(),
             extend: Notify::new(),
+            proposing: tokio::sync::Mutex::new(()),
             extended: watch::channel(0).0,
             tasks: Tasks::default(),
         });
-        service.tasks.spawn(|stop| Arc::clone(&service).extend_windows(stop));
+        service.tasks.run(Arc::clone(&service).keep_window());
         service.tasks.run(Arc::clone(&service).compare_clocks());
         service
     }
@@ -139,11 +146,11 @@ impl TimestampService {
                 Attempt::Allocated(first) => return Ok((first, count)),
                 Attempt::LaterTerm => continue,
                 Attempt::Halted => return Err(TimestampError::Stopped),
-                Attempt::TooEarly if Instant::now() >= deadline => {
+                Attempt::TooEarly(_) if Instant::now() >= deadline => {
                     return Err(self.deadline_error());
                 }
-                Attempt::TooEarly => {
-                    tokio::time::sleep(LEAD_PAUSE).await;
+                Attempt::TooEarly(pause) => {
+                    tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
                     continue;
                 }
                 Attempt::NeedsWindow => {}
@@ -176,6 +183,14 @@ impl TimestampService {
         Ok(())
     }
 
+    /// How far the cluster's time is ahead of the clock, if that is more than elections and recoveries cause; otherwise 0.
+    pub fn time_ahead_ms(&self) -> u64 {
+        let window = self.consensus.read(State::stored_window);
+        let expected_ms = self.clock.now().now_ms + window.lead_ms.unwrap_or(WINDOW_MS);
+        let ahead_ms = window.until.physical_ms().saturating_sub(expected_ms);
+        if ahead_ms > AHEAD_LOGGED_MS { ahead_ms } else { 0 }
+    }
+
     /// Waits for the first comparison: until then this member's clock may be wrong.
     async fn wait_for_comparison(&self, deadline: Instant) -> Result<(), TimestampError> {
         if *self.compared.borrow() {
@@ -202,69 +217,43 @@ impl TimestampService {
     fn attempt(&self, term: Term, count: u32) -> Attempt {
         let mut current = self.current.lock();
         let current = &mut *current;
+        if current.handovers > 0 {
+            return Attempt::NeedsWindow;
+        }
         let now = self.clock.now();
         let oracle = match &mut current.oracle {
             Some((known, oracle)) if *known == term => oracle,
             Some((known, _)) if *known > term => return Attempt::LaterTerm,
             slot => {
                 // The confirmation ensures that all windows of earlier terms are applied here.
-                let window_end = self.consensus.read(|state| state.timestamps_until());
-                if window_end < current.allocated_end {
+                let window = self.consensus.read(State::stored_window);
+                if window.unused_from.unwrap_or(window.until) < current.allocated_end {
                     let reason = "the oracle's window ends below timestamps that were handed out";
                     self.consensus.halt(reason.to_owned());
                     return Attempt::Halted;
                 }
-                current.wanted = None;
-                self.clock.check_gap(window_end, now);
-                &mut slot.insert((term, Oracle::new_term(window_end, now))).1
+                self.clock.check_gap(window.until, now);
+                &mut slot.insert((term, Oracle::new_term(window, now))).1
             }
         };
-        if oracle.must_wait(count, now) {
-            return Attempt::TooEarly;
+        let wait = oracle.wait_left(now);
+        if current.kept_until.replace(now.at + wait + KEEP_FOR).is_none() {
+            self.extend.notify_one();
+        }
+        if !wait.is_zero() || oracle.must_wait(count, now) {
+            return Attempt::TooEarly(wait.max(LEAD_PAUSE));
         }
         let allocated = oracle.allocate(count, now);
-        if let Ok(first) = allocated {
+        if let Some(first) = allocated {
             let is_new = first >= current.allocated_end || planted!("oracle-follows-clock-back");
             invariant!(is_new, "timestamps never go back");
             current.allocated_end =
                 Timestamp(first.0.saturating_add(count.clamp(1, BATCH_MAX).into()));
             self.clock.check_ahead(first, now);
-        }
-        let wanted = allocated.err().or_else(|| oracle.due_extension(now));
-        if wanted.is_some() && current.wanted.is_none() {
-            current.wanted = wanted;
+        } else {
             self.extend.notify_one();
         }
         allocated.map_or(Attempt::NeedsWindow, Attempt::Allocated)
-    }
-
-    /// Extends the window on request, one extension at a time. A stop lets it finish, because callers wait for it.
-    async fn extend_windows(self: Arc<Self>, stop: CancellationToken) {
-        while stop.run_until_cancelled(self.extend.notified()).await.is_some() {
-            let wanted = self.current.lock().wanted;
-            if let Some(WindowExtension { until }) = wanted {
-                self.extend_to(until).await;
-            }
-            self.current.lock().wanted = None;
-            self.extended.send_modify(|count| *count += 1);
-        }
-    }
-
-    async fn extend_to(&self, until: Timestamp) {
-        let command = Command::ExtendTimestamps { until };
-        let deadline = Instant::now() + EXTENSION_TIMEOUT;
-        match self.consensus.propose_in_term(command, deadline).await {
-            Ok((Response::Timestamps { until }, term)) => {
-                // A window that was committed in another term does not belong to this oracle.
-                if let Some((known, oracle)) = &mut self.current.lock().oracle
-                    && *known == term
-                {
-                    oracle.window_committed(until);
-                }
-            }
-            Ok((other, _)) => tracing::warn!(?other, "unexpected response to a window extension"),
-            Err(error) => tracing::debug!(%error, "the timestamp window was not extended"),
-        }
     }
 
     /// Compares the clock with the other members' clocks, at once and then regularly.
@@ -289,6 +278,7 @@ impl TimestampService {
     /// Stops the background tasks, and waits for their end.
     pub async fn shutdown(&self) {
         self.tasks.stop().await;
+        self.extended.send_modify(|count| *count += 1);
     }
 }
 

@@ -4,7 +4,7 @@ use super::{TimestampError, TimestampService};
 use crate::consensus::tests::harness::{Quorum, soon, until};
 use crate::state::State;
 use rangedb_host::SystemClock;
-use rangedb_types::{PlacementId, Timestamp};
+use rangedb_types::{FeatureLevel, PlacementId, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,6 +73,28 @@ async fn timestamps_never_go_back_over_elections() {
     for service in running.into_values() {
         service.shutdown().await;
     }
+    quorum.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_whose_handover_has_failed_goes_on_and_voids_its_end() {
+    let quorum = Quorum::at_level(1..=3, FeatureLevel::FOURTH).await;
+    let leader = quorum.leader().await;
+    let (service, consensus) = (start(&quorum, leader), quorum.consensus(leader));
+    let (last, _) = service.batch(1, soon()).await.unwrap();
+    let unused_from = || consensus.read(State::stored_window).unused_from;
+    let deadline = soon();
+    // On a slow machine the window may have run out, which leaves nothing to end.
+    while unused_from().is_none() {
+        service.batch(1, deadline).await.unwrap();
+        service.hand_over([].into()).await;
+    }
+    let ended = unused_from().unwrap();
+    assert!(ended > last);
+    assert!(service.batch(1, soon()).await.unwrap().0 >= ended);
+    assert_eq!(unused_from(), None);
+    service.shutdown().await;
+    drop(service);
     quorum.shutdown().await;
 }
 
