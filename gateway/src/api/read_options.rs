@@ -97,7 +97,7 @@ pub async fn scan_outside_copies(
     outside_copies(caller, at, reads)
 }
 
-/// The oracle's time minus the maximum age. For larger ages the local estimate is precise enough, and needs no request to
+/// The oracle's time as it was the maximum age ago. For larger ages the local estimate is precise enough, and needs no request to
 /// placement.
 async fn stale_version(
     dispatcher: &Dispatcher,
@@ -111,11 +111,11 @@ async fn stale_version(
     }
     let estimate = dispatcher.timestamps.estimate().filter(|_| stale.max_age_ms >= PRECISE_AGE_MS);
     let now = match estimate {
-        // The oracle's time leaps when the leader of placement changes.
+        // The oracle's time leaps with its clock.
         Some(now) => now.max(dispatcher.timestamps.latest_seen()),
         None => dispatcher.timestamp(deadline).await?,
     };
-    let version = Timestamp::new(now.physical_ms().saturating_sub(stale.max_age_ms), 0);
+    let version = dispatcher.timestamps.version_ago(Duration::from_millis(stale.max_age_ms), now);
     // Zero would mean the latest version.
     Ok(version.max(dispatcher.cluster.history_start.get()).max(Timestamp(1)))
 }

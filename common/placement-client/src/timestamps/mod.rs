@@ -1,6 +1,7 @@
 //! Timestamps of the oracle, fetched in batches over one stream.
 
 mod fetcher;
+mod pace;
 mod queue;
 
 pub use queue::LocalOracle;
@@ -8,6 +9,7 @@ pub use queue::LocalOracle;
 use crate::client::PlacementClient;
 use crate::error::PlacementError;
 use fetcher::Fetcher;
+use pace::Pace;
 use parking_lot::Mutex;
 use queue::{Batch, Queue, Waiter};
 use rangedb_host::SystemClock;
@@ -33,12 +35,18 @@ pub struct TimestampClient {
     /// False while no fetch can be in flight.
     pub(crate) has_stream: watch::Sender<bool>,
     latest_seen: AtomicU64,
-    /// The newest fetched timestamp, and when its fetch was sent.
-    fetched: Mutex<Option<(Timestamp, MonotonicTime)>>,
+    fetched: Mutex<Fetched>,
     pub(crate) clock: Arc<dyn MonotonicClock>,
     /// Updated before a timestamp is handed out.
     pub guarded_jobs: Arc<GuardedJobs>,
     task: TaskTracker,
+}
+
+#[derive(Default)]
+struct Fetched {
+    /// The newest timestamp, and when its fetch was sent.
+    newest: Option<(Timestamp, MonotonicTime)>,
+    pace: Pace,
 }
 
 /// The ids of the restores and rewinds that had write guards when the newest timestamp was allocated.
@@ -98,7 +106,7 @@ impl TimestampClient {
             queue: Mutex::new(Queue::default()),
             has_stream: watch::Sender::new(false),
             latest_seen: AtomicU64::new(0),
-            fetched: Mutex::new(None),
+            fetched: Mutex::default(),
             guarded_jobs: Arc::default(),
             task: TaskTracker::new(),
         })
@@ -185,17 +193,28 @@ impl TimestampClient {
         Some(Timestamp::new(fetched.physical_ms().saturating_add(elapsed).saturating_add(1), 0))
     }
 
+    /// A version that includes every write that had ended `age` ago by the local clock. `now` is the oracle's time, or
+    /// its estimate; the result is not above it.
+    pub fn version_ago(&self, age: Duration, now: Timestamp) -> Timestamp {
+        let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        let paced_ms = self.fetched.lock().pace.time_ago_ms(age, self.clock.now());
+        let ago_ms = now.physical_ms().saturating_sub(age_ms).max(paced_ms);
+        // The writes of that millisecond are included.
+        Timestamp::new(ago_ms.min(now.physical_ms()) + 1, 0).min(now)
+    }
+
     /// The newest fetched timestamp, and how long ago it was requested.
     pub(crate) fn newest(&self) -> Option<(Timestamp, Duration)> {
-        let (fetched, sent) = (*self.fetched.lock())?;
+        let (fetched, sent) = self.fetched.lock().newest?;
         Some((fetched, self.clock.now().since(sent)))
     }
 
     pub(crate) fn fetched(&self, timestamp: Timestamp, sent: MonotonicTime, job_ids: Vec<u64>) {
         self.observe(timestamp);
         let mut fetched = self.fetched.lock();
-        if fetched.is_none_or(|(before, _)| before < timestamp) {
-            *fetched = Some((timestamp, sent));
+        if fetched.newest.is_none_or(|(before, _)| before < timestamp) {
+            fetched.newest = Some((timestamp, sent));
+            fetched.pace.record(timestamp, sent);
             self.guarded_jobs.replace(job_ids);
         }
     }
