@@ -14,7 +14,7 @@ use rangedb_types::Random as _;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, PoisonError, Weak};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -57,8 +57,8 @@ pub struct FolderCheck {
     pub(crate) streamed: Mutex<BTreeMap<String, Instant>>,
     /// Also notifies when an incarnation of a peer is superseded.
     pub(crate) phase: watch::Sender<Phase>,
-    /// Held while the file is written.
-    writing: Mutex<()>,
+    /// Held while the file is written. It is a lock of std, for which a simulated thread can wait.
+    writing: std::sync::Mutex<()>,
 }
 
 impl FolderCheck {
@@ -103,7 +103,7 @@ impl FolderCheck {
             seen: Mutex::new(SeenFolders::new(seen)),
             streamed: Mutex::default(),
             phase: watch::Sender::new(phase),
-            writing: Mutex::new(()),
+            writing: std::sync::Mutex::default(),
         })
     }
 
@@ -261,7 +261,7 @@ impl FolderCheck {
     async fn write(self: &Arc<Self>, write: fn(&Self, &Path) -> io::Result<()>) -> io::Result<()> {
         let check = Arc::clone(self);
         blocking(move || {
-            let _one_at_a_time = check.writing.lock();
+            let _one_at_a_time = check.writing.lock().unwrap_or_else(PoisonError::into_inner);
             let data_dir = check.data_dir.upgrade();
             let data_dir = data_dir.ok_or_else(|| io::Error::other("the folder is closed"))?;
             write(&check, data_dir.path())
