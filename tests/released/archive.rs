@@ -39,6 +39,9 @@ pub struct Expected {
     pub counter: Option<Counter>,
     pub etcd: Option<EtcdStore>,
     pub link: Option<Link>,
+    /// The peer addresses of the folders `server-1` to `server-3`.
+    #[serde(default)]
+    pub peers: Vec<String>,
 }
 
 /// An index of the field `colour`.
@@ -60,6 +63,8 @@ pub struct EtcdStore {
     pub prefix: String,
     /// All keys with their revisions and leases, in the JSON of etcd's API.
     pub kvs: serde_json::Value,
+    /// From feature level 3 on, the store requires a login.
+    pub root_password: Option<String>,
 }
 
 #[derive(Deserialize)]

@@ -114,6 +114,24 @@ impl Database {
         Self::connect(folders, address, credentials, processes).await
     }
 
+    /// Starts three servers with their first command lines. A seat keeps its peer address, so only one test may call this.
+    pub async fn servers(folders: &Folders) -> Result<Self> {
+        let (peers, mut processes) = (&folders.expected.peers, Processes::default());
+        let mut address = String::new();
+        for (peer, name) in peers.iter().zip(["server-1", "server-2", "server-3"]) {
+            address = ports::free_address()?;
+            let (data, http) = (folders.text(name), ports::free_address()?);
+            let role =
+                if *peer == peers[0] { vec!["--cluster-init"] } else { vec!["--join", &peers[0]] };
+            let own =
+                ["--peer-address", peer, "--client-address", &address, "--http-listen", &http];
+            let more = ["--data-dir", &data, "--locality", "region=east", "--log-format", "json"];
+            let arguments = words(&[&["server"], &role[..], &own, &more].concat());
+            processes.spawn(CLI, &arguments, folders.path(&format!("{name}.log")))?;
+        }
+        Self::connect(folders, address, Credentials::default(), processes).await
+    }
+
     async fn connect(
         folders: &Folders,
         address: String,

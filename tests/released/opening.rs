@@ -1,4 +1,4 @@
-//! Folders and backups of the releases with feature levels, c098985 and 49b7c6a0, open unchanged.
+//! Folders and backups of the releases with feature levels, c098985, 49b7c6a0 and e2105349 (0.2.0), open unchanged.
 
 use crate::archive::Folders;
 use crate::database::{Database, LIMIT, NODE, cli, listening};
@@ -88,6 +88,49 @@ async fn the_killed_cluster_of_49b7c6a0_opens_whole() -> Result<()> {
 #[tokio::test]
 async fn the_encrypted_backups_of_49b7c6a0_restore_with_their_change_logs() -> Result<()> {
     tokio::try_join!(check_restore("49b7c6a0-cluster"), check_restore("49b7c6a0-dev")).map(drop)
+}
+
+#[tokio::test]
+async fn the_dev_folder_of_e2105349_opens_whole() -> Result<()> {
+    let copy = Folders::unpack("e2105349-dev")?;
+    stored::check_versions(&copy.path("dev/node-1"), &copy.expected)?;
+    stored::check_collected(&copy.path("dev/node-1"), &copy.expected)?;
+    check_dev("e2105349-dev").await
+}
+
+#[tokio::test]
+async fn the_folders_of_e2105349_with_other_engines_open_whole() -> Result<()> {
+    tokio::try_join!(check_dev("e2105349-btree"), check_dev("e2105349-memory")).map(drop)
+}
+
+#[tokio::test]
+async fn the_encrypted_folders_of_e2105349_open_whole() -> Result<()> {
+    tokio::try_join!(check_dev("e2105349-encrypted"), check_dev("e2105349-encrypted-btree"))
+        .map(drop)
+}
+
+#[tokio::test]
+async fn the_killed_cluster_of_e2105349_opens_whole() -> Result<()> {
+    let copy = Folders::unpack("e2105349-cluster")?;
+    stored::check_versions(&copy.path("node-1"), &copy.expected)?;
+    stored::check_open_work(&copy)?;
+    let folders = Folders::unpack("e2105349-cluster")?;
+    contents::check(Database::cluster(&folders).await?, &folders.expected, 3).await
+}
+
+#[tokio::test]
+async fn the_killed_servers_of_e2105349_open_whole_and_keep_their_seats() -> Result<()> {
+    let folders = Folders::unpack("e2105349-servers")?;
+    let database = Database::servers(&folders).await?;
+    let list = ["--endpoints", &database.address, "admin", "placement", "list"];
+    let members = wait::until("the members are listed", LIMIT, async || cli(&list).await).await?;
+    ensure!(folders.expected.peers.iter().all(|it| members.stdout.contains(it)), "{members:?}");
+    contents::check(database, &folders.expected, 3).await
+}
+
+#[tokio::test]
+async fn the_encrypted_backups_of_e2105349_restore_with_their_change_logs() -> Result<()> {
+    tokio::try_join!(check_restore("e2105349-cluster"), check_restore("e2105349-dev")).map(drop)
 }
 
 async fn check_dev(archive: &str) -> Result<()> {

@@ -1,6 +1,6 @@
 //! Checks what only folders from feature level 2 on have: an index, a counter, an etcd store and a link.
 
-use crate::archive::{Expected, Index};
+use crate::archive::{EtcdStore, Expected, Index};
 use crate::database::{CLI, Database, LIMIT, cli, words};
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
@@ -15,7 +15,12 @@ pub async fn check_reads(database: &Database, expected: &Expected) -> Result<()>
     }
     if let Some(store) = &expected.etcd {
         let all = json!({ "key": "AA==", "range_end": "AA==" });
-        assert_eq!(etcd(database, "kv/range", &all).await?["kvs"], store.kvs);
+        assert_eq!(etcd(database, store, "kv/range", &all).await?["kvs"], store.kvs);
+        if store.root_password.is_some() {
+            let refused = post(database, "kv/range", &[], &all).await.err();
+            let refused = refused.context("the store serves a client without a login")?;
+            ensure!(refused.to_string().contains("user name is empty"), "{refused}");
+        }
     }
     Ok(())
 }
@@ -33,8 +38,9 @@ pub async fn check_writes(database: &Database, expected: &Expected) -> Result<()
     }
     if let Some(store) = &expected.etcd {
         let (old, number) = (&store.kvs[0], |it: &Value| it.as_str()?.parse::<u64>().ok());
-        etcd(database, "kv/put", &json!({ "key": old["key"], "value": "bmV3" })).await?;
-        let new = &etcd(database, "kv/range", &json!({ "key": old["key"] })).await?["kvs"][0];
+        etcd(database, store, "kv/put", &json!({ "key": old["key"], "value": "bmV3" })).await?;
+        let new =
+            &etcd(database, store, "kv/range", &json!({ "key": old["key"] })).await?["kvs"][0];
         assert_eq!(new["create_revision"], old["create_revision"]);
         assert!(number(&new["mod_revision"]) > number(&old["mod_revision"]), "{new}");
         assert!(number(&new["version"]) > number(&old["version"]), "{new}");
@@ -79,13 +85,34 @@ async fn red_keys(client: &Client, index: &Index) -> Result<Vec<String>> {
     .await
 }
 
-async fn etcd(database: &Database, path: &str, request: &Value) -> Result<Value> {
-    let address = database.etcd.as_ref().context("there is an etcd port")?;
-    let (line, body) = (format!("POST /v3/{path}"), request.to_string());
+/// Calls the etcd port, as `root` if the store has users.
+async fn etcd(
+    database: &Database,
+    store: &EtcdStore,
+    path: &str,
+    request: &Value,
+) -> Result<Value> {
     wait::until("the etcd port answers", LIMIT, async || {
-        let response = http::send(address, &line, &[], body.as_bytes()).await?;
-        ensure!(response.status == 200, "{}", String::from_utf8_lossy(&response.body));
-        response.json()
+        let Some(password) = &store.root_password else {
+            return post(database, path, &[], request).await;
+        };
+        let login = json!({ "name": "root", "password": password });
+        let login = post(database, "auth/authenticate", &[], &login).await?;
+        let token = login["token"].as_str().context("a token")?;
+        post(database, path, &[("Authorization", token)], request).await
     })
     .await
+}
+
+async fn post(
+    database: &Database,
+    path: &str,
+    headers: &[(&str, &str)],
+    request: &Value,
+) -> Result<Value> {
+    let address = database.etcd.as_ref().context("there is an etcd port")?;
+    let (line, body) = (format!("POST /v3/{path}"), request.to_string());
+    let response = http::send(address, &line, headers, body.as_bytes()).await?;
+    ensure!(response.status == 200, "{}", String::from_utf8_lossy(&response.body));
+    response.json()
 }

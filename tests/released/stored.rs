@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result, ensure};
 use rangedb_engine::{Engine, EngineKind, EngineSettings, Family};
 use rangedb_mvcc::key::encode_key;
 use rangedb_mvcc::record::LockRecord;
-use rangedb_mvcc::state::{AppliedState, RangeRecord as _, RangeState};
+use rangedb_mvcc::state::{AppliedState, GcCounts, GcState, RangeRecord as _, RangeState};
 use rangedb_mvcc::{ReadContext, TombstoneSet};
 use rangedb_raft_log::{EngineLog, RaftLog as _, RaftLogSettings};
 use rangedb_types::{Span, Timestamp};
@@ -34,6 +34,25 @@ pub fn check_versions(node: &Path, expected: &Expected) -> Result<()> {
         let written = write.value.clone().map(|value| (value.into_bytes(), write.version));
         assert_eq!(read, written, "{}", write.key);
     }
+    Ok(())
+}
+
+/// Checks the records that garbage collection stores from feature level 3 on.
+pub fn check_collected(node: &Path, expected: &Expected) -> Result<()> {
+    let engine = engine(node)?;
+    let data = engine.snapshot();
+    let prefix = &expected.etcd.as_ref().context("there is an etcd store")?.prefix;
+    let keys = [Span::of_prefix(format!("{prefix}k").as_bytes())];
+    let (mut has_counts, mut has_discarded) = (false, false);
+    for (range_id, _) in RangeState::load_all(&*data)? {
+        has_counts |= GcCounts::load(&*data, range_id)?.is_some_and(|it| it.visited > 256);
+        has_discarded |= GcState::load(&*data, range_id)?.is_some_and(|state| {
+            let discarded = state.newest_discarded(&keys);
+            !discarded.is_zero() && discarded < state.of_spans(&keys)
+        });
+    }
+    ensure!(has_counts, "no range has the counts of a pass");
+    ensure!(has_discarded, "no range has a newest discarded version below its safe point");
     Ok(())
 }
 

@@ -6,8 +6,9 @@
     tests/released/write_folders.py cc3cb9c FOLDER_OF_THE_PROGRAMS_OF_c098985 --refused
 
 The result is COMMIT-dev.tar.gz and COMMIT-cluster.tar.gz beside this file, each with an `expected.json`. From feature
-level 2 on there is also an archive for each other way to store data. The archives of a commit are written once: they
-stand for the data that its users have. The keys and passwords in them protect nothing else.
+level 2 on there is also an archive for each other way to store data, and from level 3 on COMMIT-servers.tar.gz with
+the folders of `rangedb-cli server`. The archives of a commit are written once: they stand for the data that its users
+have. The keys and passwords in them protect nothing else.
 """
 
 import argparse
@@ -22,6 +23,7 @@ import sys
 import tarfile
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable
 from functools import partial
@@ -46,6 +48,10 @@ STORAGES = {
     "encrypted-btree": ("btree", True),
 }
 ETCD_STORE = "w/etcd/"
+# Garbage collection stores its counts for ranges with more than 256 records.
+COUNTED_KEYS = 300
+# The fields that etcd's JSON has in base64.
+ETCD_BYTES = ("key", "value", "range_end")
 
 
 class Database:
@@ -60,6 +66,7 @@ class Database:
         # The release before feature levels has no users, expiring keys, key spaces or backups.
         self.has_levels = "login" in self.run("--help")
         self.has_second_level = "incr" in self.run("--help")
+        self.has_third_level = "servers" in self.run("admin", "--help").split()
 
     def start(self, name: str, program: str, *arguments: str) -> None:
         self.processes[name] = Process(self.work, name, self.programs / program, *arguments, env=self.environment)
@@ -145,6 +152,10 @@ def write_history(db: Database) -> None:
     if db.has_second_level:
         write_index_and_counters(db)
         db.expected["level"] = db.json("admin", "upgrade", "status")["active_level"]
+    if db.has_third_level:
+        # One Raft entry makes both ranges.
+        db.run("--timeout", "60s", "admin", "ranges", "split", "--at", "y/1", "--at", "y/2")
+        db.batch({"y/1": "in the middle part", "y/2": "in the last part"})
     db.expected["range_starts"] = [it["start"] for it in db.ranges()]
 
 
@@ -164,18 +175,48 @@ def write_index_and_counters(db: Database) -> None:
     db.expected["counter"] = {"key": "v/counter", "sum": -7}
 
 
-def write_etcd_store(db: Database) -> None:
-    def call(path: str, **fields: object) -> Any:
-        texts = {name: base64.b64encode(it.encode()).decode() for name, it in fields.items() if isinstance(it, str)}
-        with urllib.request.urlopen(f"http://{address(5)}/v3/{path}", json.dumps(fields | texts).encode()) as answer:
-            return json.load(answer)
+def call_etcd(path: str, **fields: object) -> Any:
+    texts = {name: base64.b64encode(str(fields[name]).encode()).decode() for name in ETCD_BYTES if name in fields}
+    with urllib.request.urlopen(f"http://{address(5)}/v3/{path}", json.dumps(fields | texts).encode()) as answer:
+        return json.load(answer)
 
-    lease = int(call("lease/grant", TTL=TEN_YEARS_SECONDS)["ID"])
+
+def write_etcd_store(db: Database) -> None:
+    lease = int(call_etcd("lease/grant", TTL=TEN_YEARS_SECONDS)["ID"])
     for key, value in (("changed", "first"), ("deleted", "soon gone"), ("changed", "second")):
-        call("kv/put", key=key, value=value)
-    call("kv/put", key="leased", value="for ten years", lease=lease)
-    call("kv/deleterange", key="deleted")
-    db.expected["etcd"] = {"prefix": ETCD_STORE, "kvs": call("kv/range", key="\0", range_end="\0")["kvs"]}
+        call_etcd("kv/put", key=key, value=value)
+    call_etcd("kv/put", key="leased", value="for ten years", lease=lease)
+    call_etcd("kv/deleterange", key="deleted")
+    db.expected["etcd"] = {"prefix": ETCD_STORE, "kvs": call_etcd("kv/range", key="\0", range_end="\0")["kvs"]}
+    if db.has_third_level:
+        call_etcd("auth/user/add", name="root", password=PASSWORD)
+        call_etcd("auth/user/grant", user="root", role="root")
+        call_etcd("auth/enable")
+        db.expected["etcd"]["root_password"] = PASSWORD
+
+
+def collect_garbage(db: Database) -> None:
+    """Leaves the counts of a pass, and a newest discarded version in the etcd store. It precedes the history."""
+    lifetime = db.json("admin", "config", "get", "transaction_lifetime_max")["value"]
+    db.batch({f"z/counted/{number:03}": "kept" for number in range(COUNTED_KEYS)})
+    replaced, _ = (call_etcd("kv/put", key="collected", value=it)["header"]["revision"] for it in ("first", "second"))
+    for name in ("transaction_lifetime_max", "gc_retention"):
+        db.run("admin", "config", "set", name, "10s")
+    db.run("admin", "etcd", "create", ETCD_STORE, "--retention", "1s")
+
+    def is_collected() -> bool:
+        try:
+            call_etcd("kv/range", key="collected", revision=int(replaced))
+        except urllib.error.HTTPError as error:
+            return b"compacted" in error.read()
+        return False
+
+    wait_until("the replaced value is collected", is_collected, seconds=180, pause=1)
+    # The counts follow the removals.
+    time.sleep(2)
+    db.run("admin", "config", "set", "gc_retention", SETTINGS["gc_retention"])
+    db.run("admin", "config", "set", "transaction_lifetime_max", lifetime)
+    db.run("admin", "etcd", "create", ETCD_STORE, "--retention", "15m")
 
 
 def write_link(db: Database) -> None:
@@ -220,12 +261,17 @@ def write_dev(db: Database, engine: str = "rocksdb", is_encrypted: bool = False)
         (db.data / "master.keys").write_text(secrets.token_hex(32) + "\n")
         flags += ["--encryption-key-file", str(db.data / "master.keys")]
     start_dev(db, 0, *flags)
+    is_default = engine == "rocksdb" and not is_encrypted
+    if db.has_third_level and is_default:
+        collect_garbage(db)
     write_history(db)
     if db.has_second_level:
         write_etcd_store(db)
         write_link(db)
-        if engine == "rocksdb" and not is_encrypted:
+        if is_default:
             write_backup(db)
+    if db.has_third_level:
+        wait_for((db.data / "dev/node-1/RECOVERY_FLOORS").exists)
     lock_without_commit(db, "a/one", "t/locked")
     db.signal("dev", signal.SIGTERM)
     db.processes["dev"].process.wait(WAIT_SECONDS)
@@ -305,6 +351,10 @@ def leave_open_intents(db: Database) -> None:
     command = [db.programs / "rangedb-cli", "--output", "json", "batch", "put", *words]
     with subprocess.Popen(command, env=db.environment, stdout=subprocess.PIPE) as batch:
         time.sleep(1)
+        if db.has_third_level:
+            # A follower learns that the intent is committed with the next append. The stopped node gets neither.
+            db.run("put", "m/carrier", "follows the intent")
+            db.expected["undecided"].append("m/carrier")
         db.signal("node-2", signal.SIGSTOP)
         db.signal("node-1", signal.SIGCONT)
         db.record(dict(committed), json.loads(batch.communicate()[0]))
@@ -349,6 +399,23 @@ def write_cluster(db: Database) -> None:
     leave_open_intents(db)
 
 
+def write_servers(db: Database) -> None:
+    """A single server that has grown to three seats, with a preferred region. All are killed."""
+    peers = [address(40 + number) for number in range(3)]
+    for number, peer in enumerate(peers):
+        name, role = f"server-{number + 1}", ["--join", peers[0]] if number else ["--cluster-init"]
+        own = ["--peer-address", peer, "--client-address", address(number), "--http-listen", address(100 + number)]
+        own += ["--data-dir", str(db.data / name), "--locality", "region=east"]
+        db.start(name, "rangedb-cli", "server", *role, *own)
+        db.processes[name].wait_for_ready_line()
+    db.run("--timeout", "120s", "admin", "placement", "grow", 3, "--wait")
+    db.run("admin", "config", "set", "leader_region", "east")
+    db.expected |= {"peers": peers, "settings": SETTINGS | {"leader_region": "east"}}
+    wait_for(lambda: [it["role"] for it in db.ranges()[0]["replicas"]] == ["voter"] * 3)
+    write_history(db)
+    lock_without_commit(db, "a/one", "t/locked")
+
+
 def have_refused(db: Database, archive: Path) -> None:
     """Starts the programs of a later release on the folders of an archive. They change files before they refuse."""
     subprocess.run(["tar", "--no-same-owner", "-xzf", archive, "-C", db.data], check=True)
@@ -382,13 +449,19 @@ def main() -> None:
     parser.add_argument("commit")
     parser.add_argument("programs", type=Path)
     parser.add_argument("--refused", action="store_true", help="let these programs refuse the archives of the commit")
+    parser.add_argument("--only", action="append", metavar="KIND", help="write only this archive, such as cluster")
     arguments = parser.parse_args()
     work = Path(tempfile.mkdtemp(prefix="rangedb-released-"))
     print(f"logs are in {work} until the end")
     writers: dict[str, Callable[[Database], None]] = {"dev": write_dev, "cluster": write_cluster}
-    if not arguments.refused and Database(arguments.programs.resolve(), work / "probe").has_second_level:
+    probe = Database(arguments.programs.resolve(), work / "probe")
+    if not arguments.refused and probe.has_third_level:
+        writers["servers"] = write_servers
+    if not arguments.refused and probe.has_second_level:
         writers |= {kind: partial(write_dev, engine=it[0], is_encrypted=it[1]) for kind, it in STORAGES.items()}
     for kind, write in writers.items():
+        if arguments.only and kind not in arguments.only:
+            continue
         db = Database(arguments.programs.resolve(), work / kind)
         archive = Path(__file__).with_name(f"{arguments.commit}-{kind}.tar.gz")
         try:
