@@ -52,6 +52,19 @@ export async function queries(db: rangedb.Client): Promise<number | undefined> {
   return (await db.query<{ total: number }>("")).rows[0]?.total;
 }
 
+export async function streamedQueries(db: rangedb.Client, cursor: string): Promise<string | undefined> {
+  const rows: types.QueryRows = await db.queryStream("", [], { cursor });
+  for await (const row of rows) row satisfies Record<string, types.Cell>;
+  rows.close();
+  const summary: types.QuerySummary = rows.summary;
+  summary.notices satisfies string[];
+  return summary.cursor;
+}
+
+export function outcome({ succeeded, version, entries }: types.ConditionalResult): unknown[] {
+  return [succeeded, version, entries] satisfies [boolean, bigint, (types.Entry | undefined)[]];
+}
+
 export async function writes(db: rangedb.Client, all: types.Writes): Promise<bigint[]> {
   const conditions: types.Condition[] = [
     { key: "a", version: 1n },
