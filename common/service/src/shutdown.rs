@@ -1,10 +1,17 @@
-//! Shutdown signals. Owns: turning signals into a cancellation. Must not know: what is stopped.
+//! Shutdown signals. Owns: turning signals into a cancellation, and the time that a process has after one. Must not
+//! know: what is stopped.
 
+use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 /// Exit code of a process that received a second signal before it had stopped.
 pub const EXIT_CODE_FORCED: u8 = 130;
+/// How long all servers of a process together may take to stop, after the gateway's `drain_delay`.
+pub const STOP_LIMIT: Duration = Duration::from_secs(9);
+/// After this time the process ends, whatever its threads wait for. The time after [`STOP_LIMIT`] is for the last log
+/// lines and traces.
+const EXIT_LIMIT: Duration = Duration::from_millis(9_700);
 
 /// Returns a token that the first SIGTERM or SIGINT cancels. The second signal ends the process immediately. `main`
 /// calls this once, on a tokio runtime; its task runs as long as the process.
@@ -41,10 +48,21 @@ pub fn signals() -> CancellationToken {
     token
 }
 
+/// Ends the process [`EXIT_LIMIT`] after `drain_delay`, from a thread of its own: a timeout of the runtime interrupts
+/// neither a destructor nor a flush that waits for a hung disk.
+pub(crate) fn exit_in_time(drain_delay: Duration) {
+    let exit = move || {
+        rangedb_host::thread::sleep(drain_delay + EXIT_LIMIT);
+        signal_hook::low_level::exit(i32::from(crate::process::EXIT_CODE_DONE));
+    };
+    if let Err(error) = rangedb_host::spawn_thread("exit-deadline", exit) {
+        tracing::warn!(%error, "the shutdown has no deadline");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[tokio::test]
     async fn the_first_signal_cancels() {

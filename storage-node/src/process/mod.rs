@@ -25,20 +25,18 @@ use rangedb_raft_log::{EngineLog, LogError, RaftLog, RaftLogSettings};
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_service::server::{GrpcPort, Ports, PortsError, Running, SharedProcess};
+use rangedb_service::shutdown::STOP_LIMIT;
 use rangedb_service::{Health, http};
 use rangedb_types::{FeatureGate, SupportedLevels};
 use running::{RunningNode, start_parts};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum duration of a clean shutdown. What is not finished by then is aborted.
-const SHUTDOWN_LIMIT: Duration = Duration::from_secs(9);
 /// The failure of a node that [needs a restart](Running::needs_restart).
 const RESTART_REASON: &str =
     "the node has found damaged data, which it repairs when it starts again";
@@ -357,7 +355,7 @@ impl Server {
         // Reported as not ready first: requests are still served while leaderships are transferred.
         self.health.stop();
         self.stop.cancel();
-        let stopped = timeout(SHUTDOWN_LIMIT, &mut self.running_task).await;
+        let stopped = timeout(STOP_LIMIT, &mut self.running_task).await;
         self.http_stop.cancel();
         self.http.iter().for_each(JoinHandle::abort);
         if stopped.is_err() {

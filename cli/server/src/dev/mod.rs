@@ -17,11 +17,9 @@ use rangedb_service::encryption::EncryptionArgs;
 use rangedb_service::server::{self, Running};
 use serde::Serialize;
 use settings::Settings;
+use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-/// Maximum duration of the shutdown. Components that still run are then aborted, which loses no acknowledged data.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(9);
 
 #[derive(Debug, clap::Args, Serialize)]
 #[command(
@@ -101,8 +99,13 @@ impl Running for DevProcess {
         self.parts.needs_restart()
     }
 
+    fn drain_delay(&self) -> Duration {
+        self.parts.drain_delay()
+    }
+
     async fn stop(self) -> Result<(), impl std::error::Error> {
-        tokio::time::timeout(SHUTDOWN_TIMEOUT, self.parts.stop()).await
+        self.parts.stop().await;
+        Ok::<_, Infallible>(())
     }
 }
 

@@ -1,26 +1,34 @@
 //! A placement member, storage nodes and a gateway in one process, for `server` and `dev`.
 //!
-//! Invariant: they stop in reverse order, so that none waits for a stopped one.
+//! Invariants: they stop in reverse order, so that none waits for a stopped one; they share one deadline, and a part
+//! that hangs leaves time for the next.
 
 pub mod memory_shares;
 pub mod settings;
 
 use crate::error::ServerError;
 use futures::future::{FutureExt as _, LocalBoxFuture, join_all, select_all};
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use memory_shares::MemoryShares;
 use rangedb_service::data_dir::{DataDirError, StorageFormat};
 use rangedb_service::server::{DirectCalls, Ports, Running, SharedProcess};
+use rangedb_service::shutdown::STOP_LIMIT;
 use rangedb_service::{Bytes, Health};
 use rangedb_types::ClusterId;
 use std::fs::File;
 use std::io::Write as _;
 use std::os::fd::AsFd as _;
 use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 
 /// Interval between the checks of readiness during the start.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// A start that takes longer is logged.
 const SLOW_START: Duration = Duration::from_secs(10);
+/// The nodes and the member begin to stop at the latest so long after the drain delay. The first is the time that the
+/// gateway gives to open calls.
+const NODES_STOP_AFTER: Duration = Duration::from_secs(6);
+const MEMBER_STOPS_AFTER: Duration = Duration::from_millis(7_500);
 
 /// The settings of a part, and its ports if the process has opened them.
 pub type Part<S> = (S, Option<Ports>);
@@ -109,11 +117,11 @@ impl Parts {
     }
 
     async fn announce(&self, gateway: &rangedb_gateway::Server) {
-        let mut log_at = tokio::time::Instant::now() + SLOW_START;
+        let mut log_at = Instant::now() + SLOW_START;
         let not_ready =
             || self.others.iter().find_map(Health::reason).or(gateway.not_ready_reason());
         while let Some(reason) = not_ready() {
-            if log_at <= tokio::time::Instant::now() {
+            if log_at <= Instant::now() {
                 log_at += SLOW_START;
                 tracing::info!(reason, "the database is not ready yet");
             }
@@ -140,11 +148,51 @@ impl Parts {
         self.nodes.iter().any(Running::is_removed)
     }
 
+    pub fn drain_delay(&self) -> Duration {
+        self.gateway.as_ref().map_or(Duration::ZERO, Running::drain_delay)
+    }
+
+    /// Takes over a member that was started elsewhere, to stop it with the other parts.
+    pub fn with_member(self, placement: Option<rangedb_placement::Server>) -> Self {
+        Self { placement, ..self }
+    }
+
     /// Stops the gateway, then the storage nodes, then placement.
     pub async fn stop(self) {
-        join_all(self.gateway.map(|gateway| stop_part("gateway", gateway))).await;
-        join_all(self.nodes.into_iter().map(|node| stop_part("storage node", node))).await;
-        join_all(self.placement.map(|member| stop_part("placement", member))).await;
+        let drained_at = Instant::now() + self.drain_delay();
+        stop_in_order([
+            (stop_all("gateway", self.gateway), drained_at + NODES_STOP_AFTER),
+            (stop_all("storage node", self.nodes), drained_at + MEMBER_STOPS_AFTER),
+            (stop_all("placement", self.placement), drained_at + STOP_LIMIT),
+        ])
+        .await;
+    }
+}
+
+/// The name of some parts, and their stop.
+type Stop = (&'static str, LocalBoxFuture<'static, ()>);
+
+fn stop_all<R: Running + 'static>(name: &'static str, parts: impl IntoIterator<Item = R>) -> Stop {
+    let stops = join_all(parts.into_iter().map(|part| stop_part(name, part)));
+    (name, stops.map(drop).boxed_local())
+}
+
+/// Each stop has a time at which the next one begins, if not all before it have ended by then. What has not ended at the
+/// last of these times is aborted.
+async fn stop_in_order(stops: impl IntoIterator<Item = (Stop, Instant)>) {
+    let (mut running, mut unfinished) = (FuturesUnordered::new(), Vec::new());
+    for ((name, stop), next_at) in stops {
+        running.push(async move {
+            stop.await;
+            name
+        });
+        unfinished.push(name);
+        while let Ok(Some(ended)) = timeout_at(next_at, running.next()).await {
+            unfinished.retain(|name| *name != ended);
+        }
+    }
+    for part in unfinished {
+        tracing::warn!(part, error = "it did not stop in time", "unclean shutdown");
     }
 }
 
@@ -178,4 +226,24 @@ pub async fn stop_part(name: &str, part: impl Running) {
 
 pub fn failed_to_start(part: &str, error: &dyn std::error::Error) -> ServerError {
     ServerError::Other(format!("{part}: {}", rangedb_service::error_chain(error)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+    use std::rc::Rc;
+
+    #[tokio::test]
+    async fn a_part_that_hangs_leaves_time_for_the_next() {
+        let (began, stopped) = (Instant::now(), Rc::new(Cell::new(None)));
+        let (next_at, last) = (began + CHECK_INTERVAL, Rc::clone(&stopped));
+        let stops = async move { last.set(Some(Instant::now())) };
+        stop_in_order([
+            (("hung", std::future::pending().boxed_local()), next_at),
+            (("next", stops.boxed_local()), next_at + CHECK_INTERVAL),
+        ])
+        .await;
+        assert!(stopped.get().is_some_and(|at| at >= next_at));
+    }
 }

@@ -131,6 +131,12 @@ impl CallMemory {
         usize::try_from(self.0.small.bytes_max() / CALL_BYTES).unwrap_or(usize::MAX)
     }
 
+    /// True while a call is open. Every call has memory until its response is sent or dropped.
+    #[must_use]
+    pub fn has_open_calls(&self) -> bool {
+        self.budgets().iter().any(|(_, budget)| budget.used_bytes() > 0)
+    }
+
     pub(super) fn budgets(&self) -> [(&'static str, &ByteBudget); 3] {
         let Shared { small, large, administrators, .. } = &*self.0;
         [("small", small), ("large", large), ("administrators", administrators)]

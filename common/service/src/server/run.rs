@@ -1,7 +1,8 @@
 //! The life of a server's process: runtime, logs, signals, start, stop, and the exit code.
 //!
 //! Invariants: a signal also ends a start that waits; a failure is reported after the server has stopped; a stop that
-//! was asked for is no failure, even if it had to abort something, because acknowledged data is on disk.
+//! was asked for is no failure, even if it had to abort something, because acknowledged data is on disk; after a
+//! signal the process has one deadline, however many servers it runs.
 
 use crate::logging::{self, LogSettings, LoggingError};
 use crate::settings::{self, SettingsError};
@@ -9,6 +10,8 @@ use crate::{process, shutdown};
 use serde::Serialize;
 use std::error::Error;
 use std::os::unix::process::CommandExt as _;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 /// The settings that every process has.
 pub trait ProcessSettings: Default + Serialize {
@@ -32,7 +35,12 @@ pub trait Running {
         false
     }
 
-    /// Stops the server in bounded time. The error says what had to be aborted.
+    /// How long the server still accepts calls when it stops.
+    fn drain_delay(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Stops the server within [`shutdown::STOP_LIMIT`] after its drain delay. The error says what had to be aborted.
     fn stop(self) -> impl Future<Output = Result<(), impl Error>>;
 }
 
@@ -88,8 +96,15 @@ async fn serve<S: ProcessSettings, R: Running, E>(
     let logging = logging::init_from(settings.log()).map_err(RunError::Logging)?;
     settings::log_unknown_variables::<S>();
     let signals = shutdown::signals();
+    let drain_delay = Arc::new(OnceLock::new());
+    let (signalled, delay) = (signals.clone(), Arc::clone(&drain_delay));
+    tokio::spawn(async move {
+        signalled.cancelled().await;
+        shutdown::exit_in_time(delay.get().copied().unwrap_or_default());
+    });
     let Some(started) = signals.run_until_cancelled(start(settings)).await else { return Ok(()) };
     let server = started.map_err(RunError::Start)?;
+    drain_delay.get_or_init(|| server.drain_delay());
     let failure = signals.run_until_cancelled(server.failure()).await;
     let (needs_restart, is_removed) = (server.needs_restart(), server.is_removed());
     if let Err(error) = server.stop().await {
