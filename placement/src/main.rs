@@ -1,6 +1,7 @@
 //! `rangedb-placement`: one member of the placement quorum.
 
 use clap::Parser;
+use rangedb_placement::process::founding::start_unless_lost;
 use rangedb_service::encryption::EncryptionArgs;
 use rangedb_service::{CommonArgs, SecurityArgs, server, settings};
 use serde::Serialize;
@@ -58,5 +59,5 @@ struct Args {
 
 fn main() {
     let args = Args::parse();
-    server::main(settings::load(args.common.config.as_deref(), &args), rangedb_placement::start)
+    server::main(settings::load(args.common.config.as_deref(), &args), start_unless_lost)
 }

@@ -1,10 +1,11 @@
 //! Starts and stops one placement member: all its parts, in order.
 //!
-//! The private modules are the background work of every member. The public ones work on the data folder of a stopped
-//! member, for the recovery and migration commands of `rangedb-cli`.
+//! The private modules are the background work of every member. The public ones work without a running member: before
+//! its first start, and for the recovery and migration commands of `rangedb-cli`.
 
 mod auth;
 mod disk;
+pub mod founding;
 mod lost_members;
 pub mod lost_servers;
 pub mod old_format;
@@ -17,7 +18,7 @@ use crate::leader;
 use crate::oracle::TimestampService;
 use crate::settings::{Deployment, InvalidSettings, Settings};
 use disk::Disk;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use rangedb_host::{SystemClock, Tasks, blocking};
 use rangedb_placement_client::LocalOracle;
 use rangedb_service::calls::{self, CallLimits, CallMemory};
@@ -26,6 +27,7 @@ use rangedb_service::encryption::SuppliedKeys;
 use rangedb_service::grpc::ProcessKind;
 use rangedb_service::inspection::Inspector;
 use rangedb_service::server::{DirectOffer, Ports, PortsError, Running, SharedProcess};
+use rangedb_service::shutdown::STOP_LIMIT;
 use rangedb_service::traces::continue_traces;
 use rangedb_service::{Health, MemoryUsage, http};
 use rangedb_types::{ClusterId, FeatureGate, ReplicaRole, Span, SupportedLevels, WallClock};
@@ -49,10 +51,10 @@ const STREAMS: [&str; 3] = [
     "/rangedb.internal.v1.Placement/SyncLevels",
 ];
 pub(crate) const DATA_DIR_KIND: &str = "placement";
-/// How long connections and streams may take to end at shutdown.
+/// How long streams and background work may take to end at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the whole shutdown may take.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long clients may take to close their connections after the member has stopped. One that is paused never does.
+const CONNECTIONS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Why a member could not start, in one line that says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -65,12 +67,16 @@ pub enum StartError {
     Ports(#[from] PortsError),
     #[error(transparent)]
     Consensus(#[from] consensus::StartError),
+    #[error(
+        "{calls}, so the data folder {folder} was wiped or replaced; bring the old folder back, or run `rangedb-cli admin placement remove {id}` and add the member under a new id (if no member is left: `admin recover plan --placement-from`); to found a new cluster, stop the processes of the old one first"
+    )]
+    LostFolder { calls: String, folder: String, id: rangedb_types::PlacementId },
 }
 
 /// The member did not stop cleanly. Everything acknowledged is on disk all the same.
 #[derive(Debug, thiserror::Error)]
 pub enum ShutdownError {
-    #[error("connections were still open {} s after the stop", DRAIN_TIMEOUT.as_secs())]
+    #[error("streams were still open {} s after the stop", DRAIN_TIMEOUT.as_secs())]
     StillOpen,
     #[error("the member did not stop in time")]
     TimedOut,
@@ -273,7 +279,7 @@ impl Running for Server {
     }
 
     async fn stop(self) -> Result<(), impl std::error::Error> {
-        timeout(SHUTDOWN_TIMEOUT, self.shutdown()).await.unwrap_or(Err(ShutdownError::TimedOut))
+        timeout(STOP_LIMIT, self.shutdown()).await.unwrap_or(Err(ShutdownError::TimedOut))
     }
 }
 
@@ -348,18 +354,23 @@ impl Server {
         self.tasks.cancel.cancel();
         join(self.leading, "leader").await;
         drop(self.direct);
-        self.consensus.hand_over(self.consensus.voters()).await;
+        self.timestamps.hand_over(self.consensus.voters()).await;
         let drained = timeout(DRAIN_TIMEOUT, self.tasks.stop()).await.is_ok();
         self.timestamps.shutdown().await;
         self.consensus.shutdown().await;
         self.listening.cancel();
-        let abort = self.grpc.abort_handle();
-        let closed = timeout(DRAIN_TIMEOUT, join(self.grpc, "grpc")).await.is_ok();
+        let listeners =
+            self.http.map(|http| (http, "http")).into_iter().chain([(self.grpc, "grpc")]);
+        join_all(listeners.map(|(task, name)| close_listener(task, name))).await;
+        if drained { Ok(()) } else { Err(ShutdownError::StillOpen) }
+    }
+}
+
+async fn close_listener(task: JoinHandle<()>, name: &'static str) {
+    let abort = task.abort_handle();
+    if timeout(CONNECTIONS_TIMEOUT, join(task, name)).await.is_err() {
+        tracing::debug!(listener = name, "clients have not closed their connections");
         abort.abort();
-        if let Some(http) = self.http {
-            join(http, "http").await;
-        }
-        if drained && closed { Ok(()) } else { Err(ShutdownError::StillOpen) }
     }
 }
 

@@ -14,8 +14,9 @@ use crate::parts::{CHECK_INTERVAL, Composition, Parts, check_engine};
 use rangedb_host::Tasks;
 use rangedb_host::net::Listener;
 use rangedb_placement::Deployment;
+use rangedb_placement::process::founding::former_cluster;
 use rangedb_service::grpc::{Port, ProcessKind, serve_port};
-use rangedb_service::server::{DirectCalls, Ports, Running};
+use rangedb_service::server::{DirectCalls, GrpcPort, Ports, Running};
 use rangedb_service::{Health, error_chain, http};
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -151,10 +152,13 @@ impl Running for ServerProcess {
         self.parts.is_removed()
     }
 
+    fn drain_delay(&self) -> Duration {
+        self.parts.drain_delay()
+    }
+
     async fn stop(self) -> Result<(), impl std::error::Error> {
-        self.parts.stop().await;
         let mut seat = self.seat.into_inner();
-        seat.stop_member().await;
+        self.parts.with_member(seat.member.take().map(|member| member.server)).stop().await;
         // What is still open belongs to no part any more.
         let _late = timeout(CONNECTIONS_TIMEOUT, self.peer_port.stop()).await;
         Ok::<_, Infallible>(())
@@ -187,6 +191,15 @@ async fn settle_role(
     drop(http::serve_clients(http_port, routes, http::ClientKind::Servers, security, stop.clone()));
     let _stops = stop.drop_guard();
     let role = find_role(&own, folder.placement_generation(), &ports.security, &health).await?;
+    if own.founds && own.stored.is_none() && !own.has_member_data {
+        let port = GrpcPort::Shared(ports.shared.clone());
+        if let Some(calls) = former_cluster(port, own.address, &ports.security).await {
+            let address = own.address;
+            return Err(ServerError::Other(format!(
+                "{calls}, but the data folder {shown} does not have its data; correct --data-dir, or if the data is lost, run `rangedb-cli admin servers remove {address} --lost`, and start this server again with --join in place of --cluster-init; to found a new cluster, stop the servers of the old one first"
+            )));
+        }
+    }
     match &role {
         Role::Settled(membership) => {
             // Only the first write must succeed, so that a full disk does not prevent a restart.

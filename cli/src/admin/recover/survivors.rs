@@ -4,26 +4,22 @@
 //! address once a second (docs/internals/copied-folders.md). So the command listens there for a moment.
 
 use crate::support::exit::Failure;
-use parking_lot::Mutex;
 use rangedb_host::net;
+use rangedb_placement::process::founding::listen_for_callers;
 use rangedb_placement::process::lost_servers::LostServers;
 use rangedb_placement::process::recovery::{SurvivingState, accepts_connections};
-use rangedb_proto::internal::v1::incarnations_server::{Incarnations, IncarnationsServer};
 use rangedb_proto::internal::v1::placement_client::PlacementClient;
-use rangedb_proto::internal::v1::{ExchangeRequest, ExchangeResponse, HelloRequest, HelloResponse};
-use rangedb_service::grpc::{self, Port, ProcessKind, Security};
+use rangedb_proto::internal::v1::{HelloRequest, HelloResponse};
+use rangedb_service::grpc::{self, ProcessKind, Security};
+use rangedb_service::server::GrpcPort;
 use rangedb_types::text::printable;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
-use tonic::service::Routes;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Status};
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const LISTENING_TIME: Duration = Duration::from_secs(3);
-const CALLERS_MAX: usize = 256;
 
 pub fn recovered_elsewhere(evidence: &str) -> Failure {
     Failure::not_met(format!(
@@ -45,6 +41,8 @@ pub async fn check(
         let shown = printable(address);
         let hello = match hello(address, security).await {
             Ok(hello) if hello.cluster_id == source.cluster_id.to_string() => hello,
+            // Only its storage node answers: the server has no member at present.
+            Err(status) if status.code() == Code::Unimplemented => continue,
             Err(status) if loss.surviving_members.contains(address) => {
                 return Err(Failure::not_met(format!(
                     "{shown} runs, but does not say whether it has been recovered: {}; give the --certs-dir of this server if it has one, or try again",
@@ -82,32 +80,8 @@ pub async fn callers_of(
     security: &Security,
 ) -> BTreeSet<String> {
     let Ok(listener) = net::listen(address) else { return BTreeSet::new() };
-    let cluster_id = source.cluster_id.to_string();
-    let callers = Arc::new(CallerRecorder { cluster_id, addresses: Mutex::default() });
-    let routes = Arc::new(Routes::new(IncarnationsServer::from_arc(Arc::clone(&callers))));
-    let stop = CancellationToken::new();
-    let _ends_connections = stop.clone().drop_guard();
-    let serving = grpc::serve_port(routes, listener, Port::Internal, security.clone(), stop);
-    let _elapsed = timeout(LISTENING_TIME, serving).await;
-    callers.addresses.lock().clone()
-}
-
-struct CallerRecorder {
-    cluster_id: String,
-    addresses: Mutex<BTreeSet<String>>,
-}
-
-#[tonic::async_trait]
-impl Incarnations for CallerRecorder {
-    async fn exchange(
-        &self,
-        request: Request<ExchangeRequest>,
-    ) -> Result<Response<ExchangeResponse>, Status> {
-        let caller = request.into_inner().caller.filter(|it| it.cluster_id == self.cluster_id);
-        let mut addresses = self.addresses.lock();
-        if addresses.len() < CALLERS_MAX {
-            addresses.extend(caller.map(|caller| caller.address));
-        }
-        Err(Status::unavailable("this server is stopped"))
-    }
+    let mut callers =
+        listen_for_callers(GrpcPort::Own(listener), address, security, LISTENING_TIME).await;
+    callers.retain(|_, cluster_id| *cluster_id == source.cluster_id);
+    callers.into_keys().collect()
 }

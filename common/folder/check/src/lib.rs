@@ -14,6 +14,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
+mod callers;
 mod calls;
 mod check;
 mod file;
@@ -25,6 +26,7 @@ mod service;
 #[cfg(test)]
 mod tests;
 
+pub use callers::{Callers, listen_for_callers};
 pub use calls::outdated_since_ms;
 pub use check::{FolderCheck, FolderCheckOptions};
 pub use refusal::Refusal;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 /// Several times the size of the largest valid request.
-const REQUEST_BYTES_MAX: usize = 16 << 10;
+pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// The service of one process.
 pub struct Service(pub(crate) Arc<FolderCheck>);

@@ -1,0 +1,89 @@
+//! Finds the processes that expect a server at an address, before any server runs there.
+//!
+//! Every node and member presents itself to its peers once a second, also to those that do not answer. So a process
+//! whose folder knows nothing about them can learn of them by listening.
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use parking_lot::Mutex;
+use rangedb_proto::internal::v1 as wire;
+use rangedb_proto::internal::v1::incarnations_server::{Incarnations, IncarnationsServer};
+use rangedb_service::grpc::{ProcessKind, Security};
+use rangedb_service::server::GrpcPort;
+use rangedb_types::ClusterId;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::service::Routes;
+
+const EXCHANGE_PATH: &str = "/rangedb.internal.v1.Incarnations/Exchange";
+const CALLERS_MAX: usize = 256;
+
+/// The cluster of each process that has called, by its address.
+pub type Callers = BTreeMap<String, ClusterId>;
+
+/// Serves `port` for `time`, and answers every call with UNAVAILABLE. Only calls for `address` count: a stale name of
+/// another cluster may lead to the same port.
+pub async fn listen_for_callers(
+    port: GrpcPort,
+    address: &str,
+    security: &Security,
+    time: Duration,
+) -> Callers {
+    let recorder = Arc::new(Recorder::default());
+    let service = IncarnationsServer::from_arc(Arc::clone(&recorder))
+        .max_decoding_message_size(crate::service::REQUEST_BYTES_MAX);
+    let filter = from_fn_with_state(Arc::<str>::from(address), admit_presentations);
+    let routes = Routes::new(service).into_axum_router().layer(filter).into();
+    let stop = CancellationToken::new();
+    // The node of a shared port gets all calls while there is no member.
+    let mut serving = port.serve(ProcessKind::StorageNode, routes, security.clone(), stop.clone());
+    if tokio::time::timeout(time, &mut serving).await.is_err() {
+        stop.cancel();
+        // One more poll frees the port. Open connections end by themselves.
+        let _open = futures::FutureExt::now_or_never(serving);
+    }
+    std::mem::take(&mut *recorder.0.lock())
+}
+
+async fn admit_presentations(
+    State(address): State<Arc<str>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let own = address.rsplit("://").next().unwrap_or_default();
+    let is_for_own = request.uri().authority().is_some_and(|called| called.as_str() == own);
+    if is_for_own && request.uri().path() == EXCHANGE_PATH {
+        return next.run(request).await;
+    }
+    no_server().into_http::<Body>()
+}
+
+fn no_server() -> Status {
+    Status::unavailable("the process is starting or stopping")
+}
+
+#[derive(Default)]
+struct Recorder(Mutex<Callers>);
+
+#[tonic::async_trait]
+impl Incarnations for Recorder {
+    async fn exchange(
+        &self,
+        request: tonic::Request<wire::ExchangeRequest>,
+    ) -> Result<tonic::Response<wire::ExchangeResponse>, Status> {
+        let caller = request.into_inner().caller.unwrap_or_default();
+        let mut callers = self.0.lock();
+        // A process that waits for its first cluster names none.
+        if let Ok(cluster_id) = caller.cluster_id.parse()
+            && callers.len() < CALLERS_MAX
+        {
+            callers.insert(caller.address, cluster_id);
+        }
+        Err(no_server())
+    }
+}
