@@ -303,3 +303,25 @@ async fn of_two_survivors_that_were_recovered_while_both_were_stopped_the_first_
     survivors[0].wait_for_log("no longer has a seat").await?;
     check_bank(&Client::connect([&survivors[1].client]).await?, bank, &early).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_last_survivor_is_recovered_although_its_new_member_has_no_state_yet() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut servers = five_founders(folder.path())?;
+    let (mut bank, early) = start_bank(&mut servers, 5, 2).await?;
+    bank.tasks.shutdown().await;
+    let [last, lost @ ..] = &mut servers[..] else { unreachable!("there are five") };
+    lost.iter_mut().try_for_each(|server| server.child()?.kill())?;
+    succeed(&recover(&lost[0], &lost[1..])).await?;
+    lost[0].start()?;
+    last.wait_for_log("takes a seat").await?;
+    lost[0].child()?.kill()?;
+    last.stop().await?;
+
+    refuse(&recover(last, &lost[1..]), "usual command line").await?;
+    succeed(&recover(last, lost)).await?;
+    let (client, bank) = eager_bank(last)?;
+    last.start()?;
+    last.wait_until_ready().await?;
+    check_bank(&client, bank, &early).await
+}

@@ -11,7 +11,9 @@ use std::path::{Path, PathBuf};
 pub const PLACEMENT_DIR: &str = "placement";
 pub const NODE_DIR: &str = "storage-node";
 /// The folder of the last member that this server had before its present one.
-const FORMER_PLACEMENT_DIR: &str = "placement-removed";
+pub const FORMER_PLACEMENT_DIR: &str = "placement-removed";
+/// Exists until the present member has caught up. Meanwhile the former one may have the only state on this server.
+const CATCHING_UP_FILE: &str = "placement-catching-up";
 const MEMBERSHIP_FILE: &str = "server.json";
 /// The file that marks a data folder, for each program.
 const MARKS: [(&str, &str); 3] = [
@@ -43,20 +45,38 @@ impl ServerFolder {
         serde_json::from_slice::<serde_json::Value>(&identity).ok()?.get("node_id")?.as_u64()
     }
 
-    /// Makes room for a new member.
+    /// Makes room for a new member. The last member that has caught up is kept, for a recovery.
     pub fn set_member_data_aside(&self) -> Result<(), ServerError> {
         let (from, to) = (self.path.join(PLACEMENT_DIR), self.path.join(FORMER_PLACEMENT_DIR));
-        if !self.has_member_data() {
-            return Ok(());
-        }
-        let cleared = if to.exists() { std::fs::remove_dir_all(&to) } else { Ok(()) };
-        cleared.and_then(|()| std::fs::rename(&from, &to)).map_err(|error| {
+        let mark = self.path.join(CATCHING_UP_FILE);
+        let set_aside = || {
+            if self.has_member_data() {
+                match (to.exists(), mark.exists()) {
+                    (true, true) => return std::fs::remove_dir_all(&from),
+                    (true, false) => std::fs::remove_dir_all(&to)?,
+                    (false, _) => {}
+                }
+                std::fs::rename(&from, &to)?;
+            }
+            // The rename is durable before the mark is, which would let the next call delete the wrong folder.
+            File::open(&self.path)?.sync_all()?;
+            File::create(&mark).and_then(|_| File::open(&self.path)?.sync_all())
+        };
+        set_aside().map_err(|error| {
             ServerError::Other(format!(
                 "cannot rename {} to {}: {error}",
                 from.display(),
                 to.display()
             ))
         })
+    }
+
+    /// Records that the present member has placement's state.
+    pub fn mark_member_caught_up(&self) -> std::io::Result<()> {
+        match std::fs::remove_file(self.path.join(CATCHING_UP_FILE)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
     }
 
     /// The newest generation of placement that the storage node has seen.
@@ -120,5 +140,27 @@ pub fn lock(path: &Path, name: &str) -> Result<File, ServerError> {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(refused("is in use by another process; stop it or")),
         Err(TryLockError::Error(error)) => Err(unusable(error)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_never_caught_up_does_not_displace_the_former_one() {
+        let temporary = tempfile::tempdir().unwrap();
+        let folder = ServerFolder::open(temporary.path().to_owned()).unwrap();
+        let identity = |name| folder.path.join(name).join(IDENTITY_FILE);
+        for (member, has_caught_up, kept) in [("1", true, "1"), ("2", false, "1"), ("3", true, "3")]
+        {
+            std::fs::create_dir(folder.path.join(PLACEMENT_DIR)).unwrap();
+            std::fs::write(identity(PLACEMENT_DIR), member).unwrap();
+            if has_caught_up {
+                folder.mark_member_caught_up().unwrap();
+            }
+            folder.set_member_data_aside().unwrap();
+            assert_eq!(std::fs::read_to_string(identity(FORMER_PLACEMENT_DIR)).unwrap(), kept);
+        }
     }
 }

@@ -3,7 +3,7 @@
 //! The file `recovered.json` records the exchange. Invariant: the server is unchanged until that file exists. From then
 //! on, the next process that locks the folder completes the exchange.
 
-use super::folder::{NODE_DIR, PLACEMENT_DIR, ServerFolder, has_cluster};
+use super::folder::{FORMER_PLACEMENT_DIR, NODE_DIR, PLACEMENT_DIR, ServerFolder, has_cluster};
 use super::role::Membership;
 use crate::error::ServerError;
 use rangedb_service::atomic_file::replace_json;
@@ -65,9 +65,23 @@ impl StoppedServer {
         Some((id, self.membership.members.get(&id)?, self.folder.path.join(PLACEMENT_DIR)))
     }
 
-    /// The addresses of placement's members, as last known.
-    pub fn member_addresses(&self) -> impl Iterator<Item = &String> {
-        self.membership.members.values()
+    /// The folders of members that it has had before, the newest first.
+    pub fn former_member_folders(&self) -> Vec<PathBuf> {
+        let unseated = self.member().is_none().then_some(PLACEMENT_DIR);
+        let names = unseated.into_iter().chain([FORMER_PLACEMENT_DIR]);
+        let folders = names.map(|name| self.folder.path.join(name));
+        folders.filter(|folder| folder.join(IDENTITY_FILE).exists()).collect()
+    }
+
+    /// The addresses of placement's members besides its own, as last known.
+    pub fn other_members(&self) -> impl Iterator<Item = &String> {
+        let Membership { member_id, members, .. } = &self.membership;
+        members.iter().filter(move |(id, _)| Some(**id) != *member_id).map(|(_, address)| address)
+    }
+
+    /// The greatest id of a member that it has had or heard of.
+    pub fn member_id_max(&self) -> u64 {
+        self.membership.members.keys().copied().chain(self.folder.member_id()).max().unwrap_or(0)
     }
 
     /// The newest generation of placement with which its storage node has registered.
@@ -120,6 +134,7 @@ pub(super) fn complete(folder: &ServerFolder) -> Result<(), ServerError> {
         read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)).map_err(failed)?,
     };
     exchange_folders(&folder.path, generation).map_err(failed)?;
+    folder.mark_member_caught_up().map_err(failed)?;
     folder.store(&membership)?;
     fs::remove_file(&file).and_then(|()| File::open(&folder.path)?.sync_all()).map_err(failed)
 }

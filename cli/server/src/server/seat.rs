@@ -33,6 +33,8 @@ const REFUSAL_PERIOD: Duration = Duration::from_secs(60);
 pub struct SeatedMember {
     pub id: u64,
     pub server: Server,
+    /// The data folder has recorded that it has placement's state.
+    has_caught_up: bool,
 }
 
 /// A server's place in placement, taken or not.
@@ -81,7 +83,7 @@ impl Seat {
         };
         let started = rangedb_placement::start_within(settings, process).await;
         let server = started.map_err(|error| failed_to_start("placement", &error))?;
-        Ok(&self.member.insert(SeatedMember { id, server }).server)
+        Ok(&self.member.insert(SeatedMember { id, server, has_caught_up: false }).server)
     }
 
     pub async fn stop_member(&mut self) {
@@ -213,6 +215,11 @@ impl Seat {
             {
                 tracing::info!(member_id, "this server takes a seat in placement");
                 if in_folder != Some(member_id) {
+                    // First, so that `server.json` never names a member that the folder does not have.
+                    let unseated =
+                        Membership { member_id: None, members: members.clone(), ..*stored };
+                    self.store(unseated.clone()).await?;
+                    *stored = unseated;
                     let folder = Arc::clone(&self.folder);
                     blocking(move || folder.set_member_data_aside()).await?;
                 }
@@ -221,11 +228,15 @@ impl Seat {
                 is_new = true;
             }
         }
-        if let Some(SeatedMember { id, server }) = &self.member {
+        if let Some(SeatedMember { id, server, has_caught_up }) = &mut self.member {
             members.insert(*id, self.settings.peer_address().to_owned());
             // A member that is still catching up does not make its server unready.
             if server.is_ready() {
                 self.health.follow(Some(server.health()));
+                if !*has_caught_up && server.first_range_voters() > 0 {
+                    let folder = Arc::clone(&self.folder);
+                    *has_caught_up = blocking(move || folder.mark_member_caught_up()).await.is_ok();
+                }
             }
         }
         let now =

@@ -3,6 +3,7 @@
 
 mod placement;
 pub mod server;
+mod source;
 mod survivors;
 
 use super::{Admin, read, written};
@@ -19,11 +20,11 @@ use rangedb_types::Timestamp;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(250);
-/// Default maximum wait.
+/// Default maximum wait for progress.
 const LIMIT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, clap::Subcommand)]
@@ -117,11 +118,12 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
         // Not the report of an earlier recovery.
         return print(&admin, &RecoveryStatus::default());
     }
-    let (deadline, mut progress) = (admin.wait_until(LIMIT), Progress::spinner("recovering"));
+    let (mut limit, mut progress) = (admin.wait_limit(LIMIT), Progress::spinner("recovering"));
     while !status.waiting_for.is_empty() {
-        if Instant::now() >= deadline {
+        limit.observe(&status.waiting_for);
+        if let Some(expiry) = limit.expiry() {
             let message = format!(
-                "the recovery still waits for {}; see `admin recover status`",
+                "{expiry}, the recovery still waits for {}; see `admin recover status`",
                 status.waiting_for
             );
             return Err(Failure::new(Exit::Unavailable, message));

@@ -1,12 +1,12 @@
 //! `admin recover server`. Continues a cluster with one stopped server, without a gateway. Invariant: the cluster's
 //! data is not changed before the question is answered.
 
-use super::survivors::{self, recovered_elsewhere};
+use super::placement::warn_of_clock;
+use super::{source, survivors};
 use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::{clock, confirm, output};
 use rangedb_cli_server::server::StoppedServer;
-use rangedb_placement::Engine;
 use rangedb_placement::process::lost_servers::LostServers;
 use rangedb_placement::process::recovery::{SurvivingState, accepts_connections};
 use rangedb_service::encryption::EncryptionArgs;
@@ -73,12 +73,15 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
     let Arguments { data_dir, lost, no_rewind, yes, .. } = arguments;
     let server = StoppedServer::open(data_dir)?;
     check_silent(lost)?;
-    let (source, address) = read_state(&server, arguments)?;
-    let loss = LostServers::assess(&source.state, &address, lost, !no_rewind).map_err(refusal)?;
+    let file = arguments.placement_from.as_deref();
+    let (source, address) = source::read(&server, lost, file, &arguments.encryption)?;
+    let known = source::known_addresses(&source, &server, lost);
+    let loss = LostServers::assess(&source.state, &address, &known, !no_rewind).map_err(refusal)?;
     // The folder may be that of a client. Survivors with TLS then do not answer, and the refusal names the flag.
     let security =
         security::open(options.certs_dir(), false, ProcessKind::Gateway, &[]).unwrap_or_default();
-    let callers = survivors::callers_of(&address, &source, &security).await;
+    let mut callers = survivors::callers_of(&address, &source, &security).await;
+    callers.extend(server.other_members().filter(|it| !lost.contains(it)).cloned());
     survivors::check(&source, &loss, &callers, &security).await?;
     let json = LossJson::new(&source, &loss, address, lost);
     if !loss.is_new {
@@ -91,11 +94,15 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
         return output::print(options.output, &json, |_| text.to_owned());
     }
     let mut lines = json.consequences();
+    let is_clock_doubtful = warn_of_clock(&source);
     // Unlike other commands, also in a script: this one is often run through `sudo` or `ssh`, which look like one.
     if !yes {
         eprintln!("{}", printable_lines(&std::mem::take(&mut lines).join("\n")));
         if !confirm::has_terminal() {
             return Err(refusal("nothing was changed; add --yes to give these servers up"));
+        }
+        if is_clock_doubtful {
+            confirm::ask(options, "Is this machine's clock right?").await?;
         }
         confirm::ask(
             options,
@@ -107,8 +114,8 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
     }
     // Two survivors that are recovered at once get different ids, so the one of the older generation can give way.
     let rank = loss.surviving_members.iter().filter(|other| **other < json.address).count();
-    let after_own = server.member().map_or(0, |(id, ..)| id + 1);
-    let id = source.unused_id().get().max(after_own) + MEMBER_IDS_SKIPPED + rank as u64;
+    let id =
+        source.unused_id().get().max(server.member_id_max() + 1) + MEMBER_IDS_SKIPPED + rank as u64;
     let folder = server.new_member_folder()?;
     let created =
         source.create_member(&folder, PlacementId(id), &json.address, Some(&loss.recovery));
@@ -127,44 +134,6 @@ fn check_silent(lost: &[String]) -> Result<(), Failure> {
         Some(address) => Err(refusal(format!(
             "{address} answers, so it is not lost; if it has its data, leave it out of --lost, and otherwise stop it until this server is recovered"
         ))),
-    }
-}
-
-/// Placement's state, and the peer address of the server.
-fn read_state(
-    server: &StoppedServer,
-    arguments: &Arguments,
-) -> Result<(SurvivingState, String), Failure> {
-    let keys = (&arguments.encryption).into();
-    match (server.member(), &arguments.placement_from) {
-        (Some((_, address, folder)), None) => {
-            let source = SurvivingState::open(&folder, keys).map_err(refusal)?;
-            if server.generation() > source.state.generation().number {
-                return Err(recovered_elsewhere("this server has registered with it"));
-            }
-            Ok((source, address.to_owned()))
-        }
-        (Some(_), Some(_)) => {
-            Err(refusal("this server has placement's state; omit --placement-from"))
-        }
-        (None, None) => {
-            let left = server.member_addresses().filter(|it| !arguments.lost.contains(it));
-            Err(refusal(match &left.cloned().collect::<Vec<_>>().join(" or ")[..] {
-                "" => "no placement member survives; write the metadata of a backup to a file with `admin backup metadata URL FILE`, and add --placement-from FILE".to_owned(),
-                left => format!("this server is no placement member; run the command on {left}, unless that is done, and start this server with its usual command line"),
-            }))
-        }
-        (None, Some(file)) => {
-            let mut source = SurvivingState::open(file, keys).map_err(refusal)?;
-            let (node_id, engine) = server.node()?;
-            let node = node_id.and_then(|id| source.state.node(id));
-            let Some(node) = node.filter(|_| source.cluster_id == server.cluster_id()) else {
-                return Err(refusal("the backup is of another cluster, or older than this server"));
-            };
-            let address = node.address.clone();
-            source.engine = if engine == "rocksdb" { Engine::RocksDb } else { Engine::BTree };
-            Ok((source, address))
-        }
     }
 }
 
