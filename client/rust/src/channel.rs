@@ -1,14 +1,16 @@
 //! Failover for the calls that this crate does not wrap, such as those of administration.
 //!
-//! Owns: the gateway that receives such a call. Must not know: services and messages. Invariant: a request that may have
-//! reached a gateway is not sent again, so the channel need not know which calls can be repeated.
+//! Owns: the gateway that receives such a call. Must not know: services and messages. Invariant: a request that a
+//! gateway may have accepted is not sent again, so the channel need not know which calls can be repeated.
 
 use crate::client::Shared;
+use crate::cluster::endpoints_refusal;
 use crate::endpoints::Gateway;
-use crate::error::{causes, connect_error, is_refused};
+use crate::error::{causes, connect_error, is_refused, refusing_cluster};
 use crate::{Client, Error};
 use futures::future::{BoxFuture, poll_fn};
 use http_body_util::{BodyExt as _, Full};
+use rangedb_grpc::CONNECT_TIMEOUT;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tonic::body::Body;
@@ -69,8 +71,15 @@ async fn send_to_any(
     let body = body.collect().await?.to_bytes();
     let (mut reasons, mut refused) = (Vec::new(), true);
     for gateway in shared.endpoints.in_turn() {
-        let request = Request::from_parts(head.clone(), Body::new(Full::new(body.clone())));
-        let status = match send(&gateway, request).await {
+        let request = || Request::from_parts(head.clone(), Body::new(Full::new(body.clone())));
+        let mut sent = send(&gateway, request()).await;
+        let early = sent.as_ref().ok().and_then(|it| Status::from_header_map(it.headers()));
+        if let Some(found) = early.as_ref().and_then(refusing_cluster) {
+            let settled = shared.endpoints.settle_cluster(&gateway, found, CONNECT_TIMEOUT).await;
+            settled.map_err(|error| endpoints_refusal(&error))?;
+            sent = send(&gateway, request()).await;
+        }
+        let status = match sent {
             Ok(response) => {
                 gateway.mark_reached();
                 let status = Status::from_header_map(response.headers());

@@ -5,7 +5,7 @@
 use crate::attempts::{Attempts, deadline_after};
 use crate::credentials::{AuthenticatedChannel, Credentials};
 use crate::endpoints::{Endpoints, Gateway};
-use crate::error::{AttemptError, Error, classify_status};
+use crate::error::{AttemptError, Error, classify_status, refusing_cluster};
 use crate::retry_budget::RetryBudget;
 use crate::version_tracker::VersionTracker;
 use crate::{Version, WriteId};
@@ -219,14 +219,14 @@ impl Client {
     /// ```
     #[must_use]
     pub fn admin(&self) -> AdminClient<AuthenticatedChannel> {
-        AdminClient::new(self.shared.endpoints.current().channel)
+        AdminClient::new(self.shared.endpoints.current_unchecked().channel)
             .max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// The generated client for the data interface of the gateway in use, without retries or failover.
     #[must_use]
     pub fn key_value(&self) -> KeyValueClient<AuthenticatedChannel> {
-        key_value(&self.shared.endpoints.current())
+        key_value(&self.shared.endpoints.current_unchecked())
     }
 
     pub(crate) fn shared(&self) -> Arc<Shared> {
@@ -366,7 +366,7 @@ impl Client {
         }
     }
 
-    async fn handle_failure(
+    pub(crate) async fn handle_failure(
         &self,
         gateway: &Gateway,
         attempts: &mut Attempts,
@@ -385,6 +385,22 @@ impl Client {
             }
             AttemptError::Final(Error::NoGateway { message, refused }) => {
                 AttemptError::Final(self.shared.endpoints.connect_error(gateway, refused, &message))
+            }
+            AttemptError::NotApplied(Error::Other(status)) => {
+                let left = attempts.deadline().saturating_duration_since(Instant::now());
+                let unavailable = Error::Unavailable { message: status.message().to_owned() };
+                match refusing_cluster(&status).filter(|_| !left.is_zero()) {
+                    // Boxed, because the future of every call would otherwise have room for it.
+                    Some(found) => {
+                        let settling =
+                            self.shared.endpoints.settle_cluster(gateway, found, left / 2);
+                        match Box::pin(settling).await {
+                            Ok(()) => return Ok(()),
+                            Err(error) => AttemptError::Final(error),
+                        }
+                    }
+                    None => AttemptError::NotApplied(unavailable),
+                }
             }
             attempt_error => attempt_error,
         };

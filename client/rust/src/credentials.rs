@@ -4,8 +4,10 @@
 //! the caller. Invariants: no secret appears in `Debug` output; API keys and tokens are only sent over TLS.
 
 use crate::Error;
+use parking_lot::RwLock;
 use rangedb_grpc::{Security, text_file};
 use std::path::Path;
+use std::sync::Arc;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
@@ -15,18 +17,50 @@ use tonic::{Request, Status};
 const CERTS_DIR_VARIABLE: &str = "RANGEDB_CERTS_DIR";
 const API_KEY_VARIABLE: &str = "RANGEDB_API_KEY";
 const API_KEY_FILE_VARIABLE: &str = "RANGEDB_API_KEY_FILE";
+pub(crate) const EXPECTED_CLUSTER_METADATA: &str = "rangedb-expected-cluster";
+/// The id of no cluster.
+pub(crate) const UNKNOWN_CLUSTER: &str = "unknown";
+
+/// The cluster that the calls of a client name.
+#[derive(Debug)]
+pub(crate) struct ExpectedCluster(RwLock<MetadataValue<Ascii>>);
+
+impl Default for ExpectedCluster {
+    fn default() -> Self {
+        Self(RwLock::new(MetadataValue::from_static(UNKNOWN_CLUSTER)))
+    }
+}
+
+impl ExpectedCluster {
+    pub(crate) fn is(&self, id: &MetadataValue<Ascii>) -> bool {
+        *self.0.read() == *id
+    }
+
+    pub(crate) fn set(&self, id: MetadataValue<Ascii>) {
+        *self.0.write() = id;
+    }
+
+    pub(crate) fn forget(&self) {
+        self.set(MetadataValue::from_static(UNKNOWN_CLUSTER));
+    }
+}
 
 /// A connection that adds the credentials to every call.
 pub type AuthenticatedChannel = InterceptedService<Channel, Authorization>;
 
 /// Adds the `authorization` header to a call, and that of [`with_traceparent`](crate::with_traceparent).
 #[derive(Clone, Debug, Default)]
-pub struct Authorization(Option<MetadataValue<Ascii>>);
+pub struct Authorization(Option<MetadataValue<Ascii>>, Option<Arc<ExpectedCluster>>);
 
 impl Interceptor for Authorization {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(header) = &self.0 {
             request.metadata_mut().insert("authorization", header.clone());
+        }
+        if let Some(cluster) = &self.1
+            && !request.metadata().contains_key(EXPECTED_CLUSTER_METADATA)
+        {
+            request.metadata_mut().insert(EXPECTED_CLUSTER_METADATA, cluster.0.read().clone());
         }
         crate::trace::add_header(request.metadata_mut());
         Ok(request)
@@ -125,8 +159,17 @@ impl Credentials {
     /// Adds the credentials to all calls of a connection.
     #[must_use]
     pub fn authenticate(&self, channel: Channel) -> AuthenticatedChannel {
+        self.authenticate_within(channel, None)
+    }
+
+    /// As [`Self::authenticate`]. With a cluster, the gateways of any other one refuse the calls.
+    pub(crate) fn authenticate_within(
+        &self,
+        channel: Channel,
+        cluster: Option<Arc<ExpectedCluster>>,
+    ) -> AuthenticatedChannel {
         let header = self.header.clone().filter(|_| self.security.is_enabled());
-        InterceptedService::new(channel, Authorization(header))
+        InterceptedService::new(channel, Authorization(header, cluster))
     }
 }
 
@@ -148,7 +191,7 @@ mod tests {
     #[test]
     fn the_header_is_added_to_every_call() {
         let header = MetadataValue::from_static("Bearer x");
-        let sent = Authorization(Some(header)).call(Request::new(())).unwrap();
+        let sent = Authorization(Some(header), None).call(Request::new(())).unwrap();
         assert_eq!(sent.metadata().get("authorization").unwrap(), "Bearer x");
         let plain = Authorization::default().call(Request::new(())).unwrap();
         assert!(plain.metadata().is_empty());

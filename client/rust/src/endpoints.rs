@@ -1,12 +1,13 @@
 //! The gateways, and the one in use.
 
-use crate::credentials::AuthenticatedChannel;
+use crate::credentials::{AuthenticatedChannel, ExpectedCluster};
 use crate::{Credentials, Error};
 use parking_lot::Mutex;
 use rangedb_grpc as grpc;
 use rangedb_types::Random;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use tonic::metadata::AsciiMetadataValue;
 
 /// A gateway. The channel connects on first use and reconnects after failures.
 #[derive(Clone, Debug)]
@@ -41,11 +42,25 @@ impl Gateway {
     }
 }
 
+/// What a client has met so far.
+#[derive(Debug)]
+pub enum MetCluster {
+    /// The last one that it has used.
+    Used(AsciiMetadataValue),
+    /// It has never got past the refusal.
+    Several,
+}
+
 /// All gateways that the client was given.
 #[derive(Debug)]
 pub struct Endpoints {
     gateways: Vec<Gateway>,
+    /// The same connections, whose calls name no cluster.
+    unchecked: Vec<AuthenticatedChannel>,
     current: Mutex<usize>,
+    pub expected_cluster: Arc<ExpectedCluster>,
+    /// Locked while the gateways are asked for their clusters.
+    pub met_cluster: tokio::sync::Mutex<Option<MetCluster>>,
 }
 
 impl Endpoints {
@@ -59,6 +74,7 @@ impl Endpoints {
         credentials: &Credentials,
         random: &mut impl Random,
     ) -> Result<Self, Error> {
+        let (expected_cluster, mut unchecked) = (Arc::<ExpectedCluster>::default(), Vec::new());
         let gateways = addresses
             .into_iter()
             .map(|address| address.trim().to_owned())
@@ -69,7 +85,9 @@ impl Endpoints {
                     .map_err(|grpc::InvalidAddress(text)| Error::InvalidEndpoint(text))?;
                 let endpoint =
                     endpoint.with_security(credentials.security(), grpc::ProcessKind::Gateway);
-                let channel = credentials.authenticate(endpoint.connect_lazy());
+                let (channel, cluster) = (endpoint.connect_lazy(), Arc::clone(&expected_cluster));
+                unchecked.push(credentials.authenticate(channel.clone()));
+                let channel = credentials.authenticate_within(channel, Some(cluster));
                 Ok(Gateway { address, channel, index, health: Arc::default() })
             })
             .collect::<Result<Vec<_>, Error>>()?;
@@ -78,7 +96,8 @@ impl Endpoints {
         }
         let any = random.below(gateways.len() as u64);
         let first = if prefer_first { 0 } else { usize::try_from(any).unwrap_or_default() };
-        Ok(Self { gateways, current: Mutex::new(first) })
+        let (current, met_cluster) = (Mutex::new(first), tokio::sync::Mutex::default());
+        Ok(Self { gateways, unchecked, current, expected_cluster, met_cluster })
     }
 
     pub const fn len(&self) -> usize {
@@ -87,6 +106,12 @@ impl Endpoints {
 
     pub fn current(&self) -> Gateway {
         self.gateways[*self.current.lock()].clone()
+    }
+
+    /// The gateway in use, for generated clients, which could not repeat a call that is refused for its cluster.
+    pub fn current_unchecked(&self) -> Gateway {
+        let gateway = self.current();
+        Gateway { channel: self.unchecked[gateway.index].clone(), ..gateway }
     }
 
     /// Every gateway once, beginning with the one in use.

@@ -215,8 +215,9 @@ impl Error {
     }
 
     /// True if the server refused the call because of the caller, before it looked at the data.
-    pub(crate) const fn is_access_denied(&self) -> bool {
+    pub(crate) fn is_access_denied(&self) -> bool {
         matches!(self, Self::NotAuthenticated { .. } | Self::PermissionDenied { .. })
+            || matches!(self, Self::Invalid { field, .. } if field == "endpoints")
     }
 
     /// Completes the error of a first call. A gateway with TLS closes plain connections without a response.
@@ -242,8 +243,17 @@ pub(crate) enum AttemptError {
     MaybeApplied(String),
 }
 
+/// The cluster of a gateway that has refused a call for another one.
+pub(crate) fn refusing_cluster(status: &Status) -> Option<tonic::metadata::AsciiMetadataValue> {
+    let id = status.metadata().get("rangedb-cluster-id");
+    id.filter(|_| status.code() == Code::Unavailable).cloned()
+}
+
 /// Classifies the failure of a unary call.
 pub(crate) fn classify_status(status: Status) -> AttemptError {
+    if refusing_cluster(&status).is_some() {
+        return AttemptError::NotApplied(Error::Other(Box::new(status)));
+    }
     if let Some(detail) = detail_of(&status) {
         return classify_detail(status.code(), status.message(), &detail)
             .unwrap_or_else(|| AttemptError::Final(Error::Other(Box::new(status))));

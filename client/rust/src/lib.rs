@@ -28,6 +28,7 @@
 mod attempts;
 mod channel;
 mod client;
+mod cluster;
 mod conditional;
 mod consistency;
 mod credentials;

@@ -2,6 +2,7 @@
 // the token of a login. Must not know: what a call does. Invariant: if an attempt of a write may have been applied, the
 // call ends with an answer or with the result of its `ifUnknown`.
 
+import { Cluster } from "./cluster.js";
 import { toMs } from "./data.js";
 import { NotAuthenticatedError, OverloadedError, RangeDBError, UnavailableError } from "./errors.js";
 import { type Failure, failureOfException, failureOfResponse } from "./failure.js";
@@ -64,6 +65,7 @@ export async function readVersion(response: Response): Promise<bigint> {
 
 export class Gateways {
   readonly #settings: Settings;
+  readonly #cluster: Cluster;
   readonly #requestSlots = new Slots();
   /** Watches that reconnect to a gateway that hangs must not delay requests. */
   readonly #streamSlots = new Slots();
@@ -73,6 +75,7 @@ export class Gateways {
 
   constructor(settings: Settings) {
     this.#settings = settings;
+    this.#cluster = new Cluster(settings);
     // Random, which distributes clients over all gateways.
     this.#current = Math.floor(between(0, settings.urls.length));
   }
@@ -188,17 +191,12 @@ export class Gateways {
     const controller = new AbortController();
     const timer = setTimeout(() => controller.abort(), timeoutMs);
     const stopListening = onAbort([limit.signal, this.closed], () => controller.abort());
-    const send = this.#settings.fetch ?? fetch;
     const request = { method: call.method, headers, body: (call.body ?? null) as BodyInit | null };
     let response: Response | undefined;
     try {
       // A redirect could turn a write into a GET that succeeds.
-      response = await send(gateway + call.path, {
-        ...request,
-        signal: controller.signal,
-        redirect: "manual",
-        cache: "no-store",
-      });
+      const init = { ...request, signal: controller.signal, redirect: "manual", cache: "no-store" } as const;
+      response = await this.#cluster.fetch(gateway, call.path, init, timeoutMs);
       if (response.status === 200) return { result: await call.read(response, gateway) };
       const failure = await failureOfResponse(response, gateway);
       const isAbsent = response.status === 404 && failure.error.code === "condition_failed";

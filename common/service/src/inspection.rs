@@ -81,6 +81,7 @@ impl Inspector {
             process: PROCESS.clone(),
             address: self.address.clone(),
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster_id: None,
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
             clock_ms: SystemClock::new().now_ms(),
             not_ready: self.health.reason().as_deref().map(redact_text),

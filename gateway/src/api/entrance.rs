@@ -1,6 +1,7 @@
 //! What every call passes before its service, over gRPC and HTTP: its caller is recognised, it gets a place and
 //! memory, and its trace begins. Under overload it is refused here, before its request is decoded.
 
+use super::expected_cluster::OwnCluster;
 use crate::auth::{AuditEvent, Auth, Caller, Outcome, StoreAccess};
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
@@ -9,6 +10,7 @@ use futures::StreamExt as _;
 use rangedb_gateway_core::admission::{CallPlace, CallPlaces, OpenCalls, Origin, Priority};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::REFUSED;
+use rangedb_placement_client::PlacementClient;
 use rangedb_service::calls::{ADMINISTRATION, CallAccount, CallLimits, Protocol};
 use rangedb_service::grpc::ConnectionInfo;
 use rangedb_service::traces;
@@ -32,6 +34,7 @@ const ANONYMOUS_DIVISOR: usize = 8;
 #[derive(Clone)]
 pub struct Entrance {
     auth: Arc<Auth>,
+    cluster: Arc<OwnCluster>,
     /// Only for the etcd port.
     store: Option<StoreAccess>,
     limits: CallLimits,
@@ -51,11 +54,12 @@ pub struct Interface {
 }
 
 impl Entrance {
-    pub fn new(auth: Arc<Auth>, limits: CallLimits) -> Self {
+    pub fn new(auth: Arc<Auth>, limits: CallLimits, placement: &Arc<PlacementClient>) -> Self {
         let all = limits.memory.calls_max();
         let anonymous = all / ANONYMOUS_DIVISOR;
         Self {
             auth,
+            cluster: Arc::new(OwnCluster::new(Arc::clone(placement))),
             store: None,
             limits,
             identified: CallPlaces::new(all - anonymous),
@@ -74,6 +78,11 @@ impl Entrance {
         }
     }
 
+    /// The number of calls that the memory allows to be open at the same time.
+    pub fn calls_max(&self) -> usize {
+        self.limits.memory.calls_max()
+    }
+
     /// Passes a request to `service`, with its [`Caller`] in its extensions, or refuses it. `held` is kept until the
     /// response is sent or dropped.
     pub async fn serve<F: Future<Output = Response>>(
@@ -83,6 +92,8 @@ impl Entrance {
         held: impl Send + Unpin + 'static,
         service: impl FnOnce(Request) -> F,
     ) -> Result<Response, Status> {
+        // First, because the caller's credentials mean nothing in another cluster.
+        self.cluster.admit(request.headers())?;
         let is_open = interface.open_paths.contains(&request.uri().path());
         let admitted = if is_open {
             Box::pin(self.admit_anonymous(&mut request)).await

@@ -7,6 +7,7 @@ pub mod conditional;
 pub mod console;
 mod entrance;
 pub mod etcd_access;
+mod expected_cluster;
 pub mod grpc;
 pub mod inspection;
 pub mod read_options;

@@ -14,12 +14,13 @@ use rangedb_diagnosis::{
 use rangedb_host::wall_time;
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::diagnostics_client::DiagnosticsClient;
-use rangedb_proto::v1::{ListPlacementRequest, ListProcessesRequest};
+use rangedb_proto::v1::{ClusterStatusRequest, ListPlacementRequest, ListProcessesRequest};
 use rangedb_service::grpc::ProcessKind;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 /// Time limits of all calls together, and of those to placement's leader, counted from the start.
@@ -71,6 +72,9 @@ impl Collector {
         let given = self.endpoints.iter().map(|address| Addressee::gateway(address));
         let mut processes = self.inspect_all(given.collect(), None).await?;
         remove_duplicates(&mut processes);
+        if processes.len() > 1 {
+            join_all(processes.iter_mut().map(|gateway| self.add_cluster_id(gateway))).await;
+        }
         let mut gateways: Vec<_> = processes.iter().filter(|it| it.report.is_ok()).collect();
         gateways.sort_by_key(|gateway| gateway.unavailability().is_some());
         let gateways: Vec<_> = gateways.into_iter().map(|it| it.address.clone()).collect();
@@ -93,6 +97,27 @@ impl Collector {
         cut_off.extend(unreached);
         processes.sort_by_key(|process| (process.kind, process.id));
         Ok(Survey { taken, cluster, processes, cut_off })
+    }
+
+    /// A gateway names its cluster when it refuses a call for another one. Older ones answer the call instead.
+    async fn add_cluster_id(&self, gateway: &mut SurveyedProcess) {
+        let (Ok(channel), Ok(report)) = (self.channel(&gateway.address), &mut gateway.report)
+        else {
+            return;
+        };
+        let mut request = self.request(ClusterStatusRequest {});
+        let unknown = MetadataValue::from_static("unknown");
+        request.metadata_mut().insert("rangedb-expected-cluster", unknown);
+        let mut rpc = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let call = timeout_at(Instant::now() + self.call_timeout, rpc.cluster_status(request));
+        report.cluster_id = match call.await {
+            Ok(Ok(status)) => Some(status.into_inner().cluster_id),
+            Ok(Err(refusal)) => {
+                let id = refusal.metadata().get("rangedb-cluster-id");
+                id.and_then(|id| id.to_str().ok()).map(str::to_owned)
+            }
+            Err(_) => None,
+        };
     }
 
     /// The first of the gateways that reaches placement's leader, and those that do not. A single one is not tried.
@@ -256,8 +281,12 @@ impl Collector {
     }
 }
 
-/// Fails with `Unavailable` if no gateway returned a report; then nothing is known about the cluster.
+/// Fails with `Unavailable` if no gateway returned a report; then nothing is known about the cluster. Fails with
+/// `NotMet` if the survey mixes several clusters.
 pub fn require_gateway(survey: &Survey) -> Result<(), Failure> {
+    if let Some(mixed) = survey.mixed_clusters() {
+        return Err(Failure::not_met(mixed));
+    }
     if survey.has_gateway() {
         return Ok(());
     }

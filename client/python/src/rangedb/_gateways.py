@@ -17,6 +17,7 @@ from typing import Any, Callable, Optional, TypeVar, Union
 import grpc
 
 from rangedb import _process
+from rangedb._cluster import Cluster, refusing_cluster
 from rangedb._credentials import Credentials
 from rangedb._login import TokenRenewal
 from rangedb._pipeline import Pipeline
@@ -71,18 +72,21 @@ _OPTIONS = (
 class Gateway:
     """A gateway. The channel connects on first use and reconnects after failures."""
 
-    def __init__(self, runtime: Runtime, address: str, credentials: Optional[grpc.ChannelCredentials]) -> None:
+    def __init__(
+        self, runtime: Runtime, address: str, credentials: Optional[grpc.ChannelCredentials], cluster: Cluster
+    ) -> None:
         self.address = address
         self.channel = runtime.channel(address, credentials, _OPTIONS + _process.channel_options())
         _process.register(self.channel, runtime.usage)
-        self.admin = AdminStub(self.channel)
-        self.auth = AuthStub(self.channel)
-        self.key_value = KeyValueStub(self.channel)
-        self.queries = QueriesStub(self.channel)
-        self.transactions = TransactionsStub(self.channel)
+        channel = cluster.channel(self.channel)
+        self.admin = AdminStub(channel)
+        self.auth = AuthStub(channel)
+        self.key_value = KeyValueStub(channel)
+        self.queries = QueriesStub(channel)
+        self.transactions = TransactionsStub(channel)
         # A Commit with only one message is identical to a unary call on the wire. Unary calls are faster, because gRPC
         # starts a thread for each request stream.
-        self.commit_unary = self.channel.unary_unary(
+        self.commit_unary = channel.unary_unary(
             "/rangedb.v1.Transactions/Commit",
             request_serializer=CommitRequest.SerializeToString,
             response_deserializer=CommitResponse.FromString,
@@ -100,6 +104,7 @@ class Gateways:
         self.runtime = runtime
         self._addresses = addresses(endpoints)
         self._credentials = credentials
+        self.cluster = Cluster(runtime)
         self._renewal = None if credentials.login is None else TokenRenewal(runtime, credentials.login)
         # Empty until the first call: a channel of asyncio belongs to the event loop in which it is created.
         self._gateways: list[Gateway] = []
@@ -178,6 +183,12 @@ class Gateways:
                 raise
             finally:
                 calls.discard(running)
+            if (found := refusing_cluster(cause)) and (left := last_attempt - time.monotonic()) > 0:
+                channels = {it.address: it.channel for it in self._gateways}
+                conflict = await self.cluster.settle(channels, gateway.address, found, left / 2)
+                if conflict is None:
+                    continue
+                failure = Failure(conflict, final=True)
             if token and not refused_token and self.needs_login(failure):
                 refused_token = token
                 continue
@@ -221,7 +232,7 @@ class Gateways:
             if not self._gateways:
                 _process.check_after_fork(self.runtime.usage.is_asyncio)
                 credentials = self._credentials.channel
-                self._gateways = [Gateway(self.runtime, address, credentials) for address in self._addresses]
+                self._gateways = [Gateway(self.runtime, it, credentials, self.cluster) for it in self._addresses]
                 if self._pipeline:
                     self._pipelines = [Pipeline(self.runtime, gateway.key_value) for gateway in self._gateways]
             return self._gateways

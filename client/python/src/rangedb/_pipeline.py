@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 from grpc import aio
 
+from rangedb._cluster import refusing_cluster
 from rangedb._runtime import Runtime
 from rangedb.errors import classify
 from rangedb.status_pb2 import Status
@@ -74,7 +75,7 @@ class Pipeline:
                 for outcome in response.results:
                     _complete(calls[outcome.tag][1], outcome)
         except grpc.RpcError as error:
-            is_unsent = classify(error).refused
+            is_unsent = classify(error).refused or refusing_cluster(error) is not None
             for operation, result in calls:
                 if is_unsent or operation.WhichOneof("operation") in ("get", "batch_get"):
                     _fail(result, error)

@@ -236,7 +236,7 @@ class AsyncWatch(AsyncIterator[Change]):
 
     async def _first_response(self, gateway: Gateway, seconds: float, _repeated: bool) -> wire.WatchResponse:
         runtime = self._gateways.runtime
-        metadata = (_REQUIRE_PLACEMENT, *self._cluster_id)
+        metadata = (_REQUIRE_PLACEMENT, *self._cluster_id, *self._gateways.cluster.metadata)
         # Without a timeout of gRPC, which would end the watch. The first response comes at once.
         stream = self._gateways.stream(gateway.key_value.Watch, self._request, metadata=metadata)
         timer = runtime.timer(seconds, stream.cancel)

@@ -2,7 +2,9 @@
 
 use super::state::State;
 use crate::client::{Shared, key_value};
+use crate::cluster::endpoints_refusal;
 use crate::endpoints::Gateway;
+use crate::error::refusing_cluster;
 use rangedb_host::Backoff;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +23,7 @@ pub async fn run(state: Arc<State>, shared: Arc<Shared>) {
         let gateway = shared.endpoints.current();
         let began = Instant::now();
         let ended = tokio::select! {
-            ended = serve(&state, &gateway) => ended,
+            ended = serve(&state, &shared, &gateway) => ended,
             never = sweep(&state) => never,
         };
         state.stream_broke();
@@ -45,7 +47,7 @@ pub async fn run(state: Arc<State>, shared: Arc<Shared>) {
 }
 
 /// Runs one stream until it ends.
-async fn serve(state: &Arc<State>, gateway: &Gateway) -> Result<(), Status> {
+async fn serve(state: &Arc<State>, shared: &Shared, gateway: &Gateway) -> Result<(), Status> {
     let mut rpc = key_value(gateway);
     let opened = timeout(OPEN_TIMEOUT, rpc.pipeline(state.open())).await;
     let opened = opened.map_err(|_| Status::unavailable("the gateway did not open the stream"))?;
@@ -54,6 +56,11 @@ async fn serve(state: &Arc<State>, gateway: &Gateway) -> Result<(), Status> {
     {
         // Another attempt would fail, too.
         state.refuse(status);
+    }
+    if let Some(found) = opened.as_ref().err().and_then(refusing_cluster)
+        && let Err(error) = shared.endpoints.settle_cluster(gateway, found, OPEN_TIMEOUT).await
+    {
+        state.refuse(&endpoints_refusal(&error));
     }
     let mut responses = opened?.into_inner();
     while let Some(message) = responses.message().await? {

@@ -21,6 +21,9 @@ pub struct ProcessReport {
     /// The advertised gRPC address.
     pub address: String,
     pub software_version: String,
+    /// The cluster of a gateway. A reader with several gateways asks for it separately, which all releases answer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<String>,
     pub uptime_ms: u64,
     /// The wall clock, in milliseconds since the Unix epoch.
     pub clock_ms: u64,

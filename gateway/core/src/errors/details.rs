@@ -38,6 +38,7 @@ impl Failure {
             Self::RangeUnavailable { .. }
             | Self::PlacementUnavailable { .. }
             | Self::PrefixClosed { .. }
+            | Self::OtherCluster
             | Self::SeveralRanges => (Code::Unavailable, Safe),
             Self::Overloaded | Self::QuotaExceeded { .. } | Self::WatchTooSlow => {
                 (Code::ResourceExhausted, Safe)
@@ -101,7 +102,8 @@ impl Failure {
             Self::RangeUnavailable { range_id, .. } => {
                 Kind::RangeUnavailable(v1::RangeUnavailable { range_id: range_id.get() })
             }
-            Self::PlacementUnavailable { .. } => {
+            // Clients retry it at another gateway.
+            Self::PlacementUnavailable { .. } | Self::OtherCluster => {
                 Kind::PlacementUnavailable(v1::PlacementUnavailable {})
             }
             Self::Overloaded => Kind::Overloaded(v1::Overloaded { retry_after_ms: RETRY_AFTER_MS }),

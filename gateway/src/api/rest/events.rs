@@ -6,6 +6,7 @@
 use super::json::{change_json, change_kind};
 use super::problem::{Document, Problem};
 use super::{accept, answer};
+use crate::api::grpc::CLUSTER_ID_METADATA;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderName, header};
@@ -125,6 +126,8 @@ pub async fn keep_reconnecting(request: Request, next: Next) -> Response {
     let wants_events =
         request.uri().path() == "/watch" && accept::weight(request.headers(), EVENTS_TYPE) > 0.0;
     let response = next.run(request).await;
+    // No `EventSource` can name a cluster, and a client that has named one needs the header of the refusal.
+    let wants_events = wants_events && !response.headers().contains_key(CLUSTER_ID_METADATA);
     let Some(problem) = response.extensions().get::<Problem>().filter(|_| wants_events) else {
         return response;
     };

@@ -35,8 +35,8 @@ pub use cors::allow_origins;
 pub use parsers::parse_rest_input;
 
 use super::grpc::{
-    AdminService, AuthService, BackupsService, KeyValueService, QueryService, ReplicationService,
-    SEEN_VERSION_METADATA, TransactionsService,
+    AdminService, AuthService, BackupsService, CLUSTER_ID_METADATA, KeyValueService, QueryService,
+    ReplicationService, SEEN_VERSION_METADATA, TransactionsService,
 };
 use super::{Entrance, Interface};
 use crate::api::console::Surveyor;
@@ -181,7 +181,14 @@ fn key_methods() -> MethodRouter<Arc<Rest>> {
 
 /// The response to a call that was refused before it reached its route.
 fn refuse(status: Status) -> Response {
-    Problem::from(status).into_response()
+    let cluster_id = status.metadata().get(CLUSTER_ID_METADATA);
+    let cluster_id =
+        cluster_id.and_then(|id| id.to_str().ok()?.parse::<axum::http::HeaderValue>().ok());
+    let mut response = Problem::from(status).into_response();
+    if let Some(id) = cluster_id {
+        response.headers_mut().insert(CLUSTER_ID_METADATA, id);
+    }
+    response
 }
 
 async fn refuse_method() -> Problem {

@@ -1,0 +1,131 @@
+"""Keeps a client within one cluster.
+
+Every call names the cluster that the client expects. A gateway of another one refuses it and names its own, which is
+also how a new client learns it. Only then are the other gateways asked. Gateways of release 0.2.0 and older refuse
+nothing. Invariant: while gateways of two clusters answer, the client expects none, so both refuse all its calls.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, cast
+
+import grpc
+
+from rangedb._misuse import warn
+from rangedb._runtime import Event, Runtime
+from rangedb.errors import InvalidArgument
+from rangedb.v1.key_value_pb2 import BatchGetRequest
+from rangedb.v1.key_value_pb2_grpc import KeyValueStub
+
+_EXPECTED_METADATA = "rangedb-expected-cluster"
+_ID_METADATA = "rangedb-cluster-id"
+_UNKNOWN = "unknown"
+# How long a new client waits for the other gateways. One that answers later is checked when it gets a call.
+_FIRST_WAIT = 0.5
+# The same after the client has met another cluster.
+_LATER_WAIT = 2.0
+
+
+def refusing_cluster(failed: grpc.RpcError) -> str | None:
+    """The cluster of a gateway that has refused a call for another one."""
+    call = cast(grpc.Call, failed)
+    if call.code() is not grpc.StatusCode.UNAVAILABLE:
+        return None
+    return next((str(value) for name, value in call.trailing_metadata() or () if name == _ID_METADATA), None)
+
+
+class _NamingChannel:
+    """Gives generated stubs methods that send the expected cluster, without a function call of Python in between."""
+
+    def __init__(self, channel: Any, wrap: Callable[[Any], Any]) -> None:
+        self._channel, self._wrap = channel, wrap
+
+    def __getattr__(self, kind: str) -> Any:
+        return lambda *arguments, **options: self._wrap(getattr(self._channel, kind)(*arguments, **options))
+
+
+class Cluster:
+    """The cluster that the calls of a client name."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self.metadata = ((_EXPECTED_METADATA, _UNKNOWN),)
+        self._methods: list[partial[Any]] = []
+        # The last cluster that the client has used.
+        self._used: str | None = None
+        # The result of the last comparison of the gateways, and the end of the one that is in progress.
+        self._conflict: str | None = None
+        self._running: Event | None = None
+        self._electing = threading.Lock()
+
+    def channel(self, channel: Any) -> Any:
+        """The channel for stubs whose calls only the expected cluster accepts."""
+        return _NamingChannel(channel, self._wrap)
+
+    async def settle(
+        self, channels: Mapping[str, Any], address: str, found: str, seconds: float
+    ) -> InvalidArgument | None:
+        """Decides after the gateway at `address` has refused a call. Without an error the call may be repeated."""
+        own = self._runtime.event()
+        with self._electing:
+            if self.metadata[0][1] == found:
+                return None
+            running = self._running = self._running or own
+        if running is not own:
+            await running.wait(seconds)
+        else:
+            try:
+                await self._compare(channels, address, found, seconds)
+            finally:
+                self._running = None
+                own.set()
+        conflict = self._conflict
+        return InvalidArgument(conflict, "endpoints") if conflict else None
+
+    async def _compare(self, channels: Mapping[str, Any], address: str, found: str, seconds: float) -> None:
+        seconds = min(seconds, _LATER_WAIT if self._used or self._conflict else _FIRST_WAIT)
+        deadline, others = time.monotonic() + seconds, list[str]()
+
+        async def ask(other: str, done: Event) -> None:
+            # A read of no keys for no cluster, which a gateway refuses before it asks for credentials.
+            read, metadata = KeyValueStub(channels[other]).BatchGet, ((_EXPECTED_METADATA, _UNKNOWN),)
+            try:
+                await self._runtime.response(read(BatchGetRequest(), timeout=seconds, metadata=metadata))
+            except grpc.RpcError as error:
+                if (cluster := refusing_cluster(error)) not in (None, found):
+                    others.append(f"{other} to {cluster}")
+            except ValueError:
+                pass  # The client has been closed.
+            finally:
+                done.set()
+
+        asked = {other: self._runtime.event() for other in channels if other != address}
+        for other, done in asked.items():
+            self._runtime.spawn(ask(other, done), "rangedb-cluster")
+        for done in asked.values():
+            await done.wait(max(deadline - time.monotonic(), 0))
+        self._conflict = None
+        if others:
+            self._conflict = (
+                f"the endpoints belong to different clusters: {address} to {found}, {', '.join(others)}; "
+                "correct them, or stop the server that does not belong"
+            )
+        self._expect(_UNKNOWN if others else found)
+        if not others:
+            former, self._used = self._used, found
+            if former not in (None, found):
+                warn(f"cluster {former} has been replaced: {address} belongs to {found}, which this client now uses")
+
+    def _wrap(self, method: Any) -> Any:
+        self._methods.append(naming := partial(method, metadata=self.metadata))
+        return naming
+
+    def _expect(self, cluster: str) -> None:
+        metadata = ((_EXPECTED_METADATA, cluster),)
+        for method in self._methods:
+            method.keywords["metadata"] = metadata
+        self.metadata = metadata

@@ -1,0 +1,107 @@
+//! Keeps a client within one cluster.
+//!
+//! Every call names the cluster that the client expects. A gateway of another one refuses it and names its own, which is
+//! also how a new client learns it. Only then are the other gateways asked. Gateways of release 0.2.0 and older refuse
+//! nothing. Invariant: while gateways of two clusters answer, the client expects none, so both refuse all its calls.
+
+use crate::credentials::{EXPECTED_CLUSTER_METADATA, UNKNOWN_CLUSTER};
+use crate::endpoints::{Endpoints, Gateway, MetCluster};
+use crate::error::{Error, refusing_cluster};
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use rangedb_proto::error::status_with_detail;
+use rangedb_proto::v1::error_detail::Kind;
+use rangedb_proto::v1::key_value_client::KeyValueClient;
+use rangedb_proto::v1::{BatchGetRequest, ErrorDetail, InvalidRequest, RetryAdvice};
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::{Code, Request, Status};
+
+/// How long a new client waits for the other gateways. One that answers later is checked when it gets a call.
+const FIRST_WAIT: Duration = Duration::from_millis(500);
+/// The same after the client has met another cluster.
+const LATER_WAIT: Duration = Duration::from_secs(2);
+
+impl Endpoints {
+    /// Decides after `gateway` has refused a call as one of the cluster `found`. Takes at most `time`. After `Ok` the
+    /// call may be repeated.
+    pub async fn settle_cluster(
+        &self,
+        gateway: &Gateway,
+        found: AsciiMetadataValue,
+        time: Duration,
+    ) -> Result<(), Error> {
+        let began = Instant::now();
+        let Ok(mut met) = timeout_at(began + time, self.met_cluster.lock()).await else {
+            return Ok(());
+        };
+        if self.expected_cluster.is(&found) {
+            return Ok(());
+        }
+        let wait = if met.is_none() { FIRST_WAIT } else { LATER_WAIT };
+        let other = timeout_at(
+            (Instant::now() + wait).min(began + time),
+            self.other_cluster(gateway, &found),
+        );
+        let (address, id) = (&gateway.address, text(&found));
+        if let Ok(Some((other_address, other_id))) = other.await {
+            self.expected_cluster.forget();
+            met.get_or_insert(MetCluster::Several);
+            let message = format!(
+                "the endpoints belong to different clusters: {address} to {id}, {other_address} to {}; correct them, or stop the server that does not belong",
+                text(&other_id)
+            );
+            return Err(Error::Invalid { field: "endpoints".to_owned(), message });
+        }
+        if let Some(MetCluster::Used(former)) = &*met
+            && *former != found
+        {
+            let former = text(former);
+            tracing::warn!(
+                address,
+                former,
+                cluster_id = id,
+                "the cluster has been replaced; following the new one"
+            );
+        }
+        self.expected_cluster.set(found.clone());
+        *met = Some(MetCluster::Used(found));
+        Ok(())
+    }
+
+    /// The address and the cluster of a gateway that does not belong to `found`.
+    async fn other_cluster(
+        &self,
+        refusing: &Gateway,
+        found: &AsciiMetadataValue,
+    ) -> Option<(String, AsciiMetadataValue)> {
+        let others = self.in_turn().into_iter().filter(|it| it.address != refusing.address);
+        let mut answers: FuturesUnordered<_> = others.map(ask).collect();
+        while let Some(answer) = answers.next().await {
+            if answer.as_ref().is_some_and(|(_, id)| id != found) {
+                return answer;
+            }
+        }
+        None
+    }
+}
+
+/// The error of [`Endpoints::settle_cluster`], for a caller that expects a status.
+pub fn endpoints_refusal(error: &Error) -> Status {
+    let kind = Kind::InvalidRequest(InvalidRequest { field: "endpoints".to_owned() });
+    let detail = ErrorDetail { retry: RetryAdvice::Never.into(), kind: Some(kind) };
+    status_with_detail(Code::InvalidArgument, &error.to_string(), &detail)
+}
+
+/// A read of no keys for no cluster, which a gateway refuses before it asks for credentials.
+async fn ask(gateway: Gateway) -> Option<(String, AsciiMetadataValue)> {
+    let mut request = Request::new(BatchGetRequest::default());
+    let unknown = AsciiMetadataValue::from_static(UNKNOWN_CLUSTER);
+    request.metadata_mut().insert(EXPECTED_CLUSTER_METADATA, unknown);
+    let refusal = KeyValueClient::new(gateway.channel).batch_get(request).await.err()?;
+    Some((gateway.address, refusing_cluster(&refusal)?))
+}
+
+fn text(id: &AsciiMetadataValue) -> &str {
+    id.to_str().unwrap_or_default()
+}

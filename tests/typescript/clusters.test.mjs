@@ -1,0 +1,40 @@
+// A client refuses endpoints of two clusters while both answer, and follows a cluster that has been replaced.
+
+import { equal, ok, rejects } from "node:assert/strict";
+import { describe, it } from "node:test";
+import { Client, InvalidArgumentError } from "rangedb";
+import { database, newPrefix, startDatabase, waitUntil } from "../support/launcher.mjs";
+
+const timeoutMs = 20_000;
+const isRefusal = (error) => error instanceof InvalidArgumentError && error.message.includes("different clusters");
+
+describe("clusters", () => {
+  it("refuses two while both answer, and warns when one replaces the other", async (test) => {
+    const [shared, other, key] = [await database(), await startDatabase(), `${newPrefix()}key`];
+    test.after(() => other.kill());
+    const mixed = new Client([shared.url, other.url], { timeoutMs });
+    await rejects(mixed.put(key, "mixed"), isRefusal);
+    await rejects(mixed.get(key), isRefusal);
+    await rejects(async () => (await mixed.watch({ prefix: key })).close(), isRefusal);
+
+    // The same address leads to one cluster, and then to the other.
+    let target = other.url;
+    const moved = new Client(other.url, {
+      timeoutMs,
+      fetch: (url, init) => fetch(url.replace(other.url, target), init),
+    });
+    const warnings = [];
+    const note = ({ message }) => warnings.push(message);
+    process.on("warning", note);
+    test.after(() => process.off("warning", note));
+    equal(await moved.get(key), undefined);
+    await moved.put(key, "old");
+    target = shared.url;
+    equal(await moved.get(key), undefined);
+    await waitUntil("the warning", () => warnings.some((it) => it.includes("has been replaced")), { limitMs: 5000 });
+
+    await other.kill();
+    await mixed.put(key, "one");
+    ok(await moved.get(key));
+  });
+});
