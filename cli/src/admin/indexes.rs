@@ -13,9 +13,9 @@ use serde::Serialize;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
-/// Default maximum wait for the builds.
+/// Default maximum wait for the next replica to end its build.
 const BUILD_LIMIT: Duration = Duration::from_secs(3_600);
 const NOT_UNIQUE: &str = "indexes cannot be unique, because each range indexes only its own keys. To keep a field unique, write a second key that is named after its value, such as `emails/ada@example.org`, in the same transaction or conditional write as the record, and only if that key is absent; docs/develop/queries.md has an example";
 
@@ -31,7 +31,7 @@ pub enum Command {
         /// A field such as `customer.id`; up to four, first those that queries compare by `=`
         #[arg(long = "field", value_name = "FIELD", required = true)]
         fields: Vec<String>,
-        /// Return when the replicas on all nodes that are up have built it; --timeout limits the wait [default: 1h]
+        /// Return when the replicas on all nodes that are up have built it; --timeout limits the wait [default: 1h without progress]
         #[arg(long)]
         wait: bool,
         /// Refused, with what to do instead
@@ -123,14 +123,18 @@ async fn find(admin: &mut Admin, name: &str) -> Result<Option<IndexStatus>, Fail
 }
 
 async fn wait_until_ready(admin: &mut Admin, name: &str) -> Result<IndexStatus, Failure> {
-    let deadline = admin.wait_until(BUILD_LIMIT);
+    let mut limit = admin.wait_limit(BUILD_LIMIT);
     let mut progress = Progress::spinner(&format!("building the index {name}"));
-    while Instant::now() < deadline {
+    let expiry = loop {
+        if let Some(expiry) = limit.expiry() {
+            break expiry;
+        }
         sleep(wait::PAUSE).await;
         match find(admin, name).await {
             Ok(Some(status)) if status.ready => return Ok(status),
             Ok(Some(status)) => {
                 let built = format!("{name}: {} replicas are ready", replicas(&status));
+                limit.observe(&built);
                 progress.report([vec![built], status.problems].concat().join("; "));
             }
             Ok(None) => return Err(Failure::not_met(format!("the index `{name}` was dropped"))),
@@ -138,11 +142,11 @@ async fn wait_until_ready(admin: &mut Admin, name: &str) -> Result<IndexStatus, 
             Err(failure) if failure.exit == Exit::Unavailable => progress.report(failure.message),
             Err(failure) => return Err(failure),
         }
-    }
+    };
     Err(Failure::new(
         Exit::Unavailable,
         format!(
-            "the index `{name}` is still being built; wait longer with --timeout, or check it with `admin indexes list`"
+            "the index `{name}` is still being built {expiry}; wait longer with --timeout, or check it with `admin indexes list`"
         ),
     ))
 }

@@ -177,6 +177,11 @@ impl Admin {
         connect::request(message, self.timeout)
     }
 
+    /// The limit of a wait that starts now, for work that grows with the data.
+    fn wait_limit(&self, stall_max: Duration) -> shared::wait_limit::WaitLimit {
+        shared::wait_limit::WaitLimit::new(self.options.timeout, stall_max)
+    }
+
     /// The deadline for waiting that starts now.
     fn wait_until(&self, default_limit: Duration) -> Instant {
         Instant::now() + self.options.timeout.unwrap_or(default_limit)

@@ -1,7 +1,7 @@
 //! `admin nodes`: listing, draining and removing storage nodes.
 
 use super::shared::plans::{ExecutionArgs, print_node};
-use super::shared::wait::{self, NODE_LIMIT};
+use super::shared::wait;
 use super::{Admin, read, written};
 use crate::support::exit::Failure;
 use crate::support::output;
@@ -119,8 +119,7 @@ async fn drain(node_id: u64, execution: ExecutionArgs, mut admin: Admin) -> Resu
     let plan = written(admin.client.drain_node(request).await)?;
     let mut left = plan.replicas_left;
     if execution.wait {
-        let deadline = admin.wait_until(NODE_LIMIT);
-        wait::for_drain(&mut admin, node_id, deadline).await?;
+        wait::for_drain(&mut admin, node_id).await?;
         left = 0;
     }
     // An earlier drain of the same node may still be running.

@@ -8,8 +8,8 @@ use rangedb_proto::v1::{ReclaimRequest, ReclaimResponse};
 use serde::Serialize;
 use std::time::Duration;
 
-/// Default timeout. Large prefixes take long.
-const LIMIT: Duration = Duration::from_secs(600);
+/// The default timeout is no limit in practice: the gateway limits the time of each range.
+const LIMIT: Duration = Duration::from_secs(30 * 86_400);
 
 #[derive(Debug, clap::Args)]
 pub struct Arguments {

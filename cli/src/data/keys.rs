@@ -123,7 +123,7 @@ pub struct RangeArguments {
     /// Omit the values
     #[arg(long)]
     keys_only: bool,
-    /// Print only the number of keys
+    /// Print only the number of keys; without --timeout, the count runs while it makes progress
     #[arg(long, conflicts_with_all = ["limit", "reverse", "keys_only"])]
     count: bool,
     /// Read the keys of this moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00
@@ -426,7 +426,13 @@ async fn print_range(arguments: RangeArguments, options: &Options) -> Result<(),
         query = query.at(version);
     }
     if arguments.count {
-        let count = progress::during("counting keys", client.count(query)).await?;
+        let counting = async {
+            match options.timeout {
+                Some(_) => client.count(query).await,
+                None => client.count_to_end(query).await,
+            }
+        };
+        let count = progress::during("counting keys", counting).await?;
         let json = CountJson { count, version: None };
         return output::print(options.output, &json, |json| json.count.to_string());
     }

@@ -237,6 +237,8 @@ fn describe(status: &Status) -> String {
         words.push_str(&format!(" ({LOGIN_HINT})"));
     } else if status.code() == Code::Unimplemented && status.message().is_empty() {
         words.push_str(&format!(" ({RELEASE_HINT})"));
+    } else if status.code() == Code::Cancelled && words.contains(&TimeoutExpired(()).to_string()) {
+        words.push_str(" (the deadline of the call has passed; --timeout sets it)");
     } else if has_reached_no_gateway(status) {
         words.push_str(&format!(" ({ENDPOINTS_HINT})"));
     } else if is_connection_broken(status) {

@@ -7,7 +7,7 @@ use crate::value::expires_in;
 use crate::{Client, Consistency, Version, limits};
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
-use rangedb_proto::v1::{KeyValueEntry, RangeRequest, RequestContext};
+use rangedb_proto::v1::{KeyValueEntry, RangeRequest, RangeResponse, RequestContext};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -225,7 +225,7 @@ impl Client {
     }
 
     /// Counts the keys of a span at one version, without transferring them. The time that it takes depends on their
-    /// number: set the timeout of the client accordingly.
+    /// number: set the timeout of the client accordingly, or use [`Self::count_to_end`].
     ///
     /// ```no_run
     /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
@@ -236,16 +236,43 @@ impl Client {
     /// # Errors
     /// `Invalid` if the query has a limit. See [`Error`].
     pub async fn count(&self, query: RangeQuery) -> Result<u64, Error> {
-        limits::bounds(&query.start, &query.end)?;
-        let consistency = self.complete_session(query.consistency).await;
-        let query = query.consistency(consistency);
-        let request = RangeRequest { count_only: true, ..query.into_request(self) };
+        let request = self.count_request(query).await?;
         let attempts = self.attempts().with_time_share(TimeShare::Long);
         let counted = self.repeat_with(attempts, |gateway, time| {
             let (mut rpc, request) = (key_value(gateway), timed(request.clone(), time));
             async move { first_message(rpc.range(request), time).await }
         });
-        let (counted, _) = counted.await.map_err(|end| end.error)?;
+        self.take_count(counted.await.map_err(|end| end.error)?.0)
+    }
+
+    /// Like [`Self::count`], and runs as long as it makes progress: the gateway's `request_timeout` limits each page of
+    /// keys, and the timeout of the client only the retries.
+    ///
+    /// # Errors
+    /// As for [`Self::count`].
+    pub async fn count_to_end(&self, query: RangeQuery) -> Result<u64, Error> {
+        let request = self.count_request(query).await?;
+        let (shared, mut attempts) = (self.shared(), self.attempts());
+        loop {
+            let gateway = shared.endpoints.current();
+            let mut rpc = key_value(&gateway);
+            // The pings of the connection detect a gateway that has failed.
+            match async { rpc.range(request.clone()).await?.into_inner().message().await }.await {
+                Ok(counted) => return self.take_count(counted),
+                Err(status) => {
+                    self.handle_failure(&gateway, &mut attempts, classify_status(status)).await?;
+                }
+            }
+        }
+    }
+
+    async fn count_request(&self, query: RangeQuery) -> Result<RangeRequest, Error> {
+        limits::bounds(&query.start, &query.end)?;
+        let consistency = self.complete_session(query.consistency).await;
+        Ok(RangeRequest { count_only: true, ..query.consistency(consistency).into_request(self) })
+    }
+
+    fn take_count(&self, counted: Option<RangeResponse>) -> Result<u64, Error> {
         let counted = counted.ok_or(Error::Protocol("a range read returned no page"))?;
         self.record_version(Version(counted.version));
         self.record_session_version(Version(counted.version));

@@ -33,7 +33,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Request;
 
-/// The default time limit of a call that reads or deletes many files.
+/// The default time limit of a call that starts a job, which may first read many files.
 const STORE_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_PAUSE: Duration = Duration::from_millis(250);
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,6 +52,14 @@ struct Backups<'a> {
 
 fn request<T>(options: &Options, message: T) -> Request<T> {
     connect::request(message, options.timeout.unwrap_or(STORE_TIMEOUT))
+}
+
+/// For a call whose work grows with the number of files. The gateway limits the time of each file.
+fn long_request<T>(options: &Options, message: T) -> Request<T> {
+    match options.timeout {
+        Some(timeout) => connect::request(message, timeout),
+        None => Request::new(message),
+    }
 }
 
 pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
@@ -105,7 +113,7 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
                 let time = time_of(Version(backup));
                 confirm::ask(options, &format!("Delete the backup of {time} for good?")).await?;
             }
-            let deleting = rpc.delete_backup(request(options, message));
+            let deleting = rpc.delete_backup(long_request(options, message));
             return written(during("deleting the backup", deleting).await).map(drop);
         }
         Command::Metadata { .. } => unreachable!("it needs no gateway, and has run above"),
@@ -126,6 +134,7 @@ pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(),
     let mut backups = Backups::new(options)?;
     let prefix = arguments.prefix.into_vec();
     let to = arguments.to.version(&backups.database).await?;
+    warn_of_cluster_time(&backups.database).await;
     if arguments.dry_run {
         let plan = RewindPlan::read(&backups.database, &prefix, to).await?;
         return output::print(options.output, &plan, RewindPlan::text);
@@ -136,6 +145,19 @@ pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(),
     let message = RewindRequest { prefix: prefix.into(), version: to.0 };
     let job = written(during(STARTING, backups.rpc.rewind(request(options, message))).await)?;
     backups.follow(job, arguments.waiting.waits()).await
+}
+
+/// Warns if the cluster's time is not the time of day. The rewind reports a cluster that does not answer.
+async fn warn_of_cluster_time(database: &Client) {
+    let (mut admin, request) = (database.admin(), rangedb_proto::v1::ClusterStatusRequest {});
+    if let Ok(Ok(status)) = timeout(FIGURES_TIMEOUT, admin.cluster_status(request)).await
+        && let ahead_ms @ 1.. = status.get_ref().time_ahead_ms
+    {
+        let ahead = humantime::format_duration(std::time::Duration::from_secs(ahead_ms / 1_000));
+        eprintln!(
+            "rangedb-cli: warning: the cluster's time is {ahead} ahead of its clocks, so a time or an age in --to names too early a moment; give a version"
+        );
+    }
 }
 
 async fn confirm_rewind(backups: &Backups<'_>, prefix: &[u8], to: Version) -> Result<(), Failure> {
@@ -187,7 +209,7 @@ impl<'a> Backups<'a> {
 
     async fn list(&mut self, location: BackupLocation) -> Result<(), Failure> {
         let names_cluster = !location.cluster_id.is_empty();
-        let request = request(self.options, ListBackupsRequest { location: Some(location) });
+        let request = long_request(self.options, ListBackupsRequest { location: Some(location) });
         let listed = read(during("listing backups", self.rpc.list_backups(request)).await)?;
         if !names_cluster {
             eprintln!(

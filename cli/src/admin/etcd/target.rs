@@ -15,13 +15,10 @@ use rangedb_types::Random as _;
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashSet};
-use std::time::Duration;
 
 /// Limits of one transaction. A single value may be larger.
 const TRANSACTION_KEYS_MAX: usize = 4_096;
 const TRANSACTION_BYTES_MAX: usize = 2 << 20;
-/// The time limit for counting all keys.
-const COUNT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// New records by their native keys; `None` deletes one.
 pub(super) type Writes = BTreeMap<Bytes, Option<Bytes>>;
@@ -63,6 +60,14 @@ pub(super) struct Target {
     pub written: u64,
     /// Since it was last taken.
     pub changed: Changed,
+}
+
+/// What a command has left in the prefix.
+pub(super) struct Copied {
+    pub target: Target,
+    pub keys: u64,
+    pub leases: usize,
+    pub source_requires_login: bool,
 }
 
 impl Target {
@@ -189,7 +194,7 @@ impl Target {
     /// The number of keys of the etcd that the prefix has.
     pub(super) async fn count(&self) -> Result<u64, Failure> {
         let KeySpan { start, end } = self.keys.all_keys();
-        Ok(self.database.with_timeout(COUNT_TIMEOUT).count(RangeQuery::between(start, end)).await?)
+        Ok(self.database.count_to_end(RangeQuery::between(start, end)).await?)
     }
 }
 

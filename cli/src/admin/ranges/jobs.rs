@@ -180,12 +180,12 @@ async fn scatter(
     let plans = written(admin.client.scatter_ranges(request).await)?.plans;
     let mut failures = Vec::new();
     if execution.wait {
-        let deadline = admin.wait_until(RANGE_LIMIT);
+        let mut limit = admin.wait_limit(RANGE_LIMIT);
         let mut progress = Progress::spinner("scattering ranges");
         for (done, plan) in plans.iter().enumerate() {
             progress.set_count(done, plans.len());
             // A new placement leader does not know earlier jobs. One that is missing has ended.
-            match wait::for_range(&mut admin, plan.range_id, deadline, &mut progress, |_| true)
+            match wait::for_range(&mut admin, plan.range_id, &mut limit, &mut progress, |_| true)
                 .await
             {
                 Err(failure) if failure.exit == Exit::NotMet => failures.push(failure.message),
@@ -216,9 +216,9 @@ async fn finish(
     reached: impl Fn(&RangeStatus) -> bool,
 ) -> Result<(), Failure> {
     if execution.wait && !plan.steps.is_empty() {
-        let deadline = admin.wait_until(RANGE_LIMIT);
+        let mut limit = admin.wait_limit(RANGE_LIMIT);
         let mut progress = Progress::spinner(&format!("waiting for range {}", plan.range_id));
-        wait::for_range(&mut admin, plan.range_id, deadline, &mut progress, reached).await?;
+        wait::for_range(&mut admin, plan.range_id, &mut limit, &mut progress, reached).await?;
     }
     print_range(admin.output, plan, execution)
 }

@@ -223,6 +223,7 @@ impl Switch<'_> {
         };
         // The link must advance: a source that has gone back in time refuses that, but its clock may be behind the position.
         let version = self.step.repeat(now).await?.0.max(self.link().await?.source_version + 1);
+        let mut position = 0;
         loop {
             let link = self.link().await?;
             if link.state() != State::Following {
@@ -230,6 +231,11 @@ impl Switch<'_> {
             }
             if link.source_version >= version {
                 return Ok(());
+            }
+            // The backlog may have any size, and the source is still open.
+            if self.options.timeout.is_none() && link.source_version > position {
+                (position, self.step.deadline) =
+                    (link.source_version, Instant::now() + STEP_TIMEOUT);
             }
             if Instant::now() >= self.step.deadline {
                 return Err(behind(link));

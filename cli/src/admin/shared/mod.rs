@@ -2,3 +2,4 @@
 
 pub mod plans;
 pub mod wait;
+pub mod wait_limit;

@@ -1,6 +1,7 @@
 //! Waits for the completion of administration commands. Invariant: reaching the deadline ends the wait, but not the
 //! command.
 
+use super::wait_limit::WaitLimit;
 use crate::admin::{Admin, read};
 use crate::support::exit::{Exit, Failure};
 use crate::support::progress::Progress;
@@ -18,9 +19,9 @@ use tonic::Request;
 pub const PAUSE: Duration = Duration::from_millis(250);
 /// Timeout of one poll.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Default maximum wait for a range job.
+/// Default maximum wait for the progress of a range job.
 pub const RANGE_LIMIT: Duration = Duration::from_secs(60);
-/// Default maximum wait for a drain.
+/// Default maximum wait for the progress of a drain.
 pub const NODE_LIMIT: Duration = Duration::from_secs(600);
 
 pub fn poll_request<T>(message: T) -> Request<T> {
@@ -31,11 +32,11 @@ fn range(range_id: u64) -> GetRangeRequest {
     GetRangeRequest { range_id, ..GetRangeRequest::default() }
 }
 
-fn still_running(what: &str) -> Failure {
+fn still_running(what: &str, expiry: &str) -> Failure {
     Failure::new(
         Exit::Unavailable,
         format!(
-            "{what} is still running; wait longer with --timeout, or check it with `admin cluster status`"
+            "{what} is still running {expiry}; wait longer with --timeout, or check it with `admin cluster status`"
         ),
     )
 }
@@ -65,10 +66,11 @@ fn job_outcome(response: &GetRangeResponse, reached: impl Fn(&RangeStatus) -> bo
 pub async fn for_range(
     admin: &mut Admin,
     range_id: u64,
-    deadline: Instant,
+    limit: &mut WaitLimit,
     progress: &mut Progress,
     reached: impl Fn(&RangeStatus) -> bool,
 ) -> Result<(), Failure> {
+    limit.observe(range_id);
     loop {
         match read(admin.client.get_range(poll_request(range(range_id))).await) {
             Ok(response) => match job_outcome(&response, &reached) {
@@ -79,14 +81,17 @@ pub async fn for_range(
                     )));
                 }
                 JobOutcome::Running(now) if now.is_empty() => {}
-                JobOutcome::Running(now) => progress.report(format!("range {range_id}: {now}")),
+                JobOutcome::Running(now) => {
+                    limit.observe((range_id, &now));
+                    progress.report(format!("range {range_id}: {now}"));
+                }
             },
             // Placement may be electing a leader.
             Err(failure) if failure.exit == Exit::Unavailable => progress.report(failure.message),
             Err(failure) => return Err(failure),
         }
-        if Instant::now() >= deadline {
-            return Err(still_running(&format!("the job of range {range_id}")));
+        if let Some(expiry) = limit.expiry() {
+            return Err(still_running(&format!("the job of range {range_id}"), &expiry));
         }
         sleep(PAUSE).await;
     }
@@ -94,17 +99,18 @@ pub async fn for_range(
 
 /// Waits until a node is drained.
 /// Fails with `NotMet` if the drain was cancelled, and with `Unavailable` after the deadline.
-pub async fn for_drain(admin: &mut Admin, node_id: u64, deadline: Instant) -> Result<(), Failure> {
+pub async fn for_drain(admin: &mut Admin, node_id: u64) -> Result<(), Failure> {
+    let mut limit = admin.wait_limit(NODE_LIMIT);
     let mut progress = Progress::spinner(&format!("draining node {node_id}"));
     loop {
-        match drained(admin, node_id, &mut progress).await {
+        match drained(admin, node_id, &mut limit, &mut progress).await {
             Ok(true) => return Ok(()),
             Ok(false) => {}
             Err(failure) if failure.exit == Exit::Unavailable => progress.report(failure.message),
             Err(failure) => return Err(failure),
         }
-        if Instant::now() >= deadline {
-            return Err(still_running(&format!("the drain of node {node_id}")));
+        if let Some(expiry) = limit.expiry() {
+            return Err(still_running(&format!("the drain of node {node_id}"), &expiry));
         }
         sleep(PAUSE).await;
     }
@@ -113,6 +119,7 @@ pub async fn for_drain(admin: &mut Admin, node_id: u64, deadline: Instant) -> Re
 async fn drained(
     admin: &mut Admin,
     node_id: u64,
+    limit: &mut WaitLimit,
     progress: &mut Progress,
 ) -> Result<bool, Failure> {
     let nodes = read(admin.client.list_nodes(poll_request(ListNodesRequest {})).await)?.nodes;
@@ -129,6 +136,7 @@ async fn drained(
     // A node that is down cannot report that it is empty, so the number of replicas comes from placement.
     let rehearsal = DrainNodeRequest { node_id, dry_run: true };
     let left = read(admin.client.drain_node(poll_request(rehearsal)).await)?.replicas_left;
+    limit.observe(left);
     progress.report(format!(
         "node {node_id} ({}): {left} replicas and {} leaders left",
         node.state, node.leaders
@@ -146,17 +154,20 @@ pub async fn for_seats(
     what: &str,
     waiting_for: impl Fn(ListPlacementResponse) -> Option<String>,
 ) -> Result<(), Failure> {
-    let (deadline, mut progress) = (admin.wait_until(NODE_LIMIT), Progress::spinner(what));
+    let (mut limit, mut progress) = (admin.wait_limit(NODE_LIMIT), Progress::spinner(what));
     loop {
         let listed = read(admin.client.list_placement(poll_request(ListPlacementRequest {})).await);
         match listed.map(&waiting_for) {
             Ok(None) => return Ok(()),
-            Ok(Some(awaited)) => progress.report(format!("{what} waits for {awaited}")),
+            Ok(Some(awaited)) => {
+                limit.observe(&awaited);
+                progress.report(format!("{what} waits for {awaited}"));
+            }
             Err(failure) if failure.exit == Exit::Unavailable => progress.report(failure.message),
             Err(failure) => return Err(failure),
         }
-        if Instant::now() >= deadline {
-            return Err(still_running(what));
+        if let Some(expiry) = limit.expiry() {
+            return Err(still_running(what, &expiry));
         }
         sleep(PAUSE).await;
     }

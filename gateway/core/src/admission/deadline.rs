@@ -12,6 +12,8 @@ use tonic::metadata::MetadataMap;
 const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Maximum timeout of reads of a whole range, and of administrative calls.
 const LONG_CALL_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+/// Maximum timeout of a call whose steps have limits of their own.
+const STEPS_TIMEOUT_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// Maximum timeout of one Pipeline operation, which occupies a slot of its stream.
 pub const OPERATION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// The deadline is earlier than the caller's by a tenth of the timeout, and at most by this. So the typed error
@@ -27,6 +29,11 @@ pub fn for_call(metadata: &MetadataMap, default: Duration) -> Result<Instant, Fa
 /// The deadline of a call that may take long.
 pub fn for_long_call(metadata: &MetadataMap, default: Duration) -> Result<Instant, Failure> {
     within(metadata, default, LONG_CALL_TIMEOUT_MAX)
+}
+
+/// The deadline of a call whose work grows with the data, and whose steps have limits of their own.
+pub fn for_steps(metadata: &MetadataMap, default: Duration) -> Result<Instant, Failure> {
+    within(metadata, default, STEPS_TIMEOUT_MAX)
 }
 
 fn within(metadata: &MetadataMap, default: Duration, max: Duration) -> Result<Instant, Failure> {

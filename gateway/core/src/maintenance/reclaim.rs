@@ -22,7 +22,13 @@ use rangedb_types::limits::KEY_BYTES_MAX;
 use rangedb_types::{NodeId, RangeDescriptor, Span};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+
+/// Time limit of the call to placement and of each range, however late the deadline of the whole call is.
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+/// The same for the compaction. A node that takes longer frees its space after the call.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Reclaims the space of a prefix; an empty prefix means all keys.
 pub async fn reclaim(
@@ -38,7 +44,8 @@ pub async fn reclaim(
     }
     let request = &ReclaimVersionRequest { prefix: Bytes::copy_from_slice(prefix) };
     let ask = |mut rpc: AdminRpc| async move { rpc.reclaim_version(request.clone()).await };
-    let oldest = placement.call_admin(ask, deadline).await;
+    let within = |time: Duration| deadline.min(Instant::now() + time);
+    let oldest = placement.call_admin(ask, within(STEP_TIMEOUT)).await;
     let oldest =
         oldest.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
     let span = Span::of_prefix(prefix);
@@ -50,7 +57,8 @@ pub async fn reclaim(
     let mut rest = span.clone();
     let mut compactions = BTreeMap::<NodeId, CompactRequest>::new();
     loop {
-        let (range, removed) = remove(dispatcher, &rest, oldest.version, deadline).await?;
+        let removed = remove(dispatcher, &rest, oldest.version, within(STEP_TIMEOUT)).await;
+        let (range, removed) = removed?;
         answer.ranges += 1;
         answer.versions += removed.versions;
         answer.bytes += removed.bytes;
@@ -66,7 +74,12 @@ pub async fn reclaim(
     }
     let compacting = compactions.into_iter().map(|(node_id, request)| {
         let (start, end) = (span.start.clone().into(), span.end.clone().into());
-        compact(dispatcher, node_id, CompactRequest { start, end, ..request }, deadline)
+        compact(
+            dispatcher,
+            node_id,
+            CompactRequest { start, end, ..request },
+            within(COMPACTION_TIMEOUT),
+        )
     });
     answer.unreachable_node_ids =
         join_all(compacting).await.into_iter().flatten().map(NodeId::get).collect();

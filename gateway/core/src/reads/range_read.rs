@@ -30,6 +30,8 @@ const SMALL_LIMIT_MAX: u64 = 200;
 const LIMITED_CHECKS_MAX: usize = 16;
 /// Ranges that one read counts at the same time. Each occupies a read thread of a node.
 const CONCURRENT_COUNTS_MAX: usize = 4;
+/// A page that begins so shortly before the deadline fails for lack of time, whatever it reports.
+const LAST_MOMENT: Duration = Duration::from_secs(1);
 
 /// The keys to read.
 #[derive(Clone, Debug)]
@@ -80,6 +82,8 @@ pub struct RangeReader {
     finished: bool,
     sent_any: bool,
     counted: u64,
+    /// When a node last answered.
+    answered_at: Option<Instant>,
     next_page_bytes: u64,
     /// Later pages are read outside of the task of the call.
     origin: Origin,
@@ -103,6 +107,7 @@ impl RangeReader {
             finished: false,
             sent_any: false,
             counted: 0,
+            answered_at: None,
             next_page_bytes,
             origin: Origin::current(),
         }
@@ -134,6 +139,26 @@ impl RangeReader {
             self.clone_from(&unread);
             self.at.version = version;
         }
+    }
+
+    /// The failure to report to the caller: a read that made progress until its deadline is not blamed on a range.
+    pub fn explain_failure(&self, failure: Failure) -> Failure {
+        let PageDeadline::Until(deadline) = self.page_deadline else { return failure };
+        let is_unavailable = matches!(
+            failure,
+            Failure::RangeUnavailable { .. } | Failure::PlacementUnavailable { .. }
+        );
+        if !is_unavailable || self.answered_at.is_none_or(|at| at + LAST_MOMENT < deadline) {
+            return failure;
+        }
+        let work = if self.remaining.count_only {
+            format!("the count had reached {} keys", self.counted)
+        } else {
+            "the read had not reached its last key".to_owned()
+        };
+        let message =
+            format!("{work} when its deadline passed; raise the timeout, or read fewer keys");
+        Failure::ChangeRefused { code: tonic::Code::DeadlineExceeded, message }
     }
 
     /// Reads one key of each remaining range, because the version cannot change after the first page is sent. Takes at
@@ -175,7 +200,7 @@ impl RangeReader {
         Ok(None)
     }
 
-    /// Counts the remaining span, several ranges at a time. After a failure, the ranges before it stay counted.
+    /// Counts the remaining span, several ranges at a time. After a failure, the pages before it stay counted.
     async fn count_ranges(&mut self) -> Result<(), Failure> {
         self.remaining.reverse = false;
         if self.at.reader.is_zero() {
@@ -197,26 +222,29 @@ impl RangeReader {
                 }
                 part.remaining.start = start;
                 part.remaining.end = next.clone().unwrap_or(part.remaining.end);
-                counting.push_back(part.count_pages());
+                counting.push_back(async move { (part.count_pages().await, part) });
             }
-            let Some(part) = counting.next().await.transpose()? else {
+            let Some((result, part)) = counting.next().await else {
                 self.finished = true;
                 return Ok(());
             };
             self.counted += part.counted;
+            self.answered_at = self.answered_at.max(part.answered_at);
             self.at.version = part.at.version;
-            self.remaining.start = part.remaining.end;
+            self.remaining.start =
+                if result.is_ok() { part.remaining.end } else { part.remaining.start };
+            result?;
         }
     }
 
     /// Counts the remaining span page by page.
-    async fn count_pages(mut self) -> Result<Self, Failure> {
+    async fn count_pages(&mut self) -> Result<(), Failure> {
         while !self.finished {
             let (mut page, range, _) = self.read(self.page_deadline.deadline()).await?;
             self.counted += page.count;
             self.advance(&mut page, &range);
         }
-        Ok(self)
+        Ok(())
     }
 
     /// Reads one page from one range.
@@ -232,6 +260,7 @@ impl RangeReader {
             Operation::Scan(NodeScan { reverse, keys_only, count_only, ..scan }, self.at.clone());
         let execution = Execution::new(Instant::now(), deadline, false).of(self.origin);
         let answered = self.dispatcher.execute(&scan, execution).await?;
+        self.answered_at = Some(Instant::now());
         let descriptor = answered.route.descriptor.clone();
         let Answer::Scan(page) = answered.answer else { return Err(Failure::unexpected_answer()) };
         if self.at.version.is_zero() && !covers(&descriptor, &self.remaining) {

@@ -187,7 +187,7 @@ impl Admin for AdminService {
         request: Request<ReclaimRequest>,
     ) -> Result<Response<ReclaimResponse>, Status> {
         let request = Authorized::check(request)?;
-        let deadline = self.deadline(request.metadata())?;
+        let deadline = deadline::for_steps(request.metadata(), self.request_timeout)?;
         let (caller, ReclaimRequest { prefix }) = request.into_parts();
         caller.record_change("Reclaim", &prefix.escape_ascii().to_string()).await?;
         let reclaimed = reclaim(&self.placement, &self.dispatcher, &prefix, deadline).await;

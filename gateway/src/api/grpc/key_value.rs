@@ -370,7 +370,8 @@ impl KeyValue for KeyValueService {
         let call = CallTimer::start(Method::Range);
         let opened = async {
             let (mut reader, open) = self.open_range(Authorized::check(request)?).await?;
-            let first = reader.first_page().await?.ok_or_else(Failure::unexpected_answer)?;
+            let first = reader.first_page().await.map_err(|it| reader.explain_failure(it))?;
+            let first = first.ok_or_else(Failure::unexpected_answer)?;
             Ok((first, reader, open))
         };
         let (first, reader, open) = match opened.await {
@@ -385,7 +386,7 @@ impl KeyValue for KeyValueService {
                     Ok(()) => traces::within(trace, reader.next_page()).await,
                     Err(failure) => Err(failure),
                 };
-                match page {
+                match page.map_err(|failure| reader.explain_failure(failure)) {
                     Ok(Some(page)) => Ok(Some((page, (reader, open, call)))),
                     ended => call.finish(ended).map(|_| None),
                 }
