@@ -102,6 +102,77 @@ class Types(unittest.TestCase):
         self.assertNotIn("--infer-types", preview(text, "--type size=text")[2])
 
 
+class NothingIsLost(unittest.TestCase):
+    def store(self, text, prefix, flags=""):
+        """Returns the summary as JSON, and the messages."""
+        code, out, errors = run_import(text, f"--prefix {prefix} --key-row-number --output json {flags}")
+        self.assertEqual(code, 0, errors)
+        return json.loads(out), errors
+
+    def ask(self, sql):
+        """Returns the only cell of the result, and the messages."""
+        code, out, errors = db.run("rangedb-cli", "query", sql, "--format", "tsv")
+        self.assertEqual(code, 0, errors)
+        return out.splitlines()[1], errors
+
+    def test_a_header_with_an_empty_last_name_keeps_all_rows(self):
+        for flags in ["", "--header yes", "--skip-lines 0"]:
+            with self.subTest(flags):
+                _, values, _ = preview("name,qty,\nAnn,3,paid\nBob,4,late\nCy,5,paid", f"--infer-types {flags}")
+                self.assertEqual((len(values), values[0]), (3, '{"name":"Ann","qty":3,"column_3":"paid"}'))
+
+    def test_an_ordinary_header_gets_no_warning(self):
+        for text in ["name,town\nAnn,Ulm\nBob,Bonn", "land,2020,2021\nDE,1,2\nFR,3,4"]:
+            self.assertNotIn("--header", preview(text, "--infer-types")[2])
+
+    def test_files_with_different_types_get_a_notice(self):
+        self.store("n,sold\na,5\nb,6", "sold/1/", "--infer-types")
+        self.store("n,sold\nc,70\nd,n.a.", "sold/2/", "--infer-types")
+        self.assertRegex(self.ask("SELECT sum(sold) FROM 'sold/'")[1], "notice: `sold` has mixed types")
+        total, errors = self.ask("SELECT sum(CAST(nullif(sold, 'n.a.') AS REAL)) FROM 'sold/'")
+        self.assertEqual((total, "notice" in errors), ("81", False))
+
+    def test_a_cast_that_drops_characters_is_not_advised_and_gets_a_notice(self):
+        text = "n;price\na;1,50\nb;2,75"
+        self.store(text, "price/")
+        self.assertRegex(self.ask("SELECT sum(price) FROM 'price/'")[1], "no CAST reads a comma.*--infer-types")
+        for item in ["sum(CAST(price AS REAL))", "CAST(max(price) AS REAL)"]:
+            self.assertIn("dropped characters of `price`", self.ask(f"SELECT {item} FROM 'price/'")[1])
+        self.store(text, "price/", "--infer-types")
+        self.assertEqual(self.ask("SELECT sum(price) FROM 'price/'")[0], "4.25")
+
+    def test_an_export_has_no_formula_or_says_so(self):
+        db.load({"note/1": "note\n=1+1", "note/2": "a;=1+1", "note/3": "-5"})
+        self.assertNotIn("=1+1", db.cli("export", "--prefix", "note/", "--format", "csv"))
+        export = ["rangedb-cli", "export", "--prefix", "note/", "--format", "tsv"]
+        _, out, errors = db.run(*export)
+        self.assertEqual(out, db.cli("range", "--prefix", "note/"))
+        self.assertRegex(errors, "text of 1 of these records .*--escape-formulas")
+        _, out, errors = db.run(*export, "--escape-formulas")
+        self.assertTrue("a;\\x3d1+1" in out and "spreadsheet" not in errors, (out, errors))
+        db.cli("import", "-", "--verify", stdin=out.encode())
+
+    def test_a_cell_with_two_meanings_is_named_with_its_column(self):
+        for first, second in [("331.885", "950"), ("$1200.50", "$30.00"), ("12E3", "12000"), ("3.1", "3.10")]:
+            for keys in ["--key-row-number", "--key-column n --key-column x"]:
+                with self.subTest(first, keys=keys):
+                    self.assertIn(" in `x` ", preview(f"n\tx\na\t{first}\na\t{second}", f"--infer-types {keys}")[2])
+
+    def test_irregular_tables_are_imported_and_counted(self):
+        names = ["records", "title_lines", "header_rows", "empty_rows", "short_rows"]
+        for text, flags, counts, message in [
+            ("a,b,a\n1,2,3", "", [1, 0, 1, 0, 0], "stored as `a_2`"),
+            ("a,b\n1\n2,3", "", [2, 0, 1, 0, 1], "1 short row filled with null"),
+            ("1,2\n3,4", "--header no", [2, 0, 0, 0, 0], "column_2=number"),
+            (",\n,\n", "", [0, 0, 0, 2, 0], "not imported: 2 empty rows"),
+            ("Sales\na,b\n1,2\n,\n3,4", "", [2, 1, 1, 1, 0], "1 title line, 1 header (`a`, `b`), 1 empty row"),
+        ]:
+            with self.subTest(text):
+                summary, errors = self.store(text, "irregular/", f"--infer-types {flags}")
+                self.assertEqual([summary.get(name) for name in names], counts)
+                self.assertIn(message, errors)
+
+
 class Keys(unittest.TestCase):
     def test_keys_come_from_columns_or_numbers_of_rows(self):
         both = "--key-column a --key-column b"

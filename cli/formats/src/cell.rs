@@ -13,6 +13,14 @@ const GROUP_MARKS: [char; 5] = [' ', '\u{a0}', '\u{202f}', '\'', '’'];
 const EXACT_MAX: u64 = 1 << 53;
 /// With so many digits after a plus, a cell may be a telephone number.
 const TELEPHONE_DIGITS_MIN: usize = 7;
+/// What may stand beside the number of an amount. It only decides whether a column of text gets a message.
+const UNIT_SIGNS: &str = "$€£¥₹₩₽₺₪฿¢%‰°";
+const CURRENCIES: [&str; 10] =
+    ["USD", "EUR", "GBP", "CHF", "JPY", "CNY", "INR", "CAD", "AUD", "kr"];
+const UNITS: [&str; 20] = [
+    "k", "K", "M", "bn", "mg", "g", "kg", "lb", "mm", "cm", "m", "km", "ml", "ms", "s", "min", "h",
+    "kB", "MB", "GB",
+];
 
 /// The type of a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -74,6 +82,8 @@ fn boolean(text: &str) -> Option<bool> {
 /// A number as people write it.
 pub struct Numeral {
     pub json: String,
+    /// The nearest double.
+    pub size: f64,
     /// It may be a postal code, a telephone number or a long id.
     pub may_be_id: bool,
 }
@@ -103,8 +113,35 @@ impl Numeral {
             digits.len() >= TELEPHONE_DIGITS_MIN && (text.starts_with('+') || whole.contains(' '));
         let may_be_id = significant != digits || (fraction.is_empty() && (is_long || is_telephone));
         // This also checks the exponent.
-        json.parse().is_ok_and(f64::is_finite).then_some(Self { json, may_be_id })
+        let size = json.parse().ok().filter(|size: &f64| size.is_finite())?;
+        Some(Self { json, size, may_be_id })
     }
+}
+
+/// True for a number with a currency or a unit, such as `$5`, `EUR 5`, `(5.00)`, `5%` or `5 kg`.
+pub fn is_amount(text: &str) -> bool {
+    let is_digit = |it: char| it.is_ascii_digit();
+    let (Some(first), Some(last)) = (text.find(is_digit), text.rfind(is_digit)) else {
+        return false;
+    };
+    let is_unit = |affix: &str, words: &[&str]| {
+        let rest = affix.trim_matches(|it: char| it.is_whitespace() || "+-−.()".contains(it));
+        let letters = rest.trim_matches(|it: char| UNIT_SIGNS.contains(it));
+        let is_sign = letters.len() < rest.len() && letters.len() <= 2;
+        letters.is_empty() || is_sign || CURRENCIES.contains(&letters) || words.contains(&letters)
+    };
+    let (before, number, after) = (&text[..first], &text[first..=last], &text[last + 1..]);
+    // `5.` may be a rank, and `5+` a class.
+    let has_unit = [before, after].iter().any(|it| !it.trim_matches(['+', '.']).is_empty());
+    has_unit
+        && is_unit(before, &[])
+        && is_unit(after, &UNITS)
+        && ['.', ','].iter().any(|mark| Numeral::parse(number, *mark).is_some())
+}
+
+/// True for `12E3`, which is also a code. Programs write an exponent with a sign, or after a fraction.
+pub fn has_bare_exponent(text: &str) -> bool {
+    text.split_once(['e', 'E']).is_some_and(|(before, after)| is_digits(before) && is_digits(after))
 }
 
 fn is_digits(text: &str) -> bool {

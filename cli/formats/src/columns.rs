@@ -7,7 +7,7 @@ use super::object::{TTL_NAMES, decode_base64, json_object, json_string, ttl};
 use super::rows::{Cell, Row};
 use super::{ColumnType, ReadOptions, Record, excerpt};
 use bytes::Bytes;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 /// The column in which `export` says how it changed the other cells: words like `key:base64` and `value:apostrophe`.
 pub const MARKS: &str = "rangedb-escapes";
@@ -58,9 +58,12 @@ impl Field {
 
 #[derive(Clone, Debug, Default)]
 pub struct Columns {
-    /// The names in the header; none without one.
+    /// The names as the header has them, up to the last one that is not empty; none without a header.
+    header: Vec<String>,
+    /// The same, unless the value is the whole row. Then they are the names of its fields, which differ from each other.
     names: Vec<String>,
-    /// Cells beyond this number must be blank.
+    /// Cells beyond this number must be blank, unless `names` has more: a header may end with empty names, whose
+    /// fields only the rows that fill them get.
     width: usize,
     /// None if the key is the number of the row.
     keys: Vec<Field>,
@@ -119,15 +122,21 @@ pub fn list<'a>(texts: impl Iterator<Item = &'a [u8]>) -> String {
 }
 
 impl Columns {
-    /// Finds the columns from the first row of a table.
+    /// Finds the columns from the header of a table, or from a record.
     pub fn find(first: &Row, is_header: bool, options: &ReadOptions) -> Result<Self, String> {
-        let width = if is_header { first.width() } else { first.width().max(2) };
-        let names = first.cells.iter().take(if is_header { width } else { 0 }).map(name_of);
-        let mut columns = Self { names: names.collect(), width, ..Self::default() };
-        let cells = list(first.cells.iter().map(|cell| &cell.text[..]));
-        if !is_header && options.selects_columns() {
-            columns.width = width.max(first.cells.len());
+        let width = match is_header {
+            true => first.width(),
+            false if options.stores_rows() => first.cells.len(),
+            false if options.selects_columns() => first.cells.len().max(2),
+            false => first.width().max(2),
+        };
+        let header = first.cells.iter().take(if is_header { width } else { 0 }).map(name_of);
+        let header: Vec<_> = header.collect();
+        let mut columns = Self { names: header.clone(), header, width, ..Self::default() };
+        if options.stores_rows() {
+            columns.names.resize(first.cells.len(), String::new());
         }
+        let cells = list(first.cells.iter().map(|cell| &cell.text[..]));
         let with_cells = |why| format!("{why}; the row has {cells}");
         let keys = columns.select_keys(options).map_err(with_cells)?;
         let value = match options.stores_rows() {
@@ -137,7 +146,8 @@ impl Columns {
             }
         };
         let other = |field: Field| Field::at(usize::from(field.columns().any(|at| at == 0)));
-        let is_pair = width == 2 && !options.stores_rows();
+        let is_pair =
+            first.width().max(if is_header { 0 } else { 2 }) == 2 && !options.stores_rows();
         (columns.keys, columns.value) = match (keys.as_deref(), value) {
             (Some(keys), _) if options.stores_rows() || value.is_some() => (keys.to_vec(), value),
             (Some(&[key]), None) if is_pair => (vec![key], Some(other(key))),
@@ -167,7 +177,7 @@ impl Columns {
     }
 
     fn set_types(&mut self, options: &ReadOptions) -> Result<(), String> {
-        self.types = (0..self.width).map(|at| options.inferred.get(at).copied()).collect();
+        self.types = (0..self.names.len()).map(|at| options.inferred.get(at).copied()).collect();
         for (column, given) in &options.types {
             let at = self.selected_position(column)?;
             self.types[at] = Some(*given);
@@ -185,8 +195,14 @@ impl Columns {
     }
 
     fn selected_position(&self, selected: &str) -> Result<usize, String> {
-        let number = selected.parse::<usize>().ok().filter(|at| (1..=self.width).contains(at));
-        number.map(|number| number - 1).or(self.position(selected)?).ok_or_else(|| {
+        let number =
+            selected.parse::<usize>().ok().filter(|at| (1..=self.width_max()).contains(at));
+        let mut exact = (0..self.names.len()).filter(|&at| self.names[at] == selected);
+        let only = exact.next().filter(|_| exact.next().is_none());
+        if let Some(at) = number.map(|number| number - 1).or(only) {
+            return Ok(at);
+        }
+        self.position(selected)?.ok_or_else(|| {
             let hint = if selected.contains(',') { " (repeat the flag for several)" } else { "" };
             format!("there is no column `{}`{hint}", excerpt(selected.as_bytes()))
         })
@@ -196,25 +212,44 @@ impl Columns {
         let mut found = (0..self.names.len()).filter(|&at| is_same_name(&self.names[at], name));
         match (found.next(), found.next()) {
             (at, None) => Ok(at),
-            _ => Err(format!("two columns are named `{}`", excerpt(name.as_bytes()))),
+            _ => Err(format!(
+                "two columns are named `{}`; select columns by their numbers",
+                excerpt(name.as_bytes())
+            )),
         }
     }
 
-    /// Gives each column a name of its own, for a field of JSON.
+    /// Gives each column a name of its own, for a field of JSON. The first column with a name keeps it.
     fn name_all(&mut self) -> Result<(), String> {
-        let mut seen = HashSet::new();
-        for (number, name) in (1..).zip(&mut self.names) {
-            if name.is_empty() {
-                *name = format!("column_{number}");
-            }
-            if !seen.insert(name.clone()) {
-                return Err(format!("two columns are named `{}`", excerpt(name.as_bytes())));
-            }
+        if self.names.is_empty() {
+            return Err(
+                "--row-as-json needs a first row that names or fills the columns".to_owned()
+            );
         }
-        if seen.is_empty() {
-            return Err("--row-as-json needs a header for the names of the fields".to_owned());
+        let mut taken: HashSet<_> = self.names.iter().cloned().collect();
+        let (mut kept, mut last_numbers) = (HashSet::new(), HashMap::new());
+        for (column, name) in (1..).zip(&mut self.names) {
+            let stem = if name.is_empty() { format!("column_{column}") } else { name.clone() };
+            if !name.is_empty() && kept.insert(stem.clone()) {
+                continue;
+            }
+            name.clone_from(&stem);
+            while !taken.insert(name.clone()) {
+                let number = last_numbers.entry(stem.clone()).or_insert(1);
+                *number += 1;
+                *name = format!("{stem}_{number}");
+            }
         }
         Ok(())
+    }
+
+    /// Names the fields that got another name than the header has.
+    pub fn renamed(&self) -> Option<String> {
+        let pairs = self.header.iter().zip(&self.names);
+        let renamed = pairs.filter(|(written, name)| !written.is_empty() && written != name);
+        let names = list(renamed.map(|(_, name)| name.as_bytes()));
+        (!names.is_empty())
+            .then(|| format!("the header repeats names, so later columns are stored as {names}"))
     }
 
     fn is_key_or_value(&self, at: usize) -> bool {
@@ -236,6 +271,19 @@ impl Columns {
         self.width
     }
 
+    fn width_max(&self) -> usize {
+        self.width.max(self.names.len())
+    }
+
+    /// The name of a field, if the value is the whole row.
+    pub fn name(&self, at: usize) -> &str {
+        &self.names[at]
+    }
+
+    pub fn shown_header(&self) -> String {
+        list(self.header.iter().map(String::as_bytes))
+    }
+
     pub const fn is_exported(&self) -> bool {
         self.marks.is_some()
     }
@@ -245,7 +293,7 @@ impl Columns {
         let is_same = |(name, cell): (&String, &Cell)| {
             cell.text.trim_ascii().eq_ignore_ascii_case(name.as_bytes())
         };
-        row.width() == self.names.len() && self.names.iter().zip(&row.cells).all(is_same)
+        row.width() == self.header.len() && self.header.iter().zip(&row.cells).all(is_same)
     }
 
     pub fn form(&self) -> String {
@@ -267,11 +315,11 @@ impl Columns {
 
     /// `number` counts the records from 1.
     pub fn record(&self, row: &Row, number: u64) -> Result<Record, String> {
-        if row.width() > self.width {
+        if row.width() > self.width_max() {
             return Err(format!(
                 "the row has {} cells, but the table has {} columns; does a value contain the separator?",
                 row.width(),
-                self.width
+                self.width_max()
             ));
         }
         let filled = |at: Option<usize>| {
@@ -309,7 +357,8 @@ impl Columns {
     }
 
     fn cell_as_json(&self, row: &Row, at: usize) -> Result<Vec<u8>, String> {
-        let text = std::str::from_utf8(&row.cells[at].text);
+        let Some(cell) = row.cells.get(at) else { return Ok(b"null".to_vec()) };
+        let text = std::str::from_utf8(&cell.text);
         let text = text.map_err(|_| "a cell is not UTF-8, which JSON needs")?;
         let Some(column_type) = self.types[at] else { return Ok(json_string(text)) };
         column_type.to_json(text).map_err(|why| {
@@ -319,11 +368,7 @@ impl Columns {
     }
 
     fn row_as_json(&self, row: &Row) -> Result<Vec<u8>, String> {
-        if row.cells.len() < self.width {
-            let (cells, width) = (row.cells.len(), self.width);
-            return Err(format!("the row has {cells} cells, but the table has {width} columns"));
-        }
-        let texts = (0..self.width).map(|at| self.cell_as_json(row, at));
+        let texts = (0..self.width.max(row.width())).map(|at| self.cell_as_json(row, at));
         let texts = texts.collect::<Result<Vec<_>, _>>()?;
         Ok(json_object(self.names.iter().map(String::as_str).zip(texts)))
     }

@@ -2,7 +2,8 @@
 //!
 //! Names are told from data by comparing a row with those below it. Invariants: a row that is skipped is a comment, or
 //! lacks names that the table needs; a table is refused only if its first row can hardly be its only header, because
-//! `country,2025,2026` is one; every other doubt is a note.
+//! `country,2025,2026` is one; every other doubt is a note. A header gets one only if something in it looks like data,
+//! because the summary of an import shows it in any case.
 
 use super::columns::list;
 use super::rows::{Cell, Row};
@@ -38,11 +39,38 @@ impl<'a> Head<'a> {
 
     /// The number of comments, titles and rows of group names at the start.
     pub fn preamble(&self) -> usize {
-        let last = self.rows.len().saturating_sub(1);
-        (0..last).take_while(|at| self.is_preamble(*at)).count()
+        let body = self.body();
+        (0..body).find(|at| self.is_header_with_gaps(*at, body)).unwrap_or(body)
     }
 
-    fn is_preamble(&self, at: usize) -> bool {
+    /// The first row that does not have the form of a title.
+    fn body(&self) -> usize {
+        let last = self.rows.len().saturating_sub(1);
+        (0..last).take_while(|at| self.has_form_of_title(*at)).count()
+    }
+
+    /// Tells a header like `name,qty,` from a title that a spreadsheet has padded with separators.
+    fn is_header_with_gaps(&self, at: usize, body: usize) -> bool {
+        let row = &self.rows[at];
+        let names = row.filled().count();
+        let is_remark =
+            row.is_comment() && (row.is_prose() || names == 1 || row.width() >= self.width);
+        if row.cells.len() < self.width || is_remark {
+            return false;
+        }
+        let is_set_off = self.rows[at..=body].windows(2).any(|it| it[0].next_line < it[1].line);
+        if self.options.header == Some(true) {
+            return names > 1 || !(is_set_off || self.looks_like_names(body));
+        }
+        let is_above_records = match self.look(body) {
+            Look::Data => true,
+            Look::Unknown => names > 1,
+            Look::Names => false,
+        };
+        is_above_records && !is_set_off && 2 * names >= self.width
+    }
+
+    fn has_form_of_title(&self, at: usize) -> bool {
         let (row, next) = (&self.rows[at], &self.rows[at + 1]);
         if row.is_comment() {
             return row.width() < self.width || next.is_prose() || self.is_wide_comment(at);
@@ -69,14 +97,28 @@ impl<'a> Head<'a> {
     /// Checks the row that is about to become the header. Returns the doubt that is too small for an error.
     pub fn check(&self, at: usize) -> Result<Option<String>, ReadError> {
         let (row, names) = (&self.rows[at], self.shown(at));
+        let body = self.body();
+        let may_be_title = at < body
+            && self.options.skip_lines.is_none()
+            && (row.filled().count() == 1 || self.look(body) != Look::Data);
+        let as_title = may_be_title.then(|| {
+            format!(
+                "{names} is taken as the header; use --skip-lines {} if it is a title, or --skip-lines {} to confirm",
+                self.rows[body].line - 1,
+                row.line - 1
+            )
+        });
         if self.options.header.is_some() {
-            return Ok(None);
+            return Ok(as_title);
         }
-        let advice = "add a first line with the names of the columns, or use --header yes if these are the names";
+        let advice = "use --header no if it is a record, or --header yes if these are the names";
         if self.is_surely_record(at) {
             let why =
                 format!("--row-as-json needs a header, but {names} looks like a record; {advice}");
             return Err(ReadError::bad(row.line, why));
+        }
+        if as_title.is_some() {
+            return Ok(as_title);
         }
         let next = self.rows.get(at + 1).filter(|_| self.options.skip_lines.is_none());
         if let Some(next) = next.filter(|next| !has_groups(next)) {
@@ -97,10 +139,32 @@ impl<'a> Head<'a> {
                 return Ok(Some(doubt));
             }
         }
-        let note = format!(
-            "{names} is taken as the header, and is not imported; if it is a record, {advice}"
-        );
-        Ok((!self.looks_like_names(at) || row.is_prose()).then_some(note))
+        let is_below_title = self.rows[..at].iter().any(|it| !it.is_comment());
+        let is_doubtful = row.is_prose()
+            || (self.look(at) == Look::Data && !self.names_years(at))
+            || (is_below_title && self.look(at) == Look::Unknown);
+        let note = format!("{names} is taken as the header, and is not imported; {advice}");
+        Ok(is_doubtful.then_some(note))
+    }
+
+    /// True if all that looks like data in a row are several years, above columns that have other numbers.
+    fn names_years(&self, at: usize) -> bool {
+        let has_year = |row: &Row, column: usize| {
+            let text = row.cells.get(column).and_then(text_of);
+            matches!(
+                text,
+                Some(
+                    [b'1', b'9', b'0'..=b'9', b'0'..=b'9'] | [b'2', b'0', b'0'..=b'9', b'0'..=b'9']
+                )
+            )
+        };
+        let (row, below) = (&self.rows[at], &self.rows[at + 1..]);
+        let is_name = |column: usize| {
+            let years_below = below.iter().filter(|it| has_year(it, column)).count();
+            has_year(row, column) && 2 * years_below < below.len()
+        };
+        let mut data = self.looks(at).enumerate().filter(|(_, look)| *look == Look::Data);
+        self.count(at, Look::Data) > 1 && data.all(|(column, _)| is_name(column))
     }
 
     /// True if the key is of the same series as one below it, and no cell looks like a name.

@@ -1,11 +1,12 @@
 //! Chooses the types of a table's columns from their cells.
 //!
 //! Invariants: a column gets a type only if every cell fits it; a mark is taken to separate thousands only if a cell of
-//! the same column proves it; memory does not depend on the number of rows.
+//! the same column proves it; a choice that the file leaves open is reported with its column; memory is limited.
 
-use super::cell::{ColumnType, Numeral, is_among, is_missing};
+use super::cell::{ColumnType, Numeral, has_bare_exponent, is_among, is_amount, is_missing};
 use super::columns::{Columns, list};
 use super::rows::Row;
+use super::spellings::{Fractions, Spellings};
 use super::{ReadError, excerpt};
 
 /// The result of [`infer_types`](super::infer_types).
@@ -27,6 +28,8 @@ struct Evidence {
     values: u64,
     booleans: u64,
     numbers: u64,
+    /// Numbers with a currency or a unit, which do not count as `numbers`.
+    amounts: u64,
     has_other_than_null: bool,
     missing: Example,
     id: Example,
@@ -37,10 +40,17 @@ struct Evidence {
     ambiguous: Example,
     has_point: bool,
     has_comma: bool,
+    /// A number like `12E3`.
+    code: Example,
+    /// A number that an earlier cell has in another spelling, with a decimal point and with a decimal comma.
+    respelled: [Example; 2],
+    /// The number from which on `fractions` allow that.
+    may_be_respelled: Example,
+    fractions: Fractions,
 }
 
 impl Evidence {
-    fn add(&mut self, line: u64, text: &str) {
+    fn add(&mut self, line: u64, text: &str, column: usize, spellings: &mut Spellings) {
         let note = |example: &mut Example| {
             example.get_or_insert_with(|| (line, excerpt(text.as_bytes())));
         };
@@ -53,7 +63,10 @@ impl Evidence {
         self.booleans += u64::from(is_among(text, &["true", "false"]));
         let readings = ['.', ','].map(|mark| Numeral::parse(text, mark));
         match &readings {
-            [None, None] => return note(&mut self.no_number),
+            [None, None] => {
+                self.amounts += u64::from(is_amount(text));
+                return note(&mut self.no_number);
+            }
             [Some(_), None] => note(&mut self.needs_point),
             [None, Some(_)] => note(&mut self.needs_comma),
             [Some(one), Some(other)] if one.json != other.json => note(&mut self.ambiguous),
@@ -61,6 +74,17 @@ impl Evidence {
         }
         if readings.iter().flatten().any(|it| it.may_be_id) {
             note(&mut self.id);
+        }
+        if has_bare_exponent(text) {
+            note(&mut self.code);
+        }
+        for (mark, reading) in readings.iter().enumerate() {
+            if reading.as_ref().is_some_and(|it| spellings.add((column, mark), it, text)) {
+                note(&mut self.respelled[mark]);
+            }
+        }
+        if readings.iter().flatten().next().is_some_and(|it| self.fractions.add(it)) {
+            note(&mut self.may_be_respelled);
         }
         self.numbers += 1;
         self.has_point |= text.contains('.');
@@ -99,7 +123,12 @@ impl Evidence {
     /// What the user may not expect of the choice.
     fn remark(&self, name: &str, chosen: ColumnType) -> Option<String> {
         let (example, consequence) = match chosen {
-            ColumnType::Text if 2 * self.numbers < self.values => return None,
+            ColumnType::Text if 2 * (self.numbers + self.amounts) < self.values => return None,
+            ColumnType::Text if self.amounts > 0 => (
+                &self.no_number,
+                "is no number, so the column is text, which queries neither add nor sort by size; remove \
+                 currencies and units from the cells",
+            ),
             ColumnType::Text if self.no_number.is_some() => {
                 (&self.no_number, "is no number, so the column is text")
             }
@@ -114,6 +143,43 @@ impl Evidence {
         let (line, cell) = example.as_ref()?;
         Some(format!("line {line}: `{cell}` in `{name}` {consequence}"))
     }
+
+    /// Names a cell of a column of numbers that may mean something else.
+    fn doubt(
+        &self,
+        name: &str,
+        chosen: ColumnType,
+        file: Notation,
+        knows_all: bool,
+    ) -> Option<String> {
+        let respelled = match chosen {
+            ColumnType::Number => &self.respelled[0],
+            ColumnType::DecimalComma => &self.respelled[1],
+            _ => return None,
+        };
+        let is_point_open = chosen == ColumnType::Number && !file.has_points;
+        let ((line, cell), doubt, other) = match (&self.ambiguous, respelled, &self.code) {
+            (Some(cell), ..) if is_point_open => (
+                cell,
+                "is read with a decimal point; if the point separates thousands",
+                "decimal-comma",
+            ),
+            (_, Some(cell), _) => (
+                cell,
+                "equals an earlier number that is written differently; if these are codes",
+                "text",
+            ),
+            (.., Some(cell)) => {
+                (cell, "is read as a number with an exponent; if it is a code", "text")
+            }
+            _ => (
+                self.may_be_respelled.as_ref().filter(|_| !knows_all)?,
+                "is one of numbers that may differ only in zeros at their end; if these are codes",
+                "text",
+            ),
+        };
+        Some(format!("line {line}: `{cell}` in `{name}` {doubt}, give --type '{name}={other}'"))
+    }
 }
 
 /// The decimal marks that some column of a file surely has.
@@ -125,27 +191,30 @@ struct Notation {
 }
 
 /// The evidence of the columns that have no type yet.
-pub struct Inference(Vec<Evidence>);
+pub struct Inference {
+    evidence: Vec<Evidence>,
+    spellings: Spellings,
+}
 
 impl Inference {
     pub fn new(columns: &Columns) -> Self {
-        Self(vec![Evidence::default(); columns.fields().count()])
+        let evidence = vec![Evidence::default(); columns.fields().count()];
+        Self { evidence, spellings: Spellings::default() }
     }
 
     pub fn add(&mut self, row: &Row, columns: &Columns) {
-        for ((evidence, cell), (_, given)) in
-            self.0.iter_mut().zip(&row.cells).zip(columns.fields())
-        {
+        let cells = self.evidence.iter_mut().zip(&row.cells).zip(columns.fields());
+        for (column, ((evidence, cell), (_, given))) in cells.enumerate() {
             let text = std::str::from_utf8(&cell.text).unwrap_or_default().trim();
             if given.is_none() && !text.is_empty() {
-                evidence.add(row.line, text);
+                evidence.add(row.line, text, column, &mut self.spellings);
             }
         }
     }
 
     /// Names the columns whose numbers are stored as text.
     pub fn advice(&self, columns: &Columns) -> Option<String> {
-        let numeric = columns.fields().zip(&self.0).filter(|it| it.1.is_numeric());
+        let numeric = columns.fields().zip(&self.evidence).filter(|it| it.1.is_numeric());
         let names = list(numeric.map(|((name, _), _)| name.as_bytes()));
         (!names.is_empty()).then(|| {
             format!("the numbers in {names} are stored as text; for queries that compare or add them, import with --infer-types")
@@ -153,14 +222,15 @@ impl Inference {
     }
 
     pub fn choose(&self, columns: &Columns, separator: u8) -> Result<InferredTypes, ReadError> {
-        let numeric = || self.0.iter().filter(|it| it.is_numeric());
+        let numeric = || self.evidence.iter().filter(|it| it.is_numeric());
         let file = Notation {
             separator,
             has_points: numeric().any(|it| it.needs_point.is_some()),
             has_commas: numeric().any(|it| it.needs_comma.is_some() && it.has_comma),
         };
         let (mut inferred, mut choices) = (InferredTypes::default(), Vec::new());
-        for ((name, given), evidence) in columns.fields().zip(&self.0) {
+        for (column, ((name, given), evidence)) in columns.fields().zip(&self.evidence).enumerate()
+        {
             let name = excerpt(name.as_bytes());
             let chosen = given.map_or_else(|| evidence.choose(file), Ok).map_err(|(line, cell)| {
                 let why = format!(
@@ -171,7 +241,11 @@ impl Inference {
             })?;
             inferred.types.push(chosen);
             inferred.report.extend(evidence.remark(&name, chosen));
-            choices.push(format!("{name}={}", chosen.name()));
+            inferred.report.extend(evidence.doubt(&name, chosen, file, !self.spellings.is_full()));
+            // Separators at the end of every line make no column.
+            if column < columns.width() || chosen != ColumnType::Null {
+                choices.push(format!("{name}={}", chosen.name()));
+            }
         }
         if !choices.is_empty() {
             inferred.report.insert(0, format!("types: {}", choices.join(", ")));

@@ -108,8 +108,15 @@ impl Sample<'_> {
 
     /// The valid rows in a dialect.
     fn rows(&self, dialect: Dialect) -> impl Iterator<Item = Row> + use<> {
+        self.rows_and_errors(dialect).flatten()
+    }
+
+    fn rows_and_errors(
+        &self,
+        dialect: Dialect,
+    ) -> impl Iterator<Item = Result<Row, ReadError>> + use<> {
         let mut rows = Rows::new(self.lines.replay(&self.text), dialect);
-        std::iter::from_fn(move || rows.next_row().transpose()).flatten()
+        std::iter::from_fn(move || rows.next_row().transpose())
     }
 
     /// True if the rules of TSV apply rather than those of CSV.
@@ -157,18 +164,32 @@ impl Sample<'_> {
         let above: Vec<_> = self.rows(dialect).take_while(|row| row.line < header.line).collect();
         let is_title = |row: &Row| row.filled().count() == 1 || row.is_comment();
         let is_set_off = above.last().is_none_or(|row| row.next_line < header.line);
-        let is_certain = options.header.is_some() || !columns::selected_names(options).is_empty();
         let is_below_title = is_set_off || above.iter().all(is_title);
-        if !is_below_title && columns::has_other_key_column(&header, options) {
+        let count_above = |width: fn(&Row) -> usize| {
+            above.iter().filter(|it| !it.is_comment() && width(it) >= header.width()).count()
+        };
+        let may_have_other_header =
+            options.header.is_some() && count_above(|it| it.cells.len()) > 0;
+        let is_below_records = !is_below_title || count_above(Row::width) > usize::from(is_set_off);
+        if (is_below_records || may_have_other_header)
+            && columns::has_other_key_column(&header, options)
+        {
             return Ok(None);
         }
+        let is_certain = !columns::selected_names(options).is_empty()
+            || (options.header.is_some() && !may_have_other_header);
         if is_certain || is_below_title {
             return Ok(Some((dialect, header)));
         }
         let why = format!(
             "this looks like a header, but the lines above it look like records; use --skip-lines {} \
-             if they are a title, or --header no",
-            header.line - 1
+             if they are a title, or {}",
+            header.line - 1,
+            if options.header.is_some() {
+                "--skip-lines 0 if line 1 is the header"
+            } else {
+                "--header no"
+            }
         );
         Err(ReadError::bad(header.line, why))
     }
@@ -214,30 +235,19 @@ impl Sample<'_> {
             start = self.find_unnamed_header(dialect, &mut doubts)?.unwrap_or(start);
         }
         let mut rows = self.rows(dialect).skip_while(|row| row.line < start).peekable();
-        let Some(first) = rows.next() else {
-            // The table is empty, or its first row is invalid or longer than the sample.
-            let first = Row { line: start, next_line: start, cells: Vec::new() };
-            let columns = Columns::find(&first, false, options);
-            let columns = columns.or_else(|why| {
-                let is_empty = self.text.trim_ascii().is_empty();
-                if is_empty { Ok(Columns::default()) } else { Err(ReadError::bad(start, why)) }
-            })?;
-            dialect.trim = options.trim.unwrap_or(false);
-            let backslashes = self.backslashes(dialect, &columns, false, start)?;
-            return Ok(Layout {
-                dialect,
-                backslashes,
-                columns,
-                header_line: None,
-                data_line: start,
-                doubts,
-            });
-        };
-        if !has_header {
+        let Some(first) = rows.next() else { return self.layout_without_rows(dialect, start) };
+        let mut widest = None;
+        if has_header {
+            let is_named = header.is_some_and(|it| !columns::has_other_key_column(&it, options));
+            doubts.extend(self.doubt_titles(dialect, &first, is_named)?);
+        } else if options.stores_rows() {
+            widest = self.rows(dialect).max_by_key(|row| row.cells.len());
+        } else {
             self.check_no_title(dialect, &first, rows.peek())?;
         }
-        let columns = Columns::find(&first, has_header, options);
+        let columns = Columns::find(widest.as_ref().unwrap_or(&first), has_header, options);
         let columns = columns.map_err(|why| ReadError::bad(first.line, why))?;
+        doubts.extend(columns.renamed().map(|text| format!("line {}: {text}", first.line)));
         let (header_line, data_line) =
             if has_header { (Some(first.line), first.next_line) } else { (None, start) };
         let padded = rows.take(if has_header { 0 } else { usize::MAX });
@@ -245,6 +255,60 @@ impl Sample<'_> {
         let backslashes = self.backslashes(dialect, &columns, has_header, data_line)?;
         doubts.extend(self.doubt_first_record(dialect, data_line, has_header));
         Ok(Layout { dialect, backslashes, columns, header_line, data_line, doubts })
+    }
+
+    /// The table is empty, or its first row is invalid or longer than the sample.
+    fn layout_without_rows(&self, mut dialect: Dialect, start: u64) -> Result<Layout, ReadError> {
+        let first = Row { line: start, next_line: start, cells: Vec::new() };
+        let columns = Columns::find(&first, false, self.options).or_else(|why| {
+            match self.rows_and_errors(dialect).next() {
+                None => Ok(Columns::default()),
+                Some(row) => Err(row.err().unwrap_or_else(|| ReadError::bad(start, why))),
+            }
+        })?;
+        dialect.trim = self.options.trim.unwrap_or(false);
+        let backslashes = self.backslashes(dialect, &columns, false, start)?;
+        let doubts = Vec::new();
+        Ok(Layout { dialect, backslashes, columns, header_line: None, data_line: start, doubts })
+    }
+
+    /// Names the first row above the header that may belong to the table. `is_named`: the header has the names of the
+    /// columns that the import needs.
+    fn doubt_titles(
+        &self,
+        dialect: Dialect,
+        header: &Row,
+        is_named: bool,
+    ) -> Result<Option<String>, ReadError> {
+        let is_sure = is_named
+            || Head::new(&self.head(dialect, header.line), self.options).looks_like_names(0);
+        let may_belong = |row: &Row| {
+            let has_several = row.filled().count() > 1;
+            let is_plain_title =
+                if row.is_comment() { is_sure || !has_several } else { is_sure && !has_several };
+            row.cells.len() >= header.width() && !is_plain_title
+        };
+        for row in self.rows_and_errors(dialect) {
+            let (line, shown) = match row {
+                Ok(row) if row.line >= header.line => break,
+                Ok(row) if !may_belong(&row) => continue,
+                Ok(row) => (row.line, columns::list(row.cells.iter().map(|it| &it.text[..]))),
+                Err(ReadError::Bad { line, .. })
+                    if is_named || self.options.skip_lines.is_none() =>
+                {
+                    (line, "an invalid row".to_owned())
+                }
+                Err(error) => return Err(error),
+            };
+            return Ok(Some(format!(
+                "line {line}: {shown} is skipped as a title, and line {} is taken as the header; use --skip-lines {} \
+                 if the table begins in line {line}, or --skip-lines {} to confirm",
+                header.line,
+                line - 1,
+                header.line - 1
+            )));
+        }
+        Ok(None)
     }
 
     /// The rows that are compared with each other, from a line on.

@@ -1,14 +1,16 @@
 //! The file formats of `import` and `export`: bytes in, records out, and the reverse.
 //!
-//! Invariants: the form of a file is decided before its first record is returned; a record is complete, or refused with
-//! the number of its line; memory depends on the longest record, not on the file; messages quote input only through
-//! `excerpt`.
+//! Invariants: the form of a file is decided before its first record is returned; a row becomes a record, is in
+//! [`RowCounts`], or is refused with the number of its line; memory depends on the longest record, not on the file;
+//! messages quote input only through `excerpt`.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 mod cell;
 mod columns;
+mod counts;
 mod deb822;
+mod formula;
 mod header;
 mod inference;
 mod input;
@@ -20,6 +22,7 @@ mod object;
 mod options;
 mod rows;
 mod sheet;
+mod spellings;
 mod stores;
 mod table;
 #[cfg(test)]
@@ -29,6 +32,7 @@ mod tsv;
 mod write;
 
 pub use cell::ColumnType;
+pub use counts::RowCounts;
 pub use inference::InferredTypes;
 pub use input::Charset;
 pub use json::Objects;
@@ -109,7 +113,8 @@ pub fn read(
     if options.is_literal_tsv() && lines.keep_returns_between_feeds()? {
         layers.remove(0);
     }
-    lines.skip(options.skip_lines.unwrap_or(0))?;
+    let skipped_lines = lines.skip(options.skip_lines.unwrap_or(0))?;
+    let mut counts = RowCounts { skipped_lines, ..RowCounts::default() };
     let format = choose_format(&mut lines, options)?;
     options.check(format)?;
     let parser = match format {
@@ -117,13 +122,20 @@ pub fn read(
         Some(Format::Deb822) => Parser::Deb822(lines),
         Some(Format::Tsv) if options.is_literal_tsv() => Parser::Tsv(lines),
         None | Some(Format::Tsv | Format::Csv) => {
-            Parser::Table(Box::new(table::Table::open(lines, format, options)?))
+            Parser::Table(Box::new(table::Table::open(lines, format, options, &mut counts)?))
         }
         Some(json) => Parser::Json(Box::new(stores::JsonRecords::new(lines, json, options))),
     };
     let prefix = options.prefix.clone().unwrap_or_default().into_encoded_bytes();
-    let mut records =
-        Records { parser, layers, prefix, first: None, ended: false, notes: Notes::default() };
+    let mut records = Records {
+        parser,
+        layers,
+        prefix,
+        first: None,
+        ended: false,
+        notes: Notes::default(),
+        counts,
+    };
     // The first object of a JSON file shows which program wrote it.
     records.first = records.next().transpose()?;
     Ok(records)
@@ -181,6 +193,7 @@ pub struct Records {
     first: Option<Record>,
     ended: bool,
     notes: Notes,
+    counts: RowCounts,
 }
 
 impl Records {
@@ -206,11 +219,16 @@ impl Records {
         self.first.as_ref().map(|record| record.key.clone())
     }
 
+    /// The rows so far that did not become complete records.
+    pub const fn counts(&self) -> &RowCounts {
+        &self.counts
+    }
+
     /// What the records so far have lost or kept that the user may not expect.
     pub fn notes(&self) -> Vec<String> {
-        let note = |(text, first, count): &(&str, u64, u64)| match count {
-            1 => format!("line {first}: {text}"),
-            _ => format!("line {first} and {} more: {text}", count - 1),
+        let note = |Note { text, first_line, count, .. }: &Note| match count {
+            1 => format!("line {first_line}: {text}"),
+            _ => format!("line {first_line} and {} more: {text}", count - 1),
         };
         self.notes.0.iter().map(note).chain(self.table().and_then(table::Table::advice)).collect()
     }
@@ -227,8 +245,8 @@ impl Records {
             Parser::Deb822(lines) => deb822::next(lines)?,
             Parser::Deb822AsJson(lines) => deb822::next_as_json(lines)?,
             Parser::Json(json) => json.next_record(&mut self.notes)?,
-            Parser::Table(table) => table.next_record(&mut self.notes)?,
-            Parser::Tsv(lines) => tsv::next(lines)?,
+            Parser::Table(table) => table.next_record(&mut self.notes, &mut self.counts)?,
+            Parser::Tsv(lines) => tsv::next(lines, &mut self.counts)?,
         };
         let Some((line, mut record)) = parsed else { return Ok(None) };
         // An empty key is refused also with a prefix.
@@ -262,15 +280,27 @@ impl Iterator for Records {
 /// The next record of a parser with the number of its first line, or `None` at the end of the file.
 type Parsed = Result<Option<(u64, Record)>, ReadError>;
 
-/// Each text with the first line that it applies to, and the number of times.
+/// One note for each kind of finding.
 #[derive(Default)]
-struct Notes(Vec<(&'static str, u64, u64)>);
+struct Notes(Vec<Note>);
+
+struct Note {
+    kind: &'static str,
+    text: String,
+    first_line: u64,
+    count: u64,
+}
 
 impl Notes {
     fn add(&mut self, line: u64, text: &'static str) {
-        match self.0.iter_mut().find(|note| note.0 == text) {
-            Some(note) => note.2 += 1,
-            None => self.0.push((text, line, 1)),
+        self.add_described(line, text, || text.to_owned());
+    }
+
+    /// `text` describes the first finding of its kind.
+    fn add_described(&mut self, line: u64, kind: &'static str, text: impl FnOnce() -> String) {
+        match self.0.iter_mut().find(|note| note.kind == kind) {
+            Some(note) => note.count += 1,
+            None => self.0.push(Note { kind, text: text(), first_line: line, count: 1 }),
         }
     }
 }

@@ -132,15 +132,13 @@ impl Lines {
         Ok(found)
     }
 
-    /// Skips lines, or the rest of the file if it has fewer.
-    pub(super) fn skip(&mut self, lines: u64) -> Result<(), ReadError> {
-        let mut buffer = Vec::new();
-        for _ in 0..lines {
-            if !self.next_line(&mut buffer)? {
-                break;
-            }
+    /// Skips lines, or the rest of the file if it has fewer. Returns their number.
+    pub(super) fn skip(&mut self, lines: u64) -> Result<u64, ReadError> {
+        let (mut buffer, mut skipped) = (Vec::new(), 0);
+        while skipped < lines && self.next_line(&mut buffer)? {
+            skipped += 1;
         }
-        Ok(())
+        Ok(skipped)
     }
 }
 

@@ -78,7 +78,7 @@ pub struct ReadOptions {
     #[arg(long, value_name = "NAME")]
     pub encoding: Option<Charset>,
 
-    /// Ignore this many lines at the start
+    /// Ignore this many lines at the start. The table then begins with the next row, also after 0
     #[arg(long, value_name = "N")]
     pub skip_lines: Option<u64>,
 
@@ -118,7 +118,7 @@ pub struct ReadOptions {
     #[arg(long, alias = "delimiter", value_name = "CHARACTER", value_parser = separator)]
     pub separator: Option<u8>,
 
-    /// Whether the first row names the columns
+    /// Whether the first row names the columns. Without a header, the fields of JSON are column_1, column_2 and so on
     #[arg(long, value_name = "yes|no", value_parser = yes_or_no(), ignore_case = true)]
     pub header: Option<bool>,
 

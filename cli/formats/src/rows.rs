@@ -81,6 +81,8 @@ pub struct Rows {
     record: csv::ByteRecord,
     /// The number of the last line that was read.
     last_line: u64,
+    /// The rows so far that were skipped because all their cells are blank.
+    pub blank_rows: u64,
 }
 
 impl Rows {
@@ -93,7 +95,7 @@ impl Rows {
             .terminator(csv::Terminator::Any(b'\n'))
             // After an empty line the parser does not take the start of a cell for a byte order mark.
             .from_reader(VecDeque::from([b'\n']));
-        Self { lines, dialect, parser, record: csv::ByteRecord::new(), last_line: 0 }
+        Self { lines, dialect, parser, record: csv::ByteRecord::new(), last_line: 0, blank_rows: 0 }
     }
 
     /// Returns the next row that is not blank. After an error, reading continues with the next line.
@@ -108,6 +110,7 @@ impl Rows {
             if row.width() > 0 {
                 return Ok(Some(row));
             }
+            self.blank_rows += 1;
         }
     }
 

@@ -3,7 +3,7 @@
 //! Invariants: no text begins like a formula, also if a spreadsheet splits the line at another separator; numbers are
 //! unchanged; no control character but tabs and line ends is written.
 
-use super::write::FORMULA_STARTS;
+use super::formula::{begins_formula, is_negative_number};
 use super::{escape, escape_except};
 
 /// The format of a result for spreadsheets and other programs.
@@ -58,13 +58,9 @@ impl SheetFormat {
 fn without_formulas(text: &str, separators: &[char]) -> String {
     let mut safe = String::with_capacity(text.len());
     for part in text.split_inclusive(separators) {
-        let start = part.trim_start_matches(|it: char| it.is_whitespace() || it == '"');
-        // As in `[1,-2]`.
-        let is_number =
-            |rest: &str| rest.chars().all(|it| it.is_ascii_digit() || ".,;]}".contains(it));
-        let is_harmless = !safe.is_empty() && start.strip_prefix('-').is_some_and(is_number);
+        let is_harmless = !safe.is_empty() && is_negative_number(part);
         let begins_with_break = safe.is_empty() && part.starts_with(['\t', '\r', '\n']);
-        if begins_with_break || (start.starts_with(FORMULA_STARTS) && !is_harmless) {
+        if begins_with_break || (begins_formula(part) && !is_harmless) {
             safe.push('\'');
         }
         safe.push_str(part);

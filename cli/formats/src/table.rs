@@ -7,7 +7,9 @@ use super::inference::{Inference, InferredTypes};
 use super::layout::{self, AMBIGUOUS_BACKSLASH, Backslashes, Layout, separator_name};
 use super::lines::NOT_UTF_8;
 use super::rows::{Cell, Row, Rows};
-use super::{Format, Lines, Notes, Parsed, ReadError, ReadOptions, Record, tsv};
+use super::{
+    Format, Lines, Notes, Parsed, ReadError, ReadOptions, Record, RowCounts, excerpt, tsv,
+};
 
 /// Without `--infer-types`, numbers are looked for in this many rows.
 const ADVICE_ROWS_MAX: u64 = 1000;
@@ -27,8 +29,13 @@ impl Table {
         mut lines: Lines,
         format: Option<Format>,
         options: &ReadOptions,
+        counts: &mut RowCounts,
     ) -> Result<Self, ReadError> {
+        let first_line = lines.line();
         let layout = layout::detect(&mut lines, format, options)?;
+        counts.title_lines = layout.header_line.unwrap_or(layout.data_line) - first_line;
+        counts.header_rows = u64::from(layout.header_line.is_some());
+        counts.header = layout.columns.shown_header();
         lines.skip(layout.data_line - lines.line())?;
         let rows = Rows::new(lines, layout.dialect);
         let inference = Inference::new(&layout.columns);
@@ -69,15 +76,34 @@ impl Table {
         self.inference.advice(&self.layout.columns)
     }
 
-    pub fn next_record(&mut self, notes: &mut Notes) -> Parsed {
-        let Some(row) = self.rows.next_row()? else { return Ok(None) };
+    pub fn next_record(&mut self, notes: &mut Notes, counts: &mut RowCounts) -> Parsed {
+        let row = self.rows.next_row()?;
+        counts.empty_rows = self.rows.blank_rows;
+        let Some(row) = row else { return Ok(None) };
         self.rows_read += 1;
         if self.options.infer_types || self.rows_read <= ADVICE_ROWS_MAX {
             self.inference.add(&row, &self.layout.columns);
         }
         self.add_notes(&row, notes);
-        let line = row.line;
-        Ok(Some((line, self.record(row).map_err(|why| ReadError::bad(line, why))?)))
+        let (line, cells, width) = (row.line, row.cells.len(), row.width());
+        let record = self.record(row).map_err(|why| ReadError::bad(line, why))?;
+        let columns = &self.layout.columns;
+        let name = |at: usize| excerpt(columns.name(at).as_bytes());
+        if self.options.stores_rows() && cells < columns.width() {
+            counts.short_rows += 1;
+            notes.add_described(line, "short row", || {
+                format!("the row ends before `{}`, and its missing cells are null", name(cells))
+            });
+        }
+        if width > columns.width() {
+            notes.add_described(line, "long row", || {
+                format!(
+                    "a cell has no name in the header, and is stored as `{}`; does a value contain the separator?",
+                    name(width - 1)
+                )
+            });
+        }
+        Ok(Some((line, record)))
     }
 
     fn record(&self, mut row: Row) -> Result<Record, String> {

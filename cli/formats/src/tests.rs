@@ -1,5 +1,8 @@
 //! Files as people save them, and seeded properties. `RANGEDB_TEST_SEED` repeats a run.
 
+mod properties;
+mod tables;
+
 use super::*;
 use clap::{Parser as _, ValueEnum as _};
 use rand::rngs::StdRng;

@@ -1,13 +1,13 @@
 //! Parses `KEY<tab>VALUE` lines with backslash escapes, the output format of `range`. Invariant: unknown escapes are
 //! refused.
 
-use super::{Lines, Parsed, ReadError, Record};
+use super::{Lines, Parsed, ReadError, Record, RowCounts};
 use bytes::Bytes;
 
 const RETURNS_END_LINES: &str = " (the file has no line feeds, so carriage returns end its lines; write \\r for one in a value)";
 
-/// Reads a line. Skips those that are empty or have only spaces.
-pub fn next(lines: &mut Lines) -> Parsed {
+/// Reads a line. Skips and counts those that are empty or have only spaces.
+pub fn next(lines: &mut Lines, counts: &mut RowCounts) -> Parsed {
     let mut buffer = Vec::new();
     loop {
         let line = lines.line();
@@ -19,6 +19,7 @@ pub fn next(lines: &mut Lines) -> Parsed {
             let record = parse(&buffer).map_err(|why| ReadError::bad(line, why + hint))?;
             return Ok(Some((line, record)));
         }
+        counts.empty_rows += 1;
     }
 }
 

@@ -1,9 +1,11 @@
 //! Writes records in a format.
 //!
 //! Invariants: `read` returns exactly the records that were written, and a record for which that cannot hold is
-//! refused; no cell of CSV begins like a formula.
+//! refused; no cell of CSV begins like a formula, at whichever separator a spreadsheet splits it; in TSV such a cell
+//! is escaped or counted.
 
 use super::columns::MARKS;
+use super::formula::{FORMULA_STARTS, begins_formula, content, is_negative_number};
 use super::object::{TTL_NAMES, json_object, json_string};
 use super::{Format, Record, deb822, excerpt, printable};
 use base64::Engine as _;
@@ -13,8 +15,8 @@ use rangedb_json::milliseconds;
 use rangedb_types::text::printable_json;
 use std::io::{self, Write};
 
-/// The first characters with which spreadsheets take a cell for a formula, also in their full-width forms.
-pub const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+/// The separators at which a spreadsheet may split a line of TSV.
+const SEPARATORS: [char; 3] = ['\t', ',', ';'];
 /// Ends output that is not whole. It is invalid in every format: it has an open quote, no tab and no colon.
 const INCOMPLETE: &[u8] = b"\n\"this export is incomplete\n";
 /// Enough for the names and quotes of most records in JSON.
@@ -40,6 +42,8 @@ pub struct Writer<W: Write> {
     sink: Sink<W>,
     format: Format,
     records: u64,
+    escapes_formulas: bool,
+    formula_records: u64,
 }
 
 impl<W: Write> Writer<W> {
@@ -55,7 +59,17 @@ impl<W: Write> Writer<W> {
             Format::Csv => Sink::Csv(Box::new(csv::Writer::from_writer(output))),
             _ => Sink::Plain(output),
         };
-        Ok(Self { sink, format, records: 0 })
+        Ok(Self { sink, format, records: 0, escapes_formulas: false, formula_records: 0 })
+    }
+
+    /// Makes TSV begin formulas with an escape like `\x3d`. Otherwise its lines are those that `range` prints.
+    pub const fn escape_formulas(&mut self) {
+        self.escapes_formulas = true;
+    }
+
+    /// The number of records so far in which a spreadsheet may find a formula.
+    pub const fn formula_records(&self) -> u64 {
+        self.formula_records
     }
 
     /// Writes a record.
@@ -71,7 +85,16 @@ impl<W: Write> Writer<W> {
             Sink::Plain(output) => {
                 let text = text_of(record, self.format, self.records == 0);
                 let unfit = |why| WriteError::Unfit { key: excerpt(&record.key), why };
-                output.write_all(&text.map_err(unfit)?)?;
+                let mut text = text.map_err(unfit)?;
+                if self.format == Format::Tsv {
+                    let line = std::str::from_utf8(&text).expect("TSV escapes what is not UTF-8");
+                    if self.escapes_formulas {
+                        text = with_escaped_formulas(line).into_bytes();
+                    } else {
+                        self.formula_records += u64::from(has_formula(line));
+                    }
+                }
+                output.write_all(&text)?;
             }
         }
         self.records += 1;
@@ -164,6 +187,30 @@ fn push_tsv_line(text: &mut Vec<u8>, record: &Record, is_first: bool) {
     }
 }
 
+fn has_formula(line: &str) -> bool {
+    line.trim_end().split(SEPARATORS).any(|part| begins_formula(part) && !is_negative_number(part))
+}
+
+fn with_escaped_formulas(line: &str) -> String {
+    let mut safe = String::with_capacity(line.len());
+    for part in line.split_inclusive(SEPARATORS) {
+        let start = content(part);
+        let rest = start.strip_prefix(FORMULA_STARTS).unwrap_or(start);
+        safe.push_str(&part[..part.len() - start.len()]);
+        safe.extend(start[..start.len() - rest.len()].bytes().map(|byte| format!("\\x{byte:02x}")));
+        safe.push_str(rest);
+    }
+    safe
+}
+
+/// True if a formula may begin inside a cell of CSV, where no apostrophe is before it.
+fn has_inner_formula(text: &str) -> bool {
+    let follows_comma =
+        |part: &str| part.trim_start().starts_with(FORMULA_STARTS) && !is_negative_number(part);
+    text.split([';', '\t', '\r', '\n']).skip(1).any(begins_formula)
+        || text.split(',').skip(1).any(follows_comma)
+}
+
 fn paragraph(record: &Record) -> Result<Vec<u8>, &'static str> {
     let is_line = |line: &[u8]| {
         line.ends_with(b"\n") && !line.contains(&b'\r') && !line.trim_ascii().is_empty()
@@ -182,12 +229,9 @@ fn csv_row(record: &Record) -> [String; 4] {
         let is_plain = |text: &&str| {
             let is_hidden =
                 |it: char| it == '\u{feff}' || (it.is_control() && !"\t\r\n".contains(it));
-            // A spreadsheet with another separator would begin cells here, without the apostrophe.
-            let mut inner_cells = text.trim_start().split([';', '\t']).skip(1);
-            let has_formula = inner_cells.any(|it| it.trim_start().starts_with(FORMULA_STARTS));
             // A row of spaces would be skipped.
             let is_skipped = name != "value" && text.trim().is_empty();
-            !(text.contains(is_hidden) || has_formula || is_skipped)
+            !(text.contains(is_hidden) || has_inner_formula(text) || is_skipped)
         };
         let mut text = match std::str::from_utf8(bytes).ok().filter(is_plain) {
             Some(text) => text.to_owned(),
@@ -196,7 +240,7 @@ fn csv_row(record: &Record) -> [String; 4] {
                 BASE64.encode(bytes)
             }
         };
-        if text.starts_with(['\t', '\r', '\n']) || text.trim_start().starts_with(FORMULA_STARTS) {
+        if text.starts_with(['\t', '\r', '\n']) || begins_formula(&text) {
             marks.push(format!("{name}:apostrophe"));
             text.insert(0, '\'');
         }
@@ -217,7 +261,8 @@ mod tests {
             let [.., marks] = csv_row(&Record { key: "k".into(), value: value.into(), ttl: None });
             marks
         };
-        assert_eq!(["a;=1+1", "a\t @b"].map(marks), ["value:base64"; 2]);
-        assert_eq!(["a;b=1", "\t=1"].map(marks), ["", "value:apostrophe"]);
+        let inner = ["a;=1+1", "a\t @b", "note\n=1+1", "a\r+1", "\t=1", "a;\"=1\"", "a,=1"];
+        assert_eq!(inner.map(marks), ["value:base64"; 7]);
+        assert_eq!(["a;b=1", "[1,-2]", "a\nb", " =1"].map(marks), ["", "", "", "value:apostrophe"]);
     }
 }

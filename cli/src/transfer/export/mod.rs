@@ -68,6 +68,10 @@ pub struct ExportArguments {
     #[arg(long)]
     drop_ttl: bool,
 
+    /// Write TSV for a spreadsheet: escape = + - and @ wherever they could begin a formula. CSV is always safe
+    #[arg(long)]
+    escape_formulas: bool,
+
     #[command(flatten)]
     encoding: Encoding,
 }
@@ -91,6 +95,10 @@ pub async fn run(arguments: ExportArguments, options: &Options) -> Result<(), Fa
     let format = format.or(is_stream.then_some(Format::Json)).ok_or_else(|| {
         Failure::usage("the file name has no known extension; use --format json, csv or tsv")
     })?;
+    let escapes_formulas = arguments.escape_formulas;
+    if escapes_formulas && !matches!(format, Format::Tsv | Format::Csv) {
+        return Err(Failure::usage("--escape-formulas applies only to TSV and CSV"));
+    }
     let compression = arguments.compression.or_else(|| Compression::of_path(&path));
     let (at, mut scan) = (arguments.at, scan_of(arguments)?);
     let client = client(options).await?;
@@ -102,14 +110,20 @@ pub async fn run(arguments: ExportArguments, options: &Options) -> Result<(), Fa
         "{spinner} {msg} records, {binary_bytes}, {binary_bytes_per_sec}",
     );
     let bar = ProgressBar::no_length().with_style(style.expect("the template is a constant"));
-    let target = Target { path, format, compression };
+    let target = Target { path, format, compression, escapes_formulas };
     let result = copy(&client, &mut scan, target, &bar, stopped).await;
     bar.finish_and_clear();
     if let Some(hold) = hold {
         // If this fails, the hold expires within a minute.
         let _ = hold.release().await;
     }
-    result?;
+    let formula_records = result?;
+    if formula_records > 0 {
+        eprintln!(
+            "rangedb-cli: a spreadsheet may run text of {formula_records} of these records as a formula; for \
+             spreadsheets, export with --escape-formulas or as CSV"
+        );
+    }
     let Scan { records, bytes, version, .. } = scan;
     let seconds = started.elapsed().as_secs_f64();
     if options.output == OutputFormat::Json && !is_stream {
@@ -152,14 +166,14 @@ fn stop_request(options: &Options) -> Result<impl Future<Output = Failure>, Fail
     Ok(stopped.map(|()| Failure::other("the export was interrupted")))
 }
 
-/// Reads all records while a thread writes them.
+/// Reads all records while a thread writes them. Returns the number of those with a formula.
 async fn copy(
     client: &Client,
     scan: &mut Scan,
     target: Target,
     bar: &ProgressBar,
     stopped: impl Future<Output = Failure>,
-) -> Result<(), Failure> {
+) -> Result<u64, Failure> {
     let mut stopped = pin!(stopped);
     let (opened, partial) = tokio::select! {
         opened = try_blocking(move || target.open()) => opened?,
@@ -168,18 +182,18 @@ async fn copy(
     let (sender, receiver) = mpsc::channel(BATCHES_AHEAD_MAX);
     let read = async move { scan.read_all(client, &sender, bar).await };
     let mut write = pin!(try_blocking(move || opened.write_all(receiver)).fuse());
-    tokio::select! {
+    let formula_records = tokio::select! {
         (read, written) = futures::future::join(read, &mut write) => read.and(written)?,
         failure = stopped => {
             // The writer marks the output as incomplete, unless the pipe is not read.
             let _ = tokio::time::timeout(LAST_WRITE_TIMEOUT, write).await;
             return Err(failure);
         }
+    };
+    if let Some(partial) = partial {
+        try_blocking(move || partial.publish()).await?;
     }
-    match partial {
-        Some(partial) => try_blocking(move || partial.publish()).await,
-        None => Ok(()),
-    }
+    Ok(formula_records)
 }
 
 fn scan_of(arguments: ExportArguments) -> Result<Scan, Failure> {

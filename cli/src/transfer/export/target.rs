@@ -30,6 +30,7 @@ pub struct Target {
     pub path: PathBuf,
     pub format: Format,
     pub compression: Option<Compression>,
+    pub escapes_formulas: bool,
 }
 
 impl Target {
@@ -97,11 +98,11 @@ pub struct Opened {
 }
 
 impl Opened {
-    /// Writes batches until the last one, and syncs a file. It blocks.
-    pub fn write_all(self, batches: mpsc::Receiver<Batch>) -> Result<(), Failure> {
+    /// Writes batches until the last one, and syncs a file. It blocks. Returns [`Writer::formula_records`].
+    pub fn write_all(self, batches: mpsc::Receiver<Batch>) -> Result<u64, Failure> {
         match self.compress(batches) {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(Failure::other("the export is incomplete")),
+            Ok(Some(formula_records)) => Ok(formula_records),
+            Ok(None) => Err(Failure::other("the export is incomplete")),
             Err(WriteError::Io(error)) if error.kind() == ErrorKind::BrokenPipe => {
                 Err(error.into())
             }
@@ -112,37 +113,40 @@ impl Opened {
         }
     }
 
-    /// Returns whether the output is whole.
-    fn compress(&self, batches: mpsc::Receiver<Batch>) -> Result<bool, WriteError> {
-        let (mut file, format) = (&self.file, self.target.format);
-        let is_whole = match self.target.compression {
-            None => write(&mut file, format, batches)?,
+    /// Returns the same as [`write`].
+    fn compress(&self, batches: mpsc::Receiver<Batch>) -> Result<Option<u64>, WriteError> {
+        let (mut file, target) = (&self.file, &self.target);
+        let formula_records = match self.target.compression {
+            None => write(&mut file, target, batches)?,
             Some(Compression::Gzip) => {
                 let mut encoder = GzEncoder::new(file, flate2::Compression::default());
-                let written = write(&mut encoder, format, batches);
+                let written = write(&mut encoder, target, batches);
                 encoder.finish().map_err(WriteError::Io).and(written)?
             }
             Some(Compression::Zstd) => {
                 let mut encoder = zstd::Encoder::new(file, zstd::DEFAULT_COMPRESSION_LEVEL)?;
                 encoder.include_checksum(true)?;
-                let written = write(&mut encoder, format, batches);
+                let written = write(&mut encoder, target, batches);
                 encoder.finish().map_err(WriteError::Io).and(written)?
             }
         };
-        if is_whole && self.is_file {
+        if formula_records.is_some() && self.is_file {
             self.file.sync_all()?;
         }
-        Ok(is_whole)
+        Ok(formula_records)
     }
 }
 
-/// Returns whether the last batch was written.
+/// Returns [`Writer::formula_records`] if the last batch was written.
 fn write(
     output: &mut dyn Write,
-    format: Format,
+    target: &Target,
     mut batches: mpsc::Receiver<Batch>,
-) -> Result<bool, WriteError> {
-    let mut writer = Writer::new(BufWriter::with_capacity(BUFFER_BYTES, output), format)?;
+) -> Result<Option<u64>, WriteError> {
+    let mut writer = Writer::new(BufWriter::with_capacity(BUFFER_BYTES, output), target.format)?;
+    if target.escapes_formulas {
+        writer.escape_formulas();
+    }
     let mut result = Ok(false);
     while let Some(batch) = batches.blocking_recv() {
         result = batch.records.iter().try_for_each(|it| writer.write(it)).map(|()| batch.is_last);
@@ -150,7 +154,8 @@ fn write(
             break;
         }
     }
+    let formula_records = writer.formula_records();
     let ended = if matches!(result, Ok(true)) { writer.finish() } else { writer.abandon() };
     let flushed = ended.and_then(|mut output| output.flush());
-    result.and_then(|is_whole| Ok(flushed.map(|()| is_whole)?))
+    result.and_then(|is_whole| Ok(flushed.map(|()| is_whole.then_some(formula_records))?))
 }

@@ -21,10 +21,9 @@ use importer::{Importer, SortSpace};
 use indicatif::{ProgressBar, ProgressStyle};
 use preview::Preview;
 use rangedb_cli_formats::{ReadOptions, excerpt};
-use repeats::Repeats;
 use resume::{Progress, StateFile};
 use serde::Serialize;
-use source::Source;
+use source::{Source, Tally};
 use std::path::PathBuf;
 use tokio::time::Instant;
 use window::{WINDOW_BYTES_MAX, WINDOW_BYTES_MIN};
@@ -85,7 +84,7 @@ struct ImportedJson {
     resumed_at: u64,
     seconds: f64,
     #[serde(flatten)]
-    repeats: Repeats,
+    tally: Tally,
 }
 
 /// Runs `import`.
@@ -118,8 +117,8 @@ async fn dry_run(source: Source, options: &Options, bar: &ProgressBar) -> Result
     }
     output.flush()?;
     failure.map_or(Ok(()), Err)?;
-    let Preview { records, bytes, repeats, .. } = preview;
-    eprintln!("rangedb-cli: {records} records with {bytes} bytes would be imported{repeats}");
+    let Preview { records, bytes, tally, .. } = preview;
+    eprintln!("rangedb-cli: {records} records with {bytes} bytes would be imported{tally}");
     Ok(())
 }
 
@@ -156,7 +155,7 @@ async fn write(
         done: Progress::default(),
         resumed: 0,
     };
-    let (first_key, repeats) = (source.first_key(), source.repeats.clone());
+    let (first_key, tally) = (source.first_key(), source.tally.clone());
     let windows = importer.resume(source).await?;
     if let Some(key) =
         first_key.filter(|_| arguments.read.stores_rows() && importer.done == Progress::default())
@@ -171,8 +170,8 @@ async fn write(
     }
     let (records, resumed_at) = (importer.done.records, importer.resumed);
     let seconds = started.elapsed().as_secs_f64();
-    let repeats = repeats.get().copied().unwrap_or_default();
-    print_summary(&ImportedJson { records, resumed_at, seconds, repeats }, options)
+    let tally = tally.get().cloned().unwrap_or_default();
+    print_summary(&ImportedJson { records, resumed_at, seconds, tally }, options)
 }
 
 /// The keys of different tables are often the same numbers.
@@ -188,7 +187,7 @@ async fn warn_if_stored(key: Bytes, database: &Database, bar: &ProgressBar) {
 }
 
 fn print_summary(imported: &ImportedJson, options: &Options) -> Result<(), Failure> {
-    let ImportedJson { records, resumed_at, seconds, repeats } = *imported;
+    let ImportedJson { records, resumed_at, seconds, ref tally } = *imported;
     if options.output == OutputFormat::Json {
         let mut output = Output::default();
         output.json(imported)?;
@@ -196,7 +195,7 @@ fn print_summary(imported: &ImportedJson, options: &Options) -> Result<(), Failu
     }
     let rate = (records - resumed_at) as f64 / seconds.max(1e-9);
     eprintln!(
-        "rangedb-cli: {records} records imported ({seconds:.1} s, {rate:.0} a second){repeats}"
+        "rangedb-cli: {records} records imported ({seconds:.1} s, {rate:.0} a second){tally}"
     );
     Ok(())
 }

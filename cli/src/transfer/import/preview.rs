@@ -1,7 +1,6 @@
 //! `import --dry-run`: reads a whole file, and shows its first records.
 
-use super::repeats::Repeats;
-use super::source::Source;
+use super::source::{Source, Tally};
 use crate::support::exit::Failure;
 use crate::support::output::milliseconds;
 use rangedb_cli_formats::{Record, printable};
@@ -19,7 +18,7 @@ pub struct Preview {
     /// Their values' total size.
     pub bytes: u64,
     #[serde(flatten)]
-    pub repeats: Repeats,
+    pub tally: Tally,
     first: Vec<ShownRecord>,
 }
 
@@ -37,7 +36,7 @@ impl Preview {
     /// Reads the file. Also returns the error at which an import would stop.
     pub async fn of(source: Source) -> (Self, Option<Failure>) {
         let mut preview = Self { form: source.form(), ..Self::default() };
-        let repeats = source.repeats.clone();
+        let tally = source.tally.clone();
         let mut batches = source.read();
         while let Some(batch) = batches.recv().await {
             match batch {
@@ -45,7 +44,7 @@ impl Preview {
                 Err(failure) => return (preview, Some(failure)),
             }
         }
-        preview.repeats = repeats.get().copied().unwrap_or_default();
+        preview.tally = tally.get().cloned().unwrap_or_default();
         (preview, None)
     }
 

@@ -9,8 +9,10 @@ use crate::support::exit::Failure;
 use crate::support::user_file::{self, try_blocking};
 use bytes::Bytes;
 use indicatif::ProgressBar;
-use rangedb_cli_formats::{ReadError, ReadOptions, Record, Records};
+use rangedb_cli_formats::{ReadError, ReadOptions, Record, Records, RowCounts};
+use serde::Serialize;
 use std::collections::HashMap;
+use std::fmt;
 use std::io::{Read, Seek as _};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -36,13 +38,29 @@ pub struct Skipped {
     pub samples: HashMap<Bytes, Digest>,
 }
 
+/// What became of the rows of a file, besides the number of its records.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Tally {
+    #[serde(flatten)]
+    rows: RowCounts,
+    #[serde(flatten)]
+    repeats: Repeats,
+}
+
+impl fmt::Display for Tally {
+    /// The end of a summary.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}{}", self.rows, self.repeats)
+    }
+}
+
 /// An open file whose form is known.
 pub struct Source {
     records: Records,
     bar: ProgressBar,
     keys: KeyHashes,
     /// Set before the batches end.
-    pub repeats: Arc<OnceLock<Repeats>>,
+    pub tally: Arc<OnceLock<Tally>>,
 }
 
 impl Source {
@@ -70,7 +88,7 @@ impl Source {
     }
 
     fn new(records: Records, bar: ProgressBar) -> Self {
-        Self { records, bar, keys: KeyHashes::default(), repeats: Arc::default() }
+        Self { records, bar, keys: KeyHashes::default(), tally: Arc::default() }
     }
 
     pub fn first_key(&self) -> Option<Bytes> {
@@ -92,11 +110,11 @@ impl Source {
 
     /// Starts reading. At the end it prints the notes about the file.
     pub fn read(self) -> Batches {
-        read(self, |Self { records, bar, keys, repeats }| {
+        read(self, |Self { records, bar, keys, tally }| {
             for note in records.notes() {
                 bar.suspend(|| eprintln!("rangedb-cli: {note}"));
             }
-            repeats.get_or_init(|| keys.count());
+            tally.get_or_init(|| Tally { rows: records.counts().clone(), repeats: keys.count() });
         })
     }
 }
