@@ -55,6 +55,9 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// … and the connection is closed if no response arrives within this time.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// An application has this long to answer a server's ping, which may wait behind an answer in the buffers of a slow link
+/// or of a proxy. One that stops receiving is disconnected sooner.
+pub const APPLICATION_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A connection that may lead to the wrong process is kept this long, which limits the rate of handshakes.
 const CONNECTION_AGE_MIN: Duration = Duration::from_secs(1);
 /// The size of the preface with which a client begins (RFC 9113, section 3.4).

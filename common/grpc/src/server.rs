@@ -6,8 +6,8 @@ use crate::corked::Corked;
 use crate::peer::early_status;
 use crate::turn::Turn;
 use crate::{
-    CONNECTION_AGE_MIN, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Port,
-    PortService, STREAM_WINDOW_BYTES, Security,
+    APPLICATION_KEEPALIVE_TIMEOUT, CONNECTION_AGE_MIN, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL,
+    KEEPALIVE_TIMEOUT, Port, PortService, STREAM_WINDOW_BYTES, Security,
 };
 use futures::future::{BoxFuture, FutureExt as _};
 use hyper::Request;
@@ -30,10 +30,10 @@ use tonic::service::{AxumBody as Body, Routes};
 /// An HTTP/1 connection is closed if the head of its next request has not arrived within this time.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(90);
 const HEAD_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of concurrent streams (calls) on a connection of a server, and of an application. Further calls wait
-/// in the client.
+/// Maximum number of concurrent streams (calls) on a connection of a server. Further calls wait in the client.
 const SERVER_STREAMS_MAX: u32 = 4096;
-const APPLICATION_STREAMS_MAX: u32 = 1024;
+/// An application's connection may have this many streams beyond [`PortService::calls_max`].
+const APPLICATION_SPARE_STREAMS: u32 = 1024;
 /// Flow-control windows for applications. The server buffers data that it has not read yet, and there may be thousands
 /// of applications.
 const APPLICATION_STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -76,29 +76,30 @@ pub fn serve_port(
     })
 }
 
-fn builder(port: Port) -> Builder<TokioExecutor> {
+fn builder(port: Port, calls_max: usize) -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     let mut http1 = builder.http1();
     http1.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
     let mut http2 = builder.http2();
-    let (streams_max, stream_window, connection_window) = if port == Port::Internal {
-        http2.max_frame_size(SERVER_FRAME_BYTES_MAX);
-        (SERVER_STREAMS_MAX, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)
+    if port == Port::Internal {
+        http2
+            .max_frame_size(SERVER_FRAME_BYTES_MAX)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_concurrent_streams(SERVER_STREAMS_MAX);
     } else {
-        (
-            APPLICATION_STREAMS_MAX,
-            APPLICATION_STREAM_WINDOW_BYTES,
-            APPLICATION_CONNECTION_WINDOW_BYTES,
-        )
-    };
+        let calls_max = u32::try_from(calls_max).unwrap_or(u32::MAX);
+        http2
+            .keep_alive_timeout(APPLICATION_KEEPALIVE_TIMEOUT)
+            .initial_stream_window_size(APPLICATION_STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(APPLICATION_CONNECTION_WINDOW_BYTES)
+            .max_concurrent_streams(calls_max.saturating_add(APPLICATION_SPARE_STREAMS));
+    }
     http2
         .timer(TokioTimer::new())
         .auto_date_header(false)
         .keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .initial_stream_window_size(stream_window)
-        .initial_connection_window_size(connection_window)
-        .max_concurrent_streams(streams_max)
         // All calls of a server may time out while this process is busy. Past this limit the connection is closed.
         // The turn of an application has fewer calls.
         .max_pending_accept_reset_streams(SERVER_STREAMS_MAX as usize)
@@ -118,6 +119,7 @@ async fn serve_connection(
     let turn = Arc::new(Turn::default());
     let io = Corked::new(if port == Port::Internal { io } else { io.with_turn(Arc::clone(&turn)) });
     let accepted_at = Instant::now();
+    let builder = builder(port, service.calls_max());
     let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(info.clone());
         if let Some(name) = &common_name {
@@ -133,7 +135,6 @@ async fn serve_connection(
             Ok::<_, Infallible>(response)
         })
     });
-    let builder = builder(port);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
     let mut end = pin!(end.cancelled().fuse());
     let served = poll_fn(|cx| {
@@ -256,7 +257,7 @@ mod tests {
             plain,
             stop.clone(),
         ));
-        for cancelled in [APPLICATION_STREAMS_MAX + 1, 5 * SERVER_STREAMS_MAX] {
+        for cancelled in [APPLICATION_SPARE_STREAMS + 1, 5 * SERVER_STREAMS_MAX] {
             assert_eq!(answered(address, None, cancelled).await, HEADERS, "{cancelled}");
         }
         stop.cancel();

@@ -11,6 +11,12 @@ use tower::Service as _;
 /// Answers the requests of a port. Each has the [`ConnectionInfo`](crate::ConnectionInfo) in its extensions.
 pub trait PortService: Send + Sync {
     fn serve(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>>;
+
+    /// The number of open calls beyond which the service itself refuses further ones; 0 if it has no such limit. An
+    /// application's connection may have more than these, so that its calls are refused and do not wait in the client.
+    fn calls_max(&self) -> usize {
+        0
+    }
 }
 
 /// A call that has not begun its response within its `grpc-timeout` is cancelled.

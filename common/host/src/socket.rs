@@ -15,6 +15,9 @@ use tokio::net::{TcpListener, TcpStream};
 
 /// The kernel probes a connection that has been silent for this long.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(30);
+/// See [`Socket::limit_unsent`].
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 /// The listening socket of a simulated host.
 pub trait Incoming: Debug + Send + Sync {
@@ -82,6 +85,16 @@ impl Socket {
         match self {
             Self::Tcp(stream) => stream.peer_addr(),
             Self::Simulated { peer, .. } => Ok(*peer),
+        }
+    }
+
+    /// Keeps the kernel's queue of unsent bytes short, for a link that may be slow. Otherwise a ping waits behind
+    /// megabytes, and writes pause for so long that the receiver seems to have stalled. Bytes in flight are not limited.
+    pub fn limit_unsent(&self) {
+        #[cfg(target_os = "linux")]
+        if let Self::Tcp(stream) = self {
+            // The connection also works without this option.
+            let _ = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
         }
     }
 

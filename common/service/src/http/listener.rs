@@ -16,8 +16,8 @@ const APPLICATIONS_PERCENT: usize = 20;
 /// The kind of clients that a server has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientKind {
-    /// Any number of clients in any language, which may misbehave.
-    Applications,
+    /// Any number of clients in any language, which may misbehave. The routes refuse more than `calls_max` open calls.
+    Applications { calls_max: usize },
     /// The other processes of the cluster, and administration tools.
     Servers,
 }
@@ -32,7 +32,7 @@ impl BoundedListener {
     pub fn new(listener: Listener, clients: ClientKind) -> Self {
         let connections = match clients {
             ClientKind::Servers => ConnectionLimiter::new(CONNECTIONS_MAX, Evictable::All),
-            ClientKind::Applications => {
+            ClientKind::Applications { .. } => {
                 ConnectionLimiter::percent_of_open_files(APPLICATIONS_PERCENT, Evictable::All)
             }
         };

@@ -5,7 +5,7 @@ use super::listener::{BoundedListener, ClientKind};
 use super::log::LogAccess;
 use crate::grpc::connections::ConnectionSlot;
 use crate::grpc::{
-    Connection, ConnectionInfo, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Security, Stream,
+    APPLICATION_KEEPALIVE_TIMEOUT, Connection, ConnectionInfo, KEEPALIVE_INTERVAL, Security, Stream,
 };
 use axum::Router;
 use axum::http::Request;
@@ -30,8 +30,8 @@ const LAST_CALLS_TIMEOUT: Duration = Duration::from_secs(60);
 const HEAD_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum size of the head of a request. It may contain two keys of 8 KiB, whose size percent-encoding triples.
 const HEAD_BYTES_MAX: u32 = 64 << 10;
-/// Maximum number of concurrent requests on an HTTP/2 connection.
-const STREAMS_MAX: u32 = 256;
+/// Maximum number of concurrent requests on an HTTP/2 connection, beyond those that the routes themselves admit.
+const SPARE_STREAMS: u32 = 256;
 
 /// Serves plain HTTP until `cancel`, then waits at most `DRAIN_TIMEOUT` for open requests. The caller owns the task and
 /// awaits it at shutdown. Must be called on a tokio runtime.
@@ -47,12 +47,24 @@ pub fn serve_clients(
     security: Security,
     cancel: CancellationToken,
 ) -> JoinHandle<()> {
-    tokio::spawn(run(BoundedListener::new(listener, clients), router, security, cancel))
+    let calls_max = match clients {
+        ClientKind::Applications { calls_max } => u32::try_from(calls_max).unwrap_or(u32::MAX),
+        ClientKind::Servers => 0,
+    };
+    let streams_max = calls_max.saturating_add(SPARE_STREAMS);
+    tokio::spawn(run(
+        BoundedListener::new(listener, clients),
+        router,
+        streams_max,
+        security,
+        cancel,
+    ))
 }
 
 async fn run(
     listener: BoundedListener,
     router: Router,
+    streams_max: u32,
     security: Security,
     cancel: CancellationToken,
 ) {
@@ -62,7 +74,8 @@ async fn run(
         connections.spawn(async move {
             let accepted = cancel.run_until_cancelled(accept(&security, io, slot)).await;
             if let Some(Some((io, peer))) = accepted {
-                serve_connection(io, PeerRouter { router, peer }, &security, cancel).await;
+                let router = PeerRouter { router, peer };
+                serve_connection(io, router, streams_max, &security, cancel).await;
             }
         });
     }
@@ -79,6 +92,7 @@ async fn accept(
     io: Socket,
     slot: ConnectionSlot,
 ) -> Option<(Connection<Stream>, Peer)> {
+    io.limit_unsent();
     let io = security.accept_http(io, &slot).await?;
     let connection = io.info().clone();
     let log_access = LogAccess::of_peer(&connection, security.is_enabled());
@@ -122,6 +136,7 @@ where
 async fn serve_connection(
     io: Connection<Stream>,
     router: PeerRouter,
+    streams_max: u32,
     security: &Security,
     cancel: CancellationToken,
 ) {
@@ -136,9 +151,9 @@ async fn serve_connection(
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .keep_alive_timeout(APPLICATION_KEEPALIVE_TIMEOUT)
+        .max_concurrent_streams(streams_max)
+        .max_pending_accept_reset_streams(SPARE_STREAMS as usize)
         .max_header_list_size(HEAD_BYTES_MAX);
     let service = TowerToHyperService::new(router);
     let io = TokioIo::new(Lingering::new(io, cancel.clone()));

@@ -65,4 +65,8 @@ impl PortService for GrpcRouter {
             served.unwrap_or_else(Status::into_http)
         })
     }
+
+    fn calls_max(&self) -> usize {
+        self.entrance.calls_max()
+    }
 }
