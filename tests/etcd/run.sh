@@ -21,7 +21,8 @@ skip() {
 
 case $part in
     port) python3 "$here/test_port.py" "$@" ;;
-    certificates | maintenance) python3 "$here/test_$part.py" "$@" ;;
+    certificates | connections | maintenance) python3 "$here/test_$part.py" "$@" ;;
+    closed) python3 "$here/test_closed_stores.py" "$@" ;;
     users) python3 "$here/test_users.py" "$@" ;;
     compare) python3 "$here/compare.py" "$@" ;;
     transactions) python3 "$here/test_transactions.py" "$@" ;;

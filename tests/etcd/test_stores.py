@@ -374,7 +374,7 @@ class Import(WithDev):
         copy += ["--from-cert", client / "saved.crt", "--from-key", client / "client.key"]
         self.assert_refused("permission denied", *copy)
         self.assert_refused("authentication failed", *copy, "--from-user", "root", stdin="wrong\n")
-        self.cli(*copy, "--from-user", "root", stdin=f"{PASSWORD}\n")
+        self.cli(*copy, "--from-user", "root", "--open", stdin=f"{PASSWORD}\n")
         self.assertEqual(contents(self.dev), wanted)
 
 

@@ -1,5 +1,6 @@
 """The users and roles of a store: as in etcd, apart from the cluster's and those of other stores, and in backups."""
 
+import base64
 import contextlib
 import json
 import os
@@ -9,10 +10,11 @@ import unittest
 import unittest.mock
 import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from harness import Dev, Etcd, Etcdctl, RangeDb, SecureServer
-from launcher import WAIT_SECONDS, free_address, scratch_folder
+from launcher import WAIT_SECONDS, free_address, scratch_folder, wait_until
 from test_certificates import AUTHORITY, CLIENT, issue
 
 PASSWORD = "the password of the cluster's root"
@@ -59,10 +61,11 @@ class WithFolder(unittest.TestCase):
         self.enter = running.enter_context
         self.folder = self.enter(scratch_folder())
 
-    def request(self, system, url, body=None, token=None):
+    def request(self, system, url, body=None, token=None, headers=None):
         """The response to a GET, or to a POST of `body`, whatever its status."""
         tls = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=system.authority))
-        headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+        headers = {"Content-Type": "application/json"} | (headers or {})
+        headers |= {"Authorization": f"Bearer {token}"} if token else {}
         request = urllib.request.Request(url, None if body is None else json.dumps(body).encode(), headers)
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), tls)
         try:
@@ -182,8 +185,90 @@ class Borders(WithFolder):
             self.assertIn("permission denied", reader.refusal(*maintenance))
             root(*maintenance)
         system.cli("admin", "etcd", "remove", "etcd/")
-        system.cli("admin", "etcd", "create", "etcd/")
+        system.cli("admin", "etcd", "create", "etcd/", "--open")
         self.assertEqual(system.etcdctl("user", "list"), "")
+
+
+class Logins(WithFolder):
+    def test_many_logins_of_one_address_wait_for_their_turn(self):
+        system = self.enter(Dev(self.folder))
+        enable(system.etcdctl, "pw")
+
+        def log_in(timeout):
+            login, headers = {"name": "root", "password": "pw"}, {"Grpc-Timeout": timeout}
+            return self.request(system, f"{system.endpoints[0]}/v3/auth/authenticate", login, headers=headers).status
+
+        with ThreadPoolExecutor(24) as pool:
+            self.assertEqual(set(pool.map(log_in, ["60S"] * 24)), {200})
+            self.assertIn(set(pool.map(log_in, ["10m"] * 24)), ({503}, {200, 503}))
+
+
+class Leases(WithFolder):
+    def start(self, system):
+        """Returns a function that makes a call as a user, and gives its status and its answer."""
+        etcdctl = self.enter(system).etcdctl
+        grants = {"ann": [("readwrite", "/a/"), ("readwrite", "/c/")], "bob": [("readwrite", "/b/")], "eve": []}
+        for name, own in grants.items():
+            etcdctl("user", "add", f"{name}:pw")
+            etcdctl("role", "add", name)
+            etcdctl("user", "grant-role", name, name)
+            for access, prefix in (*own, ("read", "/election")):
+                etcdctl("role", "grant-permission", name, "--prefix", access, prefix)
+        enable(etcdctl, "pw")
+        logins = {name: {"name": name, "password": "pw"} for name in (*grants, "root")}
+        tokens = {name: json.load(self.post(system, "auth/authenticate", it))["token"] for name, it in logins.items()}
+
+        def call(user, route, body):
+            url = f"{system.endpoints[0]}/v3/{route}"
+            response = self.request(system, url, body, headers={"Authorization": tokens[user]})
+            return response.status, json.load(response)
+
+        return call
+
+    def put(self, key, lease):
+        return {"key": base64.b64encode(key.encode()).decode(), "lease": lease}
+
+    def check_attachments(self, call):
+        for status, user, route, body in (
+            (200, "ann", "lease/grant", {"ID": 1, "TTL": 600}),
+            (200, "ann", "kv/put", self.put("/c/lock", 1)),
+            (200, "ann", "kv/put", self.put("/a/lock", 1)),
+            (200, "ann", "kv/put", self.put("/a/more", 1)),
+            (403, "bob", "kv/put", self.put("/b/key", 1)),
+            (403, "bob", "lease/revoke", {"ID": 1}),
+            (403, "eve", "lease/revoke", {"ID": 1}),
+            (200, "ann", "lease/revoke", {"ID": 1}),
+            # A key between those that ann may write.
+            (200, "ann", "lease/grant", {"ID": 2, "TTL": 600}),
+            (200, "ann", "kv/put", self.put("/a/lock", 2)),
+            (200, "root", "kv/put", self.put("/b/key", 2)),
+            (403, "ann", "kv/put", self.put("/c/lock", 2)),
+            (403, "ann", "lease/revoke", {"ID": 2}),
+        ):
+            self.assertEqual(call(user, route, body)[0], status, (user, route, body))
+
+    def check_reader(self, system, call):
+        self.assertEqual(call("eve", "lease/grant", {"ID": 3, "TTL": 600})[0], 200)
+        self.assertEqual(call("eve", "lease/keepalive", {"ID": 3})[1]["result"]["TTL"], "600")
+        self.assertEqual(call("eve", "lease/revoke", {"ID": 3})[0], 200)
+        call("root", "kv/put", self.put("/election/1", 0))
+        listener = system.launch("listener", *client(system, "eve:pw").command, "elect", "--listen", "/election")
+        wait_until("the leader is shown", lambda: listener.check_alive() and "/election/1" in listener.log.read_text())
+
+    def test_etcd(self):
+        call = self.start(system := Etcd(self.folder, "--bcrypt-cost=4"))
+        self.check_attachments(call)
+        self.check_reader(system, call)
+
+    def test_a_user_joins_no_lease_of_others_and_a_reader_has_its_own(self):
+        call = self.start(system := Dev(self.folder))
+        with self.subTest("attachments"):
+            self.check_attachments(call)
+            # etcd 3.5.1 allows these two, and its later releases do not.
+            self.assertEqual(call("bob", "kv/txn", {"success": [{"request_put": self.put("/b/own", 2)}]})[0], 403)
+            self.assertIn("permission denied", call("eve", "lease/keepalive", {"ID": 2})[1]["error"]["message"])
+        with self.subTest("reader"):
+            self.check_reader(system, call)
 
 
 class Backups(WithFolder):
@@ -210,7 +295,7 @@ class Backups(WithFolder):
         self.assertIn("user name is empty", guest.refusal("get", "a"))
         self.assertEqual(self.post(self.system, "auth/user/list", {}, self.old_token, 1).status, 401)
         message = self.restore(self.system, [f"file://{self.folder}/plain"], "b/")
-        self.assertRegex(message, "not restored: the users.*open to every client if")
+        self.assertRegex(message, "(?s)not restored: the users.*is closed")
         self.assertIn("user name is empty", guest.refusal("get", "a"))
         self.assertIn("authentication failed", root.refusal("get", "a"))
         enable(administrator(self.system, 1), "store password")

@@ -1,15 +1,20 @@
 """Watches through `etcdctl`: they outlast restarts and the retention, and are refused instead of missing an event."""
 
 import contextlib
+import http.client
 import json
+import signal
 import time
 import unittest
 
 from harness import STORE, Cluster, Dev, Etcd, Etcdctl, SecureServer
-from launcher import scratch_folder, wait_until
+from launcher import WAIT_SECONDS, scratch_folder, wait_until
+from test_users import client, enable
 
 COMPACTED = "required revision has been compacted"
 RESTARTS = 20
+# More than the passwords of one address that may wait for their check.
+WATCHES = 30
 # Longer than a starting gateway holds a stream back, and than the silence that ends one.
 LATE_SECONDS = 12
 
@@ -36,10 +41,10 @@ class Watch:
 
 
 class WithSystem(unittest.TestCase):
-    def start(self, kind, **options):
+    def start(self, kind, *flags, **options):
         running = contextlib.ExitStack()
         self.addCleanup(running.close)
-        self.system = running.enter_context(kind(running.enter_context(scratch_folder()), **options))
+        self.system = running.enter_context(kind(running.enter_context(scratch_folder()), *flags, **options))
         return self.system
 
     def revision(self, *command):
@@ -78,6 +83,29 @@ class Restarts(WithSystem):
         server.etcdctl = Etcdctl(server.endpoints, "--cacert", server.authority, "--user", user)
         self.check_restarts(RESTARTS)
 
+    def check_watches_with_a_password(self, system):
+        enable(system.etcdctl, "pw")
+        system.etcdctl = client(system, "root:pw")
+        written, watches = [self.revision("put", "x", "first")], []
+        for _ in range(WATCHES):
+            watches.append(self.watch("x", written[0]))
+            watches[-1].expect(written)
+        # Paused clients all log in at the same moment.
+        for watch in watches:
+            watch.process.signal(signal.SIGSTOP)
+        self.restart(is_crash=True)
+        for watch in watches:
+            watch.process.signal(signal.SIGCONT)
+        written.append(self.revision("put", "x", "second"))
+        for watch in watches:
+            watch.expect(written)
+
+    def test_many_watches_with_a_password_on_etcd(self):
+        self.check_watches_with_a_password(self.start(Etcd, "--bcrypt-cost=4"))
+
+    def test_many_watches_with_a_password(self):
+        self.check_watches_with_a_password(self.start(Dev))
+
     def test_a_gateway_that_starts_long_before_placement(self):
         cluster = self.start(Cluster, nodes=1, gateways=1)
         first = self.revision("put", "x", "1")
@@ -90,6 +118,28 @@ class Restarts(WithSystem):
         cluster.placement.start()
         cluster.wait_for_server(0)
         watch.expect([first, self.revision("put", "x", "2")])
+
+    def test_json_waits_for_a_starting_gateway_and_does_not_report_a_lost_leader(self):
+        cluster = self.start(Cluster, nodes=1, gateways=1)
+        cluster.servers[0].kill()
+        cluster.placement.kill()
+        cluster.servers[0].start()
+        cluster.servers[0].wait_for_url(f"{cluster.endpoints[0]}/version")
+
+        def send(route, body):
+            connection = http.client.HTTPConnection(cluster.endpoints[0].split("/")[-1], timeout=WAIT_SECONDS)
+            self.addCleanup(connection.close)
+            connection.request("POST", f"/v3/{route}", json.dumps(body), {"Grpc-Metadata-Hasleader": "true"})
+            return lambda: connection.getresponse().readline().decode()
+
+        watch = "watch", {"create_request": {"key": "eA=="}}
+        login = send("auth/authenticate", {"name": "root", "password": "pw"})
+        for answer in [send(*watch), send("lease/keepalive", {"ID": 1})]:
+            self.assertIn("request timed out", answer())
+        answer = send(*watch)
+        cluster.placement.start()
+        self.assertRegex(answer(), '"created":true|request timed out')
+        self.assertIn("authentication is not enabled", login())
 
 
 class Retention(WithSystem):

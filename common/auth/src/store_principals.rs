@@ -17,7 +17,7 @@ pub struct ServedStore {
     pub prefix: Vec<u8>,
     /// Precedes the keys of its clients in native keys.
     pub keys_prefix: Vec<u8>,
-    /// Without them, a store that was restored without its users requires no login, because none could succeed.
+    /// Without them, a store that was restored without its users below feature level 4 requires no login.
     pub has_cluster_users: bool,
 }
 
@@ -82,8 +82,11 @@ impl StorePrincipals {
 
     #[must_use]
     pub const fn requires_login(&self) -> bool {
-        self.records.requires_login
-            && (self.served.has_cluster_users || self.records.signing_key.is_some())
+        let records = &self.records;
+        records.requires_login
+            && (self.served.has_cluster_users
+                || records.signing_key.is_some()
+                || records.awaits_users)
     }
 
     #[must_use]

@@ -3,6 +3,7 @@
 use crate::error::Error;
 use crate::keys::KeySpan;
 use crate::work::Steps;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use rangedb_service::calls::{CallMemory, CallReservation, RESERVATION_TIMEOUT};
 use std::sync::Arc;
@@ -32,7 +33,15 @@ pub trait Caller: Send + Sync {
     fn may_some(&self, access: Access, span: &KeySpan) -> Result<(), Error>;
 
     /// True if the caller may write every key of the span. False is no refusal, and is not audited.
-    fn writes_all(&self, span: &KeySpan) -> bool;
+    fn writes_all(&self, span: &KeySpan) -> bool {
+        self.first_unwritable(span).is_none()
+    }
+
+    /// True if the caller may write at least one key of the span. False is not audited either.
+    fn writes_some(&self, span: &KeySpan) -> bool;
+
+    /// The first key of the span that the caller may not write.
+    fn first_unwritable(&self, span: &KeySpan) -> Option<Bytes>;
 }
 
 /// The context of one call.
@@ -61,6 +70,12 @@ impl Call {
     /// As [`Caller::may_some`].
     pub fn may_some(&self, access: Access, span: &KeySpan) -> Result<(), Error> {
         self.caller.as_ref().map_or(Ok(()), |caller| caller.may_some(access, span))
+    }
+
+    /// As [`Caller::writes_some`].
+    #[must_use]
+    pub fn writes_some(&self, span: &KeySpan) -> bool {
+        self.caller.as_ref().is_none_or(|caller| caller.writes_some(span))
     }
 
     /// Keeps memory reserved until [`Self::take_memory`], or the end of the call.

@@ -35,16 +35,18 @@ const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 impl Store {
+    /// The file tells whether the store `requires_login`, so that an import of it is closed.
     pub fn snapshot(
         self: &Arc<Self>,
         call: &Call,
+        requires_login: bool,
         options: StreamOptions,
     ) -> BoxStream<'static, Result<SnapshotResponse, Error>> {
         let open = OpenCall::new(self, call, options.requires_leader);
         let next = |mut transfer: Transfer| async move {
             Ok::<_, Error>(transfer.next_response().await?.map(|response| (response, transfer)))
         };
-        let transfer = stream::once(Transfer::begin(open.clone()));
+        let transfer = stream::once(Transfer::begin(open.clone(), requires_login));
         open.guard(transfer.map_ok(move |it| stream::try_unfold(it, next)).try_flatten(), None)
     }
 }
@@ -80,7 +82,7 @@ struct Transfer {
 }
 
 impl Transfer {
-    async fn begin(open: OpenCall) -> Result<Self, Error> {
+    async fn begin(open: OpenCall, requires_login: bool) -> Result<Self, Error> {
         let store = Arc::clone(&open.store);
         let mut view = View::of_present(open).await?;
         let leases = view.list(store.keys.all_leases(), View::lease).await?;
@@ -89,7 +91,8 @@ impl Transfer {
         let (steps, revision) = (entries.len() + leases.len(), view.revision());
         let plan = || {
             entries.sort_unstable();
-            Writer::new(PAGE_BYTES, revision, leases, entries.iter().map(|it| it.record_bytes))
+            let sizes = entries.iter().map(|it| it.record_bytes);
+            Writer::new(PAGE_BYTES, revision, requires_login, leases, sizes)
         };
         let writer = store.computations.run(steps, plan).await;
         Ok(Self {
@@ -263,7 +266,7 @@ mod tests {
     use rangedb_etcd_snapshot::Snapshot;
 
     fn begin(store: &Arc<Store>) -> BoxStream<'static, Result<SnapshotResponse, Error>> {
-        store.snapshot(&Call::new(None, Instant::now()), StreamOptions::default())
+        store.snapshot(&Call::new(None, Instant::now()), false, StreamOptions::default())
     }
 
     #[tokio::test]

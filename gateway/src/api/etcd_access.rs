@@ -9,6 +9,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::http::{Extensions, HeaderMap};
 use axum::response::Response;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use rangedb_auth::{
@@ -211,13 +212,15 @@ impl rangedb_etcd::Caller for EtcdCaller {
         allowed.map_err(|failure| self.refuse(failure))
     }
 
-    fn writes_all(&self, span: &KeySpan) -> bool {
+    fn writes_some(&self, span: &KeySpan) -> bool {
+        self.0.read().session().permissions().allows_some(Action::Write, &span.start, &span.end)
+    }
+
+    fn first_unwritable(&self, span: &KeySpan) -> Option<Bytes> {
         let caller = self.0.read();
-        caller.session().permissions().allows_span(
-            Action::Write,
-            &span.start,
-            End::Before(&span.end),
-        )
+        let permissions = caller.session().permissions();
+        let denied = permissions.first_denied(Action::Write, &span.start, End::Before(&span.end));
+        denied.map(Bytes::copy_from_slice)
     }
 
     fn may_some(&self, access: Access, span: &KeySpan) -> Result<(), Error> {

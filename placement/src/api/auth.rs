@@ -54,8 +54,14 @@ pub(super) async fn import_store_users(
     if level < FeatureLevel::THIRD {
         return Ok(Some(format!("{subject} and its `auth enable`, because {NEEDS_LEVEL}")));
     }
+    let was_closed = services.consensus.read(|it| it.auth().store(&request.into).awaits_users);
+    users.requires_login |= was_closed;
+    let is_closed = users.requires_login && level >= FeatureLevel::FOURTH;
     let restore = |users| replace_store_users(services, &request.into, users);
-    restore(StoreUsers { requires_login: users.requires_login, ..StoreUsers::default() }).await?;
+    let requires_login = users.requires_login;
+    restore(StoreUsers { requires_login, awaits_users: is_closed, ..StoreUsers::default() })
+        .await?;
+    users.awaits_users = is_closed && users.signing_key.is_none();
     // Tokens of the source must not be valid here.
     users.signing_key = users.signing_key.map(|_| Secret::random(&mut SystemRandom));
     let refusal = if request.with_secrets {
@@ -63,15 +69,16 @@ pub(super) async fn import_store_users(
     } else {
         Some("they need an encrypted backup, and a restore of its metadata".to_owned())
     };
-    Ok(refusal.map(|why| {
-        format!(
-            "{subject}, because {why}; add them, and run `etcdctl auth enable`, as an administrator; until then, the store is open to every client if the cluster has no --certs-dir"
-        )
-    }))
+    let risk = if is_closed {
+        ""
+    } else {
+        "; add them, and run `etcdctl auth enable`, as an administrator; until then, the store is open to every client if the cluster has no --certs-dir"
+    };
+    Ok(refusal.map(|why| format!("{subject}, because {why}{risk}")))
 }
 
 /// Returns why that was refused.
-async fn replace_store_users(
+pub(super) async fn replace_store_users(
     services: &Services,
     prefix: &[u8],
     users: StoreUsers,

@@ -188,7 +188,8 @@ impl PlacementBackups for Services {
         let source =
             State::from_snapshot(&request.get_ref().snapshot, SupportedLevels::THIS_RELEASE)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let stores = source.etcd_stores().into_iter().map(etcd_stores::to_wire).collect();
+        let stores = source.etcd_stores().into_iter();
+        let stores = stores.map(|store| etcd_stores::to_wire(&source, store)).collect();
         Ok(Response::new(ListEtcdStoresResponse { stores }))
     }
 

@@ -3,17 +3,26 @@
 //! Invariant: no command about a store is proposed below feature level 2, where a member may not know it.
 
 use super::Services;
+use super::auth::replace_store_users;
 use crate::leader::LeaderState;
-use crate::state::{Command, EtcdStore, StoredKey};
+use crate::state::{Command, EtcdStore, State, StoredKey};
+use rangedb_auth::StoreUsers;
 use rangedb_proto::internal::v1::AddEtcdStoreRequest;
 use rangedb_proto::v1 as wire;
 use rangedb_types::{FeatureLevel, Span};
+use std::time::Duration;
+use tokio::time::sleep;
 use tonic::Status;
 
+/// The time in which gateways learn that a prefix was closed or opened. They learn of stores on another stream.
+const ANNOUNCEMENT_TIME: Duration = Duration::from_millis(500);
+
 /// A store without what the leader knows about its use.
-pub(super) fn to_wire(store: EtcdStore) -> wire::EtcdStore {
+pub(super) fn to_wire(state: &State, store: EtcdStore) -> wire::EtcdStore {
     let EtcdStore { prefix, retention_ms, id } = store;
-    wire::EtcdStore { prefix: prefix.0.into(), retention_ms, id, ..Default::default() }
+    let StoreUsers { requires_login, awaits_users, .. } = state.auth().store(&prefix.0);
+    let prefix = prefix.0.into();
+    wire::EtcdStore { prefix, retention_ms, id, requires_login, awaits_users, ..Default::default() }
 }
 
 /// All stores with their sizes and gateways, ordered by prefix.
@@ -23,7 +32,7 @@ pub(super) fn list(leader: &LeaderState) -> Vec<wire::EtcdStore> {
             let span = Span::of_prefix(&store.prefix.0);
             let ranges = state.ranges_overlapping(&span);
             let size_bytes = ranges.filter_map(|it| view.range(it.range_id)?.size_bytes).sum();
-            wire::EtcdStore { size_bytes, ..to_wire(store) }
+            wire::EtcdStore { size_bytes, ..to_wire(state, store) }
         };
         state.etcd_stores().into_iter().map(with_size).collect()
     });
@@ -60,11 +69,32 @@ pub(super) async fn add(
             "etcd stores need feature level 2, and the cluster's is {active}; finish the upgrade with `admin upgrade finalise` first"
         )));
     }
-    let (prefix, retention_ms) = (StoredKey(request.prefix.to_vec()), request.retention_ms);
-    services
-        .propose(Command::AddEtcdStore { prefix, retention_ms, new_id: request.new_id })
-        .await?;
-    find(&leader, &request.prefix)
+    let AddEtcdStoreRequest { prefix, retention_ms, new_id, close, open } = request;
+    let (is_listed, users) = services
+        .consensus
+        .read(|state| (state.has_etcd_store(&prefix), state.auth().store(&prefix)));
+    let is_closed = close && !open && !is_listed;
+    let changes_login = is_closed || (open && users.requires_login);
+    let stored = || StoredKey(prefix.to_vec());
+    if changes_login && active >= FeatureLevel::FOURTH {
+        services.propose(Command::SetEtcdStoreClosed { prefix: stored(), is_closed }).await?;
+        sleep(ANNOUNCEMENT_TIME).await;
+    }
+    services.propose(Command::AddEtcdStore { prefix: stored(), retention_ms, new_id }).await?;
+    // Level 3 has only the requirement of a login, which has no effect without the cluster's credentials.
+    if changes_login && active == FeatureLevel::THIRD && users.signing_key.is_none() {
+        let users = StoreUsers { requires_login: is_closed, ..users };
+        if let Some(why) = replace_store_users(services, &prefix, users).await? {
+            return Err(Status::failed_precondition(why));
+        }
+    }
+    if is_closed && active < FeatureLevel::FOURTH {
+        tracing::warn!(
+            store = %prefix.escape_ascii(),
+            "the keys of a new etcd store may have needed a login, and closing it needs feature level 4; create its users, and run `etcdctl auth enable`"
+        );
+    }
+    find(&leader, &prefix)
 }
 
 /// Also succeeds if there is no such store, so that the call can be repeated.

@@ -1,12 +1,14 @@
 //! The stores of the etcd API, stored under `_/cluster/etcd_stores/<prefix>`. Feature level 2.
 //!
-//! Invariant: a store overlaps no other store, and no key space whose rules refuse, evict or expire keys.
+//! Invariants: a store overlaps no other store, and no key space whose rules refuse, evict or expire keys. From feature
+//! level 4 on, a prefix that has required a login does so until it is opened, also after the removal of its store.
 
 use super::meta::{Change, put};
 use super::{Keyspace, Rejection, State, StoredKey};
+use rangedb_auth::{Author, StoreChange, StoreUsers};
 use rangedb_jobs::claims::{ClaimKind, conflict, overlaps};
-use rangedb_types::Timestamp;
 use rangedb_types::key::SYSTEM_PREFIX;
+use rangedb_types::{FeatureLevel, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 
@@ -41,6 +43,18 @@ pub(super) fn meta_key(prefix: &[u8]) -> String {
 
 pub(super) const fn removes_or_refuses_keys(keyspace: &Keyspace) -> bool {
     keyspace.bytes_max > 0 || keyspace.ttl_default_ms > 0
+}
+
+/// The same users without a required login. Only etcd's own call undoes an `auth enable`.
+fn opened(prefix: &[u8], users: StoreUsers) -> Result<StoreUsers, Rejection> {
+    if users.signing_key.is_some() {
+        let why = format!(
+            "the etcd store `{}` has its own users, and is not closed; `etcdctl auth disable` ends its logins",
+            prefix.escape_ascii()
+        );
+        return Err(Rejection::EtcdStore { why });
+    }
+    Ok(StoreUsers { requires_login: false, awaits_users: false, ..users })
 }
 
 impl State {
@@ -82,8 +96,62 @@ impl State {
         Ok(put(meta_key(&prefix.0), &store))
     }
 
+    /// A rewind can bring the keys back, so the prefix of a store that required a login stays closed.
     pub(super) fn remove_etcd_store(&self, prefix: &[u8]) -> Vec<Change> {
-        [vec![(meta_key(prefix), None)], self.auth.store_removal(prefix)].concat()
+        let stays_closed =
+            self.levels.active >= FeatureLevel::FOURTH && self.auth.store(prefix).requires_login;
+        let users =
+            if stays_closed { self.closing(prefix) } else { self.auth.store_removal(prefix) };
+        [vec![(meta_key(prefix), None)], users].concat()
+    }
+
+    /// Closing does nothing to a store that is listed, so a late repetition cannot undo what followed its creation.
+    pub(super) fn set_etcd_store_closed(
+        &self,
+        prefix: &[u8],
+        is_closed: bool,
+    ) -> Result<Vec<Change>, Rejection> {
+        let users = self.auth.store(prefix);
+        if !is_closed {
+            return self.replace_store_users(prefix, opened(prefix, users)?);
+        }
+        if self.has_etcd_store(prefix) {
+            return Ok(Vec::new());
+        }
+        match self.store_refusal(prefix, 0, &self.etcd_stores()) {
+            Some(why) => Err(Rejection::EtcdStore { why }),
+            None => Ok(self.closing(prefix)),
+        }
+    }
+
+    /// For a state from a backup without secrets, which has kept only that its stores require a login.
+    pub(super) fn close_etcd_stores_without_users(&self) -> Vec<Change> {
+        let lacks_users = |store: &EtcdStore| {
+            let users = self.auth.store(&store.prefix.0);
+            users.requires_login && users.signing_key.is_none()
+        };
+        let stores = self.etcd_stores().into_iter().filter(lacks_users);
+        let stores = stores.filter(|_| self.levels.active >= FeatureLevel::FOURTH);
+        stores.flat_map(|store| self.closing(&store.prefix.0)).collect()
+    }
+
+    fn closing(&self, prefix: &[u8]) -> Vec<Change> {
+        self.replace_store_users(prefix, StoreUsers::closed())
+            .expect("no limit refuses records without users")
+    }
+
+    pub fn has_etcd_store(&self, prefix: &[u8]) -> bool {
+        self.meta(&meta_key(prefix)).is_some()
+    }
+
+    fn replace_store_users(
+        &self,
+        prefix: &[u8],
+        users: StoreUsers,
+    ) -> Result<Vec<Change>, Rejection> {
+        let (prefix, change) = (prefix.to_vec(), StoreChange::Restore(users));
+        let change = rangedb_auth::Change::OfStore { prefix, author: Author::Cluster, change };
+        self.auth.decide(&change, self.revision() + 1).map_err(Rejection::Auth)
     }
 
     /// Only a store that exists has users, so a later one with its prefix inherits none.
@@ -92,7 +160,7 @@ impl State {
         change: &rangedb_auth::Change,
     ) -> Result<Vec<Change>, Rejection> {
         if let rangedb_auth::Change::OfStore { prefix, .. } = change
-            && self.meta(&meta_key(prefix)).is_none()
+            && !self.has_etcd_store(prefix)
         {
             let why = format!("there is no etcd store `{}`", prefix.escape_ascii());
             return Err(Rejection::EtcdStore { why });
@@ -181,6 +249,39 @@ mod tests {
         assert!(state.etcd_stores().is_empty() && state.keyspace_bounds().is_empty());
         add(&mut state, "e/", 0);
         assert_ne!(state.etcd_stores()[0].id, first.id);
+    }
+
+    #[test]
+    fn a_store_that_loses_its_users_is_closed_from_level_4() {
+        let prefix = || StoredKey("e/".into());
+        let change = |author, change| {
+            Command::ChangeAuth(rangedb_auth::Change::OfStore {
+                prefix: prefix().0,
+                author,
+                change,
+            })
+        };
+        for (level, left) in [
+            (FeatureLevel::THIRD, StoreUsers::default()),
+            (FeatureLevel::FOURTH, StoreUsers::closed()),
+        ] {
+            let mut state = State::default();
+            state.levels.active = level;
+            add(&mut state, "e/", 0);
+            let users = StoreUsers { requires_login: true, ..StoreUsers::default() };
+            apply(&mut state, &change(Author::Cluster, StoreChange::Restore(users)));
+            let recovered = state.next_generation(1).unwrap();
+            assert_eq!(recovered.auth.store(b"e/").awaits_users, left.awaits_users);
+            apply(&mut state, &Command::RemoveEtcdStore { prefix: prefix() });
+            add(&mut state, "e/", 0);
+            assert_eq!(state.auth.store(b"e/"), left);
+            let by_guest = apply(&mut state, &change(Author::Guest, StoreChange::Disable));
+            assert_eq!(by_guest == "done", !left.awaits_users, "{by_guest}");
+            for is_closed in [false, true] {
+                apply(&mut state, &Command::SetEtcdStoreClosed { prefix: prefix(), is_closed });
+                assert_eq!(state.auth.store(b"e/"), StoreUsers::default());
+            }
+        }
     }
 
     #[test]

@@ -77,6 +77,7 @@ impl State {
         ]);
         changes.extend(self.interrupt_backup_jobs());
         changes.extend(self.seats_of_next_generation());
+        changes.extend(self.close_etcd_stores_without_users());
         let changed = changes.iter().filter_map(|(key, value)| {
             Some(MetaEntry { key: key.clone(), value: value.clone()?, revision })
         });

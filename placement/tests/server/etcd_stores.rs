@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tonic::Code;
 
 fn store(prefix: &'static str, retention_ms: u64) -> wire::AddEtcdStoreRequest {
-    wire::AddEtcdStoreRequest { prefix: prefix.into(), retention_ms, new_id: false }
+    wire::AddEtcdStoreRequest { prefix: prefix.into(), retention_ms, ..Default::default() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

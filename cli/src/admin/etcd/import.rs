@@ -5,8 +5,8 @@
 //! point and repeated.
 
 use super::source::{self, Source, UNBOUNDED};
-use super::target::{Changed, Target, Writes};
-use super::{Admin, Retention, read, snapshot};
+use super::target::{Changed, Copied, Target, Writes};
+use super::{Admin, StoreOptions, read, snapshot};
 use crate::support::exit::Failure;
 use crate::support::output::escape;
 use crate::support::progress::Progress;
@@ -16,7 +16,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_etcd::wire::event::EventType;
 use rangedb_etcd::wire::{LeaseTimeToLiveResponse, RangeRequest};
 use rangedb_etcd::{KeySpan, Keys, LeaseId};
-use rangedb_proto::v1::{GetUpgradeRequest, ListKeyspacesRequest};
+use rangedb_proto::v1::{CreateEtcdStoreRequest, ListKeyspacesRequest};
 use rangedb_types::FeatureLevel;
 use rangedb_types::key::next_key;
 use serde::Serialize;
@@ -54,7 +54,7 @@ pub struct Arguments {
     #[arg(long)]
     finish: bool,
     #[command(flatten)]
-    retention: Retention,
+    options: StoreOptions,
 }
 
 #[derive(Debug, Serialize)]
@@ -76,15 +76,16 @@ struct Import {
 }
 
 pub(super) async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Failure> {
-    let Arguments { prefix, source, from_snapshot, follow, finish, retention } = arguments;
+    let Arguments { prefix, source, from_snapshot, follow, finish, options } = arguments;
     let finish = finish || from_snapshot.is_some();
     let prefix = Bytes::from(prefix.into_vec());
-    if retention.retention.is_some() && !finish {
-        return Err(Failure::usage("--retention needs --finish, which creates the store"));
+    if (options.retention.is_some() || options.open) && !finish {
+        let flag = if options.open { "--open" } else { "--retention" };
+        return Err(Failure::usage(format!("{flag} needs --finish, which creates the store")));
     }
     check_prefix(&mut admin, &prefix).await?;
     let keys = Keys::new(prefix.clone());
-    let (target, keys, leases) = match from_snapshot {
+    let Copied { target, keys, leases, source_requires_login } = match from_snapshot {
         Some(path) => snapshot::copy(path, admin.database.clone(), keys).await?,
         None => {
             let source = Source::connect(&source, admin.timeout).await?;
@@ -95,11 +96,22 @@ pub(super) async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Fa
         }
     };
     let (revision, written) = (target.revision(), target.written);
+    let mut is_closed = source_requires_login;
     if finish {
-        super::create(&mut admin, prefix.clone(), retention, revision).await?;
+        let request = CreateEtcdStoreRequest {
+            imported_revision: revision,
+            source_requires_login,
+            ..options.to_request(prefix.clone())
+        };
+        is_closed = super::create(&mut admin, request).await?.awaits_users;
     }
+    let risk = if is_closed {
+        "The store requires a login meanwhile, from feature level 4 on"
+    } else {
+        "If the etcd port asks for the cluster's logins, those work instead. Otherwise every client can read and change all keys until `etcdctl auth enable`"
+    };
     eprintln!(
-        "rangedb-cli: warning: users and roles are not copied; create them {}. If the etcd port asks for the cluster's logins, those work instead. Otherwise every client can read and change all keys until `etcdctl auth enable`",
+        "rangedb-cli: warning: users and roles are not copied; create them {}. {risk}",
         if finish { "now" } else { "after --finish" }
     );
     let json =
@@ -128,9 +140,7 @@ async fn check_prefix(admin: &mut Admin, prefix: &[u8]) -> Result<(), Failure> {
     let keyspaces = read(admin.client.list_keyspaces(request).await)?.keyspaces;
     let keyspaces = keyspaces.into_iter().filter_map(|status| status.keyspace);
     let mut limiting = keyspaces.filter(|it| it.bytes_max > 0 || it.ttl_default_ms > 0);
-    let request = admin.request(GetUpgradeRequest {});
-    let level =
-        FeatureLevel::from_wire(read(admin.client.get_upgrade(request).await)?.active_level);
+    let level = super::active_level(admin).await?;
     let why = if let Some(store) = stores.iter().find(|store| overlaps(&store.prefix)) {
         format!(
             "the etcd store `{}` exists, and an import overwrites nothing; choose another prefix, or, if its keys are no longer needed, delete them with `admin etcd remove`",
@@ -151,8 +161,7 @@ async fn check_prefix(admin: &mut Admin, prefix: &[u8]) -> Result<(), Failure> {
 }
 
 impl Import {
-    /// Also returns the numbers of keys and of leases.
-    async fn copy(mut self, follow: bool, finish: bool) -> Result<(Target, u64, usize), Failure> {
+    async fn copy(mut self, follow: bool, finish: bool) -> Result<Copied, Failure> {
         self.catch_up().await?;
         if follow {
             loop {
@@ -163,7 +172,8 @@ impl Import {
         }
         let (keys, leases) =
             if finish { self.finish().await? } else { (self.target.count().await?, 0) };
-        Ok((self.target, keys, leases))
+        let source_requires_login = self.source.requires_login().await?;
+        Ok(Copied { target: self.target, keys, leases, source_requires_login })
     }
 
     /// Brings the prefix to the present revision of the etcd, and returns what that has changed.

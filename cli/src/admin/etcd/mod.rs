@@ -14,10 +14,13 @@ use crate::support::{confirm, output};
 use bytes::Bytes;
 use rangedb_client::RangeQuery;
 use rangedb_etcd::Keys;
+use rangedb_etcd::stores::CLOSED_ADVICE;
 use rangedb_proto::v1::{
-    CreateEtcdStoreRequest, EtcdStore, ListEtcdStoresRequest, RemoveEtcdStoreRequest,
+    CreateEtcdStoreRequest, EtcdStore, GetUpgradeRequest, ListEtcdStoresRequest,
+    RemoveEtcdStoreRequest,
 };
 use rangedb_service::Period;
+use rangedb_types::FeatureLevel;
 use serde::Serialize;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
@@ -25,13 +28,13 @@ use std::time::Duration;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Create a store on an empty prefix, or change the retention of one
+    /// Create a store on an empty prefix, change the retention of one, or open a closed one
     Create {
         /// Prefix of its keys, which gateways name with --etcd-store
         #[arg(value_name = "PREFIX", allow_negative_numbers = true)]
         prefix: OsString,
         #[command(flatten)]
-        retention: Retention,
+        options: StoreOptions,
     },
     /// List all stores, with their sizes and the gateways that serve them
     List,
@@ -48,10 +51,22 @@ pub enum Command {
 }
 
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub struct Retention {
+pub struct StoreOptions {
     /// How long old revisions stay readable, at most 30d [default: 15m]
     #[arg(long, value_name = "TIME", value_parser = timeout)]
     retention: Option<Duration>,
+    /// Require no login, although the keys or the prefix are those of an etcd or a store that did
+    #[arg(long)]
+    open: bool,
+}
+
+impl StoreOptions {
+    fn to_request(self, prefix: Bytes) -> CreateEtcdStoreRequest {
+        // At least 1, because 0 means the default.
+        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
+        let retention_ms = self.retention.map_or(0, millis);
+        CreateEtcdStoreRequest { prefix, retention_ms, open: self.open, ..Default::default() }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -62,6 +77,9 @@ struct StoreJson {
     prefix_base64: Option<String>,
     retention_ms: u64,
     size_bytes: u64,
+    requires_login: bool,
+    /// It requires a login, and has not got its own users yet.
+    closed: bool,
     /// The etcd ports of the connected gateways.
     urls: Vec<String>,
 }
@@ -70,15 +88,16 @@ impl StoreJson {
     fn new(store: &EtcdStore) -> Self {
         let (prefix, prefix_base64) = text_or_base64(&store.prefix);
         let urls = store.gateways.iter().map(|gateway| gateway.url.clone()).collect();
-        let EtcdStore { retention_ms, size_bytes, .. } = *store;
-        Self { prefix, prefix_base64, retention_ms, size_bytes, urls }
+        let EtcdStore { retention_ms, size_bytes, requires_login, awaits_users: closed, .. } =
+            *store;
+        Self { prefix, prefix_base64, retention_ms, size_bytes, requires_login, closed, urls }
     }
 }
 
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     match command {
-        Command::Create { prefix, retention } => {
-            let store = create(&mut admin, prefix.into_vec().into(), retention, 0).await?;
+        Command::Create { prefix, options } => {
+            let store = create(&mut admin, options.to_request(prefix.into_vec().into())).await?;
             output::print(admin.output, &StoreJson::new(&store), |_| {
                 table(std::slice::from_ref(&store))
             })
@@ -93,8 +112,16 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             if confirmation.is_needed(&admin.options) {
                 confirm_removal(&mut admin, &prefix).await?;
             }
+            // Stores have no logins below level 3, and placement of that release does not tell which have.
+            let forgets_login = active_level(&mut admin).await? == FeatureLevel::THIRD;
             let request = admin.request(RemoveEtcdStoreRequest { prefix });
-            written(admin.client.remove_etcd_store(request).await).map(drop)
+            written(admin.client.remove_etcd_store(request).await)?;
+            if forgets_login {
+                eprintln!(
+                    "rangedb-cli: warning: below feature level 4, a store that is created again on this prefix requires no login; if this one did, create the users and run `etcdctl auth enable` before a rewind"
+                );
+            }
+            Ok(())
         }
         Command::Import(arguments) => Box::pin(import::run(*arguments, admin)).await,
     }
@@ -105,17 +132,22 @@ async fn list(admin: &mut Admin) -> Result<Vec<EtcdStore>, Failure> {
     Ok(read(admin.client.list_etcd_stores(request).await)?.stores)
 }
 
-async fn create(
-    admin: &mut Admin,
-    prefix: Bytes,
-    Retention { retention }: Retention,
-    imported_revision: i64,
-) -> Result<EtcdStore, Failure> {
-    // At least 1, because 0 means the default.
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
-    let retention_ms = retention.map_or(0, millis);
-    let request = admin.request(CreateEtcdStoreRequest { prefix, retention_ms, imported_revision });
-    written(admin.client.create_etcd_store(request).await)
+async fn active_level(admin: &mut Admin) -> Result<FeatureLevel, Failure> {
+    let request = admin.request(GetUpgradeRequest {});
+    Ok(FeatureLevel::from_wire(read(admin.client.get_upgrade(request).await)?.active_level))
+}
+
+/// Warns if the store is closed.
+async fn create(admin: &mut Admin, request: CreateEtcdStoreRequest) -> Result<EtcdStore, Failure> {
+    let request = admin.request(request);
+    let store = written(admin.client.create_etcd_store(request).await)?;
+    if store.awaits_users {
+        eprintln!(
+            "rangedb-cli: warning: the etcd store `{}` {CLOSED_ADVICE}",
+            escape(&store.prefix)
+        );
+    }
+    Ok(store)
 }
 
 /// Asks if the store exists and has keys.
@@ -133,12 +165,18 @@ async fn confirm_removal(admin: &mut Admin, prefix: &Bytes) -> Result<(), Failur
 fn table(stores: &[EtcdStore]) -> String {
     let row = |store: &EtcdStore| {
         let urls: Vec<_> = store.gateways.iter().map(|it| escape(it.url.as_bytes())).collect();
+        let login = match (store.awaits_users, store.requires_login) {
+            (true, _) => "closed",
+            (false, true) => "required",
+            (false, false) => "-",
+        };
         vec![
             escape(&store.prefix),
             Period(Duration::from_millis(store.retention_ms)).to_string(),
             indicatif::BinaryBytes(store.size_bytes).to_string(),
             if urls.is_empty() { "-".to_owned() } else { urls.join(",") },
+            login.to_owned(),
         ]
     };
-    output::table(&["PREFIX", "RETENTION", "SIZE", "SERVED AT"], stores.iter().map(row))
+    output::table(&["PREFIX", "RETENTION", "SIZE", "SERVED AT", "LOGIN"], stores.iter().map(row))
 }

@@ -1,6 +1,6 @@
 //! The snapshot file from which an import reads. Invariant: the whole file is checked before the first write.
 
-use super::target::{Target, Writes, check_size};
+use super::target::{Copied, Target, Writes, check_size};
 use crate::support::exit::Failure;
 use crate::support::progress::{self, Progress};
 use crate::support::user_file::{self, try_blocking};
@@ -18,12 +18,8 @@ use std::path::{Path, PathBuf};
 const PAGE_BYTES_MAX: usize = 16 << 20;
 const PAGE_KEYS_MAX: usize = 10_000;
 
-/// Gives the prefix the keys and leases of the file, and also returns their numbers.
-pub(super) async fn copy(
-    path: PathBuf,
-    database: Client,
-    keys: Keys,
-) -> Result<(Target, u64, usize), Failure> {
+/// Gives the prefix the keys and leases of the file.
+pub(super) async fn copy(path: PathBuf, database: Client, keys: Keys) -> Result<Copied, Failure> {
     let store = keys.clone();
     let checked = try_blocking(move || CheckedFile::open(path, &store));
     let mut file = progress::during("checking the file", checked).await?;
@@ -54,7 +50,8 @@ pub(super) async fn copy(
             .set(&format!("copied {} of {count} keys", count - file.snapshot.value_sizes().len()));
     }
     target.replace_leases(&leases, attachments, revision).await?;
-    Ok((target, count as u64, leases.len()))
+    let source_requires_login = file.snapshot.requires_login();
+    Ok(Copied { target, keys: count as u64, leases: leases.len(), source_requires_login })
 }
 
 /// A file that is intact, and whose contents fit into a store.

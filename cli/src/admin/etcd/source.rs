@@ -12,7 +12,7 @@ use rangedb_etcd::wire::lease_client::LeaseClient;
 use rangedb_etcd::wire::watch_client::WatchClient;
 use rangedb_etcd::wire::watch_request::RequestUnion;
 use rangedb_etcd::wire::{
-    AuthenticateRequest, Event, LeaseLeasesRequest, LeaseTimeToLiveRequest,
+    AuthStatusRequest, AuthenticateRequest, Event, LeaseLeasesRequest, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse, RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest,
     WatchRequest, WatchResponse,
 };
@@ -23,9 +23,14 @@ use tokio::time::timeout;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Response, Status, Streaming};
+use x509_parser::pem::Pem;
+use x509_parser::x509::X509Version;
 
 /// The largest message that etcd sends.
 const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
+/// The way around a certificate that etcd's own programs accept, and the TLS of this program does not.
+const SNAPSHOT_ADVICE: &str =
+    "or save a file with `etcdctl snapshot save`, and import it with --from-snapshot";
 /// As a key, the first one; as the end of a span, none.
 pub(super) const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
 
@@ -73,8 +78,9 @@ impl Arguments {
             .ca_certificate(Certificate::from_pem(pem(authority, "CERTIFICATE")?))
             .domain_name(endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']));
         if let Some((cert, key)) = self.from_cert.as_ref().zip(self.from_key.as_ref()) {
-            tls = tls
-                .identity(Identity::from_pem(pem(cert, "CERTIFICATE")?, pem(key, "PRIVATE KEY")?));
+            let (certificate, key) = (pem(cert, "CERTIFICATE")?, pem(key, "PRIVATE KEY")?);
+            check_version(cert, &certificate)?;
+            tls = tls.identity(Identity::from_pem(certificate, key));
         }
         endpoint.tls_config(tls).map_err(|error| {
             Failure::usage(format!(
@@ -95,6 +101,30 @@ fn pem(path: &Path, label: &str) -> Result<String, Failure> {
         return Err(refused(format!("it has no {} in PEM", label.to_lowercase())));
     }
     Ok(text)
+}
+
+/// Refuses a client's certificate of X.509 version 1, which `openssl x509 -req` makes by default before OpenSSL 3.2.
+fn check_version(path: &Path, text: &str) -> Result<(), Failure> {
+    let mut sections = Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok);
+    let first = sections.find(|section| section.label == "CERTIFICATE");
+    if !first.is_some_and(|pem| pem.parse_x509().is_ok_and(|it| it.version() == X509Version::V1)) {
+        return Ok(());
+    }
+    let file = user_file::shown(path);
+    Err(Failure::usage(format!(
+        "{file} is a certificate of X.509 version 1, and an import needs version 3. Sign it again for the same key: `echo extendedKeyUsage=clientAuth | openssl x509 -in {file} -CA ca.crt -CAkey ca.key -CAcreateserial -extfile /dev/stdin -out new.crt`; {SNAPSHOT_ADVICE}"
+    )))
+}
+
+/// Why the certificate of the etcd itself was refused, if Go's clients accept that form.
+fn unusual_certificate(why: &str) -> Option<&'static str> {
+    if why.contains("CaUsedAsEndEntity") {
+        Some("is marked as an authority (CA:TRUE)")
+    } else if why.contains("extended key usage") {
+        Some("does not name serverAuth among its purposes")
+    } else {
+        None
+    }
 }
 
 /// A connection to the etcd.
@@ -162,6 +192,12 @@ impl Source {
     fn failure(&self, status: &Status) -> Failure {
         let has_source = std::error::Error::source(status).is_some();
         let why = if has_source { cause(status) } else { status.message().to_owned() };
+        if let Some(form) = unusual_certificate(&why) {
+            return Failure::usage(format!(
+                "the certificate of the etcd at {} {form}; issue one with basicConstraints=CA:FALSE and extendedKeyUsage=serverAuth, {SNAPSHOT_ADVICE}",
+                self.url
+            ));
+        }
         let (exit, hint) = match status.code() {
             _ if why.contains("user name is empty") => (Exit::Refused, "; log in with --from-user"),
             _ if why.contains("authentication") => (Exit::Refused, ""),
@@ -176,6 +212,25 @@ impl Source {
             _ => (Exit::Other, ""),
         };
         Failure::new(exit, format!("cannot read the etcd at {}: {why}{hint}", self.url))
+    }
+
+    /// True after `auth enable`.
+    pub(super) async fn requires_login(&self) -> Result<bool, Failure> {
+        let mut client = AuthClient::new(self.channel.clone());
+        let status =
+            match self.in_time(client.auth_status(self.request(AuthStatusRequest {}))).await {
+                Ok(answer) => return Ok(answer.get_ref().enabled),
+                Err(status) => status,
+            };
+        // Only root may ask for the status, and etcd 3.4 has no such call. Every etcd tells why it refuses a login.
+        if self.login.is_some() || status.code() == Code::PermissionDenied {
+            return Ok(true);
+        }
+        match self.in_time(client.authenticate(AuthenticateRequest::default())).await {
+            Err(status) if status.code() == Code::FailedPrecondition => Ok(false),
+            Err(status) if status.code() != Code::InvalidArgument => Err(self.failure(&status)),
+            _ => Ok(true),
+        }
     }
 
     /// `None` if the revision of the request is compacted.

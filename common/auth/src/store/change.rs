@@ -98,7 +98,7 @@ impl StoreUsers {
     ) -> Result<Self, StoreRejection> {
         let is_permitted = match author {
             Author::Cluster => true,
-            Author::Guest => self.signing_key.is_none(),
+            Author::Guest => self.signing_key.is_none() && !self.awaits_users,
             Author::Root { name, generation } => {
                 self.has_role(name, ROOT) && self.users[name].generation == *generation
             }
@@ -113,7 +113,7 @@ impl StoreUsers {
         match change {
             StoreChange::Enable { signing_key } => self.enable(signing_key)?,
             StoreChange::Disable => {
-                (self.requires_login, self.signing_key) = (false, None);
+                (self.requires_login, self.awaits_users, self.signing_key) = (false, false, None);
                 self.end_sessions(revision);
             }
             StoreChange::AddUser { name, password_hash } => {
@@ -158,7 +158,7 @@ impl StoreUsers {
     fn enable(&mut self, signing_key: Secret) -> Result<(), StoreRejection> {
         require(self.users.contains_key(ROOT), StoreRejection::NoRootUser)?;
         require(self.has_role(ROOT, ROOT), StoreRejection::NoRootRole)?;
-        self.requires_login = true;
+        (self.requires_login, self.awaits_users) = (true, false);
         self.signing_key.get_or_insert(signing_key);
         Ok(())
     }

@@ -17,6 +17,8 @@ use std::collections::BTreeMap;
 const STORES: &str = "_/auth/stores/";
 /// Followed by the name of each store that requires a login. These records are no secrets, so every backup has them.
 pub const STORE_LOGINS: &str = "_/auth/store_logins/";
+/// The value of such a record for a closed store; otherwise it is `true`. Older releases ignore the value.
+const AWAITS_USERS: &str = "\"awaits_users\"";
 /// The role that administers a store, and the user who must have it.
 pub(crate) const ROOT: &str = "root";
 
@@ -54,6 +56,10 @@ pub struct StoreGrant {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreUsers {
     pub requires_login: bool,
+    /// The store is closed: it may have the keys of one that required a login, and has had no `auth enable` itself.
+    /// Invariant: then it requires a login, and has no signing key. Feature level 4.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_users: bool,
     /// Signs the tokens of these users. It exists while a login is required, unless a restore has left the users out.
     pub signing_key: Option<Secret>,
     pub users: BTreeMap<String, UserRecord>,
@@ -62,10 +68,19 @@ pub struct StoreUsers {
 }
 
 impl StoreUsers {
+    /// The records of a closed store without users.
+    #[must_use]
+    pub fn closed() -> Self {
+        Self { requires_login: true, awaits_users: true, ..Self::default() }
+    }
+
     /// Stores or removes the record whose key ends with `rest`.
     pub(crate) fn update(&mut self, rest: &str, json: Option<&str>) -> serde_json::Result<()> {
         match (rest, rest.split_once('/')) {
-            ("", _) => self.requires_login = json.is_some(),
+            ("", _) => {
+                self.requires_login = json.is_some();
+                self.awaits_users = json == Some(AWAITS_USERS);
+            }
             ("key", _) => self.signing_key = json.map(serde_json::from_str).transpose()?,
             (_, Some(("users", name))) => set_record(&mut self.users, name, json)?,
             (_, Some(("roles", name))) => set_record(&mut self.roles, name, json)?,
@@ -82,7 +97,8 @@ impl StoreUsers {
         let key = self.signing_key.iter().map(|key| ("key".to_owned(), json(key)));
         let users = self.users.iter().map(|(name, user)| (format!("users/{name}"), json(user)));
         let roles = self.roles.iter().map(|(name, role)| (format!("roles/{name}"), json(role)));
-        let login = self.requires_login.then(|| (format!("{STORE_LOGINS}{store}"), json(&true)));
+        let mark = if self.awaits_users { AWAITS_USERS.to_owned() } else { json(&true) };
+        let login = self.requires_login.then(|| (format!("{STORE_LOGINS}{store}"), mark));
         let own = key.chain(users).chain(roles);
         own.map(|(rest, json)| (format!("{STORES}{store}/{rest}"), json)).chain(login).collect()
     }

@@ -9,7 +9,8 @@ use crate::page::{
     decode_bucket, decode_node,
 };
 use crate::records::{
-    COMPACTIONS, HASH_BYTES, KEYS, KeyValue, LEASES, Lease, META, decode_revision,
+    AUTH, AUTH_ENABLED, COMPACTIONS, HASH_BYTES, KEYS, KeyValue, LEASES, Lease, META,
+    REQUIRES_LOGIN, TRUE, decode_revision,
 };
 use bytes::Bytes;
 use prost::Message;
@@ -61,6 +62,11 @@ impl<R: Read + Seek> Snapshot<R> {
         self.index.revision
     }
 
+    /// True if the etcd or the store required a login when the file was saved.
+    pub const fn requires_login(&self) -> bool {
+        self.index.requires_login
+    }
+
     /// As in etcd, a key may name a lease that is not among them.
     pub fn leases(&self) -> &[Lease] {
         &self.index.leases
@@ -99,6 +105,7 @@ struct Place {
 #[derive(Default)]
 struct Index {
     revision: i64,
+    requires_login: bool,
     keys: BTreeMap<Box<[u8]>, Place>,
     leases: Vec<Lease>,
     memory_bytes: u64,
@@ -117,7 +124,9 @@ impl Index {
             require(lease.id != 0 && key == lease.id.to_be_bytes(), "a lease has a wrong id")?;
             self.leases.push(lease);
             self.memory_bytes += ENTRY_BYTES;
-        } else if COMPACTIONS.contains(&key) {
+        } else if [(AUTH, AUTH_ENABLED), (META, REQUIRES_LOGIN)].contains(&(bucket, key)) {
+            self.requires_login |= value == TRUE;
+        } else if bucket == META && COMPACTIONS.contains(&key) {
             // A compaction may have removed the last changes, if they were deletions.
             self.revision = self.revision.max(decode_revision(value)?.0);
         }
@@ -166,7 +175,7 @@ struct Database<'a, R> {
 
 impl<R: Read + Seek> Database<'_, R> {
     fn read_index(mut self) -> Result<Index, Error> {
-        let (names, mut buckets) = ([KEYS, LEASES, META], Vec::new());
+        let (names, mut buckets) = ([AUTH, KEYS, LEASES, META], Vec::new());
         self.walk(Node::Page(self.meta.root), |element, offset| {
             if let Some(name) = names.into_iter().find(|name| *name == element.key)
                 && let Target::Bucket(value) = element.target

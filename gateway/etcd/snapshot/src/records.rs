@@ -2,9 +2,11 @@
 //!
 //! | bucket | key | value |
 //! |---|---|---|
+//! | `auth` | `authEnabled` | 1 after `auth enable` |
 //! | `key` | revision, `_`, number of the change within the revision, and `t` for a deletion | [`KeyValue`] |
 //! | `lease` | id | [`Lease`] |
 //! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | the compacted revision, as in a key of `key` |
+//! | `meta` | `rangedbRequiresLogin` | 1 if a store required a login. etcd ignores it; with `authEnabled` and no users it would refuse everybody |
 
 use crate::error::{Error, require};
 use bytes::{Buf as _, Bytes};
@@ -12,10 +14,14 @@ use bytes::{Buf as _, Bytes};
 /// The size of the SHA-256 at the end of a file.
 pub const HASH_BYTES: usize = 32;
 
+pub const AUTH: &[u8] = b"auth";
 pub const KEYS: &[u8] = b"key";
 pub const LEASES: &[u8] = b"lease";
 pub const META: &[u8] = b"meta";
 pub const COMPACTIONS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
+pub const AUTH_ENABLED: &[u8] = b"authEnabled";
+pub const REQUIRES_LOGIN: &[u8] = b"rangedbRequiresLogin";
+pub const TRUE: &[u8] = &[1];
 pub const REVISION_BYTES: usize = 17;
 pub const LEASE_ID_BYTES: usize = 8;
 

@@ -22,7 +22,7 @@ fn keys(count: i64) -> Vec<KeyValue> {
 
 fn write(keys: &[KeyValue], leases: &[Lease]) -> Vec<u8> {
     let sizes = keys.iter().map(KeyValue::record_bytes);
-    let mut writer = Writer::new(PAGE_BYTES, 1 << 40, leases.to_vec(), sizes);
+    let mut writer = Writer::new(PAGE_BYTES, 1 << 40, keys.len() % 2 == 1, leases.to_vec(), sizes);
     let (mut file, bytes) = (Vec::new(), writer.file_bytes());
     for key in keys {
         writer.push(key);
@@ -44,6 +44,7 @@ fn trees_of_every_size_come_back() {
         let leases: Vec<_> = ids.map(|id| Lease { id, ttl_seconds: 60 }).collect();
         let snapshot = Snapshot::open(Cursor::new(write(&keys(count), &leases))).unwrap();
         assert_eq!((snapshot.revision(), snapshot.leases()), (1 << 40, &leases[..]));
+        assert_eq!(snapshot.requires_login(), count % 2 == 1);
         assert_eq!(snapshot.map(Result::unwrap).collect::<Vec<_>>(), keys(count));
     }
 }

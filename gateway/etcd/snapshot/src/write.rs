@@ -6,8 +6,8 @@ use crate::page::{
     Element, META_PAGES, Meta, Target, encode_bucket, encode_inline_bucket, node_bytes,
 };
 use crate::records::{
-    COMPACTIONS, HASH_BYTES, KEYS, KeyValue, LEASE_ID_BYTES, LEASES, Lease, META, REVISION_BYTES,
-    encode_revision,
+    AUTH, COMPACTIONS, HASH_BYTES, KEYS, KeyValue, LEASE_ID_BYTES, LEASES, Lease, META,
+    REQUIRES_LOGIN, REVISION_BYTES, TRUE, encode_revision,
 };
 use crate::tree::{Pages, Tree};
 use prost::Message as _;
@@ -19,7 +19,7 @@ pub const PAGE_BYTES: usize = 4096;
 /// All buckets of an etcd, in ascending order.
 const BUCKETS: [&[u8]; 10] = [
     b"alarm",
-    b"auth",
+    AUTH,
     b"authRoles",
     b"authUsers",
     b"cluster",
@@ -32,7 +32,8 @@ const BUCKETS: [&[u8]; 10] = [
 
 /// Writes the keys and leases of one revision, up to which the history is marked as compacted.
 pub struct Writer {
-    revision: i64,
+    /// The value of the bucket `meta`.
+    meta_bucket: Vec<u8>,
     pages: Pages,
     /// The number of pages that the meta pages name.
     pages_planned: u64,
@@ -48,6 +49,7 @@ impl Writer {
     pub fn new(
         page_bytes: usize,
         revision: i64,
+        requires_login: bool,
         mut leases: Vec<Lease>,
         key_sizes: impl Iterator<Item = usize>,
     ) -> Self {
@@ -55,7 +57,8 @@ impl Writer {
         let [keys, mut tree] = [REVISION_BYTES, LEASE_ID_BYTES].map(|it| Tree::new(page_bytes, it));
         let lease_sizes = leases.iter().map(Lease::encoded_len);
         let root = META_PAGES + tree.count_pages(lease_sizes) + keys.count_pages(key_sizes);
-        let root_bytes = node_bytes(&root_elements(&buckets(revision, root, root)));
+        let meta_bucket = meta_bucket(revision, requires_login);
+        let root_bytes = node_bytes(&root_elements(&buckets(&meta_bucket, root, root)));
         let pages_planned = root + root_bytes.div_ceil(page_bytes) as u64;
         let meta = |id| {
             Meta { page_bytes: page_bytes as u64, root, pages: pages_planned, transaction: id }
@@ -67,7 +70,15 @@ impl Writer {
             tree.push(&mut pages, lease.id.to_be_bytes().to_vec(), lease.encode_to_vec());
         }
         let (leases_root, hash) = (tree.finish(&mut pages), Context::new(&SHA256));
-        Self { revision, pages, pages_planned, keys, leases_root, last_change: (i64::MIN, 0), hash }
+        Self {
+            meta_bucket,
+            pages,
+            pages_planned,
+            keys,
+            leases_root,
+            last_change: (i64::MIN, 0),
+            hash,
+        }
     }
 
     /// The size of the whole file, with its hash.
@@ -99,7 +110,7 @@ impl Writer {
     #[must_use]
     pub fn finish(mut self) -> Vec<u8> {
         let keys_root = self.keys.finish(&mut self.pages);
-        self.pages.append(&root_elements(&buckets(self.revision, keys_root, self.leases_root)));
+        self.pages.append(&root_elements(&buckets(&self.meta_bucket, keys_root, self.leases_root)));
         assert_eq!(self.pages.next_id, self.pages_planned, "the file has the planned size");
         let mut rest = self.take_output();
         rest.extend_from_slice(self.hash.finish().as_ref());
@@ -107,14 +118,24 @@ impl Writer {
     }
 }
 
-/// The values of [`BUCKETS`]. etcd continues at the compacted revision, since no key has a higher one.
-fn buckets(revision: i64, keys_root: u64, leases_root: u64) -> [Vec<u8>; BUCKETS.len()] {
+/// etcd continues at the compacted revision, since no key has a higher one.
+fn meta_bucket(revision: i64, requires_login: bool) -> Vec<u8> {
     let compacted = encode_revision(revision, 0);
-    let meta = COMPACTIONS.map(|key| Element { key, target: Target::Value(&compacted) });
+    let mut meta =
+        Vec::from(COMPACTIONS.map(|key| Element { key, target: Target::Value(&compacted) }));
+    meta.extend(
+        requires_login.then_some(Element { key: REQUIRES_LOGIN, target: Target::Value(TRUE) }),
+    );
+    meta.sort_unstable_by_key(|element| element.key);
+    encode_inline_bucket(&meta)
+}
+
+/// The values of [`BUCKETS`].
+fn buckets(meta: &[u8], keys_root: u64, leases_root: u64) -> [Vec<u8>; BUCKETS.len()] {
     BUCKETS.map(|name| match name {
         KEYS => encode_bucket(keys_root),
         LEASES => encode_bucket(leases_root),
-        META => encode_inline_bucket(&meta),
+        META => meta.to_vec(),
         _ => encode_inline_bucket(&[]),
     })
 }

@@ -88,7 +88,9 @@ impl Port {
         else {
             return Box::pin(self.answer_anonymous(exchange, request)).await;
         };
-        if method != Method::Txn {
+        if method.streams_requests() {
+            charge_when_possible(&**caller, request_units(1, 0, writes)).await;
+        } else if method != Method::Txn {
             caller.charge(request_units(1, request.len(), writes))?;
         }
         if method.needs_root() && caller.store_user().is_some() {
@@ -237,7 +239,10 @@ impl Port {
             (_, Some(requests)) => {
                 encode_all(store.lease_keep_alive(call, requests.decoded(), options))
             }
-            (Method::Snapshot, None) => encode_all(store.snapshot(call, options)),
+            (Method::Snapshot, None) => {
+                let requires_login = self.parts.access.store_users()?.requires_login();
+                encode_all(store.snapshot(call, requires_login, options))
+            }
             (_, None) => encode_all(store.observe(call, decode(request)?, options)),
         };
         Ok(Answer::Many(until_failure(frames, failure, self.parts.calls.cancel.clone()), memory))
@@ -358,6 +363,13 @@ fn encode_all<T: Message + 'static>(responses: BoxStream<'static, Result<T, Erro
     responses.map(|response| response.and_then(|it| framed(&it, it.encoded_len()))).boxed()
 }
 
+/// Waits while the rate limit is used up, because etcd's client gives up the watches of a stream that is refused.
+async fn charge_when_possible(caller: &dyn Client, units: u32) {
+    while let Err(Failure::QuotaExceeded { retry_after }) = caller.charge(units) {
+        tokio::time::sleep(retry_after).await;
+    }
+}
+
 /// The requests of a stream from the client.
 struct StreamedRequests {
     requests: Chunks,
@@ -384,14 +396,11 @@ impl StreamedRequests {
         stream::unfold(self, next).fuse().boxed()
     }
 
-    /// Waits while the caller's rate limit is used up.
     async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         // The previous request has been processed.
         drop(self.memory.as_ref().map(RequestReservation::take));
         let Some(request) = self.requests.try_next().await? else { return Ok(None) };
-        while let Err(Failure::QuotaExceeded { retry_after }) = self.caller.charge(self.units) {
-            tokio::time::sleep(retry_after).await;
-        }
+        charge_when_possible(&*self.caller, self.units).await;
         Ok(Some(request))
     }
 }

@@ -1,7 +1,7 @@
 //! etcd's calls over gRPC: headers and trailers.
 
 use super::calls::{Answer, Exchange};
-use super::{Port, chunks_of};
+use super::{Admission, Port, chunks_of};
 use crate::Error;
 use crate::encoding::{Chunks, Method, read_messages, refusal};
 use axum::body::Body;
@@ -19,12 +19,11 @@ use std::sync::Arc;
 use tonic::codegen::Service as _;
 use tonic::{Code, Status};
 
-const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 const HEALTH: &str = "/grpc.health.v1.Health/";
 
 /// Calls that need no identity. Clients ask for the members before they log in.
 static OPEN_PATHS: [&str; 4] = [
-    AUTHENTICATE,
+    "/etcdserverpb.Auth/Authenticate",
     "/etcdserverpb.Cluster/MemberList",
     "/grpc.health.v1.Health/Check",
     "/grpc.health.v1.Health/Watch",
@@ -34,20 +33,11 @@ static OPEN_PATHS: [&str; 4] = [
 pub static STREAMS: [&str; 2] = ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"];
 
 pub async fn serve(port: Arc<Port>, request: Request) -> Response {
-    let is_stream = STREAMS.contains(&request.uri().path());
-    if is_stream || request.uri().path() == AUTHENTICATE {
-        port.startup.wait(is_stream).await;
-    }
     let protocol = Protocol::Grpc { message_bytes_max: port.message_bytes_max };
     let method = Method::of_grpc_path(request.uri().path());
     let handler = Box::new(|request| call(&port, method, request).boxed());
-    port.admit(protocol, &OPEN_PATHS, request, handler).await.unwrap_or_else(|refusal| {
-        if let Some(method) = method {
-            port.series[method as usize].count(refusal.code());
-        }
-        let is_starting = refusal == Error::NoLeader && !port.store.has_lost_placement();
-        refuse(if is_stream && is_starting { Error::Timeout } else { refusal })
-    })
+    let admission = Admission { protocol, open_paths: &OPEN_PATHS, method };
+    port.admit(admission, request, handler).await.unwrap_or_else(refuse)
 }
 
 async fn call(port: &Arc<Port>, method: Option<Method>, request: Request) -> Response {

@@ -3,7 +3,7 @@
 //! The whole body is received before a call begins, so the requests of a stream are those in its body.
 
 use super::calls::{Answer, Exchange, REQUEST_STEP_BYTES};
-use super::{Port, chunks_of};
+use super::{Admission, Port, chunks_of};
 use crate::encoding::{Chunks, Method, PREFIX_BYTES, read_body, refusal};
 use crate::{Call, Error};
 use axum::body::Body;
@@ -47,8 +47,9 @@ pub async fn serve(State(port): State<Arc<Port>>, request: Request) -> Response 
         answer.unwrap_or_else(|error| fail_call(method, &error))
     };
     let handler = Box::new(|request| call(&port, method, request).map(or_failure).boxed());
-    let admitted = port.admit(Protocol::Http, &OPEN_PATHS, request, handler).await;
-    or_failure(admitted.inspect_err(|refusal| port.series[method as usize].count(refusal.code())))
+    let admission =
+        Admission { protocol: Protocol::Http, open_paths: &OPEN_PATHS, method: Some(method) };
+    or_failure(port.admit(admission, request, handler).await)
 }
 
 /// Like the health checks of the gateway, these need no identity and no memory.

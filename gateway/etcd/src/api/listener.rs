@@ -3,7 +3,7 @@
 use super::members::Members;
 use super::{EtcdParts, EtcdPort};
 use crate::backend::NativeBackend;
-use crate::stores::Stores;
+use crate::stores::{CLOSED_ADVICE, Stores};
 use crate::{Call, Limits, Store};
 use bytes::Bytes;
 use rangedb_gateway_core::errors::Failure;
@@ -147,7 +147,11 @@ async fn create_store(stores: Stores, store: Arc<Store>, prefix: Bytes, health: 
     loop {
         let deadline = Instant::now() + CREATION_TIMEOUT;
         let why = match stores.create_if_missing(prefix.clone(), deadline).await {
-            Ok(()) => match store.revisions(&Call::new(None, deadline)).await {
+            Ok(created) => match store.revisions(&Call::new(None, deadline)).await {
+                Ok(_) if created.awaits_users => {
+                    tracing::warn!(store = %prefix.escape_ascii(), "the etcd store {CLOSED_ADVICE}");
+                    return health.set_ready(true);
+                }
                 Ok(_) => return health.set_ready(true),
                 Err(error) => error.to_string(),
             },

@@ -16,7 +16,7 @@ pub use access::{AccessControl, Client, Handler};
 pub use grpc::STREAMS;
 pub use listener::{EtcdListener, PortSettings};
 
-use crate::encoding::{Chunks, ROUTES, Schema};
+use crate::encoding::{Chunks, Method, ROUTES, Schema};
 use crate::{Error, Store};
 use axum::Router;
 use axum::body::Body;
@@ -77,6 +77,14 @@ struct Port {
     message_bytes_max: usize,
 }
 
+/// What the admission of a request needs to know from its transport.
+struct Admission {
+    protocol: Protocol,
+    /// Paths of calls that need no identity.
+    open_paths: &'static [&'static str],
+    method: Option<Method>,
+}
+
 impl EtcdPort {
     fn new(
         parts: EtcdParts,
@@ -117,25 +125,56 @@ impl PortService for EtcdPort {
         }
         self.json.clone().call(request).map(|Ok(response)| response).boxed()
     }
+
+    fn calls_max(&self) -> usize {
+        self.port.parts.dispatcher.memory.calls_max()
+    }
 }
 
 impl Port {
-    /// Passes a request through the gateway's admission, with credentials and refusals in etcd's form.
+    /// Passes a request through the gateway's admission, with credentials and refusals in etcd's form. Streams and logins
+    /// first wait for a gateway that is starting. `method` is `None` for a path that is no call of etcd.
     async fn admit<'a>(
         &'a self,
-        protocol: Protocol,
-        open_paths: &'static [&'static str],
+        Admission { protocol, open_paths, method }: Admission,
         mut request: Request,
         handler: Handler<'a>,
     ) -> Result<Response, Error> {
+        let is_stream = method.is_some_and(Method::streams_requests);
+        if is_stream || method == Some(Method::Authenticate) {
+            self.startup.wait(is_stream).await;
+        }
         self.members.set_ids(&self.store);
         let has_token = write_as_bearer(request.headers_mut());
         let served = self.parts.access.admit(protocol, open_paths, request, handler).await;
-        served.map_err(|status| match status.code() {
-            // Clients log in after this error.
-            Code::Unauthenticated if !has_token => Error::UserEmpty,
-            _ => to_error(&status),
+        served.map_err(|status| {
+            let refusal = match status.code() {
+                // Clients log in after this error.
+                Code::Unauthenticated if !has_token => Error::UserEmpty,
+                _ => to_error(&status),
+            };
+            let Some(method) = method else { return refusal };
+            let refusal = self.as_temporary(method, refusal);
+            self.series[method as usize].count(refusal.code());
+            refusal
         })
+    }
+
+    /// The form of a refusal that will pass, in which etcd's client tries the call again and keeps its watches. For a
+    /// login that is only UNAVAILABLE with a text that the client does not know.
+    fn as_temporary(&self, method: Method, refusal: Error) -> Error {
+        let is_starting = refusal == Error::NoLeader && !self.store.has_lost_placement();
+        let unavailable = |why: &str| Error::other(Code::Unavailable, why);
+        match method {
+            Method::Authenticate if is_starting => {
+                unavailable("the server is not ready for logins")
+            }
+            Method::Authenticate if refusal == Error::TooManyRequests => {
+                unavailable("too many logins at the same time; try again")
+            }
+            _ if is_starting && method.streams_requests() => Error::Timeout,
+            _ => refusal,
+        }
     }
 }
 

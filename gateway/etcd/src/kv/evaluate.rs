@@ -20,7 +20,7 @@ use crate::wire::{
 use crate::work::Steps;
 use bytes::Bytes;
 use rangedb_service::calls::CallMemoryExhausted;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// So many Ranges may read keys again that earlier ones of their Txn have read. For further ones the spans are read
 /// into the state, once.
@@ -131,6 +131,17 @@ impl<'a> Path<'a> {
             checked?;
         }
         Ok(())
+    }
+
+    /// The leases to which the puts attach keys. For a single Put, etcd also counts a lease that has the key already.
+    pub fn joined_leases(&self, state: &State, is_single_call: bool) -> BTreeSet<LeaseId> {
+        let joined = |operation: &&Operation| {
+            let Operation::Put(span, put) = operation else { return None };
+            let is_attached =
+                || state.keys.get(&span.start).is_some_and(|it| it.lease == put.lease);
+            (put.lease != 0 && (is_single_call || !is_attached())).then_some(LeaseId(put.lease))
+        };
+        self.operations.iter().filter_map(joined).collect()
     }
 
     /// The native writes, sorted and empty if the Txn changes nothing, and the memory for the Ranges that are answered

@@ -232,8 +232,13 @@ impl Caller for Writer {
         Ok(())
     }
 
-    fn writes_all(&self, span: &KeySpan) -> bool {
-        self.0.start <= span.start && span.end <= self.0.end
+    fn writes_some(&self, span: &KeySpan) -> bool {
+        self.0.start < span.end && span.start < self.0.end
+    }
+
+    fn first_unwritable(&self, span: &KeySpan) -> Option<Bytes> {
+        let first = if self.0.contains(&span.start) { &self.0.end } else { &span.start };
+        span.contains(first).then(|| first.clone())
     }
 }
 

@@ -182,7 +182,14 @@ impl Attempt<'_> {
         };
         let (rest, path) = self.compute(parts + state.keys.len(), choose).await?;
         self.load(&rest, with_values, &mut state).await?;
-        self.compute(parts, || path.check_puts(&state, program.is_single_call)).await?;
+        let check = || {
+            path.check_puts(&state, program.is_single_call)?;
+            Ok(path.joined_leases(&state, program.is_single_call))
+        };
+        // A key of the caller would prevent the holder of such a lease from revoking it.
+        for lease in self.compute(parts, check).await? {
+            Box::pin(store.check_attached_keys(call, lease, present.version)).await?;
+        }
         let ranges = self.read_ranges(&path).await?;
 
         let (memory, steps_max) = (store.backend.memory(), path.steps_max(&state));

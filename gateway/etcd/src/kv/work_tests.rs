@@ -140,8 +140,12 @@ impl Caller for WaitsForTask {
         Ok(())
     }
 
-    fn writes_all(&self, _: &KeySpan) -> bool {
+    fn writes_some(&self, _: &KeySpan) -> bool {
         true
+    }
+
+    fn first_unwritable(&self, _: &KeySpan) -> Option<bytes::Bytes> {
+        None
     }
 }
 

@@ -10,7 +10,7 @@ mod revocation;
 use crate::backend::{Commit, Record, Scan, Write};
 use crate::call::{Access, Call};
 use crate::error::Error;
-use crate::keys::LeaseId;
+use crate::keys::{KeySpan, LeaseId};
 use crate::open_call::{OpenCall, StreamOptions};
 use crate::records::LeaseRecord;
 use crate::store::{Store, until_no_conflict};
@@ -58,7 +58,7 @@ impl Store {
         call: &Call,
         request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Error> {
-        call.may_some(Access::Write, &self.keys.all_keys())?;
+        self.check_lease_user(call)?;
         let revisions = self.revisions(call).await?;
         if request.ttl > TTL_SECONDS_MAX {
             return Err(Error::LeaseTtlTooLarge);
@@ -93,11 +93,16 @@ impl Store {
     }
 
     async fn renew_lease(&self, call: &Call, id: LeaseId) -> Result<LeaseKeepAliveResponse, Error> {
-        call.may_some(Access::Write, &self.keys.all_keys())?;
+        self.check_lease_user(call)?;
+        let is_reader = !call.writes_some(&self.keys.all_keys());
         let revisions = self.revisions(call).await?;
         let renewed = until_no_conflict(call, |conflicts| async move {
             let (now, lease) = self.live_lease(call, id).await?;
             let Some(Lease { record, .. }) = lease else { return Ok((now, 0)) };
+            if is_reader {
+                // A caller that writes nothing must not keep the keys of others alive.
+                Box::pin(self.check_attached_keys(call, id, now)).await?;
+            }
             Ok((self.write_lease(call, id, record, now, conflicts).await?, record.ttl_seconds))
         });
         let (version, ttl) = renewed.await?;
@@ -112,7 +117,7 @@ impl Store {
         call: &Call,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
-        call.may_some(Access::Read, &self.keys.all_keys())?;
+        self.check_lease_user(call)?;
         let revisions = self.revisions(call).await?;
         let (now, lease) = self.live_lease(call, LeaseId(request.id)).await?;
         let header = Some(self.header(revisions.revision(now)));
@@ -124,7 +129,7 @@ impl Store {
         response.ttl = left.as_secs().cast_signed();
         response.granted_ttl = lease.record.ttl_seconds;
         if request.keys {
-            response.keys = self.permitted_keys(call, lease.id, now, Access::Read).await?;
+            response.keys = self.readable_keys(call, lease.id, now).await?;
         }
         Ok(response)
     }
@@ -136,7 +141,7 @@ impl Store {
         call: &Call,
         _request: LeaseLeasesRequest,
     ) -> Result<LeaseLeasesResponse, Error> {
-        call.may_some(Access::Read, &self.keys.all_keys())?;
+        self.check_lease_user(call)?;
         let revisions = self.revisions(call).await?;
         let now = self.backend.timestamp(call).await?;
         let records = self.backend.scan(call, Scan::all(self.keys.all_leases(), now)).await?;
@@ -148,6 +153,33 @@ impl Store {
         };
         let leases = self.computations.run_until(call.deadline, records.len(), list).await?;
         Ok(LeaseLeasesResponse { header: Some(self.header(revisions.revision(now))), leases })
+    }
+
+    /// Leases are for callers with any permission in the store. Those who only read need one for a session.
+    fn check_lease_user(&self, call: &Call) -> Result<(), Error> {
+        let all_keys = self.keys.all_keys();
+        if call.writes_some(&all_keys) { Ok(()) } else { call.may_some(Access::Read, &all_keys) }
+    }
+
+    /// Refuses a caller that may not write every key of a lease. It skips the keys that the caller may write, so it
+    /// reads at most one attachment more than the caller has permissions.
+    pub(crate) async fn check_attached_keys(
+        &self,
+        call: &Call,
+        id: LeaseId,
+        version: Timestamp,
+    ) -> Result<(), Error> {
+        let (keys, mut rest) = (&self.keys, self.keys.all_keys());
+        while let Some(first) = call.caller.as_ref().and_then(|it| it.first_unwritable(&rest)) {
+            let start = keys.attachment(id, &keys.client_key(&first));
+            let span = KeySpan { start, end: keys.attachments(id).end };
+            let scan = Scan { limit: Some(1), ..Scan::all(span, version) };
+            let Some(attachment) = self.backend.scan(call, scan).await?.pop() else { break };
+            let key = keys.span(&keys.attached_key(&attachment.key), &[]);
+            call.may(Access::Write, &key)?;
+            rest.start = key.end;
+        }
+        Ok(())
     }
 
     /// A new timestamp, and the lease at that time. Waits for a revocation that has begun.
@@ -195,19 +227,18 @@ impl Store {
         Ok(Lease { id, record: LeaseRecord::decode(&stored.value)?, version: stored.version })
     }
 
-    /// The client's keys that are attached to a lease, if the caller has the access to each of them.
-    async fn permitted_keys(
+    /// The client's keys that are attached to a lease, if the caller may read each of them.
+    async fn readable_keys(
         &self,
         call: &Call,
         id: LeaseId,
         version: Timestamp,
-        access: Access,
     ) -> Result<Vec<Bytes>, Error> {
         let records =
             self.backend.scan(call, Scan::all(self.keys.attachments(id), version)).await?;
         let check = || {
             let keys: Vec<_> = records.iter().map(|it| self.keys.attached_key(&it.key)).collect();
-            keys.iter().try_for_each(|key| call.may(access, &self.keys.span(key, &[])))?;
+            keys.iter().try_for_each(|key| call.may(Access::Read, &self.keys.span(key, &[])))?;
             Ok(keys)
         };
         self.computations.run_until(call.deadline, records.len(), check).await

@@ -9,7 +9,7 @@
 
 use super::Lease;
 use crate::backend::{Commit, Scan, Write};
-use crate::call::{Access, Call};
+use crate::call::Call;
 use crate::error::Error;
 use crate::keys::{KeySpan, LeaseId};
 use crate::records::LeaseRecord;
@@ -53,14 +53,14 @@ impl Store {
         request: LeaseRevokeRequest,
     ) -> Result<LeaseRevokeResponse, Error> {
         let all_keys = self.keys.all_keys();
-        call.may_some(Access::Write, &all_keys)?;
+        self.check_lease_user(call)?;
         let (revisions, id) = (self.revisions(call).await?, LeaseId(request.id));
         let is_restricted = call.caller.as_ref().is_some_and(|it| !it.writes_all(&all_keys));
         until_no_conflict(call, |conflicts| async move {
             let (now, lease) = self.live_lease(call, id).await?;
             let mut commit = self.marking(lease.ok_or(Error::LeaseNotFound)?, now, conflicts);
             if is_restricted {
-                self.permitted_keys(call, id, now, Access::Write).await?;
+                self.check_attached_keys(call, id, now).await?;
                 commit.read_spans.push(self.keys.attachments(id));
             }
             self.backend.commit(call, commit).await

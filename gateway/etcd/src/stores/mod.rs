@@ -1,7 +1,8 @@
 //! Creates and removes the stores of the etcd API (`docs/develop/etcd.md`).
 //!
 //! Invariants: a store serves only while placement lists it and it has its metadata record; a change that was
-//! interrupted is completed by repeating it; keys of native clients never become a part of a store.
+//! interrupted is completed by repeating it; keys of native clients never become a part of a store; a store that
+//! begins with keys is closed, unless they are known to have needed no login.
 
 pub mod metadata;
 pub mod registry;
@@ -15,6 +16,7 @@ use rangedb_gateway_core::reads::{PageDeadline, RangeQuery, RangeReader};
 use rangedb_gateway_core::transaction::{ReadSet, Write, WriteOp, commit_aligned, delete_range};
 use rangedb_host::Backoff;
 use rangedb_host::SystemRandom;
+use rangedb_proto::internal::v1::AddEtcdStoreRequest;
 use rangedb_proto::v1::{CreateEtcdStoreRequest, EtcdStore};
 use rangedb_types::limits::check_key;
 use rangedb_types::{Random as _, Span, Timestamp};
@@ -29,6 +31,8 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_millis(250);
 const CLOSING_TIME: Duration = Duration::from_secs(1);
 /// Larger revisions would soon have 15 digits, which some clients round.
 pub const IMPORTED_REVISION_MAX: i64 = 10_000_000_000_000;
+/// What an administrator must know about a closed store. It follows the name of the store.
+pub const CLOSED_ADVICE: &str = "is closed, because its keys may have needed a login: it accepts only the cluster's credentials. Create its users with those, and run `etcdctl auth enable`. Without --certs-dir, or if it needs no login, open it to every client with `admin etcd create PREFIX --open`";
 
 /// What a prefix holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,9 +79,13 @@ impl Stores {
     }
 
     /// Creates a store with the default retention, unless it exists.
-    pub async fn create_if_missing(&self, prefix: Bytes, deadline: Instant) -> Result<(), Failure> {
+    pub async fn create_if_missing(
+        &self,
+        prefix: Bytes,
+        deadline: Instant,
+    ) -> Result<EtcdStore, Failure> {
         let request = CreateEtcdStoreRequest { prefix, ..Default::default() };
-        self.create(request, deadline).await.map(drop)
+        self.create(request, deadline).await
     }
 
     /// Creates a store, or changes the retention of one. Several gateways may do so at the same time. Fails with
@@ -124,7 +132,8 @@ impl Stores {
         creation: &mut Creation,
         deadline: Instant,
     ) -> Result<EtcdStore, Failure> {
-        let CreateEtcdStoreRequest { prefix, retention_ms, imported_revision } = request.clone();
+        let CreateEtcdStoreRequest { prefix, retention_ms, imported_revision, open, .. } =
+            request.clone();
         // The keys of a running restore are not complete.
         self.cluster.closed.store(&prefix)?;
         let (dispatcher, keys) = (&self.dispatcher, Keys::new(prefix.clone()));
@@ -134,8 +143,16 @@ impl Stores {
         check_contents(contents, request)?;
         creation.is_adopted |=
             contents == Contents::Store && !self.is_listed(&prefix, deadline).await?;
-        let store =
-            registry::add(&self.cluster.placement, prefix.clone(), retention_ms, deadline).await?;
+        // Records without their entry in placement do not tell whether their store required a login.
+        let close = creation.is_adopted || request.source_requires_login;
+        let entry = AddEtcdStoreRequest {
+            prefix: prefix.clone(),
+            retention_ms,
+            new_id: false,
+            close,
+            open,
+        };
+        let store = registry::add(&self.cluster.placement, &entry, deadline).await?;
         creation.is_added = true;
         if creation.is_adopted {
             metadata::restart_history(dispatcher, &keys, 1, deadline).await?;

@@ -29,26 +29,18 @@ pub async fn list(
     }
 }
 
-/// Adds a store, or changes its retention unless that is 0.
-pub async fn add(
-    placement: &PlacementClient,
-    prefix: Bytes,
-    retention_ms: u64,
-    deadline: Instant,
-) -> Result<EtcdStore, Failure> {
-    send(placement, &AddEtcdStoreRequest { prefix, retention_ms, new_id: false }, deadline).await
-}
-
 /// Gives a store another id, which ends its watches.
 pub async fn renew_id(
     placement: &PlacementClient,
     prefix: Bytes,
     deadline: Instant,
 ) -> Result<EtcdStore, Failure> {
-    send(placement, &AddEtcdStoreRequest { prefix, retention_ms: 0, new_id: true }, deadline).await
+    add(placement, &AddEtcdStoreRequest { prefix, new_id: true, ..Default::default() }, deadline)
+        .await
 }
 
-async fn send(
+/// Adds a store, or changes its retention unless that is 0.
+pub async fn add(
     placement: &PlacementClient,
     request: &AddEtcdStoreRequest,
     deadline: Instant,

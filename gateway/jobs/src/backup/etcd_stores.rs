@@ -11,12 +11,12 @@ use crate::runner::{JobError, deadline};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{Entry, EntryKind, MetadataChange};
-use rangedb_etcd::stores::{metadata, registry};
+use rangedb_etcd::stores::{CLOSED_ADVICE, metadata, registry};
 use rangedb_etcd::{Envelope, KeySpan, Keys, Metadata, Revisions};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::transaction::{RunOptions, write_runs};
 use rangedb_jobs::backup::Restore;
-use rangedb_proto::internal::v1::ImportStoreUsersRequest;
+use rangedb_proto::internal::v1::{AddEtcdStoreRequest, ImportStoreUsersRequest};
 use rangedb_proto::v1::EtcdStore;
 use rangedb_types::{Span, Timestamp};
 
@@ -163,12 +163,12 @@ pub(super) async fn check_rewind(jobs: &Jobs, keys: &Keys, to: Timestamp) -> Res
 }
 
 /// Compacts a store that has got the records of `moment` again, and ends its watches. `numbering_at`: a version at which it
-/// had the metadata record of that moment.
+/// had the metadata record of that moment. Returns the store as placement lists it.
 pub(super) async fn restart_history(
     run: &Run,
     keys: &Keys,
     (moment, numbering_at): (Timestamp, Timestamp),
-) -> Result<(), JobError> {
+) -> Result<EtcdStore, JobError> {
     let jobs = &run.jobs;
     let old = metadata::read(&jobs.dispatcher, keys, numbering_at, deadline()).await?;
     // The time of this cluster may be behind that of the backup.
@@ -178,8 +178,33 @@ pub(super) async fn restart_history(
         let options = RunOptions { is_aligned: true, ..run.write_options() };
         write_runs(&jobs.dispatcher, snapshot, &[write], options, deadline()).await?;
     }
-    registry::renew_id(&jobs.placement, keys.prefix().clone(), deadline()).await?;
-    Ok(())
+    Ok(registry::renew_id(&jobs.placement, keys.prefix().clone(), deadline()).await?)
+}
+
+/// [`restart_history`] after a rewind. Returns what the administrator must know about who can read the keys.
+pub(super) async fn finish_rewind(
+    run: &Run,
+    keys: &Keys,
+    to: Timestamp,
+) -> Result<Option<String>, JobError> {
+    let jobs = &run.jobs;
+    let then = metadata::read(&jobs.dispatcher, keys, to, deadline()).await?;
+    let now = metadata::read(&jobs.dispatcher, keys, jobs.now().await?, deadline()).await?;
+    let is_replaced = then.zip(now).is_some_and(|(then, now)| then.revisions != now.revisions);
+    let store = restart_history(run, keys, (to, to)).await?;
+    // A removal below feature level 4 leaves no trace of a login.
+    let warning = (is_replaced && !store.requires_login).then(|| {
+        format!(
+            "the etcd store `{}` was created again after that moment, and requires no login; if it did, create its users, and run `etcdctl auth enable`",
+            store.prefix.escape_ascii()
+        )
+    });
+    Ok(closed_notice(&store).or(warning))
+}
+
+fn closed_notice(store: &EtcdStore) -> Option<String> {
+    let name = store.prefix.escape_ascii();
+    store.awaits_users.then(|| format!("the etcd store `{name}` {CLOSED_ADVICE}"))
 }
 
 /// Adds the stores of the metadata `snapshot` that were restored as a whole. Returns what the administrator must know.
@@ -190,7 +215,8 @@ pub(super) async fn add_restored(
     with_secrets: bool,
 ) -> Result<Vec<String>, JobError> {
     let (jobs, mut lines) = (&run.jobs, Vec::new());
-    for EtcdStore { prefix, retention_ms, .. } in jobs.read_etcd_stores(snapshot.clone()).await? {
+    for source in jobs.read_etcd_stores(snapshot.clone()).await? {
+        let EtcdStore { prefix, retention_ms, requires_login, .. } = source;
         let Some(rest) = prefix.strip_prefix(&task.prefix[..]) else {
             if task.prefix.starts_with(&prefix) {
                 let source = prefix.escape_ascii();
@@ -206,8 +232,13 @@ pub(super) async fn add_restored(
             continue;
         }
         // First, because it refuses a cluster without aligned timestamps. The prefix stays closed.
-        match registry::add(&jobs.placement, keys.prefix().clone(), retention_ms, deadline()).await
-        {
+        let entry = AddEtcdStoreRequest {
+            prefix: keys.prefix().clone(),
+            retention_ms,
+            close: requires_login,
+            ..Default::default()
+        };
+        match registry::add(&jobs.placement, &entry, deadline()).await {
             Err(Failure::ChangeRefused { message, .. }) => {
                 lines
                     .push(format!("the etcd store `{name}` was restored as plain keys: {message}"));
@@ -218,8 +249,9 @@ pub(super) async fn add_restored(
                 let users = ImportStoreUsersRequest { snapshot, prefix, into, with_secrets };
                 let skipped = jobs.import_store_users(users).await?;
                 lines.extend(skipped.iter().map(|what| format!("not restored: {what}")));
-                restart_history(run, &keys, (task.to, now)).await?;
+                let store = restart_history(run, &keys, (task.to, now)).await?;
                 lines.push(format!("restored the etcd store `{name}`"));
+                lines.extend(closed_notice(&store));
             }
         }
     }

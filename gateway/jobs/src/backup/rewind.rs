@@ -54,11 +54,12 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
         run.begin_phase("comparing keys", 0);
         changed += compare_until_equal(run, &spans, to).await?;
     }
-    for store in &stores {
-        etcd_stores::restart_history(run, store, (to, to)).await?;
-    }
     let caches = if has_caches { "; key spaces that evict were left as they are" } else { "" };
-    Ok(format!("rewound to version {to}: {changed} keys were changed{caches}"))
+    let mut lines = vec![format!("rewound to version {to}: {changed} keys were changed{caches}")];
+    for store in &stores {
+        lines.extend(etcd_stores::finish_rewind(run, store, to).await?);
+    }
+    Ok(lines.join("\n"))
 }
 
 /// Returns the number of changed keys.
