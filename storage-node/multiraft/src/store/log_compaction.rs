@@ -16,6 +16,10 @@ use std::time::Duration;
 /// How many times more often the logs are compacted while the disk is nearly full: the entries between two rounds
 /// occupy disk space.
 const ROUNDS_WHEN_TIGHT: u32 = 10;
+/// Writes wait behind the syncs of a round. So on a slow disk the pause is this many times as long as the round …
+const PAUSE_FACTOR: u32 = 3;
+/// … up to this time.
+const PAUSE_MAX: Duration = Duration::from_secs(15);
 
 /// The thread that compacts the logs.
 pub struct LogCompaction {
@@ -30,11 +34,16 @@ impl LogCompaction {
     ) -> Result<Self, std::io::Error> {
         let (stop, stopped) = bounded::<()>(1);
         let thread = rangedb_host::spawn_thread("log-compaction", move || {
-            while receive_within(&stopped, interval(&shared)) == Err(RecvTimeoutError::Timeout) {
+            let mut took = Duration::ZERO;
+            while receive_within(&stopped, interval(&shared, took))
+                == Err(RecvTimeoutError::Timeout)
+            {
+                let began = shared.clock.now();
                 if let Err(reason) = compact_logs(&shared, &raft_threads) {
                     shared.fail(reason);
                     return;
                 }
+                took = shared.clock.now().since(began);
             }
         })?;
         Ok(Self { stop, thread })
@@ -49,14 +58,19 @@ impl LogCompaction {
     }
 }
 
-fn interval(shared: &Shared) -> Duration {
-    let is_tight = shared.peers.own_disk().state() >= DiskState::Tight;
-    shared.settings.log_compaction_interval / if is_tight { ROUNDS_WHEN_TIGHT } else { 1 }
+/// The pause after a round that `took` this long.
+fn interval(shared: &Shared, took: Duration) -> Duration {
+    let usual = shared.settings.log_compaction_interval;
+    if shared.peers.own_disk().state() >= DiskState::Tight {
+        usual / ROUNDS_WHEN_TIGHT
+    } else {
+        usual.max((took * PAUSE_FACTOR).min(PAUSE_MAX))
+    }
 }
 
 pub(super) fn compact_logs(shared: &Shared, raft_threads: &[RaftTaskSender]) -> Result<(), String> {
-    let force: Arc<IdSet<ReplicaId>> =
-        Arc::new(shared.log.purge().map_err(|error| error.to_string())?.into_iter().collect());
+    let purged = shared.use_log(|| shared.log.purge()).map_err(|error| error.to_string())?;
+    let force: Arc<IdSet<ReplicaId>> = Arc::new(purged.into_iter().collect());
     // Entries that are applied while the indexes are read are handled in the next round.
     let changed = std::mem::take(&mut *shared.applied_ranges.lock());
     if changed.is_empty() && force.is_empty() {

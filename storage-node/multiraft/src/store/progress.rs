@@ -2,9 +2,11 @@
 //! when a thread counts as stalled.
 
 use super::Store;
+use super::shared::Shared;
+use rangedb_types::slow_disk::SLOW_SYNC;
 use rangedb_types::{DiskState, NodeId, ReplicaRole};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// A thread without work takes a step after this time, so that it differs from a stalled one.
@@ -12,16 +14,51 @@ pub(super) const IDLE_STEP: Duration = Duration::from_millis(250);
 
 /// Counts the steps of one thread. Clones share the count.
 #[derive(Clone, Default)]
-pub(super) struct StepCounter(Arc<AtomicU64>);
+pub(super) struct StepCounter(Arc<Steps>);
+
+#[derive(Default)]
+struct Steps {
+    own: AtomicU64,
+    is_writing_log: AtomicBool,
+    /// Syncs of others that ended while the thread's own write was queued behind them.
+    awaited_syncs: AtomicU64,
+}
 
 impl StepCounter {
     /// Only the thread itself calls this.
     pub(super) fn step(&self) {
-        self.0.store(self.get().wrapping_add(1), Ordering::Relaxed);
+        let own = &self.0.own;
+        own.store(own.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
+    }
+
+    pub(super) fn set_writing_log(&self, is_writing: bool) {
+        self.0.is_writing_log.store(is_writing, Ordering::Relaxed);
+    }
+
+    /// Records the end of another thread's sync of the log. The log runs one sync at a time, so this is progress for a
+    /// thread that waits for its own.
+    pub(super) fn record_other_sync(&self) {
+        if self.0.is_writing_log.load(Ordering::Relaxed) {
+            self.0.awaited_syncs.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     pub(super) fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        let awaited = self.0.awaited_syncs.load(Ordering::Relaxed);
+        self.0.own.load(Ordering::Relaxed).wrapping_add(awaited)
+    }
+}
+
+impl Shared {
+    /// Runs work that may sync the Raft log. Its end is progress for the Raft threads that a slow disk kept waiting.
+    pub(super) fn use_log<T>(&self, work: impl FnOnce() -> T) -> T {
+        let began = self.clock.now();
+        let result = work();
+        if self.clock.now().since(began) >= SLOW_SYNC {
+            let threads = self.raft_threads.get().into_iter().flat_map(|threads| threads.iter());
+            threads.for_each(|thread| thread.steps.record_other_sync());
+        }
+        result
     }
 }
 

@@ -133,6 +133,7 @@ pub struct RaftTaskSender {
     inbox: ByteBudget,
     /// The thread has taken no step for longer than an election timeout.
     pub(super) is_stalled: Arc<AtomicBool>,
+    pub(super) steps: super::progress::StepCounter,
     /// Its apply thread has ended, so the engine may lack acknowledged writes.
     pub(super) has_apply_ended: Arc<AtomicBool>,
 }
@@ -146,6 +147,7 @@ impl RaftTaskSender {
             waiting: Arc::new(AtomicUsize::new(0)),
             inbox,
             is_stalled: Arc::default(),
+            steps: Default::default(),
             has_apply_ended: Arc::default(),
         }
     }

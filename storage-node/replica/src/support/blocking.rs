@@ -2,7 +2,7 @@
 //! (`docs/internals/slow-disks.md`). No promise and no lease depends on these times.
 
 use super::{Peer, SupportTable};
-use rangedb_types::slow_disk::{time_of_fastest, tolerated_stall};
+use rangedb_types::slow_disk::{is_clearly_slower, time_of_fastest, tolerated_stall};
 use rangedb_types::{MonotonicTime, NodeId};
 use std::time::Duration;
 
@@ -24,16 +24,25 @@ impl SupportTable {
         tolerated_stall(times, count)
     }
 
+    /// True if a node in contact is not clearly faster than one that was blocked for this time.
+    #[must_use]
+    pub fn has_peer_as_slow(&self, time: Duration, now: MonotonicTime) -> bool {
+        let state = self.state.lock();
+        let mut times = state.peers.values().filter_map(|peer| self.blocked(peer, now));
+        times.any(|other| !is_clearly_slower(time, other))
+    }
+
     /// The blocked time of this node, or that of the fastest `count` of the `others` if that is longer.
     pub(crate) fn blocked_time_with(
         &self,
-        others: impl Iterator<Item = NodeId>,
+        others: impl Iterator<Item = NodeId> + Clone,
         count: usize,
         now: MonotonicTime,
     ) -> Duration {
         let state = self.state.lock();
         let times = others.filter_map(|node_id| self.blocked(state.peers.get(&node_id)?, now));
-        if state.peers.values().all(|peer| peer.blocked.is_none_or(|(time, _)| time.is_zero())) {
+        // The usual case allocates nothing.
+        if times.clone().all(|time| time.is_zero()) {
             return state.blocked;
         }
         time_of_fastest(times.collect(), count).unwrap_or_default().max(state.blocked)

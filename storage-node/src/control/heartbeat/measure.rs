@@ -5,6 +5,7 @@ use crate::execution::state::{ExecutionStates, Traffic, TrafficTotals};
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
 use rangedb_raft_log::RaftLog;
+use rangedb_types::slow_disk::{SLOW_SYNC, STALL_MAX};
 use rangedb_types::{RangeId, Span};
 use std::collections::HashMap;
 use std::fs::OpenOptions;
@@ -17,6 +18,8 @@ use tokio::time::Instant;
 /// A file in the data folder for timing a synced write. Its content has no meaning.
 const PROBE_FILE: &str = "PROBE";
 const PROBE_BYTES: usize = 512;
+/// The reported time of a disk that has recovered falls from here, so that it counts as slow for half a minute more.
+const REMEMBERED_SYNC_MAX: Duration = SLOW_SYNC.saturating_mul(2);
 
 /// Measures the node and its ranges.
 pub struct Meter {
@@ -56,7 +59,7 @@ impl SyncDurations {
         self.last.rotate_left(1);
         self.last[2] = now;
         let steady = self.last.into_iter().min().unwrap_or_default();
-        self.reported = steady.max(self.reported * 9 / 10);
+        self.reported = steady.max((self.reported * 9 / 10).min(REMEMBERED_SYNC_MAX));
         self.reported
     }
 }
@@ -187,7 +190,7 @@ impl Meter {
     /// For how long the disk has not answered the probe, if it hangs. On an idle node nothing else shows that.
     pub(super) fn hung_for(&self) -> Option<Duration> {
         let began = *self.probe_began.lock();
-        began.map(|at| at.elapsed()).filter(|time| *time >= rangedb_types::slow_disk::STALL_MAX)
+        began.map(|at| at.elapsed()).filter(|time| *time >= STALL_MAX)
     }
 
     /// The duration of a synced write: that of the Raft log or of a probe, whichever is longer.
@@ -269,7 +272,8 @@ mod tests {
         times.add(millis(500));
         times.add(millis(300));
         assert_eq!(times.add(millis(400)), millis(300));
-        assert_eq!(times.add(millis(1)), millis(270));
+        assert_eq!(times.add(millis(1)), millis(200));
+        assert_eq!(times.add(millis(1)), millis(180));
     }
 
     #[test]

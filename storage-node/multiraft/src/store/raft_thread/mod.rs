@@ -78,6 +78,7 @@ impl RaftThread {
         Self {
             shared,
             inbox,
+            steps: sender.steps.clone(),
             sender,
             apply_thread,
             replicas: IdMap::default(),
@@ -92,7 +93,6 @@ impl RaftThread {
             is_concurrent: false,
             sync_due: None,
             rejoining: IdSet::default(),
-            steps: StepCounter::default(),
         }
     }
 
@@ -152,9 +152,11 @@ impl RaftThread {
     }
 
     /// Logs that a tick is `late` by more than the length of a lease: other nodes may have elected leaders
-    /// meanwhile, and the log must show the cause.
+    /// meanwhile, and the log must show the cause. Disks that are slow everywhere cost no lease.
     fn report_pause(&self, late: Duration) {
-        if late < self.shared.settings.replica.lease_length() {
+        if late < self.shared.settings.replica.lease_length()
+            || self.shared.support.has_peer_as_slow(late, self.shared.clock.now())
+        {
             return;
         }
         let leaders = self.replicas.values().filter(|driver| driver.core.is_leader()).count();
@@ -339,8 +341,11 @@ impl RaftThread {
             return Ok(());
         }
         let timer = metrics::LOG_WRITE_SECONDS.start_timer();
+        self.steps.set_writing_log(true);
+        let written = self.shared.use_log(|| self.shared.log.write(log, sync));
+        self.steps.set_writing_log(false);
         // A failed write or fsync is never retried: the state on disk is unknown afterwards.
-        self.shared.log.write(log, sync).map_err(|error| error.to_string())?;
+        written.map_err(|error| error.to_string())?;
         timer.observe_duration();
         Ok(())
     }
