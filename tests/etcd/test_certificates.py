@@ -2,6 +2,7 @@
 
 import contextlib
 import http.client
+import shutil
 import ssl
 import subprocess
 import unittest
@@ -11,9 +12,12 @@ from launcher import ENVIRONMENT, WAIT_SECONDS, Launcher, free_address, program,
 
 AUTHORITY = "basicConstraints=critical,CA:TRUE"
 CLIENT = "extendedKeyUsage=clientAuth"
+ANY_USE = "extendedKeyUsage=anyExtendedKeyUsage"
+SERVER = "extendedKeyUsage=serverAuth"
+EC_KEY = "ecparam -genkey -name prime256v1"
 
 
-def issue(folder, name, issuer=None, extensions="", subject=None, days=30, key="ecparam -genkey -name prime256v1"):
+def issue(folder, name, issuer=None, extensions="", subject=None, days=30, key=EC_KEY, strings="utf8only"):
     """Writes NAME.pem and NAME-key.pem. Without extensions, OpenSSL before 3.2 writes X.509 version 1."""
 
     def openssl(command):
@@ -21,7 +25,8 @@ def issue(folder, name, issuer=None, extensions="", subject=None, days=30, key="
 
     (folder / f"{name}-key.pem").write_bytes(openssl(key))
     (folder / "extensions").write_text(extensions)
-    openssl(f"req -new -key {name}-key.pem -subj {subject or '/CN=' + name} -out request")
+    (folder / "settings").write_text(f"[req]\ndistinguished_name=names\nstring_mask={strings}\n[names]\n")
+    openssl(f"req -config settings -new -key {name}-key.pem -subj {subject or '/CN=' + name} -out request")
     signer = f"-CA {issuer}.pem -CAkey {issuer}-key.pem -CAcreateserial" if issuer else f"-signkey {name}-key.pem"
     openssl(f"x509 -req -in request {signer} -days {days} -out {name}.pem {extensions and '-extfile extensions'}")
 
@@ -45,9 +50,9 @@ class Certificates(unittest.TestCase):
         files = {"cert": "server.pem", "key": "server-key.pem"} | files
         return [f"{prefix}{flag.replace('_', '-')}-file={self.folder / name}" for flag, name in files.items()]
 
-    def etcdctl(self, client=None):
+    def etcdctl(self, client=None, address=None):
         own = [f"--cert={self.folder / client}.pem", f"--key={self.folder / client}-key.pem"] if client else []
-        return Etcdctl([f"https://{self.address}"], "--cacert", self.folder / "ca.pem", *own)
+        return Etcdctl([f"https://{address or self.address}"], "--cacert", self.folder / "ca.pem", *own)
 
     def status(self, address, path, client, version=ssl.TLSVersion.TLSv1_3, authority=None):
         """The status of a GET; None if the connection is refused."""
@@ -85,7 +90,35 @@ class Certificates(unittest.TestCase):
         self.join("bundle", "ca", "second-ca")
         accepted = ["client", "chained", "plain", "plain-ec", "nameless", "server", "ca"]
         refused = [None, "namesake", "other", "plain-other", "expired", "plain-expired", "for-servers", "below-client"]
+        for name, is_accepted, issuers, extensions in self.issue_unusual_authorities():
+            issue(self.folder, name, issuers[0], extensions)
+            self.join(name, name, *issuers[:-1])
+            (accepted if is_accepted else refused).append(name)
         return accepted, refused
+
+    def issue_unusual_authorities(self):
+        """Returns clients in forms that only Go accepts, and their limits: the issuers lead up to the trusted one."""
+        issue(self.folder, "any-middle", "ca", f"{AUTHORITY}\n{ANY_USE}")
+        issue(self.folder, "server-middle", "ca", f"{AUTHORITY}\n{SERVER}")
+        issue(self.folder, "expired-middle", "ca", AUTHORITY, days=-1)
+        issue(self.folder, "last-middle", "ca", f"{AUTHORITY},pathlen:0")
+        issue(self.folder, "too-deep", "last-middle", AUTHORITY)
+        issue(self.folder, "named-middle", "ca", f"{AUTHORITY}\nnameConstraints=permitted;DNS:inside.example")
+        return [
+            ("marked", True, ["ca"], AUTHORITY),
+            ("marked-chained", True, ["last-middle", "ca"], f"{AUTHORITY}\n{CLIENT}"),
+            ("any", True, ["ca"], ANY_USE),
+            ("below-any", True, ["any-middle", "ca"], CLIENT),
+            ("plain-chained", True, ["middle", "second-ca"], ""),
+            ("marked-for-servers", False, ["ca"], f"{AUTHORITY}\n{SERVER}"),
+            ("marked-other", False, ["namesake", "second-ca"], AUTHORITY),
+            ("marked-unknown", False, ["ca"], f"{AUTHORITY}\n1.2.3.4=critical,ASN1:NULL"),
+            ("any-below-server", False, ["server-middle", "ca"], ANY_USE),
+            ("any-below-expired", False, ["expired-middle", "ca"], ANY_USE),
+            ("any-below-client", False, ["client", "ca"], ANY_USE),
+            ("any-too-deep", False, ["too-deep", "last-middle", "ca"], ANY_USE),
+            ("any-outside", False, ["named-middle", "ca"], f"{ANY_USE}\nsubjectAltName=DNS:outside.example"),
+        ]
 
     def test_the_same_clients_connect_as_to_etcd(self):
         (accepted, refused), reference = self.issue_clients(), free_address()
@@ -100,6 +133,51 @@ class Certificates(unittest.TestCase):
                     self.assertEqual(served, accepted, (address == reference, version))
         self.assertEqual(self.etcdctl("plain")("put", "a", "1"), "OK\n")
         self.assertIn(f"https://{self.address}", self.etcdctl("client")("member", "list"))
+
+    def test_a_name_in_an_old_encoding_is_that_of_a_user(self):
+        dev = self.system.start_dev("--etcd-listen", self.address, *self.flags(trusted_ca="ca.pem"))
+        reference, plain = free_address(), free_address()
+        flags = [f"--listen-client-urls=http://{plain},https://{reference}", *self.flags("--", trusted_ca="ca.pem")]
+        encodings = {"t61": "MASK:0x4", "bmp": "MASK:0x800"}
+        for name, mask in encodings.items():
+            issue(self.folder, name, "ca", CLIENT, subject="/CN=root", strings=mask)
+        with Etcd(self.system.folder / "etcd", *flags, "--client-cert-auth", address=plain):
+            dev.wait_for_ready_line()
+            for address in (reference, self.address):
+                self.etcdctl("client", address)("user", "add", "root", "--no-password")
+                self.etcdctl("client", address)("auth", "enable")
+                for name in encodings:
+                    self.assertEqual(self.etcdctl(name, address)("user", "list"), "root\n")
+
+    def test_an_import_names_what_is_wrong_with_a_certificate_and_the_remedy(self):
+        dev, plain, source = self.system.start_dev(), free_address(), free_address()
+        issue(self.folder, "marked-server", "ca", f"{AUTHORITY}\nsubjectAltName=IP:127.0.0.1")
+        issue(self.folder, "old", "ca")
+        for name, copy in (("ca.pem", "ca.crt"), ("ca-key.pem", "ca.key")):
+            shutil.copy(self.folder / name, self.folder / copy)
+
+        def refusal(certificate):
+            command = [program("rangedb-cli"), "--endpoints", dev.address, "admin", "etcd", "import", "e/"]
+            command += [
+                f"--from={source}",
+                "--from-cacert=ca.pem",
+                "--from-cert",
+                certificate,
+                "--from-key=old-key.pem",
+            ]
+            options = {"env": ENVIRONMENT, "capture_output": True, "text": True, "timeout": WAIT_SECONDS}
+            return subprocess.run(command, cwd=self.folder, **options).stderr
+
+        flags = self.flags("--", cert="marked-server.pem", key="marked-server-key.pem", trusted_ca="ca.pem")
+        urls = f"--listen-client-urls=http://{plain},https://{source}"
+        with Etcd(self.system.folder / "etcd", urls, *flags, address=plain):
+            dev.wait_for_ready_line()
+            message, certificate = refusal("old.pem"), "old.pem"
+            if "Version: 1" in subprocess.getoutput(f"openssl x509 -in {self.folder}/old.pem -text"):
+                self.assertIn("X.509 version 1", message)
+                subprocess.run(message.split("`")[1], shell=True, cwd=self.folder, check=True, capture_output=True)
+                certificate = "new.crt"
+            self.assertRegex(refusal(certificate), "CA:TRUE.*--from-snapshot")
 
     def start_secure_server(self, *flags):
         self.system.use_tls(self.system.folder / "authority")

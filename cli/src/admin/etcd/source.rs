@@ -77,9 +77,9 @@ impl Arguments {
         let mut tls = ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(pem(authority, "CERTIFICATE")?))
             .domain_name(endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']));
-        if let Some((cert, key)) = self.from_cert.as_ref().zip(self.from_key.as_ref()) {
-            let (certificate, key) = (pem(cert, "CERTIFICATE")?, pem(key, "PRIVATE KEY")?);
-            check_version(cert, &certificate)?;
+        if let Some((cert, key_file)) = self.from_cert.as_ref().zip(self.from_key.as_ref()) {
+            let (certificate, key) = (pem(cert, "CERTIFICATE")?, pem(key_file, "PRIVATE KEY")?);
+            check_version(&certificate, cert, key_file)?;
             tls = tls.identity(Identity::from_pem(certificate, key));
         }
         endpoint.tls_config(tls).map_err(|error| {
@@ -104,15 +104,15 @@ fn pem(path: &Path, label: &str) -> Result<String, Failure> {
 }
 
 /// Refuses a client's certificate of X.509 version 1, which `openssl x509 -req` makes by default before OpenSSL 3.2.
-fn check_version(path: &Path, text: &str) -> Result<(), Failure> {
+fn check_version(text: &str, path: &Path, key: &Path) -> Result<(), Failure> {
     let mut sections = Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok);
     let first = sections.find(|section| section.label == "CERTIFICATE");
     if !first.is_some_and(|pem| pem.parse_x509().is_ok_and(|it| it.version() == X509Version::V1)) {
         return Ok(());
     }
-    let file = user_file::shown(path);
+    let (file, key) = (user_file::shown(path), user_file::shown(key));
     Err(Failure::usage(format!(
-        "{file} is a certificate of X.509 version 1, and an import needs version 3. Sign it again for the same key: `echo extendedKeyUsage=clientAuth | openssl x509 -in {file} -CA ca.crt -CAkey ca.key -CAcreateserial -extfile /dev/stdin -out new.crt`; {SNAPSHOT_ADVICE}"
+        "{file} is a certificate of X.509 version 1, and an import needs version 3. Sign it again for the same key: `openssl x509 -x509toreq -in {file} -signkey {key} -out new.csr && echo extendedKeyUsage=clientAuth | openssl x509 -req -in new.csr -CA ca.crt -CAkey ca.key -CAcreateserial -extfile /dev/stdin -out new.crt`; {SNAPSHOT_ADVICE}"
     )))
 }
 
