@@ -3,9 +3,12 @@
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::TransactionOptions;
 use rangedb_host::{SkewedClock, SystemClock};
+use rangedb_placement::process::recovery::SurvivingState;
+use rangedb_placement::state::{Command, State};
+use rangedb_service::encryption::EncryptionSettings;
 use rangedb_tests::logs::{LogCollector, Threshold};
-use rangedb_tests::{InProcessCluster, wait};
-use rangedb_types::WallClock;
+use rangedb_tests::{InProcessCluster, child, wait};
+use rangedb_types::{ClusterId, Timestamp, WallClock};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +36,45 @@ async fn abandoned_locks_expire_after_the_clock_was_corrected() -> Result<()> {
     let found = client.get("a").await?.context("it was acknowledged")?;
     ensure!(&found.value[..] == b"after", "{found:?}");
     cluster.finish(&[AHEAD]).await
+}
+
+async fn run(line: &str) -> Result<child::Output> {
+    let words: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
+    child::run("rangedb-cli", &words, LIMIT).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_and_rewind_report_a_cluster_whose_time_is_ahead() -> Result<()> {
+    let clock = Arc::new(SkewedClock::new(DAY));
+    let clocks: [Arc<dyn WallClock>; 1] = [clock.clone()];
+    let cluster = InProcessCluster::start_with(&clocks, 1, 1).await?;
+    cluster.client().await?.put("a", "before").await?;
+    clock.set_ahead(Duration::ZERO);
+    let admin = format!("--endpoints {} admin", cluster.endpoints().join(","));
+    let doctor = run(&format!("{admin} doctor")).await?;
+    ensure!(doctor.stdout.contains("the cluster's time is 23 h 59 min ahead"), "{doctor:?}");
+    let rewind = run(&format!("{admin} rewind a --to now --dry-run")).await?;
+    ensure!(rewind.stderr.contains("names too early a moment"), "{rewind:?}");
+    cluster.finish(&[AHEAD]).await
+}
+
+/// A state of thirty days ago is what the command sees if its clock is that far ahead.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_questions_a_clock_that_is_far_ahead_and_does_not_store_it() -> Result<()> {
+    let (folder, mut state) = (tempfile::tempdir()?, State::default());
+    let until = Timestamp::new(SystemClock::new().now_ms() - 30 * DAY.as_secs() * 1_000, 0);
+    state.apply(&Command::InitCluster { cluster_id: ClusterId(7) });
+    state.apply(&Command::ExtendTimestamps { until });
+    let [file, member] = ["state", "member"].map(|name| folder.path().join(name));
+    std::fs::write(&file, state.to_snapshot())?;
+    let (from, to) = (file.display(), member.display());
+    let flags = format!("--placement-from {from} --data-dir {to} --advertise 127.0.0.1:1");
+    let applied = run(&format!("admin recover apply {flags}")).await?;
+    ensure!(applied.code == Some(0), "{applied:?}");
+    ensure!(applied.stderr.contains("720 h after the cluster's last timestamp"), "{applied:?}");
+    let created = SurvivingState::open(&member, EncryptionSettings::default())?;
+    ensure!(created.state.timestamps_until() == until, "{}", created.state.timestamps_until());
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

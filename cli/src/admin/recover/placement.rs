@@ -11,6 +11,9 @@ use rangedb_types::PlacementId;
 use serde::Serialize;
 use std::path::Path;
 
+/// A clock that is further ahead of placement's state is questioned.
+const CLOCK_GAP_SECONDS_MAX: u64 = 3_600;
+
 #[derive(Debug, Serialize)]
 struct SourceJson {
     cluster_id: String,
@@ -34,6 +37,20 @@ fn key_flag(keys: &EncryptionArgs) -> String {
         (None, Some(_)) => " --encryption-key-command COMMAND".to_owned(),
         (None, None) => String::new(),
     }
+}
+
+/// Warns, and returns true, if this machine's clock is far ahead of the state. Only the user can tell that from a long
+/// outage, because the recovered member has no other clock to ask.
+pub fn warn_of_clock(source: &SurvivingState) -> bool {
+    let (last, now) = (source.state.timestamps_until().physical_ms() / 1_000, clock::unix_now());
+    let is_doubtful = last > 0 && now > last + CLOCK_GAP_SECONDS_MAX;
+    if is_doubtful {
+        let (date, hours) = (clock::date(now), (now - last) / 3_600);
+        eprintln!(
+            "rangedb-cli: warning: this machine's clock shows {date}, {hours} h after the cluster's last timestamp; if it is wrong, correct it before you start anything: the cluster's time never goes back"
+        );
+    }
+    is_doubtful
 }
 
 fn failure(error: RecoveryError) -> Failure {
@@ -80,6 +97,7 @@ fn print(
     next_command: String,
     format: OutputFormat,
 ) -> Result<(), Failure> {
+    warn_of_clock(source);
     let (state, (last_term, last_index)) = (&source.state, source.last_entry.unzip());
     let json = SourceJson {
         cluster_id: source.cluster_id.to_string(),
