@@ -156,7 +156,7 @@ describe("failover", { concurrency: true }, () => {
     let streams = 0;
     const cutting = async (url, init) => {
       const response = await fetch(url, init);
-      if (!url.includes("/watch") || streams++ > 0) return response;
+      if (!url.includes("/watch") || !response.ok || streams++ > 0) return response;
       const transform = (chunk, output) => {
         const cut = Buffer.from(chunk).indexOf("second");
         output.enqueue(cut < 0 ? chunk : chunk.subarray(0, cut));
@@ -190,7 +190,7 @@ describe("failover", { concurrency: true }, () => {
     let streams = 0;
     const foreign = async (url, init) => {
       const response = await fetch(url, init);
-      if (streams++ > 0) return response;
+      if (!response.ok || streams++ > 0) return response;
       ok(response.headers.has("Cluster-Id"));
       const reader = response.body.getReader();
       const { value } = await reader.read();

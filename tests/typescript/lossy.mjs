@@ -8,6 +8,8 @@ const reset = () => new TypeError("fetch failed", { cause: { code: "ECONNRESET" 
  */
 export function lossy(decide, beforeLoss = () => {}) {
   return async (url, init) => {
+    // A gateway refuses the first request of a client, to name its cluster.
+    if (init.headers["Rangedb-Expected-Cluster"] === "unknown") return fetch(url, init);
     const lost = decide(`${init.method} ${new URL(url).pathname.replace(/^(\/keys|\/increment)\/.*/, "$1")}`);
     if (lost === "request") throw reset();
     const response = await fetch(url, init);
