@@ -19,7 +19,7 @@ use tokio::time::Instant;
 /// Nodes and gateways call once a second, and count for this time.
 const CALLER_KEPT: Duration = Duration::from_secs(2);
 /// A leader calls its followers several times a second, and they probe it once a second.
-const MEMBER_KEPT: Duration = Duration::from_secs(5);
+pub(super) const MEMBER_KEPT: Duration = Duration::from_secs(5);
 /// Further callers are not counted.
 const CALLERS_MAX: usize = 20_000;
 /// Longer lists and texts of a report are ignored.
@@ -67,10 +67,10 @@ impl Callers {
         }
     }
 
-    /// The other members that can call this one.
-    pub(super) fn members(&self) -> BTreeSet<PlacementId> {
+    /// The other members that have called this one within a time of at most [`MEMBER_KEPT`].
+    pub(super) fn members(&self, within: Duration) -> BTreeSet<PlacementId> {
         let members = self.members.lock();
-        members.iter().filter(|(_, at)| at.elapsed() < MEMBER_KEPT).map(|(id, _)| *id).collect()
+        members.iter().filter(|(_, at)| at.elapsed() < within).map(|(id, _)| *id).collect()
     }
 }
 
@@ -106,7 +106,8 @@ impl Core {
         (answer.can_be_elected && self.is_member(id, &answer)).then_some((id, answer.callers?))
     }
 
-    /// True if this member is not stalled, and its calls reach a majority of the voters. Returns as soon as they have.
+    /// True if the calls of this member reach a majority of the voters, and its disk would not cost it the leadership
+    /// again.
     pub(super) async fn can_be_elected(&self) -> bool {
         let voters: Vec<_> = {
             let metrics = self.raft.server_metrics();
@@ -121,7 +122,7 @@ impl Core {
             let Some(answers) = probes.next().await else { return false };
             reached += answers.len();
         }
-        !self.network.watchdog.is_stalled()
+        !self.network.watchdog.is_stalled() && !self.has_slowest_disk()
     }
 }
 
@@ -138,7 +139,7 @@ impl Consensus {
 
     /// The other members that can call this one.
     pub(crate) fn calling_members(&self) -> BTreeSet<PlacementId> {
-        self.core.network.callers.members()
+        self.core.network.callers.members(MEMBER_KEPT)
     }
 
     /// Those of the members that would serve more nodes and gateways as the leader than this one; of them, the best.

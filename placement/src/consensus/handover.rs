@@ -3,7 +3,8 @@
 //! A follower refuses its vote while its leader's lease lasts, but neither the leader nor a candidate does, and of two
 //! candidates in one term the one with the higher id gets the vote of the other. So the leader asks followers to
 //! campaign, in the order of their ids, until they are a majority with it. The last one wins at once. If the wanted
-//! successors are too few for that, other followers campaign first, and the successors in a higher term.
+//! successors are too few for that, other followers campaign first, and the successors in a higher term. A leader that
+//! the successors cannot call gives no vote, so then one more follower campaigns.
 //!
 //! These are ordinary elections, so safety does not depend on this module. If it fails, `pre_vote` follows.
 
@@ -18,6 +19,8 @@ use tokio::time::timeout;
 
 /// The limit for followers to receive the whole log, for each call, and for each election.
 const STEP_TIMEOUT: Duration = Duration::from_millis(300);
+/// A follower probes its leader once a second, so one that has not called within this time probably cannot.
+const CALLED_WITHIN: Duration = Duration::from_secs(2);
 
 impl Consensus {
     /// If this member leads, has one of the `successors` elected. Returns when another member leads, or in bounded time.
@@ -51,13 +54,17 @@ async fn hand_over(core: &Core, successors: &[PlacementId], others: &[PlacementI
                 |id: &PlacementId| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index);
             ids.iter().copied().filter(|id| matched(id) == metrics.last_log_index).collect()
         };
-    let enough = metrics.wait_for(|metrics| {
+    let has_enough = |metrics: &openraft::RaftMetrics<_, _>, count: usize| {
         let ready = complete(metrics, successors).len();
-        ready > 0 && ready + complete(metrics, others).len() >= needed
-    });
-    if !timeout(STEP_TIMEOUT, enough).await.is_ok_and(|found| found.is_ok()) {
-        return;
-    }
+        ready > 0 && ready + complete(metrics, others).len() >= count
+    };
+    let calling = core.network.callers.members(CALLED_WITHIN);
+    let wanted = needed + usize::from(!successors.iter().any(|id| calling.contains(id)));
+    // After the timeout, the smaller number may still do.
+    let _waited =
+        timeout(STEP_TIMEOUT, metrics.wait_for(|it| has_enough(it, wanted))).await.is_ok();
+    let possible = (needed..=wanted).rfind(|count| has_enough(&metrics.borrow(), *count));
+    let Some(needed) = possible else { return };
     let (vote, successors, mut others) = {
         let metrics = metrics.borrow();
         (metrics.vote, complete(&metrics, successors), complete(&metrics, others))

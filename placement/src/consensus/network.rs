@@ -1,6 +1,6 @@
 //! Sends messages to other members: openraft's messages over the `Consensus` service, and probes.
 
-use super::callers::Callers;
+use super::callers::{Callers, MEMBER_KEPT};
 use super::contacts::Contacts;
 use super::identity::Identity;
 use super::types::{LogId, Member, RaftError, TypeConfig};
@@ -101,7 +101,7 @@ impl Network {
 
     /// True if another member has reached this one in the last seconds. Its own calls prove nothing about its address.
     pub(super) fn is_reached(&self) -> bool {
-        !self.callers.members().is_empty()
+        !self.callers.members(MEMBER_KEPT).is_empty()
     }
 
     pub(super) fn record_probe(&self, metadata: &MetadataMap, probe: &wire::ProbeRequest) {
