@@ -75,12 +75,16 @@ impl Node<'_> {
     }
 
     pub(crate) fn may_lead(&self) -> bool {
+        self.is_fit_to_lead() && !self.is_unreached
+    }
+
+    /// True if the node itself is in order, whether or not all gateways can call it.
+    pub(crate) fn is_fit_to_lead(&self) -> bool {
         self.is_up()
             && !self.view.draining
             && !self.view.catching_up
             && !self.is_slow
             && !self.is_full
-            && !self.is_unreached
     }
 
     /// True if the node may receive new replicas.

@@ -5,7 +5,7 @@ use crate::cluster::Node;
 use crate::membership::Membership;
 use crate::plan_builder::PlanBuilder;
 use crate::replica_checker::add_learner_on_best_node;
-use crate::target::{best_leader, repair_candidates};
+use crate::target::{best_successor, repair_candidates};
 use rangedb_types::{NodeId, Replica};
 use std::collections::BTreeMap;
 
@@ -57,7 +57,7 @@ pub(crate) fn move_leaders_off_bad_disks(plan: &mut PlanBuilder<'_>) {
         if *moved >= transfers_max(bad.leaders) {
             continue;
         }
-        if let Some(to) = best_leader(&plan.cluster, range, &[]) {
+        if let Some(to) = best_successor(&plan.cluster, range, &[]) {
             let why = if is_full {
                 format!("the disk of node {node_id} is full")
             } else {
@@ -74,7 +74,7 @@ fn move_leader_away(plan: &mut PlanBuilder<'_>, index: usize) -> bool {
     let Some(leader) = range.leader.filter(|node_id| plan.cluster.is_draining(*node_id)) else {
         return false;
     };
-    let Some(to) = best_leader(&plan.cluster, range, &[]) else { return false };
+    let Some(to) = best_successor(&plan.cluster, range, &[]) else { return false };
     plan.transfer_leader(index, to, format!("node {leader} is draining, and is the leader"));
     true
 }

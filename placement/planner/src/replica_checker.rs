@@ -8,7 +8,7 @@ use crate::explanation::{count_of, nodes_are_up};
 use crate::membership::Membership;
 use crate::plan_builder::PlanBuilder;
 use crate::steps::{VoterChange, VotersWait, can_promote};
-use crate::target::{best_leader, best_node, repair_candidates};
+use crate::target::{best_node, best_successor, repair_candidates};
 use crate::under_replication::describe_unavailable_nodes;
 use crate::{RangeView, Step};
 use rangedb_types::{Replica, ReplicaRole};
@@ -157,7 +157,7 @@ impl ReplicaChecker<'_, '_> {
     ) -> bool {
         let Some(leader) = self.range.leader else { return false };
         let (cluster, range_id) = (&self.plan.cluster, self.range.descriptor.range_id);
-        let successor = best_leader(cluster, self.range, &change.demote);
+        let successor = best_successor(cluster, self.range, &change.demote);
         let keeps_leader = self.range.leader_cooldown && !cluster.is_draining(leader);
         if matches!(change.demote[..], [only] if only.node_id == leader)
             && successor.is_none()

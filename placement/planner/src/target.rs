@@ -84,14 +84,25 @@ pub(crate) fn best_leader(
     range: &RangeView,
     excluded: &[Replica],
 ) -> Option<Replica> {
+    best_successor(cluster, range, excluded).filter(|voter| cluster.could_lead(range, voter))
+}
+
+/// As [`best_leader`], for a leader that must go. If there is no other voter, it is one that some gateways cannot call.
+pub(crate) fn best_successor(
+    cluster: &Cluster<'_>,
+    range: &RangeView,
+    excluded: &[Replica],
+) -> Option<Replica> {
     range
         .descriptor
         .with_role(ReplicaRole::Voter)
         .filter(|voter| Some(voter.node_id) != range.leader && !excluded.contains(voter))
-        .filter(|voter| cluster.could_lead(range, voter))
+        .filter(|voter| cluster.is_healthy(range, voter))
+        .filter(|voter| cluster.get(voter.node_id).is_some_and(Node::is_fit_to_lead))
         .min_by_key(|voter| {
             let node = cluster.get(voter.node_id).expect("only a known node could lead");
             let place = (
+                node.is_unreached,
                 cluster.is_too_cold(range, node),
                 !node.view.preferred,
                 cluster.is_misplaced(range, node),

@@ -102,6 +102,28 @@ fn a_node_with_a_much_slower_disk_leads_no_range() {
 }
 
 #[test]
+fn leaders_move_to_the_nodes_that_most_gateways_can_call() {
+    let unreached = |id, gateways| NodeView {
+        unreached_by_gateways: gateways,
+        is_unreached_for_long: true,
+        ..node(id)
+    };
+    let voters = || range(&[(1, Voter), (2, Voter), (3, Voter)], &[1, 2, 3]);
+    let target = |nodes, range| match step(nodes, range, 3) {
+        Some(Step::TransferLeader { to }) => Some(to.node_id.get()),
+        _ => None,
+    };
+    let pinned = RangeView { leader_pinned: true, leader_cooldown: true, ..voters() };
+    assert_eq!(target(vec![unreached(1, 1), unreached(2, 1), node(3)], pinned), Some(3));
+    assert_eq!(target((1..=3).map(|id| unreached(id, 1)).collect(), voters()), None);
+    let recent = NodeView { is_unreached_for_long: false, ..unreached(1, 1) };
+    assert_eq!(target(vec![recent, node(2), node(3)], voters()), None);
+    let full = NodeView { disk: DiskState::Full, ..node(1) };
+    let nodes = vec![full, unreached(2, 1), NodeView { catching_up: true, ..node(3) }, node(4)];
+    assert_eq!(target(nodes, voters()), Some(2), "the range has no better voter");
+}
+
+#[test]
 fn a_node_whose_disk_is_full_leads_nothing_and_gets_nothing() {
     let disk = |id, disk| NodeView { disk, ..node(id) };
     let three = || range(&[(1, Voter), (2, Voter), (3, Voter)], &[1, 2, 3]);

@@ -5,7 +5,7 @@ use super::core::Core;
 use super::handle::Consensus;
 use super::store::Store;
 use rangedb_types::PlacementId;
-use rangedb_types::slow_disk::{time_of_fastest, tolerated_stall};
+use rangedb_types::slow_disk::{SLOW_SYNC, time_of_fastest, tolerated_stall};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,12 +44,22 @@ impl Core {
         let (voters, others) = self.times_of_voters();
         tolerated_stall(others, voters / 2 + 1)
     }
+
+    /// True if the usual write of this member is clearly slower than those of a majority without it.
+    pub(super) fn has_slowest_disk(&self) -> bool {
+        self.network.write_times.own().usual >= self.tolerated_stall().max(SLOW_SYNC)
+    }
 }
 
 impl Consensus {
     /// How long a sync takes on the disks that a command waits for.
     pub fn sync_time(&self) -> Duration {
         self.core.sync_time()
+    }
+
+    /// The time that slow disks add to a command.
+    pub(crate) fn disk_delay(&self) -> Duration {
+        self.core.disk_delay()
     }
 
     /// The usual time of a synced write on this member, and on the others that have answered it recently.

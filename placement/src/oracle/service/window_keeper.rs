@@ -16,6 +16,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const EXTENSION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a handover waits for the end of the window. Without it the successor waits, as after a crash.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
+/// An extension that takes longer than this and its syncs has met an outage. The next one will not, and a long window
+/// would make a successor wait.
+const ROUND_TRIPS_MAX: Duration = Duration::from_millis(500);
 
 /// Keeps the oracle from allocating until it is dropped.
 struct Handover<'a>(&'a TimestampService);
@@ -76,10 +79,11 @@ impl TimestampService {
             if let Some((term, command)) = self.due_command() {
                 let began = Instant::now();
                 let until = self.commit_extension(term, command).await;
+                let took_max = self.consensus.disk_delay() + ROUND_TRIPS_MAX;
                 let mut current = self.current.lock();
                 match (until, &mut current.oracle) {
                     (Some(until), Some((known, oracle))) if *known == term => {
-                        oracle.window_committed(until, began.elapsed());
+                        oracle.window_committed(until, began.elapsed().min(took_max));
                     }
                     // The requests that still wait confirm leadership, and ask again.
                     _ => current.kept_until = None,
