@@ -37,7 +37,10 @@ pub const IDENTITY_FILE: &str = "RANGEDB";
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
+    /// Never locked while the disk is written, because tasks read it.
     identity: Mutex<Identity>,
+    /// Held while the identity is changed.
+    changing: std::sync::Mutex<()>,
     levels: FeatureGate,
     /// Holds the lock. The operating system releases it when the process ends, in whatever way.
     lock: Arc<File>,
@@ -104,7 +107,8 @@ impl DataDir {
             crate::recent_log::persist_in(&path, None);
         }
         let levels = FeatureGate::new(supported, identity.levels);
-        Ok(Self { path, identity: Mutex::new(identity), levels, lock: Arc::new(lock), keys: None })
+        let (identity, changing) = (Mutex::new(identity), std::sync::Mutex::default());
+        Ok(Self { path, identity, changing, levels, lock: Arc::new(lock), keys: None })
     }
 
     /// Unwraps the data keys of an encrypted folder, or makes those of a new one. An encrypted folder cannot be used
@@ -249,12 +253,14 @@ impl DataDir {
         &self,
         edit: impl FnOnce(&mut Identity) -> Result<(), DataDirError>,
     ) -> Result<(), DataDirError> {
-        let mut current = self.identity.lock();
+        let _one_at_a_time =
+            self.changing.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let current = self.identity.lock().clone();
         let mut next = current.clone();
         edit(&mut next)?;
-        if next != *current {
+        if next != current {
             identity::write(&self.path, &next)?;
-            *current = next;
+            *self.identity.lock() = next;
         }
         Ok(())
     }
