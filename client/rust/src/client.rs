@@ -372,6 +372,8 @@ impl Client {
         attempts: &mut Attempts,
         attempt_error: AttemptError,
     ) -> Result<(), Error> {
+        let replacements = || self.shared.endpoints.replacements();
+        let before = replacements();
         let attempt_error = match attempt_error {
             AttemptError::NotApplied(Error::NoGateway { message, refused }) => {
                 match self.shared.endpoints.connect_error(gateway, refused, &message) {
@@ -395,7 +397,7 @@ impl Client {
                         let settling =
                             self.shared.endpoints.settle_cluster(gateway, found, left / 2);
                         match Box::pin(settling).await {
-                            Ok(()) => return Ok(()),
+                            Ok(()) => return attempts.check_cluster(before, replacements()),
                             Err(error) => AttemptError::Final(error),
                         }
                     }
@@ -407,7 +409,8 @@ impl Client {
         if !matches!(attempt_error, AttemptError::Final(_)) {
             self.shared.endpoints.switch_from(gateway);
         }
-        attempts.failed(attempt_error, &self.shared.retry_budget).await
+        attempts.failed(attempt_error, &self.shared.retry_budget).await?;
+        attempts.check_cluster(before, replacements())
     }
 
     /// Creates the id for all attempts of a new write.

@@ -11,7 +11,10 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use rangedb_proto::error::status_with_detail;
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::key_value_client::KeyValueClient;
-use rangedb_proto::v1::{BatchGetRequest, ErrorDetail, InvalidRequest, RetryAdvice};
+use rangedb_proto::v1::{
+    BatchGetRequest, ErrorDetail, InvalidRequest, PlacementUnavailable, RetryAdvice,
+};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::AsciiMetadataValue;
@@ -56,6 +59,7 @@ impl Endpoints {
         if let Some(MetCluster::Used(former)) = &*met
             && *former != found
         {
+            self.replacements.fetch_add(1, Ordering::AcqRel);
             let former = text(former);
             tracing::warn!(
                 address,
@@ -91,6 +95,13 @@ pub fn endpoints_refusal(error: &Error) -> Status {
     let kind = Kind::InvalidRequest(InvalidRequest { field: "endpoints".to_owned() });
     let detail = ErrorDetail { retry: RetryAdvice::Never.into(), kind: Some(kind) };
     status_with_detail(Code::InvalidArgument, &error.to_string(), &detail)
+}
+
+/// The status of operations that were refused only because the client did not expect their gateway's cluster yet.
+pub fn repeatable_refusal() -> Status {
+    let kind = Kind::PlacementUnavailable(PlacementUnavailable {});
+    let detail = ErrorDetail { retry: RetryAdvice::Safe.into(), kind: Some(kind) };
+    status_with_detail(Code::Unavailable, "the gateway has only just named its cluster", &detail)
 }
 
 /// A read of no keys for no cluster, which a gateway refuses before it asks for credentials.

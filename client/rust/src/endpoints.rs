@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use rangedb_grpc as grpc;
 use rangedb_types::Random;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tonic::metadata::AsciiMetadataValue;
 
 /// A gateway. The channel connects on first use and reconnects after failures.
@@ -59,6 +59,8 @@ pub struct Endpoints {
     unchecked: Vec<AuthenticatedChannel>,
     current: Mutex<usize>,
     pub expected_cluster: Arc<ExpectedCluster>,
+    /// How often the client has followed to another cluster.
+    pub replacements: AtomicU64,
     /// Locked while the gateways are asked for their clusters.
     pub met_cluster: tokio::sync::Mutex<Option<MetCluster>>,
 }
@@ -97,7 +99,8 @@ impl Endpoints {
         let any = random.below(gateways.len() as u64);
         let first = if prefer_first { 0 } else { usize::try_from(any).unwrap_or_default() };
         let (current, met_cluster) = (Mutex::new(first), tokio::sync::Mutex::default());
-        Ok(Self { gateways, unchecked, current, expected_cluster, met_cluster })
+        let replacements = AtomicU64::new(0);
+        Ok(Self { gateways, unchecked, current, expected_cluster, replacements, met_cluster })
     }
 
     pub const fn len(&self) -> usize {
@@ -112,6 +115,10 @@ impl Endpoints {
     pub fn current_unchecked(&self) -> Gateway {
         let gateway = self.current();
         Gateway { channel: self.unchecked[gateway.index].clone(), ..gateway }
+    }
+
+    pub fn replacements(&self) -> u64 {
+        self.replacements.load(Ordering::Acquire)
     }
 
     /// Every gateway once, beginning with the one in use.

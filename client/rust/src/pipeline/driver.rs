@@ -2,7 +2,7 @@
 
 use super::state::State;
 use crate::client::{Shared, key_value};
-use crate::cluster::endpoints_refusal;
+use crate::cluster::{endpoints_refusal, repeatable_refusal};
 use crate::endpoints::Gateway;
 use crate::error::refusing_cluster;
 use rangedb_host::Backoff;
@@ -21,9 +21,9 @@ pub async fn run(state: Arc<State>, shared: Arc<Shared>) {
     let mut backoff = Backoff::new(RECONNECT_FIRST, RECONNECT_LONGEST);
     while !state.is_closed() || state.is_busy() {
         let gateway = shared.endpoints.current();
-        let began = Instant::now();
+        let (began, mut is_settled) = (Instant::now(), false);
         let ended = tokio::select! {
-            ended = serve(&state, &shared, &gateway) => ended,
+            ended = serve(&state, &shared, &gateway, &mut is_settled) => ended,
             never = sweep(&state) => never,
         };
         state.stream_broke();
@@ -34,7 +34,9 @@ pub async fn run(state: Arc<State>, shared: Arc<Shared>) {
         if let Err(status) = ended {
             tracing::debug!(gateway = gateway.address, %status, "the pipeline's stream broke");
         }
-        shared.endpoints.switch_from(&gateway);
+        if !is_settled {
+            shared.endpoints.switch_from(&gateway);
+        }
         if began.elapsed() > RECONNECT_LONGEST * 2 {
             backoff.reset();
         }
@@ -46,8 +48,13 @@ pub async fn run(state: Arc<State>, shared: Arc<Shared>) {
     }
 }
 
-/// Runs one stream until it ends.
-async fn serve(state: &Arc<State>, shared: &Shared, gateway: &Gateway) -> Result<(), Status> {
+/// Runs one stream until it ends. Sets `is_settled` if the gateway has only named its cluster, and accepts the next one.
+async fn serve(
+    state: &Arc<State>,
+    shared: &Shared,
+    gateway: &Gateway,
+    is_settled: &mut bool,
+) -> Result<(), Status> {
     let mut rpc = key_value(gateway);
     let opened = timeout(OPEN_TIMEOUT, rpc.pipeline(state.open())).await;
     let opened = opened.map_err(|_| Status::unavailable("the gateway did not open the stream"))?;
@@ -57,10 +64,16 @@ async fn serve(state: &Arc<State>, shared: &Shared, gateway: &Gateway) -> Result
         // Another attempt would fail, too.
         state.refuse(status);
     }
-    if let Some(found) = opened.as_ref().err().and_then(refusing_cluster)
-        && let Err(error) = shared.endpoints.settle_cluster(gateway, found, OPEN_TIMEOUT).await
-    {
-        state.refuse(&endpoints_refusal(&error));
+    if let Some(found) = opened.as_ref().err().and_then(refusing_cluster) {
+        let settled = shared.endpoints.settle_cluster(gateway, found, OPEN_TIMEOUT).await;
+        // The gateway has read no operation, so their callers repeat them as new ones.
+        state.refuse(&match settled {
+            Ok(()) => {
+                *is_settled = true;
+                repeatable_refusal()
+            }
+            Err(error) => endpoints_refusal(&error),
+        });
     }
     let mut responses = opened?.into_inner();
     while let Some(message) = responses.message().await? {

@@ -228,7 +228,10 @@ impl Pipeline {
                 Finished::TimedOut => AttemptError::MaybeApplied("no response in time".to_owned()),
                 Finished::Refused(status) => classify_status(status),
             };
+            let shared = self.handle.client.shared();
+            let before = shared.endpoints.replacements();
             Box::pin(attempts.failed(attempt_error, retry_budget)).await?;
+            attempts.check_cluster(before, shared.endpoints.replacements())?;
         }
     }
 }
