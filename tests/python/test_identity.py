@@ -69,7 +69,8 @@ def test_a_login_is_renewed_for_calls_and_watches(secure, auth):
             with mock.patch.object(gateway := client._gateways._create_gateways()[0], "auth", wraps=gateway.auth) as spy:
                 return max(await asyncio.gather(*(client.increment("n") for _ in range(20)))), spy.Login.call_count
 
-    assert asyncio.run(count()) == (20, 1)
+    # The gateway refuses the first call of a client, to name its cluster.
+    assert asyncio.run(count()) == (20, 2)
     with Client(secure.address, login=("ann", "correct horse"), **options) as ann, ann.watch(key="n") as changes:
         auth.RevokeTokens(auth_pb2.RevokeTokensRequest(username="ann"))
         assert ann.increment("n") == 21 and next(changes).value == b"21"
@@ -87,7 +88,8 @@ def test_concurrent_calls_share_a_refused_login(secure):
                 errors = await asyncio.gather(*(db.get("n") for _ in range(20)), return_exceptions=True)
                 return set(map(type, errors)), spy.Login.call_count
 
-    assert asyncio.run(main()) == ({NotAuthenticated}, 1)
+    # The gateway refuses the first call of a client, to name its cluster.
+    assert asyncio.run(main()) == ({NotAuthenticated}, 2)
 
 
 def test_the_channel_and_the_pipeline_have_the_renewed_login(secure, auth):

@@ -11,6 +11,8 @@ from rangedb import AsyncClient, ConditionFailed, NotANumber, PermissionDenied, 
 def test_concurrent_calls_share_a_stream_and_fail_separately(database, client, prefix):
     async def main():
         async with AsyncClient(database.address, pipeline=True, timeout=60) as db:
+            # The first call is repeated after the gateway has named its cluster.
+            await db.get(prefix)
             stub = db._gateways._create_gateways()[0].key_value
             with mock.patch.object(stub, "Pipeline", wraps=stub.Pipeline) as spy:
                 cancelled, *reads = [asyncio.create_task(db.get(key)) for key in [prefix, *values]]
