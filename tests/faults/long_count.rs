@@ -4,7 +4,7 @@ use crate::recover::{LIMIT, succeed};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use rangedb_tests::logs::UNDER_FAULTS;
-use rangedb_tests::{ProcessCluster, Topology, admin, child};
+use rangedb_tests::{ProcessCluster, Topology, admin, child, wait};
 use std::time::Duration;
 
 /// A gateway counts four ranges at a time, so with this delay they take longer than the default timeout of ten seconds.
@@ -31,6 +31,12 @@ async fn a_count_outlasts_the_default_timeout_and_names_a_given_deadline() -> Re
     let (whole, limited) = tokio::try_join!(count(""), count("--timeout 5s"))?;
     ensure!(whole.stdout == format!("{RANGES}\n"), "{whole:?}");
     ensure!(limited.code == Some(3) && limited.stderr.contains("deadline passed"), "{limited:?}");
-    ensure!(limited.stderr.contains("the count had reached"), "{limited:?}");
+    // On a busy machine the client's own timer may come before the gateway's answer.
+    wait::until("the gateway says how far the count has got", LIMIT, async || {
+        let limited = count("--timeout 2s").await?;
+        ensure!(limited.stderr.contains("the count had reached"), "{limited:?}");
+        Ok(())
+    })
+    .await?;
     cluster.finish(UNDER_FAULTS).await
 }

@@ -292,7 +292,9 @@ pub(crate) async fn first_message<T>(
     };
     match tokio::time::timeout(time, first).await {
         Ok(opened) => opened.map_err(classify_status),
-        Err(_) => Err(AttemptError::MaybeApplied("no first response in time".to_owned())),
+        Err(_) => {
+            Err(AttemptError::MaybeApplied("the deadline passed before a response".to_owned()))
+        }
     }
 }
 

@@ -94,6 +94,9 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
         return output::print(options.output, &json, |_| text.to_owned());
     }
     let mut lines = json.consequences();
+    if source.newest_generation > source.state.generation().number {
+        lines.push("THIS STATE IS OLDER THAN THE LAST RECOVERY, whose rewind may be unfinished, so transactions may stay applied in part: afterwards, run `admin rewind '' --to MOMENT` with a moment before the first loss".to_owned());
+    }
     let is_clock_doubtful = warn_of_clock(&source);
     // Unlike other commands, also in a script: this one is often run through `sudo` or `ssh`, which look like one.
     if !yes {

@@ -15,13 +15,18 @@ use rangedb_service::server::GrpcPort;
 use rangedb_types::ClusterId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::service::Routes;
 
 const EXCHANGE_PATH: &str = "/rangedb.internal.v1.Incarnations/Exchange";
+/// In every call of a node or gateway that belongs to a cluster.
+const CLUSTER_METADATA: &str = "rangedb-cluster";
 const CALLERS_MAX: usize = 256;
+/// How much longer a presentation is awaited after other calls for a cluster. Unlike those, it waits for its sender's disk.
+const EXTENSION_MAX: Duration = Duration::from_secs(8);
 
 /// The cluster of each process that has called, by its address.
 pub type Callers = BTreeMap<String, ClusterId>;
@@ -34,31 +39,44 @@ pub async fn listen_for_callers(
     security: &Security,
     time: Duration,
 ) -> Callers {
-    let recorder = Arc::new(Recorder::default());
+    let address = address.rsplit("://").next().unwrap_or_default().to_owned();
+    let recorder = Arc::new(Recorder { address, ..Recorder::default() });
     let service = IncarnationsServer::from_arc(Arc::clone(&recorder))
         .max_decoding_message_size(crate::service::REQUEST_BYTES_MAX);
-    let filter = from_fn_with_state(Arc::<str>::from(address), admit_presentations);
+    let filter = from_fn_with_state(Arc::clone(&recorder), admit_presentations);
     let routes = Routes::new(service).into_axum_router().layer(filter).into();
     let stop = CancellationToken::new();
     // The node of a shared port gets all calls while there is no member.
     let mut serving = port.serve(ProcessKind::StorageNode, routes, security.clone(), stop.clone());
-    if tokio::time::timeout(time, &mut serving).await.is_err() {
+    let listening = async {
+        tokio::time::sleep(time).await;
+        if recorder.is_expected.load(Ordering::Relaxed) {
+            let _late = tokio::time::timeout(EXTENSION_MAX, recorder.presented.cancelled()).await;
+        }
+    };
+    let is_serving = tokio::select! {
+        () = &mut serving => false,
+        () = listening => true,
+    };
+    if is_serving {
         stop.cancel();
         // One more poll frees the port. Open connections end by themselves.
         let _open = futures::FutureExt::now_or_never(serving);
     }
-    std::mem::take(&mut *recorder.0.lock())
+    std::mem::take(&mut *recorder.callers.lock())
 }
 
 async fn admit_presentations(
-    State(address): State<Arc<str>>,
+    State(recorder): State<Arc<Recorder>>,
     request: Request,
     next: Next,
 ) -> Response {
-    let own = address.rsplit("://").next().unwrap_or_default();
-    let is_for_own = request.uri().authority().is_some_and(|called| called.as_str() == own);
+    let is_for_own = request.uri().authority().is_some_and(|it| it.as_str() == recorder.address);
     if is_for_own && request.uri().path() == EXCHANGE_PATH {
         return next.run(request).await;
+    }
+    if is_for_own && request.headers().contains_key(CLUSTER_METADATA) {
+        recorder.is_expected.store(true, Ordering::Relaxed);
     }
     no_server().into_http::<Body>()
 }
@@ -68,7 +86,14 @@ fn no_server() -> Status {
 }
 
 #[derive(Default)]
-struct Recorder(Mutex<Callers>);
+struct Recorder {
+    address: String,
+    callers: Mutex<Callers>,
+    /// Cancelled by the first of `callers`.
+    presented: CancellationToken,
+    /// Another call has named a cluster. It may be that of a gateway, which holds no data and does not count.
+    is_expected: AtomicBool,
+}
 
 #[tonic::async_trait]
 impl Incarnations for Recorder {
@@ -77,12 +102,13 @@ impl Incarnations for Recorder {
         request: tonic::Request<wire::ExchangeRequest>,
     ) -> Result<tonic::Response<wire::ExchangeResponse>, Status> {
         let caller = request.into_inner().caller.unwrap_or_default();
-        let mut callers = self.0.lock();
+        let mut callers = self.callers.lock();
         // A process that waits for its first cluster names none.
         if let Ok(cluster_id) = caller.cluster_id.parse()
             && callers.len() < CALLERS_MAX
         {
             callers.insert(caller.address, cluster_id);
+            self.presented.cancel();
         }
         Err(no_server())
     }
