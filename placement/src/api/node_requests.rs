@@ -146,9 +146,9 @@ pub(super) fn remove(leader: &LeaderState, node_id: NodeId) -> Result<CheckedSta
             return Ok(CheckedState { state: Some(NodeState::Removed), plan });
         }
         let replicas = view.stats(node_id).replicas;
-        // A drained node has reported that it is empty. It may be stopped before it is removed.
-        let has_reported = node.state == NodeState::Drained || view.has_full_report(node_id);
-        if replicas > 0 || !has_reported {
+        // A drained node has reported that it is empty, or cannot delete its replicas.
+        let is_empty = replicas == 0 && view.has_full_report(node_id);
+        if node.state != NodeState::Drained && !is_empty {
             return refuse(format!(
                 "node {node_id} has not reported that it is empty ({replicas} replicas are left); wait until it is drained, or stop it"
             ));
