@@ -31,10 +31,13 @@ BEGIN_AGAIN = "/rangedb.v1.Transactions/BeginAgain"
 class LossyGateway(grpc.GenericRpcHandler):
     """`requests_lost` and `responses_lost` are the numbers of messages to drop from now on, by method.
 
-    `requests` has all requests received, serialized.
+    `requests` has all requests received, serialized. `after_loss` is called for each dropped message. Only with
+    `passes_metadata` the gateway learns which cluster a call expects.
     """
 
-    def __init__(self, address):
+    def __init__(self, address, passes_metadata=False):
+        self.after_loss = lambda: None
+        self._passes_metadata = passes_metadata
         self.requests_lost, self.responses_lost = {}, {}
         self.requests = []
         self._channel = grpc.insecure_channel(address)
@@ -49,6 +52,11 @@ class LossyGateway(grpc.GenericRpcHandler):
     def __exit__(self, *_):
         self._server.stop(None).wait()
         self._channel.close()
+
+    def lead_to(self, address):
+        """Forwards further calls to another gateway."""
+        former, self._channel = self._channel, grpc.insecure_channel(address)
+        former.close()
 
     def requests_of(self, method, kind):
         """The requests of a method, in the order of arrival."""
@@ -72,8 +80,10 @@ class LossyGateway(grpc.GenericRpcHandler):
         if method == BEGIN_AGAIN:
             context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
         self._drop(self.requests_lost, name, context)
+        metadata = [it for it in context.invocation_metadata() if self._passes_metadata and it.key != "user-agent"]
         try:
-            response = kind(method)(iter(request) if isinstance(request, list) else request, timeout=10)
+            sent = iter(request) if isinstance(request, list) else request
+            response = kind(method)(sent, timeout=10, metadata=metadata)
         except grpc.RpcError as error:
             context.set_trailing_metadata(error.trailing_metadata())
             context.abort(error.code(), error.details())
@@ -83,5 +93,6 @@ class LossyGateway(grpc.GenericRpcHandler):
     def _drop(self, lost, name, context):
         if lost.get(name, 0) > 0:
             lost[name] -= 1
+            self.after_loss()
             # The error of a broken connection.
             context.abort(grpc.StatusCode.UNAVAILABLE, "Socket closed")

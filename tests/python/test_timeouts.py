@@ -7,8 +7,10 @@ import os
 import signal
 import threading
 import time
+from collections import deque
 from concurrent.futures import Future
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from launcher import Launcher, free_address, wait_until
@@ -173,6 +175,22 @@ def test_a_transaction_keeps_its_timeout_if_the_server_freezes_during_it(gateway
     check_times(times)
 
 
+def test_the_default_timeout_of_a_transaction_does_not_shorten_its_steps(gateways, prefix):
+    real, skipped = time.monotonic, []
+
+    def run(txn):
+        # The function takes 35 s, and its commit more than the shortest step.
+        skipped.append(35)
+        txn.put(prefix, "1")
+        freeze(gateways[0])
+        threading.Timer(2, gateways[0].signal, [signal.SIGCONT]).start()
+
+    clock = mock.Mock(monotonic=lambda: real() + sum(skipped))
+    with Client(gateways[0].address, timeout=2 * LIMIT) as db, mock.patch("rangedb._limit.time", clock):
+        db.transact(run)
+        assert len(skipped) == 1 and db.get(prefix) == b"1"
+
+
 def test_a_program_may_start_before_its_database(tmp_path):
     launcher, address = Launcher(tmp_path), free_address()
     with launcher.killed_on_failure(), Client(address, timeout=2 * LIMIT) as db:
@@ -213,6 +231,37 @@ def test_a_watch_goes_on_after_a_signal_and_after_a_timeout(client, prefix):
         assert [changes.poll(LIMIT).version, next(changes).version] == versions
     with pytest.raises(RangeDBError, match="closed"):
         changes.poll(LIMIT)
+
+
+def test_the_version_of_a_watch_stays_behind_changes_that_arrive_after_a_timeout(client, prefix):
+    halfway, go_on = threading.Event(), threading.Event()
+
+    class Interleaved(deque):
+        """Stops the receiving thread after the first change, and lets it finish when the reader sees no other."""
+
+        def append(self, change):
+            super().append(change)
+            halfway.set()
+            go_on.wait(LIMIT)
+
+        def __len__(self):
+            length = super().__len__()
+            if length == 0 and halfway.is_set():
+                go_on.set()
+                wait_until("the whole response", lambda: changes._watch._request.after_version >= version, LIMIT)
+            return length
+
+    with client.watch(prefix) as changes:
+        changes._watch._ready = Interleaved()
+        assert changes.poll(0) is None
+        version = client.batch({prefix + "a": "1", prefix + "b": "2"})
+        # A response without changes ends the thread, and the next poll starts another one.
+        early = []
+        wait_until("the first change", lambda: early.append(changes.poll(0)) or halfway.is_set(), LIMIT)
+        first = early[-1] or changes.poll(0.01)
+        go_on.set()
+        assert (first or changes.poll(LIMIT)).version == version > changes.version
+        assert changes.poll(LIMIT).version == version <= changes.version
 
 
 def test_a_range_does_not_end_early_after_a_signal(gateways, prefix):

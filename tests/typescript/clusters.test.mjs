@@ -2,8 +2,9 @@
 
 import { equal, ok, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
-import { Client, InvalidArgumentError } from "rangedb";
+import { Client, InvalidArgumentError, OutcomeUnknownError } from "rangedb";
 import { database, newPrefix, startDatabase, waitUntil } from "../support/launcher.mjs";
+import { losingAnswer } from "./lossy.mjs";
 
 const timeoutMs = 20_000;
 const isRefusal = (error) => error instanceof InvalidArgumentError && error.message.includes("different clusters");
@@ -36,5 +37,38 @@ describe("clusters", () => {
     await other.kill();
     await mixed.put(key, "one");
     ok(await moved.get(key));
+  });
+
+  it("keeps a write that may have been applied in its cluster", async (test) => {
+    const [own, other] = [await database(), await startDatabase()];
+    test.after(() => other.kill());
+    const second = new Client(other.url, { timeoutMs });
+    const writes = {
+      "PUT /keys": (db, key) => db.put(key, "2"),
+      "POST /transactions/commit": (db, key) => db.batch({ [key]: "2" }),
+    };
+    for (const change of ["replaced", "followed", "mixed"]) {
+      for (const [route, write] of Object.entries(writes)) {
+        const key = newPrefix();
+        const urls = change === "mixed" ? [own.url, other.url] : [own.url];
+        let [moved, last] = [undefined, undefined];
+        const send = losingAnswer(route, async () => {
+          moved = urls.find((url) => url !== last) ?? last;
+          if (change === "followed") await db.get(key);
+        });
+        // All addresses lead to one cluster until the answer is lost. Then the next one leads to the other.
+        const moving = (url, init) => {
+          last = new URL(url).origin;
+          return send(url.replace(last, last === moved ? other.url : own.url), init);
+        };
+        const db = new Client(urls, { timeoutMs, fetch: moving });
+        const error = await write(db, key).catch((thrown) => thrown);
+        ok(error instanceof OutcomeUnknownError, `${change}, ${route}: ${error}`);
+        await rejects(error.resolve(), OutcomeUnknownError);
+        equal(await second.get(key), undefined);
+        moved = undefined;
+        equal(await error.resolve(), (await db.getEntry(key)).version);
+      }
+    }
   });
 });

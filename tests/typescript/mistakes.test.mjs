@@ -4,7 +4,14 @@ import { deepEqual, equal, match, ok, rejects, throws } from "node:assert/strict
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
 import { describe, it } from "node:test";
-import { Client, ConflictError, OutcomeUnknownError, UnavailableError } from "rangedb";
+import {
+  Client,
+  ConflictError,
+  InvalidArgumentError,
+  LockLostError,
+  OutcomeUnknownError,
+  UnavailableError,
+} from "rangedb";
 import {
   database,
   freeAddress,
@@ -192,21 +199,46 @@ describe("mistakes", () => {
     checkWarnings(warnings, [/conditions: undefined/, /prefix: undefined/, /key: undefined/, /cursor: undefined/]);
   });
 
-  it("warns of a lock that is used twice, broken, lost or dropped", async () => {
+  it("refuses a block for a lock that is released or already used", async (test) => {
+    const [db, p] = await connect(test);
+    // What `await using` does before its block.
+    const enter = (lock) => lock[Symbol.asyncDispose];
+    const released = await db.lock(p, { ttlMs: HOUR_MS });
+    await released.release();
+    throws(() => enter(released), LockLostError);
+    const lock = await db.lock(p, { ttlMs: HOUR_MS });
+    const leave = enter(lock);
+    throws(() => enter(lock), InvalidArgumentError);
+    ok(lock.held);
+    await lock.release();
+    await leave();
+    throws(() => enter(lock), LockLostError);
+  });
+
+  it("does not shorten the steps of a transaction to its default timeout", async () => {
+    const warnings = await warningsOf(`
+      const [real, limits] = [performance.now.bind(performance), []];
+      const noting = (url, init) => limits.push(Number(init.headers["Timeout-Ms"])) && fetch(url, init);
+      await new Client(process.env.URL, { timeoutMs: 120_000, fetch: noting }).transact((txn) => {
+        performance.now = () => real() + 35_000;
+        txn.put(p, "1");
+      });
+      if (!(limits.at(-1) > 10_000)) warnings.push("the commit had " + limits.at(-1) + " ms");`);
+    checkWarnings(warnings, []);
+  });
+
+  it("warns of a lock that is broken, lost or dropped", async () => {
     const warnings = await warningsOf(`
       const lock = (name) => db.lock(p + name, { ttlMs: ${HOUR_MS} });
       const kept = await lock("kept");
       await kept.release();
-      await kept[Symbol.asyncDispose]();
-      const twice = await lock("twice");
-      for (const _ of [1, 2]) await twice[Symbol.asyncDispose]();
       const [broken, lost] = [await lock("broken"), await lock("lost")];
       await db.deleteRange({ prefix: p });
       await broken.release();
       await lost.put(p, "1").catch(() => {});
       await lost.release();
       await lock("dropped").then(() => {});
-      for (let round = 0; round < 100 && warnings.length < 4; round++) await setTimeout(10).then(() => gc());`);
-    checkWarnings(warnings, [/second `await using`/, /broken" was lost/, /lost" was lost/, /dropped" can no longer/]);
+      for (let round = 0; round < 100 && warnings.length < 3; round++) await setTimeout(10).then(() => gc());`);
+    checkWarnings(warnings, [/broken" was lost/, /lost" was lost/, /dropped" can no longer/]);
   });
 });

@@ -3,7 +3,7 @@
 // Gateways of release 0.2.0 and older refuse nothing. Invariant: while gateways of two clusters answer, the client
 // expects none, so both refuse all its requests.
 
-import { InvalidArgumentError } from "./errors.js";
+import { InvalidArgumentError, UnavailableError } from "./errors.js";
 import { FailedAnswer } from "./failure.js";
 import type { Settings } from "./settings.js";
 import { warn } from "./warnings.js";
@@ -17,6 +17,14 @@ const FIRST_WAIT_MS = 500;
 const LATER_WAIT_MS = 2000;
 
 type Init = RequestInit & { headers: Record<string, string> };
+
+/** Where a write goes. */
+export interface Destination {
+  /** The cluster of its last attempt, if that is known. */
+  cluster?: string | undefined;
+  /** An attempt may have been applied, so no other cluster may get the write or tell its outcome. */
+  isFixed?: boolean;
+}
 
 /** The cluster of a gateway that has refused a request for another one. */
 function refusingCluster(response: Response): string | null {
@@ -37,7 +45,9 @@ export class Cluster {
   }
 
   /** Sends a request that only the expected cluster accepts. Throws a `FailedAnswer` if two clusters answer. */
-  async fetch(gateway: string, path: string, init: Init, timeoutMs: number): Promise<Response> {
+  async fetch(gateway: string, path: string, init: Init, timeoutMs: number, to: Destination = {}): Promise<Response> {
+    if (to.isFixed && to.cluster) return this.#fetchFrom(to.cluster, gateway, path, init);
+    to.cluster = this.#used;
     const response = await this.#send(gateway + path, init, this.#expected);
     const found = refusingCluster(response);
     if (!found) return response;
@@ -49,7 +59,17 @@ export class Cluster {
       const conflict = await this.#comparing;
       if (conflict) throw new FailedAnswer({ error: new InvalidArgumentError(conflict, "endpoints"), final: true });
     }
+    to.cluster = this.#used;
     return this.#send(gateway + path, init, this.#expected);
+  }
+
+  async #fetchFrom(cluster: string, gateway: string, path: string, init: Init): Promise<Response> {
+    const response = await this.#send(gateway + path, init, cluster);
+    const found = refusingCluster(response);
+    if (!found) return response;
+    await response.text();
+    const message = `it was sent to cluster ${cluster}, but ${gateway} belongs to ${found}`;
+    throw new FailedAnswer({ error: new UnavailableError("unavailable", message), final: true });
   }
 
   #send(url: string, init: Init, expected: string): Promise<Response> {

@@ -3,17 +3,18 @@
 
 import { type BatchOptions, batchWork, type Writes } from "./batch.js";
 import { checkOptions, type Data, toValue } from "./data.js";
+import { InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions } from "./gateways.js";
 import { Holding } from "./holding.js";
 import type { Grant, Lease } from "./lease.js";
 import { transact, type Work, workOf } from "./transact.js";
 import type { Transaction } from "./transaction.js";
-import { warn, warnOnce } from "./warnings.js";
+import { warn } from "./warnings.js";
 
 /**
  * A lock, which is renewed in the background until it is released or lost. Its writes are guarded: they throw
  * `LockLostError`, and write nothing, once it is no longer held. A loss also causes a warning. The object stands for one
- * acquisition: nothing acquires it again.
+ * acquisition: `await using` throws if the lock is no longer held, or was already used for a block.
  */
 export interface Lock extends AsyncDisposable {
   /** The fencing token. It is greater than those of all earlier holders. */
@@ -102,7 +103,8 @@ export class HeldLock implements Leadership {
 
   /** `await using` reads this member at the beginning of its block. */
   get [Symbol.asyncDispose](): () => Promise<void> {
-    if (this.#isUsed) warnOnce("a lock is used in a second `await using`, which does not acquire it; call lock again");
+    this.#checkHeld();
+    if (this.#isUsed) throw new InvalidArgumentError("call lock again for each `await using`", "lock");
     this.#isUsed = true;
     return () => this.release();
   }

@@ -2,6 +2,7 @@
 // Must not know: what they read and write. Invariant: a function runs again only if its last run can never commit.
 
 import { type Begun, begin, release } from "./begin.js";
+import type { Destination } from "./cluster.js";
 import { checkOptions, type Span, toMs } from "./data.js";
 import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions, type Gateways, readVersion, type StepOptions } from "./gateways.js";
@@ -14,7 +15,7 @@ export type Isolation = "serializable" | "snapshot" | "read_committed";
 export interface TransactOptions extends CallOptions {
   /** `serializable` by default. */
   isolation?: Isolation | undefined;
-  /** The time limit of all runs together; 30,000 by default. */
+  /** The time limit of all runs together. Without it no run begins after 30,000 ms, and a run is not limited by that. */
   timeoutMs?: number | undefined;
 }
 
@@ -106,7 +107,8 @@ export async function transact<Returned, Result>(
   given: TransactOptions,
 ): Promise<Result> {
   const { isolation, deadline, settings, ...plan } = planOf(gateways, given);
-  const options = { ...plan.options, deadline };
+  // Only a timeout of the caller shortens the steps: a function may take longer than the default.
+  const options = { ...plan.options, deadline: given.timeoutMs === undefined ? undefined : deadline };
   let transaction: TransactionRun | undefined;
   const spans = (): Span[] => transaction?.spans(isolation === "serializable") ?? [];
   for (let losses = 0; ; losses++) {
@@ -145,12 +147,13 @@ function commit<Result>(
   // Without `first_attempt`: a browser repeats a request by itself if its connection breaks.
   const body = JSON.stringify({ token, writes, reads });
   const read = async (response: Response): Promise<Result> => result(await readVersion(response));
+  const destination: Destination = {};
 
   const send = (steps: StepOptions, isRepeated: boolean): Promise<Result> => {
     const ifUnknown = async (cause: unknown): Promise<Result> => {
       // The gateway reports a conflict only after it has rolled the transaction back.
       if (cause instanceof ConflictError) throw cause;
-      const outcome = isRepeated ? "unknown" : await rollBack(gateways, token, primary, steps);
+      const outcome = isRepeated ? "unknown" : await rollBack(gateways, token, primary, destination, steps);
       if (outcome === "committed") return send(steps, true);
       if (outcome === "unknown") throw new OutcomeUnknownError(cause, async (again) => send(again, true));
       if (!(cause instanceof RangeDBError && cause.retryable)) throw cause;
@@ -161,7 +164,8 @@ function commit<Result>(
       deadline: Math.min(deadline + body.length / COMMIT_BYTES_PER_MS, now() + TIMER_MS_MAX - 1),
       signal,
     };
-    return gateways.call({ method: "POST", path: "/transactions/commit", body, read, isRepeated, ifUnknown }, limit);
+    const path = "/transactions/commit";
+    return gateways.call({ method: "POST", path, body, read, isRepeated, ifUnknown, destination }, limit);
   };
   return send(options, false);
 }
@@ -171,12 +175,14 @@ async function rollBack(
   gateways: Gateways,
   token: string,
   primary: string,
+  destination: Destination,
   options: StepOptions,
 ): Promise<"rolled_back" | "committed" | "unknown"> {
   const body = JSON.stringify({ token, key_base64: primary });
   const read = (response: Response): Promise<unknown> => response.json();
   try {
-    await gateways.call({ method: "POST", path: "/transactions/rollback", body, read }, gateways.limit(options));
+    const path = "/transactions/rollback";
+    await gateways.call({ method: "POST", path, body, read, destination }, gateways.limit(options));
     return "rolled_back";
   } catch (error) {
     return error instanceof RangeDBError && error.code === "transaction_committed" ? "committed" : "unknown";

@@ -2,6 +2,7 @@
 // (docs/internals/life-of-a-write.md). Must not know: what is written. Invariant: all attempts of a write have the same
 // id, and the same version from before the first.
 
+import type { Destination } from "./cluster.js";
 import { randomId, toVersion, type Version } from "./data.js";
 import {
   ConditionFailedError,
@@ -50,6 +51,7 @@ export class Writer {
     options.signal?.throwIfAborted();
     if (now() - this.#seen.at > SEEN_AGE_MS_MAX) await within(this.#renewSeen(limit), limit, "a gateway");
     const id = await randomId();
+    const destination: Destination = {};
     let seen: bigint | undefined;
     const headers = (): Record<string, string> => {
       // Chosen as late as possible, because the write may have waited for its turn.
@@ -63,7 +65,7 @@ export class Writer {
         this.#record(BigInt(String(answer.version)), began);
         return BigInt(answer[write.result ?? "version"]);
       };
-      return this.#gateways.call({ ...write, headers, read, isRepeated, ifUnknown }, until);
+      return this.#gateways.call({ ...write, headers, read, isRepeated, ifUnknown, destination }, until);
     };
     const ifUnknown = async (cause: unknown): Promise<never> => {
       if (FINAL_REFUSALS.some((refusal) => cause instanceof refusal)) throw cause;

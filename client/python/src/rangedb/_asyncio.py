@@ -100,6 +100,10 @@ class ResumableTask:
         self._start = start
         self._task: asyncio.Task[None] | None = None
 
+    @property
+    def is_pending(self) -> bool:
+        return self._task is not None
+
     async def run(self, work: Callable[[], Work[None]], seconds: float | None = None) -> bool:
         task = self._task = self._task or self._start(work())
         await asyncio.wait([task], timeout=seconds)

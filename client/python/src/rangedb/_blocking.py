@@ -100,6 +100,10 @@ class ResumableThread:
         self._done: BlockingEvent | None = None
         self._error: Exception | None = None
 
+    @property
+    def is_pending(self) -> bool:
+        return self._done is not None
+
     async def run(self, work: Callable[[], Work[None]], seconds: float | None = None) -> bool:
         if self._done is not None:
             # The thread does not exist in a forked process.

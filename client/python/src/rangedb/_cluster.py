@@ -48,6 +48,11 @@ class _NamingChannel:
         return lambda *arguments, **options: self._wrap(getattr(self._channel, kind)(*arguments, **options))
 
 
+def channel_of_cluster(channel: Any, cluster: str) -> Any:
+    """The channel for stubs whose calls only this cluster accepts, whichever the client expects."""
+    return _NamingChannel(channel, lambda method: partial(method, metadata=((_EXPECTED_METADATA, cluster),)))
+
+
 class Cluster:
     """The cluster that the calls of a client name."""
 
@@ -56,7 +61,7 @@ class Cluster:
         self.metadata = ((_EXPECTED_METADATA, _UNKNOWN),)
         self._methods: list[partial[Any]] = []
         # The last cluster that the client has used.
-        self._used: str | None = None
+        self.used: str | None = None
         # The result of the last comparison of the gateways, and the end of the one that is in progress.
         self._conflict: str | None = None
         self._running: Event | None = None
@@ -87,7 +92,7 @@ class Cluster:
         return InvalidArgument(conflict, "endpoints") if conflict else None
 
     async def _compare(self, channels: Mapping[str, Any], address: str, found: str, seconds: float) -> None:
-        seconds = min(seconds, _LATER_WAIT if self._used or self._conflict else _FIRST_WAIT)
+        seconds = min(seconds, _LATER_WAIT if self.used or self._conflict else _FIRST_WAIT)
         deadline, others = time.monotonic() + seconds, list[str]()
 
         async def ask(other: str, done: Event) -> None:
@@ -116,7 +121,7 @@ class Cluster:
             )
         self._expect(_UNKNOWN if others else found)
         if not others:
-            former, self._used = self._used, found
+            former, self.used = self.used, found
             if former not in (None, found):
                 warn(f"cluster {former} has been replaced: {address} belongs to {found}, which this client now uses")
 

@@ -1,11 +1,13 @@
 """Connections to the gateways of a cluster, with failover and retries.
 
 Owns: the connections, the choice of the gateway, the retry policy. Must not know: what a call does. Invariant: if an
-attempt may have been applied, the call ends with a response or with the result of `resolve_outcome`.
+attempt may have been applied, the call ends with a response or with the result of `resolve_outcome`, and no other
+cluster accepts its further attempts.
 """
 
 from __future__ import annotations
 
+import copy
 import os
 import random
 import re
@@ -17,7 +19,7 @@ from typing import Any, Callable, Optional, TypeVar, Union
 import grpc
 
 from rangedb import _process
-from rangedb._cluster import Cluster, refusing_cluster
+from rangedb._cluster import Cluster, channel_of_cluster, refusing_cluster
 from rangedb._credentials import Credentials
 from rangedb._login import TokenRenewal
 from rangedb._pipeline import Pipeline
@@ -78,7 +80,15 @@ class Gateway:
         self.address = address
         self.channel = runtime.channel(address, credentials, _OPTIONS + _process.channel_options())
         _process.register(self.channel, runtime.usage)
-        channel = cluster.channel(self.channel)
+        self._create_stubs(cluster.channel(self.channel))
+
+    def only_for(self, cluster: str) -> Gateway:
+        """The same connection, with calls that every other cluster refuses."""
+        gateway = copy.copy(self)
+        gateway._create_stubs(channel_of_cluster(self.channel, cluster))
+        return gateway
+
+    def _create_stubs(self, channel: Any) -> None:
         self.admin = AdminStub(channel)
         self.auth = AuthStub(channel)
         self.key_value = KeyValueStub(channel)
@@ -137,42 +147,46 @@ class Gateways:
         await self.runtime.close([gateway.channel for gateway in self._gateways])
         self.runtime.usage.is_open = False
 
-    async def unary(self, method: Callable[[Gateway], Any], request: object, timeout: float) -> Any:
+    async def unary(
+        self, method: Callable[[Gateway], Any], request: object, timeout: float, cluster: Optional[str] = None
+    ) -> Any:
         """Runs a call that has one response, and that may be repeated even if an attempt was applied."""
         return await self.call(
-            lambda gateway, seconds, _: self.runtime.response(method(gateway)(request, timeout=seconds)), timeout
+            lambda gateway, seconds, _: self.runtime.response(method(gateway)(request, timeout=seconds)),
+            timeout,
+            cluster=cluster,
         )
 
     async def call(
         self,
         attempt: Callable[[Gateway, float, bool], Awaitable[Response]],
         timeout: float,
-        resolve_outcome: Optional[Callable[[RangeDBError], Awaitable[Response]]] = None,
+        resolve_outcome: Optional[Callable[[RangeDBError, Optional[str]], Awaitable[Response]]] = None,
         long: bool = False,
+        cluster: Optional[str] = None,
     ) -> Response:
         """Runs a call with retries and failover until it succeeds or `timeout` seconds have passed.
 
         The arguments of `attempt` are the gateway, the timeout of the attempt in seconds, and whether an earlier
         attempt may have been applied. If that is the case and the call fails, `resolve_outcome` determines the result
-        or raises.
+        or raises; it also gets the cluster of that attempt. With `cluster`, the call fails at any other one.
         """
         began = time.monotonic()
         last_attempt = began + timeout - min(timeout * _LAST_SHARE, _ATTEMPT_SHORTEST)
-        pause, maybe_applied = _PAUSE_FIRST, False
-        refused_token = ""
+        pause, maybe_applied, refused_token = _PAUSE_FIRST, False, ""
         while True:
             self._check_usable()
             position = self._current
             gateway = (self._gateways or self._create_gateways())[position]
             calls, running = self.runtime.usage.calls, object()
             calls.add(running)
-            token, is_sent = "", False
+            token, is_sent, used = "", False, None
             try:
                 if self._renewal:
                     seconds = self._attempt_time(began + timeout, long)
                     token = await self._renewal.token(gateway.auth.Login, seconds, refused_token)
-                is_sent = True
-                response = await attempt(gateway, self._attempt_time(began + timeout, long), maybe_applied)
+                is_sent, used, target = True, self.cluster.used, gateway.only_for(cluster) if cluster else gateway
+                response = await attempt(target, self._attempt_time(began + timeout, long), maybe_applied)
                 self._reached = True
                 return response
             except grpc.RpcError as error:
@@ -183,7 +197,9 @@ class Gateways:
                 raise
             finally:
                 calls.discard(running)
-            if (found := refusing_cluster(cause)) and (left := last_attempt - time.monotonic()) > 0:
+            if (found := refusing_cluster(cause)) and cluster not in (None, found):
+                failure = _at_other_cluster(cluster, gateway.address, found)
+            elif found and (left := last_attempt - time.monotonic()) > 0:
                 channels = {it.address: it.channel for it in self._gateways}
                 conflict = await self.cluster.settle(channels, gateway.address, found, left / 2)
                 if conflict is None:
@@ -193,9 +209,9 @@ class Gateways:
                 refused_token = token
                 continue
             maybe_applied |= is_sent and failure.maybe_applied
-            wait = pause * random.uniform(0.5, 1.0)
-            if isinstance(failure.error, Overloaded):
-                wait = max(wait, min(failure.error.retry_after, _RETRY_AFTER_LONGEST) * random.uniform(1.0, 1.5))
+            if maybe_applied and resolve_outcome is not None:
+                cluster = cluster or used or self.cluster.used
+            wait = _wait_after(failure, pause)
             if not failure.final:
                 # Also after the last attempt, or calls with a short timeout would never leave a gateway that hangs.
                 self._switch_from(position)
@@ -207,7 +223,7 @@ class Gateways:
                 break
             pause = min(pause * 2, _PAUSE_LONGEST)
         if maybe_applied and resolve_outcome is not None:
-            return await resolve_outcome(failure.error)
+            return await resolve_outcome(failure.error, cluster)
         if not self._reached and failure.disconnected and self._credentials.advice:
             raise Unavailable(f"{failure.error}; {self._credentials.advice}") from cause
         raise failure.error from cause
@@ -255,6 +271,18 @@ class Gateways:
         if self.is_inherited:
             self.runtime.usage.check_own()
         self.runtime.check_usable()
+
+
+def _at_other_cluster(cluster: Optional[str], address: str, found: str) -> Failure:
+    error = RangeDBError(f"the write was sent to cluster {cluster}, but {address} belongs to {found}")
+    return Failure(error, final=True)
+
+
+def _wait_after(failure: Failure, pause: float) -> float:
+    wait = pause * random.uniform(0.5, 1.0)
+    if isinstance(failure.error, Overloaded):
+        return max(wait, min(failure.error.retry_after, _RETRY_AFTER_LONGEST) * random.uniform(1.0, 1.5))
+    return wait
 
 
 def addresses(endpoints: Union[str, Sequence[str], None]) -> list[str]:

@@ -49,6 +49,10 @@ class Timer(Protocol):
 class Resumable(Protocol):
     """Work that continues if its caller is cancelled, or stops waiting."""
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether an earlier call has left work, ended or not."""
+
     async def run(self, work: Callable[[], Work[None]], seconds: float | None = None) -> bool:
         """Waits for the work that an earlier call has left, or else for `work`. Returns whether it ended in time."""
 

@@ -185,7 +185,8 @@ class AsyncWatch(AsyncIterator[Change]):
 
     async def _next(self, deadline: Optional[float] = None) -> Optional[Change]:
         """Returns `None` if the watch is closed, or at the deadline."""
-        while not self._ready:
+        # After a timeout another thread may be adding changes. Taking one before it ends could skip `version` ahead.
+        while self._receiving.is_pending or not self._ready:
             seconds = None if deadline is None else max(deadline - time.monotonic(), 0)
             if self._closed.is_set() or not await self._receiving.run(self._receive, seconds):
                 return None

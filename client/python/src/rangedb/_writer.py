@@ -37,6 +37,8 @@ _RETRY_PAUSE_LONGEST = 0.2
 # Gateways reserve the spans of a transaction only after this many lost attempts.
 _LOSSES_MIN = 3
 _RELEASE_TIMEOUT = 1.0
+# Without a timeout, no run of a transaction begins after this many seconds.
+_RUNS_DEFAULT = 30.0
 # Minimum and maximum lifetime of a transaction in seconds; between them it is the timeout of `transact`.
 _LIFETIME = 60.0
 _LIFETIME_MAX = 600.0
@@ -78,19 +80,11 @@ class Writer:
 
     async def increment(self, request: wire.IncrementRequest, limit: Limit) -> int:
         """Returns the sum."""
-        outcome = await self._write(request, lambda it: it.key_value.Increment, limit)
-        if isinstance(outcome, int):
-            # The status has only the version. A repeated request counts nothing, and returns the sum.
-            request.context.retry = True
-            try:
-                outcome = await self.gateways.unary(lambda it: it.key_value.Increment, request, limit.step())
-            except RangeDBError as failed:
-                raise _unknown_outcome(request) from failed
-        value: int = outcome.value
+        value: int = (await self._write(request, lambda it: it.key_value.Increment, limit)).value
         return value
 
-    async def begin(self, isolation: Isolation, timeout: Duration) -> AsyncTransaction:
-        total = _to_total(timeout)
+    async def begin(self, isolation: Isolation, timeout: Duration | None) -> AsyncTransaction:
+        total = 0.0 if timeout is None else _to_total(timeout)
         limit = Limit(min(total, self.timeout) if total > 0 else self.timeout)
         transaction = self._transaction(await self._begin(isolation, _lifetime(total), limit), isolation, limit)
         transaction._is_explicit = True
@@ -108,11 +102,17 @@ class Writer:
         return await self._commit(transaction)
 
     async def transact(
-        self, run: Function[Result], isolation: Isolation, timeout: Duration, for_update: Sequence[bytes] | None = None
+        self,
+        run: Function[Result],
+        isolation: Isolation,
+        timeout: Duration | None,
+        for_update: Sequence[bytes] | None = None,
     ) -> tuple[Result, int]:
         """Runs a transaction until it commits. Returns its result and its version. Any `for_update` is pessimistic."""
-        total = _to_total(timeout)
-        deadline, lifetime, limit = time.monotonic() + total, _lifetime(total), Limit(self.timeout, total)
+        total = _RUNS_DEFAULT if timeout is None else _to_total(timeout)
+        deadline, lifetime = time.monotonic() + total, _lifetime(total)
+        # Only a timeout of the caller shortens the steps: a function may take longer than the default.
+        limit = Limit(self.timeout) if timeout is None else Limit(self.timeout, total)
         pause, losses = _RETRY_PAUSE_FIRST, 0
         transaction: AsyncTransaction | None = None
         while True:
@@ -135,19 +135,22 @@ class Writer:
 
     async def commit_status(self, unknown: OutcomeUnknown, timeout: float) -> int | None:
         if isinstance(unknown, _DeletionUnknown):
-            return await self._repeat_deletion(wire.DeleteRangeRequest.FromString(unknown.status_request), timeout)
+            deletion = wire.DeleteRangeRequest.FromString(unknown.status_request)
+            response = await self._repeat(deletion, lambda it: it.key_value.DeleteRange, timeout, unknown._cluster)
+            return self._record_version(response.version, is_recent=False)
         request = wire.CommitStatusRequest.FromString(unknown.status_request)
         status: wire.CommitStatusResponse
-        status = await self.gateways.unary(lambda it: it.key_value.CommitStatus, request, timeout)
+        status = await self.gateways.unary(lambda it: it.key_value.CommitStatus, request, timeout, unknown._cluster)
         return self._record_version(status.version, is_recent=False) if status.committed else None
 
-    async def _repeat_deletion(self, request: wire.DeleteRangeRequest, timeout: float) -> int:
+    async def _repeat(
+        self, request: WriteRequest, method: Callable[[Gateway], Any], timeout: float, cluster: str | None
+    ) -> Any:
         request.context.retry = True
         try:
-            response = await self.gateways.unary(lambda it: it.key_value.DeleteRange, request, timeout)
+            return await self.gateways.unary(method, request, timeout, cluster)
         except RangeDBError as failed:
-            raise _unknown_outcome(request) from failed
-        return self._record_version(response.version, is_recent=False)
+            raise _unknown_outcome(request, cluster) from failed
 
     async def _write(self, request: WriteRequest, method: Callable[[Gateway], Any], limit: Limit) -> Any:
         """Returns the response, or the version if all responses were lost.
@@ -161,9 +164,14 @@ class Writer:
             request.context.retry = repeated
             return self.gateways.runtime.response(method(gateway)(request, timeout=seconds))
 
-        outcome = await self.gateways.call(
-            attempt, limit.step(), lambda error: self._resolve_outcome(_unknown_outcome(request), error, limit)
-        )
+        async def resolve_outcome(error: RangeDBError, cluster: str | None) -> Any:
+            version = await self._resolve_outcome(_unknown_outcome(request, cluster), error, limit)
+            if isinstance(request, wire.IncrementRequest):
+                # The status has only the version. A repeated request counts nothing, and returns the sum.
+                return await self._repeat(request, method, limit.step(), cluster)
+            return version
+
+        outcome = await self.gateways.call(attempt, limit.step(), resolve_outcome)
         self._record_version(outcome if isinstance(outcome, int) else outcome.version)
         return outcome
 
@@ -294,9 +302,9 @@ class Writer:
             response: transactions.CommitResponse = await self.gateways.runtime.response(call)
             return response.version
 
-        def resolve_outcome(error: RangeDBError) -> Awaitable[int]:
+        def resolve_outcome(error: RangeDBError, cluster: str | None) -> Awaitable[int]:
             # If it was not committed, the transaction has ended and must run again.
-            unknown = OutcomeUnknown(status_request.SerializeToString())
+            unknown = OutcomeUnknown(status_request.SerializeToString())._in_cluster(cluster)
             return self._resolve_outcome(
                 unknown, Conflict(str(error)) if error.retryable else error, transaction._limit
             )
@@ -324,9 +332,9 @@ def _lifetime(total: float) -> float:
     return min(max(total, _LIFETIME), _LIFETIME_MAX)
 
 
-def _unknown_outcome(request: WriteRequest) -> OutcomeUnknown:
+def _unknown_outcome(request: WriteRequest, cluster: str | None) -> OutcomeUnknown:
     if isinstance(request, wire.DeleteRangeRequest):
-        return _DeletionUnknown(request.SerializeToString())
+        return _DeletionUnknown(request.SerializeToString())._in_cluster(cluster)
     context = request.context
     status = wire.CommitStatusRequest(key=request.key, request_id=context.request_id, seen_version=context.seen_version)
-    return OutcomeUnknown(status.SerializeToString())
+    return OutcomeUnknown(status.SerializeToString())._in_cluster(cluster)

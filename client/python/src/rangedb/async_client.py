@@ -305,7 +305,7 @@ class AsyncClient:
         *,
         conditions: Sequence[Condition] = (),
         ttl: Duration | None = None,
-        timeout: Duration = 30.0,
+        timeout: Duration | None = None,
     ) -> int:
         """Writes several keys atomically, and returns their version. `None` deletes a key."""
         isolation: Isolation = "serializable" if conditions else "read_committed"
@@ -320,7 +320,7 @@ class AsyncClient:
         reads: Iterable[Data] = (),
         otherwise_reads: Iterable[Data] = (),
         ttl: Duration | None = None,
-        timeout: Duration = 30.0,
+        timeout: Duration | None = None,
     ) -> ConditionalResult:
         """Applies the batch `then` if all conditions hold, or else the batch `otherwise`."""
         run = write_either(conditions, Branch(then, ttl, reads), Branch(otherwise or {}, ttl, otherwise_reads))
@@ -334,7 +334,7 @@ class AsyncClient:
         run: Callable[[AsyncTransaction], Awaitable[Result]],
         *,
         isolation: Isolation = "serializable",
-        timeout: Duration = 30.0,
+        timeout: Duration | None = None,
         for_update: Iterable[Data] = (),
         pessimistic: bool = False,
     ) -> Result:
@@ -346,7 +346,9 @@ class AsyncClient:
         keys = to_keys(for_update)
         return (await self._writer.transact(run, isolation, timeout, keys if keys or pessimistic else None))[0]
 
-    async def begin(self, *, isolation: Isolation = "serializable", timeout: Duration = 60.0) -> AsyncTransaction:
+    async def begin(
+        self, *, isolation: Isolation = "serializable", timeout: Duration | None = None
+    ) -> AsyncTransaction:
         """Begins a transaction for `commit`. See `Client.begin`."""
         return await self._writer.begin(isolation, timeout)
 

@@ -326,7 +326,7 @@ class Client:
         *,
         conditions: Sequence[Condition] = (),
         ttl: Optional[Duration] = None,
-        timeout: Duration = 30.0,
+        timeout: Optional[Duration] = None,
     ) -> int:
         """Writes several keys atomically at one version, and returns the version. `None` deletes a key. `ttl` applies
         to all written keys. Unless all `conditions` hold, the call raises `ConditionFailed` and writes nothing."""
@@ -341,7 +341,7 @@ class Client:
         reads: Iterable[Data] = (),
         otherwise_reads: Iterable[Data] = (),
         ttl: Optional[Duration] = None,
-        timeout: Duration = 30.0,
+        timeout: Optional[Duration] = None,
     ) -> ConditionalResult:
         """Applies the batch `then` if all conditions hold, or else the batch `otherwise`. Both may be empty.
 
@@ -363,7 +363,7 @@ class Client:
         run: Callable[[Transaction], Result],
         *,
         isolation: Isolation = "serializable",
-        timeout: Duration = 30.0,
+        timeout: Optional[Duration] = None,
         for_update: Iterable[Data] = (),
         pessimistic: bool = False,
     ) -> Result:
@@ -373,6 +373,8 @@ class Client:
         side effects may happen more than once. Any exception except `Conflict` rolls the transaction back and is
         propagated. The function must do its work before it returns: `async def` and generators are refused.
 
+        Without `timeout`, no run begins after 30 seconds, and each read and the commit has the timeout of the client.
+
         With keys in `for_update` the transaction is pessimistic: it waits until it has locked them, and then runs.
         Then, or with `pessimistic`, the function can lock keys with `get_for_update`.
         """
@@ -381,10 +383,11 @@ class Client:
         )
         return block_on(work)
 
-    def begin(self, *, isolation: Isolation = "serializable", timeout: Duration = 60.0) -> Transaction:
+    def begin(self, *, isolation: Isolation = "serializable", timeout: Optional[Duration] = None) -> Transaction:
         """Begins a transaction for `commit`. It lives for `timeout` seconds, at least 60 and at most 600.
 
-        None of its calls takes longer than `timeout`. To roll it back, drop it: servers keep nothing before the commit.
+        None of its calls takes longer than a given `timeout`. To roll it back, drop it: servers keep nothing before
+        the commit.
         """
         return Transaction(block_on(self._client.begin(isolation=isolation, timeout=timeout)))
 

@@ -160,6 +160,12 @@ class OutcomeUnknown(RangeDBError):
         super().__init__(status_request)
         # Serialized, so that the exception can be pickled.
         self.status_request = status_request
+        # The cluster to which the write was sent, if it is known. No other one can tell the outcome.
+        self._cluster: Optional[str] = None
+
+    def _in_cluster(self, cluster: Optional[str]) -> OutcomeUnknown:
+        self._cluster = cluster
+        return self
 
     def __str__(self) -> str:
         return "the outcome of the write is unknown; call Client.commit_status(error) to determine it"

@@ -72,11 +72,11 @@ class Lock(_State):
         """Waits until the lock is lost or released. Returns `False` if it is still held after `timeout` seconds."""
         return block_on(self._lock.wait_lost(timeout))
 
-    def put(self, key: Data, value: Data, *, ttl: Duration | None = None, timeout: Duration = 30.0) -> int:
+    def put(self, key: Data, value: Data, *, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
         """A guarded `Client.put`."""
         return block_on(self._lock.put(key, value, ttl=ttl, timeout=timeout))
 
-    def delete(self, key: Data, *, timeout: Duration = 30.0) -> int:
+    def delete(self, key: Data, *, timeout: Duration | None = None) -> int:
         """A guarded `Client.delete`."""
         return block_on(self._lock.delete(key, timeout=timeout))
 
@@ -86,12 +86,12 @@ class Lock(_State):
         *,
         conditions: Sequence[Condition] = (),
         ttl: Duration | None = None,
-        timeout: Duration = 30.0,
+        timeout: Duration | None = None,
     ) -> int:
         """A guarded `Client.batch`."""
         return block_on(self._lock.batch(writes, conditions=conditions, ttl=ttl, timeout=timeout))
 
-    def transact(self, run: Callable[[Transaction], Result], *, timeout: Duration = 30.0) -> Result:
+    def transact(self, run: Callable[[Transaction], Result], *, timeout: Duration | None = None) -> Result:
         """A guarded `Client.transact`. It is always serializable."""
         return block_on(self._lock.transact(_from_plain(run), timeout=timeout))
 
@@ -137,11 +137,11 @@ class AsyncLock(_State):
         seconds = None if timeout is None else in_seconds(timeout, "timeout")
         return not self.held or await self._lease.ended.wait(seconds)
 
-    async def put(self, key: Data, value: Data, *, ttl: Duration | None = None, timeout: Duration = 30.0) -> int:
+    async def put(self, key: Data, value: Data, *, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
         """A guarded `AsyncClient.put`."""
         return await self.batch({to_key(key): to_value(value)}, ttl=ttl, timeout=timeout)
 
-    async def delete(self, key: Data, *, timeout: Duration = 30.0) -> int:
+    async def delete(self, key: Data, *, timeout: Duration | None = None) -> int:
         """A guarded `AsyncClient.delete`."""
         return await self.batch({to_key(key): None}, timeout=timeout)
 
@@ -151,18 +151,18 @@ class AsyncLock(_State):
         *,
         conditions: Sequence[Condition] = (),
         ttl: Duration | None = None,
-        timeout: Duration = 30.0,
+        timeout: Duration | None = None,
     ) -> int:
         """A guarded `AsyncClient.batch`."""
         return (await self._guarded(write_all(writes, ttl, conditions), timeout))[1]
 
     async def transact(
-        self, run: Callable[[AsyncTransaction], Awaitable[Result]], *, timeout: Duration = 30.0
+        self, run: Callable[[AsyncTransaction], Awaitable[Result]], *, timeout: Duration | None = None
     ) -> Result:
         """A guarded `AsyncClient.transact`. It is always serializable."""
         return (await self._guarded(run, timeout))[0]
 
-    async def _guarded(self, run: Function[Result], timeout: Duration) -> tuple[Result, int]:
+    async def _guarded(self, run: Function[Result], timeout: Duration | None) -> tuple[Result, int]:
         lease = self._lease
 
         async def guarded(transaction: AsyncTransaction) -> Result:
