@@ -25,6 +25,14 @@ pub(super) fn to_wire(state: &State, store: EtcdStore) -> wire::EtcdStore {
     wire::EtcdStore { prefix, retention_ms, id, requires_login, awaits_users, ..Default::default() }
 }
 
+/// As in the gateways: level 3 does not enforce a login that no credentials could pass. This does not apply to the state
+/// in a backup, which may lack the signing keys.
+fn enforces_login(state: &State, prefix: &[u8]) -> bool {
+    let StoreUsers { requires_login, awaits_users, signing_key, .. } = state.auth().store(prefix);
+    let has_credentials = signing_key.is_some() || state.auth().signing_keys().next().is_some();
+    requires_login && (has_credentials || awaits_users)
+}
+
 /// All stores with their sizes and gateways, ordered by prefix.
 pub(super) fn list(leader: &LeaderState) -> Vec<wire::EtcdStore> {
     let mut stores: Vec<_> = leader.with_state(|state, view, _| {
@@ -32,7 +40,8 @@ pub(super) fn list(leader: &LeaderState) -> Vec<wire::EtcdStore> {
             let span = Span::of_prefix(&store.prefix.0);
             let ranges = state.ranges_overlapping(&span);
             let size_bytes = ranges.filter_map(|it| view.range(it.range_id)?.size_bytes).sum();
-            wire::EtcdStore { size_bytes, ..to_wire(state, store) }
+            let requires_login = enforces_login(state, &store.prefix.0);
+            wire::EtcdStore { size_bytes, requires_login, ..to_wire(state, store) }
         };
         state.etcd_stores().into_iter().map(with_size).collect()
     });

@@ -98,6 +98,12 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     match command {
         Command::Create { prefix, options } => {
             let store = create(&mut admin, options.to_request(prefix.into_vec().into())).await?;
+            let may_be_exposed = !store.requires_login && !options.open;
+            if may_be_exposed && active_level(&mut admin).await? == FeatureLevel::THIRD {
+                eprintln!(
+                    "rangedb-cli: warning: below feature level 4 this store requires no login, even if its prefix or its keys are those of a store that did; create its users, and run `etcdctl auth enable`"
+                );
+            }
             output::print(admin.output, &StoreJson::new(&store), |_| {
                 table(std::slice::from_ref(&store))
             })

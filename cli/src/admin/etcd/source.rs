@@ -228,6 +228,8 @@ impl Source {
         }
         match self.in_time(client.authenticate(AuthenticateRequest::default())).await {
             Err(status) if status.code() == Code::FailedPrecondition => Ok(false),
+            // A proxy may pass no calls about users. The store is then closed, which `--open` overrides.
+            Err(status) if status.code() == Code::Unimplemented => Ok(true),
             Err(status) if status.code() != Code::InvalidArgument => Err(self.failure(&status)),
             _ => Ok(true),
         }
