@@ -131,14 +131,16 @@ impl Client {
         } else {
             options.timeout
         });
-        let client = self.within(schedule.time_left());
+        // Only a timeout of the caller shortens the steps.
+        let limit = if options.timeout.is_zero() { Duration::MAX } else { options.timeout };
+        let client = self.within(limit);
         let mut attempts = LostAttempts::default();
         loop {
             let timeout = schedule.time_left();
             let txn = attempts.begin(&client, TransactionOptions { timeout, ..options }).await?;
             let done = run(txn.share()).await;
             let (is_lost, result) = match done {
-                Ok(value) => match txn.commit_within(schedule.time_left()).await {
+                Ok(value) => match txn.commit_within(limit).await {
                     Ok(_) => (false, Ok(value)),
                     Err(error) => (matches!(error, Error::Conflict { .. }), Err(error.into())),
                 },
