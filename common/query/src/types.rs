@@ -112,8 +112,6 @@ impl Types {
 #[derive(Clone, Debug, Default)]
 pub struct FieldTypes {
     bytes: Vec<u8>,
-    /// Some rows were examined by a node whose release reports no types.
-    pub(crate) is_incomplete: bool,
 }
 
 /// A `CAST` to a number has dropped characters.
@@ -156,8 +154,7 @@ impl FieldTypes {
     }
 
     /// Adds the [`Collector::field_types`](crate::Collector::field_types) of a page.
-    pub fn add_page(&mut self, bytes: &[u8], rows_examined: u64) {
-        self.is_incomplete |= bytes.is_empty() && rows_examined > 0;
+    pub fn add_page(&mut self, bytes: &[u8]) {
         self.bytes.resize(self.bytes.len().max(bytes.len()), 0);
         for (seen, more) in self.bytes.iter_mut().zip(bytes) {
             *seen |= more;

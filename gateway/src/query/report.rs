@@ -29,7 +29,7 @@ impl QueryReport {
     pub(super) fn add(&mut self, page: &NodeQueryResult, begins_range: bool) {
         let range = u64::from(begins_range);
         self.rows_examined += page.rows_examined;
-        self.field_types.add_page(&page.field_types, page.rows_examined);
+        self.field_types.add_page(&page.field_types);
         self.ranges += range;
         self.bytes_received += Self::size(page);
         if page.index.is_empty() {

@@ -44,7 +44,7 @@ impl QueryReader {
             return Vec::new();
         }
         let mut types = report.field_types.clone();
-        types.add_page(&self.merger.field_types(), 0);
+        types.add_page(&self.merger.field_types());
         let mut notices = Notices::new(&query, types, report.rows_examined);
         if notices.wants_sample() {
             let now = Instant::now();

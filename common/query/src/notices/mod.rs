@@ -149,8 +149,7 @@ impl<'q> Notices<'q> {
     }
 
     fn findings(&self) -> impl Iterator<Item = (usize, Finding)> {
-        let fields = if self.types.is_incomplete { 0 } else { self.field_count() };
-        (0..fields).filter_map(|field| Some((field, self.finding(field)?)))
+        (0..self.field_count()).filter_map(|field| Some((field, self.finding(field)?)))
     }
 
     fn finding(&self, field: usize) -> Option<Finding> {

@@ -13,11 +13,11 @@ fn notices_with(items: &str, rest: &str, values: &[&str], page_bytes: usize) -> 
         collector.add(b"7a", format!(r#"{{"x":{value},"y":"1"}}"#).as_bytes(), 1).unwrap();
         let mut page_types = collector.field_types();
         page_types.truncate(page_bytes);
-        types.add_page(&page_types, 1);
+        types.add_page(&page_types);
         merger.add(&collector.finish()).unwrap();
     }
     merger.finish().unwrap();
-    types.add_page(&merger.field_types(), 0);
+    types.add_page(&merger.field_types());
     Notices::new(&query, types, values.len() as u64).finish()
 }
 
