@@ -183,6 +183,7 @@ mod tests {
             leader_region_notes: vec!["n".into()],
             slow_disks: vec!["s".into()],
             time_ahead_ms: 0,
+            broken_links: Vec::new(),
         };
         let json = StatusJson::new(&status);
         assert_eq!(
