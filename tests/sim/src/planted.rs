@@ -11,6 +11,8 @@ pub struct Bug {
     pub work: Work,
     /// A failure of another judge does not count as finding it.
     pub judges: &'static [&'static str],
+    /// Choices that replace those of the seed, so that more seeds find the bug, and sooner.
+    pub flags: &'static str,
     /// A seed that finds it.
     pub seed: u64,
 }
@@ -22,6 +24,7 @@ pub const BUGS: &[Bug] = &[
         description: "a replaced leader answers steps as done, and half a transaction is committed",
         work: Work::Transactions,
         judges: &["transactions"],
+        flags: "--work=transactions --faults=cut --nodes=3 --members=1 --no-administrator",
         seed: 63,
     },
     Bug {
@@ -29,6 +32,7 @@ pub const BUGS: &[Bug] = &[
         description: "a delayed attempt of a retried write is applied again, over later writes",
         work: Work::Keys,
         judges: &["keys"],
+        flags: "--work=keys --faults=one-way --nodes=3 --members=1 --no-administrator",
         seed: 20112,
     },
     Bug {
@@ -36,6 +40,7 @@ pub const BUGS: &[Bug] = &[
         description: "a watch resumes below the safe point, where deletes are collected",
         work: Work::Watches,
         judges: &["watches"],
+        flags: "--work=watches --no-faults --nodes=3 --members=1 --no-administrator",
         seed: 20112,
     },
     Bug {
@@ -43,6 +48,7 @@ pub const BUGS: &[Bug] = &[
         description: "a link follows a source whose data folders were put back",
         work: Work::Links,
         judges: &["links"],
+        flags: "--work=links --no-faults --nodes=3 --members=1 --no-administrator --seconds=5",
         seed: 20048,
     },
     Bug {
@@ -50,6 +56,7 @@ pub const BUGS: &[Bug] = &[
         description: "a leader keeps its lease after the promises of its followers have ended",
         work: Work::Keys,
         judges: &["keys"],
+        flags: "--work=keys --faults=cut --nodes=3 --members=1 --no-administrator",
         seed: 20026,
     },
     Bug {
@@ -57,6 +64,7 @@ pub const BUGS: &[Bug] = &[
         description: "timestamps go back with the clock, or with a leader whose clock is behind",
         work: Work::Keys,
         judges: &["keys"],
+        flags: "",
         seed: 20102,
     },
     Bug {
@@ -65,6 +73,7 @@ pub const BUGS: &[Bug] = &[
         work: Work::Keys,
         // A node refuses to start with a log that ends before its data.
         judges: &["keys", "server"],
+        flags: "",
         seed: 20112,
     },
     Bug {
@@ -72,6 +81,7 @@ pub const BUGS: &[Bug] = &[
         description: "a snapshot is installed without the deletions of spans",
         work: Work::Watches,
         judges: &["watches", "health"],
+        flags: "",
         seed: 20112,
     },
     Bug {
@@ -79,6 +89,7 @@ pub const BUGS: &[Bug] = &[
         description: "garbage collection removes a delete, and keeps the value below it",
         work: Work::Watches,
         judges: &["watches"],
+        flags: "",
         seed: 20099,
     },
     Bug {
@@ -86,6 +97,7 @@ pub const BUGS: &[Bug] = &[
         description: "the check of a transaction's reads passes intents, which allows write skew",
         work: Work::Transactions,
         judges: &["transactions"],
+        flags: "",
         seed: 20028,
     },
     Bug {
@@ -93,6 +105,7 @@ pub const BUGS: &[Bug] = &[
         description: "a read at a version does not wait for older writes in flight",
         work: Work::Watches,
         judges: &["watches"],
+        flags: "",
         seed: 20112,
     },
     Bug {
@@ -100,6 +113,7 @@ pub const BUGS: &[Bug] = &[
         description: "a follower reads at a version that it has not closed",
         work: Work::Keys,
         judges: &["keys"],
+        flags: "",
         seed: 20026,
     },
     Bug {
@@ -107,6 +121,7 @@ pub const BUGS: &[Bug] = &[
         description: "an index stays in use after a snapshot has replaced its keys",
         work: Work::Indexes,
         judges: &["indexes"],
+        flags: "",
         seed: 20118,
     },
     Bug {
@@ -114,6 +129,7 @@ pub const BUGS: &[Bug] = &[
         description: "a status check completes an async commit that lacks an intent",
         work: Work::Transactions,
         judges: &["transactions"],
+        flags: "",
         seed: 20028,
     },
     Bug {
@@ -121,6 +137,7 @@ pub const BUGS: &[Bug] = &[
         description: "a watch takes the changes of the left part of a split for all",
         work: Work::Watches,
         judges: &["watches"],
+        flags: "",
         seed: 20112,
     },
     Bug {
@@ -128,6 +145,7 @@ pub const BUGS: &[Bug] = &[
         description: "a backup reads the present keys instead of those of its version",
         work: Work::Backups,
         judges: &["backups"],
+        flags: "",
         seed: 20113,
     },
     Bug {
@@ -135,6 +153,7 @@ pub const BUGS: &[Bug] = &[
         description: "a Txn commits although a key that it only compared has changed",
         work: Work::Etcd,
         judges: &["etcd"],
+        flags: "",
         seed: 20099,
     },
     Bug {
@@ -142,6 +161,7 @@ pub const BUGS: &[Bug] = &[
         description: "the client repeats a write as a new one",
         work: Work::Increments,
         judges: &["increments"],
+        flags: "",
         seed: 20029,
     },
 ];

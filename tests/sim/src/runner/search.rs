@@ -44,7 +44,7 @@ impl Search {
             println!("{name}: NOT FOUND by {SEEDS_MAX} seeds");
             return Ok(false);
         };
-        let control = Launch::new(seed, &[]);
+        let control = Launch::new(seed, &flags_of(bug));
         if self.control
             && let Outcome::Failed(verdict) = control.run().await?
         {
@@ -60,7 +60,8 @@ impl Search {
 
 /// The first seed with which one of the bug's judges fails.
 async fn find(bug: &Bug) -> Result<Option<u64>> {
-    let (name, flags) = (bug.name, [format!("--plant={}", bug.name)]);
+    let (name, mut flags) = (bug.name, flags_of(bug));
+    flags.push(format!("--plant={name}"));
     let others = (1..=SEEDS_MAX).filter(|seed| *seed != bug.seed);
     for seed in [bug.seed].into_iter().chain(others) {
         let launch = Launch { only_with: Some(bug.work), ..Launch::new(seed, &flags) };
@@ -75,6 +76,10 @@ async fn find(bug: &Bug) -> Result<Option<u64>> {
         }
     }
     Ok(None)
+}
+
+fn flags_of(bug: &Bug) -> Vec<String> {
+    bug.flags.split_whitespace().map(str::to_owned).collect()
 }
 
 fn is_by_judge_of(bug: &Bug, verdict: &str) -> bool {
