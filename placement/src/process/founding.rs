@@ -5,6 +5,7 @@
 
 use super::{Server, StartError, start_within};
 use crate::settings::Settings;
+use rangedb_folder_check::listen_for_former_cluster;
 use rangedb_host::blocking;
 use rangedb_service::data_dir::IDENTITY_FILE;
 use rangedb_service::grpc::{ProcessKind, Security};
@@ -21,7 +22,7 @@ const NAMED_MAX: usize = 3;
 
 /// The beginning of a sentence about the cluster that expects a server at `address`. `None` if none calls.
 pub async fn former_cluster(port: GrpcPort, address: &str, security: &Security) -> Option<String> {
-    let callers = listen_for_callers(port, address, security, LISTENING_TIME).await;
+    let callers = listen_for_former_cluster(port, address, security, LISTENING_TIME).await;
     let cluster_id = callers.values().next()?;
     let named = callers.iter().filter(|(_, id)| *id == cluster_id).take(NAMED_MAX);
     let named: Vec<_> = named.map(|(caller, _)| printable(caller)).collect();

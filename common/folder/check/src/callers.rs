@@ -3,6 +3,7 @@
 //! Every node and member presents itself to its peers once a second, also to those that do not answer. So a process
 //! whose folder knows nothing about them can learn of them by listening.
 
+use crate::incarnation::kind_of;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
@@ -39,6 +40,29 @@ pub async fn listen_for_callers(
     security: &Security,
     time: Duration,
 ) -> Callers {
+    let recorder = listen(port, address, security, time).await;
+    std::mem::take(&mut *recorder.callers.lock())
+}
+
+/// As [`listen_for_callers`], but finds none unless their cluster misses a server at the address: a member presents
+/// itself, or other calls arrive. A node also presents itself at addresses of `--placement` that no member has any more.
+pub async fn listen_for_former_cluster(
+    port: GrpcPort,
+    address: &str,
+    security: &Security,
+    time: Duration,
+) -> Callers {
+    let recorder = listen(port, address, security, time).await;
+    let callers = std::mem::take(&mut *recorder.callers.lock());
+    if recorder.is_expected.load(Ordering::Relaxed) { callers } else { Callers::new() }
+}
+
+async fn listen(
+    port: GrpcPort,
+    address: &str,
+    security: &Security,
+    time: Duration,
+) -> Arc<Recorder> {
     let address = address.rsplit("://").next().unwrap_or_default().to_owned();
     let recorder = Arc::new(Recorder { address, ..Recorder::default() });
     let service = IncarnationsServer::from_arc(Arc::clone(&recorder))
@@ -63,7 +87,7 @@ pub async fn listen_for_callers(
         // One more poll frees the port. Open connections end by themselves.
         let _open = futures::FutureExt::now_or_never(serving);
     }
-    std::mem::take(&mut *recorder.callers.lock())
+    recorder
 }
 
 async fn admit_presentations(
@@ -91,7 +115,8 @@ struct Recorder {
     callers: Mutex<Callers>,
     /// Cancelled by the first of `callers`.
     presented: CancellationToken,
-    /// Another call has named a cluster. It may be that of a gateway, which holds no data and does not count.
+    /// A member has presented itself, or another call has named a cluster. That alone may be a gateway, which holds no
+    /// data and does not count.
     is_expected: AtomicBool,
 }
 
@@ -107,6 +132,8 @@ impl Incarnations for Recorder {
         if let Ok(cluster_id) = caller.cluster_id.parse()
             && callers.len() < CALLERS_MAX
         {
+            let is_member = kind_of(&caller.folder) == ProcessKind::Placement.to_string();
+            self.is_expected.fetch_or(is_member, Ordering::Relaxed);
             callers.insert(caller.address, cluster_id);
             self.presented.cancel();
         }

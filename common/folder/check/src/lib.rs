@@ -26,7 +26,7 @@ mod service;
 #[cfg(test)]
 mod tests;
 
-pub use callers::{Callers, listen_for_callers};
+pub use callers::{Callers, listen_for_callers, listen_for_former_cluster};
 pub use calls::outdated_since_ms;
 pub use check::{FolderCheck, FolderCheckOptions};
 pub use refusal::Refusal;
