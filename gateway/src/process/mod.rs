@@ -511,7 +511,11 @@ impl Server {
             result = Err(ShutdownError::TasksRunning);
         }
         // The HTTP server is stopped last, so that readiness and metrics stay readable until here.
-        self.http.iter().for_each(JoinHandle::abort);
+        if let Some(http) = self.http {
+            http.abort();
+            // The port is free only when the task has ended.
+            let _aborted = http.await;
+        }
         result
     }
 }
