@@ -36,7 +36,14 @@ async fn what_is_above_the_header_is_skipped_as_with_the_name_of_a_column() -> R
             "Exported,today\n\n",
         ] {
             let output = dry_run(&format!("{above}{TABLE}"), numbers).await?;
-            if output.stdout != expected || output.code != Some(0) {
+            // With `--header yes`, a row that can be a header is taken as one, with a message.
+            let may_be_header = ["Details,,Values\n", "Person,Person,Health\n"].contains(&above);
+            let is_right = if may_be_header && numbers.contains("--header yes") {
+                output.stderr.contains("use --skip-lines 1 if it is a title")
+            } else {
+                output.stdout == expected
+            };
+            if !is_right || output.code != Some(0) {
                 wrong.push(format!("{above:?} {numbers}: {output:?}"));
             }
         }
@@ -54,7 +61,7 @@ async fn a_doubtful_header_is_named_and_no_record_is_lost_silently() -> Result<(
         ("user/1,Ada\nuser/2,Grace\n", AS_JSON, 0, "looks like a record"),
         ("# Source: shop\n1,36\n2,85\n", AS_JSON, 0, "line 2: --row-as-json needs a header"),
         ("ada,36\ngrace,85\n", AS_JSON, 1, "`ada`, `36` is taken as the header"),
-        ("ada,London\ngrace,Paris\n", AS_JSON, 1, "`ada`, `London` is taken as the header"),
+        ("ada,London\ngrace,Paris\n", AS_JSON, 1, "not imported: 1 header (`ada`, `London`)"),
         ("Nummer,Kunde\nid,name\n1,Ada\n2,Grace\n", AS_JSON, 3, "--skip-lines 1"),
         ("Nummer,Alter\nid,age\n1,36\n2,85\n", AS_JSON, 0, "--skip-lines 1"),
         ("id,weight\nu1,7\nu2,key\n", &confirmed, 2, "a header,"),
