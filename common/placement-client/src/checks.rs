@@ -5,6 +5,7 @@
 //! `docs/internals/broken-links.md`.
 
 use crate::TimestampClient;
+use crate::check_result::CheckResult;
 use crate::client::{Leader, PlacementClient};
 use crate::discovery::{claims_leadership, cluster_of};
 use futures::future::join_all;
@@ -19,18 +20,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The leader counts as reached for this time after its last answer. Two checks may end two seconds apart, because a
 /// check waits a second for a silent member.
 const CONTACT_KEPT: Duration = Duration::from_millis(2500);
-
-/// What the last check has found.
-#[derive(Debug, Default)]
-pub(crate) struct CheckResult {
-    /// The addresses that did not answer.
-    silent: Vec<String>,
-    /// A member has answered as the leader.
-    has_leader: bool,
-    /// The end of the last check for which that was true.
-    leader_reached_at: Option<Instant>,
-    unreached_leaders: Vec<NodeId>,
-}
 
 impl PlacementClient {
     /// Checks the members for ever. `describe` returns the caller's address, and for a gateway the nodes that it cannot
@@ -75,7 +64,7 @@ impl PlacementClient {
                 None => result.silent.push(address),
             }
         }
-        if let Some(leader) = leader.filter(|leader| result.shows_replaced(leader)) {
+        if let Some(leader) = leader.filter(|leader| result.shows_replaced(&leader.address)) {
             self.invalidate(&leader, None);
         }
         self.last_check.send_replace(result);
@@ -87,7 +76,7 @@ impl PlacementClient {
         let mut checks = self.last_check.subscribe();
         loop {
             checks.changed().await.expect("this client is the sender");
-            if checks.borrow().shows_replaced(leader) {
+            if checks.borrow().shows_replaced(&leader.address) {
                 return;
             }
         }
@@ -104,11 +93,5 @@ impl PlacementClient {
     /// For a gateway: the nodes that lead ranges and that it cannot call, while another gateway can call all of them.
     pub fn unreached_leaders(&self) -> Vec<NodeId> {
         self.last_check.borrow().unreached_leaders.clone()
-    }
-}
-
-impl CheckResult {
-    fn shows_replaced(&self, leader: &Leader) -> bool {
-        self.has_leader && self.silent.contains(&leader.address)
     }
 }

@@ -1,6 +1,6 @@
 //! A client for placement that finds its leader.
 
-use crate::checks::CheckResult;
+use crate::check_result::CheckResult;
 use crate::cluster_selection::SelectionError;
 use crate::outage_log::OutageLog;
 use crate::{LEADER_METADATA, PlacementError};

@@ -4,6 +4,7 @@
 //! every wait ends at the caller's deadline; a batch of timestamps serves only requests that arrived before its fetch
 //! was sent; after the first contact the client ignores members of other clusters.
 
+mod check_result;
 mod checks;
 mod client;
 mod cluster_selection;

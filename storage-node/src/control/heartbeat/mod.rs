@@ -32,7 +32,7 @@ use session::PlacementSession;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -133,10 +133,7 @@ impl Heartbeat {
         measurements: &mut Measurements,
     ) -> SessionEnd {
         let mut builder = HeartbeatBuilder::default();
-        let mut heartbeats = interval(HEARTBEAT_INTERVAL);
-        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut measure_ticks = interval(MEASURE_INTERVAL);
-        measure_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let [mut heartbeats, mut measure_ticks] = [HEARTBEAT_INTERVAL, MEASURE_INTERVAL].map(ticks);
         let mut measuring: Fuse<BoxFuture<'_, Result<Measurements, Panicked>>> = Fuse::terminated();
         let changed = self.commands.replicas.changed();
         // Enabled again before each heartbeat is built, so that no change is missed.
@@ -275,6 +272,13 @@ impl Heartbeat {
             SessionEnd::Broken(error.to_string())
         }
     }
+}
+
+/// Ticks that are not made up for after a pause.
+fn ticks(period: Duration) -> Interval {
+    let mut ticks = interval(period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
 }
 
 async fn pause_before_retry() {
