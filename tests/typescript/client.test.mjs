@@ -20,7 +20,8 @@ async function connect(options) {
   return [new Client((await database()).url, options), newPrefix()];
 }
 
-describe("client", { concurrency: true }, () => {
+// Tests that run at once share one thread, and use up each other's timeouts.
+describe("client", { concurrency: 4 }, () => {
   it("commits an explicit transaction once, or reports its conflict", async () => {
     const [db, prefix] = await connect();
     const [winner, loser] = [await db.begin(), await db.begin()];
@@ -103,7 +104,8 @@ describe("client", { concurrency: true }, () => {
       last = last.then(() => other.batch(keys.map((key) => [key, value]))).then(() => fetch(url, init));
       return last;
     };
-    const [db] = await connect({ fetch: writingBefore });
+    // The writes count towards the time of each request.
+    const [db] = await connect({ fetch: writingBefore, timeoutMs: 60_000 });
     const [a, ...others] = await db.transact((txn) => txn.getMany([...keys, keys[0]]), { isolation: "read_committed" });
     ok(a !== undefined);
     deepEqual(others, [a, a]);

@@ -13,7 +13,9 @@ describe("clusters", () => {
   it("refuses two while both answer, and warns when one replaces the other", async (test) => {
     const [shared, other, key] = [await database(), await startDatabase(), `${newPrefix()}key`];
     test.after(() => other.kill());
-    const mixed = new Client([shared.url, other.url], { timeoutMs });
+    // A client passes over a gateway that is slow to name its cluster. Without that limit both always answer.
+    const patient = (url, init) => fetch(url, url.endsWith("/auth/whoami") ? { ...init, signal: null } : init);
+    const mixed = new Client([shared.url, other.url], { timeoutMs, fetch: patient });
     await rejects(mixed.put(key, "mixed"), isRefusal);
     await rejects(mixed.get(key), isRefusal);
     await rejects(async () => (await mixed.watch({ prefix: key })).close(), isRefusal);

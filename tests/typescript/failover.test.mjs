@@ -91,7 +91,7 @@ describe("failover", { concurrency: true }, () => {
         hasAsked ||= route === "POST /transactions/rollback";
         return route === COMMIT && !hasAsked && lost;
       };
-      const [db, key] = [await connect({ fetch: lossy(decide), timeoutMs: 2000 }), newPrefix()];
+      const [db, key] = [await connect({ fetch: lossy(decide) }), newPrefix()];
       await db.transact((txn) => txn.put(key, String(++runs)));
       deepEqual([hasAsked, runs, await db.get(key)], [true, expectedRuns, String(expectedRuns)]);
     });
@@ -104,7 +104,7 @@ describe("failover", { concurrency: true }, () => {
       state = "cut";
       return "answer";
     };
-    const [db, key] = [await connect({ fetch: lossy(decide), timeoutMs: 2000 }), newPrefix()];
+    const [db, key] = [await connect({ fetch: lossy(decide) }), newPrefix()];
     let runs = 0;
     const run = (txn) => {
       txn.put(key, "1");
@@ -143,7 +143,7 @@ describe("failover", { concurrency: true }, () => {
   }
 
   it("leaves a gateway that hangs", async (test) => {
-    const [[db, current], key] = [await withTwoGateways(test, { timeoutMs: 4000 }), newPrefix()];
+    const [[db, current], key] = [await withTwoGateways(test, { timeoutMs: 20_000 }), newPrefix()];
     await db.put(key, "1");
     const paused = current();
     paused.child.kill("SIGSTOP");

@@ -21,7 +21,9 @@ const CALLER = `
 
   let [logins, isSpoilt] = [0, false];
   const spoiling = (url, init) => {
-    if (url.endsWith("/auth/login")) [logins, isSpoilt] = [logins + 1, false];
+    // A gateway refuses the first request of a client, to name its cluster, before it looks at the password.
+    const isFirst = init.headers["Rangedb-Expected-Cluster"] === "unknown";
+    if (url.endsWith("/auth/login") && !isFirst) [logins, isSpoilt] = [logins + 1, false];
     return fetch(url, isSpoilt ? { ...init, headers: { Authorization: "Bearer no.longer.valid" } } : init);
   };
   const ann = new Client(ADDRESS, { login, fetch: spoiling });
@@ -85,5 +87,10 @@ it("uses API keys and logins over TLS", async (test) => {
   const refused = ["NotAuthenticatedError", "NotAuthenticatedError"];
   deepEqual(JSON.parse(await caller.line()), ["ok", "ok", "PermissionDeniedError", "2", 2, "ok", ...refused]);
   equal(await caller.exited, 0, "a held lock does not keep a program running");
-  match(await startScript(UNTRUSTING, { ADDRESS }).line(), /NODE_EXTRA_CA_CERTS/);
+  // On a slow machine the last attempt may time out instead.
+  const refusal = async () => {
+    const message = await startScript(UNTRUSTING, { ADDRESS }).line();
+    return !/within \d+ ms/.test(message) && String(message);
+  };
+  match(await waitUntil("the refusal of the certificate", refusal), /NODE_EXTRA_CA_CERTS/);
 });

@@ -215,7 +215,8 @@ async function runPatiently(db, steps) {
   }
 }
 
-describe("scenarios", { concurrency: true }, () => {
+// Tests that run at once share one thread, and use up each other's timeouts.
+describe("scenarios", { concurrency: 4 }, () => {
   for (const { name, steps } of JSON.parse(readFileSync("scenarios.json", "utf8"))) {
     it(name, async (test) => {
       const db = new rangedb.Client((await database()).url);
