@@ -25,7 +25,7 @@ pub const BUGS: &[Bug] = &[
         work: Work::Transactions,
         judges: &["transactions"],
         flags: "--work=transactions --faults=cut --nodes=3 --members=1 --no-administrator",
-        seed: 63,
+        seed: 2,
     },
     Bug {
         name: "retry-overwrites-later-write",
