@@ -78,7 +78,7 @@ impl Cluster {
     /// Waits until doctor has a finding with all of these sentences, and reports no server as cut off.
     async fn expect_broken_links(&self, sentences: &[String]) -> Result<()> {
         wait::until("doctor names the links", READY_LIMIT, async || {
-            let report = run(&endpoints(&self.servers), "doctor --timeout 1s").await?;
+            let report = run(&endpoints(&self.servers), "doctor").await?;
             let findings = report["problems"].as_array().context("no list")?;
             let of_rule = |rule: &str| findings.iter().find(|it| it["rule"] == rule);
             let text = of_rule("broken_link").with_context(|| format!("{report:#}"))?.to_string();
