@@ -23,7 +23,8 @@ pub const BARRIERS: [&str; 3] = ["drop", "reject", "silent"];
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum Scenario {
     RoundTrips,
-    RoundTripsAtPreviousLevel,
+    #[value(alias = "round-trips-at-previous-level")]
+    RoundTripsAtSecondLevel,
     Proposals,
     Regions,
     Overload,
@@ -69,7 +70,7 @@ impl Scenario {
     pub async fn run(self, parameters: &Parameters) {
         let result = match self {
             Self::RoundTrips => writes::count_round_trips(NEWEST_LEVEL).await,
-            Self::RoundTripsAtPreviousLevel => writes::count_round_trips(NEWEST_LEVEL - 1).await,
+            Self::RoundTripsAtSecondLevel => writes::count_round_trips(2).await,
             Self::Proposals => writes::count_proposals().await,
             Self::Regions => regions::run().await,
             Self::Overload => overload::run().await,
