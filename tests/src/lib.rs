@@ -37,7 +37,7 @@ pub mod workload;
 
 pub use in_process::InProcessCluster;
 pub use processes::{ProcessCluster, ServerProcess, Topology};
-pub use rangedb_judges::watch_history;
+pub use rangedb_checkers::watch_history;
 pub use workload::Workload;
 
 use std::io::Write as _;

@@ -1,5 +1,5 @@
 //! Watches on clusters of separate processes: many, idle, slow and cut-off ones. Also the other readers of old
-//! versions, where a history ends. The simulation judges watches under random faults.
+//! versions, where a history ends. The simulation checks watches under random faults.
 //!
 //! `RANGEDB_TEST_ROUNDS` sets the number of watches or ranges.
 

@@ -1,6 +1,6 @@
 //! What a run has done: the last events of each key, its counters, and its failure.
 
-use crate::cues;
+use crate::triggers;
 use rangedb_sim_world::{Machine, now, trace};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -10,7 +10,7 @@ const EVENTS_PER_KEY: usize = 30;
 const KEYS_SHOWN_MAX: usize = 6;
 const WARNINGS_MAX: usize = 15;
 
-pub const JUDGED: &str = "operations judged";
+pub const CHECKED: &str = "operations checked";
 pub const FAULTS: &str = "faults injected";
 
 thread_local! {
@@ -37,7 +37,7 @@ pub fn record(key: impl AsRef<[u8]>, event: impl Display) {
         }
         events.push_back(line);
     });
-    cues::report_operation(key);
+    triggers::report_operation(key);
 }
 
 /// Keeps a line of a server's log for the report of a failure.
@@ -59,9 +59,9 @@ pub fn count(counter: &str, amount: u64) {
     COUNTERS.with_borrow_mut(|counters| *counters.entry(counter.to_owned()).or_default() += amount);
 }
 
-/// Counts operations that were answered, and whose answers a judge checks.
-pub fn judged(operations: u64) {
-    count(JUDGED, operations);
+/// Counts operations that were answered, and whose answers a checker checks.
+pub fn checked(operations: u64) {
+    count(CHECKED, operations);
 }
 
 /// Counts a rare path.
@@ -82,8 +82,8 @@ pub fn summary() -> String {
     SUMMARY.with_borrow(Clone::clone)
 }
 
-/// Ends the run with the verdict of a judge, and the last events of the keys concerned.
-pub fn fail(judge: &str, keys: &[&[u8]], verdict: impl Display) -> ! {
+/// Ends the run with a violation that a checker has found, and the last events of the keys concerned.
+pub fn fail(checker: &str, keys: &[&[u8]], violation: impl Display) -> ! {
     let warnings = Vec::from(WARNINGS.take());
     if !warnings.is_empty() {
         println!("last warnings and errors of the servers:\n{}", warnings.join("\n"));
@@ -94,6 +94,10 @@ pub fn fail(judge: &str, keys: &[&[u8]], verdict: impl Display) -> ! {
             events.get(*key).into_iter().flatten().for_each(|event| println!("{event}"));
         });
     }
-    println!("FAILED {judge} at {:.6} on {}: {verdict}", now().as_secs_f64(), Machine::current());
+    println!(
+        "FAILED {checker} at {:.6} on {}: {violation}",
+        now().as_secs_f64(),
+        Machine::current()
+    );
     rangedb_service::process::exit(1)
 }

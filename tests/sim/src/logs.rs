@@ -3,7 +3,7 @@
 //! The subscribers of `tracing-subscriber` read clocks and create hash maps. Both can draw random numbers, so a seed
 //! would take another course as soon as its logs are switched on.
 
-use crate::{counters, cues, journal, leaders};
+use crate::{counters, journal, leaders, triggers};
 use std::fmt::{Debug, Write as _};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -53,7 +53,7 @@ impl Subscriber for Logger {
         }
         if is_observed(metadata) {
             counters::count_message(level, &message);
-            cues::report_line(&message, &fields);
+            triggers::report_line(&message, &fields);
             leaders::report_line(&message, &fields);
             if level <= Level::WARN {
                 journal::keep_warning(line());

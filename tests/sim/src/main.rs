@@ -1,7 +1,7 @@
 //! Runs the real servers and the real client of whole clusters in a deterministic simulation.
 //!
-//! The seed chooses a `plan`. A `run` starts its `cluster`, and lets `work`, `faults` and an `administrator` act on it at
-//! the same time. Each kind of work has its judge, and `health` is the last one. The `scenarios` are fixed runs that
+//! The seed chooses a `plan`. A `run` starts its `cluster`, and lets `workloads`, `faults` and an `administrator` act on it at
+//! the same time. Each workload has its checker, and `health` is the last one. The `scenarios` are fixed runs that
 //! count, or have one fault that lasts. `runner` has the commands.
 
 #[cfg(target_os = "linux")]
@@ -11,9 +11,9 @@ mod clock_errors;
 #[cfg(target_os = "linux")]
 mod cluster;
 #[cfg(target_os = "linux")]
-mod counters;
+mod context;
 #[cfg(target_os = "linux")]
-mod cues;
+mod counters;
 #[cfg(target_os = "linux")]
 mod faults;
 #[cfg(target_os = "linux")]
@@ -35,9 +35,9 @@ mod runner;
 #[cfg(target_os = "linux")]
 mod scenarios;
 #[cfg(target_os = "linux")]
-mod scene;
+mod triggers;
 #[cfg(target_os = "linux")]
-mod work;
+mod workloads;
 
 use std::process::ExitCode;
 

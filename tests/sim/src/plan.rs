@@ -1,4 +1,4 @@
-//! What the seed chooses before a run. Each run has only some kinds of work and of faults, so that no kind always hides
+//! What the seed chooses before a run. Each run has only some workloads and kinds of faults, so that no kind always hides
 //! what another would find (swarm testing).
 
 use clap::ValueEnum;
@@ -11,14 +11,15 @@ use strum::{EnumIter, IntoEnumIterator as _, IntoStaticStr};
 pub const NEWEST_LEVEL: u16 = SupportedLevels::THIS_RELEASE.max.0 as u16;
 
 /// Every run has one of these, because they make many operations.
-const BASIC_WORK: [Work; 4] = [Work::Keys, Work::Increments, Work::Transactions, Work::Watches];
+const BASIC_WORKLOADS: [Workload; 4] =
+    [Workload::Keys, Workload::Increments, Workload::Transactions, Workload::Watches];
 /// Every run has one of these, because they are possible in any state of a cluster.
-const BASIC_FAULTS: [Fault; 5] =
-    [Fault::Crash, Fault::PowerCut, Fault::Pause, Fault::Cut, Fault::OneWay];
+const BASIC_FAULTS: [FaultKind; 5] =
+    [FaultKind::Crash, FaultKind::PowerCut, FaultKind::Pause, FaultKind::Cut, FaultKind::OneWay];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, IntoStaticStr, EnumIter)]
 #[strum(serialize_all = "kebab-case")]
-pub enum Work {
+pub enum Workload {
     Keys,
     Increments,
     Transactions,
@@ -33,7 +34,7 @@ pub enum Work {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, IntoStaticStr, EnumIter)]
 #[strum(serialize_all = "kebab-case")]
-pub enum Fault {
+pub enum FaultKind {
     Crash,
     Restart,
     PowerCut,
@@ -56,12 +57,12 @@ pub enum Fault {
 /// Flags that replace choices of the seed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct Overrides {
-    /// Run these kinds of work
+    /// Run these workloads
     #[arg(long, value_delimiter = ',')]
-    pub work: Vec<Work>,
+    pub work: Vec<Workload>,
     /// Inject these kinds of faults
     #[arg(long, value_delimiter = ',')]
-    pub faults: Vec<Fault>,
+    pub faults: Vec<FaultKind>,
     /// Inject no faults
     #[arg(long, conflicts_with = "faults")]
     pub no_faults: bool,
@@ -109,8 +110,8 @@ pub struct Plan {
     /// Each member shares its process and its disk with a node and a gateway. Only scenarios have that.
     pub has_whole_servers: bool,
     pub limits: Limits,
-    pub work: Vec<Work>,
-    pub faults: Vec<Fault>,
+    pub workloads: Vec<Workload>,
+    pub faults: Vec<FaultKind>,
     pub fault_time: Duration,
     /// After `fault_time`, a minority of the servers gets faults that last until the others have shown progress.
     pub has_lasting_faults: bool,
@@ -128,7 +129,7 @@ pub struct Plan {
 impl Plan {
     /// An override does not change the other choices.
     pub fn choose(overrides: &Overrides) -> Self {
-        let work = unless_given(&overrides.work, choose_work());
+        let workloads = unless_given(&overrides.work, choose_workloads());
         let faults = unless_given(&overrides.faults, choose_faults());
         let (members, nodes) = if random::one_in(6) {
             (random::number(1..=5), random::number(5..=9))
@@ -144,7 +145,7 @@ impl Plan {
             },
             has_whole_servers: false,
             limits: Limits::choose(),
-            work,
+            workloads,
             faults: if overrides.no_faults { Vec::new() } else { faults },
             fault_time: Duration::from_secs(overrides.seconds.unwrap_or(random::number(55..=65))),
             has_lasting_faults: overrides.lasting
@@ -181,16 +182,16 @@ fn unless_given<T: Clone>(given: &[T], chosen: Vec<T>) -> Vec<T> {
     if given.is_empty() { chosen } else { given.to_vec() }
 }
 
-fn choose_work() -> Vec<Work> {
-    let basic = *random::pick(&BASIC_WORK);
-    let mut others: Vec<_> = Work::iter().filter(|kind| *kind != basic).collect();
+fn choose_workloads() -> Vec<Workload> {
+    let basic = *random::pick(&BASIC_WORKLOADS);
+    let mut others: Vec<_> = Workload::iter().filter(|kind| *kind != basic).collect();
     let chosen = (0..random::number(1..=3)).map(|_| others.remove(random::below(others.len())));
     std::iter::once(basic).chain(chosen).collect()
 }
 
-fn choose_faults() -> Vec<Fault> {
+fn choose_faults() -> Vec<FaultKind> {
     let (basic, odds) = (*random::pick(&BASIC_FAULTS), *random::pick(&[2, 2, 3, 6]));
-    Fault::iter().filter(|kind| *kind == basic || random::one_in(odds)).collect()
+    FaultKind::iter().filter(|kind| *kind == basic || random::one_in(odds)).collect()
 }
 
 fn names<T: Copy + Into<&'static str>>(kinds: &[T]) -> String {
@@ -207,7 +208,7 @@ impl fmt::Display for Plan {
             "servers: members {members}, nodes {nodes}, gateways {gateways}, regions {regions}"
         )?;
         writeln!(formatter, "settings: level {first_level}, retention {retention:?}, {limits:?}")?;
-        writeln!(formatter, "work: {}", names(&self.work))?;
+        writeln!(formatter, "workloads: {}", names(&self.workloads))?;
         let lasting = if self.has_lasting_faults { ", then lasting ones" } else { "" };
         write!(formatter, "faults for {fault_time:?}: {}{lasting}", names(&self.faults))
     }

@@ -72,7 +72,7 @@ fn a_batch_of_a_whole_plan_passes() {
 }
 
 #[test]
-fn the_seeds_have_every_kind_of_work() {
+fn the_seeds_have_every_workload() {
     let help = simulate("run -h");
     let (_, from_work) = help.split_once("--work").unwrap();
     let kinds = between(from_work, "[possible values: ", "]").next().unwrap();
@@ -149,7 +149,7 @@ fn a_server_whose_disk_hangs_loses_its_leaderships() {
 
 /// The bugs that the product once had. `make sim` looks for all planted ones.
 #[test]
-fn planted_bugs_are_found_by_their_judges() {
+fn planted_bugs_are_found_by_their_checkers() {
     let output = simulate(
         "planted woken-leader retry-overwrites-later-write resumed-watch-misses-delete source-back-in-time \
          lease-outlives-support",

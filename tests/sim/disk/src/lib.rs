@@ -136,7 +136,7 @@ impl SimDisk {
         self.has_engine.set(other.has_engine.get());
     }
 
-    /// For judges. `None` unless a node has created one.
+    /// For checkers. `None` unless a node has created one.
     pub fn engine(&self) -> Option<Arc<dyn Engine>> {
         self.has_engine.get().then(|| DiskEngine::open(&self.tables))
     }

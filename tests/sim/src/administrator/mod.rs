@@ -6,27 +6,27 @@ mod servers;
 
 pub use servers::Administrator;
 
-use crate::scene::Scene;
+use crate::context::RunContext;
 use anyhow::Result;
 use futures::future::{try_join_all, try_join5};
 
-pub async fn run(scene: &'static Scene) -> Result<()> {
-    let clusters = scene.clusters.iter().map(|cluster| async move {
-        let administrator = Administrator::new(scene, cluster);
-        if scene.plan.has_administrator {
-            let (changes, ballast) =
-                (ranges::change(scene, cluster), ranges::load_ballast(scene, cluster));
-            let regions = regions::change_preference(scene, cluster);
+pub async fn run(context: &'static RunContext) -> Result<()> {
+    let clusters = context.clusters.iter().map(|cluster| async move {
+        let administrator = Administrator::new(context, cluster);
+        if context.plan.has_administrator {
+            let (changes, filler) =
+                (ranges::change(context, cluster), ranges::load_filler(context, cluster));
+            let regions = regions::change_preference(context, cluster);
             try_join5(
                 changes,
-                ballast,
+                filler,
                 regions,
                 administrator.upgrade(),
                 administrator.change_servers(),
             )
             .await?;
         }
-        scene.work_ends.cancelled().await;
+        context.work_ends.cancelled().await;
         // Waits for the replacement of a lost server.
         let _membership = cluster.membership.lock().await;
         administrator.cancel_drains().await

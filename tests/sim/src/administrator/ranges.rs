@@ -1,8 +1,8 @@
 //! Splits, merges, moves and transfers. Placement may refuse any of them, so none is awaited or repeated.
 
 use crate::cluster::{Cluster, admin};
+use crate::context::RunContext;
 use crate::journal;
-use crate::scene::Scene;
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use rangedb_client::Client;
@@ -17,10 +17,10 @@ use tokio::time::{sleep, timeout};
 
 const REQUEST_LIMIT: Duration = Duration::from_secs(3);
 /// Together just above the smallest `range_split_size`.
-const BALLAST_KEYS: usize = 18;
-const BALLAST_VALUE_BYTES: usize = 64 << 10;
+const FILLER_KEYS: usize = 18;
+const FILLER_VALUE_BYTES: usize = 64 << 10;
 
-pub async fn change(scene: &Scene, cluster: &Cluster) -> Result<()> {
+pub async fn change(context: &RunContext, cluster: &Cluster) -> Result<()> {
     let (client, ranges_wanted) = (cluster.client(), *random::pick(&[6, 10, 14, 24]));
     let pause_ms_max = *random::pick(&[800, 1500, 3000]);
     let changes = async {
@@ -33,7 +33,7 @@ pub async fn change(scene: &Scene, cluster: &Cluster) -> Result<()> {
             }
         }
     };
-    scene.faults_end.run_until_cancelled(changes).await.unwrap_or(Ok(()))
+    context.faults_end.run_until_cancelled(changes).await.unwrap_or(Ok(()))
 }
 
 /// Returns what placement has accepted.
@@ -102,18 +102,18 @@ async fn move_replica(client: &Client, range: &RangeStatus) -> Result<&'static s
 }
 
 /// In some runs, stores for a while enough data for splits by size, and for snapshots of several chunks.
-pub async fn load_ballast(scene: &Scene, cluster: &Cluster) -> Result<()> {
+pub async fn load_filler(context: &RunContext, cluster: &Cluster) -> Result<()> {
     if !random::one_in(3) {
         return Ok(());
     }
-    let (client, value) = (cluster.client(), Bytes::from(vec![b'.'; BALLAST_VALUE_BYTES]));
-    sleep(scene.plan.fault_time / 4).await;
-    for number in 0..BALLAST_KEYS {
-        let put = async || Ok(client.put(format!("ballast/{number:02}"), value.clone()).await?);
-        scene.eventually("store ballast", put).await?;
+    let (client, value) = (cluster.client(), Bytes::from(vec![b'.'; FILLER_VALUE_BYTES]));
+    sleep(context.plan.fault_time / 4).await;
+    for number in 0..FILLER_KEYS {
+        let put = async || Ok(client.put(format!("filler/{number:02}"), value.clone()).await?);
+        context.eventually("store filler", put).await?;
     }
-    journal::reached("administrator: store ballast");
-    scene.faults_end.run_until_cancelled(sleep(scene.plan.fault_time / 4)).await;
-    let delete = async || Ok(client.delete_range("ballast/", "ballast0").await?);
-    scene.eventually("delete the ballast", delete).await.map(drop)
+    journal::reached("administrator: store filler");
+    context.faults_end.run_until_cancelled(sleep(context.plan.fault_time / 4)).await;
+    let delete = async || Ok(client.delete_range("filler/", "filler0").await?);
+    context.eventually("delete the filler", delete).await.map(drop)
 }

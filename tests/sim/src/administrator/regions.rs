@@ -1,8 +1,8 @@
 //! Changes the preferred region of leaders. Placement refuses that before the upgrade, and for a region without nodes.
 
 use crate::cluster::Cluster;
+use crate::context::RunContext;
 use crate::journal;
-use crate::scene::Scene;
 use anyhow::Result;
 use rangedb_client::proto::SetConfigRequest;
 use rangedb_sim_world::random;
@@ -11,8 +11,8 @@ use tokio::time::{sleep, timeout};
 
 const REQUEST_LIMIT: Duration = Duration::from_secs(3);
 
-pub async fn change_preference(scene: &Scene, cluster: &Cluster) -> Result<()> {
-    let (client, plan) = (cluster.client(), &scene.plan);
+pub async fn change_preference(context: &RunContext, cluster: &Cluster) -> Result<()> {
+    let (client, plan) = (cluster.client(), &context.plan);
     let changes = async {
         while let Some(region) = plan.region_of(random::number(0..=plan.regions)) {
             let value = if random::one_in(5) { String::new() } else { region };
@@ -25,6 +25,6 @@ pub async fn change_preference(scene: &Scene, cluster: &Cluster) -> Result<()> {
             sleep(REQUEST_LIMIT).await;
         }
     };
-    scene.faults_end.run_until_cancelled(changes).await;
+    context.faults_end.run_until_cancelled(changes).await;
     Ok(())
 }

@@ -2,9 +2,9 @@
 //! it succeeds.
 
 use crate::cluster::{Claim, Cluster, Role, Server, admin};
+use crate::context::RunContext;
 use crate::journal::{self, announce};
 use crate::plan::NEWEST_LEVEL;
-use crate::scene::Scene;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
 use rangedb_client::proto::{
@@ -21,14 +21,14 @@ use tokio::time::sleep;
 const NODES_MIN: usize = 3;
 
 pub struct Administrator {
-    scene: &'static Scene,
+    context: &'static RunContext,
     cluster: &'static Cluster,
     client: Client,
 }
 
 impl Administrator {
-    pub fn new(scene: &'static Scene, cluster: &'static Cluster) -> Self {
-        Self { scene, cluster, client: cluster.client() }
+    pub fn new(context: &'static RunContext, cluster: &'static Cluster) -> Self {
+        Self { context, cluster, client: cluster.client() }
     }
 
     /// Keeps the number of nodes within one of that at the start.
@@ -37,7 +37,7 @@ impl Administrator {
         loop {
             self.pause(random::millis(3000..=25_000)).await;
             let _membership = self.cluster.membership.lock().await;
-            if self.scene.faults_end.is_cancelled() {
+            if self.context.faults_end.is_cancelled() {
                 return Ok(());
             }
             let [members, nodes] =
@@ -55,7 +55,7 @@ impl Administrator {
     }
 
     pub(super) async fn upgrade(&self) -> Result<()> {
-        if self.scene.plan.first_level == NEWEST_LEVEL {
+        if self.context.plan.first_level == NEWEST_LEVEL {
             return Ok(());
         }
         self.pause(random::millis(2000..=20_000)).await;
@@ -105,7 +105,7 @@ impl Administrator {
     }
 
     async fn node_id(&self, node: &Server) -> Result<u64> {
-        self.scene
+        self.context
             .eventually("find a node", async || admin::node_id(&self.client, node).await)
             .await
     }
@@ -220,13 +220,13 @@ impl Administrator {
     ) -> Result<()> {
         let step = format!("{action} {object} in cluster {}", self.cluster.name);
         announce(format_args!("administrator: {step}"));
-        self.scene.eventually(&step, attempt).await?;
+        self.context.eventually(&step, attempt).await?;
         announce(format_args!("administrator: done: {step}"));
         journal::reached(&format!("administrator: {action}"));
         Ok(())
     }
 
     async fn pause(&self, time: Duration) {
-        self.scene.faults_end.run_until_cancelled(sleep(time)).await;
+        self.context.faults_end.run_until_cancelled(sleep(time)).await;
     }
 }

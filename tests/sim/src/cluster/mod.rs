@@ -10,7 +10,7 @@ pub use copies::Copies;
 pub use server::{Claim, Exit, Role, Server};
 
 use crate::journal::announce;
-use crate::plan::{Plan, Shape, Work};
+use crate::plan::{Plan, Shape, Workload};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -43,7 +43,7 @@ impl Cluster {
     /// Returns when all servers are ready, and the first range has its replicas.
     pub async fn start_all(plan: &Plan) -> Result<Vec<Self>> {
         let mut clusters = vec![Self::new("a", plan.shape, plan)];
-        if plan.work.contains(&Work::Links) {
+        if plan.workloads.contains(&Workload::Links) {
             clusters.push(Self::new("b", SECOND_CLUSTER, plan));
         }
         try_join_all(clusters.iter().map(Self::found)).await?;

@@ -1,6 +1,6 @@
 //! The settings with which the servers of a cluster start.
 
-use crate::plan::{Plan, Work};
+use crate::plan::{Plan, Workload};
 use rangedb_service::settings::{Bytes, Period};
 use rangedb_sim_world::random;
 use rangedb_types::{FeatureLevel, SupportedLevels};
@@ -95,7 +95,7 @@ impl Installation {
             listen: listen(CLIENT_PORT),
             http_listen: listen(HTTP_PORT),
             advertise: Some(format!("{host}:{CLIENT_PORT}")),
-            etcd_listen: self.plan.work.contains(&Work::Etcd).then(|| listen(ETCD_PORT)),
+            etcd_listen: self.plan.workloads.contains(&Workload::Etcd).then(|| listen(ETCD_PORT)),
             placement: self.placement(),
             insecure: true,
             memory_limit: MEMORY_LIMIT,

@@ -1,6 +1,6 @@
 //! Data folders that are lost, moved or copied, within what `docs/internals/copied-folders.md` promises.
 
-use super::strike::Strike;
+use super::victims::Fault;
 use crate::administrator::Administrator;
 use crate::cluster::{Claim, Exit, Role, Server, admin};
 use crate::journal;
@@ -17,18 +17,18 @@ const COPY_AGE: Duration = Duration::from_secs(3);
 const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
 
 /// Claims a node, or a member without which placement keeps its majority. `None` if that is not possible now.
-async fn claim(strike: &Strike) -> Option<(MutexGuard<'static, ()>, Claim)> {
-    let locking = timeout(MEMBERSHIP_WAIT_MAX, strike.cluster.membership.lock());
-    let membership = strike.scene.faults_end.run_until_cancelled(locking).await?.ok()?;
-    let is_member = strike.machines_of(Role::Member).len() >= 3 && random::one_in(3);
-    let victim = strike.victim_of(if is_member { Role::Member } else { Role::Node }).try_claim()?;
+async fn claim(fault: &Fault) -> Option<(MutexGuard<'static, ()>, Claim)> {
+    let locking = timeout(MEMBERSHIP_WAIT_MAX, fault.cluster.membership.lock());
+    let membership = fault.context.faults_end.run_until_cancelled(locking).await?.ok()?;
+    let is_member = fault.machines_of(Role::Member).len() >= 3 && random::one_in(3);
+    let victim = fault.victim_of(if is_member { Role::Member } else { Role::Node }).try_claim()?;
     victim.is_ready().then_some((membership, victim))
 }
 
 /// The administrator replaces the server, which may take until after the end of the faults.
-pub async fn lose(strike: &Strike) {
-    let Some((membership, victim)) = claim(strike).await else { return };
-    let (server, client) = (Rc::clone(&victim), strike.cluster.client());
+pub async fn lose(fault: &Fault) {
+    let Some((membership, victim)) = claim(fault).await else { return };
+    let (server, client) = (Rc::clone(&victim), fault.cluster.client());
     let id = async {
         admin::check_replicated(&client).await?;
         if server.role == Role::Node {
@@ -40,8 +40,8 @@ pub async fn lose(strike: &Strike) {
     let Ok(Ok(id)) = timeout(CALL_LIMIT, id).await else { return };
     victim.power_off();
     victim.disk().wipe();
-    strike.during(&server, strike.outage()).await;
-    let administrator = Administrator::new(strike.scene, strike.cluster);
+    fault.during(&server, fault.outage()).await;
+    let administrator = Administrator::new(fault.context, fault.cluster);
     tokio::task::spawn_local(async move {
         if let Err(error) = administrator.replace_lost(victim, id).await {
             journal::fail("administrator", &[], format_args!("{error:#}"));
@@ -51,8 +51,8 @@ pub async fn lose(strike: &Strike) {
 }
 
 /// The server continues on another machine. It takes its name along, as a pod does; a node may also get a new one.
-pub async fn relocate(strike: &Strike) {
-    let Some((_membership, original)) = claim(strike).await else { return };
+pub async fn relocate(fault: &Fault) {
+    let Some((_membership, original)) = claim(fault).await else { return };
     let name = original.machine.name();
     let relocation = async {
         if random::one_in(3) {
@@ -60,33 +60,33 @@ pub async fn relocate(strike: &Strike) {
         } else {
             original.stop().await
         }
-        strike.wait(random::millis(0..=1000)).await;
-        let mut moved = strike.cluster.copy(&original);
+        fault.wait(random::millis(0..=1000)).await;
+        let mut moved = fault.cluster.copy(&original);
         if moved.role == Role::Member || random::one_in(2) {
             moved.host = original.host;
             network::set_name(moved.host, Some(moved.machine));
         }
         journal::announce(format_args!("{name} continues on {moved}, named {}", moved.host));
-        strike.cluster.retire(original);
-        strike.cluster.adopt(moved).start();
+        fault.cluster.retire(original);
+        fault.cluster.adopt(moved).start();
     };
-    strike.during(name, relocation).await;
+    fault.during(name, relocation).await;
 }
 
 /// An outdated copy starts beside its original, or in its place, and must end. That is only promised while it reaches
 /// peers that know the original, so no other fault may run.
-pub async fn start_copy(strike: &Strike) {
-    let Some((_membership, original)) = claim(strike).await else { return };
-    let copy = Rc::new(strike.cluster.copy(&original));
+pub async fn start_copy(fault: &Fault) {
+    let Some((_membership, original)) = claim(fault).await else { return };
+    let copy = Rc::new(fault.cluster.copy(&original));
     sleep(COPY_AGE).await;
-    if strike.cluster.check_ready().is_err() {
+    if fault.cluster.check_ready().is_err() {
         return;
     }
     if random::one_in(2) {
-        strike.during(format!("{copy} starts beside {}", *original), expect_refusal(&copy)).await;
+        fault.during(format!("{copy} starts beside {}", *original), expect_refusal(&copy)).await;
     } else {
         original.stop().await;
-        strike
+        fault
             .during(format!("{copy} starts instead of {}", *original), expect_refusal(&copy))
             .await;
         original.start();

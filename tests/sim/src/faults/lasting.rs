@@ -3,11 +3,11 @@
 //! Invariant: the core has a majority of placement and of every range, wherever placement moves the replicas. So it lacks
 //! at most one node.
 
-use super::strike::{names, wait_for_operation};
+use super::victims::{names, wait_for_operation};
 use crate::cluster::{Claim, Cluster, Role, Server, admin};
+use crate::context::HEALING_LIMIT;
 use crate::journal::{self, announce};
 use crate::leaders::{self, Group};
-use crate::scene::HEALING_LIMIT;
 use anyhow::{Context as _, Result, bail};
 use futures::future::try_join_all;
 use rangedb_client::{Client, WriteId};
@@ -28,18 +28,18 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Undoes a fault.
 type Repair = Box<dyn FnOnce()>;
 
-/// Begins when the other faults have just been undone. The servers that they had `stricken` are preferred, so that
+/// Begins when the other faults have just been undone. The servers that were `faulty` until then are preferred, so that
 /// these get no time to recover. Returns when all is healed.
-pub async fn run(cluster: &Cluster, stricken: &[Rc<Server>]) -> Result<()> {
+pub async fn run(cluster: &Cluster, faulty: &[Rc<Server>]) -> Result<()> {
     let membership = timeout(HEALING_LIMIT, cluster.membership.lock()).await;
     let _membership = membership.context("a change of the servers does not end")?;
-    let outsiders = choose_outsiders(cluster, stricken);
+    let outsiders = choose_outsiders(cluster, faulty);
     let mut claims = Vec::new();
     for server in &outsiders {
         claims.push(server.claim().await.expect("no server leaves while the membership is locked"));
     }
     wait_for_operation().await;
-    let repairs: Vec<_> = claims.into_iter().map(|server| afflict(cluster, server)).collect();
+    let repairs: Vec<_> = claims.into_iter().map(|server| inject(cluster, server)).collect();
     let mut gateways = cluster.servers_of(Role::Gateway);
     gateways.retain(|gateway| outsiders.iter().all(|it| it.machine != gateway.machine));
     let (client, end) = (Cluster::client_in_order(&gateways), now() + LENGTH);
@@ -54,11 +54,11 @@ pub async fn run(cluster: &Cluster, stricken: &[Rc<Server>]) -> Result<()> {
 }
 
 /// At least one server.
-fn choose_outsiders(cluster: &Cluster, stricken: &[Rc<Server>]) -> Vec<Rc<Server>> {
+fn choose_outsiders(cluster: &Cluster, faulty: &[Rc<Server>]) -> Vec<Rc<Server>> {
     let last_elected = leaders::since(Duration::ZERO).into_iter().map(|it| it.leader);
     let mut preferred: Vec<_> = last_elected.rev().take(3).collect();
     preferred.extend(leaders::latest(Group::Placement));
-    preferred.extend(stricken.iter().map(|server| server.machine));
+    preferred.extend(faulty.iter().map(|server| server.machine));
     let mut outsiders = Vec::new();
     for role in [Role::Member, Role::Gateway, Role::Node] {
         let mut servers = cluster.servers_of(role);
@@ -76,7 +76,7 @@ fn choose_outsiders(cluster: &Cluster, stricken: &[Rc<Server>]) -> Vec<Rc<Server
     outsiders
 }
 
-fn afflict(cluster: &Cluster, server: Claim) -> Repair {
+fn inject(cluster: &Cluster, server: Claim) -> Repair {
     let (machine, disk) = (server.machine, server.disk());
     let kinds = if server.role == Role::Gateway { 8 } else { 12 };
     let (name, repair): (_, Repair) = match random::below(kinds) {
@@ -149,7 +149,7 @@ fn report(name: &str, victims: &str) {
     announce(format_args!("lasting {name}: {victims}"));
 }
 
-/// Returns how long that took. The keys of most ranges belong to some work, whose judge would notice a put. So each range
+/// Returns how long that took. The keys of most ranges belong to some work, whose checker would notice a put. So each range
 /// fences a write that was never sent, which also needs a timestamp and an entry in its Raft log.
 async fn write_to_every_range(client: &Client) -> Result<Duration> {
     let (began, deadline) = (now(), now() + ROUND_LIMIT);

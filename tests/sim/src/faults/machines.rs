@@ -1,9 +1,9 @@
 //! Faults of processes, clocks and disks.
 
-use super::strike::{Strike, names};
+use super::victims::{Fault, names};
 use crate::clock_errors;
 use crate::cluster::{Claim, Role};
-use crate::plan::Fault;
+use crate::plan::FaultKind;
 use futures::future::join_all;
 use rangedb_sim_world::{Machine, random};
 use std::time::UNIX_EPOCH;
@@ -13,71 +13,71 @@ const DRIFT_PPM_MAX: u64 = 100_000;
 const DAY_MS: u64 = 86_400_000;
 
 /// Runs a fault on all of its victims at the same time.
-async fn afflict(strike: &Strike, victims: Vec<Claim>, effect: impl AsyncFn(Claim)) {
+async fn inject(fault: &Fault, victims: Vec<Claim>, effect: impl AsyncFn(Claim)) {
     if !victims.is_empty() {
         let names = names(victims.iter().map(|server| server.machine));
         let effects = join_all(victims.into_iter().map(|server| effect(server)));
-        strike.during(names, async { drop(effects.await) }).await;
+        fault.during(names, async { drop(effects.await) }).await;
     }
 }
 
-pub async fn end_processes(strike: &Strike) {
-    let victims = strike.claim_victims();
+pub async fn end_processes(fault: &Fault) {
+    let victims = fault.claim_victims();
     let is_brief = victims.len() > 2;
-    let end = async |server: &Claim| match strike.kind {
-        Fault::Restart => server.stop().await,
-        Fault::PowerCut => server.power_off(),
+    let end = async |server: &Claim| match fault.kind {
+        FaultKind::Restart => server.stop().await,
+        FaultKind::PowerCut => server.power_off(),
         _ => server.kill(),
     };
     let restart = async |server: Claim| {
         end(&server).await;
         if is_brief {
-            strike.wait(random::millis(5..=1000)).await
+            fault.wait(random::millis(5..=1000)).await
         } else {
-            strike.outage().await
+            fault.outage().await
         }
         server.start();
         if random::one_in(6) {
             // Once more, during its recovery.
             let longest = *random::pick(&[20, 500]);
-            strike.wait(random::millis(0..=longest)).await;
+            fault.wait(random::millis(0..=longest)).await;
             end(&server).await;
             server.start();
         }
     };
-    afflict(strike, victims, restart).await;
+    inject(fault, victims, restart).await;
 }
 
-pub async fn pause(strike: &Strike) {
-    let stop = if strike.kind == Fault::Suspension { Machine::suspend } else { Machine::pause };
+pub async fn pause(fault: &Fault) {
+    let stop = if fault.kind == FaultKind::Suspension { Machine::suspend } else { Machine::pause };
     let pause = async |server: Claim| {
         stop(server.machine);
-        strike.outage().await;
+        fault.outage().await;
         server.machine.resume();
     };
-    afflict(strike, strike.claim_victims(), pause).await;
+    inject(fault, fault.claim_victims(), pause).await;
 }
 
 /// The victim's clocks drift against those of all other servers.
-pub async fn drift_clocks(strike: &Strike) {
-    let (victim, servers) = (strike.victim().machine, strike.cluster.servers());
+pub async fn drift_clocks(fault: &Fault) {
+    let (victim, servers) = (fault.victim().machine, fault.cluster.servers());
     let drift_ppm = signed(*random::pick(&[DRIFT_PPM_MAX / 10, DRIFT_PPM_MAX]));
     servers.iter().for_each(|server| server.machine.set_drift_ppm(-drift_ppm));
     victim.set_drift_ppm(drift_ppm);
     let victims = format!("{victim} by {drift_ppm} ppm, the others by {}", -drift_ppm);
     let time = random::millis(4000..=15_000);
     clock_errors::add_drift(drift_ppm, time);
-    strike.during(victims, strike.wait(time)).await;
+    fault.during(victims, fault.wait(time)).await;
     for server in servers {
         server.machine.set_drift_ppm(0);
         set_clock_error(server.machine, 0);
     }
 }
 
-pub async fn jump_clock(strike: &Strike) {
-    let victim = if random::one_in(3) { strike.victim() } else { strike.victim_of(Role::Member) };
+pub async fn jump_clock(fault: &Fault) {
+    let victim = if random::one_in(3) { fault.victim() } else { fault.victim_of(Role::Member) };
     // Without a majority of correct clocks, the cluster's time may follow the jump, and then needs long to return.
-    let members = strike.cluster.installation.members.borrow().len();
+    let members = fault.cluster.installation.members.borrow().len();
     let is_outvoted = victim.role != Role::Member || members >= 3;
     let longest = *random::pick(&[1000, 5000, if is_outvoted { DAY_MS } else { 10_000 }]);
     let error_ms = signed(random::number(1..=longest));
@@ -86,11 +86,11 @@ pub async fn jump_clock(strike: &Strike) {
     if !matches!(victim.role, Role::Node | Role::Gateway) {
         clock_errors::add_jump(error_ms, time, members);
     }
-    strike.during(format!("{victim} by {error_ms} ms"), strike.wait(time)).await;
+    fault.during(format!("{victim} by {error_ms} ms"), fault.wait(time)).await;
     set_clock_error(victim.machine, 0);
 }
 
-/// Sets a wall clock by that of the director, which is correct.
+/// Sets a wall clock by that of the driver, which is correct.
 fn set_clock_error(machine: Machine, error_ms: i64) {
     let millis = |machine: Machine| {
         machine.wall_time().duration_since(UNIX_EPOCH).expect("it is after 1970").as_millis() as i64
@@ -103,26 +103,26 @@ fn signed(amount: u64) -> i64 {
     amount as i64 * random::pick(&[-1_i64, 1])
 }
 
-pub async fn slow_disks(strike: &Strike) {
+pub async fn slow_disks(fault: &Fault) {
     let (victims, longest) = if random::one_in(3) {
-        (strike.cluster.servers_of(Role::Node), 50)
+        (fault.cluster.servers_of(Role::Node), 50)
     } else {
-        (vec![strike.victim_with_folder()], *random::pick(&[50, 400, 3000]))
+        (vec![fault.victim_with_folder()], *random::pick(&[50, 400, 3000]))
     };
     let delay = random::millis(5..=longest);
     victims.iter().for_each(|server| server.disk().set_slow(Some(delay)));
     let names = names(victims.iter().map(|server| server.machine));
-    strike.during(format!("{names} by {delay:?}"), strike.wait(random::millis(2000..=8000))).await;
+    fault.during(format!("{names} by {delay:?}"), fault.wait(random::millis(2000..=8000))).await;
     victims.iter().for_each(|server| server.disk().set_slow(None));
 }
 
 /// Spares processes that are starting, because these may exit on a full disk.
-pub async fn fill_disks(strike: &Strike) {
-    let mut victims = strike.claim_victims();
+pub async fn fill_disks(fault: &Fault) {
+    let mut victims = fault.claim_victims();
     victims.retain(|server| server.role != Role::Gateway && server.is_ready());
     let fill = async |server: Claim| {
         server.disk().set_full(true);
-        strike.outage().await;
+        fault.outage().await;
         server.disk().set_full(false);
         if random::one_in(5) {
             // Before the writes that wait for space are repeated.
@@ -130,5 +130,5 @@ pub async fn fill_disks(strike: &Strike) {
             server.start();
         }
     };
-    afflict(strike, victims, fill).await;
+    inject(fault, victims, fill).await;
 }

@@ -1,57 +1,57 @@
-//! Faults of the network between servers and applications. The director reaches every machine.
+//! Faults of the network between servers and applications. The driver reaches every machine.
 
-use super::strike::{Strike, names, wait_for_operation};
+use super::victims::{Fault, names, wait_for_operation};
 use crate::cluster::{Cluster, Role};
 use rangedb_sim_world::{Machine, network, random};
 use std::time::Duration;
 
 /// The links between two groups of machines.
-struct Border {
+struct Partition {
     inside: Vec<Machine>,
     outside: Vec<Machine>,
 }
 
-impl Border {
+impl Partition {
     fn new(inside: Vec<Machine>, mut outside: Vec<Machine>) -> Self {
         outside.retain(|machine| !inside.contains(machine));
         Self { inside, outside }
     }
 
-    fn choose(strike: &Strike) -> Self {
+    fn choose(fault: &Fault) -> Self {
         loop {
-            let border = Self::candidate(strike);
-            if !border.inside.is_empty() && !border.outside.is_empty() {
-                return border;
+            let partition = Self::candidate(fault);
+            if !partition.inside.is_empty() && !partition.outside.is_empty() {
+                return partition;
             }
         }
     }
 
-    fn candidate(strike: &Strike) -> Self {
+    fn candidate(fault: &Fault) -> Self {
         let [member, node, gateway] =
-            [Role::Member, Role::Node, Role::Gateway].map(|role| strike.victim_of(role).machine);
-        let (all, victim) = (servers(strike.cluster), strike.victim().machine);
-        match (random::below(20), &strike.scene.clusters[..]) {
+            [Role::Member, Role::Node, Role::Gateway].map(|role| fault.victim_of(role).machine);
+        let (all, victim) = (servers(fault.cluster), fault.victim().machine);
+        match (random::below(20), &fault.context.clusters[..]) {
             // A leader is replaced while its clients still reach it.
-            (0..4, _) => Self::new(vec![node], strike.machines_of(Role::Node)),
+            (0..4, _) => Self::new(vec![node], fault.machines_of(Role::Node)),
             (4..7, _) => Self::new(vec![node, gateway], all),
-            (7 | 8, _) => Self::new(vec![member], strike.machines_of(Role::Member)),
+            (7 | 8, _) => Self::new(vec![member], fault.machines_of(Role::Member)),
             (9 | 10, _) => Self::new(vec![member, node, gateway], all),
             (11, _) => Self::new(vec![victim], vec![*random::pick(&all)]),
             (12, _) => Self::new(some_of(&all), all),
             (13, _) => Self::new(vec![victim], some_of(&all)),
-            (14 | 15, _) => Self::of_answers(strike),
+            (14 | 15, _) => Self::of_answers(fault),
             (16..19, [one, other]) => Self::new(servers(one), servers(other)),
             _ => Self::new(vec![victim], [all, applications()].concat()),
         }
     }
 
     /// Servers are inside, and their clients outside.
-    fn of_answers(strike: &Strike) -> Self {
+    fn of_answers(fault: &Fault) -> Self {
         let (gateway, gateways) =
-            (strike.victim_of(Role::Gateway).machine, strike.machines_of(Role::Gateway));
+            (fault.victim_of(Role::Gateway).machine, fault.machines_of(Role::Gateway));
         match random::below(5) {
-            0 => Self::new(vec![strike.victim_of(Role::Node).machine], gateways),
-            1 | 2 => Self::new(strike.machines_of(Role::Node), vec![gateway]),
+            0 => Self::new(vec![fault.victim_of(Role::Node).machine], gateways),
+            1 | 2 => Self::new(fault.machines_of(Role::Node), vec![gateway]),
             _ => Self::new(vec![gateway], applications()),
         }
     }
@@ -88,59 +88,59 @@ fn some_of(machines: &[Machine]) -> Vec<Machine> {
     machines.iter().copied().filter(|_| random::one_in(2)).collect()
 }
 
-pub async fn cut(strike: &Strike) {
-    let border = Border::choose(strike);
-    border.both_ways(network::cut);
-    strike.during(border.describe("|"), strike.outage()).await;
-    border.both_ways(network::repair);
+pub async fn cut(fault: &Fault) {
+    let partition = Partition::choose(fault);
+    partition.both_ways(network::cut);
+    fault.during(partition.describe("|"), fault.outage()).await;
+    partition.both_ways(network::repair);
 }
 
 /// What was sent meanwhile arrives late, or is lost with its connection.
-pub async fn cut_one_way(strike: &Strike) {
-    let border =
-        if random::one_in(3) { Border::choose(strike) } else { Border::of_answers(strike) };
-    let border = if random::one_in(3) { border.reversed() } else { border };
-    border.outwards(network::cut);
-    strike.during(border.describe("->"), strike.outage()).await;
-    border.outwards(network::repair);
+pub async fn cut_one_way(fault: &Fault) {
+    let partition =
+        if random::one_in(3) { Partition::choose(fault) } else { Partition::of_answers(fault) };
+    let partition = if random::one_in(3) { partition.reversed() } else { partition };
+    partition.outwards(network::cut);
+    fault.during(partition.describe("->"), fault.outage()).await;
+    partition.outwards(network::repair);
     if random::one_in(2) {
-        border.outwards(network::reset_connections);
+        partition.outwards(network::reset_connections);
     }
 }
 
-pub async fn delay(strike: &Strike) {
-    let (border, longest) = (Border::choose(strike), *random::pick(&[20, 100, 400, 1500]));
-    border.both_ways(|from, to| network::set_delay(from, to, random::millis(0..=longest)));
-    let victims = format!("{} by up to {longest} ms", border.describe("|"));
-    strike.during(victims, strike.wait(random::millis(2000..=7000))).await;
-    border.both_ways(|from, to| network::set_delay(from, to, Duration::ZERO));
+pub async fn delay(fault: &Fault) {
+    let (partition, longest) = (Partition::choose(fault), *random::pick(&[20, 100, 400, 1500]));
+    partition.both_ways(|from, to| network::set_delay(from, to, random::millis(0..=longest)));
+    let victims = format!("{} by up to {longest} ms", partition.describe("|"));
+    fault.during(victims, fault.wait(random::millis(2000..=7000))).await;
+    partition.both_ways(|from, to| network::set_delay(from, to, Duration::ZERO));
 }
 
-pub async fn reconnect(strike: &Strike) {
-    let border =
-        if random::one_in(2) { Border::choose(strike) } else { Border::of_answers(strike) };
+pub async fn reconnect(fault: &Fault) {
+    let partition =
+        if random::one_in(2) { Partition::choose(fault) } else { Partition::of_answers(fault) };
     let resets = async {
         for _ in 0..random::number(1..=8) {
-            border.outwards(network::reset_connections);
-            strike.wait(random::millis(0..=300)).await;
+            partition.outwards(network::reset_connections);
+            fault.wait(random::millis(0..=300)).await;
             wait_for_operation().await;
         }
     };
-    strike.during(border.describe("|"), resets).await;
+    fault.during(partition.describe("|"), resets).await;
 }
 
 /// Some machines lose their connections to a server, and its name leads them to another one, or nowhere.
-pub async fn stale_name(strike: &Strike) {
-    let victim = strike.victim();
+pub async fn stale_name(fault: &Fault) {
+    let victim = fault.victim();
     // Applications, and servers at their first contact, take the cluster that they find.
     let cluster = if victim.role == Role::Node {
-        random::pick(&strike.scene.clusters)
+        random::pick(&fault.context.clusters)
     } else {
-        strike.cluster
+        fault.cluster
     };
     let answer = Some(*random::pick(&servers(cluster))).filter(|it| *it != victim.machine);
     let mut askers =
-        if victim.role == Role::Gateway { applications() } else { servers(strike.cluster) };
+        if victim.role == Role::Gateway { applications() } else { servers(fault.cluster) };
     if random::one_in(2) {
         askers = some_of(&askers);
     }
@@ -150,6 +150,6 @@ pub async fn stale_name(strike: &Strike) {
     }
     let target = answer.map_or("nothing", Machine::name);
     let victims = format!("{} leads to {target} for {}", victim.host, names(askers.clone()));
-    strike.during(victims, strike.outage()).await;
+    fault.during(victims, fault.outage()).await;
     askers.iter().for_each(|asker| network::refresh_name(*asker, victim.host));
 }

@@ -53,7 +53,7 @@ async fn inspect(gateway: &Client, addressee: Addressee) -> SurveyedProcess {
         // All servers name the same real process, so doctor would take them for the parts of one.
         report.process.clone_from(&report.instance);
         // The worst state of all servers, among them those that were killed while their disks were full.
-        // `check_nodes` judges the states that the nodes report to placement.
+        // `check_nodes` checks the states that the nodes report to placement.
         report.gauges.remove("rangedb_process_disk_state");
     }
     process

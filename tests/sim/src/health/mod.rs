@@ -1,11 +1,11 @@
-//! The last judge: after the faults and the work, every cluster must come to rest in good health, without help.
+//! The last checker: after the faults and the work, every cluster must come to rest in good health, without help.
 
 mod doctor;
 mod replicas;
 
 use crate::cluster::Cluster;
+use crate::context::RunContext;
 use crate::journal::announce;
-use crate::scene::Scene;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
 use rangedb_client::Client;
@@ -16,10 +16,10 @@ use rangedb_proto::v1::{
     range_job_status,
 };
 
-pub async fn check(scene: &Scene) -> Result<()> {
-    for cluster in &scene.clusters {
+pub async fn check(context: &RunContext) -> Result<()> {
+    for cluster in &context.clusters {
         let (client, goal) = (cluster.client(), format!("cluster {} is healthy", cluster.name));
-        scene.eventually(&goal, async || check_cluster(cluster, &client).await).await?;
+        context.eventually(&goal, async || check_cluster(cluster, &client).await).await?;
         announce(goal);
     }
     Ok(())

@@ -58,8 +58,8 @@ impl Batch {
                     println!("seed {seed} trace {trace:016x} in {real:.1} s: {report}; {work}");
                     summary.add(report, real_time);
                 }
-                Outcome::Failed(verdict) => {
-                    println!("seed {seed} {verdict}\n  repeat with: {launch}");
+                Outcome::Failed(violation) => {
+                    println!("seed {seed} {violation}\n  repeat with: {launch}");
                     summary.failed.push(seed);
                 }
                 Outcome::Skipped => unreachable!("a batch takes every plan"),
@@ -87,7 +87,7 @@ impl Batch {
 fn ending(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Passed(report) => format!("trace {:016x}", report.trace),
-        Outcome::Failed(verdict) => format!("`{verdict}`"),
+        Outcome::Failed(violation) => format!("`{violation}`"),
         Outcome::Skipped => "nothing".to_owned(),
     }
 }
@@ -139,7 +139,7 @@ impl Summary {
         }
         if *passed > 0 {
             let speed = simulated_seconds / self.real_time.as_secs_f64();
-            println!("{operations} operations judged, {faults} faults injected");
+            println!("{operations} operations checked, {faults} faults injected");
             println!("{simulated_seconds:.0} simulated s, {speed:.1} for each real one");
         }
     }

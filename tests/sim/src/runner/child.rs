@@ -1,6 +1,6 @@
 //! The process in which one seed runs.
 
-use crate::plan::{Overrides, Plan, Work};
+use crate::plan::{Overrides, Plan, Workload};
 use crate::scenarios::{Parameters, Scenario};
 use crate::{counters, journal, logs, planted, run};
 use anyhow::{Result, ensure};
@@ -51,7 +51,7 @@ pub struct Child {
     options: RunOptions,
     /// End at once if the plan lacks this work
     #[arg(long, value_name = "WORK")]
-    only_with: Option<Work>,
+    only_with: Option<Workload>,
 }
 
 impl Child {
@@ -71,14 +71,14 @@ impl Child {
     /// Returns the exit code.
     async fn simulate(self) -> u8 {
         let plan = Plan::choose(&self.options.overrides);
-        if self.only_with.is_some_and(|work| !plan.work.contains(&work)) {
+        if self.only_with.is_some_and(|work| !plan.workloads.contains(&work)) {
             return EXIT_CODE_SKIPPED;
         }
         if self.options.print_trace {
             trace::print();
         }
         let (work, is_whole) =
-            (plan.work.clone(), plan.is_whole && self.options.scenario.is_none());
+            (plan.workloads.clone(), plan.is_whole && self.options.scenario.is_none());
         if let Some(scenario) = self.options.scenario {
             scenario.run(&self.options.parameters).await;
         } else {
@@ -126,12 +126,12 @@ pub struct Report {
 }
 
 impl Report {
-    fn of_this_run(work: &[Work]) -> Self {
+    fn of_this_run(work: &[Workload]) -> Self {
         let mut paths = counters::collect();
         Self {
             trace: trace::hash(),
             simulated_seconds: now().as_secs_f64(),
-            operations: paths.remove(journal::JUDGED).unwrap_or_default(),
+            operations: paths.remove(journal::CHECKED).unwrap_or_default(),
             faults: paths.remove(journal::FAULTS).unwrap_or_default(),
             work: work.iter().map(|kind| <&str>::from(kind).to_owned()).collect(),
             summary: journal::summary(),

@@ -47,8 +47,8 @@ impl Links {
         let outcome = launch.run().await?;
         match &outcome {
             Outcome::Passed(report) => println!("{barrier} {title:26} passed: {}", report.summary),
-            Outcome::Failed(verdict) => {
-                println!("{barrier} {title:26} {verdict}\n  repeat with: {launch}");
+            Outcome::Failed(violation) => {
+                println!("{barrier} {title:26} {violation}\n  repeat with: {launch}");
             }
             Outcome::Skipped => unreachable!("a scenario has no plan"),
         }

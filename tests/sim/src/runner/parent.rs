@@ -1,7 +1,7 @@
 //! Starts the process of a seed. It gets an empty folder and no environment, so that only the seed decides what it does.
 
 use super::child::{EXIT_CODE_SKIPPED, REPORT_FILE, Report};
-use crate::plan::Work;
+use crate::plan::Workload;
 use anyhow::{Context as _, Result};
 use std::fmt;
 use std::io::{PipeWriter, Write as _};
@@ -21,7 +21,7 @@ pub enum Outcome {
     Passed(Report),
     /// The plan lacks [`Launch::only_with`].
     Skipped,
-    /// With a line that begins with `FAILED` and the name of the judge.
+    /// With a line that begins with `FAILED` and the name of the checker.
     Failed(String),
 }
 
@@ -29,7 +29,7 @@ pub enum Outcome {
 pub struct Launch {
     pub seed: u64,
     pub flags: Vec<String>,
-    pub only_with: Option<Work>,
+    pub only_with: Option<Workload>,
     pub shows_output: bool,
 }
 
@@ -44,19 +44,19 @@ impl Launch {
         let (reader, writer) = std::io::pipe()?;
         let mut child = self.spawn(folder.path(), writer).context("cannot start a child")?;
         let reading = self.read_output(pipe::Receiver::from_owned_fd(reader.into())?);
-        let Ok(verdict) = timeout(REAL_TIME_LIMIT, reading).await else {
+        let Ok(violation) = timeout(REAL_TIME_LIMIT, reading).await else {
             return Ok(self.failure(format!("FAILED hang after {REAL_TIME_LIMIT:?} of real time")));
         };
-        let (verdict, status) = (verdict?, child.0.wait()?);
+        let (violation, status) = (violation?, child.0.wait()?);
         Ok(if status.success() {
             let json = std::fs::read(folder.path().join(REPORT_FILE))?;
             Outcome::Passed(serde_json::from_slice(&json)?)
         } else if status.code() == Some(EXIT_CODE_SKIPPED.into()) {
             Outcome::Skipped
-        } else if is_failure(&verdict) {
-            Outcome::Failed(verdict)
+        } else if is_failure(&violation) {
+            Outcome::Failed(violation)
         } else {
-            self.failure(format!("FAILED process with {status}, after: {verdict}"))
+            self.failure(format!("FAILED process with {status}, after: {violation}"))
         })
     }
 
@@ -80,24 +80,24 @@ impl Launch {
 
     /// Returns the line with the failure, or else the last one.
     async fn read_output(&self, output: pipe::Receiver) -> Result<String> {
-        let (mut lines, mut verdict) = (BufReader::new(output).lines(), String::new());
+        let (mut lines, mut violation) = (BufReader::new(output).lines(), String::new());
         while let Some(line) = lines.next_line().await? {
             if self.shows_output {
                 writeln!(std::io::stdout(), "{line}")?;
             }
-            if !is_failure(&verdict) {
-                verdict = line;
+            if !is_failure(&violation) {
+                violation = line;
             }
         }
-        Ok(verdict)
+        Ok(violation)
     }
 
     /// A failure that the child could not print.
-    fn failure(&self, verdict: String) -> Outcome {
+    fn failure(&self, violation: String) -> Outcome {
         if self.shows_output {
-            println!("{verdict}");
+            println!("{violation}");
         }
-        Outcome::Failed(verdict)
+        Outcome::Failed(violation)
     }
 }
 

@@ -46,9 +46,9 @@ impl Search {
         };
         let control = Launch::new(seed, &flags_of(bug));
         if self.control
-            && let Outcome::Failed(verdict) = control.run().await?
+            && let Outcome::Failed(violation) = control.run().await?
         {
-            println!("{name}: without the bug, seed {seed} {verdict}\n  repeat with: {control}");
+            println!("{name}: without the bug, seed {seed} {violation}\n  repeat with: {control}");
             return Ok(false);
         }
         if seed != bug.seed {
@@ -58,19 +58,21 @@ impl Search {
     }
 }
 
-/// The first seed with which one of the bug's judges fails.
+/// The first seed with which one of the bug's checkers fails.
 async fn find(bug: &Bug) -> Result<Option<u64>> {
     let (name, mut flags) = (bug.name, flags_of(bug));
     flags.push(format!("--plant={name}"));
     let others = (1..=SEEDS_MAX).filter(|seed| *seed != bug.seed);
     for seed in [bug.seed].into_iter().chain(others) {
-        let launch = Launch { only_with: Some(bug.work), ..Launch::new(seed, &flags) };
+        let launch = Launch { only_with: Some(bug.workload), ..Launch::new(seed, &flags) };
         match launch.run().await? {
-            Outcome::Failed(verdict) if is_by_judge_of(bug, &verdict) => {
-                println!("{name}: found by seed {seed}: {verdict}\n  repeat with: {launch}");
+            Outcome::Failed(violation) if is_by_checker_of(bug, &violation) => {
+                println!("{name}: found by seed {seed}: {violation}\n  repeat with: {launch}");
                 return Ok(Some(seed));
             }
-            Outcome::Failed(verdict) => println!("{name}: seed {seed} fails otherwise: {verdict}"),
+            Outcome::Failed(violation) => {
+                println!("{name}: seed {seed} fails otherwise: {violation}")
+            }
             Outcome::Passed(_) => println!("{name}: seed {seed} misses it"),
             Outcome::Skipped => {}
         }
@@ -82,6 +84,6 @@ fn flags_of(bug: &Bug) -> Vec<String> {
     bug.flags.split_whitespace().map(str::to_owned).collect()
 }
 
-fn is_by_judge_of(bug: &Bug, verdict: &str) -> bool {
-    verdict.split(' ').nth(1).is_some_and(|judge| bug.judges.contains(&judge))
+fn is_by_checker_of(bug: &Bug, violation: &str) -> bool {
+    violation.split(' ').nth(1).is_some_and(|checker| bug.checkers.contains(&checker))
 }

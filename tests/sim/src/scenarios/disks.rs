@@ -1,10 +1,10 @@
 //! Slow disks make writes slow, and nothing worse. A disk that hangs costs its server the leaderships.
 
+use super::conclude;
 use super::trio::{COUNT, Layout, PAUSE_LIMIT, Trio};
-use super::verdict;
 use crate::cluster::Role;
 use crate::leaders;
-use crate::work::keys::plain::JudgedKeys;
+use crate::workloads::keys::plain::CheckedKeys;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -51,7 +51,7 @@ pub async fn slow(layout: Layout, sync_time: Duration) -> Result<()> {
     let summary = format!(
         "{failed} of {count} writes failed; slowest put {put:.1?}, batch {batch:.1?}; {leaders}"
     );
-    verdict(&findings, summary)
+    conclude(&findings, summary)
 }
 
 /// Puts and batches over two ranges in turn, on keys of this client alone. The last write is read back.
@@ -62,7 +62,7 @@ async fn write(trio: &Trio, number: usize) -> Result<Vec<Written>> {
         let (turn, began) = (writes.len(), now());
         let (is_batch, value) = ((number + turn) % 2 == 1, Bytes::from(turn.to_string()));
         let key =
-            |range| Bytes::from(format!("{}/{number}/{turn}", JudgedKeys::name(range % COUNT)));
+            |range| Bytes::from(format!("{}/{number}/{turn}", CheckedKeys::name(range % COUNT)));
         let keys: Vec<_> = (turn..=turn + usize::from(is_batch)).map(key).collect();
         let answer = if is_batch {
             client.batch(keys.iter().map(|key| (key.clone(), Some(value.clone())))).await
@@ -107,5 +107,5 @@ pub async fn hung(layout: Layout) -> Result<()> {
     let summary = format!("{}pauses {pauses:.1?}; {}", takeovers.concat(), trio.describe_leaders());
     victims.iter().for_each(|server| server.disk().set_hung(false));
     trio.check_history().await?;
-    verdict(&findings, summary)
+    conclude(&findings, summary)
 }

@@ -1,8 +1,8 @@
 //! Some of three servers cannot call each other for a minute. While two of them can, clients write to every range, and the
 //! leaders come to rest. No answer is wrong in any case.
 
+use super::conclude;
 use super::trio::{COUNT, Layout, PAUSE_LIMIT, Trio};
-use super::verdict;
 use crate::cluster::Role;
 use anyhow::Result;
 use clap::ValueEnum;
@@ -156,7 +156,7 @@ pub async fn run(case: Case, barrier: Barrier) -> Result<()> {
     );
     links.iter().for_each(|(from, to)| network::set_barrier(*from, *to, None));
     trio.check_history().await?;
-    verdict(&findings, summary)
+    conclude(&findings, summary)
 }
 
 /// Reads through one gateway all the time, which finds a replaced leader that still answers. Returns to how many ranges

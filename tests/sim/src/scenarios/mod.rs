@@ -66,7 +66,7 @@ impl Parameters {
 }
 
 impl Scenario {
-    /// The process of the machine `director`. It returns only if the scenario passes.
+    /// The process of the machine `driver`. It returns only if the scenario passes.
     pub async fn run(self, parameters: &Parameters) {
         let result = match self {
             Self::RoundTrips => writes::count_round_trips(NEWEST_LEVEL).await,
@@ -88,7 +88,7 @@ impl Scenario {
 }
 
 /// Fails if there are findings. The summary is reported in either case.
-fn verdict(findings: &[String], summary: String) -> Result<()> {
+fn conclude(findings: &[String], summary: String) -> Result<()> {
     ensure!(findings.is_empty(), "{}: {summary}", findings.join(", "));
     println!("{summary}");
     journal::set_summary(summary);

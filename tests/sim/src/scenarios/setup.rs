@@ -1,7 +1,7 @@
 //! The cluster of a scenario, its links, and the measuring of a call.
 
 use crate::cluster::{Cluster, admin};
-use crate::plan::{Overrides, Plan, Shape, Work};
+use crate::plan::{Overrides, Plan, Shape, Workload};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use rangedb_client::Client;
@@ -17,7 +17,7 @@ const WAIT_LIMIT: Duration = Duration::from_secs(120);
 /// Three members, three nodes and a gateway with an etcd port, at the newest feature level.
 pub fn plan() -> Plan {
     let overrides =
-        Overrides { work: vec![Work::Etcd], no_administrator: true, ..Overrides::default() };
+        Overrides { work: vec![Workload::Etcd], no_administrator: true, ..Overrides::default() };
     let mut plan = Plan::choose(&overrides);
     plan.shape = Shape { members: 3, nodes: 3, gateways: 1 };
     plan.regions = 0;

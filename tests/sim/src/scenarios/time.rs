@@ -53,7 +53,7 @@ async fn round(cluster: &Cluster, fault: &str) -> Result<Worst> {
     let id = members.iter().find(|it| it.role == "leader").context("placement has a leader")?.id;
     let leader = cluster.servers_of(Role::Member).into_iter().find(|it| it.number == id);
     let leader = leader.context("the leader is a server")?;
-    let strike = async {
+    let injection = async {
         sleep(BEFORE).await;
         if fault == "stop" {
             leader.stop().await
@@ -64,7 +64,7 @@ async fn round(cluster: &Cluster, fault: &str) -> Result<Worst> {
     };
     let watch = |consistency| read(cluster.client(), fault, consistency, &puts, end);
     let ((), pause, early_expiry, missed_age) = tokio::try_join!(
-        strike,
+        injection,
         write(&client, fault, &puts, end),
         watch(Consistency::Linearizable),
         watch(Consistency::Stale(MAX_AGE)),

@@ -4,7 +4,7 @@ use super::setup::{self, until};
 use crate::cluster::{Cluster, Role, Server, admin};
 use crate::journal::announce;
 use crate::leaders::{self, Election, Group};
-use crate::work::keys::plain::JudgedKeys;
+use crate::workloads::keys::plain::CheckedKeys;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::join_all;
 use rangedb_client::Client;
@@ -29,7 +29,7 @@ pub enum Layout {
 
 pub struct Trio {
     pub cluster: Cluster,
-    pub keys: JudgedKeys,
+    pub keys: CheckedKeys,
     /// Placement, and the range of each key.
     pub groups: Vec<Group>,
     /// Each has all gateways, and is connected to another one of them.
@@ -46,17 +46,17 @@ impl Trio {
             Layout::WholeServers => plan.has_whole_servers = true,
             Layout::Separate { gateways } => plan.shape.gateways = gateways,
         }
-        (plan.work, plan.retention) = (Vec::new(), Duration::from_secs(600));
+        (plan.workloads, plan.retention) = (Vec::new(), Duration::from_secs(600));
         let limits = &mut plan.limits;
         (limits.node_dead_after, limits.entries_per_snapshot) = (Duration::from_secs(300), 5000);
         (limits.raft_threads, limits.links_per_node) = (1, 1);
         let cluster = setup::start(&plan).await?;
         for key in 1..COUNT {
-            setup::split(&cluster.client(), JudgedKeys::name(key)).await?;
+            setup::split(&cluster.client(), CheckedKeys::name(key)).await?;
         }
         let groups =
             until("the leaders are in place", async || place_leaders(&cluster).await).await?;
-        let (keys, mut gateways) = (JudgedKeys::new(COUNT), cluster.servers_of(Role::Gateway));
+        let (keys, mut gateways) = (CheckedKeys::new(COUNT), cluster.servers_of(Role::Gateway));
         let mut clients = Vec::new();
         for _ in 0..gateways.len() {
             let client = Cluster::client_in_order(&gateways);

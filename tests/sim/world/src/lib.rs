@@ -29,7 +29,7 @@ use std::rc::Rc;
 /// The futures of unoptimised builds are large.
 const STACK_BYTES: usize = 256 << 20;
 
-/// Runs a world until `main` ends, which is the process of the machine `director`. Nothing in the world is dropped.
+/// Runs a world until `main` ends, which is the process of the machine `driver`. Nothing in the world is dropped.
 ///
 /// Libraries keep counters and seeds in statics, so a run repeats exactly only as the first of its process.
 pub fn run<F>(seed: u64, main: impl FnOnce() -> F + Send + 'static) -> F::Output
@@ -40,13 +40,13 @@ where
     let world = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
         random::seed(seed);
         let result = Rc::new(Cell::new(None));
-        let (director, output) = (Machine::new("director"), Rc::clone(&result));
+        let (driver, output) = (Machine::new("driver"), Rc::clone(&result));
         let _simulating = system_calls::Interception::begin();
-        director.start(async move { output.set(Some(main().await)) });
-        while director.is_running() {
+        driver.start(async move { output.set(Some(main().await)) });
+        while driver.is_running() {
             events::next().expect("all processes wait, and no timer is left")();
         }
-        result.take().expect("the director has panicked")
+        result.take().expect("the driver has panicked")
     });
     world.expect("a thread starts").join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

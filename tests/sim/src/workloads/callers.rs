@@ -1,0 +1,160 @@
+//! The clients of keys, increments and transactions: when they call, and what their errors mean.
+
+use crate::context::RunContext;
+use crate::journal;
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use futures::future::join_all;
+use rangedb_client::proto::RequestContext;
+use rangedb_client::{Client, Error, Pipeline, RetryAdvice, Version, WriteId};
+use rangedb_sim_world::random;
+use std::fmt::Debug;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tonic::{Response, Status};
+
+/// More than one, so that a range without a leader does not stop the calls to the others.
+const OPEN_CALLS_PER_CALLER: usize = 3;
+const STATUS_ATTEMPTS_MAX: usize = 8;
+
+pub struct Caller {
+    pub number: usize,
+    pub client: Client,
+    pipeline: Pipeline,
+}
+
+impl Caller {
+    pub fn new(number: usize, client: Client) -> Self {
+        Self { number, pipeline: client.pipeline(), client }
+    }
+
+    pub fn maybe_pipeline(&self) -> Option<&Pipeline> {
+        random::one_in(3).then_some(&self.pipeline)
+    }
+}
+
+pub struct Callers {
+    context: &'static RunContext,
+    pub all: Vec<Caller>,
+}
+
+impl Callers {
+    /// One impatient caller for each gateway, and some that fail over between all gateways.
+    pub fn new(context: &'static RunContext) -> Self {
+        let cluster = context.cluster();
+        let fixed = (0..cluster.endpoints().len())
+            .map(|gateway| cluster.client_of(gateway).with_timeout(random::millis(300..=2500)));
+        let roaming = (0..random::number(1..=3))
+            .map(|_| cluster.client().with_timeout(random::millis(1500..=8000)));
+        let all = fixed.chain(roaming).zip(0..).map(|(client, number)| Caller::new(number, client));
+        Self { context, all: all.collect() }
+    }
+
+    pub fn any_client(&self) -> &Client {
+        &random::pick(&self.all).client
+    }
+
+    /// Calls in overlapping bursts until the work ends, and waits for the last call.
+    pub async fn run(&self, calls_per_second: u64, call: impl AsyncFn(&Caller)) {
+        let (turns, work_ends) = (Notify::new(), &self.context.work_ends);
+        let callers = (0..OPEN_CALLS_PER_CALLER).flat_map(|_| &self.all).map(async |caller| {
+            while work_ends.run_until_cancelled(turns.notified()).await.is_some() {
+                call(caller).await;
+            }
+        });
+        let bursts = async {
+            let burst_max = random::number(3..=8);
+            while self.context.is_working() {
+                let calls = random::number(1..=burst_max);
+                for _ in 0..calls {
+                    turns.notify_one();
+                    if random::one_in(2) {
+                        sleep(random::millis(0..=3)).await;
+                    }
+                }
+                // About once in 40 seconds, ranges get the time to become quiescent.
+                let is_quiet = random::one_in(40 * calls_per_second / calls);
+                let pause =
+                    if is_quiet { 2000..=5000 } else { 0..=2000 * calls / calls_per_second };
+                sleep(random::millis(pause)).await;
+            }
+        };
+        tokio::join!(join_all(callers), bursts);
+    }
+
+    /// Sends a write twice under one request id, as after a lost answer. Other writes get between the attempts, and
+    /// the first may still be under way. An error means that the attempts had different results.
+    pub async fn write_twice<T: PartialEq + Debug>(
+        &self,
+        id: WriteId,
+        send: impl AsyncFn(&Client, RequestContext) -> Result<Response<T>, Status>,
+    ) -> Result<Option<T>> {
+        let attempt = async |retry, patience| {
+            let request_id = Bytes::copy_from_slice(&id.request_id.to_bytes());
+            let context =
+                RequestContext { request_id, retry, seen_version: id.seen.0, ..Default::default() };
+            let answer = timeout(patience, send(self.any_client(), context)).await;
+            answer.ok()?.ok().map(Response::into_inner)
+        };
+        // The network may hold the first attempt back until its retry is done.
+        let is_reordered = random::one_in(3);
+        let first = attempt(is_reordered, random::millis(0..=*random::pick(&[5, 1000]))).await;
+        sleep(random::millis(0..=*random::pick(&[0, 500, 3000]))).await;
+        let second = attempt(!is_reordered, Duration::from_secs(2)).await;
+        if let (Some(first), Some(second)) = (&first, &second) {
+            ensure!(first == second, "the attempts of a write returned {first:?} and {second:?}");
+            journal::reached("callers: a retry found its first attempt");
+        }
+        Ok(first.or(second))
+    }
+
+    /// What became of a write or a commit that failed. An error means that no fault explains the failure.
+    pub async fn outcome_after(&self, key: &str, error: Error) -> Result<Outcome> {
+        if error.retry_advice() != RetryAdvice::OutcomeUnknown {
+            ensure!(is_refusal(&error), "a write failed with {error:?}");
+            return Ok(Outcome::Refused);
+        }
+        for _ in 0..STATUS_ATTEMPTS_MAX {
+            // The question fences the write, which should also get the chance to arrive late.
+            sleep(random::millis(0..=*random::pick(&[10, 2000]))).await;
+            let client = self.any_client();
+            let status = match &error {
+                Error::TransactionUnknown { id, key } => {
+                    client.transaction_status(*id, key.clone()).await
+                }
+                Error::OutcomeUnknown { id } => client.commit_status(key.to_owned(), *id).await,
+                _ => break,
+            };
+            if let Ok(version) = status {
+                journal::reached(match version {
+                    Some(_) => "callers: an unknown write was applied",
+                    None => "callers: an unknown write was fenced",
+                });
+                return Ok(version.map_or(Outcome::Refused, Outcome::Applied));
+            }
+        }
+        journal::reached("callers: an outcome stayed unknown");
+        Ok(Outcome::Unknown)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Applied(Version),
+    /// It has had no effect, and never will.
+    Refused,
+    /// It may take effect at any later time.
+    Unknown,
+}
+
+/// True for the errors of faults and conflicts which promise that nothing was applied.
+pub fn is_refusal(error: &Error) -> bool {
+    error.retry_advice() == RetryAdvice::Safe || matches!(error, Error::StorageFull { .. })
+}
+
+/// Waits for the next of the checks that find a violation while its events are still in the journal. False at the end
+/// of the work.
+pub async fn next_check(context: &RunContext, period: Duration) -> bool {
+    context.work_ends.run_until_cancelled(sleep(period)).await.is_some()
+}

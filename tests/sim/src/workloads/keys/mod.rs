@@ -1,0 +1,74 @@
+//! Many clients read and write a few keys. All operations must be linearizable together, each write must be applied
+//! at most once, and weaker reads must keep the promises of `docs/develop/consistency.md`.
+
+mod history;
+pub mod plain;
+mod reads;
+mod recorder;
+mod writes;
+
+use super::callers::{Caller, Callers, next_check};
+use crate::context::RunContext;
+use anyhow::{Result, ensure};
+use futures::future::join_all;
+use rangedb_sim_world::random;
+use reads::Request;
+use recorder::{COLD_KEYS, Recorder, name};
+use std::cell::RefCell;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const CALLS_PER_SECOND: u64 = 22;
+const CHECK_PERIOD: Duration = Duration::from_secs(3);
+
+pub async fn run(context: &'static RunContext) -> Result<()> {
+    let hot_keys = 3 + random::below(4);
+    let recorder = &Recorder { keys: hot_keys + COLD_KEYS, history: RefCell::default() };
+    (1..=hot_keys).for_each(|key| context.cluster().offer_split_key(name(key)));
+    let (callers, write_percent) = (Callers::new(context), random::number(40..=75));
+    let calls = callers.run(CALLS_PER_SECOND, async |caller| {
+        if random::number(1..=100) <= write_percent {
+            writes::write(recorder, &callers, caller).await;
+        } else {
+            Request::choose(recorder).run(recorder, caller).await;
+        }
+    });
+    let readers = (0..context.cluster().endpoints().len()).map(|gateway| {
+        let client = context.cluster().client_of(gateway).with_timeout(random::millis(200..=1000));
+        only_read(context, recorder, Caller::new(callers.all.len() + gateway, client))
+    });
+    let stale = Caller::new(usize::MAX, context.cluster().client());
+    let checks = async {
+        while next_check(context, CHECK_PERIOD).await {
+            recorder.check();
+        }
+    };
+    tokio::join!(calls, join_all(readers), read_stale(context, recorder, stale), checks);
+    let last_read = async || {
+        let all = Request::latest((0..recorder.keys).collect());
+        ensure!(all.run(recorder, random::pick(&callers.all)).await, "the keys are unavailable");
+        Ok(())
+    };
+    context.eventually("the last read", last_read).await?;
+    recorder.check();
+    Ok(())
+}
+
+/// Never waits for a write, and so goes on reading from a replaced leader for as long as that answers.
+async fn only_read(context: &RunContext, recorder: &Recorder, caller: Caller) {
+    while context.is_working() {
+        let get = Request::latest(vec![recorder.pick_key()]);
+        let request = if random::one_in(5) { Request::choose(recorder) } else { get };
+        request.run(recorder, &caller).await;
+        sleep(random::millis(0..=400)).await;
+    }
+}
+
+/// Without fresh reads its session stays old, so followers answer from their closed timestamps.
+async fn read_stale(context: &RunContext, recorder: &Recorder, caller: Caller) {
+    let max_age = random::millis(1000..=6000);
+    while context.is_working() {
+        Request::choose(recorder).stale(max_age).run(recorder, &caller).await;
+        sleep(random::millis(0..=800)).await;
+    }
+}

@@ -1,0 +1,120 @@
+//! Turns calls and their answers into a history.
+
+use super::history::{Freshness, History, Key, Number, Operation, Read, Write};
+use crate::journal;
+use crate::workloads::callers::Outcome;
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use rangedb_client::{Value, Version};
+use rangedb_sim_world::{now, random};
+use std::cell::RefCell;
+use std::fmt::Display;
+
+/// The last keys are written in turns, and then only read while their versions are collected or moved by snapshots.
+pub const COLD_KEYS: usize = 10;
+const COLD_TURN_SECONDS: u64 = 5;
+
+pub fn name(key: Key) -> String {
+    format!("keys/{key:02}")
+}
+
+pub fn has_large_values(key: Key) -> bool {
+    key % 3 == 2
+}
+
+/// A value names its put, so a reader can check every byte.
+pub fn value(key: Key, put: Number) -> Bytes {
+    let repetitions = match put % 32 {
+        0 if has_large_values(key) => 4000,
+        1..4 if has_large_values(key) => 800,
+        4..8 => 60,
+        _ => 1,
+    };
+    format!("{put}:{key} ").repeat(repetitions).into()
+}
+
+fn put_of(key: Key, found: &Value) -> Result<(Number, Version)> {
+    let (put, _) = str::from_utf8(&found.value)?.split_once(':').context("a foreign value")?;
+    let put = put.parse()?;
+    ensure!(found.value == value(key, put), "the value of #{put} is damaged: {found:?}");
+    Ok((put, found.version))
+}
+
+pub fn fail(keys: &[Key], violation: impl Display) -> ! {
+    let names: Vec<_> = keys.iter().copied().map(name).collect();
+    journal::fail("keys", &names.iter().map(String::as_bytes).collect::<Vec<_>>(), violation)
+}
+
+pub struct Recorder {
+    pub keys: usize,
+    pub history: RefCell<History>,
+}
+
+impl Recorder {
+    /// Low keys are hotter.
+    pub fn pick_key(&self) -> Key {
+        let hot = self.keys - COLD_KEYS;
+        random::below(hot).min(random::below(hot + 2))
+    }
+
+    /// The turns go downwards, and deletions of spans reach upwards, into keys that have had their turn.
+    pub fn cold_key(&self) -> Key {
+        self.keys - 1 - (now().as_secs() / COLD_TURN_SECONDS) as usize % COLD_KEYS
+    }
+
+    /// The version of some earlier write, mostly of a recent one.
+    pub fn pick_version(&self) -> Option<Version> {
+        let (history, skipped) = (self.history.borrow(), random::below(*random::pick(&[10, 1000])));
+        history.operations.iter().rev().skip(skipped).find_map(|it| match it.outcome {
+            Outcome::Applied(version) => Some(version),
+            _ => None,
+        })
+    }
+
+    pub fn begin(&self, session: Option<usize>, write: Option<Write>) -> Number {
+        let operations = &mut self.history.borrow_mut().operations;
+        let (begun, outcome) = (now(), Outcome::Unknown);
+        operations.push(Operation { session, begun, precedes: None, write, outcome, read: None });
+        operations.len() - 1
+    }
+
+    pub fn note(&self, number: Number, event: impl Display) {
+        for key in self.history.borrow().operations[number].keys() {
+            journal::record(name(key), format_args!("#{number} {event}"));
+        }
+    }
+
+    pub fn end_write(&self, number: Number, outcome: Outcome) -> Result<()> {
+        self.note(number, format_args!("is {outcome:?}"));
+        if let Outcome::Applied(_) = outcome {
+            self.history.borrow_mut().end(number);
+            journal::checked(1);
+        }
+        self.history.borrow_mut().settle(number, outcome)
+    }
+
+    pub fn end_read(
+        &self,
+        number: Number,
+        freshness: Freshness,
+        values: impl IntoIterator<Item = (Key, Option<Value>)>,
+        version: Option<Version>,
+    ) -> Result<()> {
+        let mut found = Vec::new();
+        for (key, value) in values {
+            let put = value.map(|value| put_of(key, &value)).transpose()?;
+            journal::record(name(key), format_args!("#{number} read {put:?} as {freshness:?}"));
+            found.push((key, put));
+        }
+        journal::checked(1);
+        self.history.borrow_mut().end_read(number, Read { freshness, found, version })
+    }
+
+    pub fn check(&self) {
+        let history = self.history.borrow();
+        if let Err((number, error)) = history.check() {
+            let operation = &history.operations[number];
+            fail(&operation.keys(), format_args!("{error}: #{number} {operation:?}"));
+        }
+    }
+}

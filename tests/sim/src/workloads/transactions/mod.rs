@@ -1,0 +1,101 @@
+//! Transactions of all kinds are atomic, and show no anomaly that their isolation level forbids. The seed chooses the
+//! level. Optimistic and pessimistic transactions share their keys with batches and single calls.
+
+mod handle;
+mod history;
+mod interactive;
+mod single_calls;
+mod table;
+
+use super::callers::{Caller, Callers, Outcome, is_refusal, next_check};
+use crate::context::RunContext;
+use crate::journal;
+use anyhow::Result;
+use history::{History, Recorder};
+use rangedb_client::{Client, Error, Isolation};
+use rangedb_sim_world::random;
+use std::time::Duration;
+use table::{Kind, ZONES};
+
+const TRANSACTIONS_PER_SECOND: u64 = 10;
+const CHECK_PERIOD: Duration = Duration::from_secs(12);
+
+pub async fn run(context: &'static RunContext) -> Result<()> {
+    use Isolation::{ReadCommitted, Serializable, Snapshot};
+    let history = &History::new(*random::pick(&[
+        ReadCommitted,
+        Snapshot,
+        Serializable,
+        Serializable,
+        Serializable,
+    ]));
+    journal::announce(format_args!("transactions are {:?}", history.table.isolation));
+    history.table.split_keys().for_each(|key| context.cluster().offer_split_key(key));
+    let (callers, client) = (Callers::new(context), context.cluster().client());
+    let pessimistic_percent = *random::pick(&[10, 50, 80]);
+    let transact = async |caller: &Caller| {
+        if random::one_in(20) {
+            return race(history, &callers, caller).await;
+        }
+        let recorder = history.begin(caller.number);
+        let result = if random::one_in(3) {
+            single_calls::run(&recorder, &callers, &caller.client).await
+        } else {
+            let is_pessimistic = random::below(100) < pessimistic_percent;
+            interactive::run(&recorder, &callers, &caller.client, is_pessimistic).await
+        };
+        result.unwrap_or_else(|error| record_failure(&recorder, &error));
+    };
+    let checks = async {
+        while next_check(context, CHECK_PERIOD).await {
+            history.check_isolation();
+            if let Err(error) = history.check_receipts(&client).await {
+                tracing::debug!("the receipts are left to the next check: {error}");
+            }
+        }
+    };
+    tokio::join!(callers.run(TRANSACTIONS_PER_SECOND, transact), checks);
+    context.eventually("the last reads", async || read_everything(history, &client).await).await?;
+    history.abort_undecided();
+    for anomaly in history.check_isolation() {
+        journal::reached(&format!("transactions: {:?} allowed {anomaly}", history.table.isolation));
+    }
+    Ok(())
+}
+
+async fn race(history: &History, callers: &Callers, caller: &Caller) {
+    let rival = async || {
+        let recorder = history.begin(caller.number);
+        let result = interactive::race(&recorder, callers, &caller.client).await;
+        result.unwrap_or_else(|error| record_failure(&recorder, &error));
+    };
+    tokio::join!(rival(), rival());
+}
+
+fn record_failure(recorder: &Recorder<'_>, error: &anyhow::Error) {
+    recorder.note(error);
+    match error.downcast_ref() {
+        Some(Error::Conflict { .. }) => journal::reached("transactions: a conflict"),
+        Some(Error::VersionTooOld { .. }) => {
+            journal::reached("transactions: a version was too old")
+        }
+        Some(error) if is_refusal(error) => {}
+        _ => recorder.fail(format_args!("{error:#}")),
+    }
+    recorder.end(Outcome::Refused);
+}
+
+/// The first check of receipts finds commits that the reads must see, the second those that they may have seen.
+async fn read_everything(history: &History, client: &Client) -> Result<()> {
+    history.check_receipts(client).await?;
+    let recorder = history.begin(0);
+    single_calls::get_many(&recorder, client, &history.table.lists_and_registers().collect())
+        .await?;
+    recorder.end(single_calls::READ);
+    for zone in 0..ZONES {
+        let recorder = history.begin(0);
+        single_calls::scan(&recorder, client, Kind::Slot.span(zone)).await?;
+        recorder.end(single_calls::READ);
+    }
+    history.check_receipts(client).await
+}
