@@ -39,8 +39,8 @@ impl PlacementClient {
 
     async fn check_once(&self, cluster_id: ClusterId, report: CallerReport) {
         let leader = self.known_leader();
-        // The configured addresses are left out, because they may be those of members that were removed long ago.
-        let mut addresses = self.members().borrow().clone();
+        // A process that has never reached the leader must be counted too, or that leader would not give way.
+        let mut addresses = self.known_members();
         let leaders_address = leader.iter().map(|leader| leader.address.clone());
         addresses.extend(leaders_address);
         addresses.sort_unstable();
