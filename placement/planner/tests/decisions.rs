@@ -392,6 +392,23 @@ fn a_range_of_unknown_size_is_not_merged() {
 }
 
 #[test]
+fn balancing_does_not_part_neighbours_while_the_one_that_has_moved_is_measured() {
+    let moves = |right_bytes| {
+        let part = |id, start: &str, end: &str, size_bytes| {
+            let mut range = range(&[(1, Voter)], &[1]);
+            range.descriptor.range_id = RangeId(id);
+            range.descriptor.span = Span { start: start.into(), end: end.into() };
+            RangeView { size_bytes, ..range }
+        };
+        let ranges = vec![part(1, "", "m", Some(0)), part(2, "m", "", right_bytes)];
+        let view = ClusterView { nodes: (1..=4).map(node).collect(), ranges };
+        plan(&view, &policy(1), SEED).0.iter().any(|it| matches!(it.step, Step::AddLearner { .. }))
+    };
+    assert!(!moves(None));
+    assert!(moves(Some(policy(1).merge_size_bytes)), "ranges that stay apart are balanced");
+}
+
+#[test]
 fn a_range_is_split_by_load_only_if_another_node_can_take_a_part() {
     // Node 1 leads the hot range, and each other node a range with so many requests.
     let is_split = |nodes: Vec<NodeView>, other_reads: u64| {
