@@ -9,7 +9,8 @@ use std::time::Duration;
 
 /// The oracle's time when it last extended its window.
 pub(super) fn recent_time(state: &State) -> Timestamp {
-    Timestamp::new(state.timestamps_until().physical_ms().saturating_sub(WINDOW_MS), 0)
+    let lead_ms = state.stored_window().lead_ms.unwrap_or(WINDOW_MS);
+    Timestamp::new(state.timestamps_until().physical_ms().saturating_sub(lead_ms), 0)
 }
 
 /// What needs an administrator, as sentences.

@@ -247,6 +247,14 @@ impl RecoveryDriver<'_> {
         let now_ms = rangedb_types::WallClock::now_ms(&rangedb_host::SystemClock::new());
         if self.propose(Command::raise_counters(id_max, newest, now_ms)).await.is_ok() {
             tracing::info!(nodes = surveys.len(), id_max, %newest, "placement is recovered");
+            if let Some(renewal) = self.leader.consensus.read(State::renewal_of_recovery_hold)
+                && let Err(error) = self.propose(renewal).await
+            {
+                tracing::warn!(
+                    error,
+                    "cannot renew the hold of the recovery; run `admin recover plan` again"
+                );
+            }
         }
     }
 

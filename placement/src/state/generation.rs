@@ -5,7 +5,7 @@
 use super::hold::Hold;
 use super::meta::Change;
 use super::meta::put;
-use super::recovery::ALL_VERSIONS;
+use super::recovery::{ALL_VERSIONS, RecoveryChange};
 use super::{
     Command, CorruptState, HOLDS, MEMBERS, META_PREFIX, MetaEntry, NEXT_ID, NEXT_NODE_ID,
     RANGE_JOBS, State, TIMESTAMPS_UNTIL,
@@ -103,6 +103,13 @@ impl State {
         Self::restore(self.revision(), entries)
     }
 
+    /// The command that renews the hold of a planned recovery of ranges. A plan from before [`Command::raise_counters`]
+    /// counts its hold from the time of the recovered state, which may be days old.
+    pub fn renewal_of_recovery_hold(&self) -> Option<Command> {
+        let lost = self.unfinished_recovery()?.lost;
+        (!lost.is_empty()).then_some(Command::Recover(RecoveryChange::Plan { lost }))
+    }
+
     pub(super) fn raise_counters(&self, id_max: u64, newest: Timestamp) -> Vec<Change> {
         let generation = self.generation();
         if !generation.awaits_survey {
@@ -139,6 +146,20 @@ mod tests {
         state.apply(&Command::raise_counters(1, lost_at, 3 * DAY_MS));
         assert_eq!(state.timestamps_until(), Timestamp::new(3 * DAY_MS, 0));
         assert!(state.holds().any(|hold| hold.expires > state.timestamps_until()));
+    }
+
+    #[test]
+    fn a_plan_from_before_the_survey_keeps_its_versions_for_a_day() {
+        const HOUR_MS: u64 = 3_600_000;
+        let source = State::default();
+        let mut state =
+            source.next_generation(72 * HOUR_MS).unwrap().with_window_of(&source).unwrap();
+        state.apply(&Command::Recover(RecoveryChange::Plan { lost: [NodeId(1)].into() }));
+        state.apply(&Command::raise_counters(1, Timestamp::ZERO, 72 * HOUR_MS));
+        let held_until = |state: &State| state.holds().map(|it| it.expires.physical_ms()).max();
+        assert_eq!(held_until(&state), Some(73 * HOUR_MS));
+        state.apply(&state.renewal_of_recovery_hold().unwrap());
+        assert_eq!(held_until(&state), Some(96 * HOUR_MS));
     }
 
     #[test]
