@@ -63,7 +63,7 @@ impl<'a> Head<'a> {
             return names > 1 || !(is_set_off || self.looks_like_names(body));
         }
         let is_above_records = match self.look(body) {
-            Look::Data => true,
+            Look::Data => !self.names_years(body),
             Look::Unknown => names > 1,
             Look::Names => false,
         };
@@ -147,24 +147,25 @@ impl<'a> Head<'a> {
         Ok(is_doubtful.then_some(note))
     }
 
-    /// True if all that looks like data in a row are several years, above columns that have other numbers.
+    /// True if all that looks like data in a row is a series of years, above columns that have other numbers. Two numbers
+    /// are a series only if they follow each other.
     fn names_years(&self, at: usize) -> bool {
-        let has_year = |row: &Row, column: usize| {
-            let text = row.cells.get(column).and_then(text_of);
-            matches!(
-                text,
-                Some(
-                    [b'1', b'9', b'0'..=b'9', b'0'..=b'9'] | [b'2', b'0', b'0'..=b'9', b'0'..=b'9']
-                )
-            )
+        let year = |row: &Row, column: usize| {
+            let text = str::from_utf8(text_of(row.cells.get(column)?)?).ok()?;
+            text.parse::<i32>().ok().filter(|it| text.len() == 4 && (1900..2100).contains(it))
         };
         let (row, below) = (&self.rows[at], &self.rows[at + 1..]);
-        let is_name = |column: usize| {
-            let years_below = below.iter().filter(|it| has_year(it, column)).count();
-            has_year(row, column) && 2 * years_below < below.len()
+        let named_year = |column: usize| {
+            let years_below = below.iter().filter_map(|it| year(it, column)).count();
+            year(row, column).filter(|_| 2 * years_below < below.len())
         };
-        let mut data = self.looks(at).enumerate().filter(|(_, look)| *look == Look::Data);
-        self.count(at, Look::Data) > 1 && data.all(|(column, _)| is_name(column))
+        let data = self.looks(at).enumerate().filter(|(_, look)| *look == Look::Data);
+        let years: Option<Vec<_>> = data.map(|(column, _)| named_year(column)).collect();
+        match years.as_deref() {
+            None | Some([] | [_]) => false,
+            Some([one, other]) => one.abs_diff(*other) == 1,
+            Some(years) => years.is_sorted() || years.iter().rev().is_sorted(),
+        }
     }
 
     /// True if the key is of the same series as one below it, and no cell looks like a name.

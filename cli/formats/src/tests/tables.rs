@@ -111,6 +111,20 @@ fn a_header_gets_a_warning_only_if_it_looks_like_data() {
         ("name,town|Ann,Ulm|Bob,Bonn", "", 2, "{name:Ann,town:Ulm}", ""),
         ("land,2020,2021|DE,1,2|FR,3,4", "", 2, "{land:DE,2020:1,2021:2}", ""),
         ("Ann,3|Bob,4|Cy,5", "", 2, "{Ann:Bob,3:4}", "--header no"),
+        (
+            "Ann,2000,1950|Bob,1200,900|Cy,800,700",
+            "",
+            2,
+            "{Ann:Bob,2000:1200,1950:900}",
+            "--header no",
+        ),
+        (
+            "Report,May,|land,2020,2021|DE,1,2|FR,3,4",
+            "",
+            2,
+            "{land:DE,2020:1,2021:2}",
+            "--skip-lines",
+        ),
         ("Ann,1990,2020|Bob,1985,2019", "", 1, "{Ann:Bob,1990:1985,2020:2019}", "--header no"),
     ]);
 }
