@@ -1,13 +1,18 @@
 //! Splits at several keys in one entry.
 
 use super::SimCluster;
+use super::network::SnapshotTransfer;
 use super::regressions::LEFT;
+use crate::snapshot::SendJob;
+use crate::store::sim_store::load_states;
+use raft::eraftpb::{Message, MessageType};
 use rangedb_engine::Engine as _;
 use rangedb_mvcc::state::{RangeRecord as _, RangeState};
 use rangedb_raft_log::RaftLog as _;
 use rangedb_replica::ProposeError;
 use rangedb_replica::command::{BoundaryChange, SplitPart};
-use rangedb_types::{ClusterLevels, FeatureLevel};
+use rangedb_replica::membership::conf_state;
+use rangedb_types::{ClusterLevels, FeatureLevel, RangeId};
 
 /// Inside the left range.
 const KEY_NUMBERS: [u64; 5] = [2, 3, 5, 8, 11];
@@ -69,4 +74,43 @@ fn a_split_at_several_keys_is_refused_below_the_third_level() {
     cluster.rounds(4);
     assert_eq!(*answer.lock(), Some(Err(ProposeError::EpochMismatch)));
     assert_eq!(cluster.epoch(LEFT), epoch);
+}
+
+/// Regression: the parts of a split were on their way to the Raft thread, and a snapshot of a range that was split off one
+/// of them found its keys free. A later snapshot of that part then deleted those keys.
+#[test]
+fn a_snapshot_does_not_take_the_keys_of_a_replica_that_a_split_has_just_made() {
+    let (mut cluster, behind, parts) = split_with_follower_behind();
+    let (part, plan) = (parts[2].new_range_id, cluster.split_plan(6));
+    let (at, _) = cluster.leader(part).expect("it has a leader");
+    let later = plan.parts[0].new_range_id;
+    cluster.propose_boundary(at, part, cluster.epoch(part), BoundaryChange::Split(plan));
+    cluster.rounds_without_applying(behind, 10);
+
+    let (sender, receipt) = std::sync::mpsc::channel();
+    let done = Box::new(move |is_installed| sender.send(is_installed).unwrap_or_default());
+    let (from, job) = (cluster.nodes[at].id, snapshot_of(&cluster, later, at, behind));
+    cluster.deliver_transfer(SnapshotTransfer { from, job, done }, true, true);
+    // The snapshot precedes the new replicas in the inbox of the Raft thread.
+    let store = &mut cluster.nodes[behind].running.as_mut().expect("the node runs").store;
+    store.run_apply_thread(0, 64).expect("the store works");
+    store.run_raft_thread(0, 1_000).expect("the store works");
+    assert_eq!(receipt.try_recv(), Ok(false));
+    cluster.until("the later range", |cluster| cluster.handle(behind, later).is_some());
+}
+
+fn snapshot_of(cluster: &SimCluster, range_id: RangeId, from: usize, to: usize) -> SendJob {
+    let (data, to_node) = (cluster.nodes[from].engine.snapshot(), cluster.nodes[to].id);
+    let mut states = load_states(&*data).expect("it is in memory").into_iter();
+    let state = states.find(|it| it.descriptor.range_id == range_id).expect("the range exists");
+    let (from_replica, descriptor, position) = (state.replica_id, state.descriptor, state.applied);
+    let to_replica = descriptor.replica_on(to_node).expect("the node is a member").replica_id;
+    let mut message = Message::default();
+    message.set_msg_type(MessageType::MsgSnapshot);
+    (message.from, message.to, message.term) =
+        (from_replica.get(), to_replica.get(), position.term);
+    let metadata = message.mut_snapshot().mut_metadata();
+    (metadata.index, metadata.term) = (position.index, position.term);
+    metadata.set_conf_state(conf_state(&descriptor.replicas));
+    SendJob { to_node, to_replica, from_replica, descriptor, position, data, message }
 }

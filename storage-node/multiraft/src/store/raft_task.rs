@@ -1,6 +1,7 @@
 //! Tasks for the Raft threads, and their bounded senders.
 
 use super::recovery_task::RecoveryTask;
+use super::span_reservations::SpanReservation;
 use super::task_queue::TaskSender;
 use super::{IdMap, IdSet};
 use crate::snapshot::{DeliveryDone, StagedSnapshot};
@@ -31,6 +32,14 @@ pub struct AppliedNotice {
     pub bounds_changed: bool,
     pub frozen: bool,
     pub removed: bool,
+}
+
+/// A replica that a split has created, on its way to its Raft thread.
+pub struct SplitReplica {
+    pub applier: Applier,
+    pub bytes: u64,
+    /// Keeps other ranges from its keys until it is registered.
+    pub reservation: SpanReservation,
 }
 
 /// A task for a Raft thread.
@@ -69,7 +78,7 @@ pub enum RaftTask {
     Recovery(RecoveryTask),
     /// New ranges of a split, with their sizes; their states are already on disk.
     Adopt {
-        created: Vec<(Applier, u64)>,
+        created: Vec<SplitReplica>,
         campaign: bool,
     },
     Destroyed {

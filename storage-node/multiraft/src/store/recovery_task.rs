@@ -2,6 +2,7 @@
 
 use super::IdMap;
 use super::closed_timestamps::{ClosedTimestamp, ClosedTimestampTracker};
+use super::span_reservations::SpanReservation;
 use parking_lot::Mutex;
 use rangedb_mvcc::state::HistoryFloor;
 use rangedb_raft_log::LogPosition;
@@ -19,7 +20,7 @@ pub enum RecoveryTask {
     Seal(Vec<(RangeId, ReplicaId)>),
     Replace(Replacement, Reply<()>),
     /// A successor of a replaced replica; its state is already on disk.
-    Adopt(Box<Applier>),
+    Adopt(Box<Applier>, SpanReservation),
 }
 
 /// The Raft state of a replica, as far as a recovery depends on it.

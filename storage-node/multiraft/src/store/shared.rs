@@ -8,7 +8,7 @@ use super::consistency_checks::ComputedChecksum;
 use super::damaged::DamagedReplicas;
 use super::halted::HaltedReplicas;
 use super::peers::PeerStates;
-use super::raft_task::{RaftTask, RaftTaskSender};
+use super::raft_task::{RaftTask, RaftTaskSender, SplitReplica};
 use super::recovery_task::RecoveryPoints;
 use super::registry::Registry;
 use super::removal_candidates::RemovalCandidates;
@@ -22,7 +22,6 @@ use parking_lot::{Mutex, RwLock};
 use rangedb_engine::Engine;
 use rangedb_raft_log::RaftLog;
 use rangedb_replica::ApplyBudget;
-use rangedb_replica::apply::Applier;
 use rangedb_replica::command::MergePlan;
 use rangedb_replica::support::SupportTable;
 use rangedb_types::{FeatureGate, MonotonicClock, NodeId, RangeId};
@@ -99,11 +98,11 @@ impl Shared {
         raft_threads[thread_index(range_id, raft_threads.len())].send(task);
     }
 
-    /// Passes the replicas that a split has created, with their sizes, to their Raft threads: one task for each thread.
-    pub fn adopt(&self, mut created: Vec<(Applier, u64)>, campaign: bool) {
+    /// Passes the replicas that a split has created to their Raft threads: one task for each thread.
+    pub fn adopt(&self, mut created: Vec<SplitReplica>, campaign: bool) {
         let raft_threads = self.raft_threads.get().expect("set before the threads start");
         for (index, raft_thread) in raft_threads.iter().enumerate() {
-            let is_own = |(applier, _): &mut (Applier, u64)| {
+            let is_own = |SplitReplica { applier, .. }: &mut _| {
                 thread_index(applier.descriptor.range_id, raft_threads.len()) == index
             };
             let created: Vec<_> = created.extract_if(.., is_own).collect();

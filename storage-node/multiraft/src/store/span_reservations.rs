@@ -6,12 +6,15 @@
 //!
 //! A merge reserves the keys of its right range in the name of the left one, so that it never takes over data that a
 //! snapshot of the right range replaces.
+//!
+//! A split or a recovery reserves the keys of each new range until its Raft thread has registered it. The old range has
+//! given those keys up by then, and they would look free to a snapshot of a range that was split off later.
 
 use parking_lot::Mutex;
-use rangedb_types::{RangeId, Span};
+use rangedb_types::{RangeDescriptor, RangeId, Span};
 use std::sync::Arc;
 
-/// All reservations of a node: at most one snapshot and one merge for each replica.
+/// All reservations of a node: at most one snapshot, one merge and one creation for each replica.
 #[derive(Default)]
 pub struct SpanReservations {
     reserved: Mutex<ReservedSpans>,
@@ -43,10 +46,13 @@ impl SpanReservations {
         let mut reserved = self.reserved.lock();
         reserved.check(range_id, span)?;
         is_free()?;
-        reserved.next += 1;
-        let id = reserved.next;
-        reserved.spans.push((id, range_id, span.clone()));
-        Ok(SpanReservation { id, reservations: Arc::clone(self) })
+        Ok(SpanReservation { id: reserved.add(range_id, span), reservations: Arc::clone(self) })
+    }
+
+    /// Reserves the keys of a new range. The range that passes them on must still be registered with them.
+    pub fn reserve_inherited(self: &Arc<Self>, range: &RangeDescriptor) -> SpanReservation {
+        let id = self.reserved.lock().add(range.range_id, &range.span);
+        SpanReservation { id, reservations: Arc::clone(self) }
     }
 
     /// Fails if another range has reserved a part of the span.
@@ -59,11 +65,17 @@ impl SpanReservations {
 }
 
 impl ReservedSpans {
+    fn add(&mut self, range_id: RangeId, span: &Span) -> u64 {
+        self.next += 1;
+        self.spans.push((self.next, range_id, span.clone()));
+        self.next
+    }
+
     fn check(&self, range_id: RangeId, span: &Span) -> Result<(), String> {
         let mut others = self.spans.iter().filter(|(_, other, _)| *other != range_id);
         match others.find(|(_, _, reserved)| reserved.overlaps(span)) {
             Some((_, other, _)) => {
-                Err(format!("its keys overlap those of a snapshot of range {other}"))
+                Err(format!("its keys overlap those that are reserved for range {other}"))
             }
             None => Ok(()),
         }

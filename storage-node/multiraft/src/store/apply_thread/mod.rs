@@ -13,7 +13,7 @@ use super::consistency_checks::{ChecksumResult, ComputedChecksum};
 use super::handle::ReplicaHandle;
 use super::metrics;
 use super::progress::{IDLE_STEP, StepCounter};
-use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
+use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender, SplitReplica};
 use super::shared::Shared;
 use super::task_queue::TaskReceiver;
 use super::{IdMap, range_state};
@@ -318,8 +318,13 @@ impl ApplyThread {
         handle.set_size(split.left_bytes);
         let engine = self.engine.as_ref();
         let created = range_state::split_off(engine, &mut self.batch, &range.applier, split)?;
+        let reserve = |(applier, bytes): (Applier, u64)| {
+            let reservation = self.shared.span_reservations.reserve_inherited(&applier.descriptor);
+            SplitReplica { applier, bytes, reservation }
+        };
+        let created: Vec<_> = created.into_iter().map(reserve).collect();
         self.write_new_bounds(&handle)?;
-        let Some((first, _)) = created.first() else { return Ok(()) };
+        let Some(SplitReplica { applier: first, .. }) = created.first() else { return Ok(()) };
         let (right, new_ranges) = (first.descriptor.range_id, created.len());
         tracing::info!(%range_id, %right, new_ranges, "the range was split");
         invariant!(self.batch.is_empty(), "a split is written before its new replicas get logs");

@@ -56,7 +56,9 @@ impl ApplyThread {
             let successor = applier.descriptor.range_id;
             tracing::info!(%range_id, %successor, "recovered a range from this replica");
             self.inherit_recovery_point(&range.handle, successor);
-            self.shared.send(successor, RaftTask::Recovery(RecoveryTask::Adopt(Box::new(applier))));
+            let reservation = self.shared.span_reservations.reserve_inherited(&applier.descriptor);
+            let adopt = RecoveryTask::Adopt(Box::new(applier), reservation);
+            self.shared.send(successor, RaftTask::Recovery(adopt));
         }
         self.raft_thread.send(RaftTask::Destroyed { range_id, replica_id });
         // The node may be stopping; the send error is ignored.

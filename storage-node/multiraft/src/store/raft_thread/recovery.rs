@@ -26,9 +26,10 @@ impl RaftThread {
                     let _ = self.apply_thread.send(ApplyTask::Replace(replacement, done));
                 }
             }
-            RecoveryTask::Adopt(applier) => {
+            RecoveryTask::Adopt(applier, reservation) => {
                 let state = self.reset_log(applier.replica_id, INITIAL_POSITION)?;
                 self.adopt(*applier, state, now)?;
+                drop(reservation);
             }
         }
         Ok(())

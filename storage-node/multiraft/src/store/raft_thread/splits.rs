@@ -2,12 +2,12 @@
 
 use super::RaftThread;
 use super::lifecycle::log_reset;
+use crate::store::raft_task::SplitReplica;
 use crate::store::range_state;
 use crate::transport::Inbound;
 use raft::eraftpb::{Message, MessageType};
 use rangedb_raft_log::LogWrite;
 use rangedb_replica::INITIAL_POSITION;
-use rangedb_replica::apply::Applier;
 use rangedb_types::limits::SPLIT_KEYS_MAX;
 use rangedb_types::{RangeId, ReplicaId};
 use std::collections::BTreeMap;
@@ -64,11 +64,15 @@ impl RaftThread {
     /// Adds new ranges of a split, whose states are already on disk. One synced write creates all their logs.
     pub(super) fn adopt_split(
         &mut self,
-        created: Vec<(Applier, u64)>,
+        created: Vec<SplitReplica>,
         campaign: bool,
     ) -> Result<(), String> {
         let (mut logs, mut starting) = (LogWrite::default(), Vec::with_capacity(created.len()));
-        for (applier, bytes) in created {
+        for SplitReplica { applier, bytes, reservation } in created {
+            debug_assert!(
+                applier.applied == INITIAL_POSITION && applier.frozen.is_none(),
+                "a new range has applied no entry of its own"
+            );
             let (range_id, replica_id) = (applier.descriptor.range_id, applier.replica_id);
             // A message may have created the replica before a restart.
             let stored = self.shared.log.load(replica_id).map_err(|error| error.to_string())?;
@@ -94,13 +98,14 @@ impl RaftThread {
             }
             let (change, state) = log_reset(replica_id, stored, INITIAL_POSITION);
             logs.changes.push(change);
-            starting.push((applier, bytes, state, newborn));
+            starting.push((applier, bytes, reservation, state, newborn));
         }
         self.write_log(logs, true)?;
-        for (applier, bytes, state, newborn) in starting {
+        for (applier, bytes, reservation, state, newborn) in starting {
             let (range_id, replica_id) = (applier.descriptor.range_id, applier.replica_id);
             let now = self.shared.clock.now();
             self.adopt(applier, state, now)?;
+            drop(reservation);
             if let Some(driver) = self.replicas.get_mut(&range_id) {
                 driver.handle.set_size(bytes);
                 driver.core.start_after_split(newborn, campaign);
