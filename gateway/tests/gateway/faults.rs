@@ -2,11 +2,11 @@
 
 use crate::fake::{Fake, Fault, LIMIT, client, until};
 use futures::future::join_all;
-use rangedb_client::proto::{PutRequest, RequestContext};
+use rangedb_client::proto::{DeleteRangeRequest, PutRequest, RequestContext};
 use rangedb_client::{Condition, Error, RetryAdvice};
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::node_error::{
-    Fenced, Kind, NoTimestamp, OutcomeUnknown, Overloaded,
+    Fenced, Kind, NoTimestamp, OutcomeUnknown, Overloaded, ReadOnly,
 };
 use rangedb_service::{Bytes, Period};
 use std::collections::BTreeSet;
@@ -189,6 +189,25 @@ async fn a_write_that_was_never_proposed_is_unavailable() {
     request.set_timeout(Duration::from_millis(300));
     let status = raw.put(request).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_deletion_of_a_read_only_span_has_a_known_outcome() {
+    let fake = Fake::start(1).await;
+    let server = fake.gateway(fake.settings()).await;
+    let client = client(&server).await;
+    let seen_version = client.put("k", "v").await.unwrap().0;
+    fake.store.inject(1, [Fault::Refuse(Kind::ReadOnly(ReadOnly { temporary: false }))]);
+    let context = RequestContext {
+        request_id: vec![7; 16].into(),
+        seen_version,
+        retry: true,
+        ..Default::default()
+    };
+    let request = DeleteRangeRequest { start: "k".into(), end: "l".into(), context: Some(context) };
+    let status = client.key_value().delete_range(request).await.unwrap_err();
+    assert_eq!(status.code(), tonic::Code::FailedPrecondition, "{status}");
     server.shutdown().await.unwrap();
 }
 

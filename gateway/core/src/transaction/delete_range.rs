@@ -60,6 +60,12 @@ pub async fn delete_range(
                 restarts.at_once();
             }
             Ok(version) => return Ok(version),
+            // The node has fenced off the earlier attempts, so their outcome is known.
+            Err(failure @ (Failure::ReadOnly { .. } | Failure::PrefixClosed { .. }))
+                if is_in_one =>
+            {
+                return Err(failure);
+            }
             Err(failure) => return Err(final_failure(identity, restarts.failure(failure))),
         }
     }

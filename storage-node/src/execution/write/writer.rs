@@ -149,6 +149,11 @@ impl Writer {
         latched: Latched,
         error: RequestError,
     ) -> Result<Timestamp, RequestError> {
+        if error == RequestError::Fenced {
+            // The fence may be that of a refusal by a guard whose answer was lost. The caller then gets the same refusal.
+            let refusal = write.check_guards(&write.target.state().write_guards).err();
+            return Err(refusal.filter(RequestError::is_guarded).unwrap_or(error));
+        }
         let may_change =
             error.is_guarded() || matches!(error, RequestError::ConditionFailed { .. });
         if !(may_change && write.identity.retry) {

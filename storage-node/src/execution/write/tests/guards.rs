@@ -80,6 +80,23 @@ async fn a_retry_finds_its_write_or_is_fenced_before_it_is_refused() {
 }
 
 #[tokio::test]
+async fn a_retry_whose_refusal_was_lost_is_told_again_that_its_key_is_read_only() {
+    let node = TestNode::start();
+    node.states.write_guards.replace(guard(false));
+    let deletion = WriteOperation::DeleteRange { span: span("k1", "k2") };
+    for write in [put("k", "1", Condition::None), put("k", "1", Condition::Absent), deletion] {
+        let retry = again(node.identity());
+        for _ in 0..2 {
+            assert!(is_read_only(&node.write(write.clone(), retry).await), "{write:?}");
+        }
+    }
+    let retry = again(node.identity());
+    for _ in 0..2 {
+        assert!(is_read_only(&node.increment_k(retry).await));
+    }
+}
+
+#[tokio::test]
 async fn a_write_that_waits_for_its_latch_does_not_pass_a_new_guard() {
     let node = TestNode::start();
     node.put("k", "0").await;
