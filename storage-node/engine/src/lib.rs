@@ -9,7 +9,7 @@ mod damage;
 mod engine;
 mod error;
 mod family;
-#[cfg(feature = "rocksdb")]
+#[cfg(feature = "version-cache")]
 mod newest;
 #[cfg(feature = "rocksdb")]
 mod old_format;
@@ -27,6 +27,8 @@ pub use engine::{
 };
 pub use error::EngineError;
 pub use family::{Family, VERSION_BYTES};
+#[cfg(feature = "version-cache")]
+pub use newest::{CacheView, CachedIter, VersionCache};
 #[cfg(feature = "rocksdb")]
 pub use old_format::{OLD_FAMILIES, has_old_format};
 pub use open::{open, remove_damaged_files};

@@ -14,7 +14,7 @@ enum Position {
 }
 
 /// Behaves like [`Snapshot::iterator`]. Forward seeks and [`Iter::next_prefix`] use the cache.
-pub(crate) struct CachedIter<'a> {
+pub struct CachedIter<'a> {
     view: CacheView<'a>,
     snapshot: &'a dyn Snapshot,
     lower: Vec<u8>,
@@ -27,7 +27,7 @@ pub(crate) struct CachedIter<'a> {
 }
 
 impl<'a> CachedIter<'a> {
-    pub(crate) fn new(
+    pub fn new(
         view: CacheView<'a>,
         snapshot: &'a dyn Snapshot,
         lower: &[u8],

@@ -23,7 +23,7 @@ mod spans;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use iter::CachedIter;
+pub use iter::CachedIter;
 
 use crate::{BatchOp, Family, Result, Snapshot, VERSION_BYTES, VersionEntry, WriteBatch};
 use chunk::Chunk;
@@ -38,7 +38,7 @@ const MISSES_PER_REPLACEMENT: usize = 32 * chunk::LOADED_KEYS_MAX;
 
 const NO_PANIC: &str = "no holder of the lock panics";
 
-pub(crate) struct VersionCache {
+pub struct VersionCache {
     spans: RwLock<Spans>,
     /// All changes up to this number have ended.
     settled: AtomicU64,
@@ -48,32 +48,28 @@ pub(crate) struct VersionCache {
 
 /// The cache as one snapshot may use it.
 #[derive(Clone, Copy)]
-pub(crate) struct CacheView<'a> {
-    pub(crate) cache: &'a VersionCache,
+pub struct CacheView<'a> {
+    pub cache: &'a VersionCache,
     /// [`VersionCache::settled`] from before the snapshot was taken.
-    pub(crate) settled: u64,
+    pub settled: u64,
 }
 
 impl VersionCache {
-    pub(crate) fn new(bytes_max: usize) -> Self {
+    pub fn new(bytes_max: usize) -> Self {
         let spans = RwLock::new(Spans::new(bytes_max));
         Self { spans, settled: AtomicU64::new(0), misses: AtomicUsize::new(0) }
     }
 
-    pub(crate) fn settled(&self) -> u64 {
+    pub fn settled(&self) -> u64 {
         self.settled.load(Ordering::Acquire)
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.read().bytes()
     }
 
     /// Runs `write`, which applies `batch` to the engine.
-    pub(crate) fn track(
-        &self,
-        batch: &WriteBatch,
-        write: impl FnOnce() -> Result<()>,
-    ) -> Result<()> {
+    pub fn track(&self, batch: &WriteBatch, write: impl FnOnce() -> Result<()>) -> Result<()> {
         if ops_of(batch, Family::Write).chain(ops_of(batch, Family::Lock)).next().is_none() {
             return write();
         }
@@ -86,7 +82,7 @@ impl VersionCache {
     }
 
     /// Runs `change`, which changes keys of `[start, end)` in any way.
-    pub(crate) fn track_span(
+    pub fn track_span(
         &self,
         family: Family,
         (start, end): (&[u8], &[u8]),
@@ -98,7 +94,7 @@ impl VersionCache {
     }
 
     /// See [`crate::Engine::cached_version`].
-    pub(crate) fn newest_now(&self, prefix: &[u8]) -> Option<Option<VersionEntry>> {
+    pub fn newest_now(&self, prefix: &[u8]) -> Option<Option<VersionEntry>> {
         let spans = self.spans.try_read().ok()?;
         let settled = self.settled();
         let chunk = spans.usable(prefix, settled)?;
@@ -106,7 +102,7 @@ impl VersionCache {
     }
 
     /// Loads the keys of the lock family if that is due after a read of so many keys.
-    pub(crate) fn load_locks(
+    pub fn load_locks(
         &self,
         keys: usize,
         snapshot: impl FnOnce() -> Arc<dyn Snapshot>,
@@ -124,7 +120,7 @@ impl VersionCache {
     }
 
     /// See [`crate::Engine::cache_versions`].
-    pub(crate) fn record_read(
+    pub fn record_read(
         &self,
         (start, end): (&[u8], &[u8]),
         keys: usize,
@@ -162,18 +158,18 @@ impl VersionCache {
 
 impl CacheView<'_> {
     /// True if the lock family is known to lack these keys.
-    pub(crate) fn has_no_locks(self, keys: &[&[u8]]) -> bool {
+    pub fn has_no_locks(self, keys: &[&[u8]]) -> bool {
         let spans = self.cache.read();
         keys.iter().all(|key| spans.locks.lacks(key, self.settled))
     }
 
     /// See [`Snapshot::lock_candidates`].
-    pub(crate) fn lock_candidates(self, lower: &[u8], upper: &[u8]) -> Option<Vec<Vec<u8>>> {
+    pub fn lock_candidates(self, lower: &[u8], upper: &[u8]) -> Option<Vec<Vec<u8>>> {
         self.cache.read().locks.between(lower, upper, self.settled)
     }
 
     /// [`Snapshot::first_version`] of the write family; `None` if the cache does not know it.
-    pub(crate) fn first_version(self, seek: &[u8]) -> Option<Option<VersionEntry>> {
+    pub fn first_version(self, seek: &[u8]) -> Option<Option<VersionEntry>> {
         let (prefix, version) = seek.split_last_chunk::<VERSION_BYTES>()?;
         let newest = self.cache.read().usable(prefix, self.settled)?.newest(prefix);
         newest.as_ref().is_none_or(|newest| newest.version >= *version).then_some(newest)

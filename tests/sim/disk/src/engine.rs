@@ -1,26 +1,33 @@
 //! A node's engine. It behaves like RocksDB with a write-ahead log, without compression.
 
+use crate::snapshot::CachedSnapshot;
 use crate::store::Store;
 use bytes::Bytes;
 use rangedb_engine::{
     BulkLoader, DiskUsage, Durability, Engine, EngineError, Family, Keyring, Result, Snapshot,
-    VERSION_BYTES, VerifyReport, VersionEntry, WriteBatch,
+    VerifyReport, VersionCache, VersionEntry, WriteBatch,
 };
 use rangedb_sim_tables::Tables;
 use rangedb_sim_world::random;
+use rangedb_types::key::next_key;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+/// Each start of a node takes one of these. The small ones cause evictions.
+const CACHE_BYTES: [usize; 4] = [4 << 10, 64 << 10, 8 << 20, 8 << 20];
+
 pub(crate) struct DiskEngine {
     store: Arc<Store<Tables>>,
+    versions: Arc<VersionCache>,
     is_closed: AtomicBool,
 }
 
 impl DiskEngine {
     pub fn open(store: &Arc<Store<Tables>>) -> Arc<dyn Engine> {
-        Arc::new(Self { store: Arc::clone(store), is_closed: AtomicBool::new(false) })
+        let versions = Arc::new(VersionCache::new(*random::pick(&CACHE_BYTES)));
+        Arc::new(Self { store: Arc::clone(store), versions, is_closed: AtomicBool::new(false) })
     }
 
     fn writable(&self) -> Result<&Arc<Store<Tables>>> {
@@ -41,27 +48,36 @@ fn create_file(store: &Store<Tables>) -> Result<()> {
 impl Engine for DiskEngine {
     fn write(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
         let store = self.writable()?;
-        if !batch.is_empty() || durability == Durability::Synced {
-            store.write(batch.clone(), durability);
+        if batch.is_empty() && durability != Durability::Synced {
+            return Ok(());
         }
-        Ok(())
+        self.versions.track(batch, || {
+            store.write(batch.clone(), durability);
+            Ok(())
+        })
     }
 
     fn snapshot(&self) -> Arc<dyn Snapshot> {
-        Arc::new(self.store.snapshot())
+        Arc::new(CachedSnapshot::new(&self.store, &self.versions))
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         self.store.read(|tables| tables.get(family, key))
     }
 
-    /// Half of the calls miss the cache, so that both paths of a read run.
     fn cached_version(&self, prefix: &[u8]) -> Option<Option<VersionEntry>> {
-        if random::one_in(2) || self.get(Family::Lock, prefix).ok()?.is_some() {
-            return None;
-        }
-        let newest = [prefix, &[0; VERSION_BYTES]].concat();
-        self.store.read(|tables| tables.first_version(Family::Write, &newest)).ok()
+        self.versions.newest_now(prefix)
+    }
+
+    fn cache_versions(&self, start: &[u8], end: &[u8], keys: usize) -> Result<()> {
+        // A load reads the disk, so writes can overtake it.
+        let snapshot = || {
+            let snapshot = self.snapshot();
+            self.store.device.wait_for_kernel();
+            snapshot
+        };
+        self.versions.load_locks(keys, snapshot)?;
+        self.versions.record_read((start, end), keys, snapshot)
     }
 
     fn sync_wal(&self) -> Result<()> {
@@ -104,7 +120,8 @@ impl Engine for DiskEngine {
     fn bulk_loader(&self, _: &Path) -> Result<Box<dyn BulkLoader>> {
         // Faults wait for this line, to interrupt the installation of a snapshot.
         tracing::info!("a bulk load begins");
-        Ok(Box::new(FileLoader { store: Arc::clone(self.writable()?), files: BTreeMap::new() }))
+        let (store, versions) = (Arc::clone(self.writable()?), Arc::clone(&self.versions));
+        Ok(Box::new(FileLoader { store, versions, files: BTreeMap::new() }))
     }
 
     fn disk_usage(&self) -> DiskUsage {
@@ -137,12 +154,14 @@ impl Engine for DiskEngine {
 /// Ingests one family after the other, so a crash may come between them.
 struct FileLoader {
     store: Arc<Store<Tables>>,
+    versions: Arc<VersionCache>,
     files: BTreeMap<Family, TableFile>,
 }
 
 #[derive(Default)]
 struct TableFile {
     rows: WriteBatch,
+    first_key: Vec<u8>,
     last_key: Vec<u8>,
 }
 
@@ -151,6 +170,7 @@ impl BulkLoader for FileLoader {
         let file = self.files.entry(family).or_default();
         if file.rows.is_empty() {
             create_file(&self.store)?;
+            file.first_key = key.to_vec();
         } else if key <= file.last_key.as_slice() {
             return Err(EngineError::Invalid {
                 detail: format!("keys of {family} are out of order"),
@@ -166,8 +186,11 @@ impl BulkLoader for FileLoader {
     }
 
     fn ingest(self: Box<Self>) -> Result<()> {
-        for file in self.files.into_values() {
-            self.store.write(file.rows, Durability::Synced);
+        for (family, TableFile { rows, first_key, last_key }) in self.files {
+            self.versions.track_span(family, (&first_key, &next_key(&last_key)), || {
+                self.store.write(rows, Durability::Synced);
+                Ok(())
+            })?;
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ mod database;
 mod device;
 mod engine;
 mod log;
+mod snapshot;
 mod store;
 #[cfg(test)]
 mod tests;

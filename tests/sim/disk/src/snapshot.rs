@@ -1,0 +1,58 @@
+//! A snapshot of a node's engine. It reads through the real version cache wherever a snapshot of RocksDB does.
+
+use crate::store::Store;
+use bytes::Bytes;
+use rangedb_engine::{
+    CacheView, CachedIter, Family, Iter, Result, Snapshot, VersionCache, VersionEntry,
+};
+use rangedb_sim_tables::Tables;
+use std::sync::Arc;
+
+pub(crate) struct CachedSnapshot {
+    tables: Tables,
+    versions: Arc<VersionCache>,
+    settled: u64,
+}
+
+impl CachedSnapshot {
+    pub fn new(store: &Store<Tables>, versions: &Arc<VersionCache>) -> Self {
+        let settled = versions.settled();
+        Self { tables: store.snapshot(), versions: Arc::clone(versions), settled }
+    }
+
+    fn cache(&self) -> CacheView<'_> {
+        CacheView { cache: &self.versions, settled: self.settled }
+    }
+}
+
+impl Snapshot for CachedSnapshot {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+        let is_absent = family == Family::Lock && self.cache().has_no_locks(&[key]);
+        if is_absent { Ok(None) } else { self.tables.get(family, key) }
+    }
+
+    fn multi_get(&self, family: Family, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>> {
+        keys.iter().map(|key| self.get(family, key)).collect()
+    }
+
+    fn iterator(&self, family: Family, lower: &[u8], upper: &[u8]) -> Result<Box<dyn Iter + '_>> {
+        self.tables.iterator(family, lower, upper)
+    }
+
+    fn lock_candidates(&self, lower: &[u8], upper: &[u8]) -> Option<Vec<Vec<u8>>> {
+        self.cache().lock_candidates(lower, upper)
+    }
+
+    fn version_iterator(&self, lower: &[u8], upper: &[u8]) -> Result<Box<dyn Iter + '_>> {
+        Ok(Box::new(CachedIter::new(self.cache(), self, lower, upper)))
+    }
+
+    fn first_version(&self, family: Family, seek: &[u8]) -> Result<Option<VersionEntry>> {
+        let cached = if family == Family::Write { self.cache().first_version(seek) } else { None };
+        cached.map_or_else(|| self.tables.first_version(family, seek), Ok)
+    }
+
+    fn first_versions(&self, family: Family, seeks: &[&[u8]]) -> Result<Vec<Option<VersionEntry>>> {
+        seeks.iter().map(|seek| self.first_version(family, seek)).collect()
+    }
+}
