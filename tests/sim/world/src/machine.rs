@@ -2,6 +2,7 @@
 
 use crate::clock::Clock;
 use crate::process::Process;
+use crate::random::Generator;
 use crate::{network, random, threads};
 use futures::future::BoxFuture;
 use rangedb_host::Host;
@@ -33,11 +34,23 @@ pub(crate) struct MachineState {
     id: Machine,
     name: String,
     pub clock: Clock,
+    pub generators: Generators,
     pub has_power: Cell<bool>,
     /// The uptime at which a suspension began.
     suspended_at: Cell<Option<Duration>>,
     process: Cell<Option<&'static Process>>,
     disk: RefCell<Option<Rc<dyn Disk>>>,
+}
+
+pub(crate) struct Generators {
+    /// For the workloads and the disk of the machine.
+    default: Generator,
+    /// For the servers, the clients and their libraries.
+    pub product: Generator,
+    /// For the time that threads compute, and wait for a processor.
+    pub scheduler: Generator,
+    /// For the latency of the packets that the machine sends.
+    pub network: Generator,
 }
 
 thread_local! {
@@ -49,9 +62,13 @@ impl Machine {
     /// Adds a machine without a process. Its name resolves to its address.
     pub fn new(name: impl Into<String>) -> Self {
         let id = Self(MACHINES.with_borrow(Vec::len) as u32);
+        let name = name.into();
+        let [default, product, scheduler, network] = ["default", "product", "scheduler", "network"]
+            .map(|part| Generator::new(&format!("{name} {part}")));
         let state = Box::leak(Box::new(MachineState {
             id,
-            name: name.into(),
+            name,
+            generators: Generators { default, product, scheduler, network },
             clock: Clock::default(),
             has_power: Cell::new(true),
             suspended_at: Cell::default(),
@@ -80,7 +97,7 @@ impl Machine {
     pub(crate) fn enter<T>(self, run: impl FnOnce() -> T) -> T {
         let previous = CURRENT.replace(self);
         rangedb_host::enter(self.state());
-        let result = run();
+        let result = self.state().generators.default.enter(run);
         CURRENT.set(previous);
         rangedb_host::enter(previous.state());
         result
@@ -207,7 +224,7 @@ impl Host for MachineState {
     }
 
     fn random(&self) -> u64 {
-        random::number(0..=u64::MAX)
+        self.generators.product.enter(|| random::number(0..=u64::MAX))
     }
 
     fn listen(&self, address: &str) -> io::Result<Listener> {
@@ -227,7 +244,7 @@ impl Host for MachineState {
     }
 
     fn block_until(&self, is_done: &mut dyn FnMut() -> bool, limit: Option<Duration>) {
-        threads::block_until(&self.clock, is_done, limit);
+        threads::block_until(self, is_done, limit);
     }
 
     fn disk_space(&self) -> DiskSpace {

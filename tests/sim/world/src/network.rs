@@ -106,8 +106,8 @@ pub(crate) fn delivers(from: Machine, to: Machine) -> bool {
 }
 
 pub(crate) fn latency(from: Machine, to: Machine) -> Duration {
-    let longest = if random::one_in(200) { 20_000 } else { 500 };
-    with_link(from, to, |link| link.delay) + random::micros(50..=longest)
+    let jitter = || random::micros(50..=if random::one_in(200) { 20_000 } else { 500 });
+    with_link(from, to, |link| link.delay) + from.state().generators.network.enter(jitter)
 }
 
 pub(crate) fn close_sockets(machine: Machine) {
@@ -171,7 +171,8 @@ pub(crate) async fn connect(from: Machine, address: String) -> io::Result<Socket
                 peer: SocketAddr::new(peer.ip(), port),
             };
             let (near, far) = Stream::pair(from, to);
-            let free_port = random::number(FIRST_FREE_PORT.into()..=u16::MAX.into()) as u16;
+            let ports = FIRST_FREE_PORT.into()..=u16::MAX.into();
+            let free_port = from.state().generators.network.enter(|| random::number(ports)) as u16;
             backlog.send(socket(far, from, free_port)).expect("the port is open");
             return Ok(socket(near, to, port));
         }

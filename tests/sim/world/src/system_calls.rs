@@ -3,7 +3,7 @@
 
 #![expect(unsafe_code, reason = "these are functions of the C library")]
 
-use crate::machine::Machine;
+use crate::machine::{Machine, MachineState};
 use crate::{process, random, threads};
 use libc::{c_int, c_long, c_uint, c_void};
 use std::cell::Cell;
@@ -76,7 +76,7 @@ unsafe extern "C" fn syscall(
         // SAFETY: the first argument of this call is an aligned word that outlives the wait.
         let word = unsafe { AtomicU32::from_ptr(a as *mut u32) };
         let mut has_changed = || word.load(Ordering::Relaxed) != c as u32;
-        threads::block_until(&Machine::current().state().clock, &mut has_changed, None);
+        threads::block_until(Machine::current().state(), &mut has_changed, None);
         return 0;
     }
     let waits = matches!(command, libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET);
@@ -95,10 +95,11 @@ unsafe extern "C" fn getrandom(bytes: *mut u8, length: usize, flags: c_uint) -> 
         return forward!(libc::SYS_getrandom, bytes, length, flags);
     }
     // SAFETY: the caller has `length` writable bytes there, and they are initialised before they are borrowed.
-    random::fill(unsafe {
+    let bytes = unsafe {
         bytes.write_bytes(0, length);
         std::slice::from_raw_parts_mut(bytes, length)
-    });
+    };
+    Machine::current().state().generators.product.enter(|| random::fill(bytes));
     length.cast_signed()
 }
 
@@ -107,10 +108,12 @@ unsafe extern "C" fn clock_gettime(id: libc::clockid_t, time: *mut libc::timespe
     if !IS_SIMULATED.get() {
         return forward!(libc::SYS_clock_gettime, id, time);
     }
-    let clock = &Machine::current().state().clock;
+    let MachineState { clock, generators, .. } = Machine::current().state();
     // Code takes no time, so a thread's time budget would never end.
-    if threads::is_on_thread() && random::one_in(5000) {
-        clock.computed.update(|computed| computed + random::millis(0..=30));
+    if threads::is_on_thread() && generators.scheduler.enter(|| random::one_in(5000)) {
+        clock
+            .computed
+            .update(|computed| computed + generators.scheduler.enter(|| random::millis(0..=30)));
     }
     let now = if id == libc::CLOCK_REALTIME { clock.wall() } else { clock.monotonic() };
     let (tv_sec, tv_nsec) = (now.as_secs().cast_signed(), now.subsec_nanos().into());

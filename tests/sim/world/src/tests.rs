@@ -101,3 +101,21 @@ fn the_seed_decides_the_random_numbers_of_libraries() {
     assert_eq!(draw(1), draw(1));
     assert_ne!(draw(1), draw(2));
 }
+
+#[test]
+fn the_draws_of_one_component_change_none_of_another() {
+    let fault_after = |draws| {
+        run(7, move || async move {
+            let faults = crate::random::Generator::new("faults");
+            let choose = async {
+                for _ in 0..draws {
+                    rangedb_host::Host::random(Machine::current().state());
+                }
+                crate::random::number(0..=u64::MAX)
+            };
+            (0..draws).for_each(|_| crate::random::fill(&mut [0; 8]));
+            faults.scope(choose).await
+        })
+    };
+    assert_eq!(fault_after(0), fault_after(5));
+}

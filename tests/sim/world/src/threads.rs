@@ -1,6 +1,6 @@
 //! The threads of a process, as coroutines. They run the servers' real loops, and are switched only where they wait.
 
-use crate::clock::Clock;
+use crate::machine::MachineState;
 use crate::random;
 use corosensei::stack::DefaultStack;
 use corosensei::{Coroutine, CoroutineResult, Yielder};
@@ -66,7 +66,7 @@ impl Threads {
 }
 
 pub(crate) fn block_until(
-    clock: &Clock,
+    MachineState { clock, generators, .. }: &MachineState,
     is_done: &mut dyn FnMut() -> bool,
     limit: Option<Duration>,
 ) {
@@ -75,7 +75,7 @@ pub(crate) fn block_until(
         suspend(deadline);
     }
     A_WAIT_HAS_ENDED.set(true);
-    let scheduled = clock.monotonic() + wait_for_processor();
+    let scheduled = clock.monotonic() + generators.scheduler.enter(wait_for_processor);
     while is_on_thread() && clock.monotonic() < scheduled {
         suspend(Some(scheduled));
     }
