@@ -8,6 +8,7 @@
 
 mod blocking;
 mod clock;
+pub mod fault_points;
 mod host;
 pub mod net;
 mod random;

@@ -21,7 +21,7 @@ use rangedb_mvcc::state::{LevelState, RangeRecord as _};
 use rangedb_proto::internal::v1::RaftCommand;
 use rangedb_raft_log::LogPosition;
 use rangedb_types::{
-    Epoch, FeatureLevel, RangeDescriptor, ReplicaId, Span, SupportedLevels, Timestamp,
+    Epoch, FeatureLevel, RangeDescriptor, ReplicaId, Span, SupportedLevels, Timestamp, planted,
 };
 use std::sync::Arc;
 
@@ -153,7 +153,10 @@ impl Applier {
             let position = LogPosition { index: entry.index, term: entry.term };
             return self.apply_boundary(epoch, change, level, position);
         }
-        if self.frozen.is_some() && command.consistency_check.is_none() {
+        if self.frozen.is_some()
+            && command.consistency_check.is_none()
+            && !planted!("frozen-range-applies-writes")
+        {
             return Ok((Outcome::Done, Err(ProposeError::Frozen)));
         }
         if command.epoch_version != self.descriptor.epoch.version {
@@ -256,7 +259,9 @@ impl Applier {
             return Err(Halt::Invariant { index: entry.index, rule });
         };
         self.descriptor = Arc::new(merged);
-        self.largest_commit = self.largest_commit.max(right.largest_commit);
+        if !planted!("merge-forgets-newest-version") {
+            self.largest_commit = self.largest_commit.max(right.largest_commit);
+        }
         let level = entry.data.first().copied().map_or(FeatureLevel::FIRST, FeatureLevel);
         self.level = self.level.max(level).max(right.level);
         self.applied = LogPosition { index: entry.index, term: entry.term };

@@ -31,7 +31,8 @@ impl Lease {
     #[must_use]
     pub fn is_valid(&self, term: u64, now: MonotonicTime) -> bool {
         let counts = |it: &Arc<Support>| it.is_valid(now) || planted!("lease-outlives-support");
-        self.fixed_end.is_none_or(|end| now < end) && self.rests_on(term, counts)
+        self.fixed_end.is_none_or(|end| now < end || planted!("lease-ignores-fixed-end"))
+            && self.rests_on(term, counts)
     }
 
     /// True if the lease is valid for as long as all supports that `counts` accepts are, and no change of bounds is in

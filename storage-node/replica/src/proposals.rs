@@ -6,6 +6,7 @@
 
 use crate::error::ProposeError;
 use rangedb_proto::internal::v1::WriteCommand;
+use rangedb_types::planted;
 use std::collections::VecDeque;
 
 /// Receives the result of a proposal.
@@ -69,6 +70,10 @@ impl ProposalQueue {
 
     /// Adds an entry that was appended to the log. Within a term, indexes only increase.
     pub fn add_entry(&mut self, index: u64, term: u64, replies: EntryReplies) {
+        debug_assert!(
+            self.entries.back().is_none_or(|last| (last.term, last.index) < (term, index)),
+            "proposals are queued in the order of the log"
+        );
         self.entries.push_back(PendingEntry { index, term, replies });
     }
 
@@ -90,7 +95,9 @@ impl ProposalQueue {
 
     /// No entry that is in the log now is answered at its commit.
     pub fn drop_commit_replies(&mut self) {
-        self.entries.iter_mut().for_each(|entry| entry.replies.on_commit.clear());
+        if !planted!("answer-behind-applied-split") {
+            self.entries.iter_mut().for_each(|entry| entry.replies.on_commit.clear());
+        }
     }
 
     /// Answers all entries as unknown, because leadership ended.

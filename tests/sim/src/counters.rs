@@ -1,9 +1,15 @@
-//! The rare paths of the product that a run has reached, as its own metrics and logs show them.
+//! The coverage marks: rare paths that a run has reached. Those of the product are counted by its own metrics and logs.
 
+use crate::faults::points::POINTS;
 use crate::journal;
+use crate::plan::FaultKind;
 use prometheus::proto::{Metric, MetricFamily};
 use std::collections::BTreeMap;
+use strum::IntoEnumIterator as _;
 use tracing::Level;
+
+/// The marks that workloads, faults and the administrator report to the journal, one in each line.
+const MARKS: &str = include_str!("marks.txt");
 
 /// A path and its counter. The value of a label may follow after a blank.
 const METRICS: &[(&str, &str)] = &[
@@ -71,7 +77,7 @@ pub fn count_message(level: Level, message: &str) {
     }
 }
 
-/// The counters of the journal, and all paths of the product, also those that were not reached.
+/// The counters of the journal, and all marks, also those that were not reached.
 pub fn collect() -> BTreeMap<String, u64> {
     let families = prometheus::gather();
     let measured = METRICS.iter().map(|(path, counter)| (*path, total(&families, counter)));
@@ -79,6 +85,11 @@ pub fn collect() -> BTreeMap<String, u64> {
     let mut counters = journal::counters();
     for (path, count) in paths {
         *counters.entry(path.to_owned()).or_default() += count;
+    }
+    let faults = FaultKind::iter().map(|kind| format!("fault: {}", <&str>::from(kind)));
+    let points = POINTS.map(|(name, _)| format!("point: {name}"));
+    for mark in MARKS.lines().map(str::to_owned).chain(faults).chain(points) {
+        counters.entry(mark).or_default();
     }
     counters
 }

@@ -1,20 +1,28 @@
-//! What a run has done: the last events of each key, its counters, and its failure.
+//! What a run has done: the events of each key, its counters, and its failure.
 
 use crate::triggers;
 use rangedb_sim_world::{Machine, now, trace};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
+use std::time::Duration;
 
-const EVENTS_PER_KEY: usize = 30;
+const EVENTS_SHOWN_PER_KEY: usize = 40;
 const KEYS_SHOWN_MAX: usize = 6;
 const WARNINGS_MAX: usize = 15;
 
 pub const CHECKED: &str = "operations checked";
 pub const FAULTS: &str = "faults injected";
 
+struct Event {
+    at: Duration,
+    machine: Machine,
+    key: Vec<u8>,
+    text: String,
+}
+
 thread_local! {
-    static EVENTS: RefCell<BTreeMap<Vec<u8>, VecDeque<String>>> = RefCell::default();
+    static EVENTS: RefCell<Vec<Event>> = RefCell::default();
     static WARNINGS: RefCell<VecDeque<String>> = RefCell::default();
     static SUMMARY: RefCell<String> = RefCell::default();
     static COUNTERS: RefCell<BTreeMap<String, u64>> = RefCell::default();
@@ -22,21 +30,20 @@ thread_local! {
 
 /// Begins a line with the simulated time and the machine.
 pub fn log_line(text: impl Display) -> String {
-    format!("{:10.6} {:12} {text}", now().as_secs_f64(), Machine::current())
+    line_at(now(), Machine::current(), text)
+}
+
+fn line_at(time: Duration, machine: Machine, text: impl Display) -> String {
+    format!("{:10.6} {machine:12} {text}", time.as_secs_f64())
 }
 
 /// Records what a client did with a key, or learned about it.
 pub fn record(key: impl AsRef<[u8]>, event: impl Display) {
-    let (key, line) = (key.as_ref(), log_line(&event));
-    trace::add(line.as_bytes());
-    tracing::debug!(key = %key.escape_ascii(), "{event}");
-    EVENTS.with_borrow_mut(|events| {
-        let events = events.entry(key.to_vec()).or_default();
-        if events.len() == EVENTS_PER_KEY {
-            events.pop_front();
-        }
-        events.push_back(line);
-    });
+    let (key, text) = (key.as_ref(), event.to_string());
+    trace::add(text.as_bytes());
+    tracing::debug!(key = %key.escape_ascii(), "{text}");
+    let event = Event { at: now(), machine: Machine::current(), key: key.to_vec(), text };
+    EVENTS.with_borrow_mut(|events| events.push(event));
     triggers::report_operation(key);
 }
 
@@ -84,6 +91,11 @@ pub fn summary() -> String {
 
 /// Ends the run with a violation that a checker has found, and the last events of the keys concerned.
 pub fn fail(checker: &str, keys: &[&[u8]], violation: impl Display) -> ! {
+    fail_at(now(), checker, keys, violation)
+}
+
+/// As [`fail`], with the events up to an earlier time, for a checker that runs at the end.
+pub fn fail_at(time: Duration, checker: &str, keys: &[&[u8]], violation: impl Display) -> ! {
     let warnings = Vec::from(WARNINGS.take());
     if !warnings.is_empty() {
         println!("last warnings and errors of the servers:\n{}", warnings.join("\n"));
@@ -91,7 +103,11 @@ pub fn fail(checker: &str, keys: &[&[u8]], violation: impl Display) -> ! {
     for key in keys.iter().take(KEYS_SHOWN_MAX) {
         println!("last events of {}:", key.escape_ascii());
         EVENTS.with_borrow(|events| {
-            events.get(*key).into_iter().flatten().for_each(|event| println!("{event}"));
+            let earlier: Vec<_> =
+                events.iter().filter(|it| it.key == *key && it.at <= time).collect();
+            for event in &earlier[earlier.len().saturating_sub(EVENTS_SHOWN_PER_KEY)..] {
+                println!("{}", line_at(event.at, event.machine, &event.text));
+            }
         });
     }
     println!(

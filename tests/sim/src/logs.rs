@@ -3,6 +3,7 @@
 //! The subscribers of `tracing-subscriber` read clocks and create hash maps. Both can draw random numbers, so a seed
 //! would take another course as soon as its logs are switched on.
 
+use crate::excuses::Cause;
 use crate::{counters, journal, leaders, triggers};
 use std::fmt::{Debug, Write as _};
 use tracing::field::{Field, Visit};
@@ -57,6 +58,13 @@ impl Subscriber for Logger {
             leaders::report_line(&message, &fields);
             if level <= Level::WARN {
                 journal::keep_warning(line());
+            }
+            if level == Level::ERROR && !Cause::Fault.is_recent() {
+                journal::fail(
+                    "server",
+                    &[],
+                    format_args!("an error without a fault: {message}{fields}"),
+                );
             }
         }
     }

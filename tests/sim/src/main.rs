@@ -15,6 +15,8 @@ mod context;
 #[cfg(target_os = "linux")]
 mod counters;
 #[cfg(target_os = "linux")]
+mod excuses;
+#[cfg(target_os = "linux")]
 mod faults;
 #[cfg(target_os = "linux")]
 mod health;
@@ -24,6 +26,8 @@ mod journal;
 mod leaders;
 #[cfg(target_os = "linux")]
 mod logs;
+#[cfg(target_os = "linux")]
+mod pace;
 #[cfg(target_os = "linux")]
 mod plan;
 #[cfg(target_os = "linux")]

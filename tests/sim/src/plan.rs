@@ -5,17 +5,35 @@ use clap::ValueEnum;
 use rangedb_sim_world::random;
 use rangedb_types::SupportedLevels;
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 use strum::{EnumIter, IntoEnumIterator as _, IntoStaticStr};
 
 pub const NEWEST_LEVEL: u16 = SupportedLevels::THIS_RELEASE.max.0 as u16;
 
-/// Every run has one of these, because they make many operations.
-const BASIC_WORKLOADS: [Workload; 4] =
-    [Workload::Keys, Workload::Increments, Workload::Transactions, Workload::Watches];
+/// Most runs are short and busy. One in so many is long, because some steps wait for a retention or for a dead node.
+const LONG_RUN_ODDS: u64 = 12;
+const LONG_RUN_LOAD: u64 = 3;
+/// One in so many runs has no faults, and therefore no excuse for a call that fails.
+const CALM_RUN_ODDS: u64 = 16;
+
+/// Every run has one of these, because they make many operations. Keys have the most kinds of reads and writes.
+const BASIC_WORKLOADS: [Workload; 5] = [
+    Workload::Keys,
+    Workload::Keys,
+    Workload::Increments,
+    Workload::Transactions,
+    Workload::Watches,
+];
 /// Every run has one of these, because they are possible in any state of a cluster.
-const BASIC_FAULTS: [FaultKind; 5] =
-    [FaultKind::Crash, FaultKind::PowerCut, FaultKind::Pause, FaultKind::Cut, FaultKind::OneWay];
+const BASIC_FAULTS: [FaultKind; 6] = [
+    FaultKind::Stall,
+    FaultKind::Crash,
+    FaultKind::PowerCut,
+    FaultKind::Pause,
+    FaultKind::Cut,
+    FaultKind::OneWay,
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, IntoStaticStr, EnumIter)]
 #[strum(serialize_all = "kebab-case")]
@@ -30,6 +48,7 @@ pub enum Workload {
     Backups,
     Links,
     Etcd,
+    Overload,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, IntoStaticStr, EnumIter)]
@@ -40,6 +59,7 @@ pub enum FaultKind {
     PowerCut,
     Pause,
     Suspension,
+    Stall,
     Cut,
     OneWay,
     Delay,
@@ -66,7 +86,7 @@ pub struct Overrides {
     /// Inject no faults
     #[arg(long, conflicts_with = "faults")]
     pub no_faults: bool,
-    /// End the faults with some that last, which one seed in four does by itself
+    /// End the faults with some that last, which one seed in eight does by itself
     #[arg(long, conflicts_with = "no_faults")]
     pub lasting: bool,
     /// Request no changes of ranges, servers or the feature level
@@ -81,6 +101,12 @@ pub struct Overrides {
     /// Simulated seconds with faults
     #[arg(long)]
     pub seconds: Option<u64>,
+    /// How busy the clients are; at 1, a workload makes about 20 calls a second
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=100))]
+    pub load: Option<u64>,
+    /// The replication factor. The cluster gets at least so many nodes
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=5))]
+    pub replicas: Option<u64>,
 }
 
 /// How many servers a cluster has at its start.
@@ -89,12 +115,15 @@ pub struct Shape {
     pub members: u64,
     pub nodes: u64,
     pub gateways: u64,
+    /// The replication factor.
+    pub replicas: u64,
 }
 
 /// Values for the servers' settings of the same names. Most are small, so that little data reaches them.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub node_dead_after: Duration,
+    pub comparison_interval: Duration,
     pub range_merge_size: u64,
     pub raft_retain_entries: u64,
     pub raft_threads: usize,
@@ -113,6 +142,8 @@ pub struct Plan {
     pub workloads: Vec<Workload>,
     pub faults: Vec<FaultKind>,
     pub fault_time: Duration,
+    /// See [`crate::pace`].
+    pub load: u64,
     /// After `fault_time`, a minority of the servers gets faults that last until the others have shown progress.
     pub has_lasting_faults: bool,
     pub has_administrator: bool,
@@ -131,31 +162,48 @@ impl Plan {
     pub fn choose(overrides: &Overrides) -> Self {
         let workloads = unless_given(&overrides.work, choose_workloads());
         let faults = unless_given(&overrides.faults, choose_faults());
-        let (members, nodes) = if random::one_in(6) {
+        let is_asked_for_faults = overrides.lasting || !overrides.faults.is_empty();
+        let is_calm =
+            (random::one_in(CALM_RUN_ODDS) && !is_asked_for_faults) || overrides.no_faults;
+        let (seconds, load) = if random::one_in(LONG_RUN_ODDS) {
+            (random::number(40..=60), LONG_RUN_LOAD)
+        } else {
+            (random::number(10..=15), random::number(10..=30))
+        };
+        let chosen_replicas = *random::pick(&[1, 3, 3, 3, 3, 3, 3, 5]);
+        let replicas =
+            overrides.replicas.unwrap_or(chosen_replicas.min(overrides.nodes.unwrap_or(u64::MAX)));
+        let (members, nodes) = if random::one_in(10) {
             (random::number(1..=5), random::number(5..=9))
         } else {
-            (*random::pick(&[1, 3, 3]), random::number(3..=5))
+            (*random::pick(&[1, 3, 3]), *random::pick(&[3, 3, 4, 5]))
         };
         let is_upgraded = random::one_in(4) && !overrides.no_administrator;
         Self {
             shape: Shape {
                 members: overrides.members.unwrap_or(members),
-                nodes: overrides.nodes.unwrap_or(nodes),
+                nodes: overrides.nodes.unwrap_or(nodes).max(replicas),
+                replicas,
                 gateways: random::number(2..=3),
             },
             has_whole_servers: false,
             limits: Limits::choose(),
             workloads,
-            faults: if overrides.no_faults { Vec::new() } else { faults },
-            fault_time: Duration::from_secs(overrides.seconds.unwrap_or(random::number(55..=65))),
-            has_lasting_faults: overrides.lasting
-                || (!overrides.no_faults && random::apart(|| random::one_in(4))),
+            faults: if is_calm { Vec::new() } else { faults },
+            fault_time: Duration::from_secs(overrides.seconds.unwrap_or(seconds)),
+            load: overrides.load.unwrap_or(load),
+            has_lasting_faults: (random::one_in(8) && !is_calm) || overrides.lasting,
             has_administrator: !overrides.no_administrator,
             is_whole: *overrides == Overrides::default(),
-            retention: Duration::from_secs(*random::pick(&[10, 15, 30])),
+            retention: Duration::from_secs(*random::pick(&[10, 10, 10, 15])),
             first_level: NEWEST_LEVEL - u16::from(is_upgraded),
             regions: *random::pick(&[0, 0, 0, 0, 0, 0, 2, 3, 4]),
         }
+    }
+
+    /// A random time, in percent of the time with faults.
+    pub fn share_of_fault_time(&self, percent: RangeInclusive<u64>) -> Duration {
+        self.fault_time * random::number(percent) as u32 / 100
     }
 
     /// The region of the server with this number.
@@ -168,6 +216,7 @@ impl Limits {
     fn choose() -> Self {
         Self {
             node_dead_after: Duration::from_secs(*random::pick(&[4, 6, 15])),
+            comparison_interval: Duration::from_secs(30),
             range_merge_size: *random::pick(&[0, 2 << 10, 256 << 10]),
             raft_retain_entries: *random::pick(&[1, 8, 32, 1000]),
             raft_threads: *random::pick(&[1, 1, 2]),
@@ -185,7 +234,8 @@ fn unless_given<T: Clone>(given: &[T], chosen: Vec<T>) -> Vec<T> {
 fn choose_workloads() -> Vec<Workload> {
     let basic = *random::pick(&BASIC_WORKLOADS);
     let mut others: Vec<_> = Workload::iter().filter(|kind| *kind != basic).collect();
-    let chosen = (0..random::number(1..=3)).map(|_| others.remove(random::below(others.len())));
+    let chosen =
+        (0..*random::pick(&[1, 1, 2, 3])).map(|_| others.remove(random::below(others.len())));
     std::iter::once(basic).chain(chosen).collect()
 }
 
@@ -202,13 +252,13 @@ fn names<T: Copy + Into<&'static str>>(kinds: &[T]) -> String {
 impl fmt::Display for Plan {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { shape, limits, first_level, retention, fault_time, regions, .. } = self;
-        let Shape { members, nodes, gateways } = shape;
+        let Shape { members, nodes, gateways, replicas } = shape;
         writeln!(
             formatter,
-            "servers: members {members}, nodes {nodes}, gateways {gateways}, regions {regions}"
+            "servers: members {members}, nodes {nodes}, gateways {gateways}, regions {regions}, replicas {replicas}"
         )?;
         writeln!(formatter, "settings: level {first_level}, retention {retention:?}, {limits:?}")?;
-        writeln!(formatter, "workloads: {}", names(&self.workloads))?;
+        writeln!(formatter, "workloads at load {}: {}", self.load, names(&self.workloads))?;
         let lasting = if self.has_lasting_faults { ", then lasting ones" } else { "" };
         write!(formatter, "faults for {fault_time:?}: {}{lasting}", names(&self.faults))
     }

@@ -9,13 +9,27 @@ pub struct Bug {
     pub description: &'static str,
     /// The workload that exposes it.
     pub workload: Workload,
-    /// A failure of another checker does not count as finding it.
+    /// A failure of another checker does not count as finding it. A failed assertion always does.
     pub checkers: &'static [&'static str],
     /// Choices that replace those of the seed, so that more seeds find the bug, and sooner.
     pub flags: &'static str,
-    /// A seed that finds it.
-    pub seed: u64,
 }
+
+/// For a bug that can damage the data of any workload in its run.
+const ALL_DATA: &[&str] = &[
+    "keys",
+    "increments",
+    "transactions",
+    "watches",
+    "expiry",
+    "locks",
+    "indexes",
+    "backups",
+    "links",
+    "etcd",
+    "overload",
+    "health",
+];
 
 /// The first five are wider forms of real bugs, which more interleavings expose.
 pub const BUGS: &[Bug] = &[
@@ -24,40 +38,35 @@ pub const BUGS: &[Bug] = &[
         description: "a replaced leader answers steps as done, and half a transaction is committed",
         workload: Workload::Transactions,
         checkers: &["transactions"],
-        flags: "--work=transactions --faults=cut --nodes=3 --members=1 --no-administrator",
-        seed: 2,
+        flags: "--work=transactions --faults=cut --nodes=3 --members=1 --no-administrator --load=6",
     },
     Bug {
         name: "retry-overwrites-later-write",
         description: "a delayed attempt of a retried write is applied again, over later writes",
         workload: Workload::Keys,
         checkers: &["keys"],
-        flags: "--work=keys --faults=one-way --nodes=3 --members=1 --no-administrator",
-        seed: 20112,
+        flags: "--work=keys --faults=one-way --nodes=3 --members=1 --no-administrator --load=6",
     },
     Bug {
         name: "resumed-watch-misses-delete",
         description: "a watch resumes below the safe point, where deletes are collected",
         workload: Workload::Watches,
         checkers: &["watches"],
-        flags: "--work=watches --no-faults --nodes=3 --members=1 --no-administrator",
-        seed: 20112,
+        flags: "--work=watches --no-faults --nodes=3 --members=1 --no-administrator --seconds=40 --load=1",
     },
     Bug {
         name: "source-back-in-time",
         description: "a link follows a source whose data folders were put back",
         workload: Workload::Links,
         checkers: &["links"],
-        flags: "--work=links --no-faults --nodes=3 --members=1 --no-administrator --seconds=5",
-        seed: 20048,
+        flags: "--work=links --no-faults --nodes=3 --members=1 --no-administrator --seconds=5 --load=2",
     },
     Bug {
         name: "lease-outlives-support",
         description: "a leader keeps its lease after the promises of its followers have ended",
         workload: Workload::Keys,
         checkers: &["keys"],
-        flags: "--work=keys --faults=cut --nodes=3 --members=1 --no-administrator",
-        seed: 20026,
+        flags: "--work=keys --faults=cut --nodes=3 --members=1 --no-administrator --load=6",
     },
     Bug {
         name: "oracle-follows-clock-back",
@@ -65,7 +74,6 @@ pub const BUGS: &[Bug] = &[
         workload: Workload::Keys,
         checkers: &["keys"],
         flags: "",
-        seed: 20102,
     },
     Bug {
         name: "log-not-synced",
@@ -74,7 +82,6 @@ pub const BUGS: &[Bug] = &[
         // A node refuses to start with a log that ends before its data.
         checkers: &["keys", "server"],
         flags: "",
-        seed: 20112,
     },
     Bug {
         name: "snapshot-drops-range-deletes",
@@ -82,15 +89,13 @@ pub const BUGS: &[Bug] = &[
         workload: Workload::Watches,
         checkers: &["watches", "health"],
         flags: "",
-        seed: 20112,
     },
     Bug {
         name: "gc-revives-deleted-key",
         description: "garbage collection removes a delete, and keeps the value below it",
         workload: Workload::Watches,
         checkers: &["watches"],
-        flags: "",
-        seed: 20099,
+        flags: "--seconds=50 --load=1",
     },
     Bug {
         name: "read-check-ignores-intents",
@@ -98,7 +103,6 @@ pub const BUGS: &[Bug] = &[
         workload: Workload::Transactions,
         checkers: &["transactions"],
         flags: "",
-        seed: 20028,
     },
     Bug {
         name: "read-overtakes-write",
@@ -106,7 +110,6 @@ pub const BUGS: &[Bug] = &[
         workload: Workload::Watches,
         checkers: &["watches"],
         flags: "",
-        seed: 20112,
     },
     Bug {
         name: "follower-reads-too-early",
@@ -114,7 +117,6 @@ pub const BUGS: &[Bug] = &[
         workload: Workload::Keys,
         checkers: &["keys"],
         flags: "",
-        seed: 20026,
     },
     Bug {
         name: "index-misses-snapshot",
@@ -122,7 +124,6 @@ pub const BUGS: &[Bug] = &[
         workload: Workload::Indexes,
         checkers: &["indexes"],
         flags: "",
-        seed: 20118,
     },
     Bug {
         name: "reader-commits-too-early",
@@ -130,7 +131,6 @@ pub const BUGS: &[Bug] = &[
         workload: Workload::Transactions,
         checkers: &["transactions"],
         flags: "",
-        seed: 20028,
     },
     Bug {
         name: "watch-misses-split",
@@ -138,7 +138,6 @@ pub const BUGS: &[Bug] = &[
         workload: Workload::Watches,
         checkers: &["watches"],
         flags: "",
-        seed: 20112,
     },
     Bug {
         name: "backup-reads-present",
@@ -146,7 +145,6 @@ pub const BUGS: &[Bug] = &[
         workload: Workload::Backups,
         checkers: &["backups"],
         flags: "",
-        seed: 20113,
     },
     Bug {
         name: "etcd-txn-forgets-reads",
@@ -154,7 +152,6 @@ pub const BUGS: &[Bug] = &[
         workload: Workload::Etcd,
         checkers: &["etcd"],
         flags: "",
-        seed: 20099,
     },
     Bug {
         name: "client-retries-without-id",
@@ -162,7 +159,146 @@ pub const BUGS: &[Bug] = &[
         workload: Workload::Increments,
         checkers: &["increments"],
         flags: "",
-        seed: 20029,
+    },
+    Bug {
+        name: "lease-survives-transfer",
+        description: "a leader keeps its lease while it transfers its leadership",
+        workload: Workload::Keys,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "lease-ignores-fixed-end",
+        description: "a lease is renewed while a change of the bounds waits to be applied",
+        workload: Workload::Keys,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "lease-before-own-entry",
+        description: "a new leader serves before it has applied an entry of its term",
+        workload: Workload::Keys,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "cached-get-skips-writers",
+        description: "a get from the cache misses a write that was answered at its commit",
+        workload: Workload::Keys,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "answer-behind-unapplied-entry",
+        description: "a write is answered at its commit, although an unapplied entry may refuse it",
+        workload: Workload::Keys,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "answer-behind-applied-split",
+        description: "a write is answered at its commit, although the bounds have changed",
+        workload: Workload::Keys,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "resolver-ignores-skips",
+        description: "a resolver takes the steps that a node has skipped for executed",
+        workload: Workload::Transactions,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "resolver-assumes-rollback",
+        description: "after a commit of unknown outcome, the other keys are rolled back",
+        workload: Workload::Transactions,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "resolver-takes-version-of-primary",
+        description: "a reader completes an async commit at the timestamp of its primary",
+        workload: Workload::Transactions,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "guard-passes-span-deletes",
+        description: "the guard of a link lets the deletion of a span pass",
+        workload: Workload::Links,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "guard-forgets-jobs",
+        description: "a node without links skips the guards of restores and rewinds",
+        workload: Workload::Backups,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "split-drops-fences",
+        description: "the right part of a split gets no fences",
+        workload: Workload::Keys,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "merge-forgets-newest-version",
+        description: "a merged range forgets the newest version of its right part",
+        workload: Workload::Watches,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "frozen-range-applies-writes",
+        description: "a range applies the writes that follow its freeze in the log",
+        workload: Workload::Keys,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "closed-over-write-in-flight",
+        description: "a timestamp is closed although an older write is in flight",
+        workload: Workload::Keys,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "closed-list-ignores-index",
+        description: "a follower uses the floor of a list before it has applied the listed index",
+        workload: Workload::Keys,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "watch-skips-newer-entries",
+        description: "the log cursor of a watch passes entries whose versions are still to be delivered",
+        workload: Workload::Watches,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "watch-passes-intents",
+        description: "a range with intents is reported to a watch as unchanged",
+        workload: Workload::Watches,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "etcd-write-not-aligned",
+        description: "a write of one etcd key gets a timestamp that is no revision of its own",
+        workload: Workload::Etcd,
+        checkers: ALL_DATA,
+        flags: "",
+    },
+    Bug {
+        name: "etcd-one-key-compares-another",
+        description: "the path for one etcd key takes a Txn that compares another key",
+        workload: Workload::Etcd,
+        checkers: ALL_DATA,
+        flags: "",
     },
 ];
 

@@ -2,18 +2,20 @@
 
 use crate::cluster::Cluster;
 use crate::context::{HEALING_LIMIT, RunContext};
+use crate::excuses::{self, Cause};
 use crate::journal::{self, announce};
 use crate::plan::Plan;
-use crate::{administrator, faults, health, workloads};
+use crate::{administrator, faults, health, pace, workloads};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_sim_world::now;
+use rangedb_sim_world::random::Generator;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// The work goes on after the faults until this many operations are checked.
 pub const OPERATIONS_MIN: u64 = 1000;
-const WORK_BEFORE_FAULTS: Duration = Duration::from_secs(3);
-const WORK_AFTER_FAULTS: Duration = Duration::from_secs(3);
+const WORK_BEFORE_FAULTS: Duration = Duration::from_secs(1);
+const WORK_AFTER_FAULTS: Duration = Duration::from_secs(1);
 
 /// The process of the machine `driver`. It returns only if all checkers agree.
 pub async fn run(plan: Plan) {
@@ -27,6 +29,12 @@ pub async fn run(plan: Plan) {
 }
 
 async fn drive(context: &'static RunContext) -> Result<()> {
+    let Plan { load, retention, .. } = context.plan;
+    let has_faults = !context.plan.faults.is_empty();
+    excuses::set_retention(retention);
+    pace::set_load(load);
+    pace::set_impatient(has_faults);
+    let points = has_faults.then(faults::points::enable).map(|()| Cause::Disturbance.begin());
     let mut tasks: Vec<_> = context
         .plan
         .workloads
@@ -34,16 +42,26 @@ async fn drive(context: &'static RunContext) -> Result<()> {
         .map(|kind| (kind.into(), workloads::start(*kind, context)))
         .collect();
     let steps = async { or_fail("administrator", administrator::run(context).await) };
-    tasks.push(("administrator", tokio::task::spawn_local(steps)));
+    tasks.push((
+        "administrator",
+        tokio::task::spawn_local(Generator::new("administrator").scope(steps)),
+    ));
     sleep(WORK_BEFORE_FAULTS).await;
     let ((), faulty) = tokio::join!(faults::run(context), async {
         sleep(context.plan.fault_time).await;
         context.faults_end.cancel();
+        faults::points::disable();
+        drop(points);
         context.cluster().servers().into_iter().filter(|it| !it.is_ready()).collect::<Vec<_>>()
     });
     if context.plan.has_lasting_faults {
-        faults::lasting::run(context.cluster(), &faulty).await?;
+        pace::set_load(1);
+        Generator::new("lasting faults")
+            .scope(faults::lasting::run(context.cluster(), &faulty))
+            .await?;
     }
+    pace::set_impatient(false);
+    pace::set_load(load);
     context.calm_since.set(Some(now()));
     announce("all faults have ended");
     sleep(WORK_AFTER_FAULTS).await;
@@ -53,6 +71,7 @@ async fn drive(context: &'static RunContext) -> Result<()> {
         sleep(Duration::from_secs(1)).await;
     }
     context.work_ends.cancel();
+    pace::set_load(1);
     for (name, task) in tasks {
         // Workload that merely fails again and again ends earlier, with its cause.
         timeout(2 * HEALING_LIMIT, task).await.with_context(|| format!("{name} hangs"))??;

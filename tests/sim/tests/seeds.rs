@@ -30,11 +30,16 @@ fn trace_of(run: &str) -> String {
 }
 
 /// The work of the seeds from 1 on. It is given, so that a change of the plans cannot drop a kind.
-const WORK: [&str; 5] =
-    ["keys,expiry", "transactions,indexes", "watches,backups", "increments,links", "locks,etcd"];
+const WORK: [&str; 5] = [
+    "keys,expiry",
+    "transactions,indexes",
+    "watches,backups",
+    "increments,links",
+    "locks,etcd,overload",
+];
 
 fn short_run(seed: usize) -> String {
-    format!("{seed} --work={} --nodes=3 --seconds=20", WORK[seed - 1])
+    format!("{seed} --work={} --nodes=3 --seconds=10 --load=6", WORK[seed - 1])
 }
 
 #[test]
@@ -123,6 +128,21 @@ fn times_to_live_and_ages_hold_when_the_leader_of_placement_stops_or_crashes() {
 }
 
 #[test]
+fn idle_ranges_cost_no_messages_and_no_visits() {
+    trace_of("1 --scenario=idle");
+}
+
+#[test]
+fn idle_followers_answer_stale_reads_also_without_a_leader() {
+    trace_of("1 --scenario=stale-reads");
+}
+
+#[test]
+fn locks_leases_and_reservations_last_as_long_as_promised() {
+    trace_of("1 --scenario=holders");
+}
+
+#[test]
 fn writes_go_on_while_the_link_between_the_leaders_of_placement_and_of_a_range_is_cut() {
     simulate("links 5 --barrier=silent");
 }
@@ -130,6 +150,11 @@ fn writes_go_on_while_the_link_between_the_leaders_of_placement_and_of_a_range_i
 #[test]
 fn writes_go_on_while_no_server_can_call_the_leader_of_placement() {
     simulate("links 20");
+}
+
+#[test]
+fn placements_leader_gives_way_to_callers_that_have_never_reached_it() {
+    trace_of("1 --scenario=start-behind-closed-port");
 }
 
 #[test]
@@ -151,7 +176,7 @@ fn a_server_whose_disk_hangs_loses_its_leaderships() {
 #[test]
 fn planted_bugs_are_found_by_their_checkers() {
     let output = simulate(
-        "planted woken-leader retry-overwrites-later-write resumed-watch-misses-delete source-back-in-time \
+        "planted --minutes=25 woken-leader retry-overwrites-later-write resumed-watch-misses-delete source-back-in-time \
          lease-outlives-support",
     );
     print!("{output}");
@@ -165,6 +190,22 @@ fn every_planted_bug_is_described() {
     let described = list.lines().map(|line| line.split_once(':').unwrap().0.to_owned());
     assert_eq!(planted, described.collect());
     assert!(planted.len() >= 12, "{planted:?}");
+}
+
+#[test]
+fn every_fault_point_can_be_turned_on() {
+    let (sources, table) = (product_sources(), include_str!("../src/faults/points.rs"));
+    let points = between(&sources, "fault_point!(", ")").flat_map(|it| between(it, " \"", "\""));
+    assert_eq!(points.collect::<BTreeSet<_>>(), between(table, "    (\"", "\"").collect());
+}
+
+/// A long batch could not miss a mark that is not listed.
+#[test]
+fn every_mark_of_the_workloads_is_listed() {
+    let sources = sources_in(&Path::new(REPOSITORY).join("tests/sim/src"));
+    let marks: BTreeSet<_> = between(&sources, "journal::reached(\"", "\"").collect();
+    let listed: BTreeSet<_> = include_str!("../src/marks.txt").lines().collect();
+    assert!(marks.len() >= 20 && marks.is_subset(&listed), "{:?}", &marks - &listed);
 }
 
 /// A path whose metric or message was renamed would look as if no seed reached it.
@@ -184,7 +225,7 @@ fn release_programs_contain_nothing_of_the_simulation() {
     let script = include_str!("../../../deploy/build.sh");
     let released = dependencies(between(script, "build --release ", ")").next().unwrap());
     let simulation = dependencies("-p rangedb-sim --features=planted-bugs");
-    for part in ["rangedb-sim", "corosensei", "planted-bugs"] {
+    for part in ["rangedb-sim", "corosensei", "planted-bugs", "fault-points"] {
         assert!(simulation.contains(part), "{part} has another name now");
         assert!(!released.contains(part), "a release contains {part}");
     }

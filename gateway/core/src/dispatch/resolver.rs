@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_service::traces::TraceContext;
-use rangedb_types::{FeatureLevel, RangeId};
+use rangedb_types::{FeatureLevel, RangeId, planted};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -123,7 +123,9 @@ impl Dispatcher {
         let execution = Execution::new(Instant::now(), deadline, true);
         let done = self.execute(&Operation::TransactionStep(step), execution).await;
         let Ok(Answer::TransactionStep(result)) = done.map(|done| done.answer) else { return };
-        for (_, waiter) in (0..).zip(waiters).filter(|(at, _)| !result.skipped.contains(at)) {
+        let is_executed =
+            |at: &_| !result.skipped.contains(at) || planted!("resolver-ignores-skips");
+        for (_, waiter) in (0..).zip(waiters).filter(|(at, _)| is_executed(at)) {
             // The caller may have been cancelled; the send error is ignored.
             let _ = waiter.send(());
         }

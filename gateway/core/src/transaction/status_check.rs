@@ -132,6 +132,7 @@ impl StatusCheck<'_> {
                 State::RolledBack(_) => rolled_back = true,
                 State::Absent(_) => pending = true,
                 State::Intent(found) if found.pessimistic => pending = true,
+                State::Intent(_) if planted!("resolver-takes-version-of-primary") => {}
                 State::Intent(found) => version = version.max(Timestamp(found.min_commit_version)),
                 State::Committed(version) => committed_at = Some(Timestamp(version)),
             }

@@ -12,7 +12,8 @@ use crate::store::Store;
 use crate::wire::compare::{CompareResult, TargetUnion};
 use crate::wire::{Compare, TxnResponse};
 use bytes::Bytes;
-use rangedb_types::Timestamp;
+use rangedb_host::fault_point;
+use rangedb_types::{Timestamp, planted};
 
 /// A Txn with more comparisons and operations is left to `txn`, which limits long computations.
 const PARTS_MAX: usize = 16;
@@ -45,6 +46,7 @@ impl Store {
         // A key that leaves its lease has a second write, of its attachment.
         let Ok([write]) = <[_; 1]>::try_from(writes) else { return Ok(None) };
         call.reserve(memory, answer_bytes).await?;
+        fault_point!(task "between the read and the write of one etcd key");
         let write = ConditionalWrite { write, expected, seen };
         let Some(version) = self.backend.write_if(call, write).await? else { return Ok(None) };
         let revision = revisions.revision(version);
@@ -60,7 +62,9 @@ fn depends_only_on(program: &Program, key: &Bytes) -> bool {
     }
     let mut fits = true;
     program.visit(&mut |part| {
-        fits &= part.access().is_some_and(|(_, span)| span.is_one_key() && span.start == *key);
+        fits &= part.access().is_some_and(|(_, span)| {
+            span.is_one_key() && (span.start == *key || planted!("etcd-one-key-compares-another"))
+        });
         fits &= match part {
             Part::Operation(Operation::Range(_, range)) => range.revision == 0,
             Part::Operation(Operation::Put(_, put)) => {

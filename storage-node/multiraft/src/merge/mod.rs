@@ -5,6 +5,7 @@
 //! has shown that the left range has a later version than the freeze names, without containing the frozen range.
 
 use crate::store::{ReplicaHandle, ReplicaStatus, Store};
+use rangedb_host::fault_point;
 use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::{BoundaryChange, MergeId, MergePlan};
 use rangedb_replica::merge::merge;
@@ -108,6 +109,7 @@ impl Merger {
             self.raise_version(command.left, left_version).await;
             return Err(reason);
         }
+        fault_point!(task "between freeze and merge");
         let plan = MergePlan { right: (*right_range).clone(), freeze: freeze.position };
         let merged = left.change_bounds(command.left_epoch, BoundaryChange::Merge(plan)).await;
         merged.map_err(|error| error.to_string())
@@ -185,11 +187,12 @@ async fn freeze(
 /// Waits until every replica of the right range has its log up to the freeze.
 async fn wait_for_replicas(right: &ReplicaHandle, freeze: Freeze) -> Result<(), String> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+    let gives_up = fault_point!(refuse "a merge is aborted");
     loop {
-        if is_freeze_replicated(&right.status(), freeze)? {
+        if is_freeze_replicated(&right.status(), freeze)? && !gives_up {
             return Ok(());
         }
-        if Instant::now() >= deadline {
+        if Instant::now() >= deadline || gives_up {
             return Err("a replica of the right range is too far behind".to_owned());
         }
         sleep(POLL_INTERVAL).await;

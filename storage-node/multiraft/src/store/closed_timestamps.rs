@@ -2,7 +2,7 @@
 //! `docs/internals/closed-timestamps.md`.
 
 use parking_lot::Mutex;
-use rangedb_types::Timestamp;
+use rangedb_types::{Timestamp, planted};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -91,8 +91,9 @@ impl ClosedTimestampTracker {
         let known = self.known.lock();
         let point = known.points.iter().rev().find(|closed| closed.index <= applied);
         // Read under the lock: the floor goes on rising after the range has left its list.
-        let floor =
-            known.listing.as_ref().filter(|it| it.index <= applied).map(|it| it.floor.get());
+        let is_applied =
+            |it: &&Listing| it.index <= applied || planted!("closed-list-ignores-index");
+        let floor = known.listing.as_ref().filter(is_applied).map(|it| it.floor.get());
         floor.max(point.map(|closed| closed.timestamp)).unwrap_or(Timestamp::ZERO)
     }
 

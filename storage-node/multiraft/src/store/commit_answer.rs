@@ -42,6 +42,11 @@ impl CommitAnswer {
 
     pub fn settle(self, outcome: Result<(), ProposeError>) {
         let sender = self.sender.lock().take();
+        debug_assert!(
+            sender.is_some()
+                || !matches!(outcome, Err(ProposeError::Frozen | ProposeError::EpochMismatch)),
+            "a write that was answered at its commit is not refused when it is applied"
+        );
         if let Some(sender) = sender {
             // If the caller has timed out, the barrier is dropped here.
             let _ = sender.send((outcome, Some(self.barrier)));

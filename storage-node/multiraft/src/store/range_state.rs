@@ -11,7 +11,7 @@ use rangedb_raft_log::LogPosition;
 use rangedb_replica::INITIAL_POSITION;
 use rangedb_replica::apply::{Applier, CreatedRange, Freeze, SplitOff};
 use rangedb_replica::command::MergeId;
-use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, ReplicaId, Timestamp};
+use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, ReplicaId, Timestamp, planted};
 use std::sync::Arc;
 
 /// Adds the applied position to a batch, and the descriptor if it changed.
@@ -173,8 +173,10 @@ pub fn split_off(
             }
             continue;
         }
-        for mutation in fences_for_split(snapshot.as_ref(), left_id, range_id).map_err(text)? {
-            mutation.add_to(batch);
+        if !planted!("split-drops-fences") {
+            for mutation in fences_for_split(snapshot.as_ref(), left_id, range_id).map_err(text)? {
+                mutation.add_to(batch);
+            }
         }
         if let Some(gc) = &gc {
             gc.put(batch, range_id);

@@ -361,6 +361,11 @@ pub fn commit_intent(
     commit_ts: Timestamp,
     unresolved: Option<&[Span]>,
 ) -> Vec<Mutation> {
+    debug_assert!(commit_ts > lock.start_ts, "a transaction commits after its start");
+    debug_assert!(
+        commit_ts >= lock.min_commit_ts,
+        "no intent is committed below a read that has passed it"
+    );
     let record = commit_record(lock.kind, lock.id(), lock.short_value.as_deref());
     let (expiry, origin) = expiry_and_origin(commit_ts, lock.ttl_ms, lock.origin);
     let intent_spans = &encode_spans(unresolved.unwrap_or_default());

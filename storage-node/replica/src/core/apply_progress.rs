@@ -6,7 +6,7 @@ use crate::apply_queue::{ApplyBudget, ApplyQueue};
 use raft::eraftpb::{ConfChangeV2, Entry};
 use raft::{GetEntriesContext, StateRole, Storage as _};
 use rangedb_raft_log::LogPosition;
-use rangedb_types::{MonotonicTime, RangeDescriptor, invariant};
+use rangedb_types::{MonotonicTime, RangeDescriptor, invariant, planted};
 use std::sync::Arc;
 
 /// The maximum size of deferred entries that are read from the log at once, unless a single entry is larger.
@@ -103,6 +103,7 @@ impl Replica {
     /// Returns which of the newly committed entries go to the apply threads now. The others are deferred.
     pub(super) fn hand_over_committed(&mut self, entries: Vec<Entry>) -> Vec<CommittedEntry> {
         let Some(last) = entries.last().map(|entry| entry.index) else { return Vec::new() };
+        debug_assert!(last > self.apply.committed, "Raft returns each committed entry once");
         // Deferred entries have to be applied first.
         let must_wait = self.has_deferred_entries() || self.apply.paused_until.is_some();
         self.apply.committed = last;
@@ -134,6 +135,10 @@ impl Replica {
     fn hand_over(&mut self, mut entries: Vec<Entry>) -> Vec<CommittedEntry> {
         entries.truncate(self.apply.queue.add(&entries));
         if let Some(last) = entries.last() {
+            debug_assert!(
+                entries[0].index == self.apply.handed_over + 1,
+                "entries are handed over without gaps"
+            );
             let log = &self.node.raft.raft_log;
             invariant!(
                 last.index <= log.committed.min(log.persisted),
@@ -144,7 +149,8 @@ impl Replica {
         let with_replies = |entry: Entry| {
             let replies = self.proposals.take_replies(entry.index, entry.term);
             // Only an earlier entry can make this one fail, and those that are applied were checked in `handle_applied`.
-            let is_next = entry.index == self.apply.applied.index + 1;
+            let is_next = entry.index == self.apply.applied.index + 1
+                || planted!("answer-behind-unapplied-entry");
             if is_next && entry.data.len() <= ANSWERED_AT_COMMIT_BYTES_MAX {
                 replies.on_commit.into_iter().for_each(|reply| reply());
             }
@@ -172,6 +178,15 @@ impl Replica {
         descriptor: Arc<RangeDescriptor>,
         changes: &[ConfChangeV2],
     ) {
+        debug_assert!(position.index >= self.apply.applied.index, "the applied index never falls");
+        debug_assert!(
+            position.index <= self.apply.handed_over,
+            "only entries that were handed over are applied"
+        );
+        debug_assert!(
+            descriptor.epoch.version >= self.descriptor.epoch.version,
+            "the bounds never get older"
+        );
         for change in changes {
             match self.node.apply_conf_change(change) {
                 Ok(state) => self.node.mut_store().set_conf_state(state),

@@ -26,6 +26,10 @@ pub(super) struct Binding {
 impl Replica {
     /// Binds this follower to the leader of the present term, whose message has arrived in `epoch`.
     pub(super) fn bind(&mut self, leader: ReplicaId, node_id: NodeId, epoch: SupportEpoch) {
+        debug_assert!(
+            !self.is_leader() && self.leader_id() == Some(leader),
+            "a follower binds itself only to its leader"
+        );
         let term = self.term();
         let is_same = |it: &Binding| (it.term, it.promise.epoch()) == (term, epoch);
         if self.elections.binding.as_ref().is_some_and(is_same)

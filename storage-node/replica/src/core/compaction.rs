@@ -72,6 +72,10 @@ impl Replica {
 
     /// Call after the change that `compaction` returned was written.
     pub fn log_compacted(&mut self, position: LogPosition) {
+        debug_assert!(
+            position.index <= self.apply.applied.index,
+            "only applied entries are truncated"
+        );
         self.log_retention.sizer.record_truncation(position.index);
         self.node.mut_store().set_truncated(position);
     }

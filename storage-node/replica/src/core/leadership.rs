@@ -10,7 +10,7 @@ use crate::lease::Lease;
 use crate::read_index::ReadReply;
 use raft::Ready;
 use raft::eraftpb::MessageType;
-use rangedb_types::{MonotonicTime, ReplicaRole};
+use rangedb_types::{MonotonicTime, ReplicaRole, planted};
 
 /// State that only matters while this replica leads.
 ///
@@ -36,14 +36,16 @@ impl Replica {
     /// True once this leader has applied an entry of its own term. From then on it knows all earlier committed entries.
     #[must_use]
     pub fn leadership_established(&self) -> bool {
-        self.is_leader() && self.apply.applied.term == self.term()
+        self.is_leader()
+            && (self.apply.applied.term == self.term() || planted!("lease-before-own-entry"))
     }
 
     #[must_use]
     pub fn lease(&self) -> Lease {
         let is_usable = self.leadership_established()
             && !self.frozen
-            && self.leadership.suspended_term != self.term();
+            && (self.leadership.suspended_term != self.term()
+                || planted!("lease-survives-transfer"));
         if is_usable { self.leadership.lease.clone() } else { Lease::default() }
     }
 

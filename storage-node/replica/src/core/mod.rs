@@ -211,6 +211,7 @@ impl Replica {
 
     /// Advances the Raft clock by one tick. Must not be called while `is_busy`.
     pub fn tick(&mut self, now: MonotonicTime) {
+        debug_assert!(!self.is_busy(), "nothing ticks between ready and persisted");
         if self.sealed {
             return;
         }

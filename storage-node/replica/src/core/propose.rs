@@ -58,6 +58,8 @@ impl Replica {
 
     /// Proposes writes as one entry. A leader that syncs every write lets no follower defer its sync.
     fn propose_batch(&mut self, writes: Vec<WriteCommand>, replies: EntryReplies) {
+        debug_assert!(!self.frozen, "a frozen range proposes no write");
+        debug_assert!(writes.len() == replies.on_outcome.len(), "every write has one reply");
         let level = self.feature_gate.active();
         let may_defer = self.options.sync_interval.is_some()
             && level >= FeatureLevel::SECOND
@@ -153,6 +155,7 @@ impl Replica {
     }
 
     fn propose(&mut self, context: &[u8], data: Vec<u8>, replies: EntryReplies) {
+        debug_assert!(self.leadership_established(), "only an established leader proposes");
         match self.node.propose(context.to_vec(), data) {
             Ok(()) => self.proposals.add_entry(self.last_index(), self.term(), replies),
             Err(_) if self.node.raft.lead_transferee.is_some() => {

@@ -160,11 +160,19 @@ impl Replica {
     ) {
         let replica_id = self.replica_id;
         if let Some(last) = entries.last() {
+            debug_assert!(
+                entries[0].index > self.apply.applied.index,
+                "no applied entry is overwritten"
+            );
             let size = |entry: &Entry| entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES;
             self.log_retention.sizer.record_append(last.index, entries.iter().map(size).sum());
             log.push(LogChange::Append { replica_id, entries });
         }
         if let Some(hard_state) = hard_state {
+            debug_assert!(
+                hard_state.term >= self.persistence.stored_hard_state.term,
+                "the stored term never falls"
+            );
             self.persistence.stored_hard_state = hard_state.clone();
             log.push(LogChange::SetHardState { replica_id, hard_state });
         }
@@ -176,6 +184,10 @@ impl Replica {
         let mut in_flight =
             self.persistence.in_flight.take().expect("a snapshot is being installed");
         let position = in_flight.snapshot.expect("a snapshot is being installed");
+        debug_assert!(
+            position.index >= self.apply.applied.index,
+            "a snapshot undoes no applied entry"
+        );
         let mut state =
             in_flight.hard_state.clone().unwrap_or_else(|| self.node.store().hard_state().clone());
         state.commit = state.commit.max(position.index);

@@ -59,6 +59,10 @@ impl Lists {
 
     /// Lists a range, which must not be listed.
     pub fn list(&mut self, closed: Closed) {
+        debug_assert!(
+            !self.listed.contains_key(&closed.range.range_id),
+            "a range is unlisted before it is listed again"
+        );
         self.change(&closed.range, |update| update.listed.push(closed.to_wire()));
         self.listed.insert(closed.range.range_id, closed);
     }

@@ -8,9 +8,10 @@ use super::metrics::FollowerAges;
 use crate::execution::TimestampSource;
 use crate::execution::state::ExecutionStates;
 use futures::{StreamExt as _, stream};
+use rangedb_host::fault_point;
 use rangedb_multiraft::store::{Leadership, ReplicaChanges, ReplicaHandle, Store};
 use rangedb_replica::support::Support;
-use rangedb_types::{NodeId, RangeId, Timestamp, invariant};
+use rangedb_types::{NodeId, RangeId, Timestamp, invariant, planted};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,6 +89,7 @@ impl ClosedTimestampSender {
         for range_id in visited {
             unconfirmed.extend(self.visit(range_id, version));
             tokio::task::consume_budget().await;
+            fault_point!(task "inside a round of closed timestamps");
         }
         self.send(version);
         let confirmed = confirm(unconfirmed).await;
@@ -129,7 +131,7 @@ impl ClosedTimestampSender {
             if !is_closed || !state.timestamp_gate.settle() {
                 self.unsettled.insert(range_id);
             }
-            if !is_closed {
+            if !is_closed && !planted!("closed-over-write-in-flight") {
                 return None;
             }
         }

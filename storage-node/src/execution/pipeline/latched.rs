@@ -6,6 +6,7 @@ use crate::execution::latch::Latch;
 use crate::execution::state::{InFlightWrite, TimestampGateError, WriteGuards};
 use crate::execution::target::Target;
 use crate::execution::timestamps::TimestampSource;
+use rangedb_host::fault_point;
 use rangedb_types::Timestamp;
 use tokio::time::Instant;
 
@@ -68,6 +69,7 @@ impl Latched {
     ) -> Result<Timestamped, RequestError> {
         for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
             let version = fetch(oracle, write.is_aligned(), deadline).await?;
+            fault_point!(task "between a timestamp and the guards");
             if let Some(timestamped) = self.admit(write, version)? {
                 return Ok(timestamped);
             }

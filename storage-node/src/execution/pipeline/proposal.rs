@@ -94,6 +94,7 @@ impl Proposal {
     }
 
     pub fn append(&mut self, other: Self) {
+        debug_assert!(self.accepts(&other), "a proposal has writes of one range and leadership");
         self.version = self.version.max(other.version);
         self.bytes += other.bytes;
         self.mutations.extend(other.mutations);

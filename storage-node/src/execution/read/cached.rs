@@ -12,7 +12,7 @@ use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_engine::Engine;
 use rangedb_mvcc::{Page, ScanOptions, Value, bounds};
-use rangedb_types::Span;
+use rangedb_types::{Span, planted};
 use tokio::time::Instant;
 
 impl Reader {
@@ -81,7 +81,8 @@ impl Reader {
             return None;
         }
         let latches = &target.state().latches;
-        let writers = Some(latches.writers(ReadKeys::Listed(keys))).filter(|it| it.is_empty())?;
+        let writers = Some(latches.writers(ReadKeys::Listed(keys)))
+            .filter(|it| it.is_empty() || planted!("cached-get-skips-writers"))?;
         // Only the metadata of even generations is cached.
         let generation = replica.metadata_generation();
         let metadata = target.state().metadata.get(generation)?;

@@ -12,7 +12,7 @@ use crate::execution::target::Target;
 use rangedb_engine::Engine;
 use rangedb_mvcc::state::{AppliedState, HistoryFloor, RangeRecord as _};
 use rangedb_mvcc::{ReadContext, check_no_intents};
-use rangedb_types::Timestamp;
+use rangedb_types::{Timestamp, planted};
 use tokio::time::Instant;
 
 impl Reader {
@@ -63,7 +63,9 @@ fn unchanged_index(
 fn load_settled(engine: &dyn Engine, target: &Target) -> Result<SettledState, RequestError> {
     let view = RangeSnapshot::open(engine, target)?;
     let (snapshot, range_id) = (&*view.snapshot, target.range_id());
-    check_no_intents(snapshot, &view.metadata.tombstones, target.span(), ReadContext::LATEST)?;
+    if !planted!("watch-passes-intents") {
+        check_no_intents(snapshot, &view.metadata.tombstones, target.span(), ReadContext::LATEST)?;
+    }
     let applied = AppliedState::load(snapshot, range_id)?.unwrap_or_default();
     // A history that begins below the floor is refused.
     let floor = HistoryFloor::load(snapshot, range_id)?.map_or(Timestamp::ZERO, |floor| floor.0);

@@ -143,7 +143,8 @@ fn find_changes(
         metrics::HISTORIES.with_label_values(&["log"]).inc();
         let page = history_of_keys(snapshot, tombstones, &written.keys, query)?;
         // Entries with newer versions are searched again for the next history.
-        let next = written.first_above.map_or(applied, |index| index - 1).max(after);
+        let first_above = written.first_above.filter(|_| !planted!("watch-skips-newer-entries"));
+        let next = first_above.map_or(applied, |index| index - 1).max(after);
         return Ok((page, next));
     }
     metrics::HISTORIES.with_label_values(&["scan"]).inc();

@@ -14,6 +14,7 @@ use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
 use crate::execution::latch::{ReadKeys, Writers};
 use crate::execution::target::Target;
+use rangedb_host::fault_point;
 use rangedb_mvcc::ReadContext;
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_service::traces;
@@ -142,6 +143,7 @@ impl Reader {
                 ranges.push((target, generation, target.replica().index_cursor(), holds(target)));
             }
         }
+        fault_point!(thread "between the lease check and the read");
         let snapshot = self.engine.snapshot();
         let views = ranges.into_iter().map(|(target, generation, cursor, was_leased)| {
             let view =

@@ -7,6 +7,7 @@ use crate::execution::state::RangeMetadata;
 use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_engine::{Engine, Snapshot};
+use rangedb_host::fault_point;
 use rangedb_multiraft::store::{IndexCursor, RangeIndexes};
 use rangedb_mvcc::state::{AppliedState, DamageMark, GcState, RangeRecord as _, RangeState};
 use rangedb_types::{RangeDescriptor, Span, Timestamp};
@@ -37,7 +38,11 @@ impl RangeSnapshot {
     /// Takes a snapshot; `None` unless the lease holds before and afterwards. Blocks on the engine.
     pub fn open_leased(engine: &dyn Engine, target: &Target) -> Option<Result<Self, RequestError>> {
         let holds = || target.replica().lease_holds(target.term());
-        holds().then(|| Self::open(engine, target)).filter(|_| holds())
+        let open = || {
+            fault_point!(thread "between the lease check and the read");
+            Self::open(engine, target)
+        };
+        holds().then(open).filter(|_| holds())
     }
 
     /// Takes a snapshot of one replica, whether it leads or not. Its bounds and its applied index are read from the same

@@ -11,8 +11,8 @@
 use crate::execution::error::RequestError;
 use parking_lot::RwLock;
 use rangedb_placement_client::GuardedJobs;
-use rangedb_types::Span;
 use rangedb_types::key::is_system_key;
+use rangedb_types::{Span, planted};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -85,7 +85,8 @@ impl WriteGuards {
 
     /// True if every write passes.
     pub fn is_empty(&self) -> bool {
-        self.is_empty.load(Ordering::SeqCst) && self.guarded_jobs.is_empty()
+        self.is_empty.load(Ordering::SeqCst)
+            && (self.guarded_jobs.is_empty() || planted!("guard-forgets-jobs"))
     }
 
     /// Checks a write or a lock of one key. `link_id` is that of the link or the job that makes it. Fails with
@@ -100,7 +101,9 @@ impl WriteGuards {
 
     /// Checks the deletion of a span.
     pub fn check_span(&self, span: &Span, link_id: Option<u64>) -> Result<(), RequestError> {
-        self.check(link_id, &|guard| guard.span.overlaps(span))?;
+        self.check(link_id, &|guard| {
+            guard.span.overlaps(span) && !planted!("guard-passes-span-deletes")
+        })?;
         self.check_jobs(link_id, &|closed| closed.overlaps(span))
     }
 

@@ -100,6 +100,10 @@ impl TransactionStep {
             Err(error) => return StepDecision::Answer(Err(error)),
             Ok(Evaluation::Ready { mutations, version, result }) => (mutations, version, result),
             Ok(evaluation) => {
+                debug_assert!(
+                    !evaluation.needs_timestamp() || !version.is_zero(),
+                    "a step that writes has fetched a timestamp"
+                );
                 if let Err(conflict) = evaluation.check_expiry(version) {
                     return StepDecision::Answer(Err(conflict.into()));
                 }

@@ -15,6 +15,7 @@ use crate::execution::state::{AWAITED_AGE_MAX, LockWaitGuard, WaitingPrewrite};
 use crate::execution::target::Target;
 use bytes::Bytes;
 use futures::FutureExt as _;
+use rangedb_host::fault_point;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
 use rangedb_types::{FeatureLevel, Timestamp, planted};
@@ -261,6 +262,9 @@ impl TransactionExecutor {
                 _ => unreachable!("a check of reads writes nothing"),
             };
         }
+        if fault_point!(refuse "a step is refused for overload") {
+            return Err(TOO_MANY_WAITING);
+        }
         let (latched, from_memory) = self.latch(&mut target, &step, deadline).await?;
         self.execute_latched(latched, &step, from_memory, deadline).await
     }
@@ -385,6 +389,7 @@ async fn propose(
     version: Timestamp,
     deadline: Instant,
 ) -> Result<(), RequestError> {
+    fault_point!(task "before a step is proposed");
     record_proposal(latched.target(), &mutations);
     let proposal = match timestamped {
         Some(timestamped) => Proposal::new(latched, timestamped, mutations)?,

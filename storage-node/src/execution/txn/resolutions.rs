@@ -12,6 +12,7 @@ use crate::execution::pipeline::{Latched, PROPOSAL_TIMED_OUT, Proposal};
 use crate::execution::read::{RangeSnapshot, Reader};
 use crate::execution::target::Target;
 use futures::future::try_join_all;
+use rangedb_host::fault_point;
 use tokio::time::{Instant, timeout_at};
 
 /// A step whose latch is held.
@@ -61,7 +62,9 @@ async fn latch_and_evaluate(
     for (index, step) in steps.into_iter().enumerate() {
         let scope = step.scope().expect("a step that writes has a scope");
         let latched = match target.state().latches.enqueue(scope.clone(), Mode::Exclusive) {
-            Ok(latch) if latch.is_held() => Latched::new(target, latch),
+            Ok(latch) if latch.is_held() && !fault_point!(refuse "a resolution is skipped") => {
+                Latched::new(target, latch)
+            }
             _ => continue,
         };
         let evaluation = step.evaluate_from_memory(reader, target, &scope);

@@ -183,7 +183,7 @@ impl Evaluated for Write {
     }
 
     fn is_aligned(&self) -> bool {
-        self.identity.is_aligned
+        self.identity.is_aligned && !planted!("etcd-write-not-aligned")
     }
 }
 

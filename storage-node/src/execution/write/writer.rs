@@ -8,6 +8,7 @@ use crate::execution::read::{RangeSnapshot, Reader};
 use crate::execution::state::RangeMetadata;
 use bytes::Bytes;
 use rangedb_engine::Snapshot;
+use rangedb_host::fault_point;
 use rangedb_mvcc::txn::{intents_below, load_intent};
 use rangedb_mvcc::{
     ConditionError, DeleteRangeProgress, TombstoneSet, check_condition, current_value, fence,
@@ -187,6 +188,7 @@ impl Writer {
         let Write { target, identity, .. } = &write;
         let gate = &target.state().timestamp_gate;
         gate.raise_lookup_floor(target.leadership, timestamped.version(), identity.retry);
+        fault_point!(task "before a write is proposed");
         write.into_proposal(latched, timestamped)?.send_until_committed().await
     }
 
@@ -223,6 +225,7 @@ impl Writer {
         let mut mutations = vec![fence::fence(target.range_id(), identity.request_id, now)];
         mutations.extend(expired.into_iter().map(|id| fence::remove_fence(target.range_id(), id)));
         metrics::FENCES.inc();
+        fault_point!(task "before a fence");
         Proposal::without_timestamp(latched, mutations, Timestamp::ZERO)?.send().await?;
         Ok(None)
     }

@@ -22,7 +22,7 @@ const FILLER_VALUE_BYTES: usize = 64 << 10;
 
 pub async fn change(context: &RunContext, cluster: &Cluster) -> Result<()> {
     let (client, ranges_wanted) = (cluster.client(), *random::pick(&[6, 10, 14, 24]));
-    let pause_ms_max = *random::pick(&[800, 1500, 3000]);
+    let pause_ms_max = *random::pick(&[400, 800, 1500]);
     let changes = async {
         loop {
             sleep(random::millis(100..=pause_ms_max)).await;
@@ -103,7 +103,7 @@ async fn move_replica(client: &Client, range: &RangeStatus) -> Result<&'static s
 
 /// In some runs, stores for a while enough data for splits by size, and for snapshots of several chunks.
 pub async fn load_filler(context: &RunContext, cluster: &Cluster) -> Result<()> {
-    if !random::one_in(3) {
+    if !random::one_in(6) {
         return Ok(());
     }
     let (client, value) = (cluster.client(), Bytes::from(vec![b'.'; FILLER_VALUE_BYTES]));

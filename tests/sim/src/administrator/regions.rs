@@ -20,7 +20,7 @@ pub async fn change_preference(context: &RunContext, cluster: &Cluster) -> Resul
                 SetConfigRequest { name: "leader_region".into(), value, expected_version: 0 };
             if let Ok(Ok(_)) = timeout(REQUEST_LIMIT, client.admin().set_config(request)).await {
                 journal::reached("administrator: set the preferred region");
-                sleep(random::millis(0..=40_000)).await;
+                sleep(plan.share_of_fault_time(0..=70)).await;
             }
             sleep(REQUEST_LIMIT).await;
         }

@@ -35,7 +35,7 @@ impl Administrator {
     pub(super) async fn change_servers(&self) -> Result<()> {
         let nodes_at_start = self.cluster.servers_of(Role::Node).len();
         loop {
-            self.pause(random::millis(3000..=25_000)).await;
+            self.pause(self.context.plan.share_of_fault_time(10..=120)).await;
             let _membership = self.cluster.membership.lock().await;
             if self.context.faults_end.is_cancelled() {
                 return Ok(());
@@ -43,7 +43,8 @@ impl Administrator {
             let [members, nodes] =
                 [Role::Member, Role::Node].map(|role| self.cluster.servers_of(role));
             let (member, node) = (random::pick(&members), random::pick(&nodes));
-            let may_shrink = nodes.len() > NODES_MIN && nodes.len() >= nodes_at_start;
+            let may_shrink =
+                nodes.len() > NODES_MIN.max(self.cluster.replicas) && nodes.len() >= nodes_at_start;
             match random::below(8) {
                 0 | 1 => self.replace_member(member).await?,
                 2 if may_shrink => self.drain_briefly(node).await?,
@@ -58,7 +59,7 @@ impl Administrator {
         if self.context.plan.first_level == NEWEST_LEVEL {
             return Ok(());
         }
-        self.pause(random::millis(2000..=20_000)).await;
+        self.pause(self.context.plan.share_of_fault_time(5..=40)).await;
         announce(format_args!(
             "administrator: install the new release in cluster {}",
             self.cluster.name
@@ -200,7 +201,7 @@ impl Administrator {
                 server.stop().await;
                 server.start();
                 drop(server);
-                self.pause(random::millis(200..=1500)).await;
+                self.pause(random::millis(100..=800)).await;
             }
         }
     }

@@ -27,13 +27,13 @@ pub async fn node_id(client: &Client, server: &Server) -> Result<u64> {
     Ok(node.with_context(|| format!("{server} has not registered"))?.node_id)
 }
 
-/// Succeeds if every range keeps a majority after the loss of any one node.
-pub async fn check_replicated(client: &Client) -> Result<()> {
+/// Succeeds if every range has at least so many voters.
+pub async fn check_voters(client: &Client, count: usize) -> Result<()> {
     let ranges = ranges(client).await?;
     ensure!(!ranges.is_empty(), "there is no range");
     for range in ranges {
         let voters = range.replicas.iter().filter(|replica| replica.role == "voter").count();
-        ensure!(voters >= 3, "range {} has {voters} voters", range.range_id);
+        ensure!(voters >= count, "range {} has {voters} voters", range.range_id);
     }
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use super::Cluster;
 use super::server::Server;
+use crate::excuses::Cause;
 use crate::journal::{self, announce};
 use futures::future::join_all;
 use rangedb_sim_disk::SimDisk;
@@ -34,6 +35,7 @@ impl<'a> Copies<'a> {
     pub async fn put_back(self) {
         let _claims = join_all(self.disks.iter().map(|(server, _)| server.claim())).await;
         announce(format_args!("all folders of cluster {} are put back", self.cluster.name));
+        let _fault = Cause::Fault.begin();
         journal::count(journal::FAULTS, 1);
         for (server, copy) in &self.disks {
             server.kill();

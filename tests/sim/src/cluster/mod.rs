@@ -28,10 +28,12 @@ use tokio::time::{sleep, timeout};
 
 const START_LIMIT: Duration = Duration::from_secs(30);
 const START_INTERVAL: Duration = Duration::from_millis(100);
-const SECOND_CLUSTER: Shape = Shape { members: 1, nodes: 3, gateways: 2 };
+const SECOND_CLUSTER: Shape = Shape { members: 1, nodes: 3, gateways: 2, replicas: 3 };
 
 pub struct Cluster {
     pub name: &'static str,
+    /// The replication factor.
+    pub replicas: usize,
     pub installation: Rc<Installation>,
     /// Held while a server is added, moved or replaced. So at most one data folder is missing at a time.
     pub membership: Mutex<()>,
@@ -53,7 +55,14 @@ impl Cluster {
     fn new(name: &'static str, shape: Shape, plan: &Plan) -> Self {
         let (membership, servers, split_keys) = Default::default();
         let installation = Rc::new(Installation::new(plan));
-        let cluster = Self { name, installation, membership, servers, split_keys };
+        let cluster = Self {
+            name,
+            replicas: shape.replicas as usize,
+            installation,
+            membership,
+            servers,
+            split_keys,
+        };
         for _ in 0..shape.members {
             let member =
                 cluster.add(if plan.has_whole_servers { Role::Whole } else { Role::Member });
@@ -71,29 +80,16 @@ impl Cluster {
     }
 
     async fn found(&self) -> Result<()> {
-        self.start_servers().await?;
-        let client = self.client();
-        for (name, value) in self.installation.cluster_settings() {
+        self.servers().iter().for_each(Server::start);
+        until_started(async || self.check_ready()).await?;
+        let (client, factor) = (self.client(), ("replication_factor", self.replicas.to_string()));
+        for (name, value) in [factor].into_iter().chain(self.installation.cluster_settings()) {
             let request = SetConfigRequest { name: name.to_owned(), value, expected_version: 0 };
             client.admin().set_config(request).await.context(name)?;
         }
+        until_started(async || admin::check_voters(&client, self.replicas).await).await?;
         announce(format_args!("cluster {} is ready", self.name));
         Ok(())
-    }
-
-    async fn start_servers(&self) -> Result<()> {
-        self.servers().iter().for_each(Server::start);
-        let (client, deadline) = (self.client(), now() + START_LIMIT);
-        let check = async || {
-            self.check_ready()?;
-            timeout(START_LIMIT, admin::check_replicated(&client)).await?
-        };
-        loop {
-            match check().await {
-                Err(_) if now() < deadline => sleep(START_INTERVAL).await,
-                result => return result,
-            }
-        }
     }
 
     pub fn check_ready(&self) -> Result<()> {
@@ -187,6 +183,16 @@ impl Cluster {
 
     pub fn split_keys(&self) -> Vec<Bytes> {
         self.split_keys.borrow().iter().cloned().collect()
+    }
+}
+
+async fn until_started(check: impl AsyncFn() -> Result<()>) -> Result<()> {
+    let deadline = now() + START_LIMIT;
+    loop {
+        match timeout(START_LIMIT, check()).await? {
+            Err(_) if now() < deadline => sleep(START_INTERVAL).await,
+            result => return result,
+        }
     }
 }
 

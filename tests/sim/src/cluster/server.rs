@@ -2,6 +2,7 @@
 
 use super::settings::{CLIENT_PORT, Installation, PEER_PORT};
 use super::whole::WholeServer;
+use crate::excuses::Cause;
 use crate::journal;
 use anyhow::Result;
 use rangedb_host::SystemClock;
@@ -150,6 +151,7 @@ impl Server {
     /// Sends SIGTERM, and waits for the end of the process.
     pub async fn stop(&self) {
         let Some(process) = self.process() else { return };
+        let _stopping = Cause::Disturbance.begin();
         process.sigterm.cancel();
         if timeout(STOP_LIMIT, process.ended.cancelled()).await.is_err() {
             journal::fail("server", &[], format_args!("{self} does not stop"));
@@ -217,7 +219,13 @@ impl Process {
             // Without a shutdown, during which a fault could kill the process and hide the failure.
             return Ok(Exit::Failed(reason));
         }
-        if Rc::into_inner(server).expect("other references are weak").stop().await.is_err() {
+        if let Err(reason) = Rc::into_inner(server).expect("other references are weak").stop().await
+        {
+            let aborted = format!("the shutdown was aborted: {reason}");
+            if !Cause::Fault.is_recent() {
+                return Ok(Exit::Failed(aborted));
+            }
+            journal::announce(aborted);
             journal::reached("server: a shutdown is aborted");
         }
         Ok(Exit::Stopped)

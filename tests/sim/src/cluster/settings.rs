@@ -85,7 +85,7 @@ impl Installation {
             raft_threads: self.plan.limits.raft_threads,
             raft_retain_entries: self.plan.limits.raft_retain_entries,
             raft_retain_total: Some(Bytes(0)),
-            comparison_interval: Period(Duration::from_secs(30)),
+            comparison_interval: Period(self.plan.limits.comparison_interval),
             ..Default::default()
         }
     }
@@ -115,7 +115,7 @@ impl Installation {
             ("node_dead_after", format!("{}s", limits.node_dead_after.as_secs())),
             ("range_merge_size", format!("{}B", limits.range_merge_size)),
             ("range_split_size", "1MiB".to_owned()),
-            ("range_split_requests_per_second", "20".to_owned()),
+            ("range_split_requests_per_second", (20 * self.plan.load).to_string()),
         ]
     }
 }

@@ -3,6 +3,7 @@
 use super::victims::Fault;
 use crate::administrator::Administrator;
 use crate::cluster::{Claim, Exit, Role, Server, admin};
+use crate::excuses::Cause;
 use crate::journal;
 use rangedb_sim_world::{network, random};
 use std::rc::Rc;
@@ -30,8 +31,9 @@ pub async fn lose(fault: &Fault) {
     let Some((membership, victim)) = claim(fault).await else { return };
     let (server, client) = (Rc::clone(&victim), fault.cluster.client());
     let id = async {
-        admin::check_replicated(&client).await?;
         if server.role == Role::Node {
+            anyhow::ensure!(fault.cluster.replicas >= 3, "the data would be lost");
+            admin::check_voters(&client, fault.cluster.replicas).await?;
             admin::node_id(&client, &server).await
         } else {
             Ok(server.number)
@@ -42,11 +44,12 @@ pub async fn lose(fault: &Fault) {
     victim.disk().wipe();
     fault.during(&server, fault.outage()).await;
     let administrator = Administrator::new(fault.context, fault.cluster);
+    let lost = Cause::Fault.begin();
     tokio::task::spawn_local(async move {
         if let Err(error) = administrator.replace_lost(victim, id).await {
             journal::fail("administrator", &[], format_args!("{error:#}"));
         }
-        drop(membership);
+        drop((membership, lost));
     });
 }
 

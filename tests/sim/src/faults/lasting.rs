@@ -1,11 +1,12 @@
 //! Faults that last. The core of a cluster is healthy and connected, and must serve while the other servers stay broken.
 //!
 //! Invariant: the core has a majority of placement and of every range, wherever placement moves the replicas. So it lacks
-//! at most one node.
+//! fewer nodes than half of the replication factor.
 
 use super::victims::{names, wait_for_operation};
 use crate::cluster::{Claim, Cluster, Role, Server, admin};
 use crate::context::HEALING_LIMIT;
+use crate::excuses::Cause;
 use crate::journal::{self, announce};
 use crate::leaders::{self, Group};
 use anyhow::{Context as _, Result, bail};
@@ -39,6 +40,7 @@ pub async fn run(cluster: &Cluster, faulty: &[Rc<Server>]) -> Result<()> {
         claims.push(server.claim().await.expect("no server leaves while the membership is locked"));
     }
     wait_for_operation().await;
+    let _active = Cause::Fault.begin();
     let repairs: Vec<_> = claims.into_iter().map(|server| inject(cluster, server)).collect();
     let mut gateways = cluster.servers_of(Role::Gateway);
     gateways.retain(|gateway| outsiders.iter().all(|it| it.machine != gateway.machine));
@@ -64,8 +66,10 @@ fn choose_outsiders(cluster: &Cluster, faulty: &[Rc<Server>]) -> Vec<Rc<Server>>
         let mut servers = cluster.servers_of(role);
         let most = match role {
             Role::Member => (servers.len() - 1) / 2,
-            Role::Gateway => usize::from(random::one_in(3)),
-            _ => usize::from(outsiders.is_empty() || !random::one_in(4)),
+            Role::Gateway => usize::from(random::one_in(3) || cluster.replicas < 3),
+            _ => {
+                usize::from(outsiders.is_empty() || !random::one_in(4)) * (cluster.replicas - 1) / 2
+            }
         };
         for _ in 0..most {
             let first = servers.iter().position(|server| preferred.contains(&server.machine));

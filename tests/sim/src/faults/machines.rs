@@ -3,6 +3,7 @@
 use super::victims::{Fault, names};
 use crate::clock_errors;
 use crate::cluster::{Claim, Role};
+use crate::excuses::Cause;
 use crate::plan::FaultKind;
 use futures::future::join_all;
 use rangedb_sim_world::{Machine, random};
@@ -121,6 +122,7 @@ pub async fn fill_disks(fault: &Fault) {
     let mut victims = fault.claim_victims();
     victims.retain(|server| server.role != Role::Gateway && server.is_ready());
     let fill = async |server: Claim| {
+        let _full = Cause::FullDisk.begin();
         server.disk().set_full(true);
         fault.outage().await;
         server.disk().set_full(false);

@@ -30,7 +30,7 @@ impl Partition {
         let [member, node, gateway] =
             [Role::Member, Role::Node, Role::Gateway].map(|role| fault.victim_of(role).machine);
         let (all, victim) = (servers(fault.cluster), fault.victim().machine);
-        match (random::below(20), &fault.context.clusters[..]) {
+        match (random::below(23), &fault.context.clusters[..]) {
             // A leader is replaced while its clients still reach it.
             (0..4, _) => Self::new(vec![node], fault.machines_of(Role::Node)),
             (4..7, _) => Self::new(vec![node, gateway], all),
@@ -41,6 +41,8 @@ impl Partition {
             (13, _) => Self::new(vec![victim], some_of(&all)),
             (14 | 15, _) => Self::of_answers(fault),
             (16..19, [one, other]) => Self::new(servers(one), servers(other)),
+            // The gateway keeps its old routes and closed prefixes.
+            (19..22, _) => Self::new(vec![gateway], fault.machines_of(Role::Member)),
             _ => Self::new(vec![victim], [all, applications()].concat()),
         }
     }

@@ -1,5 +1,6 @@
 //! Chooses the victims of a fault, preferring leaders, and reports its beginning and end.
 
+use super::points::POINTS;
 use crate::cluster::{Claim, Cluster, Role, Server, admin};
 use crate::context::RunContext;
 use crate::journal::{self, announce};
@@ -16,7 +17,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 const OPERATION_WAIT_MAX: Duration = Duration::from_millis(500);
-const STEP_WAIT_MAX: Duration = Duration::from_secs(2);
+const STEP_WAIT_MAX: Duration = Duration::from_secs(1);
 const SURVEY_LIMIT: Duration = Duration::from_millis(300);
 
 /// What servers log while a range changes.
@@ -135,8 +136,8 @@ impl Fault {
     /// Waits for less than an election timeout, for more than a lease, or until nodes count as dead and merges are aborted.
     pub async fn outage(&self) {
         let millis = match random::below(10) {
-            0..3 => 5..=1200,
-            3..9 => 1200..=4000,
+            0..5 => 5..=600,
+            5..9 => 1000..=3000,
             _ => 4000..=14_000,
         };
         self.wait(random::millis(millis)).await;
@@ -152,14 +153,14 @@ pub async fn wait_for_operation() -> Option<Vec<u8>> {
     Some(key)
 }
 
-/// Returns during a change of a range, with a machine that takes part.
+/// Returns during a change of a range or at a fault point, with a machine that takes part.
 async fn wait_for_step() -> Option<Machine> {
-    let step = STEPS[random::below(STEPS.len())];
+    let step = if random::one_in(2) { *random::pick(&STEPS) } else { random::pick(&POINTS).0 };
     let machine = timeout(STEP_WAIT_MAX, triggers::next_line(step)).await.ok()??;
     if !random::one_in(4) {
         sleep(random::millis(0..=8)).await;
     }
-    journal::reached("faults: aimed at a change of a range");
+    journal::reached("faults: aimed at a step of a server");
     Some(machine)
 }
 

@@ -13,6 +13,9 @@ use std::time::{Duration, Instant};
 /// Random seeds stay short enough to type.
 const RANDOM_SEED_MAX: u64 = 1_000_000_000;
 
+/// A batch of so many whole plans must reach every coverage mark.
+const LONG_BATCH_SEEDS: u64 = 300;
+
 #[derive(clap::Args)]
 #[group(skip)]
 pub struct Batch {
@@ -37,7 +40,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// True if all seeds have passed.
+    /// True if all seeds have passed, and a long batch has reached every mark.
     pub async fn run(&self, flags: &[String]) -> Result<bool> {
         let first = self.first.unwrap_or_else(|| SystemRandom.next_u64() % RANDOM_SEED_MAX);
         println!("first seed {first}");
@@ -65,7 +68,12 @@ impl Batch {
                 Outcome::Skipped => unreachable!("a batch takes every plan"),
             }
         }
-        Ok(summary.failed.is_empty())
+        let is_long = flags.is_empty() && summary.passed >= LONG_BATCH_SEEDS;
+        let lacks_marks = is_long && summary.paths.values().any(|(seeds, _)| *seeds == 0);
+        if lacks_marks {
+            println!("FAILED coverage: some marks were never reached");
+        }
+        Ok(summary.failed.is_empty() && !lacks_marks)
     }
 
     /// Also returns the real time of the first run.
@@ -139,7 +147,10 @@ impl Summary {
         }
         if *passed > 0 {
             let speed = simulated_seconds / self.real_time.as_secs_f64();
-            println!("{operations} operations checked, {faults} faults injected");
+            let [operation_rate, fault_rate] =
+                [operations, faults].map(|count| *count as f64 / self.real_time.as_secs_f64());
+            println!("{operations} operations checked, {operation_rate:.0} in a real second");
+            println!("{faults} faults injected, {fault_rate:.2} in a real second");
             println!("{simulated_seconds:.0} simulated s, {speed:.1} for each real one");
         }
     }

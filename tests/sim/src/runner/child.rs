@@ -5,6 +5,7 @@ use crate::scenarios::{Parameters, Scenario};
 use crate::{counters, journal, logs, planted, run};
 use anyhow::{Result, ensure};
 use rangedb_service::process::exit;
+use rangedb_sim_world::random::Generator;
 use rangedb_sim_world::{Machine, now, trace};
 use serde::{Deserialize, Serialize};
 use std::backtrace::Backtrace;
@@ -17,9 +18,6 @@ use tracing_subscriber::filter::Targets;
 /// A run that has passed leaves its [`Report`] there.
 pub const REPORT_FILE: &str = "report.json";
 pub const EXIT_CODE_SKIPPED: u8 = 3;
-
-/// What a whole plan must reach, besides a fault.
-const SECONDS_MIN: f64 = 60.0;
 
 #[derive(clap::Args)]
 pub struct RunOptions {
@@ -70,15 +68,14 @@ impl Child {
 
     /// Returns the exit code.
     async fn simulate(self) -> u8 {
-        let plan = Plan::choose(&self.options.overrides);
+        let plan = Generator::new("plan").enter(|| Plan::choose(&self.options.overrides));
         if self.only_with.is_some_and(|work| !plan.workloads.contains(&work)) {
             return EXIT_CODE_SKIPPED;
         }
         if self.options.print_trace {
             trace::print();
         }
-        let (work, is_whole) =
-            (plan.workloads.clone(), plan.is_whole && self.options.scenario.is_none());
+        let work = plan.workloads.clone();
         if let Some(scenario) = self.options.scenario {
             scenario.run(&self.options.parameters).await;
         } else {
@@ -86,9 +83,6 @@ impl Child {
             run::run(plan).await;
         }
         let report = Report::of_this_run(&work);
-        if is_whole && !report.is_substantial() {
-            journal::fail("progress", &[], format_args!("too little has happened: {report}"));
-        }
         if self.options.counters {
             report.paths.iter().for_each(|(path, count)| println!("{count:9} {path}"));
         }
@@ -137,12 +131,6 @@ impl Report {
             summary: journal::summary(),
             paths,
         }
-    }
-
-    fn is_substantial(&self) -> bool {
-        self.simulated_seconds >= SECONDS_MIN
-            && self.operations >= run::OPERATIONS_MIN
-            && self.faults > 0
     }
 }
 

@@ -124,6 +124,24 @@ impl fmt::Display for Case {
     }
 }
 
+/// The port of placement's leader is closed, and all nodes and gateways start without ever having reached that leader.
+pub async fn start_behind_closed_port() -> Result<()> {
+    let trio = Trio::start(Layout::Separate { gateways: 2 }).await?;
+    for (from, to) in Case::Separate(Calls::AllToPlacement).links(&trio) {
+        network::set_barrier(from, to, Some(Barrier::Drop));
+    }
+    for server in trio.cluster.servers().iter().filter(|server| server.role != Role::Member) {
+        server.kill();
+        server.start();
+    }
+    let pauses = trio.observe(trio.write_for(2 * PAUSE_LIMIT)).await;
+    anyhow::ensure!(
+        pauses.iter().all(|pause| *pause <= PAUSE_LIMIT),
+        "writes pause for {pauses:?}"
+    );
+    trio.check_history().await
+}
+
 pub async fn run(case: Case, barrier: Barrier) -> Result<()> {
     let trio = Trio::start(case.layout()).await?;
     let links = case.links(&trio);

@@ -2,6 +2,8 @@
 //! so with a long delay on the links the duration of a call is its number of round trips.
 
 mod disks;
+mod holders;
+mod idle;
 pub mod links;
 mod overload;
 mod regions;
@@ -10,6 +12,7 @@ mod time;
 mod trio;
 mod writes;
 
+use crate::excuses::Cause;
 use crate::journal;
 use crate::plan::NEWEST_LEVEL;
 use anyhow::{Result, ensure};
@@ -29,7 +32,11 @@ pub enum Scenario {
     Regions,
     Overload,
     Time,
+    Idle,
+    StaleReads,
+    Holders,
     Links,
+    StartBehindClosedPort,
     SlowDisks,
     HungDisk,
 }
@@ -68,6 +75,15 @@ impl Parameters {
 impl Scenario {
     /// The process of the machine `driver`. It returns only if the scenario passes.
     pub async fn run(self, parameters: &Parameters) {
+        let has_faults = !matches!(
+            self,
+            Self::RoundTrips
+                | Self::RoundTripsAtSecondLevel
+                | Self::Proposals
+                | Self::Idle
+                | Self::Holders
+        );
+        let _active = has_faults.then(|| Cause::Fault.begin());
         let result = match self {
             Self::RoundTrips => writes::count_round_trips(NEWEST_LEVEL).await,
             Self::RoundTripsAtSecondLevel => writes::count_round_trips(2).await,
@@ -75,7 +91,11 @@ impl Scenario {
             Self::Regions => regions::run().await,
             Self::Overload => overload::run().await,
             Self::Time => time::run().await,
+            Self::Idle => idle::count_messages().await,
+            Self::StaleReads => idle::read_from_followers().await,
+            Self::Holders => holders::run().await,
             Self::Links => links::run(parameters.case, parameters.barrier()).await,
+            Self::StartBehindClosedPort => links::start_behind_closed_port().await,
             Self::SlowDisks => {
                 disks::slow(parameters.layout(), Duration::from_millis(parameters.sync_ms)).await
             }

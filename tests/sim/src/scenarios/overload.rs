@@ -5,10 +5,16 @@ use crate::counters;
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
 use rangedb_client::{Client, Error};
+use rangedb_sim_world::now;
+use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::sleep;
 
 const WRITERS: usize = 600;
+/// A gateway always admits so many writes (`docs/internals/overload.md`).
+const OPEN_WRITES_MIN: f64 = 256.0;
+/// Of the rate of that many writers. Refused callers pause, and the last ones finish alone.
+const SERVED_SHARE_MIN: f64 = 0.75;
 const REFUSED: &str = "rangedb_gateway_refused_total";
 
 pub async fn run() -> Result<()> {
@@ -17,7 +23,7 @@ pub async fn run() -> Result<()> {
     delay_links(|_, _| Duration::from_millis(4));
     write(&client, "before", 16, 20).await?;
     delay_links(|_, _| Duration::from_millis(45));
-    write(&client, "slow", WRITERS, 5).await?;
+    let overloaded = write(&client, "slow", WRITERS, 5).await?;
     let refused = counters::metric(REFUSED);
     let reductions = counters::metric("rangedb_node_credit_reductions_total");
     println!("{refused} refusals, {reductions} reductions of credit");
@@ -25,23 +31,28 @@ pub async fn run() -> Result<()> {
     // The links stay slow, as those to a distant region.
     write(&client, "few", 16, 8).await?;
     sleep(Duration::from_secs(3)).await;
-    write(&client, "distant", WRITERS, 4).await?;
+    let unlimited = write(&client, "distant", WRITERS, 4).await?;
     ensure!(counters::metric(REFUSED) == refused, "calls are refused without a queue");
+    let promised = unlimited * OPEN_WRITES_MIN / WRITERS as f64 * SERVED_SHARE_MIN;
+    println!("puts a second: {overloaded:.0} under overload, {unlimited:.0} without a limit");
+    ensure!(overloaded >= promised, "fewer than {promised:.0} puts a second were served");
     Ok(())
 }
 
-/// Each put must be served, or be refused without an effect.
-async fn write(client: &Client, prefix: &str, writers: usize, puts: usize) -> Result<()> {
+/// Each put must be served, or be refused without an effect. Returns the puts that were served in a second.
+async fn write(client: &Client, prefix: &str, writers: usize, puts: usize) -> Result<f64> {
+    let (began, served) = (now(), Cell::new(0.0));
     let writers = (0..writers).map(async |writer| {
         for number in 0..puts {
             let key = format!("{prefix}/{writer}/{number}");
             match client.put(key.clone(), "value").await {
-                Ok(_) => {}
+                Ok(_) => served.update(|count| count + 1.0),
                 Err(Error::Overloaded { .. }) => ensure!(client.get(key).await?.is_none()),
                 Err(error) => return Err(error.into()),
             }
         }
         anyhow::Ok(())
     });
-    try_join_all(writers).await.map(drop)
+    try_join_all(writers).await?;
+    Ok(served.get() / now().saturating_sub(began).as_secs_f64())
 }

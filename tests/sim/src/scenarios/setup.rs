@@ -19,7 +19,7 @@ pub fn plan() -> Plan {
     let overrides =
         Overrides { work: vec![Workload::Etcd], no_administrator: true, ..Overrides::default() };
     let mut plan = Plan::choose(&overrides);
-    plan.shape = Shape { members: 3, nodes: 3, gateways: 1 };
+    plan.shape = Shape { members: 3, nodes: 3, gateways: 1, replicas: 3 };
     plan.regions = 0;
     plan.limits.raft_retain_entries = 10_000;
     plan.limits.page_bytes = 1 << 20;

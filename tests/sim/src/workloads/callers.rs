@@ -1,12 +1,14 @@
 //! The clients of keys, increments and transactions: when they call, and what their errors mean.
 
 use crate::context::RunContext;
-use crate::journal;
+use crate::excuses::{is_refusal, is_unknown};
+use crate::{journal, pace};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use rangedb_client::proto::RequestContext;
-use rangedb_client::{Client, Error, Pipeline, RetryAdvice, Version, WriteId};
+use rangedb_client::{Client, Error, Pipeline, Version, WriteId};
 use rangedb_sim_world::random;
 use std::fmt::Debug;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Response, Status};
 
 /// More than one, so that a range without a leader does not stop the calls to the others.
-const OPEN_CALLS_PER_CALLER: usize = 3;
+const OPEN_CALLS_PER_CALLER: usize = 20;
 const STATUS_ATTEMPTS_MAX: usize = 8;
 
 pub struct Caller {
@@ -44,9 +46,9 @@ impl Callers {
     pub fn new(context: &'static RunContext) -> Self {
         let cluster = context.cluster();
         let fixed = (0..cluster.endpoints().len())
-            .map(|gateway| cluster.client_of(gateway).with_timeout(random::millis(300..=2500)));
+            .map(|gateway| cluster.client_of(gateway).with_timeout(pace::timeout(300..=2500)));
         let roaming = (0..random::number(1..=3))
-            .map(|_| cluster.client().with_timeout(random::millis(1500..=8000)));
+            .map(|_| cluster.client().with_timeout(pace::timeout(1500..=8000)));
         let all = fixed.chain(roaming).zip(0..).map(|(client, number)| Caller::new(number, client));
         Self { context, all: all.collect() }
     }
@@ -55,7 +57,7 @@ impl Callers {
         &random::pick(&self.all).client
     }
 
-    /// Calls in overlapping bursts until the work ends, and waits for the last call.
+    /// Calls in overlapping bursts until the work ends, and waits for the last call. The rate is that of a load of 1.
     pub async fn run(&self, calls_per_second: u64, call: impl AsyncFn(&Caller)) {
         let (turns, work_ends) = (Notify::new(), &self.context.work_ends);
         let callers = (0..OPEN_CALLS_PER_CALLER).flat_map(|_| &self.all).map(async |caller| {
@@ -66,10 +68,11 @@ impl Callers {
         let bursts = async {
             let burst_max = random::number(3..=8);
             while self.context.is_working() {
-                let calls = random::number(1..=burst_max);
+                let calls_per_second = calls_per_second * pace::load();
+                let calls = random::number(1..=burst_max * pace::load().div_ceil(3));
                 for _ in 0..calls {
                     turns.notify_one();
-                    if random::one_in(2) {
+                    if random::one_in(2 + pace::load() / 2) {
                         sleep(random::millis(0..=3)).await;
                     }
                 }
@@ -80,7 +83,7 @@ impl Callers {
                 sleep(random::millis(pause)).await;
             }
         };
-        tokio::join!(join_all(callers), bursts);
+        tokio::join!(callers.collect::<FuturesUnordered<_>>().count(), bursts);
     }
 
     /// Sends a write twice under one request id, as after a lost answer. Other writes get between the attempts, and
@@ -111,7 +114,7 @@ impl Callers {
 
     /// What became of a write or a commit that failed. An error means that no fault explains the failure.
     pub async fn outcome_after(&self, key: &str, error: Error) -> Result<Outcome> {
-        if error.retry_advice() != RetryAdvice::OutcomeUnknown {
+        if !is_unknown(&error) {
             ensure!(is_refusal(&error), "a write failed with {error:?}");
             return Ok(Outcome::Refused);
         }
@@ -146,15 +149,4 @@ pub enum Outcome {
     Refused,
     /// It may take effect at any later time.
     Unknown,
-}
-
-/// True for the errors of faults and conflicts which promise that nothing was applied.
-pub fn is_refusal(error: &Error) -> bool {
-    error.retry_advice() == RetryAdvice::Safe || matches!(error, Error::StorageFull { .. })
-}
-
-/// Waits for the next of the checks that find a violation while its events are still in the journal. False at the end
-/// of the work.
-pub async fn next_check(context: &RunContext, period: Duration) -> bool {
-    context.work_ends.run_until_cancelled(sleep(period)).await.is_some()
 }

@@ -3,8 +3,9 @@
 //! The n-th increment of a counter adds 4^n. So a sum is the set of the increments that it contains, also of those with
 //! an unknown outcome, and one that counted twice sets a bit that belongs to none. A full counter is replaced.
 
-use super::callers::{Caller, Callers, Outcome, is_refusal};
+use super::callers::{Caller, Callers, Outcome};
 use crate::context::RunContext;
+use crate::excuses::is_refusal;
 use crate::journal;
 use anyhow::{Result, bail, ensure};
 use rangedb_client::proto::IncrementRequest;
@@ -13,7 +14,7 @@ use rangedb_sim_world::random;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-const CALLS_PER_SECOND: u64 = 25;
+const CALLS_PER_SECOND: u64 = 40;
 const INCREMENTS_PER_COUNTER: u32 = 31;
 
 pub async fn run(context: &'static RunContext) -> Result<()> {
@@ -78,7 +79,7 @@ impl Counter {
         self.possible.set(self.possible.get() | delta);
         let (counted, id) = (self.counted.get(), WriteId::new(caller.client.seen_version()));
         journal::record(&self.key, format_args!("client {} adds {delta:#x}", caller.number));
-        let answer = if !id.seen.is_zero() && random::one_in(10) {
+        let answer = if !id.seen.is_zero() && random::one_in(20) {
             self.send_twice(callers, id, delta).await?.ok_or(Error::OutcomeUnknown { id })
         } else {
             self.send(caller, delta).await

@@ -11,6 +11,7 @@ mod indexes;
 pub mod keys;
 mod links;
 mod locks;
+mod overload;
 mod transactions;
 mod watches;
 
@@ -33,6 +34,7 @@ pub fn start(kind: Workload, context: &'static RunContext) -> JoinHandle<()> {
         Workload::Indexes => indexes::run(context).boxed_local(),
         Workload::Backups => backups::run(context).boxed_local(),
         Workload::Links => links::run(context).boxed_local(),
+        Workload::Overload => overload::run(context).boxed_local(),
         Workload::Etcd => etcd::run(context).boxed_local(),
     };
     let name: &str = kind.into();

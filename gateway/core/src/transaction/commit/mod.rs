@@ -16,6 +16,7 @@ use super::write::{Write, WriteOp};
 use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
 use crate::errors::Failure;
 use bytes::Bytes;
+use rangedb_host::fault_point;
 use rangedb_proto::internal::v1::WriteIdentity;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
 use rangedb_types::{Timestamp, TransactionId};
@@ -274,6 +275,10 @@ impl Committer {
     }
 
     async fn run(&self) -> Result<Timestamp, Failure> {
+        debug_assert!(
+            self.writes.is_sorted_by(|one, next| one.key < next.key),
+            "the writes are sorted, and their keys distinct"
+        );
         let first = first_batch(&self.dispatcher, &self.writes, self.deadline).await?;
         let few_reads = self.reads.as_ref().is_none_or(|reads| reads.fit_in_one_request());
         if first == self.writes.len() && few_reads {
@@ -357,6 +362,10 @@ impl Committer {
 
     /// Async commit: the transaction is committed as soon as all intents are replicated.
     async fn async_commit(&self) -> Result<Timestamp, Failure> {
+        debug_assert!(
+            self.reads.is_none() && self.deletion.is_none(),
+            "the intents of its keys alone decide an async commit"
+        );
         let others: Vec<_> = self.writes[1..].iter().map(|write| write.key.clone()).collect();
         let others = Some(transaction_step::Keys { keys: others });
         let mut window = CommitWindow::default();
@@ -462,6 +471,10 @@ impl Committer {
                 self.dispatcher.timestamp(self.deadline).await?
             };
             window.check(version)?;
+            debug_assert!(
+                version > self.id.start_ts,
+                "the commit timestamp is fetched after the start"
+            );
             if let Some(reads) = &self.reads {
                 let check = ReadCheck {
                     dispatcher: &self.dispatcher,
@@ -472,6 +485,7 @@ impl Committer {
                 };
                 check.run(reads).await.map_err(undecided)?;
             }
+            fault_point!(task "before the primary is committed");
             let (primary, spans) = (self.primary(), self.intent_spans());
             let committed =
                 commit_primary(&self.dispatcher, self.id, primary, version, &spans, self.deadline)

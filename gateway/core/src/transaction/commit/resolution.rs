@@ -10,7 +10,8 @@ use crate::transaction::steps::{commit_primary_with, mark_in_background, resolve
 use crate::transaction::write::Write;
 use bytes::Bytes;
 use futures::future::join_all;
-use rangedb_types::Timestamp;
+use rangedb_host::fault_point;
+use rangedb_types::{Timestamp, planted};
 use tokio::time::Instant;
 
 /// A write whose intent is to be resolved. A long value is not written again, so only its key counts.
@@ -39,6 +40,7 @@ impl Committer {
     }
 
     async fn resolve_intents(&self, state: CommitState) -> Result<(), Failure> {
+        fault_point!(task "before intents are resolved");
         let Self { dispatcher, id, deadline, .. } = self;
         match state {
             // The primary must be resolved first. Garbage collection may remove the committed version of another key,
@@ -52,6 +54,9 @@ impl Committer {
                 self.resolve_committed(1 + with, version).await
             }
             CommitState::PrimaryCommitted(version) => self.resolve_committed(1, version).await,
+            CommitState::Unknown if planted!("resolver-assumes-rollback") => {
+                self.resolve_secondaries(1, None).await
+            }
             CommitState::Unknown => {
                 let check = StatusCheck {
                     dispatcher,
@@ -85,6 +90,7 @@ impl Committer {
         from: usize,
         version: Option<Timestamp>,
     ) -> Result<(), Failure> {
+        debug_assert!(from > 0, "the primary is decided before the other keys are resolved");
         let others: Vec<_> = self.writes[from..].iter().map(ResolvedWrite).collect();
         let step = |part: &[usize]| {
             let keys = part.iter().map(|at| others[*at].key().clone()).collect();

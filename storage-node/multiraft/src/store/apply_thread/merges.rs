@@ -6,6 +6,7 @@ use crate::store::apply_task::{ApplyTask, MergeRequest};
 use crate::store::raft_task::RaftTask;
 use crate::store::span_reservations::SpanReservation;
 use crate::store::{IdMap, IdSet, range_state};
+use rangedb_host::fault_point;
 use rangedb_replica::apply::{Applier, CommittedEntry};
 use rangedb_replica::command::MergePlan;
 use rangedb_replica::{Halt, ProposeError};
@@ -140,7 +141,9 @@ impl ApplyThread {
         self.write()?;
         let Some(mut entries) = self.merges.stalled.remove(&left) else { return Ok(()) };
         let Some(merge) = entries.pop_front() else { return Ok(()) };
+        debug_assert!(merge.is_boundary(), "a stalled range waits at its merge entry");
         let Some(range) = self.ranges.get_mut(&left) else { return Ok(()) };
+        fault_point!(thread "between the handover of a range and its merge");
         let right_range = &right.descriptor;
         if let Err(halt) = range.applier.apply_merge(&merge.entry, right) {
             // The halt answers the proposers of stalled entries.

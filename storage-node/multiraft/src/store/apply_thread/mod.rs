@@ -20,6 +20,7 @@ use super::{IdMap, range_state};
 use merges::StalledMerges;
 use raft::eraftpb::{ConfChangeV2, Entry};
 use rangedb_engine::{Durability, Engine, WriteBatch};
+use rangedb_host::fault_point;
 use rangedb_raft_log::LogPosition;
 use rangedb_replica::apply::{Applier, ApplyResult, CommittedEntry, Outcome, SplitOff};
 use rangedb_replica::proposals::ProposeReply;
@@ -154,6 +155,7 @@ impl ApplyThread {
                 self.hand_over_frozen_ranges()?;
             }
             ApplyTask::Entries { range_id, entries } => {
+                fault_point!(thread "between commit and apply");
                 metrics::apply_queue_shrank(&entries);
                 self.apply(range_id, entries)?;
                 self.hand_over_frozen_ranges()?;
@@ -193,6 +195,7 @@ impl ApplyThread {
             }
             if committed.is_boundary() {
                 self.write()?;
+                fault_point!(thread "before a change of bounds is applied");
                 let checked = self.check_split(range_id, &committed.entry);
                 match checked.and_then(|()| self.merge_to_apply(range_id, &committed)) {
                     Ok(None) => {}
@@ -328,6 +331,7 @@ impl ApplyThread {
         let (right, new_ranges) = (first.descriptor.range_id, created.len());
         tracing::info!(%range_id, %right, new_ranges, "the range was split");
         invariant!(self.batch.is_empty(), "a split is written before its new replicas get logs");
+        fault_point!(thread "between a split and its new replicas");
         self.shared.adopt(created, handle.is_leader());
         Ok(())
     }
@@ -364,6 +368,7 @@ impl ApplyThread {
             .write(&self.batch, durability)
             .map_err(|error| format!("cannot write to the data store: {error}"))?;
         self.batch.clear();
+        fault_point!(thread "between apply and publish");
         let mut notices = Vec::with_capacity(self.effects.len());
         for (range_id, effects) in self.effects.drain() {
             let Some(range) = self.ranges.get(&range_id) else { continue };

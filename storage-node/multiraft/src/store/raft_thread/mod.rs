@@ -21,6 +21,7 @@ use super::task_queue::{TaskReceiver, TaskSender};
 use super::{IdMap, IdSet, retention};
 use crate::transport::{Attachment, Outbound};
 use active_replicas::ActiveReplicas;
+use rangedb_host::fault_point;
 use rangedb_raft_log::{LogChange, LogWrite};
 use rangedb_replica::Input;
 use rangedb_replica::apply::CommittedEntry;
@@ -340,6 +341,7 @@ impl RaftThread {
         if log.is_empty() && !sync {
             return Ok(());
         }
+        fault_point!(thread "between sending entries and writing them");
         let timer = metrics::LOG_WRITE_SECONDS.start_timer();
         self.steps.set_writing_log(true);
         let written = self.shared.use_log(|| self.shared.log.write(log, sync));

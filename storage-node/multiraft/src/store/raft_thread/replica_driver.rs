@@ -248,6 +248,7 @@ impl ReplicaDriver {
         }
         let before = std::mem::replace(&mut self.published, now);
         let now = &self.published;
+        debug_assert!(now.term >= before.term, "the published term never falls");
         if before.term != now.term {
             // An earlier leader that has failed never takes the range from its list.
             self.handle.closed_timestamps().unlist(core.applied().index, |it| it.term < now.term);
@@ -399,6 +400,8 @@ impl ReplicaDriver {
 
     /// Installs the snapshot that Raft accepted, on the snapshot worker's thread.
     pub fn install(&mut self, shared: &Shared, sender: &RaftTaskSender) {
+        debug_assert!(self.installing.is_none(), "a replica installs one snapshot at a time");
+        debug_assert!(!self.is_removing, "a snapshot does not recreate a removed replica");
         let pending = self.pending.take().expect("raft only accepts a snapshot that was stepped");
         let range_id = pending.snapshot.descriptor.range_id;
         self.installing = Some((pending.reservation, pending.done));

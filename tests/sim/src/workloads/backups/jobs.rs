@@ -23,6 +23,8 @@ const URL: &str = "/dev/null/backups";
 pub struct Jobs {
     pub context: &'static RunContext,
     pub client: Client,
+    /// One for each gateway. They have seen a version, so their writes need no timestamp of the gateway.
+    pub intruders: Vec<Client>,
     location: BackupLocation,
 }
 
@@ -41,7 +43,9 @@ impl Jobs {
         let encryption_key = vec![7_u8; *random::pick(&[0, 32])].into();
         let location =
             BackupLocation { url: URL.to_owned(), encryption_key, cluster_id: String::new() };
-        Self { context, client: context.cluster().client(), location }
+        let cluster = context.cluster();
+        let intruders = (0..cluster.endpoints().len()).map(|it| cluster.client_of(it)).collect();
+        Self { context, client: cluster.client(), intruders, location }
     }
 
     pub fn rpc(&self) -> BackupsClient<FailoverChannel> {

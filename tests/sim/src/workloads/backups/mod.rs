@@ -44,6 +44,9 @@ impl Backups {
     }
 
     async fn operate(&self) -> Result<()> {
+        for client in &self.jobs.intruders {
+            self.chain.write(self.context.cluster(), client).await?;
+        }
         let has_log = random::one_in(2);
         if has_log {
             self.schedule().await?

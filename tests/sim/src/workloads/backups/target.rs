@@ -1,6 +1,7 @@
 //! The prefix that a restore or a rewind writes, and applications that try to write it meanwhile.
 
 use super::jobs::Jobs;
+use crate::excuses::Cause;
 use crate::journal;
 use crate::workloads::chain::{
     HEAD, State, call, feature_level, outcome, random_key, scan, state_of, think,
@@ -58,19 +59,18 @@ impl<'a> Target<'a> {
 
     /// Writes through every gateway while the status shows the target as closed.
     async fn intrude(&self, job: &BackupJob, accepted: &RefCell<Vec<Version>>) -> Result<()> {
-        let cluster = self.jobs.context.cluster();
-        let clients: Vec<_> =
-            (0..cluster.endpoints().len()).map(|it| cluster.client_of(it)).collect();
         loop {
-            sleep(random::millis(50..=500)).await;
+            sleep(random::millis(20..=200)).await;
             if !self.jobs.refresh(job).await.is_ok_and(|job| job.closed_prefix.is_some()) {
                 continue;
             }
             let slipped = accepted.take();
             ensure!(slipped.is_empty(), "writes at {slipped:?} slipped into the target of {job:?}");
-            let writes = clients.iter().map(async |client| {
+            let writes = self.jobs.intruders.iter().map(async |client| {
                 let key = self.key(&format!("{}-{:x}", random_key(), random::number(0..=u64::MAX)));
                 let client = client.with_timeout(random::millis(50..=500));
+                // A closed target refuses writes as unavailable.
+                let _closed = Cause::Disturbance.begin();
                 match outcome(client.put(key, INTRUDER).await)? {
                     Outcome::Committed(version) => accepted.borrow_mut().push(Version(version)),
                     Outcome::Refused => {

@@ -9,7 +9,8 @@ pub use history::{HEAD, History, Moment, Position, State};
 
 use super::answers;
 use crate::cluster::Cluster;
-use crate::journal;
+use crate::excuses::is_beyond_retention;
+use crate::{journal, pace};
 use anyhow::Result;
 use futures::TryStreamExt as _;
 use history::CLEARED;
@@ -114,17 +115,17 @@ pub fn random_client(cluster: &Cluster) -> Client {
         return cluster.client();
     }
     let client = cluster.client_of(random::below(cluster.endpoints().len()));
-    client.with_timeout(random::millis(500..=3000))
+    client.with_timeout(pace::timeout(500..=3000))
 }
 
 /// Waits between two operations, so that they come in bursts.
 pub async fn think() {
-    sleep(random::millis(if random::one_in(2) { 0..=10 } else { 200..=2000 })).await;
+    sleep(if random::one_in(2) { random::millis(0..=10) } else { pace::pause(1000..=6000) }).await;
 }
 
 /// True for the refusal of a standby, and for a call that has outlasted the retention.
 fn is_refusal(error: &Error) -> bool {
-    error.is_read_only() || matches!(error, Error::VersionTooOld { .. })
+    error.is_read_only() || is_beyond_retention(error)
 }
 
 /// `None` after a justified failure. An answer counts as checked.

@@ -2,7 +2,7 @@
 
 use super::history::{Call, Entry, Outcome, Read};
 use super::store::{Caller, Failure, entry, prefix_range, revision_between};
-use crate::journal;
+use crate::{journal, pace};
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use rangedb_etcd::wire::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -19,20 +19,22 @@ const SINGLE_KEYS: [&str; 2] = ["key/e0", "key/e1"];
 /// Two Txns, each of which compares the key that the other one writes.
 const WRITE_SKEW: [[&str; 2]; 2] = [["key/a0", "key/c0"], ["key/c0", "key/a0"]];
 
-/// All clients begin their bursts at whole seconds, so that their calls overlap.
 pub async fn use_keys(caller: Caller<'_>) -> Result<()> {
     while caller.store.goes_on(5).await {
+        let is_single = next_burst().await % 2 == 1;
         for _ in 0..random::number(0..=3) {
-            call_once(caller).await?;
+            if is_single { use_single_key(caller).await? } else { call_once(caller).await? }
         }
-        // Calls of one key meet in the middle of the second.
-        sleep(Duration::from_millis(500_u32.saturating_sub(now().subsec_millis()).into())).await;
-        for _ in 0..random::number(0..=3) {
-            use_single_key(caller).await?;
-        }
-        sleep(Duration::from_secs(now().as_secs() + 1) - now()).await;
     }
     Ok(())
+}
+
+/// All clients begin their bursts at the same times, so that their calls overlap. Returns the number of the burst.
+async fn next_burst() -> u64 {
+    let period_ms = 1000 / pace::load();
+    let number = now().as_millis() as u64 / period_ms + 1;
+    sleep(Duration::from_millis(number * period_ms).saturating_sub(now())).await;
+    number
 }
 
 async fn call_once(caller: Caller<'_>) -> Result<()> {

@@ -2,6 +2,7 @@
 
 use super::history::{Call, Entry, History, Outcome};
 use crate::context::RunContext;
+use crate::excuses::calls_may_fail;
 use crate::journal;
 use anyhow::Result;
 use bytes::Bytes;
@@ -112,6 +113,9 @@ impl Failure {
             }
             (_, "etcdserver: mvcc: required revision has been compacted") => Self::Compacted,
             _ if !is_of_gateway => Self::Unknown,
+            _ if !calls_may_fail() => {
+                journal::fail("etcd", &[], format_args!("an error without a fault: {status}"))
+            }
             (Code::ResourceExhausted, _) | (_, "etcdserver: no leader") => Self::Refused,
             (Code::Unavailable, _) => Self::Unknown,
             _ => journal::fail("etcd", &[], format_args!("an unexpected error: {status}")),

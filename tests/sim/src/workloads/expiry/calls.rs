@@ -91,7 +91,11 @@ pub enum Write {
 
 impl Write {
     pub fn choose(timeline: &Timeline) -> Self {
-        let ttl_ms = random::number(if random::one_in(4) { 1..=20 } else { 100..=2500 });
+        let ttl_ms = random::number(if random::one_in(4) {
+            1..=20
+        } else {
+            50..=*random::pick(&[250, 2500])
+        });
         let optional = (!random::one_in(5)).then_some(ttl_ms);
         match (random::below(7), timeline.last_write()) {
             (0, _) => Self::PutIfAbsent { ttl_ms },

@@ -9,7 +9,8 @@ mod timeline;
 
 use super::answers::{answer, any_client, outcome};
 use crate::context::RunContext;
-use crate::journal;
+use crate::excuses::is_beyond_retention;
+use crate::{journal, pace};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use calls::{OTHER_KEY, Read, Write, content};
@@ -24,12 +25,13 @@ use tokio::time::{sleep, timeout};
 
 pub async fn run(context: &'static RunContext) -> Result<()> {
     context.cluster().offer_split_key(OTHER_KEY);
-    join_all((0..random::number(2..=4)).map(|writer| use_keys(context, writer))).await;
+    join_all((0..random::number(2..=4) + pace::load() / 4).map(|writer| use_keys(context, writer)))
+        .await;
     Ok(())
 }
 
 async fn use_keys(context: &RunContext, writer: u64) {
-    context.cluster().offer_split_key(format!("expiry/{writer}"));
+    context.cluster().offer_split_key(format!("expiry/{}", writer % 4));
     let clients = &[context.cluster().client(), any_client(context), any_client(context)];
     for number in (0..).take_while(|_| context.is_working()) {
         let key = Bytes::from(format!("expiry/{writer}/{number:04}"));
@@ -68,7 +70,7 @@ impl ExpiringKey<'_> {
             Some(expiry) if expiry > present && !random::one_in(4) => {
                 expiry.since(present).saturating_sub(random::millis(0..=15))
             }
-            _ => random::millis(0..=1200),
+            _ => pace::pause(0..=1200),
         }
     }
 
@@ -131,7 +133,9 @@ impl ExpiringKey<'_> {
             journal::record(&self.key, format_args!("{read:?}: {observed:?}"));
             match (observed, read) {
                 // A read that has chosen its version may be delayed beyond the retention.
-                (Err(Error::VersionTooOld { .. }), Read::Range(_) | Read::GetAt(_)) => Ok(None),
+                (Err(error), Read::Range(_) | Read::GetAt(_)) if is_beyond_retention(&error) => {
+                    Ok(None)
+                }
                 (observed, _) => answer(observed),
             }
         });
@@ -152,7 +156,7 @@ impl ExpiringKey<'_> {
                 "the key has expired at {expiry}, and is not removed"
             );
             match timeout(Duration::from_secs(1), &mut next).await {
-                Ok(Err(Error::VersionTooOld { .. })) => return Ok(()),
+                Ok(Err(error)) if is_beyond_retention(&error) => return Ok(()),
                 Ok(change) => break answer(change)?,
                 Err(_) => {}
             }

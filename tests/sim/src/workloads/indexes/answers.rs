@@ -1,6 +1,6 @@
 //! Compares the answers of queries with a scan at the same version.
 
-use crate::journal;
+use crate::{journal, pace};
 use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_checkers::queries::{PREFIX, RandomQuery, Rows};
@@ -12,7 +12,8 @@ use tokio::time::sleep;
 
 /// Every replica has its own index, so followers are asked, too.
 const CONSISTENCIES: [Consistency; 2] = [Consistency::Linearizable, Consistency::Follower];
-const STALE: Consistency = Consistency::Stale(Duration::from_secs(5));
+pub const STALE_AGE: Duration = Duration::from_secs(5);
+const STALE: Consistency = Consistency::Stale(STALE_AGE);
 const QUERIES_PER_SCAN: usize = 4;
 
 /// The first query chooses the version, and so meets the intents of running transactions. The others read the past.
@@ -23,7 +24,7 @@ pub async fn check_some(client: &Client, keys: usize) -> Result<(), Error> {
     let answer = Answer::of(client, &first, Version::ZERO, consistency).await?;
     let (version, rows) = scan(client, answer.version).await?;
     answer.check(&first, &rows);
-    if random::one_in(8) {
+    if pace::rarely(8) {
         sleep(random::millis(0..=8000)).await;
     }
     let mut lookups = rows.lookups();

@@ -7,12 +7,13 @@ mod table;
 
 use super::callers::Callers;
 use crate::context::RunContext;
+use crate::excuses::{has_outlasted_retention, is_refusal, is_unknown};
 use crate::journal;
 use anyhow::{Result, ensure};
 use rangedb_checkers::queries::{PREFIX, key};
+use rangedb_client::Client;
 use rangedb_client::proto::{CreateIndexRequest, DropIndexRequest, ListIndexesRequest};
-use rangedb_client::{Client, Error, RetryAdvice};
-use rangedb_sim_world::random;
+use rangedb_sim_world::{now, random};
 use std::time::Duration;
 use table::Table;
 use tokio::time::{sleep, timeout};
@@ -21,7 +22,7 @@ use tokio::time::{sleep, timeout};
 const LASTING_INDEX: &str = "a";
 const CHANGING_INDEXES: [&str; 2] = ["b.c", "b.c-a"];
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-const CALLS_PER_SECOND: u64 = 6;
+const CALLS_PER_SECOND: u64 = 2;
 const RANGES_MAX: usize = 4;
 
 pub async fn run(context: &'static RunContext) -> Result<()> {
@@ -44,14 +45,16 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
 }
 
 async fn write_or_query(table: &Table, client: &Client) {
+    let oldest_read = now().saturating_sub(answers::STALE_AGE);
     let result = if random::one_in(4) {
         answers::check_some(client, table.keys).await
     } else {
         table.write(client).await
     };
     if let Err(error) = result
-        && error.retry_advice() == RetryAdvice::Never
-        && !matches!(error, Error::StorageFull { .. } | Error::VersionTooOld { .. })
+        && !(is_refusal(&error)
+            || is_unknown(&error)
+            || has_outlasted_retention(&error, oldest_read))
     {
         journal::fail("indexes", &[], format_args!("an unexpected error: {error:?}"));
     }
@@ -60,7 +63,7 @@ async fn write_or_query(table: &Table, client: &Client) {
 async fn change_indexes(context: &RunContext) -> Result<()> {
     let create_lasting = async || create(&context.cluster().client(), LASTING_INDEX).await;
     context.eventually("an index is created", create_lasting).await?;
-    let pause_ms_max = *random::pick(&[2_000, 10_000]);
+    let pause_ms_max = *random::pick(&[1500, 6000]);
     while context.is_working() {
         let (client, name) = (context.cluster().client(), *random::pick(&CHANGING_INDEXES));
         // The answers must be right whichever indexes exist.

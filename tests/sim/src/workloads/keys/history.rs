@@ -3,6 +3,7 @@
 //! No search is needed, because versions order the writes. A read is placed at the earliest version that explains
 //! what it found. No operation may lie before one that had ended when it began, whatever their keys.
 
+use super::unknown_deletes::UnknownDeletes;
 use crate::clock_errors;
 use crate::workloads::callers::Outcome;
 use anyhow::{Context as _, Result, bail, ensure};
@@ -113,7 +114,7 @@ impl History {
 
     /// Returns the first operation that fits into no order. Operations may still be under way.
     pub fn check(&self) -> Result<(), (Number, anyhow::Error)> {
-        let mut order = Order::default();
+        let mut order = Order { deletes: UnknownDeletes::of(&self.operations), ..Order::default() };
         for (number, operation) in self.operations.iter().enumerate() {
             self.place(number, operation, &mut order).map_err(|error| (number, error))?;
         }
@@ -130,7 +131,7 @@ impl History {
             }
             (_, Some(write), Outcome::Applied(version)) => {
                 ensure!(version > floor, "the version {floor} was known before the write began");
-                ensure!(self.condition_held(operation, write, version), "its condition was false");
+                self.check_condition(number, write, version, order)?;
                 version
             }
             _ => return Ok(()),
@@ -143,39 +144,79 @@ impl History {
         Ok(())
     }
 
-    fn condition_held(&self, operation: &Operation, write: &Write, version: Version) -> bool {
+    fn check_condition(
+        &self,
+        number: Number,
+        write: &Write,
+        version: Version,
+        order: &mut Order,
+    ) -> Result<()> {
         let expected = match write.condition {
-            None => return true,
+            None => return Ok(()),
             Some(Condition::Absent) => None,
             Some(Condition::VersionIs(expected)) => Some(expected),
         };
-        self.may_find(operation, write.keys.start, expected, version.prev())
+        let state = [(write.keys.start, expected)];
+        self.explain(number, &state, [version.prev()], order)
+            .context("its condition was false")
+            .map(drop)
     }
 
-    fn place_read(&self, number: Number, read: &Read, order: &Order) -> Result<Version> {
-        let operation = &self.operations[number];
-        let explains = |at: &Version| {
-            let mut found = read.found.iter();
-            found.all(|(key, found)| self.may_find(operation, *key, found.map(|it| it.1), *at))
-        };
-        ensure!(
-            read.version.iter().all(explains),
-            "the scan differs from the state at its version"
-        );
+    fn place_read(&self, number: Number, read: &Read, order: &mut Order) -> Result<Version> {
+        let state: Vec<_> =
+            read.found.iter().map(|(key, put)| (*key, put.map(|it| it.1))).collect();
+        if let Some(version) = read.version {
+            self.explain(number, &state, [version], order).context("at the version of the scan")?;
+        }
         let floor = match read.freshness {
-            Freshness::Latest => order.all.before(number),
-            Freshness::Stale(max_age) => self.stale_floor(number, max_age, order),
-            Freshness::At(at) => {
-                return Some(at).filter(explains).context("that version had another state");
+            Freshness::Latest => {
+                let is_lost = |(key, put): &_| {
+                    Option::is_some_and(*put, |put| order.deletes.is_lost(*key, put, number))
+                };
+                ensure!(!state.iter().any(is_lost), "a deleted value has returned");
+                order.all.before(number)
             }
+            Freshness::Stale(max_age) => self.stale_floor(number, max_age, order),
+            Freshness::At(at) => return self.explain(number, &state, [at], order),
         };
-        let concurrent = read.found.iter().flat_map(|(key, _)| {
-            let later = self.writes.range((*key, floor)..(*key, Version::MAX));
-            let begun = later.take_while(|(_, write)| Some(**write) < operation.precedes);
+        // No version below that of a value which was found can explain the read.
+        let lowest = state.iter().filter_map(|(_, put)| *put).fold(floor, Version::max);
+        let concurrent = state.iter().filter(|(_, put)| put.is_none()).flat_map(|(key, _)| {
+            let later = self.writes.range((*key, lowest)..(*key, Version::MAX));
+            let begun =
+                later.take_while(|(_, write)| Some(**write) < self.operations[number].precedes);
             begun.map(|((_, version), _)| *version)
         });
-        let position = concurrent.chain([floor]).filter(explains).min();
-        position.with_context(|| format!("the keys had no such state at version {floor} or later"))
+        let position = self.explain(number, &state, concurrent.chain([lowest]), order);
+        position.with_context(|| format!("at version {floor} or later"))
+    }
+
+    /// Returns the earliest of the candidates at which the keys can have had the versions that an operation has found.
+    fn explain(
+        &self,
+        number: Number,
+        state: &[(Key, Option<Version>)],
+        candidates: impl IntoIterator<Item = Version>,
+        order: &mut Order,
+    ) -> Result<Version> {
+        let next = self.operations[number].precedes.unwrap_or(usize::MAX);
+        let fits = |at: &Version| {
+            state.iter().all(|(key, found)| {
+                (found.is_none() && order.deletes.has_begun(*key, next))
+                    || self.version_at(*key, *at) == *found
+            })
+        };
+        let positions: Vec<_> = candidates.into_iter().filter(fits).collect();
+        let earliest = *positions.iter().min().context("the keys had no such state")?;
+        for (key, _) in state.iter().filter(|(_, found)| found.is_none()) {
+            let missed = positions.iter().map(|at| self.version_at(*key, *at));
+            // The minimum is `None` if a known delete explains the absence.
+            if let Some((first, last)) = missed.clone().min().flatten().zip(missed.max().flatten())
+            {
+                order.deletes.add_loss(*key, first..=last, next)?;
+            }
+        }
+        Ok(earliest)
     }
 
     /// Wrong clocks add their error to the age, but the oracle keeps half the speed of a clock that is a tenth slow.
@@ -186,20 +227,11 @@ impl History {
         let own = session.and_then(|it| order.sessions.get(&it)).map(|own| own.before(number));
         order.all.before(older.saturating_sub(1)).max(own.unwrap_or_default())
     }
-
-    /// A read reveals the version of a put, but not of a delete. So a delete of unknown outcome explains any absence.
-    fn may_find(&self, reader: &Operation, key: Key, found: Option<Version>, at: Version) -> bool {
-        let may_delete = |other: &Operation| {
-            other.outcome == Outcome::Unknown
-                && other.write.as_ref().is_some_and(|it| it.is_delete && it.keys.contains(&key))
-        };
-        let mut begun = self.operations.iter().take(reader.precedes.unwrap_or(usize::MAX));
-        self.version_at(key, at) == found || (found.is_none() && begun.any(may_delete))
-    }
 }
 
 #[derive(Default)]
 struct Order {
+    deletes: UnknownDeletes,
     all: Floors,
     sessions: BTreeMap<usize, Floors>,
 }

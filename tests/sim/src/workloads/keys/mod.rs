@@ -5,26 +5,30 @@ mod history;
 pub mod plain;
 mod reads;
 mod recorder;
+mod unknown_deletes;
 mod writes;
 
-use super::callers::{Caller, Callers, next_check};
+use super::callers::{Caller, Callers};
 use crate::context::RunContext;
+use crate::pace;
 use anyhow::{Result, ensure};
 use futures::future::join_all;
 use rangedb_sim_world::random;
 use reads::Request;
 use recorder::{COLD_KEYS, Recorder, name};
 use std::cell::RefCell;
-use std::time::Duration;
+
 use tokio::time::sleep;
 
 const CALLS_PER_SECOND: u64 = 22;
-const CHECK_PERIOD: Duration = Duration::from_secs(3);
 
 pub async fn run(context: &'static RunContext) -> Result<()> {
     let hot_keys = 3 + random::below(4);
     let recorder = &Recorder { keys: hot_keys + COLD_KEYS, history: RefCell::default() };
-    (1..=hot_keys).for_each(|key| context.cluster().offer_split_key(name(key)));
+    // A range of cold keys may have no write for a while after its split or merge.
+    (1..=hot_keys)
+        .chain(recorder.keys - 4..recorder.keys)
+        .for_each(|key| context.cluster().offer_split_key(name(key)));
     let (callers, write_percent) = (Callers::new(context), random::number(40..=75));
     let calls = callers.run(CALLS_PER_SECOND, async |caller| {
         if random::number(1..=100) <= write_percent {
@@ -34,16 +38,11 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         }
     });
     let readers = (0..context.cluster().endpoints().len()).map(|gateway| {
-        let client = context.cluster().client_of(gateway).with_timeout(random::millis(200..=1000));
+        let client = context.cluster().client_of(gateway).with_timeout(pace::timeout(200..=1000));
         only_read(context, recorder, Caller::new(callers.all.len() + gateway, client))
     });
     let stale = Caller::new(usize::MAX, context.cluster().client());
-    let checks = async {
-        while next_check(context, CHECK_PERIOD).await {
-            recorder.check();
-        }
-    };
-    tokio::join!(calls, join_all(readers), read_stale(context, recorder, stale), checks);
+    tokio::join!(calls, join_all(readers), read_stale(context, recorder, stale));
     let last_read = async || {
         let all = Request::latest((0..recorder.keys).collect());
         ensure!(all.run(recorder, random::pick(&callers.all)).await, "the keys are unavailable");
@@ -57,18 +56,19 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
 /// Never waits for a write, and so goes on reading from a replaced leader for as long as that answers.
 async fn only_read(context: &RunContext, recorder: &Recorder, caller: Caller) {
     while context.is_working() {
-        let get = Request::latest(vec![recorder.pick_key()]);
-        let request = if random::one_in(5) { Request::choose(recorder) } else { get };
-        request.run(recorder, &caller).await;
-        sleep(random::millis(0..=400)).await;
+        // One get for each hot key, so that any range with a stale leader is asked.
+        let gets = (0..recorder.keys - COLD_KEYS).map(|key| Request::latest(vec![key]));
+        let requests = gets.chain(random::one_in(5).then(|| Request::choose(recorder)));
+        join_all(requests.map(|request| request.run(recorder, &caller))).await;
+        sleep(pace::pause(0..=1600)).await;
     }
 }
 
 /// Without fresh reads its session stays old, so followers answer from their closed timestamps.
 async fn read_stale(context: &RunContext, recorder: &Recorder, caller: Caller) {
-    let max_age = random::millis(1000..=6000);
+    let max_age = random::millis(1200..=*random::pick(&[2200, 2200, 6000]));
     while context.is_working() {
         Request::choose(recorder).stale(max_age).run(recorder, &caller).await;
-        sleep(random::millis(0..=800)).await;
+        sleep(pace::pause(0..=400)).await;
     }
 }

@@ -3,7 +3,8 @@
 use super::history::{Key, Write};
 use super::reads::Request;
 use super::recorder::{Recorder, fail, name, value};
-use crate::workloads::callers::{Caller, Outcome, is_refusal};
+use crate::excuses::is_refusal;
+use crate::workloads::callers::{Caller, Outcome};
 use rangedb_client::{Client, RetryAdvice};
 use std::cell::RefCell;
 

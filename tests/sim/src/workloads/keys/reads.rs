@@ -2,11 +2,12 @@
 
 use super::history::{Freshness, Key};
 use super::recorder::{Recorder, fail, name};
+use crate::excuses::{has_outlasted_retention, is_beyond_retention, is_refusal};
 use crate::journal;
-use crate::workloads::callers::{Caller, is_refusal};
+use crate::workloads::callers::Caller;
 use futures::TryStreamExt as _;
 use rangedb_client::{Consistency, Entry, Error, GetOptions, RangeQuery, Value, Version};
-use rangedb_sim_world::random;
+use rangedb_sim_world::{now, random};
 use std::time::Duration;
 
 /// The values in the order of the keys, and the version of a scan.
@@ -27,7 +28,8 @@ impl Request {
     }
 
     pub fn choose(recorder: &Recorder) -> Self {
-        let (first, is_scan) = (recorder.pick_key(), random::one_in(3));
+        let first = if random::one_in(4) { recorder.cold_key() } else { recorder.pick_key() };
+        let is_scan = random::one_in(3);
         let keys: Vec<_> = if is_scan {
             (first..=first + random::below(recorder.keys - first)).collect()
         } else if random::one_in(2) {
@@ -53,11 +55,11 @@ impl Request {
 
     /// Returns false if a fault prevented the answer.
     pub async fn run(self, recorder: &Recorder, caller: &Caller) -> bool {
-        let number = recorder.begin(Some(caller.number), None);
+        let (number, began) = (recorder.begin(Some(caller.number), None), now());
         let answer = if self.is_scan { self.scan(caller).await } else { self.get(caller).await };
         let (values, version) = match answer {
             Ok(answer) => answer,
-            Err(Error::VersionTooOld { oldest }) if self.may_be_older_than(oldest) => {
+            Err(error) if self.is_too_old(&error, began) => {
                 journal::reached("keys: a version was no longer kept");
                 return false;
             }
@@ -77,8 +79,14 @@ impl Request {
     }
 
     /// The first page of a scan fixes its version.
-    fn may_be_older_than(&self, oldest: Version) -> bool {
-        if self.at.is_zero() { self.is_scan } else { self.at < oldest }
+    fn is_too_old(&self, error: &Error, began: Duration) -> bool {
+        let age = if let Consistency::Stale(age) = self.consistency { age } else { Duration::ZERO };
+        match error {
+            Error::VersionTooOld { oldest } if !self.at.is_zero() => {
+                self.at < *oldest && is_beyond_retention(error)
+            }
+            _ => self.is_scan && has_outlasted_retention(error, began.saturating_sub(age)),
+        }
     }
 
     async fn get(&self, caller: &Caller) -> Result<Answer, Error> {

@@ -9,10 +9,11 @@ use rangedb_client::{Value, Version};
 use rangedb_sim_world::{now, random};
 use std::cell::RefCell;
 use std::fmt::Display;
+use std::time::Duration;
 
 /// The last keys are written in turns, and then only read while their versions are collected or moved by snapshots.
 pub const COLD_KEYS: usize = 10;
-const COLD_TURN_SECONDS: u64 = 5;
+const COLD_TURN_SECONDS: u64 = 2;
 
 pub fn name(key: Key) -> String {
     format!("keys/{key:02}")
@@ -24,7 +25,7 @@ pub fn has_large_values(key: Key) -> bool {
 
 /// A value names its put, so a reader can check every byte.
 pub fn value(key: Key, put: Number) -> Bytes {
-    let repetitions = match put % 32 {
+    let repetitions = match put % 128 {
         0 if has_large_values(key) => 4000,
         1..4 if has_large_values(key) => 800,
         4..8 => 60,
@@ -41,8 +42,17 @@ fn put_of(key: Key, found: &Value) -> Result<(Number, Version)> {
 }
 
 pub fn fail(keys: &[Key], violation: impl Display) -> ! {
+    fail_at(now(), keys, violation)
+}
+
+fn fail_at(time: Duration, keys: &[Key], violation: impl Display) -> ! {
     let names: Vec<_> = keys.iter().copied().map(name).collect();
-    journal::fail("keys", &names.iter().map(String::as_bytes).collect::<Vec<_>>(), violation)
+    journal::fail_at(
+        time,
+        "keys",
+        &names.iter().map(String::as_bytes).collect::<Vec<_>>(),
+        violation,
+    )
 }
 
 pub struct Recorder {
@@ -64,7 +74,8 @@ impl Recorder {
 
     /// The version of some earlier write, mostly of a recent one.
     pub fn pick_version(&self) -> Option<Version> {
-        let (history, skipped) = (self.history.borrow(), random::below(*random::pick(&[10, 1000])));
+        let (history, skipped) =
+            (self.history.borrow(), random::below(*random::pick(&[10, 100, 10_000])));
         history.operations.iter().rev().skip(skipped).find_map(|it| match it.outcome {
             Outcome::Applied(version) => Some(version),
             _ => None,
@@ -114,7 +125,12 @@ impl Recorder {
         let history = self.history.borrow();
         if let Err((number, error)) = history.check() {
             let operation = &history.operations[number];
-            fail(&operation.keys(), format_args!("{error}: #{number} {operation:?}"));
+            let next = operation.precedes.and_then(|next| history.operations.get(next));
+            fail_at(
+                next.map_or(now(), |it| it.begun),
+                &operation.keys(),
+                format_args!("{error:#}: #{number} {operation:?}"),
+            );
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Puts and deletes in all their forms.
 
 use super::history::{Freshness, Key, Number, Write};
+use super::reads::Request;
 use super::recorder::{Recorder, fail, has_large_values, name, value};
 use crate::journal;
 use crate::workloads::callers::{Caller, Callers, Outcome};
@@ -8,6 +9,7 @@ use anyhow::{Result, ensure};
 use rangedb_client::proto::{DeleteRequest, PutRequest};
 use rangedb_client::{Client, Condition, Error, PutOptions, Value, Version, WriteId};
 use rangedb_sim_world::random;
+use tokio::time::sleep;
 
 /// Lower keys are never deleted, so no delete of unknown outcome excuses their loss.
 const FIRST_DELETED: Key = 1;
@@ -49,7 +51,11 @@ struct Call<'a> {
 impl Call<'_> {
     async fn run(&self) -> Result<()> {
         let id = WriteId::new(self.caller.client.seen_version());
-        let answer = if self.write.keys.len() == 1 && !id.seen.is_zero() && random::one_in(10) {
+        let may_name_id = self.write.keys.len() == 1 && !id.seen.is_zero();
+        if may_name_id && random::one_in(30) {
+            return self.arrive_after_fence(id).await;
+        }
+        let answer = if may_name_id && random::one_in(20) {
             self.send_twice(id).await?.ok_or(Error::OutcomeUnknown { id })
         } else {
             self.send().await.inspect(|_| self.join_session())
@@ -65,7 +71,28 @@ impl Call<'_> {
                 self.callers.outcome_after(&name(self.key), error).await?
             }
         };
-        self.recorder.end_write(self.number, outcome)
+        self.recorder.end_write(self.number, outcome)?;
+        // The leader may not have applied the write yet, and other gateways may know another leader.
+        if matches!(outcome, Outcome::Applied(_)) && random::one_in(2) {
+            Request::latest(vec![self.key])
+                .run(self.recorder, random::pick(&self.callers.all))
+                .await;
+        }
+        Ok(())
+    }
+
+    /// The network holds the write back until its caller has asked for the outcome. Its range may have changed since.
+    async fn arrive_after_fence(&self, id: WriteId) -> Result<()> {
+        self.recorder.end_write(self.number, Outcome::Refused)?;
+        let Ok(found) = self.caller.client.commit_status(name(self.key), id).await else {
+            return Ok(());
+        };
+        ensure!(found.is_none(), "a write that was not sent is committed at {found:?}");
+        sleep(random::millis(0..=1500)).await;
+        let applied = self.send_twice(id).await?;
+        ensure!(applied.is_none(), "a write was fenced, and then applied at {applied:?}");
+        journal::reached("keys: a write arrived after its fence");
+        Ok(())
     }
 
     /// Only answers that the caller's own client has received belong to its session.

@@ -44,7 +44,8 @@ async fn await_upgrade(source: &Side) -> Result<()> {
 }
 
 async fn copy_and_go_on(link: &OneWay<'_>) -> Result<Copies<'static>> {
-    link.source.context.faults_end.run_until_cancelled(sleep(random::millis(0..=25_000))).await;
+    let context = link.source.context;
+    context.faults_end.run_until_cancelled(sleep(context.plan.share_of_fault_time(0..=30))).await;
     let copies = Copies::take(link.source.cluster).await;
     link.follow_for_a_while().await?;
     Ok(copies)
@@ -60,7 +61,7 @@ async fn put_back(link: &OneWay<'_>, copies: Copies<'_>) -> Result<()> {
     let write =
         async || Ok(source.cluster.client().put(chain.key(HEAD), "another history").await?);
     source.context.eventually("the source takes writes again", write).await?;
-    sleep(random::millis(0..=5000)).await;
+    sleep(random::millis(0..=2000)).await;
     let has_stopped = async || {
         let status = standby.running_link().await?;
         ensure!(status.state() == State::NeedsResync, "{status:?}");

@@ -22,7 +22,7 @@ impl OneWay<'_> {
     /// Creates the link, and waits for its copy.
     pub async fn start(&self) -> Result<()> {
         let steps = async {
-            sleep(random::millis(0..=3000)).await;
+            sleep(random::millis(0..=800)).await;
             self.source.allow().await?;
             self.standby.follow(self.source, CreateLinkRequest::default()).await?;
             self.catch_up().await
@@ -64,7 +64,7 @@ impl OneWay<'_> {
     }
 
     pub async fn follow_for_a_while(&self) -> Result<()> {
-        sleep(random::millis(1000..=6000)).await;
+        sleep(random::millis(300..=2000)).await;
         self.catch_up().await
     }
 

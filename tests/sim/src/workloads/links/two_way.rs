@@ -49,10 +49,10 @@ async fn operate(source: &Side, standby: &Side) -> Result<()> {
     while source.context.is_working() {
         let (side, other) = *random::pick(&[(source, standby), (standby, source)]);
         side.catch_up(other).await?;
-        sleep(random::millis(1000..=6000)).await;
+        sleep(random::millis(300..=2000)).await;
         if random::one_in(2) {
             side.pause().await?;
-            sleep(random::millis(500..=15_000)).await;
+            sleep(source.context.plan.share_of_fault_time(1..=30)).await;
             side.resume().await?;
         }
         side.verify().await?;

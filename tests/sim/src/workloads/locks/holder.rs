@@ -3,7 +3,7 @@
 use super::history::{DATA_PREFIX, History, NAME};
 use crate::context::RunContext;
 use crate::workloads::answers::{answer, any_client, outcome};
-use crate::{clock_errors, journal};
+use crate::{clock_errors, journal, pace};
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use rangedb_checkers::watch_history::Outcome;
@@ -24,7 +24,7 @@ pub async fn run(context: &RunContext, history: &History) -> Result<()> {
     let holder = Holder { history, client: any_client(context) };
     while context.is_working() {
         holder.take_turn(random::number(1..=16)).await?;
-        sleep(random::millis(10..=1000)).await;
+        sleep(pace::pause(40..=4000)).await;
     }
     let holder = Holder { history, client: context.cluster().client() };
     while !holder.take_turn(1).await? {
@@ -106,7 +106,7 @@ impl Holder<'_> {
                 lock.token()
             );
             has_written |= is_committed;
-            sleep(random::millis(0..=200)).await;
+            sleep(pace::pause(0..=800)).await;
         }
         self.history.in_use.borrow_mut().remove(&lock.token());
         match random::below(4) {

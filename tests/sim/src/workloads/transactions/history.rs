@@ -16,6 +16,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::ops::Range;
+use std::time::Duration;
 
 pub struct History {
     pub table: Table,
@@ -111,7 +112,13 @@ impl History {
     fn fail(&self, numbers: &[usize], violation: impl Display) -> ! {
         let names = self.names(numbers);
         let keys: Vec<_> = names.iter().map(String::as_bytes).collect();
-        journal::fail("transactions", &keys, violation)
+        let ends = numbers.iter().map(|number| self.transactions.borrow()[*number].ended);
+        journal::fail_at(
+            ends.max().map_or(now(), Duration::from_micros),
+            "transactions",
+            &keys,
+            violation,
+        )
     }
 }
 
@@ -125,6 +132,10 @@ pub struct Recorder<'a> {
 }
 
 impl Recorder<'_> {
+    pub fn began(&self) -> Duration {
+        Duration::from_micros(self.history.transactions.borrow()[self.number].begun)
+    }
+
     pub fn push(&self, op: Op) {
         journal::record(self.table.name(key_of(&op)), format_args!("T{} {op}", self.number));
         self.history.transactions.borrow_mut()[self.number].ops.push(op);

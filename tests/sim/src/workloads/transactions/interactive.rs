@@ -3,8 +3,9 @@
 use super::handle::Handle;
 use super::history::Recorder;
 use super::table::{Kind, ZONES, below};
-use crate::journal;
-use crate::workloads::callers::{Callers, Outcome, is_refusal};
+use crate::excuses::{is_refusal, is_unknown};
+use crate::workloads::callers::{Callers, Outcome};
+use crate::{journal, pace};
 use anyhow::{Result, bail};
 use rangedb_checkers::isolation::{Key, Op};
 use rangedb_client::proto::transactions_client::TransactionsClient;
@@ -28,7 +29,7 @@ pub async fn run(
     let options = TransactionOptions { isolation, timeout };
     let handle = if is_pessimistic {
         Handle::Pessimistic(client.begin_pessimistic(options).await?)
-    } else if random::one_in(10)
+    } else if pace::rarely(10)
         && let Some(txn) = begin_reserved(recorder, client).await
     {
         Handle::Optimistic(txn)
@@ -42,7 +43,7 @@ pub async fn run(
         return attempt.commit().await;
     }
     recorder.end(Outcome::Refused);
-    if prepared.is_ok() && random::one_in(5) {
+    if prepared.is_ok() && pace::rarely(5) {
         journal::reached("transactions: abandoned before the commit");
         return Ok(());
     }
@@ -107,7 +108,7 @@ impl Attempt<'_> {
         }
         self.write_receipts().await?;
         // Leaders and bounds get the time to change between the locks and the commit.
-        if random::one_in(8) {
+        if pace::rarely(8) {
             sleep(random::millis(0..=*random::pick(&[300, 2000]))).await;
         }
         Ok(())
@@ -207,10 +208,11 @@ impl Attempt<'_> {
             saved.id,
             saved.locks.is_some()
         ));
-        let patience = if random::one_in(25) { random::millis(0..=10) } else { Duration::MAX };
+        let patience = if pace::rarely(10) { random::millis(0..=10) } else { Duration::MAX };
         let outcome = match timeout(patience, handle.commit()).await {
             Ok(Ok(version)) => Outcome::Applied(version),
-            Ok(Err(Error::TransactionUnknown { .. })) | Err(_) => Outcome::Unknown,
+            Ok(Err(error)) if is_unknown(&error) => Outcome::Unknown,
+            Err(_) => Outcome::Unknown,
             Ok(Err(error @ Error::Conflict { .. })) => return Err(error.into()),
             Ok(Err(error)) => {
                 let rolled_back = Handle::resume(callers.any_client(), saved).roll_back().await;

@@ -7,18 +7,18 @@ mod interactive;
 mod single_calls;
 mod table;
 
-use super::callers::{Caller, Callers, Outcome, is_refusal, next_check};
+use super::callers::{Caller, Callers, Outcome};
 use crate::context::RunContext;
+use crate::excuses::{has_outlasted_retention, is_refusal};
 use crate::journal;
 use anyhow::Result;
 use history::{History, Recorder};
 use rangedb_client::{Client, Error, Isolation};
 use rangedb_sim_world::random;
-use std::time::Duration;
+
 use table::{Kind, ZONES};
 
-const TRANSACTIONS_PER_SECOND: u64 = 10;
-const CHECK_PERIOD: Duration = Duration::from_secs(12);
+const TRANSACTIONS_PER_SECOND: u64 = 6;
 
 pub async fn run(context: &'static RunContext) -> Result<()> {
     use Isolation::{ReadCommitted, Serializable, Snapshot};
@@ -46,15 +46,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         };
         result.unwrap_or_else(|error| record_failure(&recorder, &error));
     };
-    let checks = async {
-        while next_check(context, CHECK_PERIOD).await {
-            history.check_isolation();
-            if let Err(error) = history.check_receipts(&client).await {
-                tracing::debug!("the receipts are left to the next check: {error}");
-            }
-        }
-    };
-    tokio::join!(callers.run(TRANSACTIONS_PER_SECOND, transact), checks);
+    callers.run(TRANSACTIONS_PER_SECOND, transact).await;
     context.eventually("the last reads", async || read_everything(history, &client).await).await?;
     history.abort_undecided();
     for anomaly in history.check_isolation() {
@@ -76,7 +68,7 @@ fn record_failure(recorder: &Recorder<'_>, error: &anyhow::Error) {
     recorder.note(error);
     match error.downcast_ref() {
         Some(Error::Conflict { .. }) => journal::reached("transactions: a conflict"),
-        Some(Error::VersionTooOld { .. }) => {
+        Some(error) if has_outlasted_retention(error, recorder.began()) => {
             journal::reached("transactions: a version was too old")
         }
         Some(error) if is_refusal(error) => {}

@@ -2,6 +2,7 @@
 
 use super::history::Recorder;
 use super::table::{Kind, ZONES, below};
+use crate::excuses::{Cause, calls_may_fail};
 use crate::journal;
 use crate::workloads::callers::{Callers, Outcome};
 use anyhow::{Result, bail, ensure};
@@ -20,7 +21,7 @@ use rangedb_proto::error::detail_of;
 use rangedb_sim_world::random;
 use std::collections::BTreeSet;
 use std::ops::Range;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 /// The outcome of a call that only reads.
 pub const READ: Outcome = Outcome::Applied(Version::ZERO);
@@ -147,8 +148,13 @@ fn timed<T>(client: &Client, message: T) -> Request<T> {
 fn outcome_of(recorder: &Recorder<'_>, status: &Status) -> Result<Outcome> {
     recorder.note(status.message());
     Ok(match detail_of(status).map(|detail| (detail.retry(), detail.kind)) {
-        None | Some((RetryAdvice::OutcomeUnknown, _)) => Outcome::Unknown,
-        Some((RetryAdvice::Safe, _) | (_, Some(ErrorKind::StorageFull(_)))) => Outcome::Refused,
-        Some(_) => bail!("a batch failed with {status}"),
+        Some((RetryAdvice::Safe, _)) if status.code() == Code::Aborted || calls_may_fail() => {
+            Outcome::Refused
+        }
+        Some((_, Some(ErrorKind::StorageFull(_)))) if Cause::FullDisk.is_recent() => {
+            Outcome::Refused
+        }
+        None | Some((RetryAdvice::OutcomeUnknown, _)) if calls_may_fail() => Outcome::Unknown,
+        _ => bail!("a batch failed with {status}"),
     })
 }

@@ -1,6 +1,7 @@
 //! The keys of the transactions. They lie in zones, each of which has keys of every kind, so that a transaction can
 //! stay in one range or span several.
 
+use crate::pace;
 use anyhow::{Context as _, Result};
 use rangedb_checkers::isolation::Key;
 use rangedb_client::{Isolation, RangeQuery};
@@ -54,7 +55,12 @@ pub struct Table {
 impl Table {
     pub fn new(isolation: Isolation) -> Self {
         let prefix = format!("transactions/{isolation:?}/").to_lowercase();
-        Self { isolation, prefix, width: 2 + below(4), values: Cell::new(0) }
+        Self {
+            isolation,
+            prefix,
+            width: 2 + below(4) + pace::load() as u32 / 4,
+            values: Cell::new(0),
+        }
     }
 
     pub fn name(&self, key: Key) -> String {

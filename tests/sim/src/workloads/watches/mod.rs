@@ -6,7 +6,6 @@ mod stream;
 mod watcher;
 mod writers;
 
-use super::callers::next_check;
 use crate::context::RunContext;
 use anyhow::Result;
 use futures::future::try_join_all;
@@ -15,11 +14,9 @@ use rangedb_client::proto::ChangeKind;
 use rangedb_sim_world::random;
 use rangedb_types::Span;
 use recorder::Recorder;
-use std::time::Duration;
+
 use watcher::{Resume, Watcher};
 use writers::{PREFIX, QUIET_KEY, Writers};
-
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 pub async fn run(context: &'static RunContext) -> Result<()> {
     let recorder = &Recorder::default();
@@ -50,13 +47,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         recorder.last_version.set(Some(writers.put_all_keys().await?));
         Ok(())
     };
-    let check = async {
-        while next_check(context, CHECK_INTERVAL).await {
-            recorder.check();
-        }
-        Ok(())
-    };
-    tokio::try_join!(try_join_all(watchers), write, check)?;
+    tokio::try_join!(try_join_all(watchers), write)?;
     recorder.conclude();
     Ok(())
 }

@@ -19,7 +19,7 @@ use std::time::Duration;
 pub const PREFIX: &[u8] = b"watches/";
 /// It is deleted at the beginning, and not written again until the end.
 pub const QUIET_KEY: &[u8] = b"watches/quiet";
-const WRITES_PER_SECOND: u64 = 22;
+const WRITES_PER_SECOND: u64 = 15;
 
 pub struct Writers<'a> {
     context: &'static RunContext,
@@ -44,7 +44,7 @@ impl<'a> Writers<'a> {
             context,
             recorder,
             keys,
-            span_odds: *random::pick(&[10, 30, 100]),
+            span_odds: *random::pick(&[30, 100, 300]),
             puts: Cell::new(0),
         }
     }
@@ -91,7 +91,7 @@ impl<'a> Writers<'a> {
         if random::one_in(self.span_odds) {
             return vec![Operation::DeleteRange(self.any_span())];
         }
-        let count = if random::one_in(4) { random::number(2..=5) } else { 1 };
+        let count = if random::one_in(8) { random::number(2..=5) } else { 1 };
         let keys: BTreeSet<Bytes> = (0..count).map(|_| self.any_key()).collect();
         // A write of several keys needs a put, by whose value the checker recognises it.
         let put_at = (count > 1).then(|| random::below(keys.len()));

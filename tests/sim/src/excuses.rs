@@ -1,0 +1,101 @@
+//! When the manual allows a call to fail, and a server to log an error. At all other times the checkers accept neither.
+
+use crate::clock_errors;
+use rangedb_client::{Error, RetryAdvice, Version};
+use rangedb_sim_world::{Machine, now};
+use std::cell::Cell;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// A cause counts for this time after its end. Writes pause for up to 5 s (`docs/operate/faults.md`), and a call that
+/// began in that pause reports its failure up to 8 s later.
+const AFTERMATH: Duration = Duration::from_secs(13);
+
+#[derive(Clone, Copy)]
+pub enum Cause {
+    Fault,
+    /// Only this fault excuses `StorageFull`.
+    FullDisk,
+    /// A restart in order, or a fault point. Calls may fail, but no server may log an error.
+    Disturbance,
+}
+
+/// A cause that lasts until this is dropped.
+#[must_use]
+pub struct Active(Cause);
+
+#[derive(Default)]
+struct Activity {
+    count: Cell<usize>,
+    counts_until: Cell<Duration>,
+}
+
+thread_local! {
+    static ACTIVITIES: [Activity; 3] = Default::default();
+    static RETENTION: Cell<Duration> = const { Cell::new(Duration::MAX) };
+}
+
+impl Cause {
+    pub fn begin(self) -> Active {
+        self.with(|it| it.count.update(|count| count + 1));
+        Active(self)
+    }
+
+    pub fn is_recent(self) -> bool {
+        self.with(|it| it.count.get() > 0 || now() < it.counts_until.get())
+    }
+
+    fn with<T>(self, access: impl FnOnce(&Activity) -> T) -> T {
+        ACTIVITIES.with(|activities| access(&activities[self as usize]))
+    }
+}
+
+impl Drop for Active {
+    fn drop(&mut self) {
+        self.0.with(|it| {
+            it.count.update(|count| count - 1);
+            it.counts_until.set(now() + AFTERMATH);
+        });
+    }
+}
+
+/// True if a call may time out, or find the cluster unavailable.
+pub fn calls_may_fail() -> bool {
+    Cause::Fault.is_recent() || Cause::Disturbance.is_recent()
+}
+
+/// True for an error that promises that nothing was applied, if a conflict or a recent fault explains it.
+pub fn is_refusal(error: &Error) -> bool {
+    match error {
+        Error::Conflict { .. } => true,
+        // A node has refused a retry, the answer was lost, and the reason for the refusal is gone.
+        Error::Other(status) if status.message().starts_with("the write was fenced") => {
+            calls_may_fail()
+        }
+        Error::StorageFull { .. } => Cause::FullDisk.is_recent(),
+        _ => error.retry_advice() == RetryAdvice::Safe && calls_may_fail(),
+    }
+}
+
+/// True for a write of unknown outcome, if a recent fault explains it.
+pub fn is_unknown(error: &Error) -> bool {
+    error.retry_advice() == RetryAdvice::OutcomeUnknown && calls_may_fail()
+}
+
+pub fn set_retention(retention: Duration) {
+    RETENTION.set(retention);
+}
+
+/// True for `VersionTooOld` if all versions within the retention are still kept. The caller's clock must be right.
+pub fn is_beyond_retention(error: &Error) -> bool {
+    let Error::VersionTooOld { oldest } = error else { return false };
+    let present = Machine::current().wall_time().duration_since(UNIX_EPOCH);
+    let present = Version::new(present.expect("it is after 1970").as_millis() as u64, 0);
+    present.since(*oldest) + clock_errors::total() >= RETENTION.get()
+}
+
+/// As [`is_beyond_retention`], for a read that has chosen its own version, of the time `chosen` or later.
+pub fn has_outlasted_retention(error: &Error, chosen: Duration) -> bool {
+    // A scan may take the version of a commit that is a second old.
+    let age = now().saturating_sub(chosen) + Duration::from_secs(1);
+    is_beyond_retention(error) && age + clock_errors::total() >= RETENTION.get()
+}

@@ -1,0 +1,40 @@
+//! How busy and how patient the clients of all workloads are. Their rates and pauses are written for a load of 1.
+
+use rangedb_client::Options;
+use rangedb_sim_world::random;
+use std::cell::Cell;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+thread_local! {
+    static LOAD: Cell<u64> = const { Cell::new(1) };
+    static IS_IMPATIENT: Cell<bool> = const { Cell::new(false) };
+}
+
+pub fn load() -> u64 {
+    LOAD.get()
+}
+
+pub fn set_load(load: u64) {
+    LOAD.set(load);
+}
+
+/// A pause between two calls, which is shorter under load.
+pub fn pause(millis: RangeInclusive<u64>) -> Duration {
+    random::millis(millis) / load() as u32
+}
+
+/// For a choice that keeps a caller or a key waiting for seconds. Under load it is made for a smaller share of the calls,
+/// because it would stop all others.
+pub fn rarely(odds: u64) -> bool {
+    random::one_in(odds * load().div_ceil(2))
+}
+
+pub fn set_impatient(is_impatient: bool) {
+    IS_IMPATIENT.set(is_impatient);
+}
+
+/// The timeout of a new client. Without faults it is the default, with which every call must be answered.
+pub fn timeout(millis: RangeInclusive<u64>) -> Duration {
+    if IS_IMPATIENT.get() { random::millis(millis) } else { Options::default().timeout }
+}

@@ -1,0 +1,127 @@
+//! Idle ranges cost no messages, and still close timestamps, so that their followers answer stale reads.
+
+use super::setup::{self, until};
+use crate::cluster::Role;
+use crate::counters::metric;
+use crate::plan::Plan;
+use anyhow::{Result, ensure};
+use futures::TryStreamExt as _;
+use rangedb_client::proto::SplitAtKeysRequest;
+use rangedb_client::{Client, Consistency, RangeQuery};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Longer than the period of every round on a node.
+const WINDOW: Duration = Duration::from_secs(6);
+/// The age of a closed timestamp, by `docs/internals/closed-timestamps.md`.
+const CLOSED_AGE_MAX: Duration = Duration::from_secs(3);
+const FEW_RANGES: u64 = 10;
+const MANY_RANGES: u64 = 300;
+
+/// What all nodes have done.
+#[derive(Debug)]
+struct Cost {
+    messages: u64,
+    bytes: u64,
+    visits: u64,
+}
+
+impl Cost {
+    /// Of some work, and of the window after it.
+    async fn of(work: impl Future<Output = Result<()>>) -> Result<Self> {
+        let names = [
+            "rangedb_raft_messages_sent_total",
+            "rangedb_raft_sent_bytes_total",
+            "rangedb_store_replica_visits_total",
+        ];
+        let before = names.map(metric);
+        work.await?;
+        sleep(WINDOW).await;
+        let [messages, bytes, visits] = [0, 1, 2].map(|at| metric(names[at]) - before[at]);
+        Ok(Self { messages, bytes, visits })
+    }
+}
+
+/// Replicas are not compared, which by default happens once a day.
+fn plan() -> Plan {
+    let mut plan = setup::plan();
+    plan.limits.comparison_interval = Duration::ZERO;
+    plan
+}
+
+fn key(number: u64) -> String {
+    format!("key-{number:04}")
+}
+
+pub async fn count_messages() -> Result<()> {
+    let client = setup::start(&plan()).await?.client();
+    let few = split_and_rest(&client, FEW_RANGES).await?;
+    let many = split_and_rest(&client, MANY_RANGES).await?;
+    ensure!(many.bytes <= few.bytes * 11 / 10, "{few:?} of few idle ranges, {many:?} of many");
+    let puts = Cost::of(put_all(&client)).await?;
+    ensure!(puts.messages == 6 * FEW_RANGES, "{puts:?} of {FEW_RANGES} puts");
+    let reads = Cost::of(async {
+        let entries: Vec<_> = client.range(RangeQuery::prefix("key-")).await?.try_collect().await?;
+        ensure!(entries.len() as u64 == FEW_RANGES);
+        get_all(&client, Consistency::Linearizable).await
+    });
+    let reads = reads.await?;
+    ensure!(reads.messages == 0, "{reads:?} of gets and a scan");
+    Ok(())
+}
+
+pub async fn read_from_followers() -> Result<()> {
+    let mut plan = plan();
+    (plan.shape.nodes, plan.shape.replicas) = (5, 5);
+    let cluster = setup::start(&plan).await?;
+    put_all(&cluster.client()).await?;
+    split_and_rest(&cluster.client(), FEW_RANGES).await?;
+    let client = cluster.client();
+    for round in 1..=10 {
+        get_all(&client, Consistency::Stale(CLOSED_AGE_MAX)).await?;
+        let answered = metric("rangedb_gateway_replica_reads_total replica");
+        ensure!(answered == round * FEW_RANGES, "a leader had to answer in round {round}");
+        sleep(Duration::from_millis(300)).await;
+    }
+    // No range can have a leader any more.
+    cluster.servers_of(Role::Node)[2..].iter().for_each(|node| node.kill());
+    sleep(Duration::from_secs(2)).await;
+    get_all(&cluster.client(), Consistency::Stale(CLOSED_AGE_MAX + WINDOW)).await
+}
+
+/// Waits until placement has spread the leaders of so many ranges, and returns the cost of an idle window.
+async fn split_and_rest(client: &Client, ranges: u64) -> Result<Cost> {
+    let request =
+        SplitAtKeysRequest { keys: (1..ranges).map(|it| key(it).into()).collect(), dry_run: false };
+    until("the ranges are split", async || {
+        ensure!(
+            client.admin().split_at_keys(request.clone()).await?.into_inner().missing_keys == 0
+        );
+        Ok(())
+    })
+    .await?;
+    let rest = async || {
+        let cost = Cost::of(async { Ok(()) }).await?;
+        ensure!(cost.messages == 0 && cost.visits == 0, "{cost:?} of {ranges} idle ranges");
+        Ok(cost)
+    };
+    until("the ranges come to rest", rest).await?;
+    rest().await
+}
+
+async fn put_all(client: &Client) -> Result<()> {
+    for number in 0..FEW_RANGES {
+        client.put(key(number), "value").await?;
+    }
+    Ok(())
+}
+
+async fn get_all(client: &Client, consistency: Consistency) -> Result<()> {
+    for number in 0..FEW_RANGES {
+        ensure!(
+            client.get_with(key(number), consistency).await?.is_some(),
+            "key {number} is missing"
+        );
+    }
+    Ok(())
+}
