@@ -121,7 +121,7 @@ package-test: ## Use each package, and an installation from git, outside the che
 chaos: ## Simulate transactions, then keys and watches, on fresh seeds for forty minutes
 	@$(MAKE) --no-print-directory test-long PART="chaos-transactions chaos-keys"
 
-blackbox: ## Check watches, expiry and backups under faults from outside, over REST; RANGEDB_TEST_SECONDS, at most 300
+blackbox: ## Simulate watches, expiry and backups on fresh seeds for twenty minutes
 	@$(MAKE) --no-print-directory test-long PART=blackbox
 
 load-test: ## A minute of overload, 5,000 watches, 1,000 idle ranges, 5 GiB through a cache, backups of 1 GiB

@@ -75,7 +75,7 @@ fi
 say "=== tests: $part"
 case $part in
     sim) run_steps sim-seeds sim-lasting sim-links sim-checks sim-layers ;;
-    faults) run_steps rounds engines blackbox ;;
+    faults) run_steps rounds engines ;;
     load) run_steps load-clients load-cache load-backups ;;
     queries) run_steps queries-long indexes ;;
     web) run_steps openapi typescript-long console ;;
@@ -157,11 +157,6 @@ case $part in
         RANGEDB_TEST_ROUNDS=1024 RANGEDB_TEST_SECONDS=120 run_long 'test(every_moment_under_faults)'
         ;;
     many-ranges) RANGEDB_BENCH_PARTS=many-ranges deploy/bench.sh ;;
-    blackbox)
-        build_tests dev
-        RANGEDB_BIN_DIR=$programs PYTHONPATH=tests/support \
-            python3 -B tests/blackbox/main.py --doctor --seconds "${RANGEDB_TEST_SECONDS:-120}"
-        ;;
     helm-values) tests/kubernetes/run.sh test_values ;;
     helm)
         RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh e2105349)
@@ -232,6 +227,7 @@ case $part in
         ;;
     chaos-transactions) fresh_seeds --work transactions ;;
     chaos-keys) fresh_seeds --work keys,increments,watches ;;
+    blackbox) fresh_seeds --work watches,expiry,backups ;;
     sim-seeds) fresh_seeds ;;
     sim-lasting) fresh_seeds --lasting ;;
     sim-links)
@@ -242,8 +238,8 @@ case $part in
         done
         ;;
     sim-checks)
-        simulate planted
-        simulate batch --jobs "$(nproc)" --seeds 6 --twice
+        simulate planted --jobs "$(nproc)" --control
+        simulate batch --jobs "$(nproc)" --seeds 20 --twice
         ;;
     sim-layers)
         export RANGEDB_SIM_SEEDS=${RANGEDB_SIM_SEEDS:-1000}
@@ -273,6 +269,8 @@ case $part in
         build_tests speed
         RANGEDB_TEST_SPEED=1 run_long "$(listed speed)"
         RANGEDB_TEST_SPEED=1 tests/etcd/run.sh maintenance "$target_dir/speed" -k test_check
+        RANGEDB_TEST_SPEED=1 CARGO_TARGET_DIR=$target_dir tests/python/run.sh speed -k test_timeouts
+        RANGEDB_TEST_SPEED=1 tests/typescript/run.sh "$(realpath "$target_dir/speed")" mistakes.test.mjs
         ;;
     *) die "there is no part '$part'; CONTRIBUTING.md lists them" ;;
 esac

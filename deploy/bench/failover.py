@@ -6,20 +6,17 @@ from __future__ import annotations
 
 import http.client
 import signal
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 
 import rates
 import splits
+from links import Links
 from ranges import add_figure, name_of, with_fixed_ranges
 from results import Results
-from settings import REPOSITORY, BenchError, Settings
+from settings import BenchError, Settings
 from systems import Layout, System, http_address, started, wait_until_ready
-
-sys.path.append(str(REPOSITORY / "tests/blackbox"))
-from links import Links  # noqa: E402
 
 RANGES = 50
 # Behind all other keys, so that it is in the last range.

@@ -2,7 +2,8 @@
 
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::{Eviction, Keyspace, SetKeyspaceRequest};
-use rangedb_tests::{InProcessCluster, admin, http, wait};
+use rangedb_tests::logs::PEER_LOST;
+use rangedb_tests::{InProcessCluster, ProcessCluster, Topology, admin, http, wait};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -144,6 +145,35 @@ async fn a_watch_goes_on_at_another_gateway_after_any_event() -> Result<()> {
         }
     }
     cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_resumes_without_a_gap_after_its_gateway_was_killed() -> Result<()> {
+    let topology = Topology { placement: 1, nodes: 1, gateways: 2, ..Topology::default() };
+    let mut cluster = ProcessCluster::start(topology).await?;
+    let client = cluster.client_of(1).await?.with_timeout(LIMIT);
+    let mut watch = Watch::open(&cluster.gateways[0].http, "prefix=live/", None).await?;
+    watch.next().await?.context("the first event")?;
+    client.put("live/seen", "value").await?;
+    let last_id = watch.version().await?.remove(0).id;
+    client.put("live/unread", "value").await?;
+    cluster.gateways[0].kill()?;
+    client.put("live/missed", "value").await?;
+    cluster.gateways[0].start()?;
+    cluster.wait_until_ready().await?;
+
+    let mut watch =
+        Watch::open(&cluster.gateways[0].http, "prefix=live/", last_id.as_deref()).await?;
+    client.put("live/new", "value").await?;
+    for key in ["live/unread", "live/missed", "live/new"] {
+        let changes = watch.version().await?;
+        ensure!(
+            changes.len() == 1 && changes[0].data["key"] == key,
+            "{changes:?} instead of {key}"
+        );
+    }
+    drop(watch);
+    cluster.finish(PEER_LOST).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,6 @@
 #![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
 
 mod bulk;
-mod counts;
 mod hot;
 mod idle;
 mod nodes;

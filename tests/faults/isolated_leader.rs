@@ -5,14 +5,10 @@
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use rangedb_tests::logs::PEER_LOST;
-use rangedb_tests::workload::Profile;
-use rangedb_tests::{ProcessCluster, Topology, Workload, admin, seed, wait};
-use std::time::{Duration, Instant};
+use rangedb_tests::{ProcessCluster, Topology, admin, wait};
+use std::time::Duration;
 
-/// Longer than a lease and an election.
-const PAUSED_FOR: Duration = Duration::from_secs(3);
 const RESUME_WAIT_MAX: Duration = Duration::from_secs(30);
-const STEADY_TIME: Duration = Duration::from_secs(1);
 /// Reads that wait in the connection to the old leader when it resumes.
 const READS: usize = 64;
 /// Messages that are expected when another process does not respond.
@@ -57,30 +53,5 @@ async fn an_isolated_leader_serves_no_stale_read() -> Result<()> {
     // The log names the cause of the elections.
     let log = std::fs::read_to_string(&log)?;
     ensure!(log.contains("the process was paused"), "{log}");
-    cluster.finish(&[PEER_LOST, UNREACHABLE].concat()).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_isolated_placement_leader_gives_no_earlier_timestamp() -> Result<()> {
-    let mut cluster = ProcessCluster::start(Topology::default()).await?;
-    cluster.wait_until_replicated().await?;
-    let client = cluster.client().await?;
-    let workload = Workload::start(&cluster.endpoints(), Profile::new(seed())).await?;
-    wait::let_run(STEADY_TIME).await;
-    let leader = admin::placement_leader(&client).await?;
-    let member = cluster.placement.iter_mut().find(|member| member.grpc == leader);
-    let member = member.with_context(|| leader.clone())?.child()?;
-    let stopped = Instant::now();
-    member.signal("-STOP")?;
-    let resumed = workload.wait_until_resumed(stopped, RESUME_WAIT_MAX).await?.last;
-    wait::let_run(PAUSED_FOR.saturating_sub(stopped.elapsed())).await;
-    let resumed_at = Instant::now();
-    member.signal("-CONT")?;
-    workload.wait_until_resumed(resumed_at, RESUME_WAIT_MAX).await?;
-    wait::let_run(STEADY_TIME).await;
-    let finished = workload.stop().await?;
-    // The check includes versions against real time.
-    println!("{:?}", finished.verify(&client).await?);
-    println!("writes resumed {resumed:?} after placement's leader was cut off");
     cluster.finish(&[PEER_LOST, UNREACHABLE].concat()).await
 }

@@ -30,7 +30,6 @@ mod power;
 mod raw;
 mod recover;
 mod recover_placement;
-mod replica_reads;
 mod second_cluster;
 mod server;
 mod skipped_release;

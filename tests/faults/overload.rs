@@ -1,5 +1,6 @@
 //! Twice the load that a cluster can serve, from clients that do not wait for answers. The cluster refuses what is too
-//! much, serves nearly as much as at its peak, and works as before afterwards.
+//! much, stays within its memory, and works as before afterwards. The scenario `overload` of the simulation checks how
+//! much is served meanwhile.
 //!
 //! `RANGEDB_TEST_SECONDS=60` runs the load for a minute.
 
@@ -125,7 +126,6 @@ async fn overload(work: &str, mut cluster: ProcessCluster) -> Result<()> {
     stop.cancel();
     let (calls, slowest) = administrator.await??;
     let served = number(&overload, "/ops_per_second")?;
-    ensure!(served > 0.0, "nothing was served: {overload}");
     let percent = served / peak * 100.0;
     speed::check(percent >= SERVED_PERCENT_MIN, format!("{percent:.0} % of {peak:.0} a second"))?;
     // An admitted call that is served too slowly times out.

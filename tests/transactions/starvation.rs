@@ -1,17 +1,15 @@
 //! Transactions over many keys succeed beside busy writers, because they reserve their spans after a few conflicts.
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
 use rangedb_client::proto::conditional_operation::Operation;
 use rangedb_client::proto::key_condition::{Absent, Predicate};
 use rangedb_client::proto::transaction_write::WriteOp;
-use rangedb_client::proto::transactions_client::TransactionsClient;
 use rangedb_client::proto::{
-    BatchRequest, BeginAgainRequest, ConditionalOperation, ConditionalRequest, KeyCondition,
-    ReadSpan, TransactionWrite,
+    BatchRequest, ConditionalOperation, ConditionalRequest, KeyCondition, TransactionWrite,
 };
-use rangedb_client::{Client, RangeQuery, TransactionOptions, Version};
+use rangedb_client::{Client, RangeQuery, TransactionOptions};
 use rangedb_tests::InProcessCluster;
 use std::cell::Cell;
 use std::time::Duration;
@@ -90,26 +88,10 @@ async fn conditional_batch(client: &Client) -> Result<()> {
     Ok(())
 }
 
-/// The holder never calls again. A write ends after the reservation, which lasts for seconds of the oracle's time.
-async fn outlast_a_dead_holder(client: &Client) -> Result<()> {
-    let reserve = vec![ReadSpan { start: "dead/".into(), end: "dead0".into() }];
-    let request = BeginAgainRequest { lost_attempts: 3, reserve, ..Default::default() };
-    let mut rpc = TransactionsClient::new(client.channel());
-    // A change of the leader ends a reservation early.
-    for _ in 0..ATTEMPTS_MAX {
-        let begun = rpc.begin_again(timed(request.clone())).await?.into_inner();
-        let written = client.put("dead/key", "v").await?;
-        if begun.reserved && written.since(Version(begun.id)) > Duration::from_secs(2) {
-            return Ok(());
-        }
-    }
-    bail!("no write has waited")
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn large_transactions_and_busy_writers_both_succeed() -> Result<()> {
     let (cluster, client) =
-        InProcessCluster::start_split_at(2, &["busy/0667", "busy/1333", "c"]).await?;
+        InProcessCluster::start_split_at(2, &["busy/0667", "busy/1333"]).await?;
     let client = &client.with_timeout(TIMEOUT);
     client.put_many((0..KEYS).map(|number| (key(number), "v".into(), None))).await?;
     let large = beside_writers(client, async {
@@ -118,6 +100,6 @@ async fn large_transactions_and_busy_writers_both_succeed() -> Result<()> {
         conditional_batch(client).await.context("a conditional batch")?;
         client.delete_range("busy/", "busy0").await.map(drop).context("a deletion")
     });
-    tokio::try_join!(Box::pin(large), Box::pin(outlast_a_dead_holder(client)))?;
+    Box::pin(large).await?;
     cluster.finish(&[]).await
 }

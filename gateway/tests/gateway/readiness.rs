@@ -92,7 +92,9 @@ async fn a_new_gateway_serves_no_key_and_is_not_healthy_until_it_knows_the_close
         assert_eq!(answer.status, 503, "{request}: {}", answer.text());
     }
     fake.store.jobs_down.store(false, Ordering::SeqCst);
-    until("it is healthy", async || status("").await == ServingStatus::Serving).await;
+    for service in ["", "rangedb.v1.KeyValue"] {
+        until("it is healthy", async || status(service).await == ServingStatus::Serving).await;
+    }
     assert_eq!(send(&server, "GET /keys/k", &[], b"").await.status, 404);
     server.shutdown().await.unwrap();
 }

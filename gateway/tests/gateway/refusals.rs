@@ -134,22 +134,6 @@ async fn a_port_in_use_is_one_clear_line() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_follows_readiness() {
-    let fake = Fake::start(1).await;
-    let server = fake.gateway(fake.settings()).await;
-    let address = format!("http://{}", server.grpc_address());
-    let channel =
-        tonic::transport::Endpoint::from_shared(address).unwrap().connect().await.unwrap();
-    let mut health = tonic_health::pb::health_client::HealthClient::new(channel);
-    for service in ["", "rangedb.v1.KeyValue"] {
-        let request = tonic_health::pb::HealthCheckRequest { service: service.to_owned() };
-        let status = health.check(request).await.unwrap().into_inner().status();
-        assert_eq!(status, tonic_health::pb::health_check_response::ServingStatus::Serving);
-    }
-    server.shutdown().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_stale_read_is_not_refused_for_the_gateways_estimate_of_the_time() {
     let fake = Fake::start(1).await;
     let server = fake.gateway(fake.settings()).await;

@@ -15,11 +15,14 @@ use tokio::time::timeout;
 /// Limit for one run of a scenario while all others run, on a busy machine.
 const LIMIT: Duration = Duration::from_secs(90);
 const CALL_LIMIT: Duration = Duration::from_secs(30);
+/// A busy machine rightly loses the short lock of this scenario. The simulation runs its steps instead, in `holders`.
+const NEEDS_EXACT_TIME: &str = "a held lock is renewed beyond its time";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_rust_client_passes_the_scenarios() -> Result<()> {
-    let scenarios: Vec<Scenario> =
+    let mut scenarios: Vec<Scenario> =
         serde_json::from_str(include_str!("../../scenarios/scenarios.json"))?;
+    scenarios.retain(|scenario| scenario.name != NEEDS_EXACT_TIME);
     let cluster = InProcessCluster::start(1, 1, 1).await?;
     let client = cluster.client().await?.with_timeout(CALL_LIMIT);
     ensure!(!scenarios.is_empty(), "there are no scenarios");
@@ -35,20 +38,7 @@ async fn the_rust_client_passes_the_scenarios() -> Result<()> {
     cluster.finish(&["a lock was lost"]).await
 }
 
-/// A starved process rightly loses a short lock. The scenario is then repeated with doubled times to live, until its
-/// locks are not short.
-async fn run_scenario(client: &Client, number: usize, mut steps: Vec<Step>) -> Result<()> {
-    let mut attempt = 0;
-    loop {
-        let runner = Runner::new(client.clone(), format!("scenario-{number}-{attempt}/"));
-        let ended = timeout(LIMIT, runner.run(&steps)).await;
-        let ended = ended.unwrap_or_else(|_| Err(anyhow!("it did not end")));
-        if ended.is_ok() || !runner.has_lost_short_lock(&steps) {
-            return ended;
-        }
-        for step in &mut steps {
-            step.ttl_ms = step.ttl_ms.map(|ms| ms * 2);
-        }
-        attempt += 1;
-    }
+async fn run_scenario(client: &Client, number: usize, steps: Vec<Step>) -> Result<()> {
+    let runner = Runner::new(client.clone(), format!("scenario-{number}/"));
+    timeout(LIMIT, runner.run(&steps)).await.unwrap_or_else(|_| Err(anyhow!("it did not end")))
 }

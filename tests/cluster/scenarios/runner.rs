@@ -17,8 +17,6 @@ use std::fmt::Debug;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// A busy machine may fail to renew a lock with a shorter time to live.
-const SHORT_LOCK_MS: u64 = 20_000;
 /// For locks whose step sets no time to live. The client's default is short.
 const LOCK_TTL: Duration = Duration::from_secs(600);
 
@@ -64,13 +62,6 @@ impl Runner {
             held.release().await?;
         }
         Ok(())
-    }
-
-    pub fn has_lost_short_lock(&self, steps: &[Step]) -> bool {
-        steps.iter().any(|step| {
-            step.ttl_ms.is_some_and(|ms| ms < SHORT_LOCK_MS)
-                && self.held(&step.handle).is_ok_and(|held| !held.lock().is_held())
-        })
     }
 
     /// The error of a step loses its type, so that the step around it cannot take it for the one that it expects.

@@ -33,6 +33,16 @@ const INDEX_PAUSE_MS: std::ops::Range<u64> = 100..2_500;
 /// Those that come and go. The index of `a` stays.
 const CHANGING_INDEXES: [(&str, &[&str]); 2] = [("c", &["b.c"]), ("c-a", &["b.c", "a"])];
 
+/// What a busy machine causes: a timeout, overload, an intent that is resolved late, and a version that was collected.
+const BUSY_CODES: [Code; 6] = [
+    Code::DeadlineExceeded,
+    Code::Cancelled,
+    Code::Unavailable,
+    Code::ResourceExhausted,
+    Code::Aborted,
+    Code::OutOfRange,
+];
+
 /// What the tasks of a test share. They run on one thread.
 struct Run {
     gateways: Arc<Gateways>,
@@ -219,12 +229,7 @@ async fn answer(
     no_index: bool,
 ) -> Result<Option<super::Answer>> {
     match timeout(CALL_LIMIT, query(client, sql, at, no_index)).await {
-        Ok(Err(status))
-            if matches!(
-                status.code(),
-                Code::InvalidArgument | Code::DataLoss | Code::Unimplemented
-            ) =>
-        {
+        Ok(Err(status)) if !BUSY_CODES.contains(&status.code()) => {
             bail!("{sql}: {status}")
         }
         answered => Ok(answered.ok().and_then(Result::ok)),
