@@ -10,6 +10,7 @@ use rangedb_sim_world::{now, random};
 use rangedb_types::ReplicaId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The size on disk is estimated from the number of entries.
@@ -47,16 +48,23 @@ impl Contents for Logs {
 pub(crate) struct DiskLog {
     store: Arc<Store<Logs>>,
     sync_times: Mutex<Vec<Duration>>,
+    /// Since the last purge. Files become old only while the log grows.
+    has_grown: AtomicBool,
 }
 
 impl DiskLog {
     pub fn open(store: &Arc<Store<Logs>>) -> Arc<dyn RaftLog> {
-        Arc::new(Self { store: Arc::clone(store), sync_times: Mutex::default() })
+        Arc::new(Self {
+            store: Arc::clone(store),
+            sync_times: Mutex::default(),
+            has_grown: AtomicBool::default(),
+        })
     }
 }
 
 impl RaftLog for DiskLog {
     fn write(&self, batch: LogWrite, sync: bool) -> Result<(), LogError> {
+        self.has_grown.fetch_or(!batch.is_empty(), Ordering::Relaxed);
         if sync {
             let began = now();
             self.store.write(batch, Durability::Synced);
@@ -104,7 +112,12 @@ impl RaftLog for DiskLog {
         if self.store.device.delays_all_syncs() && self.store.has_unsynced_writes() {
             self.store.write(LogWrite::default(), Durability::Synced);
         }
-        Ok(self.replicas().into_iter().filter(|_| random::one_in(PURGES_PER_REQUEST)).collect())
+        let has_grown = self.has_grown.swap(false, Ordering::Relaxed);
+        Ok(self
+            .replicas()
+            .into_iter()
+            .filter(|_| has_grown && random::one_in(PURGES_PER_REQUEST))
+            .collect())
     }
 
     fn size_bytes(&self) -> u64 {

@@ -42,10 +42,11 @@ impl Cost {
     }
 }
 
-/// Replicas are not compared, which by default happens once a day.
+/// With the default intervals, at which neither a comparison of replicas nor a garbage collection falls into a run.
 fn plan() -> Plan {
     let mut plan = setup::plan();
-    plan.limits.comparison_interval = Duration::ZERO;
+    plan.limits.comparison_interval = Duration::from_secs(86_400);
+    plan.retention = Duration::from_secs(600);
     plan
 }
 
