@@ -60,6 +60,8 @@ async fn a_doubtful_header_is_named_and_no_record_is_lost_silently() -> Result<(
         ("1,Ada\n2,Grace\n", AS_JSON, 0, "`1`, `Ada` looks like a record"),
         ("user/1,Ada\nuser/2,Grace\n", AS_JSON, 0, "looks like a record"),
         ("# Source: shop\n1,36\n2,85\n", AS_JSON, 0, "line 2: --row-as-json needs a header"),
+        ("Sales,,\n2019,2020,2021\n1,2,3\n4,5,6\n", AS_JSON, 0, "with --skip-lines 1"),
+        ("Sales, by year\nland,2020,2021\nDE,83,84\nFR,67,68\n", AS_JSON, 0, "--skip-lines"),
         ("ada,36\ngrace,85\n", AS_JSON, 1, "`ada`, `36` is taken as the header"),
         ("ada,London\ngrace,Paris\n", AS_JSON, 1, "not imported: 1 header (`ada`, `London`)"),
         ("Nummer,Kunde\nid,name\n1,Ada\n2,Grace\n", AS_JSON, 3, "--skip-lines 1"),

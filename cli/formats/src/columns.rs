@@ -317,7 +317,8 @@ impl Columns {
     pub fn record(&self, row: &Row, number: u64) -> Result<Record, String> {
         if row.width() > self.width_max() {
             return Err(format!(
-                "the row has {} cells, but the table has {} columns; does a value contain the separator?",
+                "the row has {} cells, but the table has {} columns; does a value contain the separator? \
+                 If the table begins with a title, use --skip-lines",
                 row.width(),
                 self.width_max()
             ));

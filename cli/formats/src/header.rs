@@ -111,7 +111,12 @@ impl<'a> Head<'a> {
         if self.options.header.is_some() {
             return Ok(as_title);
         }
-        let advice = "use --header no if it is a record, or --header yes if these are the names";
+        // Alone, `--header yes` could make a title above this row the header.
+        let skip =
+            if at > 0 { format!(", with --skip-lines {}", row.line - 1) } else { String::new() };
+        let advice = format!(
+            "use --header no if it is a record, or --header yes if these are the names{skip}"
+        );
         if self.is_surely_record(at) {
             let why =
                 format!("--row-as-json needs a header, but {names} looks like a record; {advice}");
