@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::proto::SplitAtKeysRequest;
 use rangedb_client::{Client, Consistency, RangeQuery};
+use rangedb_sim_world::network::{self, Barrier};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -85,7 +86,13 @@ pub async fn read_from_followers() -> Result<()> {
         sleep(Duration::from_millis(300)).await;
     }
     // No range can have a leader any more.
-    cluster.servers_of(Role::Node)[2..].iter().for_each(|node| node.kill());
+    let nodes = cluster.servers_of(Role::Node);
+    for from in &nodes {
+        for to in nodes.iter().filter(|to| to.machine != from.machine) {
+            network::set_barrier(from.machine, to.machine, Some(Barrier::Drop));
+        }
+    }
+    nodes[0].kill();
     sleep(Duration::from_secs(2)).await;
     get_all(&cluster.client(), Consistency::Stale(CLOSED_AGE_MAX + WINDOW)).await
 }
