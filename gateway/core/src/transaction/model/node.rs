@@ -37,7 +37,7 @@ pub(super) enum InjectedBug {
     NoReadCheck,
     /// Checks of reads ignore intents.
     ReadCheckIgnoresIntents,
-    /// Writes get the timestamp at which the request was sent.
+    /// Writes get the timestamp that was next when the request was sent.
     OldTimestamps,
     /// A missing intent is reported as rolled back, but can still be written later.
     AbsentNotRolledBack,
@@ -118,7 +118,7 @@ impl Node<'_> {
         {
             all.steps.truncate(1);
         }
-        let mut sent = || self.sent;
+        let mut sent = || Timestamp(self.sent.0 + 1);
         match (bug, kind_of(operation)) {
             (InjectedBug::NoRollbackRecords, _) => {
                 let (answer, mut mutations) = self.answer_correctly(&store, &request, oracle);
