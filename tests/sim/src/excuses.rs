@@ -87,10 +87,14 @@ pub fn set_retention(retention: Duration) {
 
 /// True for `VersionTooOld` if all versions within the retention are still kept. The caller's clock must be right.
 pub fn is_beyond_retention(error: &Error) -> bool {
-    let Error::VersionTooOld { oldest } = error else { return false };
+    matches!(error, Error::VersionTooOld { oldest } if may_be_collected(*oldest))
+}
+
+/// True if the version is older than the retention.
+pub fn may_be_collected(version: Version) -> bool {
     let present = Machine::current().wall_time().duration_since(UNIX_EPOCH);
     let present = Version::new(present.expect("it is after 1970").as_millis() as u64, 0);
-    present.since(*oldest) + clock_errors::total() >= RETENTION.get()
+    present.since(version) + clock_errors::total() >= RETENTION.get()
 }
 
 /// As [`is_beyond_retention`], for a read that has chosen its own version, of the time `chosen` or later.

@@ -1,5 +1,6 @@
 //! Who has led placement and each range. The servers' logs tell it, because placement may be cut off, and reports late.
 
+use crate::logs::range_in;
 use rangedb_sim_world::{Machine, now};
 use std::cell::RefCell;
 use std::fmt;
@@ -24,10 +25,9 @@ thread_local! {
 }
 
 pub fn report_line(message: &str, fields: &str) {
-    let range_id = || fields.split(' ').find_map(|it| it.strip_prefix("range_id="))?.parse().ok();
     let group = match message {
         "serving as placement's leader" => Group::Placement,
-        "became leader" => Group::Range(range_id().expect("the line names its range")),
+        "became leader" => Group::Range(range_in(fields).get()),
         _ => return,
     };
     let election = Election { at: now(), group, leader: Machine::current() };

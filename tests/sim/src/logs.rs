@@ -5,6 +5,7 @@
 
 use crate::excuses::Cause;
 use crate::{counters, journal, leaders, triggers};
+use rangedb_types::RangeId;
 use std::fmt::{Debug, Write as _};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -14,6 +15,12 @@ use tracing_subscriber::filter::Targets;
 
 pub fn install(printed: Targets) -> anyhow::Result<()> {
     Ok(tracing::subscriber::set_global_default(Logger { printed })?)
+}
+
+/// The range that the fields of a line name.
+pub fn range_in(fields: &str) -> RangeId {
+    let id = fields.split(' ').find_map(|field| field.strip_prefix("range_id=")?.parse().ok());
+    RangeId(id.expect("the line names its range"))
 }
 
 struct Logger {

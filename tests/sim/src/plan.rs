@@ -39,6 +39,7 @@ const BASIC_FAULTS: [FaultKind; 6] = [
 #[strum(serialize_all = "kebab-case")]
 pub enum Workload {
     Keys,
+    Pipelines,
     Increments,
     Transactions,
     Watches,
@@ -233,10 +234,13 @@ fn unless_given<T: Clone>(given: &[T], chosen: Vec<T>) -> Vec<T> {
 
 fn choose_workloads() -> Vec<Workload> {
     let basic = *random::pick(&BASIC_WORKLOADS);
-    let mut others: Vec<_> = Workload::iter().filter(|kind| *kind != basic).collect();
+    let mut others: Vec<_> =
+        Workload::iter().filter(|kind| ![basic, Workload::Pipelines].contains(kind)).collect();
+    // Pipelined calls cost little, so most runs have them.
+    let pipelines = (!random::one_in(5)).then_some(Workload::Pipelines);
     let chosen =
         (0..*random::pick(&[1, 1, 2, 3])).map(|_| others.remove(random::below(others.len())));
-    std::iter::once(basic).chain(chosen).collect()
+    std::iter::once(basic).chain(chosen).chain(pipelines).collect()
 }
 
 fn choose_faults() -> Vec<FaultKind> {

@@ -18,6 +18,7 @@ pub struct Bug {
 /// For a bug that can damage the data of any workload in its run.
 const ALL_DATA: &[&str] = &[
     "keys",
+    "pipelines",
     "increments",
     "transactions",
     "watches",
@@ -72,7 +73,7 @@ pub const BUGS: &[Bug] = &[
         name: "oracle-follows-clock-back",
         description: "timestamps go back with the clock, or with a leader whose clock is behind",
         workload: Workload::Keys,
-        checkers: &["keys"],
+        checkers: &["keys", "pipelines"],
         flags: "",
     },
     Bug {
@@ -80,7 +81,7 @@ pub const BUGS: &[Bug] = &[
         description: "the Raft log is acknowledged without a sync",
         workload: Workload::Keys,
         // A node refuses to start with a log that ends before its data.
-        checkers: &["keys", "server"],
+        checkers: &["keys", "pipelines", "server"],
         flags: "",
     },
     Bug {
@@ -115,7 +116,7 @@ pub const BUGS: &[Bug] = &[
         name: "follower-reads-too-early",
         description: "a follower reads at a version that it has not closed",
         workload: Workload::Keys,
-        checkers: &["keys"],
+        checkers: &["keys", "pipelines"],
         flags: "",
     },
     Bug {

@@ -21,8 +21,9 @@ const WORK_AFTER_FAULTS: Duration = Duration::from_secs(1);
 pub async fn run(plan: Plan) {
     let clusters = or_fail("start", Cluster::start_all(&plan).await);
     let (faults_end, calm_since, work_ends) = Default::default();
-    let context =
+    let context: &RunContext =
         Box::leak(Box::new(RunContext { plan, clusters, faults_end, calm_since, work_ends }));
+    tokio::task::spawn_local(health::merges::check_each(context));
     or_fail("progress", drive(context).await);
     announce("the work has been checked");
     or_fail("health", health::check(context).await);

@@ -31,7 +31,7 @@ fn trace_of(run: &str) -> String {
 
 /// The work of the seeds from 1 on. It is given, so that a change of the plans cannot drop a kind.
 const WORK: [&str; 5] = [
-    "keys,expiry",
+    "keys,pipelines,expiry",
     "transactions,indexes",
     "watches,backups",
     "increments,links",

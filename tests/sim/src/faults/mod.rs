@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use victims::{Fault, Survey};
 
 /// The next fault waits this long if placement does not answer, so that the cluster serves most of the time.
-const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
+const RECOVERY_PAUSE: Duration = Duration::from_millis(600);
 
 /// Returns after `faults_end`, when every fault is undone.
 pub async fn run(context: &'static RunContext) {
@@ -54,7 +54,7 @@ async fn schedule(context: &'static RunContext, faults: &mut Vec<(FaultKind, Joi
             let fault = generator.scope(survey.aim(context, kind)).await;
             faults.push((kind, spawn_local(generator.scope(inject(fault, Rc::clone(&overlap))))));
         }
-        sleep(random::millis(if random::one_in(4) { 0..=300 } else { 300..=1300 })).await;
+        sleep(random::millis(if random::one_in(2) { 0..=150 } else { 150..=900 })).await;
     }
 }
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 const OPERATION_WAIT_MAX: Duration = Duration::from_millis(500);
-const STEP_WAIT_MAX: Duration = Duration::from_secs(1);
+const STEP_WAIT_MAX: Duration = Duration::from_millis(600);
 const SURVEY_LIMIT: Duration = Duration::from_millis(300);
 
 /// What servers log while a range changes.
@@ -147,9 +147,7 @@ impl Fault {
 /// Returns in a burst of operations, with one of its keys.
 pub async fn wait_for_operation() -> Option<Vec<u8>> {
     let key = timeout(OPERATION_WAIT_MAX, triggers::next_operation()).await.ok()??;
-    if !random::one_in(4) {
-        sleep(random::millis(0..=4)).await;
-    }
+    approach(4).await;
     Some(key)
 }
 
@@ -157,11 +155,19 @@ pub async fn wait_for_operation() -> Option<Vec<u8>> {
 async fn wait_for_step() -> Option<Machine> {
     let step = if random::one_in(2) { *random::pick(&STEPS) } else { random::pick(&POINTS).0 };
     let machine = timeout(STEP_WAIT_MAX, triggers::next_line(step)).await.ok()??;
-    if !random::one_in(4) {
-        sleep(random::millis(0..=8)).await;
-    }
+    approach(8).await;
     journal::reached("faults: aimed at a step of a server");
     Some(machine)
+}
+
+/// The last milliseconds before a fault, in which a burst of pipelined calls may begin.
+async fn approach(millis_max: u64) {
+    if random::one_in(2) {
+        triggers::report_near_fault();
+    }
+    if !random::one_in(4) {
+        sleep(random::millis(0..=millis_max)).await;
+    }
 }
 
 pub fn names(machines: impl IntoIterator<Item = Machine>) -> String {

@@ -1,6 +1,7 @@
 //! The last checker: after the faults and the work, every cluster must come to rest in good health, without help.
 
 mod doctor;
+pub mod merges;
 mod replicas;
 
 use crate::cluster::Cluster;

@@ -16,6 +16,9 @@ use tokio::time::timeout;
 /// Far more than an unoptimised build needs on a busy machine.
 const REAL_TIME_LIMIT: Duration = Duration::from_secs(900);
 const FOLDER_PREFIX: &str = "rangedb-sim-";
+/// A run has one thread and is short, so `malloc` may keep what is freed, in one heap of huge pages.
+const ALLOCATOR_SETTINGS: &str = "glibc.malloc.tcache_count=4096:glibc.malloc.mxfast=0:glibc.malloc.arena_max=1:\
+    glibc.malloc.hugetlb=1:glibc.malloc.top_pad=67108864:glibc.malloc.mmap_threshold=33554432";
 
 pub enum Outcome {
     Passed(Report),
@@ -71,6 +74,7 @@ impl Launch {
             .envs(std::env::vars_os().filter(|(name, _)| name == "RUST_BACKTRACE"))
             // Backtraces are for panics. Errors are too frequent.
             .env("RUST_LIB_BACKTRACE", "0")
+            .env("GLIBC_TUNABLES", ALLOCATOR_SETTINGS)
             .stdin(Stdio::null())
             .stdout(output.try_clone()?)
             .stderr(output)

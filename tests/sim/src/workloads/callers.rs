@@ -1,7 +1,7 @@
 //! The clients of keys, increments and transactions: when they call, and what their errors mean.
 
 use crate::context::RunContext;
-use crate::excuses::{is_refusal, is_unknown};
+use crate::excuses::{is_refusal, is_unknown, may_be_collected};
 use crate::{journal, pace};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -24,15 +24,17 @@ pub struct Caller {
     pub number: usize,
     pub client: Client,
     pipeline: Pipeline,
+    /// The share of its calls that use the pipeline if they can.
+    pub pipeline_percent: u64,
 }
 
 impl Caller {
     pub fn new(number: usize, client: Client) -> Self {
-        Self { number, pipeline: client.pipeline(), client }
+        Self { number, pipeline: client.pipeline(), client, pipeline_percent: 33 }
     }
 
     pub fn maybe_pipeline(&self) -> Option<&Pipeline> {
-        random::one_in(3).then_some(&self.pipeline)
+        (random::number(1..=100) <= self.pipeline_percent).then_some(&self.pipeline)
     }
 }
 
@@ -42,14 +44,25 @@ pub struct Callers {
 }
 
 impl Callers {
-    /// One impatient caller for each gateway, and some that fail over between all gateways.
     pub fn new(context: &'static RunContext) -> Self {
+        Self::with_pipeline_percent(context, *random::pick(&[10, 50, 90]))
+    }
+
+    pub fn pipelined(context: &'static RunContext) -> Self {
+        Self::with_pipeline_percent(context, 100)
+    }
+
+    /// One impatient caller for each gateway, and some that fail over between all gateways.
+    fn with_pipeline_percent(context: &'static RunContext, pipeline_percent: u64) -> Self {
         let cluster = context.cluster();
         let fixed = (0..cluster.endpoints().len())
             .map(|gateway| cluster.client_of(gateway).with_timeout(pace::timeout(300..=2500)));
         let roaming = (0..random::number(1..=3))
             .map(|_| cluster.client().with_timeout(pace::timeout(1500..=8000)));
-        let all = fixed.chain(roaming).zip(0..).map(|(client, number)| Caller::new(number, client));
+        let all = fixed
+            .chain(roaming)
+            .zip(0..)
+            .map(|(client, number)| Caller { pipeline_percent, ..Caller::new(number, client) });
         Self { context, all: all.collect() }
     }
 
@@ -118,23 +131,38 @@ impl Callers {
             ensure!(is_refusal(&error), "a write failed with {error:?}");
             return Ok(Outcome::Refused);
         }
+        self.ask_outcome(key, &error).await
+    }
+
+    /// Asks what became of a write or a commit of unknown outcome, also if its caller has given up without a fault.
+    pub async fn ask_outcome(&self, key: &str, error: &Error) -> Result<Outcome> {
         for _ in 0..STATUS_ATTEMPTS_MAX {
             // The question fences the write, which should also get the chance to arrive late.
             sleep(random::millis(0..=*random::pick(&[10, 2000]))).await;
             let client = self.any_client();
-            let status = match &error {
+            let (began, status) = match error {
                 Error::TransactionUnknown { id, key } => {
-                    client.transaction_status(*id, key.clone()).await
+                    (*id, client.transaction_status(*id, key.clone()).await)
                 }
-                Error::OutcomeUnknown { id } => client.commit_status(key.to_owned(), *id).await,
+                Error::OutcomeUnknown { id } => {
+                    (id.seen, client.commit_status(key.to_owned(), *id).await)
+                }
                 _ => break,
             };
-            if let Ok(version) = status {
-                journal::reached(match version {
-                    Some(_) => "callers: an unknown write was applied",
-                    None => "callers: an unknown write was fenced",
-                });
-                return Ok(version.map_or(Outcome::Refused, Outcome::Applied));
+            match status {
+                Ok(Some(version)) => {
+                    journal::reached("callers: an unknown write was applied");
+                    return Ok(Outcome::Applied(version));
+                }
+                Ok(None) => {
+                    journal::reached("callers: an unknown write was fenced");
+                    return Ok(Outcome::Refused);
+                }
+                Err(_) if may_be_collected(began) => break,
+                Err(failure) => ensure!(
+                    is_refusal(&failure) || is_unknown(&failure),
+                    "the question about {error:?} failed with {failure:?}"
+                ),
             }
         }
         journal::reached("callers: an outcome stayed unknown");

@@ -80,7 +80,11 @@ impl Counter {
         let (counted, id) = (self.counted.get(), WriteId::new(caller.client.seen_version()));
         journal::record(&self.key, format_args!("client {} adds {delta:#x}", caller.number));
         let answer = if !id.seen.is_zero() && random::one_in(20) {
-            self.send_twice(callers, id, delta).await?.ok_or(Error::OutcomeUnknown { id })
+            let Some(answer) = self.send_twice(callers, id, delta).await? else {
+                let unknown = Error::OutcomeUnknown { id };
+                return self.settle(delta, callers.ask_outcome(&self.key, &unknown).await?);
+            };
+            Ok(answer)
         } else {
             self.send(caller, delta).await
         };

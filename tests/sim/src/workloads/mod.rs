@@ -26,6 +26,7 @@ use tokio::task::JoinHandle;
 pub fn start(kind: Workload, context: &'static RunContext) -> JoinHandle<()> {
     let work = match kind {
         Workload::Keys => keys::run(context).boxed_local(),
+        Workload::Pipelines => keys::pipelines::run(context).boxed_local(),
         Workload::Increments => increments::run(context).boxed_local(),
         Workload::Transactions => transactions::run(context).boxed_local(),
         Workload::Watches => watches::run(context).boxed_local(),

@@ -2,6 +2,7 @@
 //! at most once, and weaker reads must keep the promises of `docs/develop/consistency.md`.
 
 mod history;
+pub mod pipelines;
 pub mod plain;
 mod reads;
 mod recorder;
@@ -15,20 +16,18 @@ use anyhow::{Result, ensure};
 use futures::future::join_all;
 use rangedb_sim_world::random;
 use reads::Request;
-use recorder::{COLD_KEYS, Recorder, name};
-use std::cell::RefCell;
-
+use recorder::{COLD_KEYS, Recorder};
 use tokio::time::sleep;
 
 const CALLS_PER_SECOND: u64 = 22;
 
 pub async fn run(context: &'static RunContext) -> Result<()> {
     let hot_keys = 3 + random::below(4);
-    let recorder = &Recorder { keys: hot_keys + COLD_KEYS, history: RefCell::default() };
+    let recorder = &Recorder::new("keys", hot_keys + COLD_KEYS);
     // A range of cold keys may have no write for a while after its split or merge.
     (1..=hot_keys)
         .chain(recorder.keys - 4..recorder.keys)
-        .for_each(|key| context.cluster().offer_split_key(name(key)));
+        .for_each(|key| context.cluster().offer_split_key(recorder.name(key)));
     let (callers, write_percent) = (Callers::new(context), random::number(40..=75));
     let calls = callers.run(CALLS_PER_SECOND, async |caller| {
         if random::number(1..=100) <= write_percent {
@@ -43,6 +42,11 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
     });
     let stale = Caller::new(usize::MAX, context.cluster().client());
     tokio::join!(calls, join_all(readers), read_stale(context, recorder, stale));
+    conclude(context, recorder, &callers).await
+}
+
+/// Reads all keys a last time, and checks the whole history.
+async fn conclude(context: &RunContext, recorder: &Recorder, callers: &Callers) -> Result<()> {
     let last_read = async || {
         let all = Request::latest((0..recorder.keys).collect());
         ensure!(all.run(recorder, random::pick(&callers.all)).await, "the keys are unavailable");
@@ -68,7 +72,7 @@ async fn only_read(context: &RunContext, recorder: &Recorder, caller: Caller) {
 async fn read_stale(context: &RunContext, recorder: &Recorder, caller: Caller) {
     let max_age = random::millis(1200..=*random::pick(&[2200, 2200, 6000]));
     while context.is_working() {
-        Request::choose(recorder).stale(max_age).run(recorder, &caller).await;
+        Request::choose(recorder).stale(max_age).run_on_followers(recorder, &caller).await;
         sleep(pace::pause(0..=400)).await;
     }
 }

@@ -2,22 +2,21 @@
 
 use super::history::{Key, Write};
 use super::reads::Request;
-use super::recorder::{Recorder, fail, name, value};
+use super::recorder::{Recorder, name_in, value};
 use crate::excuses::is_refusal;
 use crate::workloads::callers::{Caller, Outcome};
 use rangedb_client::{Client, RetryAdvice};
-use std::cell::RefCell;
 
 pub struct CheckedKeys(Recorder);
 
 impl CheckedKeys {
     pub fn new(keys: usize) -> Self {
-        Self(Recorder { keys, history: RefCell::default() })
+        Self(Recorder::new("keys", keys))
     }
 
     /// The names sort like the keys.
     pub fn name(key: Key) -> String {
-        name(key)
+        name_in("keys", key)
     }
 
     /// True if the put was acknowledged.
@@ -25,15 +24,15 @@ impl CheckedKeys {
         let write = Write { keys: key..key + 1, is_delete: false, condition: None };
         let number = self.0.begin(None, Some(write));
         self.0.note(number, format_args!("begins at {}", client.endpoint()));
-        let answer = client.put(name(key), value(key, number)).await;
+        let answer = client.put(self.0.name(key), value(key, number)).await;
         let outcome = match answer.inspect_err(|error| self.0.note(number, error)) {
             Ok(version) => Outcome::Applied(version),
             Err(error) if error.retry_advice() == RetryAdvice::OutcomeUnknown => Outcome::Unknown,
             Err(error) if is_refusal(&error) => Outcome::Refused,
-            Err(error) => fail(&[key], format_args!("#{number} failed with {error:?}")),
+            Err(error) => self.0.fail(&[key], format_args!("#{number} failed with {error:?}")),
         };
         if let Err(error) = self.0.end_write(number, outcome) {
-            fail(&[key], format_args!("#{number}: {error:#}"));
+            self.0.fail(&[key], format_args!("#{number}: {error:#}"));
         }
         matches!(outcome, Outcome::Applied(_))
     }

@@ -1,14 +1,16 @@
 //! Gets, multi-gets and scans, with every consistency and at earlier versions.
 
 use super::history::{Freshness, Key};
-use super::recorder::{Recorder, fail, name};
+use super::recorder::Recorder;
 use crate::excuses::{has_outlasted_retention, is_beyond_retention, is_refusal};
 use crate::journal;
 use crate::workloads::callers::Caller;
 use futures::TryStreamExt as _;
 use rangedb_client::{Consistency, Entry, Error, GetOptions, RangeQuery, Value, Version};
 use rangedb_sim_world::{now, random};
+use std::ops::Range;
 use std::time::Duration;
+use tokio::time::timeout;
 
 /// The values in the order of the keys, and the version of a scan.
 type Answer = (Vec<Option<Value>>, Option<Version>);
@@ -25,6 +27,10 @@ pub struct Request {
 impl Request {
     pub fn latest(keys: Vec<Key>) -> Self {
         Self { keys, ..Self::default() }
+    }
+
+    pub fn scan_of(keys: Range<Key>) -> Self {
+        Self { keys: keys.collect(), is_scan: true, ..Self::default() }
     }
 
     pub fn choose(recorder: &Recorder) -> Self {
@@ -56,7 +62,11 @@ impl Request {
     /// Returns false if a fault prevented the answer.
     pub async fn run(self, recorder: &Recorder, caller: &Caller) -> bool {
         let (number, began) = (recorder.begin(Some(caller.number), None), now());
-        let answer = if self.is_scan { self.scan(caller).await } else { self.get(caller).await };
+        let answer = if self.is_scan {
+            self.scan(recorder, caller).await
+        } else {
+            self.get(recorder, caller).await
+        };
         let (values, version) = match answer {
             Ok(answer) => answer,
             Err(error) if self.is_too_old(&error, began) => {
@@ -64,7 +74,7 @@ impl Request {
                 return false;
             }
             Err(error) if is_refusal(&error) => return false,
-            Err(error) => fail(&self.keys, format_args!("{self:?} failed with {error:?}")),
+            Err(error) => recorder.fail(&self.keys, format_args!("{self:?} failed with {error:?}")),
         };
         let freshness = match self.consistency {
             Consistency::Stale(max_age) => Freshness::Stale(max_age),
@@ -73,9 +83,14 @@ impl Request {
         };
         let values = self.keys.iter().copied().zip(values);
         if let Err(error) = recorder.end_read(number, freshness, values, version) {
-            fail(&self.keys, format_args!("{error:#}, as #{number} shows: {self:?}"));
+            recorder.fail(&self.keys, format_args!("{error:#}, as #{number} shows: {self:?}"));
         }
         true
+    }
+
+    /// Gives up a stale read that waits at a leader, so that the next ones reach the followers meanwhile.
+    pub async fn run_on_followers(self, recorder: &Recorder, caller: &Caller) {
+        let _given_up = timeout(random::millis(50..=400), self.run(recorder, caller)).await;
     }
 
     /// The first page of a scan fixes its version.
@@ -89,7 +104,8 @@ impl Request {
         }
     }
 
-    async fn get(&self, caller: &Caller) -> Result<Answer, Error> {
+    async fn get(&self, recorder: &Recorder, caller: &Caller) -> Result<Answer, Error> {
+        let name = |key| recorder.name(key);
         let options = GetOptions::new().at(self.at).consistency(self.consistency);
         let pipeline = caller.maybe_pipeline().filter(|_| options == GetOptions::new());
         let names = self.keys.iter().copied().map(name);
@@ -103,7 +119,8 @@ impl Request {
     }
 
     /// Returns no values for the keys beyond its limit.
-    async fn scan(&self, caller: &Caller) -> Result<Answer, Error> {
+    async fn scan(&self, recorder: &Recorder, caller: &Caller) -> Result<Answer, Error> {
+        let name = |key| recorder.name(key);
         let span = RangeQuery::between(name(self.keys[0]), name(self.keys[0] + self.keys.len()));
         let (is_reverse, limit) = *random::pick(&[(false, 0), (true, 0), (false, 2)]);
         let query = span.at(self.at).consistency(self.consistency).limit(limit);
@@ -126,7 +143,7 @@ impl Request {
             }
         }
         if !entries.is_empty() {
-            fail(
+            recorder.fail(
                 &self.keys,
                 format_args!("{self:?} has surplus or unordered entries: {entries:?}"),
             );

@@ -5,7 +5,7 @@ use crate::journal;
 use crate::workloads::callers::Outcome;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use rangedb_client::{Value, Version};
+use rangedb_client::{Condition, Value, Version};
 use rangedb_sim_world::{now, random};
 use std::cell::RefCell;
 use std::fmt::Display;
@@ -15,8 +15,9 @@ use std::time::Duration;
 pub const COLD_KEYS: usize = 10;
 const COLD_TURN_SECONDS: u64 = 2;
 
-pub fn name(key: Key) -> String {
-    format!("keys/{key:02}")
+/// The names of a workload sort like its keys.
+pub fn name_in(workload: &str, key: Key) -> String {
+    format!("{workload}/{key:03}")
 }
 
 pub fn has_large_values(key: Key) -> bool {
@@ -41,26 +42,32 @@ fn put_of(key: Key, found: &Value) -> Result<(Number, Version)> {
     Ok((put, found.version))
 }
 
-pub fn fail(keys: &[Key], violation: impl Display) -> ! {
-    fail_at(now(), keys, violation)
-}
-
-fn fail_at(time: Duration, keys: &[Key], violation: impl Display) -> ! {
-    let names: Vec<_> = keys.iter().copied().map(name).collect();
-    journal::fail_at(
-        time,
-        "keys",
-        &names.iter().map(String::as_bytes).collect::<Vec<_>>(),
-        violation,
-    )
-}
-
 pub struct Recorder {
+    /// Also the name of the checker, and the prefix of the keys.
+    workload: &'static str,
     pub keys: usize,
     pub history: RefCell<History>,
 }
 
 impl Recorder {
+    pub fn new(workload: &'static str, keys: usize) -> Self {
+        Self { workload, keys, history: RefCell::default() }
+    }
+
+    pub fn name(&self, key: Key) -> String {
+        name_in(self.workload, key)
+    }
+
+    pub fn fail(&self, keys: &[Key], violation: impl Display) -> ! {
+        self.fail_at(now(), keys, violation)
+    }
+
+    fn fail_at(&self, time: Duration, keys: &[Key], violation: impl Display) -> ! {
+        let names: Vec<_> = keys.iter().map(|key| self.name(*key)).collect();
+        let names: Vec<_> = names.iter().map(String::as_bytes).collect();
+        journal::fail_at(time, self.workload, &names, violation)
+    }
+
     /// Low keys are hotter.
     pub fn pick_key(&self) -> Key {
         let hot = self.keys - COLD_KEYS;
@@ -82,6 +89,13 @@ impl Recorder {
         })
     }
 
+    /// Expects the key as it is known to be, or sometimes as it was.
+    pub fn choose_condition(&self, key: Key) -> Condition {
+        let at = if random::one_in(4) { self.pick_version() } else { None };
+        let known = self.history.borrow().version_at(key, at.unwrap_or(Version::MAX));
+        known.map_or(Condition::Absent, Condition::VersionIs)
+    }
+
     pub fn begin(&self, session: Option<usize>, write: Option<Write>) -> Number {
         let operations = &mut self.history.borrow_mut().operations;
         let (begun, outcome) = (now(), Outcome::Unknown);
@@ -91,7 +105,7 @@ impl Recorder {
 
     pub fn note(&self, number: Number, event: impl Display) {
         for key in self.history.borrow().operations[number].keys() {
-            journal::record(name(key), format_args!("#{number} {event}"));
+            journal::record(self.name(key), format_args!("#{number} {event}"));
         }
     }
 
@@ -114,7 +128,10 @@ impl Recorder {
         let mut found = Vec::new();
         for (key, value) in values {
             let put = value.map(|value| put_of(key, &value)).transpose()?;
-            journal::record(name(key), format_args!("#{number} read {put:?} as {freshness:?}"));
+            journal::record(
+                self.name(key),
+                format_args!("#{number} read {put:?} as {freshness:?}"),
+            );
             found.push((key, put));
         }
         journal::checked(1);
@@ -126,7 +143,7 @@ impl Recorder {
         if let Err((number, error)) = history.check() {
             let operation = &history.operations[number];
             let next = operation.precedes.and_then(|next| history.operations.get(next));
-            fail_at(
+            self.fail_at(
                 next.map_or(now(), |it| it.begun),
                 &operation.keys(),
                 format_args!("{error:#}: #{number} {operation:?}"),

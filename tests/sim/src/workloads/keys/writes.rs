@@ -2,7 +2,7 @@
 
 use super::history::{Freshness, Key, Number, Write};
 use super::reads::Request;
-use super::recorder::{Recorder, fail, has_large_values, name, value};
+use super::recorder::{Recorder, has_large_values, value};
 use crate::journal;
 use crate::workloads::callers::{Caller, Callers, Outcome};
 use anyhow::{Result, ensure};
@@ -15,12 +15,15 @@ use tokio::time::sleep;
 const FIRST_DELETED: Key = 1;
 
 pub async fn write(recorder: &Recorder, callers: &Callers, caller: &Caller) {
-    let write = choose(recorder);
+    send(recorder, callers, caller, choose(recorder)).await;
+}
+
+pub async fn send(recorder: &Recorder, callers: &Callers, caller: &Caller, write: Write) {
     let number = recorder.begin(None, Some(write.clone()));
     recorder.note(number, format_args!("client {} begins {write:?}", caller.number));
     let call = Call { recorder, callers, caller, number, key: write.keys.start, write };
     if let Err(error) = call.run().await {
-        fail(&[call.key], format_args!("#{number}: {error:#}"));
+        recorder.fail(&[call.key], format_args!("#{number}: {error:#}"));
     }
 }
 
@@ -31,11 +34,7 @@ fn choose(recorder: &Recorder) -> Write {
     if is_delete && random::one_in(6) {
         return Write { keys: key..recorder.keys.min(key + 2), is_delete, condition: None };
     }
-    let condition = random::one_in(3).then(|| {
-        let at = if random::one_in(4) { recorder.pick_version() } else { None };
-        let known = recorder.history.borrow().version_at(key, at.unwrap_or(Version::MAX));
-        known.map_or(Condition::Absent, Condition::VersionIs)
-    });
+    let condition = random::one_in(3).then(|| recorder.choose_condition(key));
     Write { keys: key..key + 1, is_delete, condition }
 }
 
@@ -51,25 +50,17 @@ struct Call<'a> {
 impl Call<'_> {
     async fn run(&self) -> Result<()> {
         let id = WriteId::new(self.caller.client.seen_version());
-        let may_name_id = self.write.keys.len() == 1 && !id.seen.is_zero();
+        let may_name_id =
+            self.write.keys.len() == 1 && !id.seen.is_zero() && self.caller.pipeline_percent < 100;
         if may_name_id && random::one_in(30) {
             return self.arrive_after_fence(id).await;
         }
-        let answer = if may_name_id && random::one_in(20) {
-            self.send_twice(id).await?.ok_or(Error::OutcomeUnknown { id })
+        let outcome = if !may_name_id || !random::one_in(20) {
+            self.send_once().await?
+        } else if let Some(version) = self.send_twice(id).await? {
+            Outcome::Applied(version)
         } else {
-            self.send().await.inspect(|_| self.join_session())
-        };
-        let outcome = match answer {
-            Ok(version) => Outcome::Applied(version),
-            Err(Error::ConditionFailed { current }) => {
-                self.record_failed_condition(current)?;
-                Outcome::Refused
-            }
-            Err(error) => {
-                self.recorder.note(self.number, &error);
-                self.callers.outcome_after(&name(self.key), error).await?
-            }
+            self.callers.ask_outcome(&self.name(), &Error::OutcomeUnknown { id }).await?
         };
         self.recorder.end_write(self.number, outcome)?;
         // The leader may not have applied the write yet, and other gateways may know another leader.
@@ -81,10 +72,27 @@ impl Call<'_> {
         Ok(())
     }
 
+    fn name(&self) -> String {
+        self.recorder.name(self.key)
+    }
+
+    async fn send_once(&self) -> Result<Outcome> {
+        match self.send().await.inspect(|_| self.join_session()) {
+            Ok(version) => Ok(Outcome::Applied(version)),
+            Err(Error::ConditionFailed { current }) => {
+                self.record_failed_condition(current).map(|()| Outcome::Refused)
+            }
+            Err(error) => {
+                self.recorder.note(self.number, &error);
+                self.callers.outcome_after(&self.name(), error).await
+            }
+        }
+    }
+
     /// The network holds the write back until its caller has asked for the outcome. Its range may have changed since.
     async fn arrive_after_fence(&self, id: WriteId) -> Result<()> {
         self.recorder.end_write(self.number, Outcome::Refused)?;
-        let Ok(found) = self.caller.client.commit_status(name(self.key), id).await else {
+        let Ok(found) = self.caller.client.commit_status(self.name(), id).await else {
             return Ok(());
         };
         ensure!(found.is_none(), "a write that was not sent is committed at {found:?}");
@@ -103,13 +111,12 @@ impl Call<'_> {
 
     async fn send(&self) -> Result<Version, Error> {
         let Write { keys, is_delete, condition } = self.write.clone();
-        let (client, key, value) =
-            (&self.caller.client, name(self.key), value(self.key, self.number));
+        let (client, key, value) = (&self.caller.client, self.name(), value(self.key, self.number));
         let options = condition.into_iter().fold(PutOptions::new(), PutOptions::condition);
         match (is_delete, condition, self.caller.maybe_pipeline()) {
             (false, _, Some(pipeline)) => pipeline.put_with(key, value, options).await,
             (false, _, None) => client.put_with(key, value, options).await,
-            _ if keys.len() > 1 => client.delete_range(key, name(keys.end)).await,
+            _ if keys.len() > 1 => client.delete_range(key, self.recorder.name(keys.end)).await,
             (true, Some(condition), _) => client.delete_if(key, condition).await,
             (true, None, Some(pipeline)) => pipeline.delete(key).await,
             (true, None, None) => client.delete(key).await,
@@ -118,7 +125,7 @@ impl Call<'_> {
 
     async fn send_twice(&self, id: WriteId) -> Result<Option<Version>> {
         let send = async |client: &Client, context| {
-            let (key, context) = (name(self.key).into(), Some(context));
+            let (key, context) = (self.name().into(), Some(context));
             let (mut rpc, condition) = (client.key_value(), self.write.condition.map(Into::into));
             if self.write.is_delete {
                 let answer = rpc.delete(DeleteRequest { key, condition, context }).await;

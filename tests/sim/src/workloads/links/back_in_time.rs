@@ -4,15 +4,13 @@ use super::applications::during;
 use super::one_way::OneWay;
 use super::side::{NAME, Side};
 use crate::cluster::Copies;
+use crate::plan::NEWEST_LEVEL;
 use crate::workloads::chain::{HEAD, call, feature_level};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::replication_link::State;
 use rangedb_client::proto::{CreateLinkRequest, PromoteLinkRequest};
 use rangedb_sim_world::random;
 use tokio::time::sleep;
-
-/// From this feature level on, a source knows which versions it has sent.
-const DETECTION_LEVEL: u32 = 3;
 
 /// Ends with one of the manual's two ways to make the clusters equal again.
 pub async fn run(link: &OneWay<'_>) -> Result<()> {
@@ -34,10 +32,10 @@ pub async fn run(link: &OneWay<'_>) -> Result<()> {
     source.await_equal(standby).await.map(drop)
 }
 
-/// An export from before the upgrade has a time in which a loss is not detected.
+/// Copies from before an upgrade would undo it.
 async fn await_upgrade(source: &Side) -> Result<()> {
     let is_upgraded = async || {
-        ensure!(feature_level(&source.client).await? >= DETECTION_LEVEL);
+        ensure!(feature_level(&source.client).await? == u32::from(NEWEST_LEVEL));
         Ok(())
     };
     source.context.eventually("the source is upgraded", is_upgraded).await

@@ -241,7 +241,7 @@ async fn repeat_commit(callers: &Callers, saved: SavedTransaction) -> Result<Out
     match Handle::resume(callers.any_client(), saved).commit().await {
         Ok(version) => Ok(Outcome::Applied(version)),
         Err(error) if is_refusal(&error) || matches!(error, Error::TransactionUnknown { .. }) => {
-            callers.outcome_after("", Error::TransactionUnknown { id, key }).await
+            callers.ask_outcome("", &Error::TransactionUnknown { id, key }).await
         }
         Err(error) => bail!("a repeated commit failed with {error:?}"),
     }

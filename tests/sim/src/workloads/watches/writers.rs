@@ -64,10 +64,10 @@ impl<'a> Writers<'a> {
 
     /// Returns the version of a write that concerns every watch.
     pub async fn put_all_keys(&self) -> Result<u64> {
-        let client = self.context.cluster().client();
+        let caller = Caller::new(0, self.context.cluster().client());
         let attempt = async || {
             let keys = self.keys.iter().cloned().chain([QUIET_KEY.into()]);
-            match self.write(&client, keys.map(|key| self.put(key, 0)).collect()).await? {
+            match self.write(&caller, keys.map(|key| self.put(key, 0)).collect()).await? {
                 Outcome::Committed(version) => Ok(version),
                 outcome => bail!("{outcome:?}"),
             }
@@ -77,9 +77,9 @@ impl<'a> Writers<'a> {
 
     pub async fn run(&self) -> Result<()> {
         let deletion = Operation::Delete { key: QUIET_KEY.into() };
-        self.write(&self.context.cluster().client(), vec![deletion]).await?;
+        self.write(&Caller::new(0, self.context.cluster().client()), vec![deletion]).await?;
         let write = async |caller: &Caller| {
-            if let Err(error) = self.write(&caller.client, self.choose()).await {
+            if let Err(error) = self.write(caller, self.choose()).await {
                 journal::fail("watches", &[], format_args!("a write failed: {error:#}"));
             }
         };
@@ -110,23 +110,34 @@ impl<'a> Writers<'a> {
         Operation::Put { key, value: format!("{:width$}", self.puts.get()).into(), ttl_ms }
     }
 
-    async fn write(&self, client: &Client, operations: Vec<Operation>) -> Result<Outcome> {
+    async fn write(&self, caller: &Caller, operations: Vec<Operation>) -> Result<Outcome> {
         let number = self.recorder.begin_write(operations.clone());
-        let outcome = outcome(send(client, operations).await)?;
+        let outcome = outcome(send(caller, operations).await)?;
         self.recorder.end_write(number, outcome);
         Ok(outcome)
     }
 }
 
-async fn send(client: &Client, operations: Vec<Operation>) -> Result<Version, Error> {
-    match <[Operation; 1]>::try_from(operations) {
-        Ok([Operation::Put { key, value, ttl_ms: 0 }]) => client.put(key, value).await,
-        Ok([Operation::Put { key, value, ttl_ms }]) => {
-            client.put_with_ttl(key, value, Duration::from_millis(ttl_ms)).await
+async fn send(caller: &Caller, operations: Vec<Operation>) -> Result<Version, Error> {
+    let (client, ttl) = (&caller.client, Duration::from_millis);
+    let operation = match <[Operation; 1]>::try_from(operations) {
+        Ok([operation]) => operation,
+        Err(several) => return commit(client, several).await,
+    };
+    match (operation, caller.maybe_pipeline()) {
+        (Operation::Put { key, value, ttl_ms: 0 }, None) => client.put(key, value).await,
+        (Operation::Put { key, value, ttl_ms: 0 }, Some(pipeline)) => {
+            pipeline.put(key, value).await
         }
-        Ok([Operation::Delete { key }]) => client.delete(key).await,
-        Ok([Operation::DeleteRange(span)]) => client.delete_range(span.start, span.end).await,
-        Err(several) => commit(client, several).await,
+        (Operation::Put { key, value, ttl_ms }, None) => {
+            client.put_with_ttl(key, value, ttl(ttl_ms)).await
+        }
+        (Operation::Put { key, value, ttl_ms }, Some(pipeline)) => {
+            pipeline.put_with_ttl(key, value, ttl(ttl_ms)).await
+        }
+        (Operation::Delete { key }, None) => client.delete(key).await,
+        (Operation::Delete { key }, Some(pipeline)) => pipeline.delete(key).await,
+        (Operation::DeleteRange(span), _) => client.delete_range(span.start, span.end).await,
     }
 }
 
