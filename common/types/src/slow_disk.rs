@@ -8,6 +8,8 @@ use std::time::Duration;
 pub const SLOW_SYNC: Duration = Duration::from_millis(100);
 /// After this time without progress a process gives its leaderships up, however slow the others are.
 pub const STALL_MAX: Duration = Duration::from_secs(3);
+/// How often a node measures its disk and the sizes of its ranges, for which it reads the metadata of every file.
+pub const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 /// A disk is clearly slower than another one if it takes this many times as long.
 const SLOW_FACTOR: u32 = 4;
 /// [`RecentWaits`] keeps a wait for one to two such periods.

@@ -37,7 +37,7 @@ pub(crate) fn drain(plan: &mut PlanBuilder<'_>) {
 /// A write waits for the leader's disk, but only for the faster ones among the followers'. The same holds for disk
 /// space.
 pub(crate) fn move_leaders_off_bad_disks(plan: &mut PlanBuilder<'_>) {
-    let is_bad = |node: &Node<'_>| node.is_slow || node.is_full;
+    let is_bad = |node: &Node<'_>| (node.is_slow && !node.view.just_slowed) || node.is_full;
     if !plan.cluster.nodes.iter().any(|node| is_bad(node) && node.leaders > 0) {
         return;
     }

@@ -46,6 +46,9 @@ pub struct NodeView {
     pub available_bytes: u64,
     /// Recent time to sync a write; zero if unknown.
     pub disk_sync: Duration,
+    /// Its disk was much faster a moment ago, so the other nodes may not have measured yet that theirs are as slow. It
+    /// keeps its leaderships meanwhile.
+    pub just_slowed: bool,
     /// The state of the disk as the node reports it; replicas on their way to it are not counted.
     pub disk: DiskState,
     /// Why the node is not up, and the consequence, as the rest of a sentence that begins with the node; empty if
@@ -74,6 +77,7 @@ impl NodeView {
             capacity_bytes: 0,
             available_bytes: 0,
             disk_sync: Duration::ZERO,
+            just_slowed: false,
             disk: DiskState::Normal,
             problem: String::new(),
         }

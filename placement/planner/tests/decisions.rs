@@ -99,6 +99,8 @@ fn a_node_with_a_much_slower_disk_leads_no_range() {
     assert!(!moves(vec![disk(1, 60), disk(2, 1), disk(3, 1)]), "it is fast enough");
     assert!(!moves(vec![disk(1, 5), disk(2, 300), disk(3, 5)]), "it leads nothing");
     assert!(!moves(vec![disk(1, 200), disk(2, 0), disk(3, 0)]), "nothing to compare it with");
+    let first_to_measure = NodeView { just_slowed: true, ..disk(1, 700) };
+    assert!(!moves(vec![first_to_measure, disk(2, 5), disk(3, 5)]), "the others may follow");
 }
 
 #[test]
@@ -392,20 +394,22 @@ fn a_range_of_unknown_size_is_not_merged() {
 }
 
 #[test]
-fn balancing_does_not_part_neighbours_while_the_one_that_has_moved_is_measured() {
-    let moves = |right_bytes| {
+fn balancing_does_not_part_neighbours_until_the_one_that_has_moved_has_reported() {
+    let moves = |right_bytes, leader| {
         let part = |id, start: &str, end: &str, size_bytes| {
             let mut range = range(&[(1, Voter)], &[1]);
             range.descriptor.range_id = RangeId(id);
             range.descriptor.span = Span { start: start.into(), end: end.into() };
             RangeView { size_bytes, ..range }
         };
-        let ranges = vec![part(1, "", "m", Some(0)), part(2, "m", "", right_bytes)];
+        let ranges =
+            vec![part(1, "", "m", Some(0)), RangeView { leader, ..part(2, "m", "", right_bytes) }];
         let view = ClusterView { nodes: (1..=4).map(node).collect(), ranges };
         plan(&view, &policy(1), SEED).0.iter().any(|it| matches!(it.step, Step::AddLearner { .. }))
     };
-    assert!(!moves(None));
-    assert!(moves(Some(policy(1).merge_size_bytes)), "ranges that stay apart are balanced");
+    assert!(!moves(None, Some(NodeId(1))));
+    assert!(!moves(Some(0), None), "its leadership is being transferred");
+    assert!(moves(Some(policy(1).merge_size_bytes), None), "ranges that stay apart are balanced");
 }
 
 #[test]

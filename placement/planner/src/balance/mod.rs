@@ -65,6 +65,10 @@ impl EvenSpread {
 }
 
 pub(crate) fn balance(plan: &mut PlanBuilder<'_>) {
+    // Until the others have measured their disks, it is not known among which nodes to balance.
+    if plan.cluster.nodes.iter().any(|node| node.is_slow && node.view.just_slowed) {
+        return;
+    }
     for tier in Tier::ALL {
         replicas::balance(plan, tier);
         for group in [true, false].map(|preferred| LeaderGroup { tier, preferred }) {

@@ -29,6 +29,7 @@ use new_leaders::NewLeaders;
 use rangedb_planner::{BUSY_REQUESTS_MIN, Liveness, PendingMerge};
 use rangedb_proto::convert::{Malformed, disk_state};
 use rangedb_proto::internal::v1 as wire;
+use rangedb_types::slow_disk::{MEASURE_INTERVAL, SLOW_SYNC, STALL_MAX};
 use rangedb_types::{
     DiskState, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaId,
     ReplicaRole, Span,
@@ -42,6 +43,9 @@ use usage::Usage;
 pub const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 /// How long a node or member of the preferred region must be back before it gets leaderships from other regions.
 pub const STEADY_AFTER: Duration = Duration::from_secs(10);
+/// How long a node must have reported a slow disk before it loses its leaderships. Each node measures at its own
+/// moments, so this leaves the others the time for a measurement, and for its probe and its report.
+const SLOW_AFTER: Duration = MEASURE_INTERVAL.saturating_add(STALL_MAX);
 /// The leader of a range is unknown if its node has sent no heartbeat for this long.
 pub const LEADER_STALE_AFTER: Duration = Duration::from_secs(10);
 
@@ -83,6 +87,8 @@ struct ReportedNode {
     last_heartbeat_at: MonotonicTime,
     /// When it last connected again, or ended a silence that had made it suspect.
     returned_at: Option<MonotonicTime>,
+    /// When it last reported that its disk has become slow, or twice as slow as it was.
+    slowed_at: Option<MonotonicTime>,
     stats: NodeStats,
     /// The target feature level that the node has persisted, as reported on this stream.
     persisted_level: Option<FeatureLevel>,
@@ -220,6 +226,7 @@ impl View {
             full_report_received: false,
             is_reconnected,
             returned_at: was_away.then_some(now),
+            slowed_at: self.nodes.get(&node_id).and_then(|node| node.slowed_at),
             last_heartbeat_at: now,
             stats,
             persisted_level: None,
@@ -266,7 +273,7 @@ impl View {
             node.returned_at = Some(now);
         }
         node.last_heartbeat_at = now;
-        let disk_before = node.stats.disk;
+        let (disk_before, sync_before) = (node.stats.disk, node.stats.disk_sync);
         node.stats = NodeStats {
             capacity_bytes: heartbeat.capacity_bytes,
             available_bytes: heartbeat.available_bytes,
@@ -280,6 +287,11 @@ impl View {
             engine: ENGINES.into_iter().find(|it| *it == heartbeat.engine).unwrap_or_default(),
             is_encrypted: heartbeat.encrypted,
         };
+        if node.stats.disk_sync >= SLOW_SYNC
+            && (sync_before < SLOW_SYNC || node.stats.disk_sync >= sync_before.saturating_mul(2))
+        {
+            node.slowed_at = Some(now);
+        }
         let halted: Vec<_> = heartbeat.halted.iter().map(halted_replica).collect();
         let halted_changed = node.halted != halted;
         node.halted = halted;
@@ -407,6 +419,12 @@ impl View {
     fn has_just_returned(&self, node_id: NodeId, now: MonotonicTime) -> bool {
         let returned_at = self.nodes.get(&node_id).and_then(|node| node.returned_at);
         returned_at.is_some_and(|at| now.since(at) < STEADY_AFTER)
+    }
+
+    /// A disk that hangs needs no comparison with the others.
+    fn has_just_slowed(&self, node_id: NodeId, now: MonotonicTime) -> bool {
+        let node = self.nodes.get(&node_id).filter(|node| node.stats.disk_sync < STALL_MAX);
+        node.and_then(|node| node.slowed_at).is_some_and(|at| now.since(at) < SLOW_AFTER)
     }
 
     pub fn is_connected(&self, node_id: NodeId) -> bool {

@@ -269,3 +269,19 @@ fn a_node_has_just_returned_after_a_silence_or_a_new_stream_but_not_for_a_new_le
     view.connected(node, SessionId(2), at(20));
     assert!(view.has_just_returned(node, at(29)));
 }
+
+#[test]
+fn a_disk_has_just_slowed_until_the_other_nodes_have_measured_theirs() {
+    let mut view = View::new(at(0));
+    view.connected(NODE, SessionId(1), at(0));
+    let mut has_just_slowed = |second, sync_ms: u64| {
+        let report = wire::Heartbeat { disk_sync_micros: sync_ms * 1_000, ..heartbeat(Vec::new()) };
+        view.heartbeat(NODE, SessionId(1), &report, at(second)).unwrap();
+        view.has_just_slowed(NODE, at(second))
+    };
+    assert!(!has_just_slowed(1, 5));
+    assert!(has_just_slowed(2, 700) && has_just_slowed(9, 700));
+    assert!(!has_just_slowed(10, 700));
+    assert!(!has_just_slowed(11, 120) && has_just_slowed(12, 700), "it was slow before");
+    assert!(!has_just_slowed(13, 3_000), "it hangs");
+}

@@ -27,6 +27,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_command::Command;
 use rangedb_proto::internal::v1::{NodeCommand, node_report::Report};
 use rangedb_types::Random as _;
+use rangedb_types::slow_disk::MEASURE_INTERVAL;
 use report::HeartbeatBuilder;
 use session::PlacementSession;
 use std::sync::Arc;
@@ -40,8 +41,6 @@ use tonic::Status;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum pause between two heartbeats. Changes in between share one.
 const HEARTBEAT_GAP_MIN: Duration = Duration::from_millis(20);
-/// Sizes change slowly, and measuring them reads the metadata of every file.
-const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 /// The connection counts as broken if a report cannot be sent within this time.
 const SEND_LIMIT: Duration = Duration::from_secs(3);
 /// Maximum pause before the next attempt to open the stream.
