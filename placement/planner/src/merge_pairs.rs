@@ -68,13 +68,15 @@ impl MergePairs {
     }
 }
 
-/// True if the range is one of two neighbours that may be merged as soon as the right one is measured. A range that has
-/// just moved to the nodes of its neighbour has no size for a moment, and balancing must not part the two again.
-pub(crate) fn awaits_size(view: &ClusterView, policy: &Policy, index: usize) -> bool {
+/// True if the range is one of two neighbours on the same nodes that may be merged as soon as both have reported. A
+/// range that has just moved to its neighbour has no known leader or size for a moment, and balancing must not part
+/// the two again.
+pub(crate) fn awaits_report(view: &ClusterView, policy: &Policy, index: usize) -> bool {
     let neighbours = &view.ranges[index.saturating_sub(1)..view.ranges.len().min(index + 2)];
     neighbours.windows(2).any(|pair| {
-        pair[1].size_bytes.is_none()
-            && pair[0].size_bytes.is_some_and(|bytes| bytes < policy.merge_size_bytes)
+        let largest = pair.iter().filter_map(|range| range.size_bytes).max();
+        pair.iter().any(|range| range.leader.is_none() || range.size_bytes.is_none())
+            && largest.is_some_and(|bytes| bytes < policy.merge_size_bytes)
             && missing_nodes(&pair[0], &pair[1]).next().is_none()
     })
 }

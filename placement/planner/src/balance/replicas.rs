@@ -7,7 +7,7 @@
 use super::EvenSpread;
 use crate::cluster::{Locality, Node};
 use crate::membership::select_removals;
-use crate::merge_pairs::awaits_size;
+use crate::merge_pairs::awaits_report;
 use crate::plan_builder::PlanBuilder;
 use crate::spread::hypothetical_learner;
 use rangedb_types::{NodeId, Tier};
@@ -149,7 +149,7 @@ impl<'a, 'p> ReplicaBalancer<'a, 'p> {
             if self.plan.is_busy(index)
                 || !self.plan.budget.may_send(self.plan.range(index))
                 || !self.plan.is_healthy(index)
-                || awaits_size(self.plan.view, self.plan.policy, index)
+                || awaits_report(self.plan.view, self.plan.policy, index)
             {
                 continue;
             }
