@@ -3,11 +3,13 @@
 
 use super::SimCluster;
 use super::clients::{KEYS, key};
+use super::regressions::RIGHT;
 use super::settings::Plan;
+use crate::store::closed_timestamps::ClosedTimestamp;
 use crate::store::recovery_task::{RecoveryTask, Replacement};
 use rangedb_raft_log::{LogWrite, RaftLog as _};
 use rangedb_types::{
-    Epoch, Random as _, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span,
+    Epoch, Random as _, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span, Timestamp,
 };
 use tokio::sync::oneshot;
 
@@ -126,4 +128,22 @@ fn the_newest_replicas_have_every_acknowledged_write_after_a_recovery_with_power
         }
         cluster.recover_all();
     }
+}
+
+#[test]
+fn a_snapshot_brings_the_closed_timestamp_that_a_rewind_needs() {
+    let mut cluster = SimCluster::healthy();
+    let behind = cluster.follower();
+    cluster.cut_off(behind);
+    let merge_id = cluster.freeze();
+    cluster.thaw(merge_id);
+    cluster.truncate_log(RIGHT);
+    let leader = cluster.leader(RIGHT).expect("it has a leader").1;
+    let closed = ClosedTimestamp { timestamp: Timestamp(77), index: leader.applied_index() };
+    leader.closed_timestamps().add(closed, closed.index);
+    cluster.cut.clear();
+    cluster.until("the recovery point", |cluster| {
+        let store = &cluster.nodes[behind].running.as_ref().expect("it runs").store;
+        store.recovery_point(RIGHT) == Some(closed)
+    });
 }

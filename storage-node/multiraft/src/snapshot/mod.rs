@@ -30,7 +30,7 @@ pub use worker::{SnapshotOptions, SnapshotWorker};
 use raft::eraftpb::Message;
 use rangedb_engine::Snapshot;
 use rangedb_raft_log::LogPosition;
-use rangedb_types::{NodeId, RangeDescriptor, RangeId, ReplicaId};
+use rangedb_types::{NodeId, RangeDescriptor, RangeId, ReplicaId, Timestamp};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -58,6 +58,20 @@ pub struct StagedSnapshot {
     pub message: Message,
     /// The folder of the staged chunks.
     pub path: PathBuf,
+}
+
+/// Adds a timestamp that is closed at the snapshot's index to its `MsgSnapshot`, in the field that raft-rs leaves to the
+/// application. So a recovery can rewind from a replica that has received nothing but the snapshot.
+pub fn set_closed_timestamp(message: &mut Message, timestamp: Timestamp) {
+    message.mut_snapshot().data = timestamp.0.to_be_bytes().to_vec().into();
+}
+
+impl StagedSnapshot {
+    /// See [`set_closed_timestamp`]. Zero if the sender knows none, or runs release 0.2.0.
+    pub fn closed_timestamp(&self) -> Timestamp {
+        let bytes = self.message.get_snapshot().data[..].try_into();
+        Timestamp(bytes.map_or(0, u64::from_be_bytes))
+    }
 }
 
 /// Called once, on any thread, with true if the peer installed the snapshot.

@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 #[derive(Default)]
 pub struct ClosedLists {
     state: Mutex<Lists>,
-    /// Counts the updates that have changed more than a floor.
+    /// Counts the updates that have changed more than a floor, and the installed snapshots.
     changes: AtomicU64,
 }
 
@@ -27,6 +27,13 @@ struct Lists {
     present: BTreeMap<NodeId, (u64, Weak<ClosedFloor>)>,
     /// The floors of other nodes, also those of earlier lists.
     remote: Vec<Weak<ClosedFloor>>,
+}
+
+impl ClosedLists {
+    /// See [`Store::closed_timestamp_changes`].
+    pub(super) fn count_change(&self) {
+        self.changes.fetch_add(1, Ordering::SeqCst);
+    }
 }
 
 impl Store {
@@ -59,7 +66,7 @@ impl Store {
         });
         let listed = update.listed.iter().chain(&update.unlisted_ranges).map(|it| &it.range_id);
         if listed.chain(&update.unlisted_range_ids).next().is_some() {
-            lists.changes.fetch_add(1, Ordering::SeqCst);
+            lists.count_change();
         }
         // A mark for this node's own lists would make it close the range again.
         let replica = |range_id: u64| self.replica(RangeId(range_id));
@@ -87,11 +94,11 @@ impl Store {
         if let Some(handle) = self.replica(range_id) {
             let closed = ClosedTimestamp { timestamp, index };
             handle.closed_timestamps().add(closed, handle.applied_index());
-            self.shared.closed_lists.changes.fetch_add(1, Ordering::SeqCst);
+            self.shared.closed_lists.count_change();
         }
     }
 
-    /// A number that grows before a floor rises for a changed list, and whenever a timestamp of a single range is added.
+    /// A number that grows before a floor rises for a changed list, and whenever a single range gets a timestamp or a snapshot.
     #[must_use]
     pub fn closed_timestamp_changes(&self) -> u64 {
         // Waits for an update that is counted and not complete.

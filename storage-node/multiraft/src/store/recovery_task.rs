@@ -45,8 +45,8 @@ pub struct Replacement {
     pub history_floor: HistoryFloor,
 }
 
-/// For each range, a closed timestamp that its tracker may lack: from before a restart, or inherited in a split.
-/// Reads do not use them.
+/// For each range, a closed timestamp that its tracker may lack: from before a restart, from a snapshot, or inherited
+/// in a split. Reads do not use them.
 ///
 /// Invariant: this node's replica has applied the index, possibly before a restart.
 #[derive(Default)]

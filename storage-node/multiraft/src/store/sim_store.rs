@@ -3,6 +3,7 @@
 //! Owns: the order of the steps only. Every step runs the code of the real threads.
 
 use super::apply_thread::ApplyThread;
+use super::closed_timestamps::ClosedTimestamp;
 use super::frames::Rounds;
 use super::raft_task::RaftTask;
 use super::raft_thread::RaftThread;
@@ -95,6 +96,10 @@ impl SimStore {
 
     pub fn recover(&self, range_id: RangeId, task: RecoveryTask) {
         self.shared.send(range_id, RaftTask::Recovery(task));
+    }
+
+    pub fn recovery_point(&self, range_id: RangeId) -> Option<ClosedTimestamp> {
+        self.shared.recovery_points.get(range_id)
     }
 
     pub fn support(&self) -> &SupportTable {

@@ -1,7 +1,7 @@
 //! Drives one replica on its Raft thread: passes inputs to the core, sends its messages, publishes its state to the
 //! handle, and defers inputs while a snapshot is installed.
 
-use crate::snapshot::{DeliveryDone, SendJob, StagedSnapshot};
+use crate::snapshot::{DeliveryDone, SendJob, StagedSnapshot, set_closed_timestamp};
 use crate::store::handle::{Leadership, ReplicaHandle};
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use crate::store::shared::Shared;
@@ -11,7 +11,9 @@ use raft::eraftpb::{Message, MessageType};
 use rangedb_proto::internal::v1::RangeNotice;
 use rangedb_replica::lease::Lease;
 use rangedb_replica::{Effects, Input, Notice, Persisted, ProposeError, ReadError, Replica};
-use rangedb_types::{MonotonicTime, NodeId, Replica as Member, ReplicaId, Span, invariant};
+use rangedb_types::{
+    MonotonicTime, NodeId, Replica as Member, ReplicaId, Span, Timestamp, invariant,
+};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -60,8 +62,8 @@ pub struct ReplicaDriver {
     is_removing: bool,
     stale_checks: u8,
     pending: Option<PendingSnapshot>,
-    /// The reserved span of the snapshot that is being installed, and its callback.
-    installing: Option<(SpanReservation, DeliveryDone)>,
+    /// The snapshot that is being installed: its reserved span, its closed timestamp, and its callback.
+    installing: Option<(SpanReservation, Timestamp, DeliveryDone)>,
     peer_nodes: HashMap<u64, NodeId>,
     /// The state last published to the handle.
     published: RaftStatus,
@@ -327,7 +329,7 @@ impl ReplicaDriver {
 
     fn send_snapshot(
         &mut self,
-        message: Message,
+        mut message: Message,
         to_node: NodeId,
         shared: &Arc<Shared>,
         sender: &RaftTaskSender,
@@ -344,6 +346,9 @@ impl ReplicaDriver {
             return;
         };
         self.core.snapshot_sending(to, index);
+        let closed =
+            shared.recovery_points.closed_at(range_id, self.handle.closed_timestamps(), index);
+        set_closed_timestamp(&mut message, closed);
         let job = SendJob {
             to_node,
             to_replica: to,
@@ -404,7 +409,8 @@ impl ReplicaDriver {
         debug_assert!(!self.is_removing, "a snapshot does not recreate a removed replica");
         let pending = self.pending.take().expect("raft only accepts a snapshot that was stepped");
         let range_id = pending.snapshot.descriptor.range_id;
-        self.installing = Some((pending.reservation, pending.done));
+        self.installing =
+            Some((pending.reservation, pending.snapshot.closed_timestamp(), pending.done));
         let sender = sender.clone();
         let done = Box::new(move |result| {
             sender.send(RaftTask::Installed { range_id, result });
@@ -413,8 +419,8 @@ impl ReplicaDriver {
         shared.snapshots.install(pending.snapshot, done);
     }
 
-    /// Returns the reservation and the callback of the completed installation.
-    pub fn take_installing(&mut self) -> Option<(SpanReservation, DeliveryDone)> {
+    /// Returns the reservation, the closed timestamp and the callback of the completed installation.
+    pub fn take_installing(&mut self) -> Option<(SpanReservation, Timestamp, DeliveryDone)> {
         self.installing.take()
     }
 

@@ -3,6 +3,7 @@
 use super::RaftThread;
 use super::lifecycle::Overlap;
 use crate::snapshot::{DeliveryDone, StagedSnapshot};
+use crate::store::closed_timestamps::ClosedTimestamp;
 use crate::store::range_state;
 use crate::store::span_reservations::SpanReservation;
 use rangedb_engine::Engine;
@@ -125,7 +126,7 @@ impl RaftThread {
         let data_bytes = result
             .map_err(|error| format!("range {range_id}: cannot install a snapshot: {error}"))?;
         let Some(driver) = self.replicas.get_mut(&range_id) else { return Ok(()) };
-        let Some((reservation, done)) = driver.take_installing() else { return Ok(()) };
+        let Some((reservation, timestamp, done)) = driver.take_installing() else { return Ok(()) };
         let replica_id = driver.core.replica_id;
         let loaded = range_state::load(self.shared.engine.snapshot().as_ref(), range_id)?;
         let applier = loaded.ok_or_else(|| format!("range {range_id} lost its state"))?;
@@ -142,6 +143,9 @@ impl RaftThread {
         handle.publish_applied(applier.applied.index, applier.largest_commit, &applier.descriptor);
         self.shared.registry.write().insert(Arc::clone(&handle));
         handle.mark_registered();
+        let closed = ClosedTimestamp { timestamp, index: applier.applied.index };
+        self.shared.recovery_points.add(range_id, closed);
+        self.shared.closed_lists.count_change();
         tracing::info!(%range_id, %replica_id, index = applier.applied.index, "installed a snapshot");
         self.register_applier(applier, handle, Some(reservation));
         self.shared.changed.notify_waiters();
