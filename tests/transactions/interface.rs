@@ -161,6 +161,28 @@ async fn a_counted_span_is_unchanged_at_commit() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn every_waiter_in_the_queue_of_a_lock_ends_with_a_conflict_that_names_the_key() -> Result<()>
+{
+    let (cluster, client) = InProcessCluster::start_split_at(2, &["m"]).await?;
+    let holder = client.begin_pessimistic(TransactionOptions::default()).await?;
+    holder.put("k", "1").await?;
+    let wait_for = async |seconds| {
+        let options =
+            TransactionOptions { timeout: Duration::from_secs(seconds), ..Default::default() };
+        let waited = client.begin_pessimistic(options).await?.put("k", "2").await;
+        let Err(Error::Conflict { message }) = &waited else { bail!("{waited:?}") };
+        ensure!(message.contains("holds the key `k`"), "{message}");
+        Ok(())
+    };
+    tokio::try_join!(wait_for(4), async {
+        wait::let_run(Duration::from_millis(500)).await;
+        wait_for(2).await
+    })?;
+    holder.rollback().await?;
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lock_is_waited_for_longer_than_a_call_and_named_if_the_time_is_over() -> Result<()> {
     let (cluster, client) = InProcessCluster::start_split_at(2, &["m"]).await?;
     let options = TransactionOptions::default();

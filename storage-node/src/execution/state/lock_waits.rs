@@ -1,7 +1,6 @@
 //! The transactions that wait for locked keys, in order of arrival.
 //!
-//! Owns: one queue for each key that transactions wait for, in the memory of the range's leader. Must not know:
-//! intents, the engine, how the victim of a deadlock is chosen.
+//! The range's leader keeps one queue in memory for each key that transactions wait for.
 //!
 //! Invariants: only the transaction at the head of a queue tries to lock the key; a transaction leaves the queue when
 //! its last guard is dropped, and until then its next call takes over the same position; a key without waiting
@@ -10,6 +9,7 @@
 use crate::execution::latch::Scope;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rangedb_mvcc::record::LockRecord;
 use rangedb_types::Timestamp;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -28,6 +28,8 @@ pub struct LockWaitQueues {
 #[derive(Default)]
 struct Queues {
     keys: HashMap<Bytes, VecDeque<Arc<Waiter>>>,
+    /// The intent that was last found on each of these keys.
+    holders: HashMap<Bytes, Box<LockRecord>>,
     count: usize,
 }
 
@@ -118,6 +120,15 @@ impl LockWaitGuard {
         (!Arc::ptr_eq(head, &self.waiter)).then_some(head.transaction)
     }
 
+    pub fn set_holder(&self, intent: Box<LockRecord>) {
+        self.queues.lock().holders.insert(self.key.clone(), intent);
+    }
+
+    /// The intent that the queue last found on its key. Its transaction may have ended since.
+    pub fn holder(&self) -> Option<Box<LockRecord>> {
+        self.queues.lock().holders.get(&self.key).cloned()
+    }
+
     /// The deadlock that this transaction has to end.
     #[must_use]
     pub fn deadlock(&self) -> Option<Vec<Timestamp>> {
@@ -141,6 +152,7 @@ impl Drop for LockWaitGuard {
         queue.retain(|waiter| !Arc::ptr_eq(waiter, &self.waiter));
         if queue.is_empty() {
             queues.keys.remove(&self.key);
+            queues.holders.remove(&self.key);
         } else if was_head {
             // From now on they wait for another transaction.
             queue.iter().for_each(|waiter| waiter.notified.notify_one());

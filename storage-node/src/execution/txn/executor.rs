@@ -27,6 +27,9 @@ use tokio::time::{Instant, timeout_at};
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a finished call keeps its queue position and its wait-for edge for the next call of the same transaction.
 const HANDOVER_TIME: Duration = Duration::from_millis(300);
+/// The same behind the head of a queue, where a position delays no other transaction yet. It outlasts the gateway's
+/// check of the holder's status, also in another region.
+const QUEUED_HANDOVER_TIME: Duration = Duration::from_secs(1);
 
 const TOO_MANY_WAITING: RequestError =
     RequestError::Overloaded("too many transactions wait in the range");
@@ -64,9 +67,9 @@ impl Drop for WaitForEdgeGuard {
     }
 }
 
-fn drop_after_handover(guards: impl Send + 'static) {
+fn drop_after(time: Duration, guards: impl Send + 'static) {
     tokio::spawn(async move {
-        tokio::time::sleep(HANDOVER_TIME).await;
+        tokio::time::sleep(time).await;
         drop(guards);
     });
 }
@@ -113,7 +116,7 @@ impl TransactionExecutor {
             if let (Some(id), RequestError::KeyLocked { lock, .. }) = (prewriting, error)
                 && lock.pessimistic
             {
-                drop_after_handover(WaitForEdgeGuard::new(&self.edges, id, lock.start_ts));
+                drop_after(HANDOVER_TIME, WaitForEdgeGuard::new(&self.edges, id, lock.start_ts));
             }
         })?;
         if let Some(scope) = scope {
@@ -169,7 +172,11 @@ impl TransactionExecutor {
         loop {
             if let Some(current) = &position {
                 if let Err(error) = self.wait_for_head(current, id, deadline).await {
-                    position.into_iter().for_each(drop_after_handover);
+                    let is_queued = matches!(error, RequestError::KeyLocked { .. });
+                    drop_after(
+                        if is_queued { QUEUED_HANDOVER_TIME } else { HANDOVER_TIME },
+                        position,
+                    );
                     return Err(error);
                 }
                 target.refresh()?;
@@ -184,6 +191,7 @@ impl TransactionExecutor {
                 position = Some(queues.enqueue(&key, id).ok_or(TOO_MANY_WAITING)?);
                 continue;
             };
+            current.set_holder(lock.clone());
             let edge = WaitForEdgeGuard::new(&self.edges, id, lock.start_ts);
             let is_expired = lock.expires_at() < self.reader.timestamps.latest_seen();
             if !is_expired {
@@ -195,7 +203,7 @@ impl TransactionExecutor {
             }
             if is_expired || Instant::now() >= deadline {
                 // The gateway checks the status of the holder and repeats the step.
-                drop_after_handover((current, edge));
+                drop_after(HANDOVER_TIME, (current, edge));
                 return Err(RequestError::KeyLocked { key, lock });
             }
             position = Some(current);
@@ -217,7 +225,8 @@ impl TransactionExecutor {
         Ok(intent.is_some_and(|lock| lock.start_ts == id))
     }
 
-    /// Waits until the transaction is at the head of the queue.
+    /// Waits until the transaction is at the head of the queue. At the deadline it reports the key's holder, as the head
+    /// does.
     async fn wait_for_head(
         &self,
         position: &LockWaitGuard,
@@ -230,7 +239,12 @@ impl TransactionExecutor {
             if let Some(cycle) = position.deadlock() {
                 return Err(RequestError::Deadlock { cycle });
             }
-            notified.map_err(|_| RequestError::NotReady("others wait for the same keys"))?;
+            if notified.is_err() {
+                return Err(match position.holder().filter(|lock| lock.start_ts != id) {
+                    Some(lock) => RequestError::KeyLocked { key: position.key().clone(), lock },
+                    None => RequestError::NotReady("others wait for the same keys"),
+                });
+            }
         }
         Ok(())
     }
