@@ -223,7 +223,7 @@ case $part in
     model)
         deploy/setup.sh model
         tests/models/run.sh long
-        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} deploy/cargo.sh test --locked --profile long -p rangedb-gateway-core --lib transaction::model
+        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} deploy/cargo.sh test --locked --profile model -p rangedb-gateway-core --lib transaction::model
         ;;
     chaos-transactions) fresh_seeds --work transactions ;;
     chaos-keys) fresh_seeds --work keys,increments,watches ;;
