@@ -10,6 +10,8 @@ const OUTVOTED_ERROR_MAX: Duration = Duration::from_secs(5);
 
 thread_local! {
     static TOTAL: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    /// The part of it that is from clocks that were set back.
+    static BEHIND: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// When the last jump of a member's clock is corrected.
     static JUMPED_UNTIL: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
@@ -17,6 +19,11 @@ thread_local! {
 /// The sum of all errors that can have reached the cluster's time, or a gateway's estimate of it.
 pub fn total() -> Duration {
     TOTAL.get()
+}
+
+/// How far the cluster's time can have been ahead of the true time.
+pub fn ahead() -> Duration {
+    total() - BEHIND.get()
 }
 
 /// Clocks drift for this time, in both directions.
@@ -29,5 +36,8 @@ pub fn add_jump(error_ms: i64, time: Duration, members: usize) {
     let (now, error) = (rangedb_sim_world::now(), Duration::from_millis(error_ms.unsigned_abs()));
     let is_outvoted = error_ms > 0 && members >= 3 && JUMPED_UNTIL.get() < now;
     JUMPED_UNTIL.set(JUMPED_UNTIL.get().max(now + time));
+    if error_ms < 0 {
+        BEHIND.set(BEHIND.get() + error);
+    }
     TOTAL.set(total() + if is_outvoted { error.min(OUTVOTED_ERROR_MAX) } else { error });
 }

@@ -47,7 +47,6 @@ const METRICS: &[(&str, &str)] = &[
 
 /// A path, and how its message of level INFO or above begins.
 const MESSAGES: &[(&str, &str)] = &[
-    ("gateway: backup job repeated a step", "a backup job repeats a step"),
     ("gateway: link needed a resync", "a link needs a resync"),
     ("node: outdated folder recognised", "a process has an outdated copy of a data folder"),
     ("node: pause noticed", "the process was paused"),
@@ -57,7 +56,6 @@ const MESSAGES: &[(&str, &str)] = &[
     ("placement: leader outside the preferred region", "handing the leadership to the preferred"),
     ("placement: leadership lost", "no longer serving as placement's leader"),
     ("placement: node drained", "the node is drained"),
-    ("placement: timestamps ahead of the clock", "timestamps are ahead of the clock"),
     ("range: install finished after a restart", "finishing an interrupted snapshot"),
     ("range: leader transfer aborted", "aborted a leadership transfer"),
     ("range: merge caught up by a snapshot", "requesting a snapshot: the range to merge"),

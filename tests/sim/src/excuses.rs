@@ -2,9 +2,11 @@
 
 use crate::clock_errors;
 use rangedb_client::{Error, RetryAdvice, Version};
+use rangedb_proto::error::detail_of;
 use rangedb_sim_world::{Machine, now};
 use std::cell::Cell;
 use std::time::{Duration, UNIX_EPOCH};
+use tonic::{Code, Status};
 
 /// A cause counts for this time after its end. Writes pause for up to 5 s (`docs/operate/faults.md`), and a call that
 /// began in that pause reports its failure up to 8 s later.
@@ -81,6 +83,23 @@ pub fn is_unknown(error: &Error) -> bool {
     error.retry_advice() == RetryAdvice::OutcomeUnknown && calls_may_fail()
 }
 
+/// True for a failed question about the outcome of a write that was made after the version `began`.
+pub fn is_unanswered(error: &Error, began: Version) -> bool {
+    is_refusal(error)
+        || is_unknown(error)
+        || (may_be_collected(began) && error.retry_advice() != RetryAdvice::Never)
+}
+
+/// True for the failure of a plain gRPC call that a condition, a conflict, its age or a recent fault explains.
+pub fn is_excused(status: &Status) -> bool {
+    match (status.code(), detail_of(status)) {
+        (Code::FailedPrecondition | Code::Aborted, _) | (Code::Unknown, Some(_)) => true,
+        // A status without a detail comes from the transport.
+        (Code::Unavailable | Code::ResourceExhausted, _) | (_, None) => calls_may_fail(),
+        _ => false,
+    }
+}
+
 pub fn set_retention(retention: Duration) {
     RETENTION.set(retention);
 }
@@ -94,7 +113,7 @@ pub fn is_beyond_retention(error: &Error) -> bool {
 pub fn may_be_collected(version: Version) -> bool {
     let present = Machine::current().wall_time().duration_since(UNIX_EPOCH);
     let present = Version::new(present.expect("it is after 1970").as_millis() as u64, 0);
-    present.since(version) + clock_errors::total() >= RETENTION.get()
+    present.since(version) + clock_errors::ahead() >= RETENTION.get()
 }
 
 /// As [`is_beyond_retention`], for a read that has chosen its own version, of the time `chosen` or later.

@@ -74,7 +74,7 @@ async fn drive(context: &'static RunContext) -> Result<()> {
     context.work_ends.cancel();
     pace::set_load(1);
     for (name, task) in tasks {
-        // Workload that merely fails again and again ends earlier, with its cause.
+        // A workload that merely fails again and again ends earlier, with its cause.
         timeout(2 * HEALING_LIMIT, task).await.with_context(|| format!("{name} hangs"))??;
     }
     Ok(())

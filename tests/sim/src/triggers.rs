@@ -10,7 +10,7 @@ use tokio::sync::oneshot::{self, Sender};
 
 thread_local! {
     static FOR_OPERATION: RefCell<Vec<Sender<Vec<u8>>>> = RefCell::default();
-    static FOR_LINE: RefCell<Option<(&'static str, Sender<Machine>)>> = RefCell::default();
+    static FOR_LINE: RefCell<Vec<(&'static str, Sender<Machine>)>> = RefCell::default();
     static FOR_FAULT: RefCell<Vec<Sender<()>>> = RefCell::default();
     static FOR_MERGES: RefCell<Option<UnboundedSender<(Machine, RangeId)>>> = RefCell::default();
 }
@@ -22,10 +22,13 @@ pub async fn next_operation() -> Option<Vec<u8>> {
     key.await.ok()
 }
 
-/// Returns the next machine that logs this text at INFO or above. A later call cancels this one.
+/// Returns the next machine that logs this text at INFO or above.
 pub async fn next_line(text: &'static str) -> Option<Machine> {
     let (sender, machine) = oneshot::channel();
-    FOR_LINE.set(Some((text, sender)));
+    FOR_LINE.with_borrow_mut(|waiters| {
+        waiters.retain(|(_, waiter)| !waiter.is_closed());
+        waiters.push((text, sender));
+    });
     machine.await.ok()
 }
 
@@ -60,8 +63,9 @@ pub fn report_line(message: &str, fields: &str) {
         let _run_ended = merges.send((Machine::current(), range_in(fields)));
     }
     let matches = |text: &str| message.contains(text) || fields.contains(text);
-    if let Some((_, waiter)) = FOR_LINE.with_borrow_mut(|it| it.take_if(|(text, _)| matches(text)))
-    {
+    let woken: Vec<_> = FOR_LINE
+        .with_borrow_mut(|waiters| waiters.extract_if(.., |(text, _)| matches(text)).collect());
+    for (_, waiter) in woken {
         let _timed_out = waiter.send(Machine::current());
     }
 }

@@ -77,7 +77,8 @@ const fn may_overlap_itself(kind: FaultKind) -> bool {
 /// All faults share `overlap`, except for one that must be alone.
 async fn inject(fault: Fault, overlap: Rc<RwLock<()>>) {
     let Ok(shared) = overlap.try_read() else { return };
-    let _active = Cause::Fault.begin();
+    let cause = if fault.kind == FaultKind::Restart { Cause::Disturbance } else { Cause::Fault };
+    let _active = cause.begin();
     match fault.kind {
         FaultKind::Crash | FaultKind::Restart | FaultKind::PowerCut => {
             machines::end_processes(&fault).await

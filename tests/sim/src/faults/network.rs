@@ -2,8 +2,12 @@
 
 use super::victims::{Fault, names, wait_for_operation};
 use crate::cluster::{Cluster, Role};
+use crate::triggers;
 use rangedb_sim_world::{Machine, network, random};
 use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+const SNAPSHOT_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The links between two groups of machines.
 struct Partition {
@@ -128,7 +132,16 @@ pub async fn reconnect(fault: &Fault) {
             wait_for_operation().await;
         }
     };
-    fault.during(partition.describe("|"), resets).await;
+    let effect = async { tokio::join!(resets, break_snapshot(fault)).0 };
+    fault.during(partition.describe("|"), effect).await;
+}
+
+/// Resets the connections of the next node that sends a snapshot, in the milliseconds that this takes.
+async fn break_snapshot(fault: &Fault) {
+    let sender = timeout(SNAPSHOT_WAIT_MAX, triggers::next_line("sending a snapshot")).await;
+    let Ok(Some(sender)) = sender else { return };
+    sleep(random::millis(0..=1)).await;
+    fault.machines_of(Role::Node).into_iter().for_each(|it| network::reset_connections(sender, it));
 }
 
 /// Some machines lose their connections to a server, and its name leads them to another one, or nowhere.

@@ -5,7 +5,7 @@ use crate::{journal, triggers};
 use anyhow::{Result, ensure};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_mvcc::key::split_version;
-use rangedb_mvcc::record::{WriteKind, WriteRecord};
+use rangedb_mvcc::record::{TombstoneRecord, WriteKind, WriteRecord};
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _, RangeState};
 use rangedb_mvcc::{SpanBounds, bounds};
 use rangedb_types::RangeId;
@@ -31,17 +31,28 @@ fn check_newest_version(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<()
         return Ok(());
     };
     let SpanBounds { lower, upper } = bounds(&range.descriptor.span);
-    let mut records = snapshot.iterator(Family::Write, &lower, &upper)?;
-    let mut is_valid = records.seek_to_first()?;
-    while is_valid {
-        let (_, version) = split_version(Family::Write, records.key())?;
-        let kind = WriteRecord::decode(records.value())?.kind;
-        ensure!(
-            version <= applied.max_version || !matches!(kind, WriteKind::Put | WriteKind::Delete),
-            "it has the version {version}, and records {} as its newest",
-            applied.max_version
-        );
-        is_valid = records.next()?;
+    for family in [Family::Write, Family::RangeTombstone] {
+        let mut records = snapshot.iterator(family, &lower, &upper)?;
+        let mut is_valid = records.seek_to_first()?;
+        while is_valid {
+            let (_, version) = split_version(family, records.key())?;
+            ensure!(
+                version <= applied.max_version || !is_committed(family, records.value())?,
+                "it has the version {version}, and records {} as its newest",
+                applied.max_version
+            );
+            is_valid = records.next()?;
+        }
     }
+    journal::reached("health: a merged replica was checked");
     Ok(())
+}
+
+fn is_committed(family: Family, record: &[u8]) -> Result<bool> {
+    Ok(match family {
+        Family::Write => {
+            matches!(WriteRecord::decode(record)?.kind, WriteKind::Put | WriteKind::Delete)
+        }
+        _ => TombstoneRecord::decode(record)?.intent.is_none(),
+    })
 }

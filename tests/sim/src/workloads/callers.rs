@@ -1,9 +1,9 @@
 //! The clients of keys, increments and transactions: when they call, and what their errors mean.
 
 use crate::context::RunContext;
-use crate::excuses::{is_refusal, is_unknown, may_be_collected};
+use crate::excuses::{is_excused, is_refusal, is_unanswered, is_unknown, may_be_collected};
 use crate::{journal, pace};
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -100,7 +100,8 @@ impl Callers {
     }
 
     /// Sends a write twice under one request id, as after a lost answer. Other writes get between the attempts, and
-    /// the first may still be under way. An error means that the attempts had different results.
+    /// the first may still be under way. An error means that the attempts had different results, or that
+    /// nothing explains the failure of one.
     pub async fn write_twice<T: PartialEq + Debug>(
         &self,
         id: WriteId,
@@ -110,14 +111,16 @@ impl Callers {
             let request_id = Bytes::copy_from_slice(&id.request_id.to_bytes());
             let context =
                 RequestContext { request_id, retry, seen_version: id.seen.0, ..Default::default() };
-            let answer = timeout(patience, send(self.any_client(), context)).await;
-            answer.ok()?.ok().map(Response::into_inner)
+            match timeout(patience, send(self.any_client(), context)).await {
+                Ok(Err(status)) if !is_excused(&status) => bail!("an attempt failed with {status}"),
+                answer => Ok(answer.ok().and_then(Result::ok).map(Response::into_inner)),
+            }
         };
         // The network may hold the first attempt back until its retry is done.
         let is_reordered = random::one_in(3);
-        let first = attempt(is_reordered, random::millis(0..=*random::pick(&[5, 1000]))).await;
+        let first = attempt(is_reordered, random::millis(0..=*random::pick(&[5, 1000]))).await?;
         sleep(random::millis(0..=*random::pick(&[0, 500, 3000]))).await;
-        let second = attempt(!is_reordered, Duration::from_secs(2)).await;
+        let second = attempt(!is_reordered, Duration::from_secs(2)).await?;
         if let (Some(first), Some(second)) = (&first, &second) {
             ensure!(first == second, "the attempts of a write returned {first:?} and {second:?}");
             journal::reached("callers: a retry found its first attempt");
@@ -158,11 +161,11 @@ impl Callers {
                     journal::reached("callers: an unknown write was fenced");
                     return Ok(Outcome::Refused);
                 }
+                Err(failure) if !is_unanswered(&failure, began) => {
+                    bail!("the question about {error:?} failed with {failure:?}")
+                }
                 Err(_) if may_be_collected(began) => break,
-                Err(failure) => ensure!(
-                    is_refusal(&failure) || is_unknown(&failure),
-                    "the question about {error:?} failed with {failure:?}"
-                ),
+                Err(_) => {}
             }
         }
         journal::reached("callers: an outcome stayed unknown");

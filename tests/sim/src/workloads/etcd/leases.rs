@@ -137,7 +137,7 @@ impl<'a> Holder<'a> {
             lease: self.lease.id,
         };
         // A cancelled call with the same lease may remove the key, so a failure says nothing about the lease.
-        let Ok(held) = self.caller.attempt(locks.lock(request)).await else { return Ok(true) };
+        let Ok(held) = self.caller.wait_for(locks.lock(request)).await else { return Ok(true) };
         let (from, revision) = (now(), store.observe(held.header));
         // Some holders crash, and pass the lock on by the end of their lease.
         let unlocks = store.goes_on(1000).await && !random::one_in(10);

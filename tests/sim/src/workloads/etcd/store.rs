@@ -3,7 +3,7 @@
 use super::history::{Call, Entry, History, Outcome};
 use crate::context::RunContext;
 use crate::excuses::calls_may_fail;
-use crate::journal;
+use crate::{journal, pace};
 use anyhow::Result;
 use bytes::Bytes;
 use rangedb_client::proto::CreateEtcdStoreRequest;
@@ -112,10 +112,10 @@ impl Failure {
                 Self::NoLease
             }
             (_, "etcdserver: mvcc: required revision has been compacted") => Self::Compacted,
-            _ if !is_of_gateway => Self::Unknown,
             _ if !calls_may_fail() => {
                 journal::fail("etcd", &[], format_args!("an error without a fault: {status}"))
             }
+            _ if !is_of_gateway => Self::Unknown,
             (Code::ResourceExhausted, _) | (_, "etcdserver: no leader") => Self::Refused,
             (Code::Unavailable, _) => Self::Unknown,
             _ => journal::fail("etcd", &[], format_args!("an unexpected error: {status}")),
@@ -135,8 +135,8 @@ pub struct Caller<'a> {
 impl<'a> Caller<'a> {
     pub fn random(store: &'a Store) -> Self {
         let gateway = random::one_in(2).then(|| random::pick(&store.gateways));
-        let timeout = Duration::from_millis(*random::pick(&[300, 1000, 3000, TIMEOUT_MS_MAX]));
-        Self { store, gateway, timeout }
+        let timeout_ms = *random::pick(&[300, 1000, 3000, TIMEOUT_MS_MAX]);
+        Self { store, gateway, timeout: pace::timeout(timeout_ms..=timeout_ms) }
     }
 
     pub const fn patient(store: &'a Store) -> Self {
@@ -160,8 +160,20 @@ impl<'a> Caller<'a> {
         self,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> Result<T, Failure> {
-        let limit = if random::one_in(30) { random::millis(0..=10) } else { self.timeout };
-        let answer = timeout(limit, call).await.map_err(|_| Failure::Unknown)?;
+        if random::one_in(30) {
+            return Self { timeout: random::millis(0..=10), ..self }.wait_for(call).await;
+        }
+        let answer = timeout(self.timeout, call).await;
+        let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
+        answer.map(Response::into_inner).map_err(|status| Failure::of(&status))
+    }
+
+    /// For a call that the caller may give up without a fault, such as that for a lock which another one holds.
+    pub async fn wait_for<T>(
+        self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Failure> {
+        let answer = timeout(self.timeout, call).await.map_err(|_| Failure::Unknown)?;
         answer.map(Response::into_inner).map_err(|status| Failure::of(&status))
     }
 }

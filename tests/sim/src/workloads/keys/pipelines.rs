@@ -10,6 +10,7 @@ use crate::workloads::callers::{Caller, Callers};
 use crate::{pace, triggers};
 use anyhow::Result;
 use futures::future::join_all;
+use futures::{StreamExt as _, stream};
 use rangedb_sim_world::random;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -17,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 const KEYS: usize = 400;
 const BURST_CALLS: RangeInclusive<u64> = 20..=200;
+const OPEN_BURSTS_MAX: usize = 8;
 const BURST_PAUSE_MS: RangeInclusive<u64> = 0..=18_000;
 
 pub async fn run(context: &'static RunContext) -> Result<()> {
@@ -25,19 +27,22 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         context.cluster().offer_split_key(recorder.name(any_key()));
     }
     let (callers, write_percent) = (&Callers::pipelined(context), random::number(40..=75));
-    let call = async |caller: &Caller| {
+    let call = &async |caller: &Caller| {
         if random::number(1..=100) <= write_percent {
             writes::send(recorder, callers, caller, choose_write(recorder)).await;
         } else {
             Request::latest(choose_keys()).run(recorder, caller).await;
         }
     };
-    let bursts = callers.all.iter().map(async |caller| {
-        while context.is_working() {
+    // A burst whose calls wait for a range, or ask for their outcomes, does not hold up the next one.
+    let bursts = callers.all.iter().map(|caller| {
+        let starts = stream::repeat(()).then(async |()| {
+            let _elapsed = timeout(pace::pause(BURST_PAUSE_MS), triggers::next_fault()).await;
+        });
+        let starts = starts.take_until(context.work_ends.cancelled());
+        starts.for_each_concurrent(OPEN_BURSTS_MAX, async move |()| {
             join_all((0..random::number(BURST_CALLS)).map(|_| call(caller))).await;
-            let pause = timeout(pace::pause(BURST_PAUSE_MS), triggers::next_fault());
-            context.work_ends.run_until_cancelled(pause).await;
-        }
+        })
     });
     tokio::join!(join_all(bursts), scan_stale(context, recorder));
     super::conclude(context, recorder, callers).await

@@ -2,7 +2,7 @@
 
 use super::history::{Freshness, Key};
 use super::recorder::Recorder;
-use crate::excuses::{has_outlasted_retention, is_beyond_retention, is_refusal};
+use crate::excuses::{calls_may_fail, has_outlasted_retention, is_beyond_retention, is_refusal};
 use crate::journal;
 use crate::workloads::callers::Caller;
 use futures::TryStreamExt as _;
@@ -88,9 +88,10 @@ impl Request {
         true
     }
 
-    /// Gives up a stale read that waits at a leader, so that the next ones reach the followers meanwhile.
+    /// Under faults, gives up a stale read that waits at a leader, so that the next ones reach the followers meanwhile.
     pub async fn run_on_followers(self, recorder: &Recorder, caller: &Caller) {
-        let _given_up = timeout(random::millis(50..=400), self.run(recorder, caller)).await;
+        let patience = if calls_may_fail() { random::millis(50..=400) } else { Duration::MAX };
+        let _given_up = timeout(patience, self.run(recorder, caller)).await;
     }
 
     /// The first page of a scan fixes its version.

@@ -14,25 +14,26 @@ use std::time::Duration;
 /// The last keys are written in turns, and then only read while their versions are collected or moved by snapshots.
 pub const COLD_KEYS: usize = 10;
 const COLD_TURN_SECONDS: u64 = 2;
+const SHORT_REPETITIONS_MAX: usize = 60;
 
 /// The names of a workload sort like its keys.
 pub fn name_in(workload: &str, key: Key) -> String {
     format!("{workload}/{key:03}")
 }
 
-pub fn has_large_values(key: Key) -> bool {
-    key % 3 == 2
+/// How often a value repeats its name.
+const fn repetitions(key: Key, put: Number) -> usize {
+    match (key % 3, put % 128) {
+        (2, 0) => 4000,
+        (2, 1..4) => 800,
+        (_, 4..8) => SHORT_REPETITIONS_MAX,
+        _ => 1,
+    }
 }
 
 /// A value names its put, so a reader can check every byte.
 pub fn value(key: Key, put: Number) -> Bytes {
-    let repetitions = match put % 128 {
-        0 if has_large_values(key) => 4000,
-        1..4 if has_large_values(key) => 800,
-        4..8 => 60,
-        _ => 1,
-    };
-    format!("{put}:{key} ").repeat(repetitions).into()
+    format!("{put}:{key} ").repeat(repetitions(key, put)).into()
 }
 
 fn put_of(key: Key, found: &Value) -> Result<(Number, Version)> {
@@ -94,6 +95,15 @@ impl Recorder {
         let at = if random::one_in(4) { self.pick_version() } else { None };
         let known = self.history.borrow().version_at(key, at.unwrap_or(Version::MAX));
         known.map_or(Condition::Absent, Condition::VersionIs)
+    }
+
+    /// True if a put of the key has begun whose value is too large for the answer to a failed condition.
+    pub fn had_large_value(&self, key: Key) -> bool {
+        let history = self.history.borrow();
+        history.operations.iter().enumerate().any(|(put, operation)| {
+            repetitions(key, put) > SHORT_REPETITIONS_MAX
+                && operation.write.as_ref().is_some_and(|it| !it.is_delete && it.keys.start == key)
+        })
     }
 
     pub fn begin(&self, session: Option<usize>, write: Option<Write>) -> Number {

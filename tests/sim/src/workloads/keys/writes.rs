@@ -2,7 +2,8 @@
 
 use super::history::{Freshness, Key, Number, Write};
 use super::reads::Request;
-use super::recorder::{Recorder, has_large_values, value};
+use super::recorder::{Recorder, value};
+use crate::excuses::is_unanswered;
 use crate::journal;
 use crate::workloads::callers::{Caller, Callers, Outcome};
 use anyhow::{Result, ensure};
@@ -92,8 +93,9 @@ impl Call<'_> {
     /// The network holds the write back until its caller has asked for the outcome. Its range may have changed since.
     async fn arrive_after_fence(&self, id: WriteId) -> Result<()> {
         self.recorder.end_write(self.number, Outcome::Refused)?;
-        let Ok(found) = self.caller.client.commit_status(self.name(), id).await else {
-            return Ok(());
+        let found = match self.caller.client.commit_status(self.name(), id).await {
+            Err(error) if is_unanswered(&error, id.seen) => return Ok(()),
+            found => found?,
         };
         ensure!(found.is_none(), "a write that was not sent is committed at {found:?}");
         sleep(random::millis(0..=1500)).await;
@@ -143,8 +145,8 @@ impl Call<'_> {
         let state =
             current.as_ref().map_or(Condition::Absent, |it| Condition::VersionIs(it.version));
         // The client reads a large value after the refusal, when it may be deleted.
-        let may_have_changed = current.is_none() && has_large_values(self.key);
-        let is_justified = self.write.condition.is_some_and(|it| it != state || may_have_changed);
+        let may_have_changed = || current.is_none() && self.recorder.had_large_value(self.key);
+        let is_justified = self.write.condition.is_some_and(|it| it != state || may_have_changed());
         ensure!(is_justified, "a condition failed although it held: {state:?}");
         journal::reached("keys: a condition failed");
         self.join_session();

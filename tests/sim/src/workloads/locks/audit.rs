@@ -1,7 +1,8 @@
-//! Follows the keys of the lock. So it also checkers the writes whose holders have died or got no answer.
+//! Follows the keys of the lock. So it also checks the writes whose holders have died or got no answer.
 
 use super::history::{DATA_PREFIX, History, NAME};
 use crate::context::RunContext;
+use crate::excuses::is_beyond_retention;
 use crate::journal;
 use crate::workloads::answers::answer;
 use anyhow::{Context as _, Result, ensure};
@@ -120,7 +121,7 @@ pub async fn ask_for_leaders(context: &RunContext, history: &History) -> Result<
         let newest = history.newest_token();
         let found = election.leader().await;
         // It is a scan, whose second range may answer after the retention.
-        if !matches!(found, Err(Error::VersionTooOld { .. }))
+        if !found.as_ref().is_err_and(is_beyond_retention)
             && let Some(Some(leader)) = answer(found)?
         {
             ensure!(Some(leader.token) >= newest, "{leader:?} leads after {newest:?}");
@@ -133,7 +134,7 @@ pub async fn ask_for_leaders(context: &RunContext, history: &History) -> Result<
 /// The next item of a watch; `None` if the watch was interrupted for longer than versions are kept.
 fn unless_too_old<T>(item: Option<Result<T, Error>>) -> Result<Option<T>> {
     match item.context("a watch has ended without an error")? {
-        Err(Error::VersionTooOld { .. }) => Ok(None),
+        Err(error) if is_beyond_retention(&error) => Ok(None),
         item => Ok(Some(item?)),
     }
 }

@@ -208,7 +208,8 @@ impl Recorder<'_> {
             callers::Outcome::Refused => return self.history.settle(self.number, Outcome::Aborted),
             callers::Outcome::Unknown => return,
         };
-        journal::checked(1);
+        let is_first = self.history.transactions.borrow()[self.number].outcome == Outcome::Unknown;
+        journal::checked(is_first.into());
         self.history.settle(self.number, Outcome::Committed(version.0));
         if !self.zones_written().is_empty() {
             if version <= self.floor {

@@ -3,7 +3,7 @@
 use super::handle::Handle;
 use super::history::Recorder;
 use super::table::{Kind, ZONES, below};
-use crate::excuses::{is_refusal, is_unknown};
+use crate::excuses::{calls_may_fail, is_excused, is_refusal, is_unknown};
 use crate::workloads::callers::{Callers, Outcome};
 use crate::{journal, pace};
 use anyhow::{Result, bail};
@@ -69,8 +69,12 @@ async fn begin_reserved(recorder: &Recorder<'_>, client: &Client) -> Option<Tran
         timeout_ms: 5000,
     };
     let mut rpc = TransactionsClient::new(client.channel());
-    let begun =
-        timeout(client.options().timeout, rpc.begin_again(request)).await.ok()?.ok()?.into_inner();
+    let begun = match timeout(client.options().timeout, rpc.begin_again(request)).await {
+        Ok(Ok(begun)) => begun.into_inner(),
+        Ok(Err(status)) if is_excused(&status) => return None,
+        Err(_) if calls_may_fail() => return None,
+        failure => recorder.fail(format_args!("BeginAgain ended with {failure:?}")),
+    };
     let (token, id) = (begun.token, Version(begun.id));
     Some(client.resume(SavedTransaction { token, id, isolation, ..Default::default() }))
 }

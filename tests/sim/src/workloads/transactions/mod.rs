@@ -68,9 +68,7 @@ fn record_failure(recorder: &Recorder<'_>, error: &anyhow::Error) {
     recorder.note(error);
     match error.downcast_ref() {
         Some(Error::Conflict { .. }) => journal::reached("transactions: a conflict"),
-        Some(error) if has_outlasted_retention(error, recorder.began()) => {
-            journal::reached("transactions: a version was too old")
-        }
+        Some(error) if has_outlasted_retention(error, recorder.began()) => {}
         Some(error) if is_refusal(error) => {}
         _ => recorder.fail(format_args!("{error:#}")),
     }

@@ -1,5 +1,6 @@
 //! One stream of a watch: a plain gRPC call, or the Rust client's, which continues at other gateways by itself.
 
+use crate::excuses::calls_may_fail;
 use futures::stream::{self, LocalBoxStream};
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use rangedb_client::proto::error_detail::Kind;
@@ -31,7 +32,8 @@ impl From<Status> for StreamError {
                 Self::TooOld { oldest: gone.oldest_version }
             }
             Some((proto::RetryAdvice::Never, _)) => Self::Final(status.into()),
-            _ => Self::Temporary,
+            _ if calls_may_fail() => Self::Temporary,
+            _ => Self::Final(status.into()),
         }
     }
 }
@@ -40,7 +42,7 @@ impl From<Error> for StreamError {
     fn from(error: Error) -> Self {
         match error {
             Error::VersionTooOld { oldest } => Self::TooOld { oldest: oldest.0 },
-            _ if error.retry_advice() == RetryAdvice::Safe => Self::Temporary,
+            _ if error.retry_advice() == RetryAdvice::Safe && calls_may_fail() => Self::Temporary,
             _ => Self::Final(error.into()),
         }
     }
