@@ -98,6 +98,35 @@ fn a_range_is_not_merged_while_it_installs_a_snapshot() {
     }
 }
 
+/// Regression: the right replica was handed over to a left one that was gone, and could never be removed. Its own removal
+/// is ordered before each step of the merge.
+#[test]
+fn a_range_is_removed_although_the_neighbour_that_requested_it_was_removed_first() {
+    for tasks_before in 0..8 {
+        let mut cluster = SimCluster::healthy();
+        let merge = cluster.freeze_for(LEFT, RIGHT);
+        cluster.rounds(20);
+        let (at, _) = cluster.leader(LEFT).expect("it has a leader");
+        let behind = (at + 1) % 3;
+        cluster.propose_boundary(at, LEFT, cluster.epoch(LEFT), BoundaryChange::Merge(merge));
+        cluster.rounds_without_applying(behind, 20);
+        let store = &mut cluster.nodes[behind].running.as_mut().expect("the node runs").store;
+        for (range_id, tasks) in [(LEFT, tasks_before), (RIGHT, 64)] {
+            store.confirm_merged_away(range_id);
+            store.run_raft_thread(0, 64).expect("the store works");
+            store.run_apply_thread(0, tasks).expect("the store works");
+        }
+        for (candidate, _) in store.take_removal_candidates() {
+            store.confirm_merged_away(candidate.range_id());
+        }
+        for _ in 0..3 {
+            store.run_raft_thread(0, 64).expect("the store works");
+            store.run_apply_thread(0, 64).expect("the store works");
+        }
+        assert!(store.handles().is_empty(), "after {tasks_before} tasks");
+    }
+}
+
 /// The removal of the empty replica would otherwise leave the data of the split behind, without a replica.
 #[test]
 fn a_split_that_overtakes_the_removal_of_an_empty_replica_keeps_its_replica() {

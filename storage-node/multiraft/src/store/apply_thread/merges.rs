@@ -119,7 +119,7 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// Drops the merge that a left range waited for, after a snapshot moved the range past it.
+    /// Drops the merge that a left range waited for, after a snapshot moved the range past it or its replica ended.
     pub(super) fn drop_pending_merge(&mut self, left: RangeId) {
         self.merges.impossible.remove(&left);
         for committed in self.merges.stalled.remove(&left).into_iter().flatten() {
@@ -128,27 +128,36 @@ impl ApplyThread {
     }
 
     /// Returns a right range that is not merged to its own apply thread.
-    fn hand_back(&self, applier: Applier) {
-        let range_id = applier.descriptor.range_id;
+    fn hand_back(&self, applier: Applier, reservation: SpanReservation) {
+        let (range_id, reservation) = (applier.descriptor.range_id, Some(reservation));
         let Some(handle) = self.shared.registry.read().get(range_id).cloned() else { return };
         let reset = handle.indexes.reset();
-        self.shared
-            .apply(range_id, ApplyTask::Register { applier, handle, reset, reservation: None });
+        self.shared.apply(range_id, ApplyTask::Register { applier, handle, reset, reservation });
+        // Its apply thread has ignored a removal that was ordered meanwhile.
+        self.shared.removal_candidates.add(range_id);
     }
 
     /// Applies the merge that the left range stalls at, as one durable batch, and continues with the entries after it.
-    pub(super) fn apply_merge(&mut self, left: RangeId, right: &Applier) -> Result<(), String> {
+    /// The left replica may have been removed or replaced since it requested the right one.
+    pub(super) fn apply_merge(
+        &mut self,
+        left: RangeId,
+        right: &Applier,
+        reservation: SpanReservation,
+    ) -> Result<(), String> {
         self.write()?;
-        let Some(mut entries) = self.merges.stalled.remove(&left) else { return Ok(()) };
-        let Some(merge) = entries.pop_front() else { return Ok(()) };
+        let mut entries = self.merges.stalled.remove(&left).unwrap_or_default();
+        let Some((merge, range)) = entries.pop_front().zip(self.ranges.get_mut(&left)) else {
+            self.hand_back(right.clone(), reservation);
+            return Ok(());
+        };
         debug_assert!(merge.is_boundary(), "a stalled range waits at its merge entry");
-        let Some(range) = self.ranges.get_mut(&left) else { return Ok(()) };
         fault_point!(thread "between the handover of a range and its merge");
         let right_range = &right.descriptor;
         if let Err(halt) = range.applier.apply_merge(&merge.entry, right) {
             // The halt answers the proposers of stalled entries.
             self.merges.stall(left, std::iter::once(merge).chain(entries));
-            self.hand_back(right.clone());
+            self.hand_back(right.clone(), reservation);
             return self.halt(left, &halt);
         }
         let handle = Arc::clone(&range.handle);

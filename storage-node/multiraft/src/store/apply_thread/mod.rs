@@ -167,8 +167,7 @@ impl ApplyThread {
             }
             ApplyTask::Replace(replacement, done) => self.replace(&replacement, done)?,
             ApplyTask::Merge { left, right, reservation } => {
-                self.apply_merge(left, &right)?;
-                drop(reservation);
+                self.apply_merge(left, &right, reservation)?;
             }
             ApplyTask::MergeImpossible { range_id } => self.merge_impossible(range_id)?,
             ApplyTask::Halt { range_id, right } => {
@@ -423,6 +422,7 @@ impl ApplyThread {
             return Ok(());
         };
         self.shared.halted.remove(range_id);
+        self.drop_pending_merge(range_id);
         let descriptor = Arc::clone(&range.applier.descriptor);
         range_state::destroy(self.engine.as_ref(), &descriptor, range.applier.replica_id)
             .map_err(|error| format!("cannot remove range {range_id}: {error}"))?;
