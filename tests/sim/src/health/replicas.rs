@@ -7,6 +7,7 @@ use rangedb_client::Client;
 use rangedb_engine::{Family, Snapshot};
 use rangedb_mvcc::key::decode_key;
 use rangedb_mvcc::record::LockRecord;
+use rangedb_mvcc::state::{RangeRecord as _, RangeState};
 use rangedb_mvcc::{SpanBounds, TombstoneSet, bounds};
 use rangedb_proto::v1::{RangeStatus, VerifyRangeRequest};
 use rangedb_types::Span;
@@ -29,11 +30,14 @@ pub async fn compare(client: &Client, range: &RangeStatus) -> Result<()> {
 
 /// Looks into the engines, because a read would resolve the intents that it meets.
 pub fn check_no_intents(cluster: &Cluster) -> Result<()> {
+    let mut left = Vec::new();
     for node in cluster.servers_of(Role::Node) {
         let engine =
             node.disk().engine().with_context(|| format!("{} has no data", node.machine))?;
-        check_engine(&*engine.snapshot()).context(node.machine)?;
+        let failure = check_engine(&*engine.snapshot()).err();
+        left.extend(failure.map(|error| format!("{}: {error:#}", node.machine)));
     }
+    ensure!(left.is_empty(), "{}", left.join("; "));
     Ok(())
 }
 
@@ -43,7 +47,9 @@ fn check_engine(snapshot: &dyn Snapshot) -> Result<()> {
     if intents.seek_to_first()? {
         let key = decode_key(Family::Lock, intents.key())?;
         let intent = LockRecord::decode(intents.value())?;
-        bail!("an intent is left on {}: {intent:?}", key.escape_ascii());
+        let mut ranges = RangeState::load_all(snapshot)?.into_iter();
+        let range = ranges.find(|(_, it)| it.descriptor.span.contains(&key)).map(|(id, _)| id);
+        bail!("an intent is left on {} in range {range:?}: {intent:?}", key.escape_ascii());
     }
     if let Some(intent) = TombstoneSet::load(snapshot, &Span::all())?.intents().first() {
         bail!("an intent is left on a span: {intent:?}");
