@@ -85,8 +85,11 @@ pub fn is_unknown(error: &Error) -> bool {
 
 /// True for a failed question about the outcome of a write that was made after the version `began`.
 pub fn is_unanswered(error: &Error, began: Version) -> bool {
+    // A write has no id if its client had got no version from any gateway.
+    let has_no_id = began.is_zero() && matches!(error, Error::Invalid { .. });
     is_refusal(error)
         || is_unknown(error)
+        || (has_no_id && calls_may_fail())
         || (may_be_collected(began) && error.retry_advice() != RetryAdvice::Never)
 }
 
