@@ -238,6 +238,9 @@ case $part in
         done
         ;;
     sim-checks)
+        for flags in --contenders=256 --one-range --transact; do
+            simulate run 1 --scenario=contention "$flags"
+        done
         simulate planted --jobs "$(nproc)" --control
         simulate batch --jobs "$(nproc)" --seeds 20 --twice
         ;;

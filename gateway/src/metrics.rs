@@ -74,6 +74,7 @@ mod tests {
             "rangedb_gateway_pipeline_streams",
             "rangedb_gateway_queries",
             "rangedb_gateway_query_received_bytes_total",
+            "rangedb_gateway_queued_conflicts_total",
             "rangedb_gateway_range_pages_total",
             "rangedb_gateway_recent_timestamp_seconds",
             "rangedb_gateway_refused_total",

@@ -18,6 +18,9 @@ pub const DETAIL_BYTES_MAX: usize = 4 << 10;
 const SHORT_MESSAGE_BYTES_MAX: usize = 384;
 const CYCLE_LENGTH_MAX: usize = 256;
 
+/// Metadata of a conflict whose transaction has waited for its turn, and should run again without a pause.
+pub const QUEUED_METADATA: &str = "rangedb-queued";
+
 const TYPE_URL: &str = "type.googleapis.com/rangedb.v1.ErrorDetail";
 
 /// google.rpc.Status, the standard envelope of `grpc-status-details-bin`.

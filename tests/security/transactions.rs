@@ -104,7 +104,7 @@ pub async fn invented_ids(cluster: &ProcessCluster) -> Result<()> {
     Ok(())
 }
 
-/// Asks for reservations. A range has one at a time, so each grant also shows that the one before was released.
+/// Asks for reservations. A span has one at a time, so each grant also shows that the one before was released.
 ///
 /// # Errors
 /// Keys were reserved without the permission to write them, or a reservation has outlasted its transaction.

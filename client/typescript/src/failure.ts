@@ -96,8 +96,12 @@ function errorOf(problem: Problem): RangeDBError {
   }
 }
 
+/** The conflicts whose transactions have waited for their turn in the gateway, and so run again without a pause. */
+export const queuedConflicts: WeakSet<ConflictError> = new WeakSet();
+
 export function failureOfProblem(problem: Problem): Failure {
   const error = errorOf(problem);
+  if (error instanceof ConflictError && problem.retry_after_ms === 0) queuedConflicts.add(error);
   const maybeApplied = problem.retry === "outcome_unknown" || problem.code === "internal";
   return { error, maybeApplied, final: !(error instanceof UnavailableError) };
 }

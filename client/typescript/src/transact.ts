@@ -5,6 +5,7 @@ import { type Begun, begin, release } from "./begin.js";
 import type { Destination } from "./cluster.js";
 import { checkOptions, type Span, toMs } from "./data.js";
 import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
+import { queuedConflicts } from "./failure.js";
 import { CALL_OPTIONS, type CallOptions, type Gateways, readVersion, type StepOptions } from "./gateways.js";
 import { type Commit, type Content, type Transaction, TransactionRun } from "./transaction.js";
 import { between, now, pause, TIMER_MS_MAX } from "./waiting.js";
@@ -131,7 +132,7 @@ export async function transact<Returned, Result>(
       await release(gateways, begun);
       const waitMs = Math.min(PAUSE_MS_FIRST * 2 ** losses, PAUSE_MS_MAX) * between(0.5, 1);
       if (!(error instanceof ConflictError) || now() + waitMs >= deadline) throw error;
-      await pause(waitMs, [options.signal, gateways.closed]);
+      if (!queuedConflicts.has(error)) await pause(waitMs, [options.signal, gateways.closed]);
     }
   }
 }

@@ -91,6 +91,14 @@ impl Span {
         Some(Self { start, end })
     }
 
+    /// The smallest span that contains both.
+    #[must_use]
+    pub fn hull(self, other: Self) -> Self {
+        let is_unbounded = self.end.is_empty() || other.end.is_empty();
+        let end = if is_unbounded { Vec::new() } else { self.end.max(other.end) };
+        Self { start: self.start.min(other.start), end }
+    }
+
     /// The parts of this span outside of `others`, which are disjoint and in key order.
     #[must_use]
     pub fn without(mut self, others: &[Self]) -> Vec<Self> {

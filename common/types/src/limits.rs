@@ -1,6 +1,7 @@
 //! The limits of the public API, and their checks.
 
 use crate::key::SYSTEM_PREFIX;
+use std::time::Duration;
 
 /// Maximum size of a key. The minimum is one byte.
 pub const KEY_BYTES_MAX: usize = 8 << 10;
@@ -25,6 +26,13 @@ pub const TTL_MS_MAX: u64 = 10 * 366 * 86_400_000;
 /// Retries of a write are rejected after this time, because servers can no longer tell whether the first attempt was
 /// applied.
 pub const REQUEST_ID_LIFETIME_MS: u64 = 10 * 60 * 1000;
+
+/// Requests wait for an intent until it has this age. An older one may belong to a long or abandoned transaction.
+pub const AWAITED_AGE_MAX: Duration = Duration::from_millis(300);
+/// Maximum number of keys on which a transaction waits after a conflict: 16 written ones, and the conflicting one.
+pub const QUEUED_KEYS_MAX: usize = 17;
+/// In a wait queue, keys that agree in so many bytes count as one key.
+pub const QUEUED_KEY_BYTES_MAX: usize = 256;
 
 /// Why a key or a value is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -20,6 +20,8 @@ rangedb_types::metrics! {
         "Repeated attempts.";
     static REFUSALS: IntCounterVec("rangedb_gateway_refused_total", &["priority"]),
         "Requests that were refused because a storage node or the gateway is overloaded.";
+    pub static QUEUED_CONFLICTS: IntCounterVec("rangedb_gateway_queued_conflicts_total", &["result"]) for ["turn", "timeout", "refused"],
+        "Lost attempts of transactions, by how their wait in the queues of their keys ended.";
     pub static RESERVATIONS: IntCounterVec("rangedb_gateway_span_reservations_total", &["result"]) for ["granted", "refused"],
         "Attempts of transactions that asked to reserve their spans after several conflicts.";
     pub static REPLICA_READS: IntCounterVec("rangedb_gateway_replica_reads_total", &["answered_by"]),

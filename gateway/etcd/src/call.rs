@@ -5,6 +5,7 @@ use crate::keys::KeySpan;
 use crate::work::Steps;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rangedb_gateway_core::transaction::Loser;
 use rangedb_service::calls::{CallMemory, CallReservation, RESERVATION_TIMEOUT};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -52,12 +53,20 @@ pub struct Call {
     pub(crate) steps: Steps,
     /// For what the call has read.
     memory: Mutex<CallReservation>,
+    /// Its last commit, if that has lost a conflict. The call waits for its turn when it has released all that it holds.
+    pub(crate) loser: Mutex<Option<Loser>>,
 }
 
 impl Call {
     #[must_use]
     pub fn new(caller: Option<Arc<dyn Caller>>, deadline: Instant) -> Self {
-        Self { caller, deadline, steps: Steps::until(deadline), memory: Mutex::default() }
+        Self {
+            caller,
+            deadline,
+            steps: Steps::until(deadline),
+            memory: Mutex::default(),
+            loser: Mutex::default(),
+        }
     }
 
     /// # Errors

@@ -15,16 +15,11 @@ use crate::work::Computations;
 use crate::write_queues::WriteQueues;
 use bytes::Bytes;
 use parking_lot::RwLock;
-use rangedb_host::Backoff;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::transaction::Restarts;
 use rangedb_types::Timestamp;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-use tokio::time::Instant;
-
-/// Pauses after a conflict.
-const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(1);
-const RETRY_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Limits of a request. The defaults are etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,18 +137,13 @@ pub(crate) async fn until_no_conflict<T, F: Future<Output = Result<T, Error>>>(
     call: &Call,
     mut attempt: impl FnMut(usize) -> F,
 ) -> Result<T, Error> {
-    let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
-    let mut conflicts = 0;
+    let mut restarts = Restarts::new(call.deadline);
     loop {
-        match attempt(conflicts).await {
-            Err(Error::Conflict) => conflicts += 1,
+        match attempt(restarts.losses).await {
+            Err(Error::Conflict) => drop(call.take_memory()),
             done => return done,
         }
-        drop(call.take_memory());
-        let resume = Instant::now() + backoff.pause();
-        if resume >= call.deadline {
-            return Err(Error::Conflict);
-        }
-        tokio::time::sleep_until(resume).await;
+        let loser = call.loser.lock().take();
+        restarts.after(Failure::Aborted, loser).await?;
     }
 }

@@ -8,9 +8,9 @@ use axum::extract::Request;
 use axum::response::Response;
 use futures::StreamExt as _;
 use rangedb_gateway_core::admission::{CallPlace, CallPlaces, OpenCalls, Origin, Priority};
+use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::REFUSED;
-use rangedb_placement_client::PlacementClient;
 use rangedb_service::calls::{ADMINISTRATION, CallAccount, CallLimits, Protocol};
 use rangedb_service::grpc::ConnectionInfo;
 use rangedb_service::traces;
@@ -54,18 +54,18 @@ pub struct Interface {
 }
 
 impl Entrance {
-    pub fn new(auth: Arc<Auth>, limits: CallLimits, placement: &Arc<PlacementClient>) -> Self {
+    pub fn new(auth: Arc<Auth>, limits: CallLimits, dispatcher: &Dispatcher) -> Self {
         let all = limits.memory.calls_max();
         let anonymous = all / ANONYMOUS_DIVISOR;
         Self {
             auth,
-            cluster: Arc::new(OwnCluster::new(Arc::clone(placement))),
+            cluster: Arc::new(OwnCluster::new(Arc::clone(&dispatcher.cluster.placement))),
             store: None,
             limits,
             identified: CallPlaces::new(all - anonymous),
             anonymous: CallPlaces::new(anonymous),
             reads: Arc::default(),
-            writes: Arc::default(),
+            writes: Arc::new(OpenCalls::without(dispatcher.queued_calls.clone())),
         }
     }
 

@@ -87,7 +87,9 @@ impl WriteBuffer {
 
     /// The smallest key; empty if there is no write.
     pub fn first_key(&self) -> Bytes {
-        self.writes.iter().map(|write| &write.key).min().cloned().unwrap_or_default()
+        Bytes::copy_from_slice(
+            self.writes.iter().map(|write| &write.key[..]).min().unwrap_or_default(),
+        )
     }
 
     /// Returns the sorted writes and reads, with a digest that distinguishes this Commit from others of the same

@@ -266,7 +266,7 @@ async fn start_server(
         .add_service(reflection()?.build_v1().map_err(StartError::Reflection)?)
         .add_service(reflection()?.build_v1alpha().map_err(StartError::Reflection)?);
 
-    let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory.clone()), &placement);
+    let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory.clone()), &dispatcher);
     let services = Arc::new(GrpcRouter::new(entrance.clone(), key_value, services));
     let http_calls =
         HttpCalls { entrance, hosts: hosts.clone(), open: TaskTracker::new(), stop: stop.clone() };
@@ -391,10 +391,11 @@ fn dispatcher(
         timestamps: Arc::clone(timestamps),
         memory: memory.clone(),
         open_queries: 0.into(),
+        queued_calls: Default::default(),
         attempt_timeout: settings.attempt_timeout.get(),
         new_intent_resolver: intent_resolver,
         levels: levels.clone(),
-        resolvers: Resolvers::default(),
+        resolvers: Resolvers::holding_marks(),
         tasks: operations.clone(),
         cancel: background.cancel.clone(),
     })

@@ -3,6 +3,7 @@
 use super::fields::{invalid, key, span};
 use super::metrics::Kind;
 use super::reservations::{ReserveStep, excludes_step};
+use super::turns::TurnStep;
 use crate::execution::RequestError;
 use crate::execution::keyspaces::{KeyspaceAdmission, KeyspaceTable, LedRange};
 use crate::execution::read::{HistoryOptions, LogCursor, QueryOptions, ReadAt};
@@ -54,6 +55,7 @@ pub(super) enum DataOperation {
     CommitStatus { key: Bytes, identity: WriteIdentity },
     TransactionStep(TransactionStep),
     Reserve(ReserveStep),
+    Turn(TurnStep),
     CloseTimestamp { version: Timestamp },
     CloseRanges { version: Timestamp, ranges: Vec<wire::node_close_ranges::Range> },
     History { options: HistoryOptions, at: ReadAt },
@@ -70,7 +72,7 @@ impl DataOperation {
             Self::Write { operation: WriteOperation::DeleteRange { .. }, .. } => Kind::DeleteRange,
             Self::Increment { .. } => Kind::Increment,
             Self::CommitStatus { .. } => Kind::CommitStatus,
-            Self::TransactionStep(_) | Self::Reserve(_) => Kind::TransactionStep,
+            Self::TransactionStep(_) | Self::Reserve(_) | Self::Turn(_) => Kind::TransactionStep,
             Self::CloseTimestamp { .. } => Kind::CloseTimestamp,
             Self::CloseRanges { .. } => Kind::CloseRanges,
             Self::History { .. } => Kind::History,
@@ -153,9 +155,10 @@ impl DataOperation {
             | Self::Increment { key, .. }
             | Self::CommitStatus { key, .. } => Span::of_key(key),
             Self::TransactionStep(step) => step.span(),
-            Self::CloseTimestamp { .. } | Self::CloseRanges { .. } | Self::Reserve(_) => {
-                Span::all()
-            }
+            Self::CloseTimestamp { .. }
+            | Self::CloseRanges { .. }
+            | Self::Reserve(_)
+            | Self::Turn(_) => Span::all(),
             Self::History { options, .. } => match options.spans.as_slice() {
                 [first, .., last] => Span { start: first.start.clone(), end: last.end.clone() },
                 [only] => only.clone(),
@@ -235,12 +238,7 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
             ),
             key: status.key,
         },
-        Operation::TransactionStep(wire::TransactionStep {
-            kind: Some(transaction_step::Kind::Reserve(step)),
-        }) => DataOperation::Reserve(ReserveStep::decode(&step)?),
-        Operation::TransactionStep(step) => {
-            DataOperation::TransactionStep(super::steps::decode(step)?)
-        }
+        Operation::TransactionStep(step) => decode_step(step)?,
         Operation::CloseTimestamp(close) => {
             DataOperation::CloseTimestamp { version: Timestamp(close.version) }
         }
@@ -249,6 +247,16 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
         }
         Operation::History(history) => decode_history(history)?,
         Operation::Query(query) => decode_query(*query)?,
+    })
+}
+
+fn decode_step(step: wire::TransactionStep) -> Result<DataOperation, RequestError> {
+    use transaction_step::Kind::{Queue, Reserve, Turn};
+    Ok(match &step.kind {
+        Some(Reserve(step)) => DataOperation::Reserve(ReserveStep::decode(step)?),
+        Some(Queue(step)) => DataOperation::Turn(TurnStep::decode_queue(step)?),
+        Some(Turn(step)) => DataOperation::Turn(TurnStep::decode_turn(*step)),
+        _ => DataOperation::TransactionStep(super::steps::decode(step)?),
     })
 }
 

@@ -11,6 +11,7 @@ use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, chan
 use super::metrics::Kind;
 use super::reservations::RESERVED;
 use super::traced::{self, RequestSpan};
+use super::turns::TurnStep;
 use super::{encode, metrics, steps};
 use crate::execution::latch::Scope;
 use crate::execution::read::{Get, QueryRead, ReadSource, Reader, Scan};
@@ -310,7 +311,8 @@ impl RequestDispatcher {
     ) -> Result<(), RequestError> {
         let DecodedRequest { tag, ref mut operation, deadline, .. } = request;
         let kind = operation.kind();
-        if target.state().reservation.refuses(|reserved| operation.is_excluded_by(reserved)) {
+        if target.state().wait_queue.refuses(|it| operation.is_excluded_by(it), || operation.span())
+        {
             return Err(RESERVED);
         }
         if operation.adds_data() {
@@ -358,6 +360,7 @@ impl RequestDispatcher {
                     step.execute(&reader, &target, deadline).await
                 })
             }
+            DataOperation::Turn(step) => self.start_turn_step(tag, step, target, deadline, message),
             DataOperation::CloseRanges { .. } => unreachable!("it has no single target"),
             DataOperation::TransactionStep(step) => {
                 let step = steps::restrict_to_range(step, target.span())
@@ -468,6 +471,26 @@ impl RequestDispatcher {
             _ => return Err(super::fields::invalid("only reads may be sent to any replica")),
         }
         Ok(())
+    }
+
+    /// Such a step waits on purpose. So it keeps neither the memory nor the credit of its message, and is not timed.
+    fn start_turn_step(
+        &self,
+        tag: u64,
+        step: TurnStep,
+        target: Target,
+        deadline: Instant,
+        message: &Message,
+    ) {
+        let (answers, owed) = (message.answers.clone(), message.answers.owe_answer());
+        let answer = move |result: Result<(), RequestError>| {
+            let done = |()| Answer::TransactionStep(Default::default());
+            let result = Some(result.map_or_else(encode::error, done));
+            answers.send(vec![DataResponse { tag, result }]);
+            drop(owed);
+        };
+        let step = step.execute(target, deadline, answer);
+        self.spawn(self.stop.clone().run_until_cancelled_owned(step).map(drop));
     }
 
     /// Executes a read in a task of its own, and sends its answer.

@@ -133,6 +133,11 @@ impl ResponseSender {
         Arc::new(InFlightRequests { usage, requests, bytes, _memory: memory })
     }
 
+    /// Keeps the signs of life going for a request that counts for nothing else.
+    pub(super) fn owe_answer(&self) -> Arc<InFlightRequests> {
+        self.begin_requests(0, 1, Reservation::default())
+    }
+
     /// Resolves when another message may be read.
     pub(super) async fn wait_for_capacity(&self) {
         while self.usage.is_full() {

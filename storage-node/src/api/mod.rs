@@ -19,6 +19,7 @@ mod reservations;
 pub mod standalone;
 mod steps;
 mod traced;
+mod turns;
 
 pub use admission::Admission;
 pub use dispatcher::RequestDispatcher;

@@ -61,6 +61,7 @@ fn attempt(
         | DataOperation::Query { .. }
         | DataOperation::Write { .. }
         | DataOperation::Reserve(_)
+        | DataOperation::Turn(_)
         | DataOperation::Increment { .. }
         | DataOperation::CommitStatus { .. }
         | DataOperation::CloseTimestamp { .. }

@@ -99,7 +99,9 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             keys: check.keys,
             spans: spans(&check.spans)?,
         },
-        Kind::Reserve(_) => unreachable!("it is decoded as an operation of its own"),
+        Kind::Reserve(_) | Kind::Queue(_) | Kind::Turn(_) => {
+            unreachable!("it is decoded as an operation of its own")
+        }
         Kind::CheckIntents(check) => TransactionStep::CheckIntents {
             span: span(&check.start, &check.end)?,
             version: version(check.version)?,

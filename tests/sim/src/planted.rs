@@ -274,6 +274,27 @@ pub const BUGS: &[Bug] = &[
         flags: "",
     },
     Bug {
+        name: "losers-do-not-wait",
+        description: "every loser in a wait queue counts as the first",
+        workload: Workload::Transactions,
+        checkers: &["scenario"],
+        flags: "--scenario=contention",
+    },
+    Bug {
+        name: "owner-refuses-nothing",
+        description: "a reservation lets all writes pass",
+        workload: Workload::Transactions,
+        checkers: &["scenario"],
+        flags: "--scenario=holders",
+    },
+    Bug {
+        name: "unknown-prewrite-counts-as-lost",
+        description: "an async commit of unknown outcome is rolled back without asking its primary",
+        workload: Workload::Transactions,
+        checkers: ALL_DATA,
+        flags: "--work=transactions",
+    },
+    Bug {
         name: "watch-skips-newer-entries",
         description: "the log cursor of a watch passes entries whose versions are still to be delivered",
         workload: Workload::Watches,

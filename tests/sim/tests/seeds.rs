@@ -113,6 +113,17 @@ fn under_load_a_batch_over_three_ranges_costs_at_most_four_proposals() {
 }
 
 #[test]
+fn a_batch_over_48_ranges_has_the_round_trips_of_one_over_three() {
+    trace_of("1 --scenario=wide-batch");
+}
+
+/// The long tests also run 256 clients.
+#[test]
+fn hot_keys_cost_few_lost_attempts_and_starve_nobody() {
+    trace_of("1 --scenario=contention");
+}
+
+#[test]
 fn a_write_from_the_preferred_region_crosses_regions_once_also_after_an_outage() {
     trace_of("1 --scenario=regions");
 }

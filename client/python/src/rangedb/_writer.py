@@ -126,11 +126,13 @@ class Writer:
                 begun, reserved = await self._begin_attempt(isolation, lifetime, limit, losses, reserve)
                 transaction = self._transaction(begun, isolation, limit)
                 return await self._run_once(run, transaction, reserved)
-            except Conflict:
+            except Conflict as conflict:
                 wait = pause * random.uniform(0.5, 1.0)
                 if time.monotonic() + wait >= deadline:
                     raise
-            await self.gateways.runtime.sleep(wait)
+                has_turn = conflict._has_queued
+            if not has_turn:
+                await self.gateways.runtime.sleep(wait)
             pause, losses = min(pause * 2, _RETRY_PAUSE_LONGEST), losses + 1
 
     async def commit_status(self, unknown: OutcomeUnknown, timeout: float) -> int | None:

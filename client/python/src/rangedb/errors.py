@@ -69,6 +69,8 @@ class Conflict(RangeDBError):
     """A concurrent transaction conflicts with this one. Nothing was applied; run the transaction again."""
 
     retryable = True
+    # The gateway has made the transaction wait for its turn, so it runs again without a pause.
+    _has_queued: bool = False
 
 
 class Unavailable(RangeDBError):
@@ -209,7 +211,10 @@ def classify(failed: grpc.RpcError) -> Failure:
     code, message = call.code(), call.details() or ""
     detail = _detail_of(call)
     if detail is not None:
-        return _classify_detail(detail, code, message)
+        failure = _classify_detail(detail, code, message)
+        if isinstance(failure.error, Conflict):
+            failure.error._has_queued = any(key == "rangedb-queued" for key, _ in call.trailing_metadata() or ())
+        return failure
     disconnected = code is grpc.StatusCode.UNAVAILABLE and not _NO_PEER.search(message)
     if code is grpc.StatusCode.UNAVAILABLE and message.startswith(_NO_CONNECTION):
         return Failure(Unavailable(message), refused=True, disconnected=disconnected)

@@ -105,7 +105,7 @@ impl Client {
     pub(crate) async fn send_commit(
         &self,
         commit: CommitMessages,
-        classify: fn(Status) -> AttemptError,
+        classify: impl Fn(Status) -> AttemptError + Copy,
         (id, key): (Version, Bytes),
     ) -> Result<Version, Error> {
         let is_first = AtomicBool::new(commit.is_first);

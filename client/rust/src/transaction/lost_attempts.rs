@@ -1,5 +1,5 @@
 //! Tells the gateway what the lost attempts of a transaction have read and written, so that it can reserve those spans
-//! for the next one (`docs/internals/transactions.md`).
+//! for the next one (`docs/internals/contention.md`).
 
 use super::begin::{TransactionOptions, transactions};
 use super::optimistic::Transaction;
@@ -9,6 +9,8 @@ use crate::error::classify_status;
 use crate::{Client, Error, Version};
 use bytes::Bytes;
 use rangedb_proto::v1::{ReadSpan, RollbackRequest};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Gateways reserve nothing before this many attempts are lost.
@@ -26,6 +28,7 @@ pub(super) struct LostAttempts {
     spans: Option<SpansSlot>,
     /// The token of the present attempt, if it has a reservation.
     reserved: Option<Bytes>,
+    has_queued: Arc<AtomicBool>,
 }
 
 impl LostAttempts {
@@ -48,7 +51,12 @@ impl LostAttempts {
         let scope = TransactionScope::new(client.clone(), token, id, options.isolation);
         self.count += 1;
         self.spans = (self.count >= LOSSES_MIN).then(|| scope.spans_at_end());
-        Ok(Transaction { scope })
+        Ok(Transaction { scope, has_queued: Arc::clone(&self.has_queued) })
+    }
+
+    /// True if the attempt that was just lost has waited for its turn in the gateway.
+    pub(super) fn take_turn(&self) -> bool {
+        self.has_queued.swap(false, Ordering::Relaxed)
     }
 
     /// Ends the reservation of an attempt, which may have sent no Commit.

@@ -5,14 +5,20 @@ use super::saved::SavedTransaction;
 use super::scope::TransactionScope;
 use crate::error::{Error, classify_status};
 use crate::{Client, Version};
+use rangedb_proto::error::QUEUED_METADATA;
 use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tonic::Status;
 
 /// A transaction that the caller commits. [`Client::transact`] commits automatically and retries after conflicts. Reads
 /// and writes are methods of [`TransactionScope`]. A dropped transaction needs no cleanup.
 #[derive(Debug)]
 pub struct Transaction {
     pub(super) scope: TransactionScope,
+    /// Set if the commit loses a conflict, and the gateway has made it wait for its turn.
+    pub(super) has_queued: Arc<AtomicBool>,
 }
 
 impl Deref for Transaction {
@@ -27,7 +33,7 @@ impl Client {
     /// Continues a saved transaction.
     #[must_use]
     pub fn resume(&self, saved: SavedTransaction) -> Transaction {
-        Transaction { scope: TransactionScope::resume(self.clone(), saved) }
+        Transaction::new(TransactionScope::resume(self.clone(), saved))
     }
 
     /// Begins a transaction.
@@ -58,11 +64,15 @@ impl Client {
     pub async fn begin(&self, options: TransactionOptions) -> Result<Transaction, Error> {
         let (token, id) = self.begin_token(options, false).await?;
         let scope = TransactionScope::new(self.clone(), token, id, options.isolation);
-        Ok(Transaction { scope })
+        Ok(Transaction::new(scope))
     }
 }
 
 impl Transaction {
+    pub(super) fn new(scope: TransactionScope) -> Self {
+        Self { scope, has_queued: Arc::default() }
+    }
+
     /// Returns the state of the transaction, with which another process can continue it.
     #[must_use]
     pub fn save(&self) -> SavedTransaction {
@@ -85,7 +95,12 @@ impl Transaction {
         let Some(primary_key) = ended.primary_key() else { return Ok(ended.id) };
         let messages = ended.messages()?;
         let client = ended.client.within(limit);
-        client.send_commit(messages, classify_status, (ended.id, primary_key)).await
+        let classify = |status: Status| {
+            self.has_queued
+                .store(status.metadata().contains_key(QUEUED_METADATA), Ordering::Relaxed);
+            classify_status(status)
+        };
+        client.send_commit(messages, classify, (ended.id, primary_key)).await
     }
 
     /// Rolls the transaction back. No request is needed, because the servers do not know it before its commit.

@@ -31,13 +31,15 @@ impl RetrySchedule {
         Self { deadline: deadline_after(timeout), backoff }
     }
 
-    /// Waits until the next run. Returns false if there is not enough time for one.
-    async fn next(&mut self) -> bool {
+    /// Pauses until the next run, unless the transaction has its turn. Returns false if time is short.
+    async fn next(&mut self, has_turn: bool) -> bool {
         let time = self.backoff.pause();
         if Instant::now() + time >= self.deadline {
             return false;
         }
-        sleep(time).await;
+        if !has_turn {
+            sleep(time).await;
+        }
         true
     }
 
@@ -147,7 +149,7 @@ impl Client {
                 Err(error) => (txn.has_conflict(), Err(error)),
             };
             attempts.release(self).await;
-            if !is_lost || !schedule.next().await {
+            if !is_lost || !schedule.next(attempts.take_turn()).await {
                 return result;
             }
         }
@@ -170,7 +172,9 @@ impl Client {
         loop {
             let result = run(attempts.begin(&client, options).await?).await;
             attempts.release(self).await;
-            if !matches!(result, Err(Error::Conflict { .. })) || !schedule.next().await {
+            if !matches!(result, Err(Error::Conflict { .. }))
+                || !schedule.next(attempts.take_turn()).await
+            {
                 return result;
             }
         }

@@ -10,6 +10,8 @@ use crate::errors::Failure;
 use parking_lot::Mutex;
 use rangedb_service::load_limit::{LoadBounds, LoadLimit};
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -26,7 +28,28 @@ const GROUP_CALLS: u32 = 32;
 /// The open calls of one kind.
 pub struct OpenCalls(Mutex<CallCounts>);
 
+/// The number of open calls that wait for their turn after a conflict. They cause no load, and do not count for the limit.
+#[derive(Clone, Default)]
+pub struct QueuedCalls(Arc<AtomicUsize>);
+
+/// Counts as queued until it is dropped.
+pub struct QueuedCall(QueuedCalls);
+
+impl QueuedCalls {
+    pub fn enter(&self) -> QueuedCall {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        QueuedCall(self.clone())
+    }
+}
+
+impl Drop for QueuedCall {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 struct CallCounts {
+    queued: QueuedCalls,
     limit: LoadLimit,
     all: usize,
     /// No entry is zero.
@@ -56,24 +79,30 @@ pub struct AdmittedCall<'a> {
 
 impl Default for OpenCalls {
     fn default() -> Self {
+        Self::without(QueuedCalls::default())
+    }
+}
+
+impl OpenCalls {
+    pub fn without(queued: QueuedCalls) -> Self {
         let limit = LoadLimit::new(BOUNDS, Instant::now());
         Self(Mutex::new(CallCounts {
+            queued,
             limit,
             all: 0,
             by_caller: BTreeMap::new(),
             group: Vec::new(),
         }))
     }
-}
 
-impl OpenCalls {
     /// Admits or refuses a call. Batch calls are not counted, because they wait for all others.
     pub fn admit(&self, origin: Origin) -> Result<Option<AdmittedCall<'_>>, Failure> {
         let (Origin { priority, caller }, began) = (origin, Instant::now());
-        let CallCounts { limit, all, by_caller, .. } = &mut *self.0.lock();
-        let (limit, is_batch) = (limit.update(*all, began), priority == Priority::Batch);
+        let CallCounts { queued, limit, all, by_caller, .. } = &mut *self.0.lock();
+        let running = all.saturating_sub(queued.0.load(Ordering::Relaxed));
+        let (limit, is_batch) = (limit.update(running, began), priority == Priority::Batch);
         let has_share = || by_caller.get(&caller).is_some_and(|it| it * by_caller.len() >= limit);
-        if *all >= limit && (is_batch || has_share()) {
+        if running >= limit && (is_batch || has_share()) {
             return Err(Failure::Overloaded);
         }
         if is_batch {
@@ -136,6 +165,16 @@ mod tests {
         assert!(calls.admit(batch).is_err());
         drop((first, second));
         assert!(calls.admit(batch).is_ok() && calls.0.lock().by_caller.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_that_wait_for_their_turn_leave_their_places_to_others() {
+        let calls = after_slow_calls(true).await;
+        let (_open, queued) = (admit(&calls, 1, 1_000), calls.0.lock().queued.clone());
+        let waiting: Vec<_> = (0..100).map(|_| queued.enter()).collect();
+        assert_eq!(admit(&calls, 1, 1_000).len(), 100);
+        drop(waiting);
+        assert!(admit(&calls, 1, 1).is_empty());
     }
 
     #[test]

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::calls::SMALL_BYTES_MAX;
 use rangedb_types::{Timestamp, TransactionId};
+use std::time::Duration;
 use wire::data_request::Operation as WireOperation;
 use wire::transaction_step::Kind;
 use wire::{NodeDelete, NodeIncrement, WriteIdentity};
@@ -183,6 +184,16 @@ impl Operation {
             },
             _ => of_execution,
         }
+    }
+
+    /// How long the node may keep the request in a wait queue. An attempt gets this time in addition to its own.
+    pub fn planned_wait(&self) -> Duration {
+        let Self::TransactionStep(step) = self else { return Duration::ZERO };
+        Duration::from_millis(match &step.kind {
+            Kind::Queue(queue) => queue.wait_ms.into(),
+            Kind::Turn(turn) => turn.length_ms.into(),
+            _ => 0,
+        })
     }
 
     /// Size of the request while it waits in a queue.

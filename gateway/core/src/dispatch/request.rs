@@ -42,7 +42,7 @@ impl Dispatcher {
         execution: &Execution,
         now: Instant,
     ) -> Submission {
-        let expires = execution.deadline.min(now + self.attempt_timeout);
+        let expires = execution.deadline.min(now + self.attempt_timeout + operation.planned_wait());
         let timeout = expires.saturating_duration_since(now);
         Submission {
             caller: execution.caller,

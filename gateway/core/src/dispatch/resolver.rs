@@ -14,19 +14,24 @@ use rangedb_service::traces::TraceContext;
 use rangedb_types::{FeatureLevel, RangeId, planted};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use wire::transaction_step::{Kind, Resolutions};
 
 /// A queue whose steps reach either size is sent at once.
 const WAITING_MAX: usize = 256;
 const WAITING_BYTES_MAX: usize = 64 << 10;
+/// Only garbage collection waits for the mark of a primary. So marks wait this long for a step whose proposal they can
+/// share.
+const MARK_DELAY: Duration = Duration::from_millis(250);
 
 /// The resolvers of one gateway.
 #[derive(Default)]
 pub struct Resolvers {
     /// A range has a queue exactly while a task serves it.
     queues: Mutex<BTreeMap<RangeId, Queue>>,
+    mark_delay: Duration,
 }
 
 /// A `Commit`, a `Resolve` of given keys, or a `MarkResolved`, with its smallest and its largest key.
@@ -44,9 +49,32 @@ struct Queue {
     bytes: usize,
     /// That of the first step.
     deadline: Option<Instant>,
+    /// Present while the queue has only marks, and waits for another step. Dropping it ends the wait.
+    hold: Option<oneshot::Sender<()>>,
+}
+
+impl Resolution {
+    const fn is_mark(&self) -> bool {
+        matches!(self.kind, Kind::MarkResolved(_))
+    }
 }
 
 impl Resolvers {
+    pub fn holding_marks() -> Self {
+        Self { mark_delay: MARK_DELAY, ..Self::default() }
+    }
+
+    /// If only marks wait for a range, returns a receiver that resolves when another step joins them.
+    fn hold_marks(&self, range_id: RangeId) -> Option<oneshot::Receiver<()>> {
+        let mut queues = self.queues.lock();
+        let queue = queues.get_mut(&range_id).filter(|queue| !queue.steps.is_empty())?;
+        (!self.mark_delay.is_zero() && queue.steps.iter().all(Resolution::is_mark)).then(|| {
+            let (hold, ended) = oneshot::channel();
+            queue.hold = Some(hold);
+            ended
+        })
+    }
+
     /// The waiting steps of a range. Removes its queue if there are none.
     fn take(&self, range_id: RangeId) -> Option<Queue> {
         let mut queues = self.queues.lock();
@@ -93,12 +121,14 @@ impl Dispatcher {
             self.spawn_background(Arc::clone(self).run_resolver(range_id));
             Queue::default()
         });
+        queue.hold.take_if(|_| !step.is_mark());
         queue.steps.push(step);
         queue.waiters.push(waiter);
         queue.bytes += bytes;
         queue.deadline.get_or_insert(deadline);
         if queue.steps.len() >= WAITING_MAX || queue.bytes >= WAITING_BYTES_MAX {
-            let (dispatcher, full) = (Arc::clone(self), std::mem::take(queue));
+            let (dispatcher, full) =
+                (Arc::clone(self), Queue { hold: None, ..std::mem::take(queue) });
             self.spawn_background(async move { dispatcher.send_resolutions(full).await });
         }
         executed
@@ -108,6 +138,9 @@ impl Dispatcher {
         loop {
             // The transactions that were answered by the same message add their steps first.
             tokio::task::yield_now().await;
+            if let Some(ended) = self.resolvers.hold_marks(range_id) {
+                let _elapsed = timeout(self.resolvers.mark_delay, ended).await;
+            }
             let Some(queue) = self.resolvers.take(range_id) else { return };
             self.send_resolutions(queue).await;
         }

@@ -4,10 +4,11 @@
 //! is `UNKNOWN` with an `OutcomeUnknown` detail, never anything else.
 
 use crate::errors::Failure;
-use rangedb_proto::error::{MESSAGE_BYTES_MAX, status_with_detail};
+use rangedb_proto::error::{MESSAGE_BYTES_MAX, QUEUED_METADATA, status_with_detail};
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::{self, ErrorDetail, PipelineError, RetryAdvice};
 use rangedb_types::text::shortened;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 /// The pause recommended to clients after an overload. It is long enough to release the memory of a stalled client,
@@ -54,6 +55,7 @@ impl Failure {
             | Self::Deadlock { .. }
             | Self::Expired
             | Self::TransactionTooOld
+            | Self::Queued(_)
             | Self::KeyLocked { .. } => (Code::Aborted, Safe),
             Self::Fenced { .. } | Self::AlreadyCommitted { .. } => (Code::Aborted, Never),
             Self::Corrupt { .. } => (Code::DataLoss, Never),
@@ -135,7 +137,10 @@ impl Failure {
             Self::Deadlock { cycle } => {
                 Kind::Deadlock(v1::Deadlock { cycle: cycle.iter().map(|id| id.0).collect() })
             }
-            Self::Aborted => Kind::TransactionAborted(v1::TransactionAborted {}),
+            Self::Queued(conflict) if matches!(**conflict, Self::WriteConflict { .. }) => {
+                return conflict.kind();
+            }
+            Self::Aborted | Self::Queued(_) => Kind::TransactionAborted(v1::TransactionAborted {}),
             Self::Expired | Self::TransactionTooOld => {
                 Kind::TransactionExpired(v1::TransactionExpired {})
             }
@@ -170,7 +175,12 @@ impl Failure {
 
 impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
-        status_with_detail(failure.code(), &failure.to_string(), &failure.detail())
+        let mut status =
+            status_with_detail(failure.code(), &failure.to_string(), &failure.detail());
+        if let Failure::Queued(_) = failure {
+            status.metadata_mut().insert(QUEUED_METADATA, MetadataValue::from_static("true"));
+        }
+        status
     }
 }
 

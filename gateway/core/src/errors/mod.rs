@@ -91,6 +91,9 @@ pub enum Failure {
     /// The other transaction is still running at the deadline of this call.
     #[error("another transaction, {id}, holds the key `{}`; nothing was written, try again", rangedb_types::text::excerpt(.key))]
     KeyLocked { key: Bytes, id: Timestamp },
+    /// The `WriteConflict` or `KeyLocked` of a Commit that is rolled back, and has waited for its turn to run again.
+    #[error("{0}")]
+    Queued(Box<Self>),
     #[error("corrupt data was found: {message}")]
     Corrupt { message: String },
     #[error("{message}")]

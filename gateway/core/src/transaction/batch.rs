@@ -1,22 +1,21 @@
 //! Batches: writes that depend on nothing, committed at one version.
 
 use super::commit::commit_batch;
+use super::contender::Contender;
+use super::reservation::{MayWrite, ReservationGuard, ReservationPlan, begin_attempt};
 use super::restarts::Restarts;
 use super::write::Write;
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 use rangedb_service::traces::TraceContext;
 use rangedb_types::Timestamp;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
-/// Pauses before a batch is retried after a conflict.
-const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(4);
-const RETRY_PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Maximum number of ids that are fetched together.
 const IDS_MAX: usize = 256;
 /// Ids are used this long after they arrive: the lifetime of intents counts from the id, and safe points must stay below it.
@@ -32,47 +31,47 @@ pub struct Batches {
 ///
 /// A batch reads nothing, so its id only has to be unique. Its version is fetched by the leaders, under their latches.
 #[derive(Default)]
-struct BatchIds {
-    /// Held during a fetch, so that calls get their ids in the order of their arrival: a batch waits only for older ones.
-    stock: Mutex<Stock>,
-    /// The number of calls so far.
-    arrivals: AtomicUsize,
-}
+struct BatchIds(Mutex<Stock>);
 
 #[derive(Default)]
 struct Stock {
-    ids: Vec<Timestamp>,
+    /// Each with the time at which it arrived. They are used in their order, because a batch waits only for older ones.
+    ids: BTreeMap<Timestamp, Instant>,
+    /// The number of ids that were used since the last fetch began.
     used: usize,
-    fetched_at: Option<Instant>,
+}
+
+impl Stock {
+    fn take(&mut self, now: Instant) -> Option<Timestamp> {
+        let mut ids = std::iter::from_fn(|| self.ids.pop_first());
+        let (id, _) = ids.find(|(_, arrived)| now < *arrived + ID_AGE_MAX)?;
+        self.used += 1;
+        Some(id)
+    }
 }
 
 impl BatchIds {
-    /// With `must_fetch`, the id is newer than the call. The older ids are dropped, because their batches would yield to
-    /// this one instead of waiting for it.
-    async fn take<F>(
-        &self,
-        must_fetch: bool,
-        fetch: impl Fn() -> F,
-        deadline: Instant,
-    ) -> Result<Timestamp, Failure>
+    /// No call waits for another: each that finds no id fetches one, and the first also fetches for twice the recent demand.
+    async fn take<F>(&self, fetch: impl Fn() -> F) -> Result<Timestamp, Failure>
     where
         F: Future<Output = Result<Timestamp, Failure>>,
     {
-        let earlier = self.arrivals.fetch_add(1, Ordering::Relaxed);
-        let mut stock = timeout_at(deadline, self.stock.lock()).await.map_err(|_| {
-            let why = "no timestamp arrived before the deadline".to_owned();
-            Failure::PlacementUnavailable { why }
-        })?;
-        let is_stale = stock.fetched_at.is_none_or(|at| at.elapsed() >= ID_AGE_MAX);
-        if must_fetch || is_stale || stock.used == stock.ids.len() {
-            // Enough for the calls that wait, and for twice the recent demand.
-            let waiting = self.arrivals.load(Ordering::Relaxed).wrapping_sub(earlier);
-            let count = waiting.max(2 * stock.used).min(IDS_MAX);
-            let ids = try_join_all((0..count).map(|_| fetch())).await?;
-            *stock = Stock { ids, used: 0, fetched_at: Some(Instant::now()) };
-        }
-        stock.used += 1;
-        Ok(stock.ids[stock.used - 1])
+        let count = {
+            let mut stock = self.0.lock();
+            if let Some(id) = stock.take(Instant::now()) {
+                return Ok(id);
+            }
+            (2 * std::mem::take(&mut stock.used)).clamp(1, IDS_MAX)
+        };
+        let fetched = try_join_all((0..count).map(|_| fetch())).await?;
+        let (mut stock, now) = (self.0.lock(), Instant::now());
+        stock.ids.extend(fetched.into_iter().map(|id| (id, now)));
+        Ok(stock.take(now).expect("an id has just arrived"))
+    }
+
+    /// Batches with older ids would yield to the batch with this one, instead of waiting for it.
+    fn drop_older_than(&self, id: Timestamp) {
+        self.0.lock().ids.retain(|kept, _| *kept > id);
     }
 }
 
@@ -83,30 +82,35 @@ pub async fn write_all(
     dispatcher: &Arc<Dispatcher>,
     batches: &Arc<Batches>,
     writes: Vec<Write>,
+    may_write: MayWrite<'_>,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
     let writes = Arc::new(writes);
-    let mut restarts = Restarts::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX, deadline);
+    let mut restarts = Restarts::new(deadline);
     // A trace would show the fetches of other calls' ids.
-    let is_traced = TraceContext::current().is_some();
-    let mut is_retry = false;
+    let mut uses_stock = TraceContext::current().is_none();
     loop {
-        let fetch = || dispatcher.timestamp(deadline);
-        let id = if is_traced {
-            fetch().await
+        let is_from_stock = std::mem::take(&mut uses_stock);
+        let begun = if is_from_stock {
+            let id = batches.ids.take(|| dispatcher.timestamp(deadline)).await;
+            id.map(|id| (id, ReservationGuard::default()))
         } else {
-            batches.ids.take(is_retry, fetch, deadline).await
+            let spans = || writes.iter().map(Write::span).collect();
+            let plan = ReservationPlan::after(restarts.losses, spans, may_write);
+            let begun = begin_attempt(dispatcher, plan, deadline).await;
+            begun.inspect(|(id, _)| batches.ids.drop_older_than(*id))
         };
-        let id = id.map_err(|failure| restarts.failure(failure))?;
-        let is_first = !std::mem::replace(&mut is_retry, true);
-        let done = commit_batch(dispatcher, id, Arc::clone(&writes), restarts.yields, deadline);
-        match done.await {
+        let (id, reserved) = begun.map_err(|failure| restarts.failure(failure))?;
+        let done = commit_batch(dispatcher, id, Arc::clone(&writes), deadline).await;
+        drop(reserved);
+        match done {
             // A safe point was raised to the present after the id was fetched.
-            Err(Failure::TransactionTooOld) if is_first => restarts.at_once(),
+            Err(Failure::TransactionTooOld) if is_from_stock => restarts.at_once(),
             // The transaction yielded to another one to avoid a deadlock, or was rolled back as abandoned. A new one
             // can replace it, because nothing depends on its id.
             Err(failure @ (Failure::KeyLocked { .. } | Failure::Aborted)) => {
-                restarts.after(failure).await?;
+                let loser = Contender::new(id, &writes).lose(dispatcher, &failure);
+                restarts.after(failure, loser).await?;
             }
             done => return done.map_err(|failure| restarts.failure(failure)),
         }
@@ -122,16 +126,28 @@ mod tests {
     async fn ids_are_used_once_and_in_order_and_only_while_they_are_recent() {
         let (ids, last) = (BatchIds::default(), Cell::new(0));
         let fetch = || std::future::ready(Ok(Timestamp(last.replace(last.get() + 1) + 1)));
-        let deadline = Instant::now() + Duration::from_secs(60);
         for expected in 1..=1_000 {
-            assert_eq!(ids.take(false, fetch, deadline).await, Ok(Timestamp(expected)));
+            assert_eq!(ids.take(fetch).await, Ok(Timestamp(expected)));
         }
         let fetched = last.get();
         assert!(fetched > 1_000 && fetched < 1_000 + IDS_MAX as u64);
         tokio::time::advance(ID_AGE_MAX).await;
-        assert_eq!(ids.take(false, fetch, deadline).await, Ok(Timestamp(fetched + 1)));
+        assert_eq!(ids.take(fetch).await, Ok(Timestamp(fetched + 1)));
         let fetched = last.get();
-        assert_eq!(ids.take(true, fetch, deadline).await, Ok(Timestamp(fetched + 1)));
-        assert_eq!(ids.take(false, fetch, deadline).await, Ok(Timestamp(fetched + 2)));
+        ids.drop_older_than(Timestamp(fetched));
+        assert_eq!(ids.take(fetch).await, Ok(Timestamp(fetched + 1)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_thousand_batches_get_their_ids_in_one_round_trip() {
+        let (ids, last, began) = (BatchIds::default(), &Cell::new(0), Instant::now());
+        let fetch = || async move {
+            // tidy: the round trip, in paused time.
+            tokio::time::sleep(ID_AGE_MAX).await;
+            Ok(Timestamp(last.replace(last.get() + 1)))
+        };
+        let taken = try_join_all((0..1_000).map(|_| ids.take(fetch))).await.unwrap();
+        assert_eq!(std::collections::BTreeSet::from_iter(taken).len(), 1_000);
+        assert!(began.elapsed() < 2 * ID_AGE_MAX);
     }
 }

@@ -4,6 +4,7 @@
 //! It is an optimistic transaction: all keys are read at one version, and the commit also checks that the keys it only
 //! read have not changed since. So everything takes effect at the commit timestamp.
 
+use super::contender::Contender;
 use super::reservation::{MayWrite, ReservationPlan, begin_attempt};
 use super::restarts::Restarts;
 use super::{Write, WriteOp, commit_at_snapshot};
@@ -14,16 +15,11 @@ use bytes::Bytes;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_types::Timestamp;
-use rangedb_types::key::next_key;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
 
-/// Pauses before a retry.
-const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(2);
-const RETRY_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The values in an answer: enough for each key that can be read to be both a condition and a get.
 const ANSWER_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 
@@ -86,28 +82,31 @@ impl Conditional {
         may_write: MayWrite<'_>,
         deadline: Instant,
     ) -> Result<ConditionalResult, Failure> {
-        let mut restarts = Restarts::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX, deadline);
+        let mut restarts = Restarts::new(deadline);
         loop {
             let plan = ReservationPlan::after(restarts.losses, || self.spans(), may_write);
-            match self.try_once(dispatcher, plan, restarts.yields, deadline).await {
+            let mut contender = None;
+            match self.try_once(dispatcher, plan, &mut contender, deadline).await {
                 // Another transaction committed first.
                 Err(
                     failure @ (Failure::WriteConflict { .. }
                     | Failure::KeyLocked { .. }
                     | Failure::Aborted),
                 ) => {
-                    restarts.after(failure).await?;
+                    let loser = contender.and_then(|it| it.lose(dispatcher, &failure));
+                    restarts.after(failure, loser).await?;
                 }
                 done => return done.map_err(|failure| restarts.failure(failure)),
             }
         }
     }
 
+    /// Sets `contender` if the attempt gets as far as its commit.
     async fn try_once(
         &self,
         dispatcher: &Arc<Dispatcher>,
         plan: Option<ReservationPlan>,
-        yields: usize,
+        contender: &mut Option<Contender>,
         deadline: Instant,
     ) -> Result<ConditionalResult, Failure> {
         let (id, _reserved) = begin_attempt(dispatcher, plan, deadline).await?;
@@ -120,7 +119,8 @@ impl Conditional {
         let version = if branch.writes.is_empty() {
             id
         } else {
-            commit_at_snapshot(dispatcher, id, self.with_checks(branch), yields, deadline).await?
+            *contender = Some(Contender::new(id, &branch.writes));
+            commit_at_snapshot(dispatcher, id, self.with_checks(branch), deadline).await?
         };
         let of = |key: &Bytes| found[key].clone();
         Ok(ConditionalResult {
@@ -135,7 +135,7 @@ impl Conditional {
     /// A span for each key that either branch depends on.
     fn spans(&self) -> Vec<(Bytes, Bytes)> {
         let all = [&self.then, &self.otherwise].into_iter().flat_map(|it| self.with_checks(it));
-        all.map(|write| (write.key.clone(), next_key(&write.key).into())).collect()
+        all.map(|write| write.span()).collect()
     }
 
     /// Reads all keys of the call at one version.

@@ -5,7 +5,7 @@
 
 use super::commit::delete_span;
 use super::reservation::{ReservationPlan, begin_attempt};
-use super::restarts::Restarts;
+use super::restarts::{PAUSE_MAX, Restarts};
 use crate::dispatch::{Dispatcher, Execution, Operation};
 use crate::errors::Failure;
 use crate::routing::{KeyPosition, reaches};
@@ -14,12 +14,7 @@ use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeDeleteRange, WriteIdentity};
 use rangedb_types::Timestamp;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::Instant;
-
-/// Pauses before the deletion is tried again after a conflict.
-const PAUSE_FIRST: Duration = Duration::from_millis(4);
-const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Deletes every key of `[start, end)`; an empty `end` is unbounded.
 /// After `OutcomeUnknown` the deletion may have been applied; after any other failure it was not.
@@ -30,7 +25,7 @@ pub async fn delete_range(
     mut identity: WriteIdentity,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    let mut restarts = Restarts::new(PAUSE_FIRST, PAUSE_MAX, deadline);
+    let mut restarts = Restarts::new(deadline);
     loop {
         let range_end = dispatcher.range_end(&KeyPosition::At(start.clone()), deadline).await;
         let range_end = match range_end {
@@ -49,7 +44,11 @@ pub async fn delete_range(
             Err(
                 failure @ (Failure::SeveralRanges | Failure::KeyLocked { .. } | Failure::Aborted),
             ) => {
-                restarts.after(failure).await.map_err(|it| final_failure(identity.clone(), it))?;
+                // A turn on one key is of no use for a span, so the deletion only pauses until it reserves.
+                restarts
+                    .after(failure, None)
+                    .await
+                    .map_err(|it| final_failure(identity.clone(), it))?;
             }
             // The next attempt has the same request id, and so learns the outcome.
             Err(failure @ Failure::OutcomeUnknown { .. }) => {

@@ -1,6 +1,13 @@
 //! Resolves the intents that operations encounter.
 //!
-//! An operation waits for the other transaction, yields to it, or bypasses it.
+//! An operation waits for the other transaction, yields to it, or bypasses it. Of two commits that need each other's keys,
+//! one has to yield:
+//!
+//! * A small commit waits for an older one while its intent is recent, and yields to a younger one.
+//! * Large commits, deletions of spans, links and pessimistic transactions cost too much to repeat for every newcomer.
+//!   They wait for younger transactions and yield to older ones, as every commit does at a pessimistic lock.
+//!
+//! A cycle needs both kinds of waits, and the first kind ends after [`AWAITED_AGE_MAX`].
 
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
 use super::steps::{resolve_intent, resolve_keys, transaction_of};
@@ -10,6 +17,7 @@ use crate::errors::Failure;
 use futures::future::{BoxFuture, FutureExt as _};
 use rangedb_proto::internal::v1::Intent;
 use rangedb_proto::internal::v1::transaction_step::Kind;
+use rangedb_types::limits::AWAITED_AGE_MAX;
 use rangedb_types::{Timestamp, TransactionId};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,6 +35,8 @@ struct IntentConflicts {
     backoff: Backoff,
     /// See [`OVERTAKEN_MAX`].
     overtaken_by: BTreeSet<Timestamp>,
+    /// When the first intent for which a small commit has waited was placed.
+    awaited_since: Option<Timestamp>,
 }
 
 /// Creates the resolver of an operation that ends at this deadline.
@@ -40,6 +50,7 @@ impl IntentConflicts {
             deadline,
             backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX),
             overtaken_by: BTreeSet::new(),
+            awaited_since: None,
         }
     }
 
@@ -72,7 +83,9 @@ impl IntentConflicts {
                 at.bypass.push(transaction_of(intent));
                 return Ok(());
             }
-            TransactionOutcome::Pending { .. } if must_yield(operation, intent) => {
+            TransactionOutcome::Pending { .. }
+                if self.must_yield(dispatcher, operation, intent) =>
+            {
                 return Err(Failure::key_locked(intent));
             }
             TransactionOutcome::Pending { .. } => return self.wait(intent).await,
@@ -82,11 +95,27 @@ impl IntentConflicts {
         resolve_intent(dispatcher, intent, version, self.deadline).await
     }
 
+    /// Applies the rule at the top of this file to a pending transaction.
+    fn must_yield(
+        &mut self,
+        dispatcher: &Dispatcher,
+        operation: &Operation,
+        intent: &Intent,
+    ) -> bool {
+        let Some((own, waits_for_older)) = committer(operation) else { return false };
+        let is_younger = own > transaction_of(intent).start_ts;
+        if !waits_for_older || intent.pessimistic {
+            return is_younger;
+        }
+        let since = *self.awaited_since.get_or_insert(Timestamp(intent.min_commit_version));
+        !is_younger || dispatcher.timestamps.latest_seen().since(since) >= AWAITED_AGE_MAX
+    }
+
     fn is_overtaken_too_often(&mut self, operation: &Operation, intent: &Intent) -> bool {
         if let Operation::TransactionStep(step) = operation
             && let Kind::DeleteSpan(delete) = &step.kind
             && delete.transaction.as_ref().is_some_and(|own| own.link.is_none())
-            && !must_yield(operation, intent)
+            && committer(operation).is_some_and(|(own, _)| own <= transaction_of(intent).start_ts)
         {
             self.overtaken_by.insert(transaction_of(intent).start_ts);
         }
@@ -171,16 +200,14 @@ pub(super) async fn resolve_if_decided(
     Ok(true)
 }
 
-/// True for a step that writes intents, if its transaction is younger than the other one. Of two transactions that
-/// wait for each other, one must yield. A step that waits for older transactions on the node yields to all.
-fn must_yield(operation: &Operation, intent: &Intent) -> bool {
-    let Operation::TransactionStep(step) = operation else { return false };
-    let own = match &step.kind {
-        Kind::Prewrite(prewrite) if prewrite.waits_for_older => return true,
-        Kind::Prewrite(prewrite) => prewrite.transaction.as_ref().and_then(|own| own.id),
-        Kind::CheckReads(check) => check.id,
-        Kind::DeleteSpan(delete) => delete.transaction.as_ref().and_then(|own| own.id),
-        _ => None,
+/// For a step whose transaction may hold intents meanwhile: its start timestamp, and whether it waits for older ones.
+fn committer(operation: &Operation) -> Option<(Timestamp, bool)> {
+    let Operation::TransactionStep(step) = operation else { return None };
+    let (id, waits_for_older) = match &step.kind {
+        Kind::Prewrite(prewrite) => (prewrite.transaction.as_ref()?.id, prewrite.waits_for_older),
+        Kind::CheckReads(check) => (check.id, check.waits_for_older),
+        Kind::DeleteSpan(delete) => (delete.transaction.as_ref()?.id, false),
+        _ => return None,
     };
-    own.is_some_and(|own| TransactionId::from(own).start_ts > transaction_of(intent).start_ts)
+    Some((TransactionId::from(id?).start_ts, waits_for_older))
 }

@@ -11,6 +11,7 @@ mod commit;
 mod commit_window;
 mod condensed_spans;
 mod conditional;
+mod contender;
 mod delete_range;
 mod digest;
 mod intent_conflict;
@@ -33,6 +34,7 @@ pub use abandoned::resolve_abandoned;
 pub use batch::{Batches, write_all};
 pub use commit::{CommitInput, commit, commit_aligned, commit_at_snapshot};
 pub use conditional::{Branch, Conditional, ConditionalResult, Predicate};
+pub use contender::{Contender, Loser};
 pub use delete_range::delete_range;
 pub use digest::digest;
 pub use intent_conflict::intent_resolver;
@@ -47,6 +49,7 @@ pub use read_set::ReadSet;
 pub use reservation::{
     MayWrite, ReservationGuard, ReservationPlan, SpanReservation, begin_attempt,
 };
+pub use restarts::Restarts;
 pub use runs::{RUN_BYTES_MAX, RUN_KEYS_MAX, RunOptions, write_runs};
 pub use token::{Isolation, PessimisticState, Token, TokenSigner, sign_token_again};
 pub use write::{Write, WriteOp};

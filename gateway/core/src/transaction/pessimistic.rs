@@ -320,6 +320,7 @@ impl PessimisticCommitter<'_> {
                     id: self.id(),
                     snapshot: self.token.read_version(),
                     version,
+                    waits_for_older: false,
                     deadline: self.deadline,
                 };
                 check.run(reads).await.map_err(undecided)?;

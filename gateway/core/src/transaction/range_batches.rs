@@ -8,15 +8,17 @@ use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use rangedb_proto::internal::v1::TransactionStepResult;
 use rangedb_proto::internal::v1::transaction_step::Kind;
 use tokio::time::Instant;
 
-/// Limits of a batch of a small transaction, and of how many of them run concurrently. Each batch is one round of
-/// consensus.
+/// Limits of a batch of a small transaction. Each batch is one round of consensus.
 const SMALL_BATCH: BatchLimits = BatchLimits { bytes: 1 << 20, keys: 256 };
-const CONCURRENT_BATCHES_MAX: usize = 8;
+/// A call starts further batches while less than this is in flight. So an async commit sends all prewrites at once.
+const IN_FLIGHT: BatchLimits = BatchLimits { bytes: 8 << 20, keys: 2048 };
+/// Each batch counts as at least so many keys, which limits the batches in flight to 256.
+const BATCH_KEYS_MIN: usize = 8;
 /// Keys to divide before other tasks may run.
 const KEYS_PER_YIELD: usize = 512;
 /// How often keys, or parts of a span, are divided again because ranges changed.
@@ -145,7 +147,7 @@ pub(super) fn is_large<T: Keyed>(items: &[T], wanted: &[usize]) -> bool {
         return false;
     }
     let bytes = wanted.iter().map(|index| items[*index].byte_size()).sum::<usize>();
-    bytes > SMALL_BATCH.bytes || wanted.len() > SMALL_BATCH.keys * CONCURRENT_BATCHES_MAX
+    bytes > SMALL_BATCH.bytes || wanted.len() > IN_FLIGHT.keys
 }
 
 /// Executes a step for every batch, and divides a batch again if its range has changed. Starts no further batch after
@@ -199,21 +201,41 @@ impl<T: Keyed> BatchRunner<'_, T> {
         for _ in 0..REGROUPINGS_MAX {
             let parts =
                 Batcher::new(self.dispatcher, self.deadline).all_batches(self.items, &left).await?;
-            left = Vec::new();
-            let steps = stream::iter(parts).map(async |part| (self.execute(&part).await, part));
-            let mut steps = std::pin::pin!(steps.buffer_unordered(CONCURRENT_BATCHES_MAX));
-            while let Some((result, part)) = steps.next().await {
-                match result {
-                    Err(Failure::SeveralRanges) => left.extend(part),
-                    result => done.push((part, result?)),
-                }
-            }
+            left = self.run_all(parts, done).await?;
             if left.is_empty() {
                 return Ok(());
             }
             left.sort_unstable();
         }
         Err(Failure::SeveralRanges)
+    }
+
+    /// Returns the items of the batches whose ranges have changed.
+    async fn run_all(
+        &self,
+        parts: Vec<Vec<usize>>,
+        done: &mut Results,
+    ) -> Result<Vec<usize>, Failure> {
+        let keys_of = |part: &[usize]| part.len().max(BATCH_KEYS_MIN);
+        let bytes_of =
+            |part: &[usize]| part.iter().map(|at| self.items[*at].byte_size()).sum::<usize>();
+        let (mut parts, mut running) = (parts.into_iter(), FuturesUnordered::new());
+        let (mut keys, mut bytes, mut left) = (0, 0, Vec::new());
+        loop {
+            while keys < IN_FLIGHT.keys
+                && bytes < IN_FLIGHT.bytes
+                && let Some(part) = parts.next()
+            {
+                (keys, bytes) = (keys + keys_of(&part), bytes + bytes_of(&part));
+                running.push(async move { (self.execute(&part).await, part) });
+            }
+            let Some((result, part)) = running.next().await else { return Ok(left) };
+            (keys, bytes) = (keys - keys_of(&part), bytes - bytes_of(&part));
+            match result {
+                Err(Failure::SeveralRanges) => left.extend(part),
+                result => done.push((part, result?)),
+            }
+        }
     }
 
     async fn run_sequentially(&self, wanted: &[usize], done: &mut Results) -> Result<(), Failure> {

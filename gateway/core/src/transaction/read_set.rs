@@ -102,6 +102,8 @@ pub(super) struct ReadCheck<'a> {
     pub(super) id: TransactionId,
     pub(super) snapshot: Timestamp,
     pub(super) version: Timestamp,
+    /// As for the prewrites of the transaction.
+    pub(super) waits_for_older: bool,
     pub(super) deadline: Instant,
 }
 
@@ -129,6 +131,7 @@ impl ReadCheck<'_> {
             id: Some(self.id.into()),
             snapshot_version: self.snapshot.0,
             commit_version: self.version.0,
+            waits_for_older: self.waits_for_older,
             ..CheckReads::default()
         }
     }

@@ -1,50 +1,64 @@
 //! Begins a transaction of the gateway again after a conflict, until the deadline of its call.
 
+use super::contender::Loser;
 use crate::backoff::Backoff;
 use crate::dispatch::AttemptFailures;
 use crate::errors::Failure;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
+
+/// The pauses of a transaction that cannot wait for its turn in a queue.
+const PAUSE_FIRST: Duration = Duration::from_millis(4);
+pub(super) const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// The attempts of one call. The caller decides which failures are conflicts, because that depends on what its
 /// transaction has read.
-pub(super) struct Restarts {
+pub struct Restarts {
     backoff: Backoff,
     failures: AttemptFailures,
     attempt_began: Instant,
     deadline: Instant,
-    /// The attempts that gave way to a transaction that was still running.
-    pub yields: usize,
-    /// The attempts that ended in any conflict.
+    /// The attempts that ended in a conflict.
     pub losses: usize,
 }
 
 impl Restarts {
     /// The first attempt begins now.
-    pub fn new(pause_first: Duration, pause_max: Duration, deadline: Instant) -> Self {
+    pub fn new(deadline: Instant) -> Self {
+        Self::with_pauses_up_to(PAUSE_MAX, deadline)
+    }
+
+    pub fn with_pauses_up_to(pause_max: Duration, deadline: Instant) -> Self {
         let attempt_began = Instant::now();
         Self {
-            backoff: Backoff::new(pause_first, pause_max),
+            backoff: Backoff::new(PAUSE_FIRST, pause_max),
             failures: AttemptFailures::new(attempt_began, deadline),
             attempt_began,
             deadline,
-            yields: 0,
             losses: 0,
         }
     }
 
-    /// Pauses until the next attempt. Fails if that would not begin before the deadline.
-    pub async fn after(&mut self, conflict: Failure) -> Result<(), Failure> {
-        sleep(self.pause_for(conflict)?).await;
+    /// Waits for the turn of the loser, or else pauses. Fails if the next attempt may not begin before the deadline.
+    pub async fn after(&mut self, conflict: Failure, loser: Option<Loser>) -> Result<(), Failure> {
+        let resume = Instant::now() + self.pause_for(conflict)?;
+        let is_queued = match loser {
+            Some(loser) => {
+                let _uncounted = loser.leave_open_calls();
+                loser.wait_for_turn(self.attempt_began.elapsed(), self.deadline).await
+            }
+            None => false,
+        };
+        if !is_queued {
+            sleep_until(resume).await;
+        }
         self.at_once();
         Ok(())
     }
 
-    /// As [`Self::after`], for a caller that has something to do before it pauses.
+    /// As [`Self::after`] without a loser, for a caller that has something to do before it pauses.
     pub fn pause_for(&mut self, conflict: Failure) -> Result<Duration, Failure> {
         self.losses += 1;
-        self.yields +=
-            usize::from(matches!(conflict, Failure::KeyLocked { .. } | Failure::Aborted));
         let (failure, pause) = (self.failure(conflict), self.backoff.pause());
         if Instant::now() + pause >= self.deadline { Err(failure) } else { Ok(pause) }
     }
@@ -69,12 +83,12 @@ mod tests {
     async fn conflicts_are_retried_until_the_deadline_and_then_reported() {
         let (pause, deadline) =
             (Duration::from_millis(10), Instant::now() + Duration::from_secs(1));
-        let mut restarts = Restarts::new(pause, pause, deadline);
+        let mut restarts = Restarts::with_pauses_up_to(pause, deadline);
         let overwritten = Failure::WriteConflict { key: "k".into(), version: Timestamp(1) };
-        assert_eq!(restarts.after(overwritten).await, Ok(()));
-        assert_eq!(restarts.after(Failure::Aborted).await, Ok(()));
-        assert_eq!(restarts.yields, 1, "a committed write is nothing to yield to");
-        while restarts.after(Failure::Aborted).await.is_ok() {}
+        assert_eq!(restarts.after(overwritten, None).await, Ok(()));
+        assert_eq!(restarts.after(Failure::Aborted, None).await, Ok(()));
+        assert_eq!(restarts.losses, 2);
+        while restarts.after(Failure::Aborted, None).await.is_ok() {}
         let lacked_time = Failure::PlacementUnavailable { why: String::new() };
         assert_eq!(restarts.failure(lacked_time), Failure::Aborted);
     }

@@ -3,6 +3,7 @@
 use super::range_batches::Keyed;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step::{self, write};
+use rangedb_types::key::next_key;
 
 /// What a transaction does to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +24,11 @@ pub struct Write {
 }
 
 impl Write {
+    /// The start and the end of the span that contains only its key.
+    pub(super) fn span(&self) -> (Bytes, Bytes) {
+        (self.key.clone(), next_key(&self.key).into())
+    }
+
     pub(super) fn to_wire(&self) -> transaction_step::Write {
         let write_op = match self.write_op.clone() {
             WriteOp::Put(value) => write::WriteOp::Put(value),

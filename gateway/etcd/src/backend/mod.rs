@@ -76,12 +76,10 @@ pub struct Commit {
     pub read_keys: Vec<Bytes>,
     /// None is empty.
     pub read_spans: Vec<KeySpan>,
-    /// How many earlier attempts of the call have ended with a conflict.
-    pub conflicts: usize,
 }
 
 impl Commit {
-    /// A first attempt without reads of other keys.
+    /// A commit without reads of other keys.
     pub fn at(snapshot: Timestamp, writes: Vec<Write>) -> Self {
         Self { snapshot, writes, ..Self::default() }
     }

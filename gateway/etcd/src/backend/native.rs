@@ -11,7 +11,8 @@ use rangedb_gateway_core::dispatch::{
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{PageDeadline, RangeQuery, RangeReader, batch_get};
 use rangedb_gateway_core::transaction::{
-    ReadSet, ReservationGuard, ReservationPlan, Write, WriteOp, begin_attempt, commit_aligned,
+    Contender, ReadSet, ReservationGuard, ReservationPlan, Write, WriteOp, begin_attempt,
+    commit_aligned,
 };
 use rangedb_gateway_core::watch::Hub;
 use rangedb_host::SystemRandom;
@@ -119,7 +120,7 @@ impl NativeBackend {
     }
 
     async fn commit_once(&self, call: &Call, commit: Commit) -> Result<Timestamp, Error> {
-        let Commit { snapshot, writes, read_keys: mut keys, read_spans, conflicts } = commit;
+        let Commit { snapshot, writes, read_keys: mut keys, read_spans } = commit;
         let writes = to_writes(writes)?;
         keys.sort_unstable();
         keys.dedup();
@@ -129,12 +130,15 @@ impl NativeBackend {
             && reads.spans.is_empty()
             && reads.keys.iter().all(|key| *key == writes[0].key);
         let (dispatcher, deadline) = (Arc::clone(&self.dispatcher), call.deadline);
-        let commit = async move {
-            commit_aligned(&dispatcher, snapshot, writes, reads, conflicts, deadline).await
-        };
+        let contender = Contender::new(snapshot, &writes);
+        let commit =
+            async move { commit_aligned(&dispatcher, snapshot, writes, reads, deadline).await };
         // A commit of several keys may have intents, which would block others if it were dropped with its call.
         let committed =
             if is_one_key { commit.await } else { self.dispatcher.run_to_completion(commit).await };
+        if let Err(failure) = &committed {
+            *call.loser.lock() = contender.lose(&self.dispatcher, failure);
+        }
         let version = committed.map_err(|failure| match failure {
             // The safe point has passed the snapshot.
             Failure::VersionTooOld { .. } => Error::Conflict,

@@ -126,7 +126,7 @@ impl Store {
         };
         let done = until_no_conflict(call, |conflicts| async move {
             let (present, _reserved) = self.begin_attempt(call, program, conflicts).await?;
-            Attempt { store: self, call, program, parts, present }.run(conflicts).await
+            Attempt { store: self, call, program, parts, present }.run().await
         })
         .await;
         drop(turn);
@@ -170,7 +170,7 @@ fn reservation_plan(call: &Call, program: &Program, conflicts: usize) -> Option<
 }
 
 impl Attempt<'_> {
-    async fn run(self, conflicts: usize) -> Result<TxnResponse, Error> {
+    async fn run(self) -> Result<TxnResponse, Error> {
         let Self { store, call, program, parts, present } = self;
         let (keys, steps, mut state) = (&store.keys, &call.steps, State::default());
         let prepare = || Ok((Wanted::at_first(program, keys), program.reads_values_of_spans()));
@@ -201,7 +201,7 @@ impl Attempt<'_> {
                 } else {
                     path.reads(keys, &state, &writes)
                 };
-                Commit { snapshot: present.version, writes, read_keys, read_spans, conflicts }
+                Commit { snapshot: present.version, writes, read_keys, read_spans }
             });
             Ok((commit, bytes))
         };

@@ -66,10 +66,10 @@ impl Store {
         let random_id = || SystemRandom.below(i64::MAX.cast_unsigned()).cast_signed() + 1;
         let id = if request.id == 0 { random_id() } else { request.id };
         let record = LeaseRecord { ttl_seconds: request.ttl.max(TTL_SECONDS_MIN), revoking: false };
-        let granted = until_no_conflict(call, |conflicts| async move {
+        let granted = until_no_conflict(call, |_| async move {
             match self.live_lease(call, LeaseId(id)).await? {
                 (_, Some(_)) => Err(Error::LeaseExists),
-                (now, None) => self.write_lease(call, LeaseId(id), record, now, conflicts).await,
+                (now, None) => self.write_lease(call, LeaseId(id), record, now).await,
             }
         });
         let header = Some(self.header(revisions.revision(granted.await?)));
@@ -96,14 +96,14 @@ impl Store {
         self.check_lease_user(call)?;
         let is_reader = !call.writes_some(&self.keys.all_keys());
         let revisions = self.revisions(call).await?;
-        let renewed = until_no_conflict(call, |conflicts| async move {
+        let renewed = until_no_conflict(call, |_| async move {
             let (now, lease) = self.live_lease(call, id).await?;
             let Some(Lease { record, .. }) = lease else { return Ok((now, 0)) };
             if is_reader {
                 // A caller that writes nothing must not keep the keys of others alive.
                 Box::pin(self.check_attached_keys(call, id, now)).await?;
             }
-            Ok((self.write_lease(call, id, record, now, conflicts).await?, record.ttl_seconds))
+            Ok((self.write_lease(call, id, record, now).await?, record.ttl_seconds))
         });
         let (version, ttl) = renewed.await?;
         let header = Some(self.header(revisions.revision(version)));
@@ -216,10 +216,9 @@ impl Store {
         id: LeaseId,
         record: LeaseRecord,
         now: Timestamp,
-        conflicts: usize,
     ) -> Result<Timestamp, Error> {
         let writes = vec![Write::put(self.keys.lease(id), record.encode())];
-        self.backend.commit(call, Commit { conflicts, ..Commit::at(now, writes) }).await
+        self.backend.commit(call, Commit::at(now, writes)).await
     }
 
     fn decode_lease(&self, stored: &Record) -> Result<Lease, Error> {

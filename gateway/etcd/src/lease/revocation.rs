@@ -56,9 +56,9 @@ impl Store {
         self.check_lease_user(call)?;
         let (revisions, id) = (self.revisions(call).await?, LeaseId(request.id));
         let is_restricted = call.caller.as_ref().is_some_and(|it| !it.writes_all(&all_keys));
-        until_no_conflict(call, |conflicts| async move {
+        until_no_conflict(call, |_| async move {
             let (now, lease) = self.live_lease(call, id).await?;
-            let mut commit = self.marking(lease.ok_or(Error::LeaseNotFound)?, now, conflicts);
+            let mut commit = self.marking(lease.ok_or(Error::LeaseNotFound)?, now);
             if is_restricted {
                 self.check_attached_keys(call, id, now).await?;
                 commit.read_spans.push(self.keys.attachments(id));
@@ -110,14 +110,14 @@ impl Store {
         self.revisions(call).await?;
         let (now, lease) = self.read_lease(call, id).await?;
         let Some(lease) = lease.filter(|it| condition(*it)) else { return Ok(false) };
-        self.backend.commit(call, self.marking(lease, now, 0)).await?;
+        self.backend.commit(call, self.marking(lease, now)).await?;
         Ok(true)
     }
 
-    fn marking(&self, lease: Lease, now: Timestamp, conflicts: usize) -> Commit {
+    fn marking(&self, lease: Lease, now: Timestamp) -> Commit {
         let record = LeaseRecord { revoking: true, ..lease.record };
         let writes = vec![Write::put(self.keys.lease(lease.id), record.encode())];
-        Commit { conflicts, ..Commit::at(now, writes) }
+        Commit::at(now, writes)
     }
 
     /// Deletes a lease that this gateway has marked. Returns the version at which its last keys were deleted.
@@ -168,7 +168,7 @@ impl Store {
         if is_last {
             writes.push(Write::delete(self.keys.lease(id)));
         }
-        let commit = Commit { conflicts, ..Commit::at(now, writes) };
+        let commit = Commit::at(now, writes);
         Ok(Part { version: self.backend.commit(call, commit).await?, has_keys, is_last })
     }
 

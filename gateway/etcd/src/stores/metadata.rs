@@ -54,7 +54,7 @@ pub async fn restart_history(
     deadline: Instant,
 ) -> Result<(), Failure> {
     if let Some((now, write)) = restarting_write(dispatcher, keys, revision_min, deadline).await? {
-        commit_aligned(dispatcher, now, vec![write], ReadSet::default(), 0, deadline).await?;
+        commit_aligned(dispatcher, now, vec![write], ReadSet::default(), deadline).await?;
     }
     Ok(())
 }

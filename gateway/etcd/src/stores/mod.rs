@@ -161,12 +161,12 @@ impl Stores {
             let done = Write { key: keys.import_progress(), write_op: WriteOp::Delete, ttl_ms: 0 };
             let first = metadata::put(&keys, metadata::beginning(imported_revision + 1, now)?);
             let writes = vec![done, first];
-            commit_aligned(dispatcher, now, writes, ReadSet::default(), 0, deadline).await?;
+            commit_aligned(dispatcher, now, writes, ReadSet::default(), deadline).await?;
         } else if contents == Contents::Nothing {
             let Span { start, end } = Span::of_prefix(&prefix);
             let empty = ReadSet { keys: Vec::new(), spans: vec![(start.into(), end.into())] };
             let writes = vec![metadata::put(&keys, Metadata::new(now))];
-            commit_aligned(dispatcher, now, writes, empty, 0, deadline).await?;
+            commit_aligned(dispatcher, now, writes, empty, deadline).await?;
         }
         Ok(store)
     }

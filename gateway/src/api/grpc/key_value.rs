@@ -342,7 +342,7 @@ impl KeyValue for KeyValueService {
     ) -> Result<Response<BatchResponse>, Status> {
         self.unary(Method::Batch, request, |request, deadline| async move {
             let mut memory = RequestMemory::new(&request, &self.dispatcher);
-            let request = request.into_inner();
+            let (caller, request) = request.into_parts();
             memory.reserve_elements(request.writes.len(), deadline).await?;
             let mut writes = WriteBuffer::default();
             for write in request.writes {
@@ -355,7 +355,8 @@ impl KeyValue for KeyValueService {
             let (dispatcher, batches) = (Arc::clone(&self.dispatcher), Arc::clone(&self.batches));
             let writing = async move {
                 let _until_written = memory;
-                write_all(&dispatcher, &batches, writes, deadline).await
+                let may_write = |start: &[u8], end: &[u8]| caller.writes_all(start, end);
+                write_all(&dispatcher, &batches, writes, &may_write, deadline).await
             };
             let version = self.dispatcher.run_to_completion(writing).await?;
             Ok(BatchResponse { version: version.0 })

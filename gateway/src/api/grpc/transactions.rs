@@ -15,9 +15,9 @@ use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::Method;
 use rangedb_gateway_core::transaction::{
-    CommitInput, Isolation, PessimisticState, ReadSet, ReservationGuard, ReservationPlan,
-    RunOptions, Token, TokenSigner, Write, acquire, begin_attempt, commit, commit_pessimistic,
-    renew, resolve_failed_commit, roll_back, roll_back_pessimistic, write_runs,
+    CommitInput, Contender, Isolation, PessimisticState, ReadSet, ReservationGuard,
+    ReservationPlan, RunOptions, Token, TokenSigner, Write, acquire, begin_attempt, commit,
+    commit_pessimistic, renew, resolve_failed_commit, roll_back, roll_back_pessimistic, write_runs,
 };
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::v1::transactions_server::Transactions;
@@ -224,14 +224,38 @@ impl TransactionsService {
             let id = TransactionId { start_ts: token.id, writes_digest: digest };
             return self.earlier_outcome(id, &writes[0].key, is_first, deadline).await;
         }
-        let dispatcher = Arc::clone(&self.dispatcher);
-        let wanted = CommitInput { writes, digest, reads, is_first };
-        let committing = async move {
-            let _until_committed = (memory, reserved);
-            commit(&dispatcher, &token, now, wanted, deadline).await
-        };
-        let version = self.dispatcher.run_to_completion(committing).await?;
+        let input = CommitInput { writes, digest, reads, is_first };
+        let version = self.commit_or_queue(token, now, input, (memory, reserved), deadline).await?;
         Ok(CommitResponse { version: version.0 })
+    }
+
+    /// Commits an optimistic transaction. After a conflict, drops what the call has `held`, and waits for the turn of the
+    /// transaction before it reports the conflict.
+    async fn commit_or_queue(
+        &self,
+        token: Token,
+        now: Timestamp,
+        input: CommitInput,
+        held: (RequestMemory, ReservationGuard),
+        deadline: Instant,
+    ) -> Result<Timestamp, Failure> {
+        let (received_at, age) = (Instant::now(), now.since(token.id));
+        let expires = received_at + token.timeout.saturating_sub(age);
+        let id = TransactionId { start_ts: token.id, writes_digest: input.digest };
+        let primary = input.writes[0].key.clone();
+        let contender = Contender::new(token.id, &input.writes);
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let committing = async move {
+            let _until_committed = held;
+            commit(&dispatcher, &token, now, input, deadline).await
+        };
+        let failure = match self.dispatcher.run_to_completion(committing).await {
+            Ok(version) => return Ok(version),
+            Err(failure) => failure,
+        };
+        let Some(loser) = contender.lose(&self.dispatcher, &failure) else { return Err(failure) };
+        let (duration, deadline) = (age + received_at.elapsed(), deadline.min(expires));
+        Err(Box::pin(loser.delay_conflict(failure, (id, primary), duration, deadline)).await)
     }
 
     /// The reads that a Commit checks. Without any, a serializable transaction is checked like one at `snapshot`.
@@ -443,7 +467,8 @@ async fn receive_commit(
         let reads = message.reads.as_ref().map_or(0, |reads| reads.keys.len() + reads.spans.len());
         memory.reserve_elements(message.writes.len() + reads, deadline).await?;
         if std::mem::take(&mut first) {
-            received.token = message.token;
+            // A slice would keep the message in memory while the call waits after a conflict.
+            received.token = Bytes::copy_from_slice(&message.token);
             received.is_first = message.first_attempt;
         }
         for write in message.writes {

@@ -8,7 +8,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::VersionNumber;
-use rangedb_proto::error::{detail_of, retry_advice};
+use rangedb_proto::error::{QUEUED_METADATA, detail_of, retry_advice};
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::increment_refused::Reason;
 use rangedb_proto::v1::{OutcomeUnknown, RetryAdvice};
@@ -155,6 +155,7 @@ impl From<Status> for Problem {
         let (http, code) = kind.as_ref().map_or_else(|| of_code(status.code()), of_kind);
         let mut problem = Self::new(http, code, status.message());
         problem.0.retry = retry_of(retry_advice(&status));
+        problem.0.retry_after_ms = status.metadata().contains_key(QUEUED_METADATA).then_some(0);
         if let Some(kind) = kind {
             problem.add_kind(kind);
         }

@@ -114,6 +114,10 @@ pub fn prepare_write(
     if origin.is_some() {
         history.newest_foreign = Timestamp::ZERO;
     }
+    if !txn.snapshot_ts.is_zero() && history.newest_foreign > txn.snapshot_ts {
+        // The conflict is certain, so the coordinator must not wait for a foreign intent first.
+        history.lock.take_if(|lock| lock.start_ts != txn.id.start_ts);
+    }
     let own = check_writable(history, txn, &key)?;
     let content = match (&own, origin.zip(txn.two_way())) {
         // An earlier call has prewritten the key.

@@ -54,9 +54,8 @@ impl Proposal {
         timestamped: Timestamped,
         mutations: Vec<Mutation>,
     ) -> Result<Self, RequestError> {
-        let mut proposal = Self::without_timestamp(latched, mutations, timestamped.version())?;
-        proposal.held.writes[0].0 = Some(timestamped);
-        Ok(proposal)
+        let version = timestamped.version();
+        Self::of_write(latched, Some(timestamped), mutations, version)
     }
 
     /// Of mutations that make no new change of a key, such as fences and resolutions of intents. Neither guards nor
@@ -66,13 +65,25 @@ impl Proposal {
         mutations: Vec<Mutation>,
         version: Timestamp,
     ) -> Result<Self, RequestError> {
+        Self::of_write(latched, None, mutations, version)
+    }
+
+    fn of_write(
+        latched: Latched,
+        timestamped: Option<Timestamped>,
+        mutations: Vec<Mutation>,
+        version: Timestamp,
+    ) -> Result<Self, RequestError> {
         let bytes = mutations.iter().map(Mutation::byte_size).sum();
         if bytes > WRITE_BYTES_MAX {
             return Err(RequestError::Invalid(format!(
                 "the write has {bytes} bytes; a write may have {WRITE_BYTES_MAX} bytes"
             )));
         }
-        let held = Held { writes: smallvec![(None, latched)], intent_changes: Vec::new() };
+        if !version.is_zero() {
+            latched.target().state().wait_queue.record_proposal(&mutations, timestamped.is_none());
+        }
+        let held = Held { writes: smallvec![(timestamped, latched)], intent_changes: Vec::new() };
         Ok(Self { mutations, version, bytes, is_background: false, held })
     }
 

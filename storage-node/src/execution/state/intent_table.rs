@@ -18,6 +18,7 @@ use rangedb_multiraft::store::Leadership;
 use rangedb_mvcc::key::encode_key;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_types::Timestamp;
+use rangedb_types::limits::AWAITED_AGE_MAX;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -31,8 +32,6 @@ const NODE_BYTES_MAX: usize = 16 << 20;
 const ENTRY_BYTES: usize = 128;
 /// The pause after a load that did not lead to a lasting table.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// Requests wait for an intent until it has this age. An older one may belong to a long or abandoned transaction.
-pub const AWAITED_AGE_MAX: Duration = Duration::from_millis(300);
 
 /// A key of the lock family and its new record; `None` if the intent is removed.
 pub type IntentChange = (Bytes, Option<Bytes>);

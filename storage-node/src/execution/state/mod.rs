@@ -6,20 +6,20 @@ mod intent_table;
 mod lock_waits;
 mod range_metadata;
 mod recent_transactions;
-mod reservation;
 mod timestamp_gate;
 mod traffic;
+mod wait_queue;
 mod waiting_prewrites;
 mod write_floor;
 mod write_guards;
 
-pub use intent_table::{AWAITED_AGE_MAX, IntentChange, IntentLoad, IntentTable};
+pub use intent_table::{IntentChange, IntentLoad, IntentTable};
 pub use lock_waits::{LockWaitGuard, LockWaitQueues};
 pub use range_metadata::{RangeMetadata, RangeMetadataCache};
 pub use recent_transactions::RecentTransactions;
-pub use reservation::{ReservationSlot, ReservedSpans};
 pub use timestamp_gate::{InFlightWrite, TimestampGate, TimestampGateError};
 pub use traffic::{Traffic, TrafficTotals};
+pub use wait_queue::{ReservedSpans, WaitQueue};
 pub use waiting_prewrites::{WaitingPrewrite, WaitingPrewrites};
 pub use write_floor::WriteFloor;
 pub use write_guards::{WriteGuard, WriteGuards};
@@ -46,7 +46,7 @@ pub struct ExecutionState {
     pub recent_transactions: RecentTransactions,
     pub lock_waits: LockWaitQueues,
     pub waiting_prewrites: WaitingPrewrites,
-    pub reservation: ReservationSlot,
+    pub wait_queue: WaitQueue,
     pub traffic: Traffic,
     /// The safe points that were proposed here, whatever the bounds were. Later proposals never carry smaller ones.
     pub proposed_safe_points: Mutex<GcState>,
@@ -77,7 +77,7 @@ impl ExecutionState {
             recent_transactions: RecentTransactions::default(),
             lock_waits: LockWaitQueues::default(),
             waiting_prewrites: WaitingPrewrites::default(),
-            reservation: ReservationSlot::default(),
+            wait_queue: WaitQueue::default(),
             traffic: Traffic::default(),
             proposed_safe_points: Mutex::default(),
             settled: Mutex::default(),

@@ -11,13 +11,14 @@ use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
 use crate::execution::pipeline::{Latched, PROPOSAL_TIMED_OUT, Proposal, Timestamped};
 use crate::execution::read::{LocalRead, RangeSnapshot, Reader};
-use crate::execution::state::{AWAITED_AGE_MAX, LockWaitGuard, WaitingPrewrite};
+use crate::execution::state::{LockWaitGuard, WaitingPrewrite};
 use crate::execution::target::Target;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use rangedb_host::fault_point;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
+use rangedb_types::limits::AWAITED_AGE_MAX;
 use rangedb_types::{FeatureLevel, Timestamp, planted};
 use std::sync::Arc;
 use std::time::Duration;
@@ -446,7 +447,7 @@ async fn acquire_latch(
     }
 }
 
-/// The id of a prewrite that has to wait for an intent or for a waiting prewrite, and when it checks again at the latest.
+/// The id of a commit that has to wait for an intent or for a waiting commit, and when it checks again at the latest.
 /// A transaction waits only for older ones, so these waits form no cycle. Near the deadline the step does not wait, so
 /// that its refusal names the intent.
 fn wait_for_older(
@@ -455,7 +456,9 @@ fn wait_for_older(
     keys: &[Bytes],
     deadline: Instant,
 ) -> Option<(Timestamp, Instant)> {
-    let TransactionStep::Prewrite { transaction, waits_for_older: true, .. } = step else {
+    let (TransactionStep::Prewrite { transaction, waits_for_older: true, .. }
+    | TransactionStep::OnePhaseCommit { transaction, .. }) = step
+    else {
         return None;
     };
     let (state, id, now) = (target.state(), transaction.id.start_ts, Instant::now());

@@ -289,7 +289,7 @@ impl TransactionStep {
             Self::RemoveValues { values } => span_of_keys(values.iter().map(|(key, _)| key)),
             Self::CheckStatus { query, .. } => Span::of_key(&query.primary),
             Self::Resolutions(steps) => {
-                steps.iter().map(Self::span).reduce(union).expect("there is a step")
+                steps.iter().map(Self::span).reduce(Span::hull).expect("there is a step")
             }
             Self::Renew { primary, .. } => Span::of_key(primary),
             Self::MarkResolved { primaries } => span_of_keys(primaries.iter().map(|(key, ..)| key)),
@@ -307,7 +307,7 @@ impl TransactionStep {
         };
         let Some(reads) = self.reads() else { return written };
         let keys = (!reads.keys.is_empty()).then(|| span_of_keys(reads.keys.iter()));
-        reads.spans.iter().cloned().chain(keys).fold(written, union)
+        reads.spans.iter().cloned().chain(keys).fold(written, Span::hull)
     }
 
     /// The transaction, if the step places prewritten intents.
@@ -354,11 +354,4 @@ pub fn span_of_keys<'a>(keys: impl Iterator<Item = &'a Bytes> + Clone) -> Span {
     let start = keys.clone().min().map_or_else(Vec::new, |key| key.to_vec());
     let end = keys.max().map_or_else(Vec::new, |key| Span::of_key(key).end);
     Span { start, end }
-}
-
-/// The smallest span that contains both.
-fn union(a: Span, b: Span) -> Span {
-    let is_unbounded = a.end.is_empty() || b.end.is_empty();
-    let end = if is_unbounded { Vec::new() } else { a.end.max(b.end) };
-    Span { start: a.start.min(b.start), end }
 }

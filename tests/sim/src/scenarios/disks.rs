@@ -12,6 +12,7 @@ use rangedb_sim_world::now;
 use std::time::Duration;
 use tokio::time::sleep;
 
+pub const SLOW_SYNC: Duration = Duration::from_millis(700);
 const CLIENTS: usize = 4;
 const SLOW_LENGTH: Duration = Duration::from_secs(60);
 /// From this time on no leader changes.

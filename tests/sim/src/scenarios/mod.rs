@@ -1,6 +1,7 @@
 //! Fixed runs that have one fault that lasts, or count what a write costs. Simulated time passes only on links and disks,
 //! so with a long delay on the links the duration of a call is its number of round trips.
 
+mod contention;
 mod disks;
 mod holders;
 mod idle;
@@ -29,6 +30,8 @@ pub enum Scenario {
     #[value(alias = "round-trips-at-previous-level")]
     RoundTripsAtSecondLevel,
     Proposals,
+    WideBatch,
+    Contention,
     Regions,
     Overload,
     Time,
@@ -50,9 +53,11 @@ pub struct Parameters {
     /// For links: how they fail
     #[arg(long, default_value = "drop", value_parser = BARRIERS, requires = "scenario")]
     barrier: String,
-    /// For slow-disks: the time of every sync
-    #[arg(long, default_value = "700", requires = "scenario")]
-    sync_ms: u64,
+    /// For slow-disks (by default 700) and contention: the time of every sync
+    #[arg(long, requires = "scenario")]
+    sync_ms: Option<u64>,
+    #[command(flatten)]
+    contenders: contention::Contenders,
     /// For slow-disks and hung-disk: run separate services instead of whole servers
     #[arg(long, requires = "scenario")]
     separate: bool,
@@ -80,14 +85,19 @@ impl Scenario {
             Self::RoundTrips
                 | Self::RoundTripsAtSecondLevel
                 | Self::Proposals
+                | Self::WideBatch
+                | Self::Contention
                 | Self::Idle
                 | Self::Holders
         );
         let _active = has_faults.then(|| Cause::Fault.begin());
+        let sync_time = parameters.sync_ms.map(Duration::from_millis);
         let result = match self {
             Self::RoundTrips => writes::count_round_trips(NEWEST_LEVEL).await,
             Self::RoundTripsAtSecondLevel => writes::count_round_trips(2).await,
             Self::Proposals => writes::count_proposals().await,
+            Self::WideBatch => writes::compare_wide_batch().await,
+            Self::Contention => contention::run(parameters.contenders, sync_time).await,
             Self::Regions => regions::run().await,
             Self::Overload => overload::run().await,
             Self::Time => time::run().await,
@@ -97,7 +107,7 @@ impl Scenario {
             Self::Links => links::run(parameters.case, parameters.barrier()).await,
             Self::StartBehindClosedPort => links::start_behind_closed_port().await,
             Self::SlowDisks => {
-                disks::slow(parameters.layout(), Duration::from_millis(parameters.sync_ms)).await
+                disks::slow(parameters.layout(), sync_time.unwrap_or(disks::SLOW_SYNC)).await
             }
             Self::HungDisk => disks::hung(parameters.layout()).await,
         };

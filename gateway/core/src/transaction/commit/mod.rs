@@ -1,4 +1,14 @@
-//! Commits transactions: in one phase, asynchronously, or in two phases.
+//! Commits an optimistic transaction in the cheapest of three ways (`docs/internals/transactions.md`).
+//!
+//! 1. **One phase**, if all keys lie in one range. Its leader checks them and writes their versions, without intents.
+//! 2. **Async commit**, if the writes are few and no reads have to be checked. All ranges prewrite their intents at once,
+//!    and the primary's intent lists the other keys. The transaction is committed when the last intent is durable.
+//! 3. **Two phases** otherwise. The ranges prewrite, the gateway fetches the commit timestamp and checks the reads at it,
+//!    and the transaction is committed when the primary has its version.
+//!
+//! The client is answered at that point, and `resolution` removes the intents afterwards.
+//!
+//! Invariant: if the step that would commit the transaction has an unknown outcome, so has the call.
 
 mod link;
 mod resolution;
@@ -19,7 +29,7 @@ use bytes::Bytes;
 use rangedb_host::fault_point;
 use rangedb_proto::internal::v1::WriteIdentity;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Timestamp, TransactionId, planted};
 use resolution::CommitState;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,9 +38,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// Maximum number of keys in an async commit, whose primary lists all others.
 const ASYNC_KEYS_MAX: usize = 256;
-/// After its call has yielded this often, a transaction waits for younger ones, as a Commit does. Otherwise one of many
-/// keys could yield to small ones until its deadline.
-const YIELDS_MAX: usize = 2;
 /// Lifetime of intents that are not renewed, in the oracle's time.
 pub(super) const INTENT_LIFETIME: Duration = Duration::from_secs(3);
 /// Time limit for resolving intents in the background. Transactions that encounter the remaining ones resolve them.
@@ -39,36 +46,27 @@ pub(super) const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 const INLINE_BYTES_MAX: usize = 1 << 10;
 
 /// Commits writes that depend on nothing, as the transaction `id`. Makes a single attempt. `writes` must be sorted by
-/// key, without duplicates, and not empty. `yields`: how many earlier attempts have yielded to other transactions.
+/// key, without duplicates, and not empty.
 pub(super) async fn commit_batch(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
     writes: Arc<Vec<Write>>,
-    yields: usize,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    let committer = Committer {
-        waits_for_older: yields < YIELDS_MAX,
-        ..Committer::blind(dispatcher, id, writes, deadline)
-    };
-    committer.run().await
+    Committer::blind(dispatcher, id, writes, deadline).run().await
 }
 
 /// Commits writes that depend on reads at version `id`, which is also the transaction's id. Makes a single attempt.
-/// `writes` and `yields` are as for a batch.
+/// `writes` are as for a batch.
 /// After `WriteConflict`, `KeyLocked` or `Aborted` the caller may read and try again.
 pub async fn commit_at_snapshot(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
     writes: Vec<Write>,
-    yields: usize,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    let committer = Committer {
-        snapshot: id,
-        waits_for_older: yields < YIELDS_MAX,
-        ..Committer::blind(dispatcher, id, Arc::new(writes), deadline)
-    };
+    let committer =
+        Committer { snapshot: id, ..Committer::blind(dispatcher, id, Arc::new(writes), deadline) };
     committer.run().await
 }
 
@@ -82,7 +80,6 @@ pub async fn commit_aligned(
     id: Timestamp,
     writes: Vec<Write>,
     reads: ReadSet,
-    yields: usize,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
     let reads = reads.without_written(&writes);
@@ -91,7 +88,6 @@ pub async fn commit_aligned(
         // The reads may have taken long.
         lifetime: dispatcher.timestamps.latest_seen().since(id) + INTENT_LIFETIME,
         reads: (!reads.is_empty()).then(|| Arc::new(reads)),
-        waits_for_older: yields < YIELDS_MAX,
         is_aligned: true,
         ..Committer::blind(dispatcher, id, Arc::new(writes), deadline)
     };
@@ -185,8 +181,6 @@ struct Committer {
     reads: Option<Arc<ReadSet>>,
     writes: Arc<Vec<Write>>,
     deletion: Option<Arc<SpanDeletion>>,
-    /// An async commit waits for older transactions on the nodes, and therefore never for a younger one.
-    waits_for_older: bool,
     /// The commit timestamp is aligned.
     is_aligned: bool,
     /// Present for a chunk of a link. Its writes are not paced, because the link has to keep up with its source.
@@ -210,7 +204,6 @@ impl Committer {
             reads: None,
             writes,
             deletion: None,
-            waits_for_older: false,
             is_aligned: false,
             link: None,
             deadline,
@@ -274,6 +267,15 @@ impl Committer {
         (0..self.writes.len()).collect()
     }
 
+    fn is_small(&self) -> bool {
+        self.writes.len() <= ASYNC_KEYS_MAX && !is_large(&self.writes, &self.all_writes())
+    }
+
+    /// True for a commit that is cheap to repeat. `intent_conflict` has the rule.
+    fn waits_for_older(&self) -> bool {
+        self.is_small() && self.deletion.is_none() && self.link.is_none()
+    }
+
     async fn run(&self) -> Result<Timestamp, Failure> {
         debug_assert!(
             self.writes.is_sorted_by(|one, next| one.key < next.key),
@@ -288,9 +290,7 @@ impl Committer {
             }
         }
         // The intents of an async commit are not renewed, so it must not take long.
-        let is_small =
-            self.writes.len() <= ASYNC_KEYS_MAX && !is_large(&self.writes, &self.all_writes());
-        if is_small && self.reads.is_none() {
+        if self.is_small() && self.reads.is_none() {
             // Boxed, so that the future of a one-phase commit stays small.
             Box::pin(self.async_commit()).await
         } else {
@@ -375,7 +375,18 @@ impl Committer {
                 Ok(window.start)
             }
             Err(failure) => {
-                self.resolve_in_background(CommitState::Unknown);
+                self.resolve_in_background(match &failure {
+                    // With an expiry, the conflict may name a key that has an intent.
+                    Failure::WriteConflict { key, .. } if window.end().is_none() => {
+                        CommitState::Overwritten(key.clone())
+                    }
+                    Failure::OutcomeUnknown { .. }
+                        if planted!("unknown-prewrite-counts-as-lost") =>
+                    {
+                        CommitState::Overwritten(self.primary().clone())
+                    }
+                    _ => CommitState::Unknown,
+                });
                 self.result_after(failure)
             }
         }
@@ -391,6 +402,7 @@ impl Committer {
         secondaries: Option<&transaction_step::Keys>,
         window: &mut CommitWindow,
     ) -> Result<(), Failure> {
+        let waits_for_older = self.waits_for_older();
         // A further round follows only if the end of the window has moved down.
         while !indexes.is_empty() {
             let commit_before = window.end().map_or(0, |end| end.0);
@@ -400,7 +412,7 @@ impl Committer {
                     writes: self.writes_to_wire(part),
                     secondaries: secondaries.filter(|_| part[0] == 0).cloned(),
                     commit_before,
-                    waits_for_older: self.waits_for_older && secondaries.is_some(),
+                    waits_for_older,
                 })
             };
             let wanted = std::mem::take(&mut indexes);
@@ -481,6 +493,7 @@ impl Committer {
                     id: self.id,
                     snapshot: self.snapshot,
                     version,
+                    waits_for_older: self.waits_for_older(),
                     deadline: self.deadline,
                 };
                 check.run(reads).await.map_err(undecided)?;

@@ -54,6 +54,10 @@ impl Committer {
                 self.resolve_committed(1 + with, version).await
             }
             CommitState::PrimaryCommitted(version) => self.resolve_committed(1, version).await,
+            CommitState::Overwritten(key) => {
+                let others = self.writes.iter().filter(|write| write.key != key);
+                self.resolve_writes(others.map(ResolvedWrite).collect(), None).await
+            }
             CommitState::Unknown if planted!("resolver-assumes-rollback") => {
                 self.resolve_secondaries(1, None).await
             }
@@ -91,7 +95,15 @@ impl Committer {
         version: Option<Timestamp>,
     ) -> Result<(), Failure> {
         debug_assert!(from > 0, "the primary is decided before the other keys are resolved");
-        let others: Vec<_> = self.writes[from..].iter().map(ResolvedWrite).collect();
+        self.resolve_writes(self.writes[from..].iter().map(ResolvedWrite).collect(), version).await
+    }
+
+    /// Resolves the intents of these writes, and those of the deletion. Without a version, they are rolled back.
+    async fn resolve_writes(
+        &self,
+        others: Vec<ResolvedWrite<'_>>,
+        version: Option<Timestamp>,
+    ) -> Result<(), Failure> {
         let step = |part: &[usize]| {
             let keys = part.iter().map(|at| others[*at].key().clone()).collect();
             resolve(self.id, keys, version)
@@ -121,10 +133,13 @@ impl Committer {
 }
 
 /// The state of the transaction, as far as it is known when the client gets its answer.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) enum CommitState {
     /// All intents are written, and the primary lists them.
     AllPrewritten(Timestamp),
     PrimaryCommitted(Timestamp),
+    /// This key of an async commit has a version above the snapshot, and no intent. No Commit of the transaction can ever
+    /// place that intent, so the other keys are rolled back in one round, without asking the primary.
+    Overwritten(Bytes),
     Unknown,
 }

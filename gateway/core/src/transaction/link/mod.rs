@@ -23,8 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Pauses before a chunk is tried again after a conflict.
-const PAUSE_FIRST: Duration = Duration::from_millis(4);
+/// The longest pause before a chunk is tried again after a conflict.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The result of [`commit_chunk`].
@@ -72,7 +71,7 @@ pub async fn commit_chunk(
     // Otherwise a later write of this cluster could have a smaller version: it would win here, and lose there.
     let origin = if chunk.two_way.is_some() { chunk.greatest_origin() } else { Timestamp::ZERO };
     let mut id = await_oracle(dispatcher, origin, deadline).await?;
-    let mut restarts = Restarts::new(PAUSE_FIRST, PAUSE_MAX, deadline);
+    let mut restarts = Restarts::with_pauses_up_to(PAUSE_MAX, deadline);
     loop {
         match try_commit(dispatcher, &chunk, id, deadline).await {
             Err(

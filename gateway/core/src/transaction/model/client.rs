@@ -203,7 +203,7 @@ impl Client {
                     Ok(()) if how == CommitMode::Aligned => {
                         let reads = ReadSet { keys: keys(reads), spans: Vec::new() };
                         let (dispatcher, writes) = (&self.dispatcher, puts(writes, &own));
-                        let done = commit_aligned(dispatcher, id, writes, reads, 0, deadline);
+                        let done = commit_aligned(dispatcher, id, writes, reads, deadline);
                         Event::Committed(done.await)
                     }
                     Ok(()) => {
@@ -218,8 +218,14 @@ impl Client {
                 return self.run_pessimistic(calls, &own, (how, end), deadline).await;
             }
             Script::WriteAll(names) => {
-                let done =
-                    write_all(&self.dispatcher, &Arc::default(), puts(names, &own), deadline).await;
+                let done = write_all(
+                    &self.dispatcher,
+                    &Arc::default(),
+                    puts(names, &own),
+                    &|_, _| true,
+                    deadline,
+                )
+                .await;
                 Event::Committed(done)
             }
             Script::Read(names) => match self.read(names, None, deadline).await {

@@ -306,6 +306,8 @@ pub(super) fn describe(request: &DataRequest) -> String {
             Some(Kind::PrewriteSpan(it)) => format!("prewrite_span {}", text(&it.start)),
             Some(Kind::CommitSpan(it)) => format!("commit_span {}", text(&it.start)),
             Some(Kind::DeleteSpan(it)) => format!("delete_span {}", text(&it.start)),
+            Some(Kind::Queue(it)) => format!("queue {}", names(&it.keys)),
+            Some(Kind::Turn(_)) => "turn".to_owned(),
             Some(Kind::Reserve(_)) => "reserve".to_owned(),
             Some(Kind::CheckIntents(it)) => format!("check_intents {}", text(&it.start)),
             None => "nothing".to_owned(),

@@ -2,9 +2,9 @@
 
 use super::client::key;
 use super::gateway::{FIRST, Gateway, range};
-use crate::dispatch::Dispatcher;
+use crate::dispatch::{Dispatcher, Resolution, Resolvers};
 use crate::nodes::RequestOutcome;
-use crate::transaction::steps::mark;
+use crate::transaction::steps::{mark, resolve};
 use rangedb_proto::internal::v1::TransactionStepResult;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -53,6 +53,22 @@ async fn steps_wait_for_the_previous_answer_of_their_range_unless_the_queue_is_f
     assert!(first.await.unwrap() && executed.await.unwrap() && !skipped.await.unwrap());
     let _many: Vec<_> = (0..300).map(|_| add(&dispatcher, "b")).collect();
     assert!(matches!(sent(&gateway).await[..], [(_, 256)]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mark_waits_for_another_step_of_its_range_but_not_for_ever() {
+    let mut gateway = Gateway::new(false);
+    let mut dispatcher = gateway.dispatcher(&[2, 3], false);
+    Arc::get_mut(&mut dispatcher).unwrap().resolvers = Resolvers::holding_marks();
+    let _marks = ["a", "b"].map(|it| add(&dispatcher, it));
+    assert!(sent(&gateway).await.is_empty());
+    let kind = resolve(TransactionId::new(Timestamp(3)), vec![key("a")], None);
+    let (step, second) =
+        (Resolution { first: key("a"), last: key("a"), kind }, Duration::from_secs(1));
+    tokio::spawn(async move { dispatcher.try_resolve(step, Instant::now() + 9 * second).await });
+    assert!(matches!(sent(&gateway).await[..], [(_, 2)]));
+    tokio::time::advance(second).await;
+    assert!(matches!(sent(&gateway).await[..], [(_, 1)]));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,5 +1,5 @@
 //! Reserves the spans of a transaction that has lost several attempts, so that the next one meets no other writer
-//! (`docs/internals/transactions.md`). The commit checks as much as without it, so a failure here only costs time.
+//! (`docs/internals/contention.md`). The commit checks as much as without it, so a failure here only costs time.
 //!
 //! Ranges are reserved in key order, so reservations never wait for each other in a cycle.
 
@@ -25,8 +25,11 @@ use tokio::time::{Instant, sleep};
 
 /// How long a reservation waits for its turn in a range.
 const TURN_WAIT_MS: u32 = 1500;
-/// How long it waits for the transactions that have intents in its spans, and the pauses between its checks.
+/// It waits for the transactions that have intents in its spans until they have the greater of these ages, and at least
+/// for the shorter time. Older ones may stay for long, and all other writers of the spans would wait too.
 const INTENTS_WAIT_MAX: Duration = Duration::from_millis(1500);
+const INTENTS_WAIT_MIN: Duration = Duration::from_millis(100);
+/// The pauses between the checks for those intents.
 const PAUSE_FIRST: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Maximum number of those transactions that are admitted.
@@ -113,14 +116,16 @@ async fn begin_reserved(
         id: id.0,
         spans: plan.spans.into_iter().map(|(start, end)| Span { start, end }).collect(),
         admitted: Vec::new(),
-        wait_ms: if plan.waits_for_turn { TURN_WAIT_MS } else { 0 },
+        wait_ms: TURN_WAIT_MS,
     };
     let mut pending = in_all_ranges(dispatcher, &step, deadline).await?;
     step.wait_ms = 0;
 
     // A transaction with intents in the spans may need further ones before it can end.
     let now = Instant::now();
-    let until = now + INTENTS_WAIT_MAX.min(deadline.saturating_duration_since(now) / 2);
+    let age = pending.last().map_or(Duration::ZERO, |newest| id.since(Timestamp(*newest)));
+    let wait = INTENTS_WAIT_MAX.saturating_sub(age).max(INTENTS_WAIT_MIN);
+    let until = now + wait.min(deadline.saturating_duration_since(now) / 2);
     let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
     while !pending.is_empty() && Instant::now() < until {
         if step.admitted == pending {

@@ -5,10 +5,6 @@ use bytes::Bytes;
 
 /// A transaction reserves when it has lost this many attempts.
 const LOSSES_MIN: usize = 3;
-/// A transaction of at most so many single keys usually loses against its like, where reservations would only add steps.
-/// It reserves after every `SMALL_LOSSES` lost attempts, and does not wait for its turn.
-const SMALL_KEYS_MAX: usize = 16;
-const SMALL_LOSSES: usize = 12;
 /// Limits of the spans of a reservation, and of the size of their bounds.
 const SPANS_MAX: usize = 128;
 const BYTES_MAX: usize = 64 << 10;
@@ -21,7 +17,6 @@ pub type MayWrite<'a> = &'a (dyn Fn(&[u8], &[u8]) -> bool + Sync);
 pub struct ReservationPlan {
     /// Disjoint, in key order, and not empty.
     pub(super) spans: Vec<(Bytes, Bytes)>,
-    pub(super) waits_for_turn: bool,
 }
 
 impl ReservationPlan {
@@ -37,15 +32,9 @@ impl ReservationPlan {
         let mut spans = spans();
         spans.retain(|(start, end)| (end.is_empty() || start < end) && may_write(start, end));
         let spans = ReadSet { keys: Vec::new(), spans }.sorted().with_merged_spans().spans;
-        let is_small = spans.len() <= SMALL_KEYS_MAX
-            && spans.iter().all(|(start, end)| end.strip_suffix(&[0]) == Some(&start[..]));
-        if is_small && !losses.is_multiple_of(SMALL_LOSSES) {
-            return None;
-        }
         let longest = spans.iter().map(|(start, end)| start.len() + end.len()).max()?;
         let count = (BYTES_MAX / longest.max(1)).min(SPANS_MAX);
-        (count > 0)
-            .then(|| Self { spans: joined(spans, count, may_write), waits_for_turn: !is_small })
+        (count > 0).then(|| Self { spans: joined(spans, count, may_write) })
     }
 }
 
@@ -81,20 +70,15 @@ mod tests {
     }
 
     #[test]
-    fn small_transactions_reserve_rarely_and_do_not_wait() {
-        let waits = |losses, spans: Vec<(Bytes, Bytes)>| {
-            ReservationPlan::after(losses, || spans, &|_, _| true).map(|plan| plan.waits_for_turn)
+    fn valid_spans_are_reserved_from_the_third_loss_on() {
+        let reserves = |losses, spans: Vec<(Bytes, Bytes)>| {
+            ReservationPlan::after(losses, || spans, &|_, _| true).is_some()
         };
-        for large in [keys("a", SMALL_KEYS_MAX + 1), vec![("a".into(), "".into())]] {
-            assert_eq!(
-                [2, 3, 4].map(|it| waits(it, large.clone())),
-                [None, Some(true), Some(true)]
-            );
+        for spans in [keys("a", 1), vec![("a".into(), "".into())]] {
+            assert_eq!([2, 3, 4].map(|it| reserves(it, spans.clone())), [false, true, true]);
         }
-        let small = [0, 3, 12, 13, 24].map(|it| waits(it, keys("a", 1)));
-        assert_eq!(small, [None, None, Some(false), None, Some(false)]);
-        assert_eq!(waits(12, vec![("b".into(), "a".into())]), None);
-        assert_eq!(waits(12, vec![(vec![1; BYTES_MAX].into(), "a".into())]), None);
+        assert!(!reserves(3, vec![("b".into(), "a".into())]));
+        assert!(!reserves(3, vec![(vec![1; BYTES_MAX].into(), "a".into())]));
     }
 
     #[test]

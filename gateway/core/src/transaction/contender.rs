@@ -1,0 +1,161 @@
+//! Lets a transaction that has lost a conflict wait for its turn in the wait queues of its keys
+//! (`docs/internals/contention.md`).
+//!
+//! 1. The gateway queues the loser in all of its ranges at once.
+//! 2. When the loser is first in all of them, its turn begins, and it runs again or its client gets the conflict.
+//! 3. When the turn ends in one range, the new attempt has either committed or lost. The gateway ends the turn in the others.
+//!
+//! No result depends on these steps, so none is repeated. After any failure the loser falls back to a pause.
+
+use super::outcome::decide_outcome;
+use super::range_batches::small_batches;
+use super::steps::single_key_step;
+use super::write::Write;
+use crate::admission::QueuedCall;
+use crate::dispatch::{AttemptResult, Dispatcher, Execution, Operation};
+use crate::errors::Failure;
+use crate::metrics;
+use bytes::Bytes;
+use futures::future::{join_all, select_all, try_join_all};
+use rangedb_proto::internal::v1::transaction_step::{Kind, Queue, Turn};
+use rangedb_types::limits::QUEUED_KEYS_MAX;
+use rangedb_types::{Timestamp, TransactionId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+/// A loser waits for at most half of the time that its call has left, and at most this long.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+/// A turn lasts at most twice as long as the lost attempt did, within these bounds.
+const TURN_MIN: Duration = Duration::from_millis(10);
+const TURN_MAX: Duration = Duration::from_secs(1);
+/// No loser queues behind an intent whose transaction began this much earlier than it did. Such an intent may stay for
+/// long, and the losers would take turns in vain.
+const HOLDER_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// What has to be kept of an attempt to commit, in case it loses.
+pub struct Contender {
+    id: Timestamp,
+    /// The written keys, in key order; none if they are too many.
+    keys: Vec<Bytes>,
+}
+
+/// An attempt that has lost against another transaction.
+pub struct Loser {
+    dispatcher: Arc<Dispatcher>,
+    id: Timestamp,
+    /// In key order, and not empty.
+    keys: Vec<Bytes>,
+    /// `keys` lacks the written keys.
+    is_large: bool,
+}
+
+impl Contender {
+    pub fn new(id: Timestamp, writes: &[Write]) -> Self {
+        let listed = if writes.len() < QUEUED_KEYS_MAX { writes } else { &[] };
+        Self { id, keys: listed.iter().map(|write| write.key.clone()).collect() }
+    }
+
+    /// `None` if waiting for a turn does not help against this failure.
+    pub fn lose(self, dispatcher: &Arc<Dispatcher>, failure: &Failure) -> Option<Loser> {
+        let conflicting = match failure {
+            Failure::WriteConflict { key, .. } => key,
+            Failure::KeyLocked { key, id } if self.id.since(*id) < HOLDER_AGE_MAX => key,
+            _ => return None,
+        };
+        // The keys are copied, because slices would keep the whole request in memory.
+        let keys = self.keys.iter().chain([conflicting]).map(|key| Bytes::copy_from_slice(key));
+        let mut keys: Vec<_> = keys.collect();
+        keys.sort_unstable();
+        keys.dedup();
+        let (dispatcher, is_large) = (Arc::clone(dispatcher), self.keys.is_empty());
+        Some(Loser { dispatcher, id: self.id, keys, is_large })
+    }
+}
+
+impl Loser {
+    /// Waits until the transaction may run again. `duration` is that of the lost attempt, and `deadline` that of the
+    /// call. False if the loser could not queue, and has to pause instead.
+    pub async fn wait_for_turn(self, duration: Duration, deadline: Instant) -> bool {
+        // A turn on one key helps a large transaction little. It needs the time to reach its reservation.
+        let (now, share) = (Instant::now(), if self.is_large { 16 } else { 2 });
+        let wait = (deadline.saturating_duration_since(now) / share).min(WAIT_MAX);
+        if wait < TURN_MIN {
+            return false;
+        }
+        let (is_queued, result) = oneshot::channel();
+        let turn = (2 * duration).clamp(TURN_MIN, TURN_MAX);
+        // The turn outlasts the call, and the places must be given up if the call is cancelled.
+        Arc::clone(&self.dispatcher).spawn_background(self.take_turn(now + wait, turn, is_queued));
+        result.await.unwrap_or(false)
+    }
+
+    /// For a call that admission control counts as open.
+    pub(super) fn leave_open_calls(&self) -> QueuedCall {
+        self.dispatcher.queued_calls.enter()
+    }
+
+    /// Waits for the turn of a client's Commit, and returns the failure to report. `primary` is its smallest key.
+    pub async fn delay_conflict(
+        self,
+        conflict: Failure,
+        (id, primary): (TransactionId, Bytes),
+        duration: Duration,
+        deadline: Instant,
+    ) -> Failure {
+        if let Failure::KeyLocked { .. } = conflict {
+            // After `KeyLocked`, clients repeat the Commit and would miss their turn. They begin again if they are told
+            // that the transaction is rolled back, which therefore has to be certain.
+            let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+            if decide_outcome(&self.dispatcher, id, &primary, until).await != Ok(None) {
+                return conflict;
+            }
+        }
+        drop(primary);
+        let is_queued = self.wait_for_turn(duration, deadline).await;
+        if is_queued { Failure::Queued(Box::new(conflict)) } else { conflict }
+    }
+
+    async fn take_turn(self, until: Instant, turn: Duration, is_queued: oneshot::Sender<bool>) {
+        let Ok(mut parts) = small_batches(&self.dispatcher, &self.keys, until).await else {
+            return;
+        };
+        let (id, wait_ms) = (self.id.0, millis(until - Instant::now()));
+        let queued = try_join_all(parts.iter().map(|part| {
+            let keys = part.iter().map(|at| self.keys[*at].clone()).collect();
+            self.send(part[0], Kind::Queue(Queue { id, keys, wait_ms }))
+        }));
+        let (result, has_turn) = match timeout_at(until, queued).await {
+            Ok(Ok(_)) => ("turn", true),
+            Ok(Err(())) => ("refused", false),
+            Err(_) => ("timeout", false),
+        };
+        metrics::QUEUED_CONFLICTS.with_label_values(&[result]).inc();
+        let has_caller = is_queued.send(result != "refused").is_ok();
+
+        let step = |length| Kind::Turn(Turn { id, length_ms: millis(length) });
+        if has_turn && has_caller {
+            let turns = parts.iter().map(|part| Box::pin(self.send(part[0], step(turn))));
+            let (_, ended, _) = select_all(turns).await;
+            parts.remove(ended);
+        }
+        join_all(parts.iter().map(|part| self.send(part[0], step(Duration::ZERO)))).await;
+    }
+
+    /// Makes one attempt of a step, in the range of the key with this index.
+    async fn send(&self, index: usize, step: Kind) -> Result<(), ()> {
+        let operation = Operation::TransactionStep(single_key_step(&self.keys[index], step));
+        let now = Instant::now();
+        let deadline = now + operation.planned_wait() + self.dispatcher.attempt_timeout;
+        match self.dispatcher.attempt(&operation, &Execution::new(now, deadline, false)).await {
+            (AttemptResult::Done(_), _) => Ok(()),
+            _ => Err(()),
+        }
+    }
+}
+
+/// Rounded up.
+fn millis(time: Duration) -> u32 {
+    u32::try_from(time.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)
+}

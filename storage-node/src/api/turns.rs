@@ -1,0 +1,68 @@
+//! The steps `Queue` and `Turn`, by which a transaction that has lost a conflict waits in the wait queue of a range
+//! (`docs/internals/contention.md`).
+
+use super::fields::invalid;
+use crate::execution::{RequestError, Target};
+use bytes::Bytes;
+use rangedb_proto::internal::v1::transaction_step::{Queue, Turn};
+use rangedb_types::Timestamp;
+use rangedb_types::limits::{QUEUED_KEY_BYTES_MAX, QUEUED_KEYS_MAX};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+const QUEUE_FULL: RequestError = RequestError::NotReady("the wait queue of the range is full");
+
+#[derive(Debug)]
+pub(super) enum TurnStep {
+    Queue { id: Timestamp, keys: Vec<Bytes>, wait: Duration },
+    Turn { id: Timestamp, length: Duration },
+}
+
+impl TurnStep {
+    pub(super) fn decode_queue(step: &Queue) -> Result<Self, RequestError> {
+        if step.keys.len() > QUEUED_KEYS_MAX {
+            return Err(invalid("the step queues on too many keys"));
+        }
+        // A key is copied, because a slice would keep its whole message in memory.
+        let copy =
+            |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(QUEUED_KEY_BYTES_MAX)]);
+        Ok(Self::Queue {
+            id: Timestamp(step.id),
+            keys: step.keys.iter().map(copy).collect(),
+            wait: Duration::from_millis(step.wait_ms.into()),
+        })
+    }
+
+    pub(super) fn decode_turn(step: Turn) -> Self {
+        Self::Turn { id: Timestamp(step.id), length: Duration::from_millis(step.length_ms.into()) }
+    }
+
+    /// Outlasts the call of `answer`, because a loser keeps its place while it waits in other ranges.
+    pub(super) async fn execute(
+        self,
+        mut target: Target,
+        deadline: Instant,
+        answer: impl FnOnce(Result<(), RequestError>),
+    ) {
+        let (state, now) = (Arc::clone(target.state()), Instant::now());
+        match self {
+            Self::Queue { id, keys, wait } => {
+                let Some(loser) = state.wait_queue.join(id, keys) else {
+                    return answer(Err(QUEUE_FULL));
+                };
+                let until = deadline.min(now + wait);
+                let is_first = timeout_at(until, loser.wait_until_first(|| target.refresh())).await;
+                let keeps_place = matches!(is_first, Ok(Ok(())));
+                answer(is_first.unwrap_or(Ok(())));
+                if keeps_place {
+                    let _elapsed = timeout_at(until, loser.ended()).await;
+                }
+            }
+            Self::Turn { id, length } => {
+                state.wait_queue.take_turn(id, length.min(deadline - now)).await;
+                answer(Ok(()));
+            }
+        }
+    }
+}

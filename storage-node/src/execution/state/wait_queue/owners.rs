@@ -1,0 +1,150 @@
+//! The places of owners: spans that only some transactions may write, for a bounded time.
+//!
+//! Owners whose spans overlap follow each other in the order of arrival. The writes that an owner refuses are repeated by
+//! their gateways, and share one place directly behind that owner. Later owners wait for that place too, so the writers
+//! make progress whichever spans are reserved in turn.
+
+use rangedb_types::{Span, Timestamp, planted};
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Shorter than the default timeout of a call, so that writers outlast an owner that has died.
+pub(super) const LIFETIME: Duration = Duration::from_secs(4);
+/// Refused writes keep their place for twice the time of the reservation, within these bounds. That exceeds the backoff
+/// which their gateways have reached meanwhile.
+const WRITERS_TURN_MIN: Duration = Duration::from_millis(10);
+const WRITERS_TURN_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of owners in a range, and of the ended ones that are remembered.
+pub(super) const OWNERS_MAX: usize = 64;
+
+/// What a reservation covers.
+#[derive(Clone, Debug)]
+pub struct ReservedSpans {
+    pub id: Timestamp,
+    /// Disjoint and in key order.
+    pub spans: Vec<Span>,
+    /// The transactions that may write in the spans.
+    pub admitted: Vec<Timestamp>,
+}
+
+impl ReservedSpans {
+    pub fn contains(&self, key: &[u8]) -> bool {
+        let after = self.spans.partition_point(|span| span.start.as_slice() <= key);
+        self.spans[..after].last().is_some_and(|span| span.contains(key))
+    }
+
+    pub fn overlaps(&self, other: &Span) -> bool {
+        let after = self.spans.partition_point(|span| span.start <= other.start);
+        self.spans.iter().skip(after.saturating_sub(1)).take(2).any(|span| span.overlaps(other))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Owners {
+    /// In the order of arrival.
+    places: Vec<Owner>,
+    /// The reservations that have left lately, and when. A late step must not begin one of them again.
+    left: VecDeque<(Timestamp, Instant)>,
+}
+
+struct Owner {
+    reserved: ReservedSpans,
+    /// The beginning and the end of the reservation; `None` while the owner waits.
+    held: Option<(Instant, Instant)>,
+    /// Contains the keys of all writes that the owner has refused.
+    refused: Option<Span>,
+}
+
+impl Owner {
+    fn is_held(&self, now: Instant) -> bool {
+        self.held.is_some_and(|(_, ends)| now < ends)
+    }
+
+    /// When the place ends, with the turn of the refused writes.
+    fn leaves_at(&self) -> Option<Instant> {
+        let (began, ends) = self.held?;
+        let turn = (2 * (ends - began)).clamp(WRITERS_TURN_MIN, WRITERS_TURN_MAX);
+        Some(if self.refused.is_some() { ends + turn } else { ends })
+    }
+
+    /// When a later owner has to check again, if this place keeps it waiting.
+    fn blocks(&self, later: &ReservedSpans, now: Instant) -> Option<Instant> {
+        if self.refused.as_ref().is_some_and(|span| later.overlaps(span)) {
+            return self.leaves_at();
+        }
+        let ends = self.held.map_or(now + LIFETIME, |(_, ends)| ends);
+        (now < ends && self.reserved.spans.iter().any(|span| later.overlaps(span))).then_some(ends)
+    }
+}
+
+impl Owners {
+    pub fn is_empty(&self) -> bool {
+        self.places.is_empty() && self.left.is_empty()
+    }
+
+    pub fn is_reserved(&self, key: &[u8], now: Instant) -> bool {
+        self.places.iter().any(|owner| owner.is_held(now) && owner.reserved.contains(key))
+    }
+
+    /// Adds or updates a place, and returns whether the reservation is held. An error is the time at which an owner that
+    /// still waits has to check again.
+    pub fn try_reserve(&mut self, wanted: &ReservedSpans, now: Instant) -> Result<bool, Instant> {
+        self.remove_ended(now);
+        let at = self.position(wanted.id).unwrap_or(self.places.len());
+        if at == self.places.len() {
+            if at == OWNERS_MAX || self.left.iter().any(|(id, _)| *id == wanted.id) {
+                return Ok(false);
+            }
+            self.places.push(Owner { reserved: wanted.clone(), held: None, refused: None });
+        }
+        if self.places[at].held.is_none() {
+            let blocked = self.places[..at].iter().find_map(|owner| owner.blocks(wanted, now));
+            blocked.map_or(Ok(()), Err)?;
+        }
+        let owner = &mut self.places[at];
+        owner.held.get_or_insert((now, now + LIFETIME));
+        owner.reserved.clone_from(wanted);
+        Ok(owner.is_held(now))
+    }
+
+    /// Ends a reservation or its wait, and returns what it covered.
+    pub fn release(&mut self, id: Timestamp, now: Instant) -> Option<ReservedSpans> {
+        let at = self.position(id)?;
+        let (_, ends) = self.places[at].held.get_or_insert((now, now));
+        *ends = now.min(*ends);
+        let reserved = self.places[at].reserved.clone();
+        self.remove_ended(now);
+        Some(reserved)
+    }
+
+    /// Gives a write its place behind every owner that `excludes` it. False if there is none.
+    pub fn refuse(
+        &mut self,
+        excludes: impl Fn(&ReservedSpans) -> bool,
+        span: impl Fn() -> Span,
+        now: Instant,
+    ) -> bool {
+        self.remove_ended(now);
+        let mut is_refused = false;
+        for owner in self.places.iter_mut().filter(|it| it.is_held(now) && excludes(&it.reserved)) {
+            owner.refused = Some(owner.refused.take().into_iter().fold(span(), Span::hull));
+            is_refused = true;
+        }
+        is_refused && !planted!("owner-refuses-nothing")
+    }
+
+    fn position(&self, id: Timestamp) -> Option<usize> {
+        self.places.iter().position(|owner| owner.reserved.id == id)
+    }
+
+    fn remove_ended(&mut self, now: Instant) {
+        let ended = self.places.extract_if(.., |it| it.leaves_at().is_some_and(|at| at <= now));
+        self.left.extend(ended.map(|owner| (owner.reserved.id, now)));
+        while self.left.len() > OWNERS_MAX
+            || self.left.front().is_some_and(|(_, at)| *at + LIFETIME <= now)
+        {
+            self.left.pop_front();
+        }
+    }
+}
