@@ -40,6 +40,8 @@ rangedb_types::metrics! {
         "Routes found in the cache.";
     pub static ABANDONED_RESOLVED: IntCounter("rangedb_gateway_abandoned_resolved_total"),
         "Intents and primaries of abandoned transactions that this gateway resolved.";
+    pub static READS_THROUGH_INTENTS: IntCounter("rangedb_gateway_reads_through_intents_total"),
+        "Reads that were repeated to take the intents of a committed transaction for versions";
     pub static ROUTE_MISSES: IntCounter("rangedb_gateway_route_misses_total"),
         "Routes that were not in the cache.";
     pub static ROUTE_FETCHES: IntCounterVec("rangedb_gateway_route_fetches_total", &["result"]),

@@ -9,9 +9,9 @@
 use crate::key::{bounds, decode_key, encode_key, encode_version, split_version};
 use crate::read::{get_committed, long_value};
 use crate::record::{WriteKind, WriteRecord};
-use crate::scan::first_blocked;
+use crate::scan::check_unblocked;
 use crate::tombstone::HiddenKeys;
-use crate::{MvccError, ReadContext, Result, TombstoneSet, Value};
+use crate::{ReadContext, Result, TombstoneSet, Value};
 use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::key::is_system_key;
@@ -142,12 +142,7 @@ pub fn check_settled(
     spans: &[Span],
     context: &ReadContext<'_>,
 ) -> Result<()> {
-    for span in spans {
-        if let Some((blocked, lock)) = first_blocked(snapshot, tombstones, span, context, false)? {
-            return Err(MvccError::KeyLocked { key: blocked.start, lock: Box::new(lock) });
-        }
-    }
-    Ok(())
+    spans.iter().try_for_each(|span| check_unblocked(snapshot, tombstones, span, context))
 }
 
 /// Finds the changes by a scan of the spans.

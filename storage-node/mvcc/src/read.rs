@@ -2,10 +2,11 @@
 
 use crate::key::{decode_version, encode_key, encode_version};
 use crate::record::{LockKind, LockRecord, WriteKind, WriteRecord, decode_value};
+use crate::write::expiry_and_origin;
 use crate::{MvccError, Result, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::{Engine, Family, Snapshot, VERSION_BYTES, VersionEntry};
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Timestamp, TransactionId, planted};
 
 /// A value and its version (the commit timestamp of its write).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,6 +25,9 @@ pub struct ReadContext<'a> {
     pub read_ts: Timestamp,
     /// Transactions that cannot commit at or below `read_ts`: the read skips their intents (TiKV: `bypass_locks`).
     pub bypass: &'a [TransactionId],
+    /// Transactions that are committed at or below `read_ts`, with their commit timestamps: the read takes their intents
+    /// on single keys for versions (TiKV: `access_locks`).
+    pub committed: &'a [(TransactionId, Timestamp)],
     /// The start timestamp of the pessimistic transaction that reads: it sees its own intents. Zero if there is none.
     pub reader: Timestamp,
 }
@@ -35,19 +39,25 @@ impl ReadContext<'_> {
     /// Reads the newest versions at or below a timestamp.
     #[must_use]
     pub const fn at(read_ts: Timestamp) -> Self {
-        Self { read_ts, bypass: &[], reader: Timestamp::ZERO }
+        Self { read_ts, bypass: &[], committed: &[], reader: Timestamp::ZERO }
     }
 
     /// True if the read needs the outcome of the intent's transaction first.
     #[must_use]
     pub fn is_blocked_by(&self, lock: &LockRecord) -> bool {
         lock.blocks_read_at(self.read_ts)
-            && !self.is_own(lock)
+            && self.version_of(lock).is_none()
             && !self.bypass.iter().any(|id| id.matches(lock.id()))
     }
 
-    fn is_own(&self, lock: &LockRecord) -> bool {
-        !self.reader.is_zero() && lock.start_ts == self.reader
+    /// The version as which the read sees an intent, if it does. Zero for its own, which has none before the commit.
+    pub(crate) fn version_of(&self, lock: &LockRecord) -> Option<Timestamp> {
+        if !self.reader.is_zero() && lock.start_ts == self.reader {
+            return Some(Timestamp::ZERO);
+        }
+        let (_, version) = self.committed.iter().find(|(id, _)| id.matches(lock.id()))?;
+        // A commit includes no intent that is still pessimistic: a late call has placed it.
+        (!lock.pessimistic && lock.span.is_none()).then_some(*version)
     }
 }
 
@@ -63,9 +73,9 @@ pub fn get(
     context: ReadContext<'_>,
 ) -> Result<Option<Value>> {
     if let Some(lock) = snapshot.get(Family::Lock, &encode_key(key))?
-        && let Some(own) = check_lock(snapshot, key, &lock, &context)?
+        && let Some(value) = check_lock(snapshot, key, &lock, &context)?
     {
-        return Ok(own);
+        return Ok(value);
     }
     check_span_intents(tombstones, key, &context)?;
     get_committed(snapshot, tombstones, key, context.read_ts)
@@ -152,12 +162,12 @@ pub fn multi_get(
     let read_ts = context.read_ts;
     let mut seeks: Vec<Vec<u8>> = keys.iter().map(|key| encode_key(key)).collect();
     let locks = snapshot.multi_get(Family::Lock, &borrowed(&seeks))?;
-    let mut own = Vec::new();
+    let mut of_intents = Vec::new();
     for (at, (key, lock)) in keys.iter().zip(&locks).enumerate() {
         if let Some(lock) = lock
             && let Some(value) = check_lock(snapshot, key, lock, &context)?
         {
-            own.push((at, value));
+            of_intents.push((at, value));
         } else {
             check_span_intents(tombstones, key, &context)?;
         }
@@ -172,7 +182,7 @@ pub fn multi_get(
         .zip(found)
         .map(|((key, seek), found)| visible_value(snapshot, tombstones, key, read_ts, seek, found))
         .collect::<Result<Vec<_>>>()?;
-    for (at, value) in own {
+    for (at, value) in of_intents {
         values[at] = value;
     }
     Ok(values)
@@ -182,7 +192,7 @@ fn borrowed(keys: &[Vec<u8>]) -> Vec<&[u8]> {
     keys.iter().map(Vec::as_slice).collect()
 }
 
-/// Returns the reader's own write if the intent is one, and fails if the intent blocks the read.
+/// As [`intent_value`], but fails if the intent blocks the read.
 fn check_lock(
     snapshot: &dyn Snapshot,
     key: &[u8],
@@ -190,30 +200,38 @@ fn check_lock(
     context: &ReadContext<'_>,
 ) -> Result<Option<Option<Value>>> {
     let lock = LockRecord::decode(lock)?;
-    if context.is_own(&lock) {
-        return provisional_value(snapshot, key, &lock);
-    }
     if context.is_blocked_by(&lock) {
         return Err(MvccError::KeyLocked { key: key.to_vec(), lock: Box::new(lock) });
     }
-    Ok(None)
+    intent_value(snapshot, key, lock, context, false)
 }
 
-/// The value that an intent gives to its key, `Some(None)` if it deletes the key. `None` if the intent only checks the
-/// key, whose committed value stays.
-pub(crate) fn provisional_value(
+/// The value that an intent gives to its key, `Some(None)` if it deletes the key or has expired. `None` if the versions of
+/// the key decide, because the read does not see the intent, or the intent only checks the key.
+///
+/// No version or range tombstone is newer than an intent, which keeps all other writes from its key.
+pub(crate) fn intent_value(
     snapshot: &dyn Snapshot,
     key: &[u8],
-    lock: &LockRecord,
+    lock: LockRecord,
+    context: &ReadContext<'_>,
+    without_bytes: bool,
 ) -> Result<Option<Option<Value>>> {
-    let bytes = match (lock.kind, &lock.short_value) {
+    let Some(version) = context.version_of(&lock) else { return Ok(None) };
+    let is_committed = !version.is_zero();
+    if is_committed && planted!("read-skips-committed-intent") {
+        return Ok(None);
+    }
+    let expiry = expiry_and_origin(version, lock.ttl_ms, lock.origin).0.filter(|_| is_committed);
+    let bytes = match (lock.kind, lock.short_value) {
         (LockKind::Check, _) => return Ok(None),
         (LockKind::Delete, _) => return Ok(Some(None)),
-        (LockKind::Put, Some(short)) => Bytes::copy_from_slice(short),
+        _ if expiry.is_some_and(|expiry| expiry <= context.read_ts) => return Ok(Some(None)),
+        _ if without_bytes => Bytes::new(),
+        (LockKind::Put, Some(short)) => short.into(),
         (LockKind::Put, None) => long_value(snapshot, &encode_key(key), lock.start_ts)?,
     };
-    // It has no version before the commit.
-    Ok(Some(Some(Value { bytes, version: Timestamp::ZERO, expiry: None })))
+    Ok(Some(Some(Value { bytes, version, expiry })))
 }
 
 /// The value that a read returns, starting from the newest write record at or below `read_ts`. `seek` is the key

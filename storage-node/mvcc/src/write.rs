@@ -1,7 +1,7 @@
 //! The mutations of writes outside of transactions. Nothing here reads: an unconditional write needs no read.
 
 use crate::key::{encode_key, encode_version, versioned_key};
-use crate::record::{TombstoneRecord, WriteKind, WriteRecord, encode_value};
+use crate::record::{Origin, TombstoneRecord, WriteKind, WriteRecord, encode_value};
 use bytes::Bytes;
 use rangedb_engine::{Family, WriteBatch};
 use rangedb_types::{RequestId, Span, Timestamp};
@@ -84,6 +84,17 @@ pub fn expiry(commit_ts: Timestamp, ttl_ms: u64) -> Option<Timestamp> {
     let expiry_ms = commit_ts.physical_ms().saturating_add(ttl_ms);
     // Rounded up, so that the value is never gone too early.
     (ttl_ms > 0).then(|| Timestamp::new(expiry_ms.min(Timestamp::MAX.physical_ms() - 1) + 1, 0))
+}
+
+/// These fields of the record that is committed at `commit_ts`. Its expiry is always above that timestamp.
+pub(crate) fn expiry_and_origin(
+    commit_ts: Timestamp,
+    ttl_ms: u64,
+    origin: Option<Origin>,
+) -> (Option<Timestamp>, Timestamp) {
+    let Some(origin) = origin else { return (expiry(commit_ts, ttl_ms), Timestamp::ZERO) };
+    let earliest = Timestamp::new(commit_ts.physical_ms() + 1, 0);
+    (origin.expiry.map(|expiry| expiry.max(earliest)), origin.version)
 }
 
 /// Deletes a key without a transaction.

@@ -3,6 +3,8 @@
 
 #[path = "history/links.rs"]
 mod links;
+#[path = "history/read_through.rs"]
+mod read_through;
 
 use bytes::Bytes;
 use proptest::prelude::*;

@@ -228,7 +228,7 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
             checksum_only: scan.checksum_only,
             at: ReadAt {
                 background: scan.background,
-                ..read_at(scan.read_version, scan.bypass, scan.reader)
+                ..read_at(scan.read_version, scan.bypass, &scan.committed, scan.reader)
             },
         },
         Operation::CommitStatus(status) => DataOperation::CommitStatus {
@@ -264,7 +264,7 @@ fn decode_get(get: wire::NodeGet) -> Result<DataOperation, RequestError> {
     if get.keys.is_empty() {
         return Err(invalid("the request has no keys"));
     }
-    let at = read_at(get.read_version, get.bypass, get.reader);
+    let at = read_at(get.read_version, get.bypass, &get.committed, get.reader);
     let at = ReadAt { independent: get.independent, is_past: get.is_past, ..at };
     Ok(DataOperation::Get { keys: get.keys, at })
 }
@@ -288,7 +288,7 @@ fn decode_history(history: wire::NodeHistory) -> Result<DataOperation, RequestEr
             index: history.log_index,
         }),
     };
-    let at = read_at(history.read_version, history.bypass, 0);
+    let at = read_at(history.read_version, history.bypass, &[], 0);
     Ok(DataOperation::History { options, at })
 }
 
@@ -314,13 +314,27 @@ fn decode_query(query: wire::NodeQuery) -> Result<DataOperation, RequestError> {
             tie: walk.tie.to_vec(),
         }),
     });
-    let at = read_at(query.read_version, query.bypass, 0);
+    let at = read_at(query.read_version, query.bypass, &query.committed, 0);
     Ok(DataOperation::Query { span: span(&query.start, &query.end)?, options, at })
 }
 
-fn read_at(version: u64, bypass: Vec<wire::TransactionId>, reader: u64) -> ReadAt {
+fn read_at(
+    version: u64,
+    bypass: Vec<wire::TransactionId>,
+    committed: &[wire::CommittedTransaction],
+    reader: u64,
+) -> ReadAt {
     let bypass = bypass.into_iter().map(Into::into).collect();
-    ReadAt { version: Timestamp(version), bypass, reader: Timestamp(reader), ..ReadAt::default() }
+    let visible = committed.iter().filter(|it| (1..=version).contains(&it.commit_version));
+    let committed =
+        visible.filter_map(|it| Some((it.id?.into(), Timestamp(it.commit_version)))).collect();
+    ReadAt {
+        version: Timestamp(version),
+        bypass,
+        committed,
+        reader: Timestamp(reader),
+        ..ReadAt::default()
+    }
 }
 
 fn timeout(timeout_ms: u32) -> Duration {

@@ -15,6 +15,7 @@ const MARKS: &str = include_str!("marks.txt");
 const METRICS: &[(&str, &str)] = &[
     ("gateway: abandoned intent resolved", "rangedb_gateway_abandoned_resolved_total"),
     ("gateway: read from any replica", "rangedb_gateway_replica_reads_total replica"),
+    ("gateway: read through intents", "rangedb_gateway_reads_through_intents_total"),
     ("gateway: resolver took a step", "rangedb_gateway_resolver_steps_total"),
     ("gateway: resolver returned a step", "rangedb_gateway_retries_total unresolved"),
     ("gateway: restored batch confirmed by checksums", "rangedb_gateway_restore_checksums_total"),
@@ -34,6 +35,7 @@ const METRICS: &[(&str, &str)] = &[
     ("node: history from a scan", "rangedb_node_histories_total scan"),
     ("node: index built", "rangedb_node_index_builds_total"),
     ("node: read index", "rangedb_node_read_confirmations_total read_index"),
+    ("node: read waited for an intent", "rangedb_node_read_intents_awaited_total"),
     ("node: repeated write recognised", "rangedb_node_write_already_applied_total"),
     ("node: write answered at its commit", "rangedb_store_answered_at_commit_total"),
     ("node: write fenced off", "rangedb_node_write_fences_total"),

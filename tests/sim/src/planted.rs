@@ -302,6 +302,20 @@ pub const BUGS: &[Bug] = &[
         flags: "",
     },
     Bug {
+        name: "read-skips-committed-intent",
+        description: "a read returns the version below an intent that it knows to be committed",
+        workload: Workload::Transactions,
+        checkers: ALL_DATA,
+        flags: "--work=transactions --nodes=3 --members=1",
+    },
+    Bug {
+        name: "index-misses-committed-intent",
+        description: "a lookup in an index leaves out the rows that are still intents of a committed transaction",
+        workload: Workload::Indexes,
+        checkers: &["indexes"],
+        flags: "--work=indexes --nodes=3 --members=1",
+    },
+    Bug {
         name: "watch-passes-intents",
         description: "a range with intents is reported to a watch as unchanged",
         workload: Workload::Watches,

@@ -149,6 +149,11 @@ fn idle_followers_answer_stale_reads_also_without_a_leader() {
 }
 
 #[test]
+fn reads_return_all_of_an_unresolved_batch_and_none_of_it_below_its_version() {
+    trace_of("1 --scenario=unresolved");
+}
+
+#[test]
 fn locks_leases_and_reservations_last_as_long_as_promised() {
     trace_of("1 --scenario=holders");
 }

@@ -48,8 +48,10 @@ pub enum Operation {
 pub struct ReadOptions {
     /// The version to read; zero: the latest.
     pub version: Timestamp,
-    /// Pending transactions whose intents are ignored, because they commit above the version.
+    /// Transactions whose intents are ignored, because they commit above the version or never.
     pub bypass: Vec<TransactionId>,
+    /// Transactions whose intents count as versions, with their commit timestamps, which are not above the version.
+    pub committed: Vec<(TransactionId, Timestamp)>,
     /// Start timestamp of the pessimistic transaction that reads, which sees its own writes. Zero: none.
     pub reader: Timestamp,
     /// Which replicas may answer.
@@ -64,6 +66,16 @@ pub struct ReadOptions {
     pub independent: bool,
     /// A scan of a backup job, which does not count as use of the range.
     pub background: bool,
+}
+
+impl ReadOptions {
+    fn committed_to_wire(&self) -> Vec<wire::CommittedTransaction> {
+        let to_wire = |&(id, version): &(TransactionId, Timestamp)| wire::CommittedTransaction {
+            id: Some(id.into()),
+            commit_version: version.0,
+        };
+        self.committed.iter().map(to_wire).collect()
+    }
 }
 
 /// Which replicas may answer a read.
@@ -232,6 +244,7 @@ impl Operation {
         let at = self.read_options();
         let (read_version, reader) = at.map_or((0, 0), |at| (at.version.0, at.reader.0));
         let bypass = |at: ReadOptions| at.bypass.into_iter().map(Into::into).collect();
+        let committed = at.map_or_else(Vec::new, ReadOptions::committed_to_wire);
         match self.clone() {
             Self::Get { keys, at } => {
                 let (independent, is_past, bypass) = (at.independent, at.is_past, bypass(at));
@@ -239,6 +252,7 @@ impl Operation {
                     keys,
                     read_version,
                     bypass,
+                    committed,
                     reader,
                     independent,
                     is_past,
@@ -257,6 +271,7 @@ impl Operation {
                 WireOperation::Scan(wire::NodeScan {
                     read_version,
                     bypass,
+                    committed,
                     reader,
                     background,
                     ..scan
@@ -269,7 +284,7 @@ impl Operation {
             }),
             Self::Query(page) => {
                 let bypass = bypass(page.at);
-                let query = wire::NodeQuery { read_version, bypass, ..page.wire };
+                let query = wire::NodeQuery { read_version, bypass, committed, ..page.wire };
                 WireOperation::Query(Box::new(query))
             }
             Self::CommitStatus(status) => WireOperation::CommitStatus(status),

@@ -9,6 +9,7 @@
 //!
 //! A cycle needs both kinds of waits, and the first kind ends after [`AWAITED_AGE_MAX`].
 
+use super::decided_intents::DecidedIntents;
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
 use super::steps::{resolve_intent, resolve_keys, transaction_of};
 use crate::backoff::Backoff;
@@ -33,6 +34,7 @@ const OVERTAKEN_MAX: usize = 4;
 struct IntentConflicts {
     deadline: Instant,
     backoff: Backoff,
+    decided: DecidedIntents,
     /// See [`OVERTAKEN_MAX`].
     overtaken_by: BTreeSet<Timestamp>,
     /// When the first intent for which a small commit has waited was placed.
@@ -45,10 +47,11 @@ pub fn intent_resolver(deadline: Instant) -> Box<dyn IntentResolver> {
 }
 
 impl IntentConflicts {
-    const fn new(deadline: Instant) -> Self {
+    fn new(deadline: Instant) -> Self {
         Self {
             deadline,
             backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX),
+            decided: DecidedIntents::default(),
             overtaken_by: BTreeSet::new(),
             awaited_since: None,
         }
@@ -92,7 +95,7 @@ impl IntentConflicts {
             TransactionOutcome::Committed(version) => Some(version),
             TransactionOutcome::RolledBack => None,
         };
-        resolve_intent(dispatcher, intent, version, self.deadline).await
+        self.decided.pass(dispatcher, operation, intent, version, self.deadline).await
     }
 
     /// Applies the rule at the top of this file to a pending transaction.

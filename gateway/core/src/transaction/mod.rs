@@ -12,6 +12,7 @@ mod commit_window;
 mod condensed_spans;
 mod conditional;
 mod contender;
+mod decided_intents;
 mod delete_range;
 mod digest;
 mod intent_conflict;

@@ -174,16 +174,24 @@ pub(super) async fn resolve_span(
     version: Option<Timestamp>,
     deadline: Instant,
 ) -> Result<(), Failure> {
-    let resolve = |start: &Bytes, end: &Bytes| {
-        Kind::Resolve(transaction_step::Resolve {
-            id: Some(id.into()),
-            commit_version: version.unwrap_or_default().0,
-            start: start.clone(),
-            end: end.clone(),
-            keys: Vec::new(),
-        })
-    };
+    let resolve = |start: &Bytes, end: &Bytes| resolve_between(id, start, end, version);
     for_each_range(dispatcher, &[span], deadline, &resolve).await
+}
+
+/// The step that resolves one page of a transaction's intents in a span.
+pub(super) fn resolve_between(
+    id: TransactionId,
+    start: &Bytes,
+    end: &Bytes,
+    version: Option<Timestamp>,
+) -> Kind {
+    Kind::Resolve(transaction_step::Resolve {
+        id: Some(id.into()),
+        commit_version: version.unwrap_or_default().0,
+        start: start.clone(),
+        end: end.clone(),
+        keys: Vec::new(),
+    })
 }
 
 /// Records at the primary that all other keys of a committed transaction are resolved.

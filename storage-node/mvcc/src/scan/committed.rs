@@ -1,11 +1,11 @@
 //! Scans of committed versions.
 
-use super::{COUNT_PER_PAGE, Entry, Page, ScanOptions, first_blocked};
+use super::{COUNT_PER_PAGE, Entry, Page, ScanOptions};
 use crate::key::{bounds, decode_key, decode_key_into, encode_version, split_version};
 use crate::read::long_value;
 use crate::record::{WriteKind, WriteRecord};
 use crate::tombstone::HiddenKeys;
-use crate::{MvccError, ReadContext, Result, TombstoneSet};
+use crate::{Result, TombstoneSet};
 use bytes::{Bytes, BytesMut};
 use rangedb_engine::{Family, Iter, Snapshot};
 use rangedb_types::key::{is_system_key, next_key};
@@ -18,29 +18,14 @@ const VISITED_KEYS_MAX: usize = if cfg!(test) { 16 } else { 2 * COUNT_PER_PAGE }
 /// Keys and short values of a page share allocations of at most this size.
 const BLOCK_BYTES_MAX: usize = 32 << 10;
 
-/// Reads one page of committed versions. Intents of the reader itself are ignored.
+/// Reads one page of committed versions. Intents are ignored.
 pub(super) fn scan(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
     span: &Span,
-    context: ReadContext<'_>,
+    read_ts: Timestamp,
     options: &ScanOptions,
 ) -> Result<Page> {
-    let read_ts = context.read_ts;
-    let blocked = first_blocked(snapshot, tombstones, span, &context, options.reverse)?;
-    // The page ends before the blocking intent.
-    let free = match &blocked {
-        Some((blocked, _)) if options.reverse && blocked.end.is_empty() => None,
-        Some((blocked, _)) if options.reverse => {
-            Some(Span { start: blocked.end.clone(), end: span.end.clone() })
-        }
-        Some((blocked, _)) => {
-            // An empty end would mean unbounded.
-            let is_empty = blocked.start.is_empty();
-            (!is_empty).then(|| Span { start: span.start.clone(), end: blocked.start.clone() })
-        }
-        None => Some(span.clone()),
-    };
     let mut builder = PageBuilder {
         snapshot,
         tombstones,
@@ -53,28 +38,19 @@ pub(super) fn scan(
         block: BytesMut::new(),
         page: Page::default(),
     };
-    if let Some(free) = free.filter(|free| free.end.is_empty() || free.start < free.end) {
-        let bounds = bounds(&free);
-        let iter = if options.reverse {
-            snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?
-        } else {
-            snapshot.version_iterator(&bounds.lower, &bounds.upper)?
-        };
-        let cursor = Cursor { iter, tombstones, encoded: Vec::new(), seek: Vec::new() };
-        if options.reverse {
-            scan_reverse(cursor, &mut builder)?;
-        } else {
-            scan_forward(cursor, &free.start, &mut builder)?;
-        }
+    let bounds = bounds(span);
+    let iter = if options.reverse {
+        snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?
+    } else {
+        snapshot.version_iterator(&bounds.lower, &bounds.upper)?
+    };
+    let cursor = Cursor { iter, tombstones, encoded: Vec::new(), seek: Vec::new() };
+    if options.reverse {
+        scan_reverse(cursor, &mut builder)?;
+    } else {
+        scan_forward(cursor, &span.start, &mut builder)?;
     }
-    let mut page = builder.page;
-    if let (Some((blocked, lock)), None) = (blocked, &page.resume) {
-        if page.count == 0 {
-            return Err(MvccError::KeyLocked { key: blocked.start, lock: Box::new(lock) });
-        }
-        page.resume = Some(if options.reverse { blocked.end } else { blocked.start }.into());
-    }
-    Ok(page)
+    Ok(builder.page)
 }
 
 /// Whether the page accepts more entries.
@@ -369,7 +345,7 @@ fn copy_to(block: &mut BytesMut, bytes: &[u8]) -> Bytes {
 mod tests {
     use super::*;
     use crate::txn::roll_back;
-    use crate::{Mutation, put, scan};
+    use crate::{Mutation, ReadContext, put, scan};
     use rangedb_engine::{Durability, EngineKind, EngineSettings, WriteBatch};
     use rangedb_types::{RequestId, TransactionId};
 

@@ -1,18 +1,26 @@
 //! Scans of spans at a timestamp, page by page, in either direction.
 //!
-//! [`committed`] reads the committed versions; [`own_writes`] adds the intents of a pessimistic transaction that
-//! reads its own writes. Scans pass over system keys and their intents.
+//! A span may have far more intents than a page has entries, so a page is read in windows of a limited number of
+//! intents. Usually one window is the whole span. [`intents`] finds the next window, [`committed`] reads its versions, and
+//! [`merge`] adds the intents that the read sees. Scans pass over system keys and their intents.
 
 mod committed;
-mod own_writes;
+mod intents;
+mod merge;
 
-use crate::key::{SpanBounds, bounds, decode_key};
-use crate::record::LockRecord;
+pub(crate) use intents::check_unblocked;
+pub use intents::{check_no_intents, keys_of_visible_intents};
+
 use crate::{MvccError, ReadContext, Result, TombstoneSet};
 use bytes::Bytes;
-use rangedb_engine::{Family, Snapshot};
-use rangedb_types::key::is_system_key;
+use intents::Window;
+use rangedb_engine::Snapshot;
 use rangedb_types::{Span, Timestamp};
+use std::borrow::Cow;
+
+/// These bound the memory and the time that a page spends on intents.
+const WINDOW_INTENTS_MAX: usize = 1_024;
+const PAGE_WINDOWS_MAX: usize = 64;
 
 /// The limits and the direction of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +37,7 @@ pub struct ScanOptions {
     pub count_only: bool,
 }
 
-/// The maximum number of entries that one page counts. It bounds the time that a page takes.
+/// The number of entries after which a page stops counting. It bounds the time that a page takes.
 pub const COUNT_PER_PAGE: usize = 100_000;
 
 impl Default for ScanOptions {
@@ -80,114 +88,48 @@ pub fn scan(
     context: ReadContext<'_>,
     options: &ScanOptions,
 ) -> Result<Page> {
-    if context.reader.is_zero() {
-        committed::scan(snapshot, tombstones, span, context, options)
-    } else if options.count_only {
-        let (limit, keys_only, count_only) = (COUNT_PER_PAGE, true, false);
-        let listed = ScanOptions { limit, keys_only, count_only, ..*options };
-        let page = own_writes::scan(snapshot, tombstones, span, context, &listed)?;
-        Ok(Page { entries: Vec::new(), ..page })
-    } else {
-        own_writes::scan(snapshot, tombstones, span, context, options)
-    }
-}
-
-/// Checks that no intent in a span blocks a read of the latest versions.
-///
-/// # Errors
-/// `KeyLocked`; engine errors and damage.
-pub fn check_no_intents(
-    snapshot: &dyn Snapshot,
-    tombstones: &TombstoneSet,
-    span: &Span,
-    context: ReadContext<'_>,
-) -> Result<()> {
-    let context = ReadContext { read_ts: Timestamp::MAX, ..context };
-    match first_blocked(snapshot, tombstones, span, &context, false)? {
-        Some((blocked, lock)) => {
-            Err(MvccError::KeyLocked { key: blocked.start, lock: Box::new(lock) })
+    let (mut page, mut rest, mut left) = (Page::default(), Cow::Borrowed(span), *options);
+    let reverse = options.reverse;
+    let count_max = if options.count_only { COUNT_PER_PAGE } else { options.limit };
+    for _ in 0..PAGE_WINDOWS_MAX {
+        let window =
+            Window::read(snapshot, tombstones, &rest, &context, reverse, WINDOW_INTENTS_MAX)?;
+        let found = match window.part_of(&rest, reverse) {
+            Some(part) => merge::scan(snapshot, tombstones, &part, window.visible, context, &left)?,
+            None => Page::default(),
+        };
+        let bytes: usize = found.entries.iter().map(|it| it.key.len() + it.value.len()).sum();
+        // Only the first entry of a page may exceed its size.
+        if page.count > 0 && bytes > left.bytes_max {
+            break;
         }
-        None => Ok(()),
-    }
-}
-
-/// The first part of a span, in the direction of the scan, that an intent keeps the read from seeing: a key, or the span
-/// of a deletion.
-pub(crate) fn first_blocked(
-    snapshot: &dyn Snapshot,
-    tombstones: &TombstoneSet,
-    span: &Span,
-    context: &ReadContext<'_>,
-    reverse: bool,
-) -> Result<Option<(Span, LockRecord)>> {
-    let of_key = first_blocking_lock(snapshot, &bounds(span), context, reverse)?;
-    let of_key = of_key.map(|(key, lock)| (Span::of_key(&key), lock));
-    let Some((part, lock)) = first_deletion(tombstones, span, context, reverse) else {
-        return Ok(of_key);
-    };
-    let is_first = of_key.as_ref().is_none_or(|(key, _)| {
-        if reverse { part.end.is_empty() || part.end >= key.end } else { part.start <= key.start }
-    });
-    Ok(if is_first { Some((part, lock.clone())) } else { of_key })
-}
-
-/// The first part of a span, in the direction of the scan, with a deletion that blocks the read.
-fn first_deletion<'a>(
-    tombstones: &'a TombstoneSet,
-    span: &'a Span,
-    context: &ReadContext<'_>,
-    reverse: bool,
-) -> Option<(Span, &'a LockRecord)> {
-    let blocking = tombstones.intents_over(span).filter(|intent| context.is_blocked_by(intent));
-    let parts = blocking.filter_map(|lock| Some((span.intersect(lock.span.as_ref()?)?, lock)));
-    if reverse {
-        // An empty end is the greatest one.
-        parts.max_by(|(a, _), (b, _)| (a.end.is_empty(), &a.end).cmp(&(b.end.is_empty(), &b.end)))
-    } else {
-        parts.min_by(|(a, _), (b, _)| a.start.cmp(&b.start))
-    }
-}
-
-/// The first key, in the direction of the scan, whose intent blocks the read.
-fn first_blocking_lock(
-    snapshot: &dyn Snapshot,
-    bounds: &SpanBounds,
-    context: &ReadContext<'_>,
-    reverse: bool,
-) -> Result<Option<(Vec<u8>, LockRecord)>> {
-    if let Some(mut keys) = snapshot.lock_candidates(&bounds.lower, &bounds.upper) {
-        if reverse {
-            keys.reverse();
+        page.append(found);
+        let (Some((next, lock)), None) = (window.next, &page.resume) else { break };
+        let is_blocked = context.is_blocked_by(&lock);
+        if is_blocked && page.count == 0 {
+            return Err(MvccError::KeyLocked { key: next.start, lock: Box::new(lock) });
         }
-        for key in keys {
-            let Some(record) = snapshot.get(Family::Lock, &key)? else { continue };
-            if let Some(found) = blocking_lock(&key, &record, context)? {
-                return Ok(Some(found));
-            }
+        let bound = if reverse { next.end } else { next.start };
+        page.resume = Some(Bytes::copy_from_slice(&bound));
+        if is_blocked || (count_max > 0 && page.count >= count_max) {
+            break;
         }
-        return Ok(None);
+        *(if reverse { &mut rest.to_mut().end } else { &mut rest.to_mut().start }) = bound;
+        left.limit = options.limit.saturating_sub(page.count);
+        left.bytes_max = left.bytes_max.saturating_sub(bytes);
     }
-    let mut iter = snapshot.iterator(Family::Lock, &bounds.lower, &bounds.upper)?;
-    let mut valid = if reverse { iter.seek_to_last()? } else { iter.seek_to_first()? };
-    while valid {
-        if let Some(found) = blocking_lock(iter.key(), iter.value(), context)? {
-            return Ok(Some(found));
-        }
-        valid = if reverse { iter.prev()? } else { iter.next()? };
-    }
-    Ok(None)
+    Ok(page)
 }
 
-/// Decodes an entry of the lock family, if it blocks a read of a span.
-fn blocking_lock(
-    encoded: &[u8],
-    record: &[u8],
-    context: &ReadContext<'_>,
-) -> Result<Option<(Vec<u8>, LockRecord)>> {
-    let lock = LockRecord::decode(record)?;
-    if !context.is_blocked_by(&lock) {
-        return Ok(None);
+impl Page {
+    fn append(&mut self, next: Self) {
+        if self.entries.is_empty() {
+            self.entries = next.entries;
+        } else {
+            self.entries.extend(next.entries);
+        }
+        self.count += next.count;
+        self.has_expiring |= next.has_expiring;
+        self.resume = next.resume;
     }
-    let key = decode_key(Family::Lock, encoded)?;
-    Ok((!is_system_key(&key)).then_some((key, lock)))
 }

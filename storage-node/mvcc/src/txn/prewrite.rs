@@ -11,7 +11,7 @@ use crate::read::expiry_at;
 use crate::record::{
     LockKind, LockRecord, Origin, WriteKind, WriteRecord, encode_spans, encode_value,
 };
-use crate::write::{SHORT_VALUE_BYTES_MAX, expiry};
+use crate::write::{SHORT_VALUE_BYTES_MAX, expiry_and_origin};
 use crate::{Mutation, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
@@ -376,17 +376,6 @@ pub fn commit_intent(
     let record =
         WriteRecord { unresolved: unresolved.is_some(), intent_spans, expiry, origin, ..record };
     vec![Mutation::remove(Family::Lock, encode_key(key)), put_record(key, &record, commit_ts)]
-}
-
-/// These fields of the record that is committed at `commit_ts`. Its expiry is always above that timestamp.
-fn expiry_and_origin(
-    commit_ts: Timestamp,
-    ttl_ms: u64,
-    origin: Option<Origin>,
-) -> (Option<Timestamp>, Timestamp) {
-    let Some(origin) = origin else { return (expiry(commit_ts, ttl_ms), Timestamp::ZERO) };
-    let earliest = Timestamp::new(commit_ts.physical_ms() + 1, 0);
-    (origin.expiry.map(|expiry| expiry.max(earliest)), origin.version)
 }
 
 fn put_record(key: &[u8], record: &WriteRecord<'_>, commit_ts: Timestamp) -> Mutation {

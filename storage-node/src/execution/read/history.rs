@@ -3,6 +3,7 @@
 //! A history is a read at its last version: the range is closed there, writes in flight are awaited, and intents that
 //! may still become versions refuse it. So it is complete, and no change is added later.
 
+use super::intent_wait::waiting_for_intents;
 use super::reader::{ReadAt, Reader};
 use super::view::RangeSnapshot;
 use super::{ReadSource, metrics};
@@ -52,8 +53,11 @@ impl Reader {
         if let Some(target) = source.leader().filter(|_| !planted!("read-overtakes-write")) {
             target.state().timestamp_gate.assert_closed(target.term(), at.version);
         }
-        self.read_closed(source, at.version, deadline, move |view, source, range| {
-            read_history(view, source, range, options, &at, deadline)
+        waiting_for_intents(at.waits_on(source), deadline, || {
+            let (options, at) = (options.clone(), at.clone());
+            self.read_closed(source, at.version, deadline, move |view, source, range| {
+                read_history(view, source, range, options, &at, deadline)
+            })
         })
         .await
     }

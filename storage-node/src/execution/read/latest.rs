@@ -6,6 +6,7 @@
 //! (`docs/internals/decisions/049-reads-wait-for-writers.md`).
 
 use super::cached::report_read;
+use super::intent_wait::waiting_for_intents;
 use super::metrics;
 use super::reader::{DEADLINE_PASSED, Get, ReadAt, Reader, confirm_by_quorum};
 use super::source::ReadSource;
@@ -108,6 +109,10 @@ impl Reader {
                     continue;
                 }
             };
+            if let Err(RequestError::KeyLocked { .. }) = result {
+                self.get_after_writers(get, writers, &answer);
+                continue;
+            }
             if has_expiring(&result) {
                 expiring.push(get);
                 continue;
@@ -153,11 +158,12 @@ impl Reader {
         (views.collect(), at)
     }
 
-    /// Answers a get in a task of its own, when the writes that it must show have ended.
+    /// Answers a get in a task of its own, when the writes that it must show have ended. It may wait for intents.
     fn get_after_writers(self: &Arc<Self>, get: Get, writers: Writers, answer: &impl AnswerGets) {
         let (reader, answer) = (Arc::clone(self), answer.clone());
         let read = async move {
-            match reader.read_after_writers(&get, writers).await {
+            let read = || reader.read_after_writers(&get, writers);
+            match waiting_for_intents(Some(&get.target), get.deadline, read).await {
                 // The safe point has passed the version between two reads.
                 Err(RequestError::TooOld { .. }) => reader.get_at_present(vec![get], &answer),
                 result if has_expiring(&result) => reader.get_at_present(vec![get], &answer),

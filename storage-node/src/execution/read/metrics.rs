@@ -22,6 +22,8 @@ rangedb_types::metrics! {
         "Reads by how the leadership was confirmed";
     pub static WRITES_AWAITED: Histogram("rangedb_node_read_writes_awaited_seconds", buckets()),
         "Time reads wait for writes that they must show";
+    pub static INTENTS_AWAITED: IntCounter("rangedb_node_read_intents_awaited_total"),
+        "Intents that were removed while a read waited for them, which saved a status check";
     pub static METADATA_LOADED: IntCounter("rangedb_node_read_metadata_loaded_total"),
         "How often the metadata of a range (fences, range tombstones, safe point) was not in its cache";
     pub static CACHED_GETS: IntCounter("rangedb_node_cached_gets_total"),

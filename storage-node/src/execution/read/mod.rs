@@ -13,6 +13,7 @@
 mod cached;
 mod close_ranges;
 mod history;
+mod intent_wait;
 mod latest;
 pub mod metrics;
 mod pool;

@@ -2,6 +2,7 @@
 
 use super::ReadPool;
 use super::cached::{report_page, report_read};
+use super::intent_wait::waiting_for_intents;
 use super::metrics;
 use super::source::ReadSource;
 use super::values::{GetResult, page, values};
@@ -49,6 +50,8 @@ pub struct ReadAt {
     pub version: Timestamp,
     /// Transactions whose intents the read ignores.
     pub bypass: Vec<TransactionId>,
+    /// See [`ReadContext::committed`].
+    pub committed: Vec<(TransactionId, Timestamp)>,
     /// The start timestamp of the pessimistic transaction that reads; zero if there is none.
     pub reader: Timestamp,
     /// The sender of a get knows that the oracle has reached the version.
@@ -60,6 +63,11 @@ pub struct ReadAt {
 }
 
 impl ReadAt {
+    /// The leader on which the read waits for intents. One that names a transaction has waited in an earlier attempt.
+    pub(super) fn waits_on<'a>(&self, source: &'a ReadSource) -> Option<&'a Target> {
+        source.leader().filter(|_| self.bypass.is_empty() && self.committed.is_empty())
+    }
+
     /// The context of a read at its own version.
     pub fn context(&self) -> ReadContext<'_> {
         self.context_at(self.version)
@@ -67,7 +75,12 @@ impl ReadAt {
 
     /// The context of a read at a version that was chosen for it.
     pub fn context_at(&self, read_ts: Timestamp) -> ReadContext<'_> {
-        ReadContext { read_ts, bypass: &self.bypass, reader: self.reader }
+        ReadContext {
+            read_ts,
+            bypass: &self.bypass,
+            committed: &self.committed,
+            reader: self.reader,
+        }
     }
 }
 
@@ -132,7 +145,8 @@ impl Reader {
         {
             return Ok(values);
         }
-        self.get_at_closed(source, keys, bytes_max, at, deadline).await
+        let read = || self.get_at_closed(source, keys.clone(), bytes_max, at.clone(), deadline);
+        waiting_for_intents(at.waits_on(source), deadline, read).await
     }
 
     /// Reads some keys at a timestamp at which the range is closed.
@@ -158,9 +172,14 @@ impl Reader {
 
     /// Reads one page of a range.
     pub async fn scan(&self, scan: Scan) -> ScanResult {
+        let leader = scan.at.waits_on(&scan.source);
+        waiting_for_intents(leader, scan.deadline, || self.scan_once(&scan)).await
+    }
+
+    async fn scan_once(&self, scan: &Scan) -> ScanResult {
         let Some(target) = scan.source.leader().filter(|_| scan.at.version.is_zero()) else {
             let version = scan.at.version;
-            return Ok((self.scan_at(&scan, version).await?, version));
+            return Ok((self.scan_at(scan, version).await?, version));
         };
         let keys = ReadKeys::Span(&scan.span);
         let writers = target.state().latches.writers(keys);
@@ -169,7 +188,7 @@ impl Reader {
         // show the same state, so this page must wait for writes in flight, too.
         let mut version = self.latest_version(target);
         for attempt in 0..LATEST_ATTEMPTS_MAX {
-            match self.scan_latest(target, &scan, version, attempt == 0).await? {
+            match self.scan_latest(target, scan, version, attempt == 0).await? {
                 Ok(page) if page.resume.is_none() || page.count == scan.options.limit => {
                     return Ok((page, version));
                 }
@@ -180,7 +199,7 @@ impl Reader {
                     now = self.timestamps.get(scan.deadline) => {
                         drop(page);
                         let now = now?;
-                        return Ok((self.scan_at(&scan, now).await?, now));
+                        return Ok((self.scan_at(scan, now).await?, now));
                     }
                 },
                 Err(Some(newer)) => version = newer,
@@ -188,7 +207,7 @@ impl Reader {
             }
         }
         let version = self.timestamps.get(scan.deadline).await?;
-        Ok((self.scan_at(&scan, version).await?, version))
+        Ok((self.scan_at(scan, version).await?, version))
     }
 
     async fn scan_at(&self, scan: &Scan, version: Timestamp) -> Result<Page, RequestError> {

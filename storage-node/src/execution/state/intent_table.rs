@@ -22,6 +22,7 @@ use rangedb_types::limits::AWAITED_AGE_MAX;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// Maximum size of the table of one range. Beyond it the table is dropped, and requests read the engine.
@@ -42,6 +43,8 @@ pub struct IntentTable {
     /// The size of all tables of the node, and the part of it that was last counted for this one.
     node_bytes: Arc<AtomicUsize>,
     counted_bytes: AtomicUsize,
+    /// Wakes the reads that wait for a removal.
+    changed: Notify,
 }
 
 #[derive(Default)]
@@ -83,7 +86,12 @@ pub struct IntentLoad {
 impl IntentTable {
     #[must_use]
     pub fn new(node_bytes: Arc<AtomicUsize>) -> Self {
-        Self { table: Mutex::default(), node_bytes, counted_bytes: AtomicUsize::new(0) }
+        Self {
+            table: Mutex::default(),
+            node_bytes,
+            counted_bytes: AtomicUsize::new(0),
+            changed: Notify::new(),
+        }
     }
 
     /// True if no key of the scope has an intent. Intents of spans are not in the table.
@@ -128,6 +136,33 @@ impl IntentTable {
         })
     }
 
+    /// Waits until a key has no intent of the transaction `holder`. False if the table cannot tell, or if the intent is
+    /// older than `age_max`. The caller limits the time.
+    pub async fn await_removal(
+        &self,
+        leadership: Leadership,
+        key: &[u8],
+        holder: Timestamp,
+        age_max: Duration,
+    ) -> bool {
+        let key = encode_key(key);
+        let is_held = |entry: &&Entry| entry.intent().is_some_and(|it| it.start_ts == holder);
+        loop {
+            let changed = self.changed.notified();
+            {
+                let table = self.table.lock();
+                if !table.is_complete(leadership) {
+                    return false;
+                }
+                let Some(entry) = table.entries.get(&key[..]).filter(is_held) else { return true };
+                if entry.placed_at.is_none_or(|at| at.elapsed() > age_max) {
+                    return false;
+                }
+            }
+            changed.await;
+        }
+    }
+
     /// Records applied changes. The caller still holds the latch of their keys.
     pub fn apply(&self, leadership: Leadership, changes: Vec<IntentChange>) {
         if changes.is_empty() {
@@ -143,6 +178,8 @@ impl IntentTable {
             table.set(key, record, Some(now));
         }
         self.enforce_limits(&mut table);
+        drop(table);
+        self.changed.notify_waiters();
     }
 
     /// Drops the table, because it is not known whether some changes were applied.
@@ -314,6 +351,27 @@ mod tests {
         let table = IntentTable::new(node_bytes);
         table.finish_load(table.begin_load(LEADER).unwrap(), Some(Vec::new()));
         table
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_waits_only_for_the_removal_of_a_recent_intent() {
+        let (table, age_max) = (IntentTable::new(Arc::default()), Duration::from_secs(1));
+        let removal = |id| Box::pin(table.await_removal(LEADER, b"a", Timestamp(id), age_max));
+        let place = |key: &[u8], id| {
+            table.apply(LEADER, vec![(encode_key(key).into(), Some(lock(id).encode().into()))]);
+        };
+        assert!(!removal(5).await, "the table is not loaded");
+        table.finish_load(table.begin_load(LEADER).unwrap(), Some(Vec::new()));
+        place(b"a", 5);
+        let mut waiting = removal(5);
+        assert!(futures::poll!(&mut waiting).is_pending());
+        place(b"b", 6);
+        assert!(futures::poll!(&mut waiting).is_pending());
+        table.apply(LEADER, vec![(encode_key(b"a").into(), None)]);
+        place(b"a", 7);
+        assert!(waiting.await, "the key has the intent of another transaction");
+        tokio::time::advance(2 * age_max).await;
+        assert!(!removal(7).await);
     }
 
     #[test]

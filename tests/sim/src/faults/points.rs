@@ -80,11 +80,17 @@ pub fn disable() {
 /// Stops one thread or task for seconds, while the rest of its process goes on.
 pub(super) async fn stall(fault: &Fault) {
     let (point, time) = (*random::pick(&STALLING), random::millis(1500..=4000));
-    let (has_begun, victim) = oneshot::channel();
-    STALLS.with_borrow_mut(|stalls| stalls.push(Stall { point, time, has_begun }));
-    if let Ok(Ok(victim)) = timeout(STALL_WAIT_MAX, victim).await {
+    if let Ok(Ok(victim)) = timeout(STALL_WAIT_MAX, stall_next(point, time)).await {
         fault.during(format!("{victim} {point}"), sleep(time)).await;
     }
+}
+
+/// Delays the next pass through a point, unless the receiver of its machine is dropped before.
+pub fn stall_next(point: &'static str, time: Duration) -> oneshot::Receiver<Machine> {
+    rangedb_host::fault_points::install(fire);
+    let (has_begun, victim) = oneshot::channel();
+    STALLS.with_borrow_mut(|stalls| stalls.push(Stall { point, time, has_begun }));
+    victim
 }
 
 fn fire(name: &'static str) -> Option<Duration> {

@@ -11,6 +11,7 @@ mod regions;
 mod setup;
 mod time;
 mod trio;
+mod unresolved;
 mod writes;
 
 use crate::excuses::Cause;
@@ -38,6 +39,7 @@ pub enum Scenario {
     Idle,
     StaleReads,
     Holders,
+    Unresolved,
     Links,
     StartBehindClosedPort,
     SlowDisks,
@@ -104,6 +106,7 @@ impl Scenario {
             Self::Idle => idle::count_messages().await,
             Self::StaleReads => idle::read_from_followers().await,
             Self::Holders => holders::run().await,
+            Self::Unresolved => unresolved::run().await,
             Self::Links => links::run(parameters.case, parameters.barrier()).await,
             Self::StartBehindClosedPort => links::start_behind_closed_port().await,
             Self::SlowDisks => {

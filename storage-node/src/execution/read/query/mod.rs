@@ -9,6 +9,7 @@ mod rows;
 pub use page::{KEY_INDEX, QueryOptions, QueryPage, QueryRead};
 
 use super::ReadSource;
+use super::intent_wait::waiting_for_intents;
 use super::reader::{DEADLINE_PASSED, Reader};
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
@@ -24,6 +25,16 @@ const QUEUED_PER_THREAD_MAX: usize = 256;
 impl Reader {
     /// Executes one page of a query.
     pub async fn query(
+        &self,
+        source: &ReadSource,
+        read: QueryRead,
+        deadline: Instant,
+    ) -> Result<QueryPage, RequestError> {
+        let attempt = || self.query_once(source, read.clone(), deadline);
+        waiting_for_intents(read.at.waits_on(source), deadline, attempt).await
+    }
+
+    async fn query_once(
         &self,
         source: &ReadSource,
         read: QueryRead,

@@ -10,15 +10,19 @@ use super::rows::{Rows, invalid};
 use crate::execution::error::RequestError;
 use bytes::Bytes;
 use rangedb_index::{Indexes, Plan, Walk, WalkProgress};
+use rangedb_mvcc::keys_of_visible_intents;
 use rangedb_query::{Collector, Query};
-use rangedb_types::Span;
 use rangedb_types::key::SYSTEM_PREFIX;
+use rangedb_types::{Span, planted};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The name under which a lookup of listed keys or a walk of the keys is reported, like an index.
 pub const KEY_INDEX: &str = "_key";
+
+/// A page whose span has more intents of committed transactions uses no index.
+const UNINDEXED_KEYS_MAX: usize = 1_024;
 
 /// What a page executes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +42,7 @@ pub struct QueryOptions {
 }
 
 /// A request for a page.
+#[derive(Clone)]
 pub struct QueryRead {
     pub span: Span,
     pub options: QueryOptions,
@@ -130,7 +135,9 @@ fn plan(view: &RangeSnapshot, request: &QueryRead, query: &Query) -> Result<Plan
         return Ok(Plan::Scan { reason: "indexes are turned off for this query" });
     }
     let (indexes, snapshot) = (&request.indexes, &*view.snapshot);
-    let mut plan = match (query.listed_keys(), &request.options.walk) {
+    let listed = query.listed_keys();
+    let is_listed = listed.is_some();
+    let mut plan = match (listed, &request.options.walk) {
         (Some(keys), _) => {
             let keys = keys.into_iter().filter(|key| request.span.contains(key)).map(Bytes::from);
             Plan::Index { name: KEY_INDEX.to_owned(), keys: keys.collect() }
@@ -140,6 +147,34 @@ fn plan(view: &RangeSnapshot, request: &QueryRead, query: &Query) -> Result<Plan
     };
     if let Plan::Index { keys, .. } = &mut plan {
         keys.retain(|key| !key.starts_with(SYSTEM_PREFIX));
+    }
+    if is_listed { Ok(plan) } else { add_committed_intents(view, request, plan) }
+}
+
+/// The intents that a read sees have no entries in indexes. A few become candidates of a lookup, or are reported by a
+/// walk, so that the gateway resolves them. Many make the page scan.
+fn add_committed_intents(
+    view: &RangeSnapshot,
+    request: &QueryRead,
+    mut plan: Plan,
+) -> Result<Plan, RequestError> {
+    let uses_index = match &plan {
+        Plan::Scan { .. } => false,
+        Plan::Index { .. } => true,
+        Plan::Walk(walk) => walk.index.is_some(),
+    };
+    if !uses_index || request.at.committed.is_empty() || planted!("index-misses-committed-intent") {
+        return Ok(plan);
+    }
+    let (span, context) = (&request.span, request.at.context());
+    let unindexed = keys_of_visible_intents(&*view.snapshot, span, &context, UNINDEXED_KEYS_MAX)?;
+    let Some(unindexed) = unindexed else {
+        return Ok(Plan::Scan { reason: "a large commit is not in the index yet" });
+    };
+    if let Plan::Index { keys, .. } = &mut plan {
+        keys.extend(unindexed.into_iter().map(Bytes::from));
+        keys.sort_unstable();
+        keys.dedup();
     }
     Ok(plan)
 }

@@ -108,9 +108,9 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// `keys` are sorted.
+    /// `keys` are sorted, and include those whose intents the read sees.
     pub fn look_up(&mut self, span: &Span, keys: &[Bytes]) -> Resume {
-        self.check_intents(span)?;
+        self.check_intents(span, &self.context)?;
         // One at a time, because any of them may have a large value.
         for key in keys {
             let ends = match self.get(key)? {
@@ -127,7 +127,8 @@ impl<'a> Rows<'a> {
     /// Advances the progress. True at the end of the walk.
     pub fn walk(&mut self, walk: &Walk, progress: &mut WalkProgress) -> Result<bool, RequestError> {
         let has_ended = if let Some(index) = &walk.index {
-            self.check_intents(&walk.span)?;
+            // A committed intent has no place in the order either.
+            self.check_intents(&walk.span, &ReadContext { committed: &[], ..self.context })?;
             let view = self.view;
             self.walk_index(WalkEntries::new(&*view.snapshot, walk, index, progress))?
         } else {
@@ -181,9 +182,9 @@ impl<'a> Rows<'a> {
     }
 
     /// An intent has no entries in an index, and may become a row that matches.
-    fn check_intents(&self, span: &Span) -> Result<(), RequestError> {
+    fn check_intents(&self, span: &Span, context: &ReadContext<'_>) -> Result<(), RequestError> {
         let (snapshot, tombstones) = (&*self.view.snapshot, &self.view.metadata.tombstones);
-        Ok(check_settled(snapshot, tombstones, std::slice::from_ref(span), &self.context)?)
+        Ok(check_settled(snapshot, tombstones, std::slice::from_ref(span), context)?)
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Value>, RequestError> {

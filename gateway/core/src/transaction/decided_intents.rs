@@ -1,0 +1,97 @@
+//! Gets an operation past the intents of transactions that are committed or rolled back.
+//!
+//! A large transaction keeps intents for seconds after its commit was acknowledged. Resolving them as they are met would
+//! cost an operation one round of consensus for each key. Therefore:
+//!
+//! 1. A read sends the outcome along, and the node treats the intents as if they were resolved.
+//! 2. An operation that cannot do that resolves them: at first singly, and then in pages, twice as many each time. These
+//!    are writes, checks of reads, histories, and reads for which the node reports the transaction again, as a node of an
+//!    older release does.
+
+use super::steps::{execute_step, resolve_between, resolve_intent, transaction_of};
+use crate::dispatch::{Dispatcher, KeyBound, Operation, TransactionStep};
+use crate::errors::Failure;
+use crate::metrics;
+use crate::routing::KeyPosition;
+use rangedb_proto::internal::v1::Intent;
+use rangedb_types::{Timestamp, TransactionId};
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+/// So many intents of one transaction are resolved singly, because a page latches the rest of its range.
+const SINGLE_INTENTS_MAX: u32 = 4;
+
+/// The decided transactions that one operation has met.
+#[derive(Default)]
+pub(super) struct DecidedIntents {
+    /// How often each has blocked the operation. An attempt adds at most one.
+    meetings: BTreeMap<TransactionId, u32>,
+}
+
+impl DecidedIntents {
+    /// Ensures that the intent does not block the next attempt. `version` is `None` if its transaction was rolled back.
+    pub(super) async fn pass(
+        &mut self,
+        dispatcher: &Dispatcher,
+        operation: &mut Operation,
+        intent: &Intent,
+        version: Option<Timestamp>,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        // The deletion of a span has only one intent in each range.
+        if intent.span_end.is_some() {
+            return resolve_intent(dispatcher, intent, version, deadline).await;
+        }
+        let id = transaction_of(intent);
+        let meetings = *self.meetings.entry(id).and_modify(|count| *count += 1).or_insert(1);
+        // The coordinator of an expired intent may be gone, and then every read of the key would ask the primary.
+        let is_expired = Timestamp(intent.expires_at) < dispatcher.timestamps.latest_seen();
+        if meetings == 1 && add_outcome(operation, id, version) && !is_expired {
+            return Ok(());
+        }
+        let Some(doublings) = meetings.checked_sub(SINGLE_INTENTS_MAX + 1) else {
+            return resolve_intent(dispatcher, intent, version, deadline).await;
+        };
+        resolve_pages(dispatcher, intent, version, 2_u32.saturating_pow(doublings), deadline).await
+    }
+}
+
+/// Adds the outcome of a transaction to a read. False if the operation needs the intents resolved.
+fn add_outcome(operation: &mut Operation, id: TransactionId, version: Option<Timestamp>) -> bool {
+    // A history finds its changes by their write records.
+    let needs_versions = matches!(operation, Operation::History(..));
+    let Some(at) = operation.read_options_mut() else { return false };
+    debug_assert!(!at.version.is_zero(), "a read that has met an intent has a version");
+    match version.filter(|version| *version <= at.version) {
+        None => at.bypass.push(id),
+        Some(_) if needs_versions => return false,
+        Some(version) => {
+            metrics::READS_THROUGH_INTENTS.inc();
+            at.committed.push((id, version));
+        }
+    }
+    true
+}
+
+/// Resolves an intent, and those of its transaction that follow it in its range, in at most so many pages.
+async fn resolve_pages(
+    dispatcher: &Dispatcher,
+    intent: &Intent,
+    version: Option<Timestamp>,
+    pages: u32,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let mut first = intent.key.clone();
+    let end = dispatcher.range_end(&KeyPosition::At(first.clone()), deadline).await?;
+    for _ in 0..pages {
+        let kind = resolve_between(transaction_of(intent), &first, &end, version);
+        let step = TransactionStep { first, upper: KeyBound::Excluded(end.clone()), kind };
+        match execute_step(dispatcher, step, deadline).await.map(|result| result.resume) {
+            Ok(Some(resume)) => first = resume,
+            // After a split, the next attempt of the operation meets the remaining intents.
+            Ok(None) | Err(Failure::SeveralRanges) => break,
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,45 @@
+//! Lets a read wait for the removal of an intent before it reports the intent.
+//!
+//! The intents of a small transaction are resolved within a few rounds of consensus. Waiting for that costs less than the
+//! gateway's status check, which takes the same latches as the resolution. No result depends on the wait.
+
+use super::metrics;
+use crate::execution::error::RequestError;
+use crate::execution::target::Target;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// For all intents that one request meets.
+const WAIT_MAX: Duration = Duration::from_millis(20);
+/// How often one request reads again.
+const REPEATS_MAX: usize = 4;
+/// An older intent belongs to a long, large or abandoned transaction, and is reported at once. Only intents from before
+/// its version block a read, so a read of many pages stops waiting this long after it began.
+const INTENT_AGE_MAX: Duration = Duration::from_millis(100);
+
+/// Runs `read`, and again if an intent that has blocked it is removed soon. Only a `leader` learns of removals.
+pub(super) async fn waiting_for_intents<T, Read: Future<Output = Result<T, RequestError>>>(
+    leader: Option<&Target>,
+    deadline: Instant,
+    read: impl Fn() -> Read,
+) -> Result<T, RequestError> {
+    let (mut until, mut repeats) = (None, 0);
+    loop {
+        let result = read().await;
+        let (Some(target), Err(RequestError::KeyLocked { key, lock })) = (leader, &result) else {
+            return result;
+        };
+        let until = *until.get_or_insert_with(|| Instant::now() + WAIT_MAX);
+        // The gateway must still have time to ask the primary.
+        if repeats == REPEATS_MAX || lock.span.is_some() || until + WAIT_MAX > deadline {
+            return result;
+        }
+        let intents = &target.state().intents;
+        let removal = intents.await_removal(target.leadership, key, lock.start_ts, INTENT_AGE_MAX);
+        if Box::pin(timeout_at(until, removal)).await != Ok(true) {
+            return result;
+        }
+        metrics::INTENTS_AWAITED.inc();
+        repeats += 1;
+    }
+}
