@@ -11,6 +11,7 @@ mod contract;
 mod deadlocks;
 mod detector;
 mod holds;
+mod increments;
 mod interface;
 mod levels;
 mod lock_waits;

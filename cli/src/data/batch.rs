@@ -200,7 +200,9 @@ fn write_of(object: &Object) -> Result<Write, String> {
     match op {
         WriteOp::Put { value, ttl } => Ok(Write { key, value: Some(value), ttl }),
         WriteOp::Delete => Ok(Write { key, value: None, ttl: None }),
-        WriteOp::Check => Err("`op` is `put` or `delete`; only REST has `check`".to_owned()),
+        WriteOp::Check | WriteOp::Increment { .. } => {
+            Err("`op` is `put` or `delete`; only REST has `check` and `increment`".to_owned())
+        }
     }
 }
 
@@ -247,7 +249,7 @@ mod tests {
         for (line, words) in [
             (r#"{"op":"put","key":"k"}"#, "line 2: a put needs `value`"),
             (r#"{"op":"delete","key":"k","value":"v"}"#, "line 2: only a put has a value"),
-            (r#"{"op":"delete","key":"k","ttl_ms":1}"#, "line 2: only a put has a time to live"),
+            (r#"{"op":"delete","key":"k","ttl_ms":1}"#, "line 2: only a put or an increment"),
             (r#"{"op":"put","key":"k","value":"v","ttl_ms":0}"#, "line 2: `ttl_ms` must be"),
             (r#"{"op":"move","key":"k"}"#, "line 2: unknown variant"),
             (r#"{"op":"delete"}"#, "line 2: either `key`"),

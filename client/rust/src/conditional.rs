@@ -1,7 +1,7 @@
 //! Conditions on several keys, with operations for both outcomes.
 
 use crate::transaction::{Transaction, TransactionOptions};
-use crate::{Client, Error, Value, Version};
+use crate::{Client, Error, IncrementOptions, Value, Version};
 use bytes::Bytes;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ enum Operation {
     /// Key, value, and time to live.
     Put(Bytes, Bytes, Option<Duration>),
     Delete(Bytes),
+    Increment(Bytes, i64, IncrementOptions),
     Get(Bytes),
 }
 
@@ -49,6 +50,24 @@ impl Operations {
     #[must_use]
     pub fn delete(mut self, key: impl Into<Bytes>) -> Self {
         self.operations.push(Operation::Delete(key.into()));
+        self
+    }
+
+    /// Adds to the number in a key, as [`crate::TransactionScope::increment`] does.
+    #[must_use]
+    pub fn increment(self, key: impl Into<Bytes>, delta: i64) -> Self {
+        self.increment_with(key, delta, IncrementOptions::new())
+    }
+
+    /// Like [`Self::increment`], with a time to live for a new key.
+    #[must_use]
+    pub fn increment_with(
+        mut self,
+        key: impl Into<Bytes>,
+        delta: i64,
+        options: IncrementOptions,
+    ) -> Self {
+        self.operations.push(Operation::Increment(key.into(), delta, options));
         self
     }
 
@@ -164,6 +183,9 @@ impl Conditional {
             match operation {
                 Operation::Put(key, value, ttl) => txn.write(key.clone(), value.clone(), *ttl),
                 Operation::Delete(key) => txn.delete(key.clone()),
+                Operation::Increment(key, delta, options) => {
+                    txn.increment_with(key.clone(), *delta, *options)?
+                }
                 Operation::Get(_) => continue,
             }
             writes += 1;
@@ -178,7 +200,7 @@ impl Operation {
     fn read_key(&self) -> Option<Bytes> {
         match self {
             Self::Get(key) => Some(key.clone()),
-            Self::Put(..) | Self::Delete(_) => None,
+            Self::Put(..) | Self::Delete(_) | Self::Increment(..) => None,
         }
     }
 }

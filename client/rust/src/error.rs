@@ -369,8 +369,19 @@ fn classify_detail(code: Code, message: &str, detail: &ErrorDetail) -> Option<At
 }
 
 fn increment_refused(reason: Reason, message: String) -> AttemptError {
-    let field = if reason == Reason::Overflow { OVERFLOW_FIELD } else { NOT_A_NUMBER_FIELD };
-    AttemptError::Final(Error::Invalid { field: field.to_owned(), message })
+    let refusal = if reason == Reason::Overflow {
+        IncrementRefusal::Overflow
+    } else {
+        IncrementRefusal::NotANumber
+    };
+    AttemptError::Final(refusal.into_error(message))
+}
+
+impl IncrementRefusal {
+    pub(crate) fn into_error(self, message: String) -> Error {
+        let field = if self == Self::Overflow { OVERFLOW_FIELD } else { NOT_A_NUMBER_FIELD };
+        Error::Invalid { field: field.to_owned(), message }
+    }
 }
 
 fn error_of_code(status: Status) -> Error {

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// How [`Client::increment_with`] writes. By default a key that it creates does not expire.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IncrementOptions {
-    ttl: Option<Duration>,
+    pub(crate) ttl: Option<Duration>,
 }
 
 impl IncrementOptions {

@@ -27,7 +27,7 @@ pub struct RangeQuery {
     end: Bytes,
     limit: u32,
     reverse: bool,
-    keys_only: bool,
+    pub(crate) keys_only: bool,
     at: Version,
     consistency: Consistency,
 }

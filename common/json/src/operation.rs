@@ -18,6 +18,11 @@ pub enum WriteOp {
     Delete,
     /// Only requires that no other transaction changes the key.
     Check,
+    Increment {
+        by: i64,
+        ttl: Option<Duration>,
+        check: bool,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +45,7 @@ enum Op {
     Delete,
     Check,
     Get,
+    Increment,
 }
 
 /// A write, or a read as part of a conditional batch.
@@ -54,7 +60,11 @@ pub struct OperationJson {
     /// The value of a put.
     value: Option<String>,
     value_base64: Option<String>,
-    /// The key of a put expires this long after the write.
+    /// What an increment adds to the number that the key has at the commit; 1 by default.
+    by: Option<i64>,
+    /// The increment is also a `check`. Set it at `snapshot` if the transaction has read the key.
+    check: Option<bool>,
+    /// The key of a put, or one that an increment creates, expires this long after the write.
     #[schema(minimum = 1, maximum = 316224000000u64)]
     ttl_ms: Option<u64>,
     /// Another name of `ttl_ms`: the one that entries have.
@@ -62,7 +72,7 @@ pub struct OperationJson {
     expires_in_ms: Option<u64>,
 }
 
-/// A put, a delete or a check.
+/// A put, a delete, a check or an increment.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = Write)]
 pub struct WriteJson(OperationJson);
@@ -77,6 +87,8 @@ macro_rules! forms {
                 &[Is("op", &["put"]), Set("value_base64"), May("ttl_ms")],
                 &[Is("op", &["put"]), Set("value"), Set("expires_in_ms")],
                 &[Is("op", &["put"]), Set("value_base64"), Set("expires_in_ms")],
+                &[Is("op", &["increment"]), May("by"), May("check"), May("ttl_ms")],
+                &[Is("op", &["increment"]), May("by"), May("check"), Set("expires_in_ms")],
                 &[Is("op", &[$($without_value),*])],
             ],
         ]
@@ -91,6 +103,9 @@ impl OperationJson {
     /// A member is missing, or does not belong to the operation.
     pub fn into_operation(self) -> Result<Operation, InvalidMember> {
         let ttl = self.ttl()?;
+        if self.op != Op::Increment && (self.by.is_some() || self.check.is_some()) {
+            return Err(InvalidMember::new("op", "only an increment has `by` and `check`"));
+        }
         let key = required_key(self.key, self.key_base64)?;
         let op = match (self.op, one_of("value", self.value, self.value_base64)?) {
             (Op::Put, Some(value)) => WriteOp::Put { value, ttl },
@@ -100,6 +115,11 @@ impl OperationJson {
             (_, Some(_)) => return Err(InvalidMember::new("value", "only a put has a value")),
             (Op::Delete, None) => WriteOp::Delete,
             (Op::Check, None) => WriteOp::Check,
+            (Op::Increment, None) => WriteOp::Increment {
+                by: self.by.unwrap_or(1),
+                ttl,
+                check: self.check == Some(true),
+            },
             (Op::Get, None) => return Ok(Operation::Get(key)),
         };
         Ok(Operation::Write(Write { key, op }))
@@ -107,7 +127,9 @@ impl OperationJson {
 
     fn ttl(&self) -> Result<Option<Duration>, InvalidMember> {
         let message = match self.ttl_ms.or(self.expires_in_ms) {
-            Some(_) if self.op != Op::Put => "only a put has a time to live",
+            Some(_) if !matches!(self.op, Op::Put | Op::Increment) => {
+                "only a put or an increment has a time to live"
+            }
             Some(_) if self.ttl_ms.is_some() && self.expires_in_ms.is_some() => {
                 "use either `ttl_ms` or `expires_in_ms`"
             }
@@ -157,7 +179,10 @@ mod tests {
         for (text, words) in [
             (r#"{"op":"put","key":"k"}"#, "a put needs `value`"),
             (r#"{"op":"delete","key":"k","value":"v"}"#, "only a put has a value"),
-            (r#"{"op":"delete","key":"k","ttl_ms":1}"#, "only a put has a time to live"),
+            (
+                r#"{"op":"delete","key":"k","ttl_ms":1}"#,
+                "only a put or an increment has a time to live",
+            ),
             (r#"{"op":"put","key":"k","value":"v","ttl_ms":0}"#, "at least 1 ms"),
             (
                 r#"{"op":"put","key":"k","value":"","ttl_ms":1,"expires_in_ms":1}"#,

@@ -32,7 +32,7 @@ pub fn refine(schemas: &mut Value) {
     }
     let mut write = schemas["Operation"].clone();
     write["description"] = schemas["Write"]["description"].take();
-    write["properties"]["op"]["enum"] = json!(["put", "delete", "check"]);
+    write["properties"]["op"]["enum"] = json!(["put", "delete", "check", "increment"]);
     schemas["Write"] = write;
     restrict(&mut schemas["Write"], WRITE_FORMS);
     restrict(&mut schemas["Operation"], OPERATION_FORMS);
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn the_forms_are_exactly_the_combinations_of_members_that_are_accepted() {
         let schemas = schemas();
-        let ops = ["put", "delete", "check", "get"];
+        let ops = ["put", "delete", "check", "get", "increment"];
         for (name, list, ops) in [
             ("Write", "writes", &ops[..]),
             ("Operation", "then", &ops[..]),

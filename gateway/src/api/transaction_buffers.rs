@@ -138,14 +138,20 @@ fn checked_write(write: v1::TransactionWrite) -> Result<Write, Failure> {
         }
         Some(WireWriteOp::Delete(_)) => WriteOp::Delete,
         Some(WireWriteOp::Check(_)) => WriteOp::Check,
+        Some(WireWriteOp::Increment(it)) => {
+            WriteOp::Increment { delta: it.delta, is_checked: it.check }
+        }
         None => {
-            let message = "the write is neither a put, nor a delete, nor a check";
+            let message = "the write is no put, delete, check or increment";
             return Err(Failure::invalid("writes.write_op", message));
         }
     };
     let ttl_ms = validation::ttl_ms("writes.ttl_ms", write.ttl_ms)?;
-    if ttl_ms > 0 && !matches!(write_op, WriteOp::Put(_)) {
-        return Err(Failure::invalid("writes.ttl_ms", "only a put has a time to live"));
+    if ttl_ms > 0 && !matches!(write_op, WriteOp::Put(_) | WriteOp::Increment { .. }) {
+        return Err(Failure::invalid(
+            "writes.ttl_ms",
+            "only a put or an increment has a time to live",
+        ));
     }
     Ok(Write { key: write.key, write_op, ttl_ms })
 }

@@ -14,6 +14,19 @@ use rangedb_types::{RequestId, Timestamp};
 /// The length of the longest number, `-9223372036854775808`.
 pub const NUMBER_BYTES_MAX: usize = 20;
 
+/// Why an increment was not applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IncrementRefusal {
+    #[error(
+        "the value of the key is not a 64-bit integer in decimal, such as `42` or `-7`, without spaces, line breaks or leading zeros; nothing was written"
+    )]
+    NotANumber,
+    #[error("{value} + {delta} does not fit into a signed 64-bit integer; nothing was written")]
+    Overflow { value: i64, delta: i64 },
+    #[error("the cluster's feature level does not have such increments")]
+    LevelInactive,
+}
+
 /// The number in a value. Only the form that increments write is one: no spaces, no `+`, no leading zeros.
 #[must_use]
 pub fn parse(value: &[u8]) -> Option<i64> {
@@ -22,6 +35,12 @@ pub fn parse(value: &[u8]) -> Option<i64> {
     }
     let number: i64 = std::str::from_utf8(value).ok()?.parse().ok()?;
     (number.to_string().as_bytes() == value).then_some(number)
+}
+
+/// Adds to the result of [`parse`].
+pub fn add(number: Option<i64>, delta: i64) -> Result<i64, IncrementRefusal> {
+    let value = number.ok_or(IncrementRefusal::NotANumber)?;
+    value.checked_add(delta).ok_or(IncrementRefusal::Overflow { value, delta })
 }
 
 /// The version that these increments write, in their order. `None` if there are none.

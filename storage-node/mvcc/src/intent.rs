@@ -22,6 +22,13 @@ pub struct Origin {
     pub expiry: Option<Timestamp>,
 }
 
+/// The result of adding to a value that expires. It holds only for a commit below `expiry`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExpiringSum {
+    pub value: Vec<u8>,
+    pub expiry: Timestamp,
+}
+
 /// An intent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockRecord {
@@ -49,6 +56,8 @@ pub struct LockRecord {
     pub ttl_ms: u64,
     /// Of a put or delete of a link, whose `ttl_ms` is zero.
     pub origin: Option<Origin>,
+    /// Of an increment: while it holds, it replaces `short_value` and `ttl_ms`.
+    pub sum: Option<Box<ExpiringSum>>,
     /// The intent deletes all keys of this span (`crate::tombstone`). Not a part of the record: the span is stored with
     /// the range tombstone that the intent becomes.
     pub span: Option<Span>,

@@ -145,6 +145,7 @@ fn locks(out: &mut String, at: Timestamp) {
         secondaries: Some(vec![b"l".to_vec()]),
         ttl_ms: 0,
         origin: None,
+        sum: None,
         span: None,
     };
     line(out, "lock: all fields", &record.encode());
@@ -156,6 +157,10 @@ fn locks(out: &mut String, at: Timestamp) {
     let origin = Some(rangedb_mvcc::record::Origin { version: Timestamp(3), expiry: Some(at) });
     let record = LockRecord { ttl_ms: 0, origin, ..LockRecord::decode(&intent).expect("a lock") };
     line(out, "lock: of a link, with origin 3 and an expiry", &record.encode());
+    let sum =
+        Some(Box::new(rangedb_mvcc::record::ExpiringSum { value: b"8".to_vec(), expiry: at }));
+    let record = LockRecord { origin: None, sum, short_value: Some(b"1".to_vec()), ..record };
+    line(out, "lock: adds 1 to a 7 that expires", &record.encode());
 }
 
 /// A value that expires, its entry in the index of expiring keys, and its removal.

@@ -21,6 +21,7 @@
 //! | `fence id= ts=` · `unfence id=` · `fences [now=]` | |
 //! | `split K` · `split_fences` | what a split writes: tombstones cut at K, fences copied |
 //! | `prewrite ID K… [snapshot=] [primary=] [min_commit_ts=] [sequence=] [async]` | `k:v` puts, `k!` deletes, `k?` checks |
+//! | `k+N`, `k+N?` | among the keys of a prewrite or a commit in one phase: an increment, and a checked one |
 //! | `one_phase_commit ID K… at= [snapshot=]` | `ttl=` with any command of transactions: that of all puts |
 //! | `prewrite_deletion ID START END [id=] [above=] [primary=] [min_commit_ts=]` | deletes a span |
 //! | `acquire ID K… [snapshot=] [sequence=] [min_commit_ts=]` | writes pessimistic intents |
@@ -189,6 +190,9 @@ fn action_error(error_: &ActionError) -> String {
         ActionError::CommitTooEarly { min_commit_ts } => {
             format!("refused: min_commit_ts is {min_commit_ts}")
         }
+        ActionError::IncrementRefused { key, refusal } => {
+            format!("refused: {refusal:?} at {}", text(key))
+        }
         ActionError::Mvcc(failed) => error(failed),
     }
 }
@@ -320,6 +324,7 @@ impl History {
             secondaries: None,
             ttl_ms: 0,
             origin: None,
+            sum: None,
             span: None,
         };
         self.write(&[Mutation::put(Family::Lock, encode_key(words.key(1)), record.encode())])

@@ -113,10 +113,10 @@ impl DataOperation {
                 TransactionStep::Prewrite { writes, .. }
                 | TransactionStep::OnePhaseCommit { writes, .. }
                 | TransactionStep::Acquire { writes, .. },
-            ) => writes.iter_mut().for_each(|(key, write_op)| {
-                if let WriteOp::Put { value, ttl_ms } = write_op {
-                    data.put(key, value, ttl_ms);
-                }
+            ) => writes.iter_mut().for_each(|(key, write_op)| match write_op {
+                WriteOp::Put { value, ttl_ms } => data.put(key, value, ttl_ms),
+                WriteOp::Increment(it) => data.put(key, &[0; NUMBER_BYTES_MAX], &mut it.ttl_ms),
+                WriteOp::Delete | WriteOp::Check | WriteOp::Replicated { .. } => {}
             }),
             _ => {}
         })

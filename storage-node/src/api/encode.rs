@@ -222,7 +222,8 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
             let current = current.map(|(bytes, version)| Value { bytes, version, expiry: None });
             Kind::ConditionFailed(wire::NodeConditionFailed { current: Some(value(current)) })
         }
-        RequestError::IncrementRefused(refusal) => increment_refused(refusal),
+        RequestError::IncrementRefused(refusal)
+        | RequestError::KeyNotIncremented { refusal, .. } => increment_refused(refusal),
         RequestError::OutcomeUnknown(_) => Kind::OutcomeUnknown(node_error::OutcomeUnknown {}),
         RequestError::Corrupt(_) => Kind::Corrupt(node_error::Corrupt { is_local: false }),
         RequestError::DamagedFile(_) => Kind::Corrupt(node_error::Corrupt { is_local: true }),

@@ -8,7 +8,8 @@ use crate::space::gc::AbandonedBatch;
 use bytes::Bytes;
 use rangedb_mvcc::record::Origin;
 use rangedb_mvcc::txn::{
-    ConflictRule, Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp,
+    ConflictRule, Increment, Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction,
+    WriteOp,
 };
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -42,7 +43,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
         },
         Kind::Acquire(acquire) => TransactionStep::Acquire {
             transaction: transaction(acquire.transaction)?,
-            writes: writes(acquire.writes)?,
+            writes: pessimistic_writes(acquire.writes)?,
         },
         Kind::PrewriteSpan(own) => TransactionStep::PrewriteSpan {
             transaction: transaction(own.transaction)?,
@@ -227,10 +228,23 @@ fn writes(writes: Vec<transaction_step::Write>) -> Result<Vec<(Bytes, WriteOp)>,
             write::WriteOp::Put(value) => WriteOp::Put { value, ttl_ms: write.ttl_ms },
             write::WriteOp::Delete(_) => WriteOp::Delete,
             write::WriteOp::Check(_) => WriteOp::Check,
+            write::WriteOp::Increment(transaction_step::Increment { delta, check }) => {
+                WriteOp::Increment(Increment { delta, ttl_ms: write.ttl_ms, is_checked: check })
+            }
         };
         wanted.push((key(write.key)?, write_op));
     }
     Ok(wanted)
+}
+
+fn pessimistic_writes(
+    wire: Vec<transaction_step::Write>,
+) -> Result<Vec<(Bytes, WriteOp)>, RequestError> {
+    let writes = writes(wire)?;
+    if writes.iter().any(|(_, write_op)| write_op.is_increment()) {
+        return Err(invalid("a pessimistic intent cannot be an increment"));
+    }
+    Ok(writes)
 }
 
 pub(super) fn encode_result(step: StepResult) -> Answer {

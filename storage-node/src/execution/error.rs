@@ -3,23 +3,12 @@
 use bytes::Bytes;
 use rangedb_engine::EngineError;
 use rangedb_mvcc::MvccError;
+pub use rangedb_mvcc::counter::IncrementRefusal;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::txn::ActionError;
+use rangedb_types::text::excerpt;
 use rangedb_types::{RangeDescriptor, RangeId, Replica, Timestamp};
 use std::sync::Arc;
-
-/// Why an increment was not applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum IncrementRefusal {
-    #[error(
-        "the value of the key is not a 64-bit integer in decimal, such as `42` or `-7`, without spaces, line breaks or leading zeros; nothing was written"
-    )]
-    NotANumber,
-    #[error("{value} + {delta} does not fit into a signed 64-bit integer; nothing was written")]
-    Overflow { value: i64, delta: i64 },
-    #[error("increments need feature level 2")]
-    LevelInactive,
-}
 
 /// Why a request was not executed, or that its outcome is unknown. The service converts it to the wire's `NodeError`,
 /// from which the gateway chooses how to continue.
@@ -75,6 +64,10 @@ pub enum RequestError {
     ConditionFailed { current: Option<(Bytes, Timestamp)> },
     #[error(transparent)]
     IncrementRefused(IncrementRefusal),
+    /// The same for one of the keys of a transaction.
+    #[error("`{}` cannot be incremented: {refusal}", excerpt(.key))]
+    #[strum(serialize = "increment_refused")]
+    KeyNotIncremented { key: Bytes, refusal: IncrementRefusal },
     #[error("the write was proposed and its outcome is unknown: {0}")]
     OutcomeUnknown(&'static str),
     #[error("stored data is damaged: {0}")]
@@ -149,6 +142,9 @@ impl From<ActionError> for RequestError {
                 let message =
                     "this key is not the transaction's primary, which is its smallest written key";
                 Self::Invalid(message.to_owned())
+            }
+            ActionError::IncrementRefused { key, refusal } => {
+                Self::KeyNotIncremented { key: key.into(), refusal }
             }
             ActionError::Mvcc(error) => error.into(),
         }

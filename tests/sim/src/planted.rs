@@ -162,6 +162,13 @@ pub const BUGS: &[Bug] = &[
         flags: "",
     },
     Bug {
+        name: "increment-adds-to-snapshot",
+        description: "an increment of a transaction misses the writes since the transaction began",
+        workload: Workload::Increments,
+        checkers: &["increments"],
+        flags: "",
+    },
+    Bug {
         name: "lease-survives-transfer",
         description: "a leader keeps its lease while it transfers its leadership",
         workload: Workload::Keys,

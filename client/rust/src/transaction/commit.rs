@@ -91,6 +91,7 @@ pub fn write_size(key: &Bytes, write_op: &WriteOp) -> usize {
 fn rolled_back(cause: Error) -> Error {
     match cause {
         Error::Conflict { .. } => cause,
+        _ if cause.increment_refusal().is_some() => cause,
         _ => Error::Conflict { message: format!("the transaction was rolled back: {cause}") },
     }
 }

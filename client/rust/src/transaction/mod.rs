@@ -5,6 +5,7 @@
 
 mod begin;
 mod commit;
+mod increments;
 mod lost_attempts;
 mod optimistic;
 mod overlay;

@@ -3,11 +3,19 @@
 use super::begin::Isolation;
 use crate::Version;
 use bytes::Bytes;
+use prost::Message as _;
+use rangedb_proto::v1::{CommitRequest, TransactionWrite};
 use std::time::Duration;
+
+/// Begins a saved token that carries increments. A new field would break programs that construct a
+/// [`SavedTransaction`], and those that store its fields would lose the increments. Gateways refuse such a token, so an
+/// older client cannot commit without them.
+const WITH_INCREMENTS: &[u8] = b"token with increments:";
 
 /// The state of a saved transaction, with which it can be continued in another process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedTransaction {
+    /// Opaque. It also holds the increments of the transaction.
     pub token: Bytes,
     pub id: Version,
     pub isolation: Isolation,
@@ -33,4 +41,20 @@ pub struct SavedLocks {
     pub unfinished: Option<Bytes>,
     /// Maximum time that a call may wait for a lock.
     pub wait: Duration,
+}
+
+pub(super) fn pack_token(token: Bytes, increments: Vec<TransactionWrite>) -> Bytes {
+    if increments.is_empty() {
+        return token;
+    }
+    let packed = CommitRequest { token, writes: increments, ..CommitRequest::default() };
+    [WITH_INCREMENTS, &packed.encode_length_delimited_to_vec()].concat().into()
+}
+
+/// A damaged token stays as it is, for the gateway to refuse.
+pub(super) fn unpack_token(token: Bytes) -> (Bytes, Vec<TransactionWrite>) {
+    match token.strip_prefix(WITH_INCREMENTS).map(CommitRequest::decode_length_delimited) {
+        Some(Ok(packed)) => (packed.token, packed.writes),
+        _ => (token, Vec::new()),
+    }
 }

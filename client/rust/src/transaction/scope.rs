@@ -5,17 +5,18 @@
 
 use super::begin::Isolation;
 use super::commit::{CommitMessages, write_size};
+use super::increments::{self, OwnIncrements, with_increment};
 use super::overlay::{OwnWrites, overlay, read_span, widen_limit};
-use super::saved::SavedTransaction;
+use super::saved::{SavedTransaction, pack_token, unpack_token};
 use crate::error::Error;
 use crate::range::{Entry, RangeQuery};
 use crate::value::ttl_ms;
-use crate::{Client, Value, Version, limits};
+use crate::{Client, IncrementOptions, Value, Version, limits};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
-use rangedb_proto::v1::RequestContext;
 use rangedb_proto::v1::transaction_write::{self, WriteOp};
+use rangedb_proto::v1::{RequestContext, TransactionWrite};
 use rangedb_types::key::next_key;
 use rangedb_types::limits::BATCH_BYTES_MAX;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,7 +45,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     writes: BTreeMap<Bytes, WriteOp>,
-    /// The times to live of keys in `writes`. Only puts have one.
+    /// The times to live of keys in `writes`. Only puts and increments have one.
     ttls: BTreeMap<Bytes, Duration>,
     keys_read: BTreeSet<Bytes>,
     spans_read: Vec<(Bytes, Bytes)>,
@@ -58,6 +59,18 @@ struct State {
 
 /// Starts and exclusive ends, in any order.
 pub(super) type SpansSlot = Arc<Mutex<Vec<(Bytes, Bytes)>>>;
+
+impl State {
+    /// A commit at `snapshot` has no reads, so its increments have to say which of their keys were read.
+    fn check_read_increments(&mut self) {
+        for key in &self.keys_read {
+            self.writes.get_mut(key).into_iter().for_each(increments::check);
+        }
+        for (start, end) in &self.spans_read {
+            increments::check_span(&mut self.writes, start, end);
+        }
+    }
+}
 
 impl Drop for State {
     fn drop(&mut self) {
@@ -80,7 +93,8 @@ impl TransactionScope {
 
     /// Continues a saved transaction.
     pub(crate) fn resume(client: Client, saved: SavedTransaction) -> Self {
-        let scope = Self::new(client, saved.token, saved.id, saved.isolation);
+        let (token, increments) = unpack_token(saved.token);
+        let scope = Self::new(client, token, saved.id, saved.isolation);
         let mut ttls: BTreeMap<_, _> = saved.ttls.into_iter().collect();
         for (key, value) in saved.writes {
             let ttl = ttls.remove(&key);
@@ -91,6 +105,10 @@ impl TransactionScope {
         }
         saved.checks.into_iter().for_each(|key| scope.check(key));
         let mut state = scope.shared.state.lock();
+        for TransactionWrite { key, write_op, .. } in increments {
+            state.ttls.extend(ttls.remove_entry(&key));
+            state.writes.extend(write_op.map(|write_op| (key, write_op)));
+        }
         state.keys_read = saved.keys_read.into_iter().collect();
         state.spans_read = saved.spans_read;
         state.resumed = true;
@@ -143,15 +161,16 @@ impl TransactionScope {
     /// See [`Error`]. A missing key is not an error.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let key = key.into();
-        match self.shared.state.lock().writes.get(&key) {
-            Some(WriteOp::Put(value)) => return Ok(Some(value.clone())),
+        let own = self.shared.state.lock().writes.get(&key).cloned();
+        match own {
+            Some(WriteOp::Put(value)) => return Ok(Some(value)),
             Some(WriteOp::Delete(_)) => return Ok(None),
-            Some(WriteOp::Check(_)) | None => {}
+            Some(WriteOp::Check(_) | WriteOp::Increment(_)) | None => {}
         }
         let found = self.shared.client.get_in(key.clone(), self.context()).await;
         let found = self.record_conflict(found)?;
-        self.shared.state.lock().keys_read.insert(key);
-        Ok(found.map(|value| value.value))
+        self.shared.state.lock().keys_read.insert(key.clone());
+        with_increment(&key, found.map(|value| value.value), own.as_ref())
     }
 
     /// Reads several keys. Values are in the order of the keys.
@@ -169,14 +188,14 @@ impl TransactionScope {
         let mut state = self.shared.state.lock();
         let State { writes, keys_read, .. } = &mut *state;
         let values = keys.into_iter().zip(found).map(|(key, found)| match writes.get(&key) {
-            Some(WriteOp::Put(value)) => Some(value.clone()),
-            Some(WriteOp::Delete(_)) => None,
-            Some(WriteOp::Check(_)) | None => {
-                keys_read.insert(key);
-                found.map(|value| value.value)
+            Some(WriteOp::Put(value)) => Ok(Some(value.clone())),
+            Some(WriteOp::Delete(_)) => Ok(None),
+            Some(WriteOp::Check(_) | WriteOp::Increment(_)) | None => {
+                keys_read.insert(key.clone());
+                with_increment(&key, found.map(|value| value.value), writes.get(&key))
             }
         });
-        Ok(values.collect())
+        values.collect()
     }
 
     /// Reads the committed values and versions of several keys.
@@ -199,18 +218,19 @@ impl TransactionScope {
             let written = inside.filter_map(|(key, write_op)| match write_op {
                 WriteOp::Put(value) => Some((key.clone(), Some(value.clone()))),
                 WriteOp::Delete(_) => Some((key.clone(), None)),
-                WriteOp::Check(_) => None,
+                WriteOp::Check(_) | WriteOp::Increment(_) => None,
             });
             written.collect()
         };
+        let increments = OwnIncrements::new(&self.shared.state.lock().writes, &query);
         let query = widen_limit(query, limit, &own);
         let read =
             async { self.shared.client.range_in(query, self.context()).await?.try_collect().await };
         let found = self.record_conflict(read.await)?;
-        let entries = overlay(found, own, limit, reverse);
+        let entries = overlay(increments.with_absent(found), own, limit, reverse);
         let span = read_span(&all, &entries, limit, reverse);
         self.shared.state.lock().spans_read.push(span);
-        Ok(entries)
+        increments.add_to(entries)
     }
 
     /// Writes a key at commit.
@@ -230,6 +250,35 @@ impl TransactionScope {
             None => state.ttls.remove(&key),
         };
         state.writes.insert(key, WriteOp::Put(value));
+    }
+
+    /// Adds to the number that a key has at the commit, by the rules of [`Client::increment`]. Concurrent writes of the
+    /// key are no conflict, unless the transaction also reads or checks it. If the stored value refuses the increment,
+    /// the commit fails with an [`Error::increment_refusal`], and writes nothing.
+    ///
+    /// # Errors
+    /// Such a refusal, if an earlier write of this transaction to the key is no number, or the sum does not fit.
+    pub fn increment(&self, key: impl Into<Bytes>, delta: i64) -> Result<(), Error> {
+        self.increment_with(key, delta, IncrementOptions::new())
+    }
+
+    /// Like [`Self::increment`], with a time to live for a new key.
+    ///
+    /// # Errors
+    /// As for [`Self::increment`].
+    pub fn increment_with(
+        &self,
+        key: impl Into<Bytes>,
+        delta: i64,
+        options: IncrementOptions,
+    ) -> Result<(), Error> {
+        let (key, mut state) = (key.into(), self.shared.state.lock());
+        let combined = increments::combine(&key, state.writes.get(&key), delta)?;
+        let earlier = state.writes.insert(key.clone(), combined);
+        if !matches!(earlier, Some(WriteOp::Put(_) | WriteOp::Increment(_))) {
+            state.ttls.extend(options.ttl.map(|ttl| (key, ttl)));
+        }
+        Ok(())
     }
 
     /// Writes keys at commit. `None` deletes a key.
@@ -254,13 +303,12 @@ impl TransactionScope {
     /// Serializable transactions do this for all their reads.
     pub fn check(&self, key: impl Into<Bytes>) {
         let check = WriteOp::Check(transaction_write::Check {});
-        self.shared.state.lock().writes.entry(key.into()).or_insert(check);
+        increments::check(self.shared.state.lock().writes.entry(key.into()).or_insert(check));
     }
 
     pub(crate) fn save(&self) -> SavedTransaction {
         let state = self.shared.state.lock();
         let mut saved = SavedTransaction {
-            token: self.shared.token.clone(),
             id: self.shared.id,
             isolation: self.shared.isolation,
             ttls: state.ttls.iter().map(|(key, ttl)| (key.clone(), *ttl)).collect(),
@@ -268,14 +316,20 @@ impl TransactionScope {
             spans_read: state.spans_read.clone(),
             ..SavedTransaction::default()
         };
+        let mut increments = Vec::new();
         for (key, write_op) in &state.writes {
             match write_op {
                 WriteOp::Put(value) => saved.writes.push((key.clone(), Some(value.clone()))),
                 WriteOp::Delete(_) => saved.writes.push((key.clone(), None)),
                 WriteOp::Check(_) => saved.checks.push(key.clone()),
+                WriteOp::Increment(_) => increments.push(TransactionWrite {
+                    key: key.clone(),
+                    write_op: Some(write_op.clone()),
+                    ttl_ms: 0,
+                }),
             }
         }
-        saved
+        SavedTransaction { token: pack_token(self.shared.token.clone(), increments), ..saved }
     }
 
     /// Closes the transaction before its commit.
@@ -290,7 +344,11 @@ impl TransactionScope {
             return Err(invalid("transaction", message.to_owned()));
         };
         let Shared { client, token, id, isolation, state } = shared;
-        Ok(ClosedScope { client, token, id, isolation, state: state.into_inner() })
+        let mut state = state.into_inner();
+        if isolation == Isolation::Snapshot {
+            state.check_read_increments();
+        }
+        Ok(ClosedScope { client, token, id, isolation, state })
     }
 }
 

@@ -293,7 +293,10 @@ impl Execution {
                 self.final_failure(operation)
             }
             // Before it refuses a retry with an identity, the node fences it.
-            Failure::ReadOnly { .. } | Failure::PrefixClosed { .. }
+            Failure::ReadOnly { .. }
+            | Failure::PrefixClosed { .. }
+            | Failure::IncrementRefused { .. }
+            | Failure::NotAvailable { .. }
                 if operation.identity().is_none() && self.has_unknown_outcome(operation) =>
             {
                 self.final_failure(operation)

@@ -21,6 +21,8 @@ const ERROR_VALUE_BYTES_MAX: usize = rangedb_proto::error::DETAIL_BYTES_MAX;
 
 /// How the refusal of a version begins that the oracle has not reached.
 const FUTURE_VERSION: &str = "the read version is in the future";
+/// How a node of feature level 3 refuses a step with an increment.
+const UNKNOWN_WRITE: &str = "a write has no operation";
 
 /// The result of one attempt.
 #[derive(Debug)]
@@ -148,7 +150,12 @@ fn interpret_error(
         Some(Kind::KeyspaceFull(_)) => Failure::KeyspaceFull { message },
         Some(Kind::ReadOnly(guard)) if guard.temporary => Failure::PrefixClosed { message },
         Some(Kind::ReadOnly(_)) => Failure::ReadOnly { message },
-        Some(Kind::IncrementRefused(refused)) => increment_refused(refused.reason(), message),
+        Some(Kind::IncrementRefused(refused)) => {
+            increment_refused(operation, refused.reason(), message)
+        }
+        Some(Kind::Invalid(_)) if message.ends_with(UNKNOWN_WRITE) => {
+            increments_unavailable(operation)
+        }
         Some(Kind::Invalid(_)) => Failure::Invalid { field: "request", message },
         Some(Kind::Fenced(_)) => Failure::Fenced { message },
         Some(Kind::StorageFull(_)) => Failure::StorageFull { message },
@@ -174,16 +181,24 @@ fn condition_failed(current: Option<NodeValue>) -> Failure {
     Failure::ConditionFailed { current }
 }
 
-fn increment_refused(reason: Reason, message: String) -> Failure {
+fn increment_refused(operation: &Operation, reason: Reason, message: String) -> Failure {
     match reason {
         Reason::NotANumber => Failure::IncrementRefused { reason: Refusal::NotANumber, message },
         Reason::Overflow => Failure::IncrementRefused { reason: Refusal::Overflow, message },
-        Reason::LevelInactive => {
-            let message = "increments need feature level 2: upgrade all processes, then run \
-                           `rangedb-cli admin upgrade finalise`";
-            Failure::NotAvailable { feature: "increment", message: message.to_owned() }
-        }
+        Reason::LevelInactive => increments_unavailable(operation),
     }
+}
+
+fn increments_unavailable(operation: &Operation) -> Failure {
+    let needed = match operation {
+        Operation::TransactionStep(_) => {
+            "increments in transactions and batches need feature level 4"
+        }
+        _ => "increments need feature level 2",
+    };
+    let message =
+        format!("{needed}: upgrade all processes, then run `rangedb-cli admin upgrade finalise`");
+    Failure::NotAvailable { feature: "increment", message }
 }
 
 /// Updates the leader of a route. Returns true if the node named another one.

@@ -157,12 +157,12 @@ impl Conditional {
 
     /// The writes of a branch, and checks of the keys that it only reads, sorted by key.
     fn with_checks(&self, branch: &Branch) -> Vec<Write> {
-        let mut all: BTreeMap<Bytes, Write> = BTreeMap::new();
-        let read = self.conditions.iter().map(|(key, _)| key).chain(&branch.gets);
-        let checks =
-            read.map(|key| Write { key: key.clone(), write_op: WriteOp::Check, ttl_ms: 0 });
-        let writes = checks.chain(branch.writes.iter().cloned());
-        all.extend(writes.map(|write| (write.key.clone(), write)));
+        let mut all: BTreeMap<_, _> =
+            branch.writes.iter().map(|write| (&write.key, write.clone())).collect();
+        for key in self.conditions.iter().map(|(key, _)| key).chain(&branch.gets) {
+            let check = || Write { key: key.clone(), write_op: WriteOp::Check, ttl_ms: 0 };
+            all.entry(key).or_insert_with(check).cover_read();
+        }
         all.into_values().collect()
     }
 }
@@ -208,6 +208,23 @@ mod tests {
         );
         assert!(Predicate::VersionIs(Timestamp(1)).holds(&found(b"x", 1)));
         assert!(!Predicate::VersionIs(Timestamp(2)).holds(&found(b"x", 1)));
+    }
+
+    #[test]
+    fn increments_are_checked_only_if_their_keys_are_read() {
+        let add = |key: &'static str, is_checked| Write {
+            key: key.into(),
+            write_op: WriteOp::Increment { delta: 1, is_checked },
+            ttl_ms: 0,
+        };
+        let writes = vec![add("a", false), add("b", false), add("c", false)];
+        let conditional = Conditional {
+            conditions: vec![("a".into(), Predicate::Present)],
+            then: Branch { gets: vec!["b".into()], writes },
+            otherwise: Branch::default(),
+        };
+        let all = conditional.with_checks(&conditional.then);
+        assert_eq!(all, [add("a", true), add("b", true), add("c", false)]);
     }
 
     #[test]

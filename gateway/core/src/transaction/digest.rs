@@ -11,6 +11,9 @@ pub fn digest(writes: &[Write], reads: Option<&ReadSet>) -> u64 {
             WriteOp::Put(value) => (1, value),
             WriteOp::Delete => (2, &[]),
             WriteOp::Check => (3, &[]),
+            WriteOp::Increment { delta, is_checked } => {
+                (6 + u8::from(*is_checked), &delta.to_be_bytes())
+            }
         };
         context.update(&(key.len() as u64).to_be_bytes());
         context.update(key);
@@ -51,6 +54,9 @@ mod tests {
             vec![write("ab", put(""))],
             vec![write("a", WriteOp::Delete)],
             vec![write("a", WriteOp::Check)],
+            vec![write("a", WriteOp::Increment { delta: 1, is_checked: false })],
+            vec![write("a", WriteOp::Increment { delta: 2, is_checked: false })],
+            vec![write("a", WriteOp::Increment { delta: 1, is_checked: true })],
             vec![write("a", put("b")), write("b", WriteOp::Check)],
         ];
         let digests: std::collections::HashSet<_> =

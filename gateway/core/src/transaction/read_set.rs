@@ -48,9 +48,12 @@ impl ReadSet {
         self
     }
 
-    /// Without the keys that are also written. `writes` are sorted by key.
-    pub(super) fn without_written(mut self, writes: &[Write]) -> Self {
-        self.keys.retain(|key| writes.binary_search_by(|write| write.key.cmp(key)).is_err());
+    /// Without the keys that are also written: their writes check them. `writes` are sorted by key.
+    pub(super) fn without_written(mut self, writes: &mut [Write]) -> Self {
+        self.keys.retain(|key| {
+            let written = writes.binary_search_by(|write| write.key.cmp(key));
+            written.inspect(|at| writes[*at].cover_read()).is_err()
+        });
         self
     }
 
@@ -171,7 +174,7 @@ mod tests {
     fn written_keys_need_no_read_check() {
         let write = |key| Write { key: bytes(key), write_op: WriteOp::Delete, ttl_ms: 0 };
         let reads = ReadSet { keys: vec![bytes("a"), bytes("b"), bytes("c")], spans: Vec::new() };
-        let left = reads.without_written(&[write("a"), write("c"), write("d")]);
+        let left = reads.without_written(&mut [write("a"), write("c"), write("d")]);
         assert_eq!(left.keys, [bytes("b")]);
     }
 }

@@ -12,6 +12,11 @@ pub enum WriteOp {
     Delete,
     /// Writes nothing, but fails if another transaction writes the key.
     Check,
+    /// Adds to the latest value. Unless it `is_checked`, a write of the key since the snapshot is no conflict.
+    Increment {
+        delta: i64,
+        is_checked: bool,
+    },
 }
 
 /// A key, and what a transaction does to it.
@@ -19,7 +24,7 @@ pub enum WriteOp {
 pub struct Write {
     pub key: Bytes,
     pub write_op: WriteOp,
-    /// Of a put: how long after the commit the value expires. Zero: it does not.
+    /// Of a put, or an increment that creates the key: how long after the commit the value expires. Zero: it does not.
     pub ttl_ms: u64,
 }
 
@@ -29,11 +34,25 @@ impl Write {
         (self.key.clone(), next_key(&self.key).into())
     }
 
+    pub const fn is_increment(&self) -> bool {
+        matches!(self.write_op, WriteOp::Increment { .. })
+    }
+
+    /// Lets the write stand in for the check of a read of its key, as all but increments do anyway.
+    pub(super) fn cover_read(&mut self) {
+        if let WriteOp::Increment { is_checked, .. } = &mut self.write_op {
+            *is_checked = true;
+        }
+    }
+
     pub(super) fn to_wire(&self) -> transaction_step::Write {
         let write_op = match self.write_op.clone() {
             WriteOp::Put(value) => write::WriteOp::Put(value),
             WriteOp::Delete => write::WriteOp::Delete(transaction_step::Nothing {}),
             WriteOp::Check => write::WriteOp::Check(transaction_step::Nothing {}),
+            WriteOp::Increment { delta, is_checked: check } => {
+                write::WriteOp::Increment(transaction_step::Increment { delta, check })
+            }
         };
         let (key, ttl_ms) = (self.key.clone(), self.ttl_ms);
         transaction_step::Write {
@@ -54,6 +73,7 @@ impl Keyed for Write {
     fn byte_size(&self) -> usize {
         let value = match &self.write_op {
             WriteOp::Put(value) => value.len(),
+            WriteOp::Increment { delta, .. } => size_of_val(delta),
             WriteOp::Delete | WriteOp::Check => 0,
         };
         self.key.len() + value

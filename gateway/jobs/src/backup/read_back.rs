@@ -28,6 +28,7 @@ pub(super) async fn span_matches(
     let puts = writes.iter().filter_map(|write| match &write.write_op {
         WriteOp::Put(value) => Some((&write.key, value)),
         WriteOp::Delete | WriteOp::Check => None,
+        WriteOp::Increment { .. } => unreachable!("a restore writes values"),
     });
     let puts: Vec<_> = puts.collect();
     let (mut rest, mut start) = (&puts[..], first.key.clone());

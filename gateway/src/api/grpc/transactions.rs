@@ -187,6 +187,11 @@ impl TransactionsService {
             return Err(Failure::Expired);
         }
         let writes = received.writes.sorted_off_thread().await?;
+        if writes.iter().any(Write::is_increment) {
+            let message =
+                "a Commit that is not atomic cannot increment, because it could not be repeated";
+            return Err(Failure::invalid("writes.increment", message));
+        }
         let version =
             write_runs(&self.dispatcher, token.id, &writes, RunOptions::default(), deadline)
                 .await?;
@@ -373,6 +378,10 @@ impl TransactionsService {
         let writes = writes.sorted_off_thread().await?;
         if writes.is_empty() {
             return Err(Failure::invalid("writes", "there is no key to acquire"));
+        }
+        if writes.iter().any(Write::is_increment) {
+            let message = "a pessimistic transaction cannot increment; lock and read the key, and put the sum";
+            return Err(Failure::invalid("writes.increment", message));
         }
         let keys: Vec<Bytes> = writes.iter().map(|write| write.key.clone()).collect();
         let now = self.estimated_now_unless_expired(&token, deadline).await?;

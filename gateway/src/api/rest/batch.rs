@@ -57,7 +57,10 @@ pub fn batch_call(batch: BatchJson) -> Result<BatchCall, Failure> {
 
 /// Applies all writes of a batch or none, with or without conditions.
 #[utoipa::path(post, path = "/batch", operation_id = "batch", request_body = BatchJson,
-    responses((status = 200, description = "The batch was executed", body = ResultJson)))]
+    responses(
+        (status = 200, description = "The batch was executed", body = ResultJson),
+        (status = 409, description = "A conflict with a transaction, or an increment is refused (`not_a_number`, `overflow`)"),
+    ))]
 pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
     idempotency::refuse(&call)?;

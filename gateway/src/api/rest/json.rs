@@ -13,11 +13,14 @@ pub fn invalid_member(invalid: InvalidMember) -> Failure {
 }
 
 pub fn wire_write(write: Write) -> v1::TransactionWrite {
-    use transaction_write::{Check, Delete, WriteOp as Wire};
+    use transaction_write::{Check, Delete, Increment, WriteOp as Wire};
     let (write_op, ttl) = match write.op {
         WriteOp::Put { value, ttl } => (Wire::Put(value), ttl),
         WriteOp::Delete => (Wire::Delete(Delete {}), None),
         WriteOp::Check => (Wire::Check(Check {}), None),
+        WriteOp::Increment { by, ttl, check } => {
+            (Wire::Increment(Increment { delta: by, check }), ttl)
+        }
     };
     let ttl_ms = ttl.map_or(0, milliseconds);
     v1::TransactionWrite { key: write.key, write_op: Some(write_op), ttl_ms }

@@ -191,7 +191,7 @@ pub async fn begin(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
 #[utoipa::path(post, path = "/transactions/commit", request_body = CommitJson,
     responses(
         (status = 200, description = "The version of the writes", body = VersionJson),
-        (status = 409, description = "A conflict with another transaction, or the timeout is over"),
+        (status = 409, description = "A conflict with another transaction, the timeout is over, or an increment is refused"),
     ))]
 pub async fn commit(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;

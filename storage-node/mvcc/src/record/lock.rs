@@ -1,7 +1,7 @@
 //! The lock family: the encoding of intents.
 
 use crate::codec::{Reader, put_bytes};
-use crate::intent::{LockKind, LockRecord, Origin};
+use crate::intent::{ExpiringSum, LockKind, LockRecord, Origin};
 use crate::{MvccError, Result};
 use rangedb_engine::Family;
 use rangedb_types::Timestamp;
@@ -9,6 +9,8 @@ use rangedb_types::Timestamp;
 const FORMAT: u8 = 1;
 /// The format of a record with an origin, from feature level 2 on.
 const FORMAT_WITH_ORIGIN: u8 = 2;
+/// The format of a record with an expiring sum, from feature level 4 on.
+const FORMAT_WITH_SUM: u8 = 3;
 const HAS_SHORT_VALUE: u8 = 1;
 const HAS_SECONDARIES: u8 = 1 << 1;
 const PESSIMISTIC: u8 = 1 << 2;
@@ -20,7 +22,12 @@ impl LockRecord {
         let listed: usize = self.secondaries.iter().flatten().map(|key| 4 + key.len()).sum();
         let value = self.short_value.as_ref().map_or(0, Vec::len);
         let mut record = Vec::with_capacity(64 + self.primary.len() + value + listed);
-        record.push(if self.origin.is_some() { FORMAT_WITH_ORIGIN } else { FORMAT });
+        record.push(match (&self.origin, &self.sum) {
+            (None, None) => FORMAT,
+            (Some(_), None) => FORMAT_WITH_ORIGIN,
+            (None, Some(_)) => FORMAT_WITH_SUM,
+            (Some(_), Some(_)) => unreachable!("a link copies sums as puts"),
+        });
         record.push(match self.kind {
             LockKind::Put => 1,
             LockKind::Delete => 2,
@@ -44,6 +51,10 @@ impl LockRecord {
             record.extend_from_slice(&version.0.to_be_bytes());
             record.extend_from_slice(&expiry.unwrap_or_default().0.to_be_bytes());
         }
+        if let Some(sum) = &self.sum {
+            record.extend_from_slice(&sum.expiry.0.to_be_bytes());
+            put_bytes(&mut record, &sum.value);
+        }
         put_bytes(&mut record, &self.primary);
         if let Some(value) = &self.short_value {
             put_bytes(&mut record, value);
@@ -59,7 +70,7 @@ impl LockRecord {
     }
 
     pub fn decode(record: &[u8]) -> Result<Self, MvccError> {
-        let mut reader = Reader::with_format(Family::Lock, record, FORMAT_WITH_ORIGIN)?;
+        let mut reader = Reader::with_format(Family::Lock, record, FORMAT_WITH_SUM)?;
         let kind = match reader.u8()? {
             1 => LockKind::Put,
             2 => LockKind::Delete,
@@ -77,9 +88,14 @@ impl LockRecord {
         let sequence = reader.u32()?;
         let ttl_ms = if flags & HAS_TTL != 0 { reader.u64()? } else { 0 };
         let mut origin = None;
-        if record[0] >= FORMAT_WITH_ORIGIN {
+        if record[0] == FORMAT_WITH_ORIGIN {
             let (version, expiry) = (Timestamp(reader.u64()?), Timestamp(reader.u64()?));
             origin = Some(Origin { version, expiry: (!expiry.is_zero()).then_some(expiry) });
+        }
+        let mut sum = None;
+        if record[0] == FORMAT_WITH_SUM {
+            let expiry = Timestamp(reader.u64()?);
+            sum = Some(Box::new(ExpiringSum { value: reader.bytes()?.to_vec(), expiry }));
         }
         let primary = reader.bytes()?.to_vec();
         let mut short_value = None;
@@ -111,6 +127,7 @@ impl LockRecord {
             secondaries,
             ttl_ms,
             origin,
+            sum,
             span: None,
         })
     }
@@ -134,6 +151,7 @@ mod tests {
                 prop::collection::vec(any::<u8>(), 0..4), 0..4)),
             ttl_ms: u64,
             origin in prop::option::of((any::<u64>(), prop::option::of(1..u64::MAX))),
+            sum: Option<(Vec<u8>, u64)>,
         ) {
             let record = LockRecord {
                 kind,
@@ -150,6 +168,9 @@ mod tests {
                 origin: origin.map(|(version, expiry)| Origin {
                     version: Timestamp(version),
                     expiry: expiry.map(Timestamp),
+                }),
+                sum: sum.filter(|_| origin.is_none()).map(|(value, expiry)| {
+                    Box::new(ExpiringSum { value, expiry: Timestamp(expiry) })
                 }),
                 span: None,
             };

@@ -75,8 +75,8 @@ fn has_content(
             }
         },
         WriteOp::Delete | WriteOp::Check => true,
-        // Links take no pessimistic locks.
-        WriteOp::Replicated { .. } => false,
+        // Links and increments take no pessimistic locks.
+        WriteOp::Replicated { .. } | WriteOp::Increment(_) => false,
     })
 }
 

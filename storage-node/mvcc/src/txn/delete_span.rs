@@ -92,6 +92,7 @@ impl SpanDeletion {
             secondaries: None,
             ttl_ms: 0,
             origin: None,
+            sum: None,
             span: None,
         };
         let intent = lock.encode();

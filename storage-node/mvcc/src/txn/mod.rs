@@ -11,6 +11,7 @@
 mod acquire;
 mod check_reads;
 mod delete_span;
+mod increment;
 mod key_status;
 mod prewrite;
 mod resolve;
@@ -21,6 +22,7 @@ mod two_way;
 pub use acquire::{AcquiredLock, acquire};
 pub use check_reads::{CheckedReads, check_reads};
 pub use delete_span::{SpanDeletion, prepare_deletion};
+pub use increment::Increment;
 pub use key_status::load_intent;
 pub use prewrite::{
     PreparedWrite, WriteOp, commit_intent, prepare_checked_write, prepare_write, prewrite_lock,
@@ -36,6 +38,7 @@ pub use status::{
 pub use two_way::{ConflictRule, Link};
 
 use crate::MvccError;
+use crate::counter::IncrementRefusal;
 use crate::record::LockRecord;
 use rangedb_types::{Timestamp, TransactionId};
 
@@ -95,6 +98,8 @@ pub enum ActionError {
     /// The commit timestamp is below the intent's `min_commit_ts`, for example because a read has pushed it.
     #[error("the transaction cannot commit below {min_commit_ts}")]
     CommitTooEarly { min_commit_ts: Timestamp },
+    #[error("{refusal}")]
+    IncrementRefused { key: Vec<u8>, refusal: IncrementRefusal },
     #[error(transparent)]
     Mvcc(#[from] MvccError),
 }

@@ -3,6 +3,7 @@
 //! Both start with the same checks ([`prepare_write`]). Then the caller obtains a timestamp, and the prepared write
 //! becomes an intent ([`PreparedWrite::into_intent`]) or directly a version ([`PreparedWrite::into_version`]).
 
+use super::increment::{Addition, Increment};
 use super::key_status::{KeyHistory, KeyOutcome, load_key_history};
 use super::two_way::beats_local;
 use super::{ActionError, Result, Transaction};
@@ -28,6 +29,8 @@ pub enum WriteOp {
     Delete,
     /// Writes nothing, and keeps other transactions from writing the key before the commit.
     Check,
+    /// Only for [`prepare_write`], which turns it into a put.
+    Increment(Increment),
     /// A put or delete that a link has copied from another cluster. It depends on nothing that the transaction has read.
     Replicated {
         value: Option<Bytes>,
@@ -42,8 +45,20 @@ impl WriteOp {
         match self {
             Self::Put { value, .. } => Some(value),
             Self::Replicated { value, .. } => value.as_ref(),
-            Self::Delete | Self::Check => None,
+            Self::Delete | Self::Check | Self::Increment(_) => None,
         }
+    }
+
+    pub const fn is_increment(&self) -> bool {
+        matches!(self, Self::Increment(_))
+    }
+
+    /// True if changes of the key since the transaction's snapshot are no conflict.
+    const fn ignores_snapshot(&self) -> bool {
+        matches!(
+            self,
+            Self::Replicated { .. } | Self::Increment(Increment { is_checked: false, .. })
+        )
     }
 
     const fn origin(&self) -> Option<Origin> {
@@ -58,6 +73,7 @@ impl WriteOp {
             Self::Put { .. } | Self::Replicated { value: Some(_), .. } => LockKind::Put,
             Self::Delete | Self::Replicated { value: None, .. } => LockKind::Delete,
             Self::Check => LockKind::Check,
+            Self::Increment(_) => panic!("an increment is stored as a put"),
         }
     }
 
@@ -68,7 +84,7 @@ impl WriteOp {
 
     pub(super) const fn ttl_ms(&self) -> u64 {
         match self {
-            Self::Put { ttl_ms, .. } => *ttl_ms,
+            Self::Put { ttl_ms, .. } | Self::Increment(Increment { ttl_ms, .. }) => *ttl_ms,
             Self::Delete | Self::Check | Self::Replicated { .. } => 0,
         }
     }
@@ -89,6 +105,7 @@ pub struct PreparedWrite {
     /// The value that the transaction's snapshot shows expires at this timestamp. At or above it the commit would be a
     /// conflict, because the transaction may depend on the value.
     snapshot_expiry: Option<Timestamp>,
+    addition: Option<Box<Addition>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,7 +128,8 @@ pub fn prepare_write(
 ) -> Result<PreparedWrite> {
     let mut history = load_key_history(snapshot, tombstones, &key, txn.id)?;
     let origin = write_op.origin();
-    if origin.is_some() {
+    let is_blind = txn.snapshot_ts.is_zero() || write_op.ignores_snapshot();
+    if is_blind {
         history.newest_foreign = Timestamp::ZERO;
     }
     if !txn.snapshot_ts.is_zero() && history.newest_foreign > txn.snapshot_ts {
@@ -127,26 +145,44 @@ pub fn prepare_write(
         }
         _ => Content::New(write_op),
     };
-    let is_blind = txn.snapshot_ts.is_zero() || origin.is_some();
+    let (content, addition) = match content {
+        Content::New(WriteOp::Increment(increment)) => {
+            let (put, addition) = increment.to_put(snapshot, tombstones, txn, &key)?;
+            (Content::New(put), addition)
+        }
+        content => (content, None),
+    };
     let snapshot_expiry = if is_blind || own.as_ref().is_some_and(|own| own.pessimistic) {
         None
     } else {
         expiry_at(snapshot, &key, txn.snapshot_ts)?.filter(|expiry| *expiry > txn.snapshot_ts)
     };
-    Ok(PreparedWrite { key, content, own, snapshot_expiry })
+    Ok(PreparedWrite { key, content, own, snapshot_expiry, addition })
 }
 
 /// [`prepare_write`] for a caller that knows the result: the key has no intent and no record of the transaction, and
 /// neither a version nor an expiry above the transaction's snapshot, if there is one.
 #[must_use]
 pub const fn prepare_checked_write(key: Bytes, write_op: WriteOp) -> PreparedWrite {
-    PreparedWrite { key, content: Content::New(write_op), own: None, snapshot_expiry: None }
+    PreparedWrite {
+        key,
+        content: Content::New(write_op),
+        own: None,
+        snapshot_expiry: None,
+        addition: None,
+    }
 }
 
 /// Prepares to prewrite a pessimistic intent of the transaction with the content that it has.
 #[must_use]
 pub fn prewrite_lock(key: Bytes, own: LockRecord) -> PreparedWrite {
-    PreparedWrite { key, content: Content::Existing, own: Some(own), snapshot_expiry: None }
+    PreparedWrite {
+        key,
+        content: Content::Existing,
+        own: Some(own),
+        snapshot_expiry: None,
+        addition: None,
+    }
 }
 
 /// Returns the transaction's existing intent, if any, after checking that the transaction may write the key.
@@ -227,6 +263,14 @@ impl PreparedWrite {
         }
     }
 
+    /// Refuses an increment that the key's value at `version` does not permit.
+    pub fn check_increment(&self, version: Timestamp) -> Result<()> {
+        match self.addition.as_ref().and_then(|addition| addition.refusal_at(version)) {
+            Some(refusal) => Err(ActionError::IncrementRefused { key: self.key.to_vec(), refusal }),
+            None => Ok(()),
+        }
+    }
+
     /// The `min_commit_ts` that the intent will have if it is written at `version`.
     #[must_use]
     pub fn min_commit_ts_at(&self, version: Timestamp) -> Timestamp {
@@ -269,7 +313,8 @@ impl PreparedWrite {
                 // A read may have pushed the pessimistic intent.
                 let min_commit_ts =
                     own.map_or(min_commit_ts, |own| own.min_commit_ts.max(min_commit_ts));
-                (txn.lock(&write_op, min_commit_ts, false, secondaries), values)
+                let lock = txn.lock(&write_op, min_commit_ts, false, secondaries);
+                (LockRecord { sum: self.addition.and_then(|it| it.sum()), ..lock }, values)
             }
         };
         let mut mutations = values;
@@ -295,7 +340,9 @@ impl PreparedWrite {
                 let record = commit_record(write_op.kind(), txn.id, short_value);
                 let (expiry, origin) =
                     expiry_and_origin(commit_ts, write_op.ttl_ms(), write_op.origin());
-                let record = WriteRecord { expiry, origin, ..record };
+                let sum = self.addition.and_then(|it| it.sum());
+                let record =
+                    WriteRecord { expiry, origin, ..record }.with_sum(sum.as_deref(), commit_ts);
                 mutations.push(put_record(&self.key, &record, commit_ts));
                 mutations
             }
@@ -324,6 +371,7 @@ impl Transaction {
             secondaries,
             ttl_ms: write_op.ttl_ms(),
             origin: write_op.origin(),
+            sum: None,
             span: None,
         }
     }
@@ -375,6 +423,7 @@ pub fn commit_intent(
     let intent_spans = &encode_spans(unresolved.unwrap_or_default());
     let record =
         WriteRecord { unresolved: unresolved.is_some(), intent_spans, expiry, origin, ..record };
+    let record = record.with_sum(lock.sum.as_deref(), commit_ts);
     vec![Mutation::remove(Family::Lock, encode_key(key)), put_record(key, &record, commit_ts)]
 }
 

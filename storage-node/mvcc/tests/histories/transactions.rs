@@ -4,10 +4,10 @@ use super::{History, Words, show, text};
 use bytes::Bytes;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::txn::{
-    ActionError, IntentPage, PreparedWrite, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus,
-    Transaction, WriteOp, acquire, check_primary, check_reads, check_secondaries, commit,
-    intents_below, mark_resolved, prepare_deletion, prepare_write, prewrite_lock, renew, resolve,
-    resolve_keys, roll_back,
+    ActionError, Increment, IntentPage, PreparedWrite, PrimaryStatus, PrimaryStatusQuery,
+    SecondaryStatus, Transaction, WriteOp, acquire, check_primary, check_reads, check_secondaries,
+    commit, intents_below, mark_resolved, prepare_deletion, prepare_write, prewrite_lock, renew,
+    resolve, resolve_keys, roll_back,
 };
 use rangedb_types::{Span, Timestamp, TransactionId};
 
@@ -21,6 +21,11 @@ fn write_op(words: &Words<'_>, word: &str) -> (Bytes, WriteOp) {
         };
         let put = WriteOp::Put { value: Bytes::from(value), ttl_ms: words.ttl_ms() };
         return (bytes(key), put);
+    }
+    if let Some((key, delta)) = word.trim_end_matches('?').split_once('+') {
+        let (delta, is_checked) = (delta.parse().expect("a number"), word.ends_with('?'));
+        let increment = Increment { delta, ttl_ms: words.ttl_ms(), is_checked };
+        return (bytes(key), WriteOp::Increment(increment));
     }
     match word.strip_suffix('!') {
         Some(key) => (bytes(key), WriteOp::Delete),
@@ -173,6 +178,7 @@ fn run_prewrite(history: &History, words: &Words<'_>) -> Result<String, ActionEr
     let txn = transaction(words);
     let writes = prepare_writes(history, words, &txn)?;
     let min_commit_ts = min_commit_ts(words, &txn);
+    writes.iter().try_for_each(|write| write.check_increment(min_commit_ts))?;
     let others = |own: &[u8]| {
         let keys = words.bare[2..].iter().map(|word| write_op(words, word).0.to_vec());
         keys.filter(|key| key != own).collect::<Vec<_>>()
@@ -200,6 +206,7 @@ fn run_one_phase_commit(history: &History, words: &Words<'_>) -> Result<String, 
     let at = commit_ts(words);
     let writes = prepare_writes(history, words, &txn)?;
     writes.iter().try_for_each(|write| write.check_expiry(at))?;
+    writes.iter().try_for_each(|write| write.check_increment(at))?;
     let mutations: Vec<_> =
         writes.into_iter().flat_map(|write| write.into_version(&txn, at)).collect();
     Ok(history.write(&mutations))

@@ -193,6 +193,7 @@ mod tests {
                 secondaries: None,
                 ttl_ms: 0,
                 origin: None,
+                sum: None,
                 span: None,
             };
             batch.put(Family::Lock, &encode_key(key), &intent.encode());

@@ -331,6 +331,7 @@ mod tests {
             secondaries: None,
             ttl_ms: 0,
             origin: None,
+            sum: None,
             span: None,
         }
     }

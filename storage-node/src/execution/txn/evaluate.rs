@@ -77,12 +77,14 @@ impl Evaluation {
         }
     }
 
-    /// Checks that no value that the transaction has read has expired at the timestamp of its writes.
-    fn check_expiry(&self, version: Timestamp) -> Result<(), ActionError> {
+    /// Checks that no value that the transaction has read has expired at the timestamp of its writes, and that the values
+    /// at this timestamp permit its increments.
+    fn check_at(&self, version: Timestamp) -> Result<(), ActionError> {
         match self {
             Self::Writes { writes, reads, .. } => {
                 writes.iter().try_for_each(|write| write.check_expiry(version))?;
-                reads.check_expiry(version)
+                reads.check_expiry(version)?;
+                writes.iter().try_for_each(|write| write.check_increment(version))
             }
             _ => Ok(()),
         }
@@ -104,8 +106,8 @@ impl TransactionStep {
                     !evaluation.needs_timestamp() || !version.is_zero(),
                     "a step that writes has fetched a timestamp"
                 );
-                if let Err(conflict) = evaluation.check_expiry(version) {
-                    return StepDecision::Answer(Err(conflict.into()));
+                if let Err(refusal) = evaluation.check_at(version) {
+                    return StepDecision::Answer(Err(refusal.into()));
                 }
                 let (mutations, result) = self.with_timestamp(evaluation, version);
                 (mutations, version, result)
@@ -412,7 +414,7 @@ fn prepare_writes(
         untouched = untouched_keys(&*view.snapshot, tombstones, transaction, &keys)?;
     }
     for (at, (key, write_op)) in writes.iter().enumerate() {
-        if untouched.get(at) == Some(&true) {
+        if untouched.get(at) == Some(&true) && !write_op.is_increment() {
             prepared.push(prepare_checked_write(key.clone(), write_op.clone()));
             continue;
         }

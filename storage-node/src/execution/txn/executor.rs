@@ -7,7 +7,7 @@ use super::from_memory::record_proposal;
 use super::resolutions::execute_resolutions;
 use super::status_checks::StatusChecks;
 use super::step::{StepResult, TransactionStep};
-use crate::execution::error::RequestError;
+use crate::execution::error::{IncrementRefusal, RequestError};
 use crate::execution::latch::{Mode, Scope};
 use crate::execution::pipeline::{Latched, PROPOSAL_TIMED_OUT, Proposal, Timestamped};
 use crate::execution::read::{LocalRead, RangeSnapshot, Reader};
@@ -98,6 +98,9 @@ impl TransactionExecutor {
         }
         if step.link().is_some() && !target.is_level_active(FeatureLevel::SECOND) {
             return Err(RequestError::NotReady("links need feature level 2"));
+        }
+        if step.has_increments() && !target.is_level_active(FeatureLevel::FOURTH) {
+            return Err(RequestError::IncrementRefused(IncrementRefusal::LevelInactive));
         }
         // Rare paths are boxed: the future of every step is moved with the size of its largest one.
         if let TransactionStep::Resolutions(steps) = step {

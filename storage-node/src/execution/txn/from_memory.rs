@@ -27,9 +27,10 @@ const CACHED_KEYS_MAX: usize = 256;
 
 impl TransactionStep {
     /// True for a one-phase commit that depends on no value. Its evaluation from memory needs only a shared latch.
-    pub(super) const fn is_blind_commit(&self) -> bool {
+    pub(super) fn is_blind_commit(&self) -> bool {
         matches!(self, Self::OnePhaseCommit { transaction, reads, .. }
             if transaction.snapshot_ts.is_zero() && reads.is_empty())
+            && !self.has_increments()
     }
 
     /// Evaluates the step, whose latch over `scope` is held; `None` if that takes a snapshot.
@@ -41,6 +42,7 @@ impl TransactionStep {
     ) -> Option<Evaluation> {
         let recent = &target.state().recent_transactions;
         match self {
+            _ if self.has_increments() => None,
             // The original versions of keys are only in the engine.
             Self::OnePhaseCommit { transaction, .. } | Self::Prewrite { transaction, .. }
                 if transaction.two_way().is_some() =>

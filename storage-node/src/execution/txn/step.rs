@@ -187,11 +187,16 @@ impl TransactionStep {
         match self {
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
-            | Self::Acquire { writes, .. } => {
-                writes.iter().any(|(_, write_op)| write_op.value().is_some())
-            }
+            | Self::Acquire { writes, .. } => writes
+                .iter()
+                .any(|(_, write_op)| write_op.value().is_some() || write_op.is_increment()),
             _ => false,
         }
+    }
+
+    pub(super) fn has_increments(&self) -> bool {
+        matches!(self, Self::Prewrite { writes, .. } | Self::OnePhaseCommit { writes, .. }
+            if writes.iter().any(|(_, write_op)| write_op.is_increment()))
     }
 
     /// The link whose changes the step writes.

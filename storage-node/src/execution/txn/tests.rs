@@ -1,4 +1,5 @@
 mod from_memory;
+mod increments;
 mod links;
 
 use super::*;

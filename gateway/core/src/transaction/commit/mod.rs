@@ -78,11 +78,11 @@ pub async fn commit_at_snapshot(
 pub async fn commit_aligned(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
-    writes: Vec<Write>,
+    mut writes: Vec<Write>,
     reads: ReadSet,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    let reads = reads.without_written(&writes);
+    let reads = reads.without_written(&mut writes);
     let committer = Committer {
         snapshot: id,
         // The reads may have taken long.
@@ -217,10 +217,10 @@ impl Committer {
         input: CommitInput,
         deadline: Instant,
     ) -> Self {
-        let CommitInput { writes, digest, reads, .. } = input;
+        let CommitInput { mut writes, digest, reads, .. } = input;
         // Keys that are also written need no check as reads: their intents protect them.
         let reads =
-            reads.map(|reads| reads.without_written(&writes)).filter(|reads| !reads.is_empty());
+            reads.map(|reads| reads.without_written(&mut writes)).filter(|reads| !reads.is_empty());
         Self {
             id: TransactionId { start_ts: token.id, writes_digest: digest },
             snapshot: token.read_version(),

@@ -35,8 +35,7 @@ impl Sums {
 
     /// The value after one more increment.
     pub(super) fn with(&self, delta: i64) -> Result<i64, IncrementRefusal> {
-        let value = self.number.ok_or(IncrementRefusal::NotANumber)?;
-        value.checked_add(delta).ok_or(IncrementRefusal::Overflow { value, delta })
+        counter::add(self.number, delta)
     }
 
     /// Applies an increment. `ttl_ms` counts only if it creates the key.

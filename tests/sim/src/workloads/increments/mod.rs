@@ -3,6 +3,8 @@
 //! The n-th increment of a counter adds 4^n. So a sum is the set of the increments that it contains, also of those with
 //! an unknown outcome, and one that counted twice sets a bit that belongs to none. A full counter is replaced.
 
+mod transactions;
+
 use super::callers::{Caller, Callers, Outcome};
 use crate::context::RunContext;
 use crate::excuses::is_refusal;
@@ -25,6 +27,8 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         let counter = random::pick(&series).current();
         if random::one_in(4) {
             counter.read(&caller.client).await;
+        } else if random::one_in(3) {
+            counter.or_fail(transactions::increment(&callers, caller, &series).await);
         } else {
             counter.or_fail(counter.increment(&callers, caller).await);
         }
@@ -71,12 +75,19 @@ struct Counter {
     counted: Cell<i64>,
     /// Every sum that the counter is known to have had, with its version if that is known.
     sums: RefCell<Vec<(i64, Option<Version>)>>,
+    /// The increments of committed transactions, with their versions.
+    committed: RefCell<Vec<(i64, Version)>>,
 }
 
 impl Counter {
-    async fn increment(&self, callers: &Callers, caller: &Caller) -> Result<()> {
+    fn next_delta(&self) -> i64 {
         let delta = 4_i64.pow(self.begun.replace(self.begun.get() + 1));
         self.possible.set(self.possible.get() | delta);
+        delta
+    }
+
+    async fn increment(&self, callers: &Callers, caller: &Caller) -> Result<()> {
+        let delta = self.next_delta();
         let (counted, id) = (self.counted.get(), WriteId::new(caller.client.seen_version()));
         journal::record(&self.key, format_args!("client {} adds {delta:#x}", caller.number));
         let answer = if !id.seen.is_zero() && random::one_in(20) {
@@ -157,6 +168,21 @@ impl Counter {
         }
         sums.push((sum, version));
         self.counted.set(self.counted.get() | sum);
+        drop(sums);
+        self.check_committed()
+    }
+
+    /// The increment of a transaction is in exactly the sums from its version on. So all its counters change at once.
+    fn check_committed(&self) -> Result<()> {
+        for &(delta, committed) in self.committed.borrow().iter() {
+            for &(sum, version) in self.sums.borrow().iter() {
+                let is_right = version.is_none_or(|it| (it >= committed) == (sum & delta != 0));
+                ensure!(
+                    is_right,
+                    "{delta:#x} was committed at {committed}, but {version:?} has {sum:#x}"
+                );
+            }
+        }
         Ok(())
     }
 
