@@ -9,6 +9,7 @@ from pathlib import Path
 
 import bulk
 import chart
+import contention
 import defaults
 import etcd_api
 import failover
@@ -33,9 +34,11 @@ BEGIN, END = "<!-- `deploy/bench.sh docs` writes from here -->", "<!-- to here -
 RANGES_CHART = PAGE.with_name("benchmarks-ranges.svg")
 RANGES_CHART_TEXT = "The rates of RangeDB with one range and with many, relative to those of etcd"
 RANGES_BEGIN = "<!-- `deploy/bench.sh docs` writes the figures of many ranges from here -->"
+CONTENTION_BEGIN = "<!-- `deploy/bench.sh docs` writes the figures of contention from here -->"
 PARTS = {
     "rates": rates.run,
     "ranges": ranges.run,
+    "contention": contention.run,
     "nodes": nodes.run,
     "failover": failover.run,
     "many-ranges": many_ranges.run,
@@ -53,7 +56,7 @@ PARTS = {
 
 def run(settings: Settings, results: Results) -> None:
     rows = [*rates.usual_rows(settings), *rates.YCSB, *ranges.ROWS, *etcd_api.ROWS, etcd_api.WATCH, *defaults.ROWS]
-    check_known("ROWS", settings.rows, [row.name for row in rows])
+    check_known("ROWS", settings.rows, [row.name for row in rows] + [row.name for row in contention.ROWS])
     for part in settings.parts:
         PARTS[part](settings, results)
     show(settings, results)
@@ -72,7 +75,8 @@ def serve(settings: Settings, results: Results) -> None:
 
 
 def show(_: Settings, results: Results) -> None:
-    print("\n\n".join(filter(None, [tables.markdown(results), tables.ranges_markdown(results)])))
+    sections = [tables.markdown(results), tables.ranges_markdown(results), tables.contention_markdown(results)]
+    print("\n\n".join(filter(None, sections)))
 
 
 def docs(_: Settings, results: Results) -> None:
@@ -81,7 +85,9 @@ def docs(_: Settings, results: Results) -> None:
     # The fewest ranges, and as many of the largest numbers as the chart has colours for.
     counts = counts[:1] + counts[1:][1 - len(chart.COLOURS) :]
     rows, range_rows = tables.comparisons(results), tables.comparisons(results, ranges.PART, counts)
-    if not any(row.ratios for row in rows + range_rows):
+    if any(results.rounds(row.name, "etcd") for row in contention.ROWS):
+        replace_section(PAGE, CONTENTION_BEGIN, tables.contention_markdown(results))
+    elif not any(row.ratios for row in rows + range_rows):
         raise BenchError(f"{results.path} has no run beside etcd")
     if any(row.ratios for row in rows):
         CHART.write_text(chart.svg(rows, tables.COLUMNS))

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from results import Record
 from settings import BenchError, Settings
@@ -91,11 +92,12 @@ class Processes:
             process.wait()
         shutil.rmtree(self.data, ignore_errors=True)
 
-    def start(self, name: str, *command: object) -> subprocess.Popen[bytes]:
-        """`name` is the kind of the process, a hyphen and a number."""
+    def start(self, name: str, *command: object, options: dict[str, Any] | None = None) -> subprocess.Popen[bytes]:
+        """`name` is the kind of the process, a hyphen and a number. `options` are those of `Popen`."""
+        options = {"env": environment(), **(options or {})}
         with (self.folder / f"{name}.log").open("wb") as log:
             words = [str(word) for word in command]
-            process = subprocess.Popen(words, env=environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **options)
         self.running[name] = process
         return process
 

@@ -168,11 +168,11 @@ def rotated(items: list[T], steps: int) -> list[T]:
     return items[first:] + items[:first]
 
 
-def wait_until_quiet(systems: list[System]) -> None:
+def wait_until_quiet(systems: list[System], seconds_max: float = QUIET_SECONDS_MAX) -> None:
     def used() -> float:
         return sum(sum(system.processes.cpu_seconds().values()) for system in systems)
 
-    deadline = time.monotonic() + QUIET_SECONDS_MAX
+    deadline = time.monotonic() + seconds_max
     while time.monotonic() < deadline:
         before = used()
         time.sleep(QUIET_INTERVAL)

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rangedb"
 SYSTEMS = ("separate", "server", "etcd")
 PARTS = (
-    *("rates", "ranges", "nodes", "failover", "etcd-api", "defaults", "bulk", "overload"),
+    *("rates", "ranges", "contention", "nodes", "failover", "etcd-api", "defaults", "bulk", "overload"),
     *("instructions", "storage", "growth", "queries", "replication"),
 )
 # Run only if they are chosen.
@@ -34,6 +35,8 @@ class Settings:
     folder: Path
     port_offset: int
     systems: list[str]
+    # Only the part `contention` measures it.
+    has_postgres: bool
     parts: list[str]
     # Empty: all.
     rows: list[str]
@@ -53,6 +56,11 @@ class Settings:
     growth: list[str]
     ranges: list[int]
     many_ranges: int
+    contention_rounds: int
+    contention_seconds: float
+    contention_ranges: list[int]
+    # Empty: the default.
+    gc_retention: str
     query_rows: list[int]
     replication_keys: int
     replication_seconds: float
@@ -62,12 +70,14 @@ class Settings:
 
     @staticmethod
     def from_environment() -> Settings:
+        systems = chosen("SYSTEMS", [*SYSTEMS, "postgres"])
         try:
             return Settings(
                 programs=Path(os.environ["RANGEDB_BIN_DIR"]).resolve(),
                 folder=Path(text("DIR", str(REPOSITORY / "data/bench"))).resolve(),
                 port_offset=int(os.environ.get("RANGEDB_CLUSTER_PORT_OFFSET") or 12000),
-                systems=chosen("SYSTEMS", SYSTEMS),
+                systems=[name for name in systems if name in SYSTEMS],
+                has_postgres="postgres" in systems,
                 parts=chosen("PARTS", PARTS, FURTHER_PARTS),
                 rows=words("ROWS", ""),
                 clients=[int(word) for word in words("CLIENTS", "")],
@@ -85,6 +95,10 @@ class Settings:
                 growth=chosen("GROWTH", GROWTH_DIMENSIONS),
                 ranges=sorted({int(word) for word in words("RANGES", "1 50 10000")}),
                 many_ranges=int(text("MANY_RANGES", "100000")),
+                contention_rounds=int(text("ROUNDS", "3")),
+                contention_seconds=float(text("SECONDS", "1")),
+                contention_ranges=sorted({int(word) for word in words("RANGES", "1 50")}),
+                gc_retention=text("GC_RETENTION", ""),
                 query_rows=[int(word) for word in words("QUERY_ROWS", "1000000 10000000")],
                 replication_keys=int(text("REPLICATION_KEYS", "200000")),
                 replication_seconds=float(text("REPLICATION_SECONDS", "4")),

@@ -1,4 +1,4 @@
-"""Cuts the keys of a cluster of separate processes into equal ranges, and waits until its nodes share them evenly."""
+"""Cuts the keys of a cluster into equal ranges, and waits until its nodes share them evenly."""
 
 from __future__ import annotations
 
@@ -43,10 +43,16 @@ def split(system: System, count: int, keys: int) -> float:
     """Splits until `count` ranges have equal parts of so many keys, and a leader. Returns the splits a second."""
     if not 1 <= count <= keys:
         raise BenchError(f"{keys:,} keys cannot lie in {count:,} ranges")
-    missing, path = count - count_ranges(system), system.processes.data / "splits.txt"
+    missing = count - count_ranges(system)
     if missing == 0:
         return 0
-    path.write_text("".join(f"{key(number * keys // count)}\n" for number in range(1, count)))
+    return missing / split_at(system, [key(number * keys // count) for number in range(1, count)])
+
+
+def split_at(system: System, keys: list[str]) -> float:
+    """`keys` are all bounds between the ranges. Returns the seconds until each range has a leader."""
+    count, path = len(keys) + 1, system.processes.data / "splits.txt"
+    path.write_text("".join(f"{it}\n" for it in keys))
     began = time.monotonic()
     system.cli("admin", "ranges", "split", "--from-file", path, "--wait", "--timeout", f"{SPLIT_SECONDS_MAX}s")
     system.processes.wait_until(
@@ -54,7 +60,7 @@ def split(system: System, count: int, keys: int) -> float:
         lambda: count_ranges(system) == count and leaders(system) >= count,
         SPLIT_SECONDS_MAX,
     )
-    return missing / (time.monotonic() - began)
+    return time.monotonic() - began
 
 
 def wait_until_even(system: System, seconds_max: int = EVEN_SECONDS_MAX) -> None:

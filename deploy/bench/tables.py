@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from operator import itemgetter
 
+import contention
 import defaults
 import etcd_api
 import growth
@@ -273,3 +274,34 @@ def markdown(results: Results) -> str:
         "Instructions for each operation, with one replica:": table(["work", "instructions"], counts),
     }
     return sections_text(sections)
+
+
+def contention_markdown(results: Results) -> str:
+    """Only the last run, because the figures of different runs cannot be compared."""
+    records = [it for it in results.records if it["part"] == contention.PART]
+    if not records:
+        return ""
+    last = records[-1]
+    columns = sorted({(*it["column"], it["system"]) for it in records if it["run"] == last["run"]})
+    lines = []
+    for row in contention.ROWS:
+        measured = [results.rounds(row.name, system, last["run"]) for _, _, system in columns]
+        if any(measured):
+            lines.append([row.title, str(row.clients), *(contention_cell(row, rounds) for rounds in measured)])
+    return (
+        f"Medians of {last['round']} rounds of {last['seconds']} s on {last['processors']} processors.\n"
+        "Operations a second, and in brackets the lost attempts for each commit:\n\n"
+        + table(["work", "clients", *(heading for _, heading, _ in columns)], lines)
+    )
+
+
+def contention_cell(row: contention.Row, rounds: list[Record]) -> str:
+    if not rounds:
+        return NOTHING
+    operations, conflicts, errors = (sum(it[name] for it in rounds) for name in ("operations", "conflicts", "errors"))
+    text = f"{median(rounds, 'ops_per_second'):,.0f}"
+    if row.work == "queue":
+        text = f"first {median(rounds, 'start_ops_per_second'):,.0f}, last {median(rounds, 'end_ops_per_second'):,.0f}"
+    if row.work == "transfer" and row.clients > 1 and operations:
+        text += f" ({number(conflicts / operations)})"
+    return f"{text}, {errors:,} errors" if errors else text

@@ -1,7 +1,8 @@
 //! `rangedb-cli bench` runs every workload without errors, and does not count wrong answers.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use rangedb_tests::{InProcessCluster, child};
+use rangedb_client::RangeQuery;
+use rangedb_tests::{InProcessCluster, child, wait};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -40,10 +41,44 @@ async fn the_benchmark_counts_right_answers_and_only_those() -> Result<()> {
     }
     let reads = ["scan", "update", "ycsb d", "ycsb e", "ycsb f --api stream"];
     let counters = ["increment", "increment --api stream", "increment --by-transactions"];
-    let others = ["batch --distribution zipfian", "watch"];
+    let others = ["batch --distribution zipfian", "watch", "transfer", "queue"];
     for workload in reads.into_iter().chain(counters).chain(others) {
         let (_, errors, stderr) = bench(&cluster, workload).await?;
         ensure!(errors == 0, "{workload}: {stderr}");
+    }
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transfers_check_their_total_and_a_queue_keeps_its_backlog() -> Result<()> {
+    let second_account = "/bench-accounts/0000000001";
+    let (cluster, client) = InProcessCluster::start_split_at(1, &[second_account]).await?;
+    let run = async |workload: &str| {
+        let endpoints = cluster.endpoints().join(",");
+        let line = format!(
+            "--endpoints {endpoints} --timeout 50s --output json bench {workload} --seconds 0.5 --warmup 0.01"
+        );
+        let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        child::run("rangedb-cli", &words, COMMAND_LIMIT).await
+    };
+    let output = wait::until("a transfer loses an attempt", COMMAND_LIMIT, async || {
+        let output = run("transfer --accounts 2 --clients 4").await?;
+        let report: Value = serde_json::from_str(&output.stdout)?;
+        ensure!(report["conflicts"].as_u64() > Some(0), "{output:?}");
+        Ok(output)
+    })
+    .await?;
+    ensure!(output.code == Some(0) && output.stderr.is_empty(), "{output:?}");
+    client.put(second_account, "999999999").await?;
+    let output = run("transfer --accounts 2 --clients 1 --no-fill").await?;
+    ensure!(output.code == Some(1) && output.stderr.contains("instead of 2000"), "{output:?}");
+
+    let output = run("queue --backlog 7 --clients 3").await?;
+    ensure!(output.code == Some(0) && output.stderr.is_empty(), "{output:?}");
+    ensure!(client.count(RangeQuery::prefix("/bench-queues/")).await? == 7);
+
+    for refused in ["transfer --accounts 1", "transfer --api stream", "queue --no-fill"] {
+        ensure!(run(refused).await?.code == Some(2), "{refused}");
     }
     cluster.finish(&[]).await
 }

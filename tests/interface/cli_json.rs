@@ -44,6 +44,8 @@ const AGAINST_DEV: &[(&str, &str)] = &[
     ("bench get", "--seconds 0.2 --warmup 0.1 --keys 2 --channels 1 --rate 20"),
     ("bench update", "--seconds 0.2 --warmup 0.01 --keys 2 --channels 1 --clients 2"),
     ("bench increment", "--seconds 0.2 --warmup 0.01 --channels 1 --clients 1"),
+    ("bench transfer", "--seconds 0.2 --warmup 0.01 --accounts 2 --channels 1 --clients 1"),
+    ("bench queue", "--seconds 0.2 --warmup 0.01 --backlog 2 --channels 1"),
     ("bench batch", "--seconds 0.1 --warmup 0.01 --keys 2 --batch-keys 2 --channels 1 --clients 1"),
     ("bench scan", "--seconds 0.1 --warmup 0.01 --keys 2 --scan-keys 2 --channels 1 --clients 1"),
     ("bench watch", "--seconds 0.1 --warmup 0.01 --channels 1 --clients 1"),

@@ -17,6 +17,7 @@ use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use serde::Serialize;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -60,6 +61,7 @@ pub async fn run(arguments: CountedArguments, options: &Options) -> Result<(), F
         batch_keys: 1,
         scan_keys: 1,
         timeout: options.timeout(),
+        conflicts: AtomicU64::new(0),
     });
     let put = each_key(&workload, Operation::Put, clients as usize).await?;
     let get = each_key(&workload, Operation::Get, clients as usize).await?;

@@ -74,6 +74,11 @@ impl Keys {
         name.into()
     }
 
+    /// A key above all names: a colon follows the digits in ASCII.
+    pub fn end(&self) -> Bytes {
+        format!("{}:", self.prefix).into()
+    }
+
     pub fn existing(&self) -> u64 {
         self.existing.load(Ordering::Relaxed)
     }

@@ -11,6 +11,7 @@ use indicatif::ProgressBar;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -20,6 +21,8 @@ const ERROR_PAUSE: Duration = Duration::from_millis(10);
 /// Number of clients that write the keys before a benchmark that reads.
 const PREPARING_CLIENTS: usize = 64;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+/// The rates at the start and at the end are those of a fifth of the measured time, but at most of this long.
+const EDGE_MAX: Duration = Duration::from_secs(5);
 
 /// A benchmark that is running.
 pub struct Load {
@@ -32,12 +35,11 @@ pub struct Load {
 
 /// Runs the benchmark.
 pub(super) async fn run(
-    workload: Workload,
+    workload: Arc<Workload>,
     arguments: &LoadArguments,
 ) -> Result<Measured, Failure> {
     // It is drawn only if stderr is a terminal, and cleared when it is dropped.
     let progress = ProgressBar::new_spinner();
-    let workload = Arc::new(workload);
     if workload.mixture.reads() && !arguments.no_fill {
         let message = format!("writing {} keys", arguments.keys);
         crate::support::progress::during(&message, write_keys(&workload)).await?;
@@ -55,20 +57,27 @@ pub(super) async fn run(
     progress.set_message("warming up");
     tokio::time::sleep_until(start).await;
     let cpu_before = cpu::seconds();
-    show_progress(&load, &progress).await;
+    load.workload.conflicts.store(0, Ordering::Relaxed);
+    let edge = EDGE_MAX.min(arguments.seconds / 5);
+    let start_rate = follow_until(start + edge, &load, &progress).await;
+    follow_until(end - edge, &load, &progress).await;
+    let end_rate = follow_until(end, &load, &progress).await;
+    let conflicts = load.workload.conflicts.load(Ordering::Relaxed);
     let cpu_seconds = cpu_before.zip(cpu::seconds()).map(|(before, after)| after - before);
     while let Some(result) = clients.join_next().await {
         result.map_err(|error| Failure::other(format!("a client task failed: {error}")))?;
     }
-    let mut measured = Measured { cpu_seconds, ..load.recorder.take() };
+    let mut measured =
+        Measured { conflicts, cpu_seconds, start_rate, end_rate, ..load.recorder.take() };
     measured.include(load.workload.mixture.main);
     Ok(measured)
 }
 
-/// Returns at the end of the measured time.
-async fn show_progress(load: &Load, progress: &ProgressBar) {
-    while Instant::now() < load.end {
-        tokio::time::sleep_until(load.end.min(Instant::now() + PROGRESS_INTERVAL)).await;
+/// Shows the progress, and returns the operations a second from now to `until`.
+async fn follow_until(until: Instant, load: &Load, progress: &ProgressBar) -> f64 {
+    let (began, before) = (Instant::now(), load.recorder.sum(Measured::operations));
+    while Instant::now() < until {
+        tokio::time::sleep_until(until.min(Instant::now() + PROGRESS_INTERVAL)).await;
         let (seconds, all) = (load.start.elapsed().as_secs_f64(), load.end - load.start);
         let rate = load.recorder.sum(Measured::operations) as f64 / seconds;
         let errors = load.recorder.sum(|part| part.errors);
@@ -78,6 +87,8 @@ async fn show_progress(load: &Load, progress: &ProgressBar) {
         ));
         progress.tick();
     }
+    let operations = load.recorder.sum(Measured::operations) - before;
+    operations as f64 / began.elapsed().as_secs_f64().max(f64::EPSILON)
 }
 
 async fn one_client(number: usize, load: Arc<Load>) {
@@ -119,7 +130,7 @@ async fn write_keys(workload: &Arc<Workload>) -> Result<(), Failure> {
 async fn write_share(number: usize, workload: Arc<Workload>) -> Result<(), String> {
     let mut caller = Caller::new(number, SmallRng::from_os_rng());
     for key in (number as u64..workload.keys.existing()).step_by(PREPARING_CLIENTS) {
-        workload.put(key, &mut caller).await.map_err(|error| error.message)?;
+        workload.fill(key, &mut caller).await.map_err(|error| error.message)?;
     }
     Ok(())
 }

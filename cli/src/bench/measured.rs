@@ -37,13 +37,15 @@ pub struct Measured {
     /// The latencies of an open loop without those delays.
     pub sent_latency: Option<Histogram<u64>>,
     pub cpu_seconds: Option<f64>,
+    /// Operations a second at the start and at the end of the measured time.
+    pub start_rate: f64,
+    pub end_rate: f64,
 }
 
 impl Measured {
     pub fn record(&mut self, operation: Operation, answer: Answer<Done>, latency: Duration) {
         match answer {
-            Ok(done) => {
-                self.conflicts += done.conflicts;
+            Ok(_) => {
                 let latencies = self.latencies.entry(operation).or_insert_with(histogram);
                 latencies.saturating_record(micros(latency));
             }
@@ -104,7 +106,6 @@ impl Measured {
             let sum = self.sent_latency.get_or_insert_with(histogram);
             sum.add(part).expect("all histograms have the same bounds");
         }
-        self.conflicts += other.conflicts;
         self.unmeasured += other.unmeasured;
         self.errors += other.errors;
         self.refused += other.refused;

@@ -11,6 +11,7 @@ mod measured;
 mod open_loop;
 mod report;
 mod target;
+mod transactions;
 mod workload;
 
 pub use counted::{CountedArguments, run as run_counted};
@@ -23,6 +24,8 @@ use rangedb_service::{Bytes as Size, Period};
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use report::Report;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use target::{Protocol, Target};
 use workload::{Mixture, Operation, Workload, Ycsb};
@@ -58,6 +61,27 @@ enum BenchCommand {
         #[command(flatten)]
         load: LoadArguments,
     },
+    /// Move an amount between two accounts in a serializable transaction, which is repeated at once after a conflict.
+    /// Check the total at the end
+    #[command(
+        mut_arg("keys", |keys| keys.long("accounts").alias("keys").help("Number of accounts")),
+        mut_arg("prefix", |prefix| prefix.default_value("/bench-accounts/")),
+        mut_arg("value_size", |size| size.default_value("8"))
+    )]
+    Transfer(LoadArguments),
+    /// Put a job at the tail of a new queue, then read and delete its first job in a transaction
+    #[command(
+        mut_arg("clients", |clients| clients.default_value("1")),
+        mut_arg("keys", |keys| {
+            keys.long("backlog").alias("keys").default_value("1000").help("Number of waiting jobs")
+        }),
+        mut_arg("prefix", |prefix| {
+            prefix.default_value("/bench-queues/").help("Each run has its own queue below this prefix")
+        }),
+        mut_arg("distribution", |distribution| distribution.hide(true)),
+        mut_arg("no_fill", |no_fill| no_fill.hide(true))
+    )]
+    Queue(LoadArguments),
     /// Write --batch-keys random keys atomically
     Batch(LoadArguments),
     /// Read --scan-keys consecutive keys, after writing all keys
@@ -193,13 +217,19 @@ impl LoadArguments {
 
     /// The protocol for an operation, or why the arguments do not suit it.
     fn protocol(&self, operation: Operation) -> Result<Protocol, &'static str> {
-        use Operation::{Batch, Echo, Increment, IncrementByTransaction, Scan, ShortScan, Watch};
+        use Operation::{
+            Batch, Echo, Increment, IncrementByTransaction, Queue, Scan, ShortScan, Transfer, Watch,
+        };
         match (operation, self.target, self.api) {
             (Batch, ..) if u64::from(self.batch_keys) > self.keys => {
                 Err("--batch-keys must be at most --keys")
             }
             (Scan | ShortScan, ..) if u64::from(self.scan_keys) > self.keys => {
                 Err("--scan-keys must be at most --keys")
+            }
+            (Transfer, ..) if self.keys < 2 => Err("--accounts must be at least 2"),
+            (Queue, ..) if self.no_fill || self.distribution.is_some() => {
+                Err("each run fills a new queue in order; leave out --no-fill and --distribution")
             }
             (Watch, ..) if self.rate.is_some() => Err("watch has no open loop; leave out --rate"),
             (Echo, _, Api::Unary) => Ok(Protocol::Echo),
@@ -209,7 +239,7 @@ impl LoadArguments {
             }
             // This target has the Rust client, which runs transactions with unary calls.
             (IncrementByTransaction, _, Api::Unary) => Ok(Protocol::Stream),
-            (IncrementByTransaction, _, Api::Stream) => {
+            (IncrementByTransaction | Transfer | Queue, _, Api::Stream) => {
                 Err("a stream carries no transactions; use --api unary")
             }
             (_, TargetSystem::Etcd, Api::Unary) => Ok(Protocol::Etcd),
@@ -255,6 +285,11 @@ pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Fai
         BenchCommand::Increment { by_transactions: true, load } => {
             (Mixture::only("increment-by-transactions", Operation::IncrementByTransaction), load)
         }
+        BenchCommand::Transfer(load) => (Mixture::only("transfer", Operation::Transfer), load),
+        BenchCommand::Queue(load) => {
+            let prefix = transactions::new_queue_prefix(&load.prefix);
+            (Mixture::only("queue", Operation::Queue), LoadArguments { prefix, ..load })
+        }
         BenchCommand::Batch(load) => (Mixture::only("batch", Operation::Batch), load),
         BenchCommand::Scan(load) => (Mixture::only("scan", Operation::Scan), load),
         BenchCommand::Watch(load) => (Mixture::only("watch", Operation::Watch), load),
@@ -263,6 +298,14 @@ pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Fai
         BenchCommand::EchoServer { listen } => return target::echo::serve(listen).await,
         BenchCommand::Fsync(arguments) => return fsync::run(arguments, options).await,
     };
+    measure(mixture, arguments, options).await
+}
+
+async fn measure(
+    mixture: Mixture,
+    arguments: LoadArguments,
+    options: &Options,
+) -> Result<(), Failure> {
     let protocol = arguments.protocol(mixture.main).map_err(Failure::usage)?;
     let endpoints = match protocol {
         Protocol::Unary | Protocol::Stream => options.gateways(),
@@ -275,7 +318,7 @@ pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Fai
         targets.push(Target::connect(protocol, address, &credentials, timeout).await?);
     }
     let distribution = arguments.distribution.unwrap_or(mixture.distribution);
-    let workload = Workload {
+    let workload = Arc::new(Workload {
         mixture,
         targets,
         keys: Keys::new(&arguments.prefix, arguments.keys, distribution),
@@ -284,17 +327,20 @@ pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Fai
         batch_keys: arguments.batch_keys as usize,
         scan_keys: u64::from(arguments.scan_keys),
         timeout,
-    };
-    let measured = load::run(workload, &arguments).await?;
+        conflicts: AtomicU64::new(0),
+    });
+    let measured = load::run(Arc::clone(&workload), &arguments).await?;
     let report = Report::new(mixture, &measured, &arguments, &endpoints);
     crate::support::output::print(options.output, &report, Report::text)?;
-    let Some(why) = measured.first_error.as_ref().map(|error| &error.message) else {
-        return Ok(());
-    };
-    if measured.operations() == 0 {
-        let message = format!("no operation succeeded; first error: {why}");
-        return Err(Failure::new(Exit::Unavailable, message));
+    if let Some(why) = measured.first_error.as_ref().map(|error| &error.message) {
+        if measured.operations() == 0 {
+            let message = format!("no operation succeeded; first error: {why}");
+            return Err(Failure::new(Exit::Unavailable, message));
+        }
+        eprintln!("rangedb-cli: {} errors; first error: {why}", measured.errors);
     }
-    eprintln!("rangedb-cli: {} errors; first error: {why}", measured.errors);
+    if mixture.main == Operation::Transfer {
+        transactions::check_total(&workload.targets[0], &workload.keys).await?;
+    }
     Ok(())
 }

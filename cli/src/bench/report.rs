@@ -27,8 +27,10 @@ pub struct Report {
     distribution: Distribution,
     value_bytes: usize,
     endpoints: Vec<String>,
-    /// How often an update found its key changed, and began again.
+    /// The attempts of updates and transactions that were lost in the measured time.
     conflicts: u64,
+    start_ops_per_second: f64,
+    end_ops_per_second: f64,
     /// Successful operations before and after the measured time, without those that write the keys first.
     unmeasured_operations: u64,
     /// CPU time of this process during the measurement.
@@ -178,6 +180,8 @@ impl Report {
             value_bytes: arguments.value_size,
             endpoints: endpoints.to_vec(),
             conflicts: measured.conflicts,
+            start_ops_per_second: measured.start_rate.round(),
+            end_ops_per_second: measured.end_rate.round(),
             unmeasured_operations: measured.unmeasured,
             open_loop: arguments.rate.map(|rate| OpenLoopJson {
                 rate,
@@ -209,7 +213,13 @@ impl Report {
         );
         let mut lines = vec![title, self.results.table()];
         if self.conflicts > 0 {
+            let each = self.conflicts as f64 / self.results.operations.max(1) as f64;
             lines.push(format!("conflicts            {}", self.conflicts));
+            lines.push(format!("lost attempts each   {each:.2}"));
+        }
+        if self.command == Operation::Queue.name() {
+            lines.push(format!("at the start, 1/s    {}", self.start_ops_per_second));
+            lines.push(format!("at the end, 1/s      {}", self.end_ops_per_second));
         }
         lines.extend(self.open_loop.iter().flat_map(OpenLoopJson::lines));
         lines.join("\n")

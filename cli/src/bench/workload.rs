@@ -5,9 +5,11 @@
 
 use super::keys::{Distribution, Keys, Values};
 use super::target::{Answer, Found, OperationError, Scanned, Target, WatchedVersions};
+use super::transactions;
 use futures::StreamExt as _;
 use rand::Rng as _;
 use rand::rngs::SmallRng;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -22,6 +24,10 @@ pub enum Operation {
     Increment,
     /// A transaction that reads a counter and writes the next number; repeated after a conflict.
     IncrementByTransaction,
+    /// A transaction that reads and writes two accounts; repeated after a conflict.
+    Transfer,
+    /// A put at the tail, then a transaction that takes the first key; the latter is repeated after a conflict.
+    Queue,
     Batch,
     Scan,
     /// A scan of a random number of keys, as in YCSB.
@@ -40,6 +46,8 @@ impl Operation {
             Self::Insert => "insert",
             Self::Update => "update",
             Self::Increment | Self::IncrementByTransaction => "increment",
+            Self::Transfer => "transfer",
+            Self::Queue => "queue",
             Self::Batch => "batch",
             Self::Scan | Self::ShortScan => "scan",
             Self::Watch => "watch",
@@ -98,8 +106,8 @@ impl Mixture {
 
     /// True if the keys must exist.
     pub const fn reads(&self) -> bool {
-        use Operation::{Get, Scan, ShortScan, Update};
-        matches!(self.main, Get | Update | Scan | ShortScan)
+        use Operation::{Get, Queue, Scan, ShortScan, Transfer, Update};
+        matches!(self.main, Get | Update | Scan | ShortScan | Transfer | Queue)
     }
 
     pub fn choose(&self, random: &mut SmallRng) -> Operation {
@@ -121,6 +129,8 @@ pub struct Workload {
     pub batch_keys: usize,
     pub scan_keys: u64,
     pub timeout: Duration,
+    /// Lost attempts. They count when they are lost, because an operation that starves never ends.
+    pub conflicts: AtomicU64,
 }
 
 /// The state of one client.
@@ -139,8 +149,6 @@ impl Caller {
 /// A successful operation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Done {
-    /// How often an update found its key changed.
-    pub conflicts: u64,
     /// The start of the latency, if that is not the start of the operation.
     pub measured_from: Option<Instant>,
 }
@@ -157,13 +165,8 @@ impl Workload {
                 let number = self.keys.choose(random);
                 self.put(number, caller).await?;
             }
-            Operation::Insert => {
-                let number = self.keys.begin_insert();
-                let written = self.put(number, caller).await;
-                self.keys.finish_insert(number, written.is_ok());
-                written?;
-            }
-            Operation::Update => return self.update(target, random).await,
+            Operation::Insert => self.insert(caller).await?,
+            Operation::Update => self.update(target, random).await?,
             Operation::Increment => {
                 let key = self.keys.name(self.keys.choose(random));
                 check_version(target.increment(key).await?)?;
@@ -171,7 +174,13 @@ impl Workload {
             Operation::IncrementByTransaction => {
                 let key = self.keys.name(self.keys.choose(random));
                 let conflicts = Box::pin(target.increment_by_transaction(key)).await?;
-                return Ok(Done { conflicts, measured_from: None });
+                self.conflicts.fetch_add(conflicts, Ordering::Relaxed);
+            }
+            Operation::Transfer => Box::pin(self.transfer(target, random)).await?,
+            Operation::Queue => {
+                self.insert(caller).await?;
+                let take = || transactions::take_first_job(target, &self.keys);
+                Box::pin(self.until_committed(take)).await?;
             }
             Operation::Batch => self.batch(target, random).await?,
             Operation::Scan => self.scan(target, self.scan_keys, random).await?,
@@ -198,23 +207,54 @@ impl Workload {
         check_version(self.target(caller.number).put(key, value).await?)
     }
 
+    /// Writes the value with which a key begins.
+    pub async fn fill(&self, number: u64, caller: &mut Caller) -> Answer<u64> {
+        if self.mixture.main != Operation::Transfer {
+            return self.put(number, caller).await;
+        }
+        let balance = transactions::opening_balance(self.value_bytes);
+        check_version(self.target(caller.number).put(self.keys.name(number), balance).await?)
+    }
+
+    async fn insert(&self, caller: &mut Caller) -> Answer<()> {
+        let number = self.keys.begin_insert();
+        let written = self.put(number, caller).await;
+        self.keys.finish_insert(number, written.is_ok());
+        written.map(drop)
+    }
+
     /// Reads a key that was written, and returns its version.
     pub async fn get(&self, number: u64, caller: usize) -> Answer<u64> {
         self.check_found(self.target(caller).get(self.keys.name(number)).await?)
     }
 
-    async fn update(&self, target: &Target, random: &mut SmallRng) -> Answer<Done> {
-        let key = self.keys.name(self.keys.choose(random));
-        let deadline = Instant::now() + self.timeout;
-        let mut done = Done::default();
-        while Instant::now() < deadline {
+    async fn update(&self, target: &Target, random: &mut SmallRng) -> Answer<()> {
+        let (key, value) = (self.keys.name(self.keys.choose(random)), self.values.next(random));
+        let attempt = || async {
             let version = self.check_found(target.get(key.clone()).await?)?;
-            if target.put_if(key.clone(), self.values.next(random), version).await? {
-                return Ok(done);
+            target.put_if(key.clone(), value.clone(), version).await
+        };
+        self.until_committed(attempt).await
+    }
+
+    async fn transfer(&self, target: &Target, random: &mut SmallRng) -> Answer<()> {
+        let transfer = transactions::Transfer::choose(&self.keys, random);
+        self.until_committed(|| transfer.attempt(target, self.value_bytes)).await
+    }
+
+    /// Repeats an attempt without a pause until it returns true.
+    async fn until_committed<F>(&self, attempt: impl Fn() -> F) -> Answer<()>
+    where
+        F: Future<Output = Answer<bool>>,
+    {
+        let deadline = Instant::now() + self.timeout;
+        while Instant::now() < deadline {
+            if attempt().await? {
+                return Ok(());
             }
-            done.conflicts += 1;
+            self.conflicts.fetch_add(1, Ordering::Relaxed);
         }
-        Err(OperationError::failed("the key of an update was changed in every attempt"))
+        Err(OperationError::failed("every attempt within --timeout had a conflict"))
     }
 
     async fn batch(&self, target: &Target, random: &mut SmallRng) -> Answer<()> {
@@ -228,7 +268,9 @@ impl Workload {
     /// The span has exactly `count` keys. With a limit and an open end, etcd would count all further keys.
     async fn scan(&self, target: &Target, count: u64, random: &mut SmallRng) -> Answer<()> {
         let first = self.keys.choose(random).min(self.keys.existing() - count);
-        let scanned = target.scan(self.keys.name(first), self.keys.name(first + count)).await?;
+        let (start, end) = (self.keys.name(first), self.keys.name(first + count));
+        let mut scanned = Scanned::default();
+        target.scan(start, end, |value| scanned.add(value)).await?;
         check_scanned(scanned, count, self.value_bytes)
     }
 
@@ -249,7 +291,7 @@ impl Workload {
         let answered = Instant::now();
         while !next_versions(&mut watch).await?.contains(&version) {}
         caller.watch = Some(watch);
-        Ok(Done { conflicts: 0, measured_from: Some(answered) })
+        Ok(Done { measured_from: Some(answered) })
     }
 
     /// Returns the version. The size is not compared, because another run may have written the value.

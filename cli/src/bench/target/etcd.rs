@@ -1,6 +1,6 @@
 //! etcd with one gRPC call for each request. Its revisions serve as versions.
 
-use super::{Answer, Found, Scanned, WatchedVersions};
+use super::{Answer, Attempt, Entry, Found, WatchedVersions, Write};
 use crate::support::connect::{RESPONSE_BYTES_MAX, request};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -8,7 +8,7 @@ use rangedb_client::AuthenticatedChannel;
 use rangedb_etcd::wire::compare::{CompareTarget, TargetUnion};
 use rangedb_etcd::wire::kv_client::KvClient;
 use rangedb_etcd::wire::watch_client::WatchClient;
-use rangedb_etcd::wire::{self, request_op, watch_request};
+use rangedb_etcd::wire::{self, request_op::Request, response_op::Response, watch_request};
 use std::time::Duration;
 
 pub struct Etcd {
@@ -30,33 +30,45 @@ impl Etcd {
     }
 
     pub async fn put_if(&self, key: Bytes, value: Bytes, version: u64) -> Answer<bool> {
-        let unchanged = wire::Compare {
-            target: CompareTarget::Mod.into(),
-            key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(version.cast_signed())),
-            ..Default::default()
-        };
-        Ok(self.txn(vec![unchanged], vec![(key, value)]).await?.succeeded)
+        let compare = vec![unchanged(key.clone(), version)];
+        Ok(self.txn(compare, vec![encode_write((key, Some(value)))]).await?.succeeded)
     }
 
     pub async fn batch(&self, writes: Vec<(Bytes, Bytes)>) -> Answer<u64> {
-        let response = self.txn(Vec::new(), writes).await?;
+        let puts =
+            writes.into_iter().map(|(key, value)| encode_write((key, Some(value)))).collect();
+        let response = self.txn(Vec::new(), puts).await?;
         Ok(if response.succeeded { revision(response.header) } else { 0 })
+    }
+
+    pub async fn begin_with_keys(&self, keys: Vec<Bytes>) -> Answer<Attempt> {
+        let get = |key| Request::RequestRange(wire::RangeRequest { key, ..Default::default() });
+        let got = self.txn(Vec::new(), keys.into_iter().map(get).collect()).await?;
+        Ok(attempt_with(got.responses.into_iter().flat_map(|it| match it.response {
+            Some(Response::ResponseRange(range)) => range.kvs,
+            _ => Vec::new(),
+        })))
+    }
+
+    pub async fn begin_with_first(&self, key: Bytes, range_end: Bytes) -> Answer<Attempt> {
+        let range = wire::RangeRequest { key, range_end, limit: 1, ..Default::default() };
+        let got = self.rpc.clone().range(request(range, self.timeout)).await?;
+        Ok(attempt_with(got.into_inner().kvs))
+    }
+
+    pub async fn commit(&self, attempt: Attempt, writes: Vec<Write>) -> Answer<bool> {
+        let compare = attempt.found.into_iter().map(|it| unchanged(it.key, it.version)).collect();
+        Ok(self.txn(compare, writes.into_iter().map(encode_write).collect()).await?.succeeded)
     }
 
     async fn txn(
         &self,
         compare: Vec<wire::Compare>,
-        writes: Vec<(Bytes, Bytes)>,
+        requests: Vec<Request>,
     ) -> Answer<wire::TxnResponse> {
-        let puts = writes.into_iter().map(|(key, value)| wire::RequestOp {
-            request: Some(request_op::Request::RequestPut(wire::PutRequest {
-                key,
-                value,
-                ..Default::default()
-            })),
-        });
-        let txn = wire::TxnRequest { compare, success: puts.collect(), failure: Vec::new() };
+        let success =
+            requests.into_iter().map(|it| wire::RequestOp { request: Some(it) }).collect();
+        let txn = wire::TxnRequest { compare, success, failure: Vec::new() };
         let txn = request(txn, self.timeout);
         Ok(self.rpc.clone().txn(txn).await?.into_inner())
     }
@@ -69,11 +81,10 @@ impl Etcd {
         }))
     }
 
-    pub async fn scan(&self, start: Bytes, end: Bytes) -> Answer<Scanned> {
+    pub async fn scan(&self, start: Bytes, end: Bytes, mut visit: impl FnMut(&[u8])) -> Answer<()> {
         let entries = self.range(start, end).await?;
-        let mut scanned = Scanned::default();
-        entries.iter().for_each(|entry| scanned.add(&entry.value));
-        Ok(scanned)
+        entries.iter().for_each(|entry| visit(&entry.value));
+        Ok(())
     }
 
     async fn range(&self, key: Bytes, range_end: Bytes) -> Answer<Vec<wire::KeyValue>> {
@@ -93,6 +104,31 @@ impl Etcd {
         let messages = watches.watch(requests).await?.into_inner();
         Ok(messages.map_ok(versions).boxed())
     }
+}
+
+fn unchanged(key: Bytes, version: u64) -> wire::Compare {
+    wire::Compare {
+        target: CompareTarget::Mod.into(),
+        key,
+        target_union: Some(TargetUnion::ModRevision(version.cast_signed())),
+        ..Default::default()
+    }
+}
+
+fn encode_write((key, value): Write) -> Request {
+    match value {
+        Some(value) => Request::RequestPut(wire::PutRequest { key, value, ..Default::default() }),
+        None => Request::RequestDeleteRange(wire::DeleteRangeRequest { key, ..Default::default() }),
+    }
+}
+
+fn attempt_with(found: impl IntoIterator<Item = wire::KeyValue>) -> Attempt {
+    let entry = |it: wire::KeyValue| Entry {
+        key: it.key,
+        value: it.value,
+        version: it.mod_revision.cast_unsigned(),
+    };
+    Attempt { found: found.into_iter().map(entry).collect(), ..Attempt::default() }
 }
 
 fn revision(header: Option<wire::ResponseHeader>) -> u64 {

@@ -13,6 +13,7 @@ use crate::support::exit::{Exit, Failure};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use rangedb_client::{AuthenticatedChannel, Client, Credentials};
+use rangedb_proto::v1::TransactionReads;
 use rangedb_service::grpc::ProcessKind;
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -64,11 +65,29 @@ pub struct Scanned {
 }
 
 impl Scanned {
-    fn add(&mut self, value: &[u8]) {
+    pub fn add(&mut self, value: &[u8]) {
         self.keys += 1;
         self.empty_values += u64::from(value.is_empty());
     }
 }
+
+/// A serializable transaction that has read, and has yet to commit.
+#[derive(Default)]
+pub struct Attempt {
+    pub found: Vec<Entry>,
+    /// These two are for RangeDB. etcd compares the versions of `found` instead.
+    token: Bytes,
+    reads: TransactionReads,
+}
+
+pub struct Entry {
+    pub key: Bytes,
+    pub value: Bytes,
+    version: u64,
+}
+
+/// A key and its new value. `None` deletes it.
+pub type Write = (Bytes, Option<Bytes>);
 
 /// The protocol of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,6 +186,33 @@ impl Target {
         }
     }
 
+    /// Begins a transaction, and reads keys in one call.
+    pub async fn begin_with_keys(&self, keys: Vec<Bytes>) -> Answer<Attempt> {
+        match self {
+            Self::Unary(target) => target.begin_with_keys(keys).await,
+            Self::Etcd(target) => target.begin_with_keys(keys).await,
+            Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+        }
+    }
+
+    /// Begins a transaction, and reads the first key of `[start, end)`.
+    pub async fn begin_with_first(&self, start: Bytes, end: Bytes) -> Answer<Attempt> {
+        match self {
+            Self::Unary(target) => target.begin_with_first(start, end).await,
+            Self::Etcd(target) => target.begin_with_first(start, end).await,
+            Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+        }
+    }
+
+    /// Returns false after a conflict.
+    pub async fn commit(&self, attempt: Attempt, writes: Vec<Write>) -> Answer<bool> {
+        match self {
+            Self::Unary(target) => target.commit(attempt, writes).await,
+            Self::Etcd(target) => target.commit(attempt, writes).await,
+            Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+        }
+    }
+
     /// Writes different keys atomically, and returns the version of the writes.
     pub async fn batch(&self, writes: Vec<(Bytes, Bytes)>) -> Answer<u64> {
         match self {
@@ -176,11 +222,11 @@ impl Target {
         }
     }
 
-    /// Reads the keys and values of `[start, end)` linearizably.
-    pub async fn scan(&self, start: Bytes, end: Bytes) -> Answer<Scanned> {
+    /// Reads the keys and values of `[start, end)` linearizably, and visits each value.
+    pub async fn scan(&self, start: Bytes, end: Bytes, visit: impl FnMut(&[u8])) -> Answer<()> {
         match self {
-            Self::Unary(target) => target.scan(start, end).await,
-            Self::Etcd(target) => target.scan(start, end).await,
+            Self::Unary(target) => target.scan(start, end, visit).await,
+            Self::Etcd(target) => target.scan(start, end, visit).await,
             Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
         }
     }
