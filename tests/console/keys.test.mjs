@@ -302,6 +302,7 @@ test("a role sees only its prefixes, and nothing of the cluster", async (t) => {
     "/keys/secret/1",
     "/console/api/overview",
     "/console/api/ranges",
+    "/console/api/conflicts",
     "/console/api/backups",
     "/console/api/replication",
     "/console/api/events",

@@ -1,6 +1,7 @@
 //! `admin debug bundle` in a cluster with TLS and logins: who gets one, what it contains, and what it must not.
 
 use crate::cli::{Cli, LIMIT};
+use crate::conflicts::lose_transaction;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::child::run_installed;
 use rangedb_tests::logs::UNDER_FAULTS;
@@ -61,10 +62,13 @@ impl Unpacked {
     }
 }
 
-/// Puts the key into the data, the range map, the metadata and the log.
+/// Puts the key into the data, the contended keys, the range map, the metadata and the log.
 async fn spread_key(cluster: &ProcessCluster, cli: &Cli) -> Result<()> {
     let client = cluster.client().await?;
     admin::set_config(&client, "range_merge_size", "0B").await?;
+    lose_transaction(&client, PRIVATE).await?;
+    let doctor = cli.run("admin doctor").await?;
+    ensure!(doctor.stdout.contains(PRIVATE), "{doctor:?}");
     client.put(PRIVATE, PRIVATE).await?;
     admin::split_at(&client, PRIVATE.as_bytes()).await?;
     let set = cli.run(&format!("admin keyspaces set {PRIVATE}/ --bytes-max 1GiB")).await?;

@@ -5,6 +5,7 @@
 
 mod bundle;
 mod cli;
+mod conflicts;
 mod dev;
 mod doctor;
 mod documented;

@@ -29,6 +29,7 @@ const AGAINST_DEV: &[(&str, &str)] = &[
     ("batch apply", "@/batch.jsonl"),
     ("admin keys status", ""),
     ("admin servers list", ""),
+    ("admin doctor", ""),
     ("admin ranges split", "--at m --at n --dry-run"),
     ("txn begin", ""),
     ("txn get", "a"),

@@ -17,13 +17,14 @@ const NODE: &str = "storage-node";
 const GATEWAY: &str = "gateway";
 
 /// A method of placement or of storage nodes, a kind of process that calls it, and kinds that must not.
-const METHODS: [(&str, &str, &str, &[&str]); 19] = [
+const METHODS: [(&str, &str, &str, &[&str]); 20] = [
     (PLACEMENT, "Consensus/Vote", PLACEMENT, &[NODE, GATEWAY]),
     (PLACEMENT, "Consensus/AppendEntries", PLACEMENT, &[NODE, GATEWAY]),
     (PLACEMENT, "Consensus/InstallSnapshot", PLACEMENT, &[NODE, GATEWAY]),
     (PLACEMENT, "Incarnations/Exchange", NODE, &[GATEWAY]),
     (NODE, "Incarnations/Exchange", NODE, &[GATEWAY]),
     (PLACEMENT, "Inspection/Inspect", GATEWAY, &[NODE, PLACEMENT]),
+    (NODE, "Inspection/ListContendedKeys", GATEWAY, &[NODE, PLACEMENT]),
     (NODE, "Inspection/Inspect", GATEWAY, &[NODE, PLACEMENT]),
     // These return secrets, or change who may do what.
     (PLACEMENT, "Placement/WatchAuth", GATEWAY, &[NODE]),

@@ -71,6 +71,7 @@ const METHODS: &[(&str, Needs)] = &[
     ("ReplicationSource/ReadExportChanges", Identity),
     ("Diagnostics/ListProcesses", Admin),
     ("Diagnostics/InspectProcess", Admin),
+    ("Diagnostics/ListContendedKeys", Admin),
     ("Admin/ClusterStatus", Admin),
     ("Admin/ListNodes", Admin),
     ("Admin/ListRanges", Admin),

@@ -1,16 +1,23 @@
-//! Fetches the reports of single processes.
+//! Fetches the reports of single processes, and the contended keys of all nodes.
 //!
 //! Invariants: no call needs placement's leader; the gateway connects only to processes that it already knows, never to
 //! an address of the caller's choice.
 
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
 use rangedb_gateway_core::nodes::{NodeChannel, Nodes};
 use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::InspectRequest;
 use rangedb_proto::internal::v1::inspection_client::InspectionClient;
 use rangedb_proto::v1::inspect_process_request::Process;
-use rangedb_proto::v1::{InspectProcessRequest, ListProcessesResponse};
+use rangedb_proto::v1::{
+    ContendedKey, InspectProcessRequest, ListContendedKeysRequest, ListContendedKeysResponse,
+    ListProcessesResponse,
+};
 use rangedb_service::inspection::Inspector;
 use rangedb_types::NodeId;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -19,6 +26,9 @@ use tonic::Status;
 
 /// Reports with details that are fetched at a time; further calls wait. Each has at most 4 MiB.
 const DETAILED_REPORTS_MAX: usize = 16;
+/// Nodes that are asked for their contended keys at a time.
+const NODE_CALLS_MAX: usize = 64;
+const CONTENDED_KEYS_MAX: usize = 10;
 
 /// This gateway, and the placement members and storage nodes that it knows.
 pub struct KnownProcesses {
@@ -58,6 +68,29 @@ impl KnownProcesses {
         report.map_err(|_| Status::unavailable("no response in time"))?
     }
 
+    /// The keys with the most conflicts, on all nodes that respond by the deadline. The caller must be allowed to read
+    /// all keys.
+    pub async fn contended_keys(&self, deadline: Instant) -> ListContendedKeysResponse {
+        let ask = |id| async move { (id, self.contended_keys_of(id, deadline).await) };
+        let calls: Vec<_> = self.nodes.ids().into_iter().map(ask).collect();
+        let mut answers = stream::iter(calls).buffer_unordered(NODE_CALLS_MAX);
+        let (mut reported, mut missing_node_ids) = (Vec::new(), Vec::new());
+        while let Some((id, answer)) = answers.next().await {
+            match answer {
+                Some(keys) => reported.extend(keys),
+                None => missing_node_ids.push(id.get()),
+            }
+        }
+        missing_node_ids.sort_unstable();
+        ListContendedKeysResponse { keys: most_contended(reported), missing_node_ids }
+    }
+
+    async fn contended_keys_of(&self, id: NodeId, deadline: Instant) -> Option<Vec<ContendedKey>> {
+        let mut rpc = InspectionClient::new(self.nodes.get(id)?.channel());
+        let call = rpc.list_contended_keys(ListContendedKeysRequest {});
+        Some(timeout_at(deadline, call).await.ok()?.ok()?.into_inner().keys)
+    }
+
     fn channel(&self, process: &Process) -> Option<NodeChannel> {
         match process {
             Process::PlacementAddress(address) => self.placement.known_member_channel(address),
@@ -80,4 +113,18 @@ impl KnownProcesses {
         })?;
         Ok(response.into_inner().report)
     }
+}
+
+/// Every node that has led a key reports a part of its conflicts.
+fn most_contended(reported: Vec<ContendedKey>) -> Vec<ContendedKey> {
+    let mut sums = BTreeMap::<Bytes, u64>::new();
+    for ContendedKey { key, conflicts } in reported {
+        let sum = sums.entry(key).or_default();
+        *sum = sum.saturating_add(conflicts);
+    }
+    let mut keys: Vec<_> =
+        sums.into_iter().map(|(key, conflicts)| ContendedKey { key, conflicts }).collect();
+    keys.sort_by_key(|it| Reverse(it.conflicts));
+    keys.truncate(CONTENDED_KEYS_MAX);
+    keys
 }

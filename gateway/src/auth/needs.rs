@@ -195,6 +195,7 @@ needs! {
     ClusterStatusRequest,
     ListProcessesRequest,
     InspectProcessRequest,
+    ListContendedKeysRequest,
     ListNodesRequest,
     ListRangesRequest,
     VerifyRangeRequest,

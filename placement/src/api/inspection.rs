@@ -2,9 +2,9 @@
 
 use crate::consensus::Consensus;
 use rangedb_proto::destination::Destination;
-use rangedb_proto::internal::v1::InspectRequest;
 use rangedb_proto::internal::v1::inspection_server::{Inspection, InspectionServer};
-use rangedb_proto::v1::InspectProcessResponse;
+use rangedb_proto::internal::v1::{InspectRequest, NodeContendedKeys};
+use rangedb_proto::v1::{InspectProcessResponse, ListContendedKeysRequest};
 use rangedb_service::inspection::Inspector;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -30,5 +30,13 @@ impl Inspection for InspectionService {
         Destination::placement(self.consensus.cluster_id()).admit(request.metadata())?;
         let report = self.inspector.report_json(request.get_ref().details).await?;
         Ok(Response::new(InspectProcessResponse { report }))
+    }
+
+    async fn list_contended_keys(
+        &self,
+        request: Request<ListContendedKeysRequest>,
+    ) -> Result<Response<NodeContendedKeys>, Status> {
+        Destination::placement(self.consensus.cluster_id()).admit(request.metadata())?;
+        Ok(Response::new(NodeContendedKeys::default()))
     }
 }

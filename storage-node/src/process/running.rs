@@ -248,10 +248,13 @@ impl SharedParts {
         let (address, keys) = (context.info.address.clone(), opened.data_dir.keys().cloned());
         let inspector =
             Inspector::with_keys(address, &context.settings, context.health.clone(), keys);
+        let conflicts = Arc::clone(&self.states.conflicts);
         let guarded = context.folder_check.guard(Routes::new(node).add_service(raft));
-        guarded
-            .add_service(context.folder_check.grpc_service())
-            .add_service(inspection::server(inspector, identity.destination()))
+        guarded.add_service(context.folder_check.grpc_service()).add_service(inspection::server(
+            inspector,
+            conflicts,
+            identity.destination(),
+        ))
     }
 
     fn heartbeat(

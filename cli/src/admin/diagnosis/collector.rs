@@ -14,7 +14,10 @@ use rangedb_diagnosis::{
 use rangedb_host::wall_time;
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::diagnostics_client::DiagnosticsClient;
-use rangedb_proto::v1::{ClusterStatusRequest, ListPlacementRequest, ListProcessesRequest};
+use rangedb_proto::v1::{
+    ClusterStatusRequest, ListContendedKeysRequest, ListContendedKeysResponse,
+    ListPlacementRequest, ListProcessesRequest,
+};
 use rangedb_service::grpc::ProcessKind;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -97,6 +100,25 @@ impl Collector {
         cut_off.extend(unreached);
         processes.sort_by_key(|process| (process.kind, process.id));
         Ok(Survey { taken, cluster, processes, cut_off })
+    }
+
+    /// The keys with the most conflicts. They are no part of a survey, because debug bundles must have no keys. `None`
+    /// if no gateway lists them, as in older releases.
+    pub async fn contended_keys(&self, survey: &Survey) -> Option<ListContendedKeysResponse> {
+        let mut gateways: Vec<_> =
+            survey.of_kind(ServerKind::Gateway).filter(|it| it.report.is_ok()).collect();
+        gateways.sort_by_key(|gateway| {
+            let is_cut_off = survey.cut_off.iter().any(|it| it.gateway == gateway.address);
+            (is_cut_off, gateway.unavailability().is_some())
+        });
+        for gateway in gateways.into_iter().take(DETOURS_MAX) {
+            let mut rpc = DiagnosticsClient::new(self.channel(&gateway.address).ok()?);
+            let call = rpc.list_contended_keys(self.request(ListContendedKeysRequest {}));
+            if let Ok(listed) = self.limited(call).await {
+                return Some(listed);
+            }
+        }
+        None
     }
 
     /// A gateway names its cluster when it refuses a call for another one. Older ones answer the call instead.

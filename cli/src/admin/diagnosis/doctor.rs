@@ -1,10 +1,11 @@
-//! `admin doctor`. Prints the findings about a cluster.
+//! `admin doctor`. Prints the findings about a cluster, and its keys with the most conflicts.
 
 use super::collector::{Collector, Scope, require_gateway};
 use crate::support::exit::Failure;
 use crate::support::options::Options;
 use crate::support::{output, progress};
 use rangedb_diagnosis::{Diagnosis, Severity, Survey, diagnose};
+use rangedb_proto::v1::{ContendedKey, ListContendedKeysResponse};
 use serde::Serialize;
 
 #[derive(Debug, Serialize)]
@@ -18,6 +19,25 @@ pub struct DoctorJson {
     /// Null without placement's leader.
     ranges: Option<usize>,
     pub problems: Vec<Diagnosis>,
+    /// Null if no gateway lists them. A debug bundle never has them.
+    contention: Option<ContentionJson>,
+}
+
+#[derive(Debug, Serialize)]
+struct ContentionJson {
+    keys: Vec<ContendedKeyJson>,
+    missing_node_ids: Vec<u64>,
+}
+
+#[derive(Debug, Serialize)]
+struct ContendedKeyJson {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    #[serde(skip)]
+    escaped_key: String,
+    conflicts: u64,
 }
 
 impl DoctorJson {
@@ -30,6 +50,7 @@ impl DoctorJson {
             servers_responding: servers.iter().filter(|server| server.responds()).count(),
             ranges: survey.cluster.as_ref().ok().map(|cluster| cluster.ranges.len()),
             problems,
+            contention: None,
         }
     }
 
@@ -44,14 +65,41 @@ impl DoctorJson {
         let Self { servers, servers_responding, .. } = self;
         let ranges = self.ranges.map(|count| format!(", ranges: {count}")).unwrap_or_default();
         let checked = format!("servers that respond: {servers_responding} of {servers}{ranges}");
-        format!("{problems}the cluster {state} ({checked})")
+        let contention = self.contention.as_ref().map(ContentionJson::text).unwrap_or_default();
+        format!("{problems}{contention}the cluster {state} ({checked})")
+    }
+}
+
+impl ContentionJson {
+    fn new(listed: ListContendedKeysResponse) -> Self {
+        let key_json = |it: &ContendedKey| {
+            let (key, key_base64) = output::text_or_base64(&it.key);
+            let escaped_key = output::escape(&it.key);
+            ContendedKeyJson { key, key_base64, escaped_key, conflicts: it.conflicts }
+        };
+        let keys = listed.keys.iter().map(key_json).collect();
+        Self { keys, missing_node_ids: listed.missing_node_ids }
+    }
+
+    fn text(&self) -> String {
+        if self.keys.is_empty() {
+            return String::new();
+        }
+        let line = |it: &ContendedKeyJson| format!("{:>8}  {}\n", it.conflicts, it.escaped_key);
+        let lines: String = self.keys.iter().map(line).collect();
+        let without = |id: &u64| format!(", without node {id}");
+        let without: String = self.missing_node_ids.iter().map(without).collect();
+        format!("keys with the most conflicts in the last five minutes{without}:\n{lines}\n")
     }
 }
 
 pub async fn run(options: &Options) -> Result<(), Failure> {
     let surveying = Collector::new(options, Scope::Summary)?.survey();
     let survey = progress::during("asking all processes", surveying).await?;
-    let json = DoctorJson::new(&survey);
+    let collector = Collector::new(options, Scope::Summary)?;
+    let listed = progress::during("asking for conflicts", collector.contended_keys(&survey)).await;
+    let json =
+        DoctorJson { contention: listed.map(ContentionJson::new), ..DoctorJson::new(&survey) };
     output::print(options.output, &json, DoctorJson::text)?;
     require_gateway(&survey)?;
     if json.healthy { Ok(()) } else { Err(Failure::not_met("")) }

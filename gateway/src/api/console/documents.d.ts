@@ -191,6 +191,17 @@ interface QueryStatistics {
   indexes: string[];
 }
 
+/** conflicts.rs */
+interface Conflicts {
+  keys: ContendedKey[];
+  missing_node_ids: number[];
+}
+
+interface ContendedKey {
+  key_base64: string;
+  conflicts: number;
+}
+
 /** events.rs */
 interface RecentEvents {
   events: ClusterEvent[];

@@ -27,6 +27,7 @@ const FILES: &[(&str, &str)] = embed![
     "bytes.js",
     "canvas.js",
     "chart.js",
+    "conflicts.js",
     "console.css",
     "dom.js",
     "editor.js",

@@ -3,6 +3,7 @@
 //! Invariants: nothing here changes the cluster; without a request nothing runs and nothing is kept.
 
 mod backups;
+mod conflicts;
 mod events;
 mod files;
 mod indexes;
@@ -12,6 +13,7 @@ mod replication;
 mod surveyor;
 
 pub use backups::backups_json;
+pub use conflicts::conflicts_json;
 pub use files::{file_routes, url};
 pub use indexes::{NewIndex, index_json};
 pub use overview::overview_json;

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use rangedb_diagnosis::{Addressee, ClusterFacts, Survey, SurveyedProcess, cluster_facts};
 use rangedb_host::{Tasks, blocking, wall_time};
 use rangedb_placement_client::{AdminRpc, PlacementClient, PlacementError};
+use rangedb_proto::v1::ListContendedKeysResponse;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -40,6 +41,7 @@ pub struct Surveyor {
     tasks: Tasks,
     survey: SharedResult<Survey>,
     events: SharedResult<RecentEvents>,
+    contended_keys: SharedResult<ListContendedKeysResponse>,
 }
 
 impl Surveyor {
@@ -49,8 +51,8 @@ impl Surveyor {
         address: String,
         tasks: Tasks,
     ) -> Arc<Self> {
-        let (survey, events) = (Arc::default(), Arc::default());
-        Arc::new(Self { placement, processes, address, tasks, survey, events })
+        let (survey, events, contended_keys) = Default::default();
+        Arc::new(Self { placement, processes, address, tasks, survey, events, contended_keys })
     }
 
     /// A survey that is being taken or has just been finished. `None` if the gateway stops.
@@ -65,6 +67,13 @@ impl Surveyor {
         let this = Arc::clone(self);
         let work = async move { this.collect_events(&survey).await };
         self.share(&self.events, EVENTS_SHARED_FOR, Box::pin(work)).await
+    }
+
+    /// The keys with the most conflicts. `None` if the gateway stops.
+    pub async fn contended_keys(&self) -> Option<Arc<ListContendedKeysResponse>> {
+        let processes = Arc::clone(&self.processes);
+        let work = async move { processes.contended_keys(Instant::now() + REPORT_TIMEOUT).await };
+        self.share(&self.contended_keys, SHARED_FOR, Box::pin(work)).await
     }
 
     /// The work has a task of its own, so that it does not end with the request that caused it.

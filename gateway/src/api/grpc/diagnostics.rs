@@ -5,10 +5,12 @@ use crate::auth::Authorized;
 use rangedb_gateway_core::admission::deadline;
 use rangedb_proto::v1::diagnostics_server::{Diagnostics, DiagnosticsServer};
 use rangedb_proto::v1::{
-    InspectProcessRequest, InspectProcessResponse, ListProcessesRequest, ListProcessesResponse,
+    InspectProcessRequest, InspectProcessResponse, ListContendedKeysRequest,
+    ListContendedKeysResponse, ListProcessesRequest, ListProcessesResponse,
 };
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 /// Time limit of a call without a deadline.
@@ -40,5 +42,16 @@ impl Diagnostics for DiagnosticsService {
         let deadline = deadline::for_call(request.metadata(), INSPECT_TIMEOUT)?;
         let report = self.0.report(request.into_inner(), deadline).await?;
         Ok(Response::new(InspectProcessResponse { report }))
+    }
+
+    async fn list_contended_keys(
+        &self,
+        request: Request<ListContendedKeysRequest>,
+    ) -> Result<Response<ListContendedKeysResponse>, Status> {
+        let request = Authorized::check(request)?;
+        let (now, deadline) =
+            (Instant::now(), deadline::for_call(request.metadata(), INSPECT_TIMEOUT)?);
+        // Nodes get half of the time, so that a frozen one does not fail the call.
+        Ok(Response::new(self.0.contended_keys(now + (deadline - now) / 2).await))
     }
 }

@@ -7,7 +7,8 @@ use super::json::invalid_member;
 use super::problem::Problem;
 use super::{Rest, answer, body};
 use crate::api::console::{
-    NewIndex, backups_json, index_json, overview_json, range_map_json, replication_json,
+    NewIndex, backups_json, conflicts_json, index_json, overview_json, range_map_json,
+    replication_json,
 };
 use crate::auth::Authorized;
 use axum::Router;
@@ -21,7 +22,8 @@ use rangedb_proto::v1::admin_server::Admin as _;
 use rangedb_proto::v1::backups_server::Backups as _;
 use rangedb_proto::v1::replication_server::Replication as _;
 use rangedb_proto::v1::{
-    ClusterStatusRequest, GetBackupStatusRequest, GetReplicationStatusRequest, ListIndexesRequest,
+    ClusterStatusRequest, GetBackupStatusRequest, GetReplicationStatusRequest,
+    ListContendedKeysRequest, ListIndexesRequest,
 };
 use std::sync::Arc;
 use tonic::Status;
@@ -34,6 +36,7 @@ pub fn routes() -> Router<Arc<Rest>> {
     Router::new()
         .route("/console/api/overview", get(overview))
         .route("/console/api/ranges", get(ranges))
+        .route("/console/api/conflicts", get(conflicts))
         .route("/console/api/backups", get(backups))
         .route("/console/api/replication", get(replication))
         .route("/console/api/events", get(events))
@@ -55,6 +58,13 @@ async fn ranges(State(rest): State<Arc<Rest>>, request: Request) -> Result<Respo
     let cluster = cluster.map_err(|why| Failure::PlacementUnavailable { why: why.clone() })?;
     let map = range_map_json(cluster, &survey.lost_nodes(), first, count);
     answer::document(&map, document_bytes(&survey), &rest.memory).await
+}
+
+async fn conflicts(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
+    let (call, _) = Call::new(request, &[])?;
+    Authorized::check(call.request(ListContendedKeysRequest {}))?;
+    let listed = rest.surveyor.contended_keys().await.ok_or_else(stopping)?;
+    answer::document(&conflicts_json(&listed), DOCUMENT_BYTES, &rest.memory).await
 }
 
 async fn backups(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {

@@ -2,6 +2,7 @@
 //!
 //! It is lost with the process and with the leadership: everything that must last is replicated.
 
+mod conflict_counts;
 mod intent_table;
 mod lock_waits;
 mod range_metadata;
@@ -13,6 +14,7 @@ mod waiting_prewrites;
 mod write_floor;
 mod write_guards;
 
+pub use conflict_counts::ConflictCounts;
 pub use intent_table::{IntentChange, IntentLoad, IntentTable};
 pub use lock_waits::{LockWaitGuard, LockWaitQueues};
 pub use range_metadata::{RangeMetadata, RangeMetadataCache};
@@ -54,6 +56,8 @@ pub struct ExecutionState {
     pub settled: Mutex<Option<SettledState>>,
     /// Those of the node.
     pub write_guards: Arc<WriteGuards>,
+    /// Those of the node.
+    pub conflicts: Arc<ConflictCounts>,
     /// Set by requests, cleared by [`ExecutionStates::trim`].
     is_used: AtomicBool,
 }
@@ -82,6 +86,7 @@ impl ExecutionState {
             proposed_safe_points: Mutex::default(),
             settled: Mutex::default(),
             write_guards: Arc::clone(&node.write_guards),
+            conflicts: Arc::clone(&node.conflicts),
             is_used: AtomicBool::new(false),
         }
     }
@@ -107,6 +112,7 @@ pub struct ExecutionStates {
     pub indexes: Arc<Indexes>,
     pub write_floor: Arc<WriteFloor>,
     pub write_guards: Arc<WriteGuards>,
+    pub conflicts: Arc<ConflictCounts>,
 }
 
 impl ExecutionStates {

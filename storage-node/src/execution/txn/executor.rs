@@ -115,6 +115,7 @@ impl TransactionExecutor {
         let (scope, state) = (step.scope(), Arc::clone(target.state()));
         let prewriting = step.prewriting_transaction().map(|it| it.id.start_ts);
         let result = self.execute_once(target, step, deadline).await.inspect_err(|error| {
+            state.conflicts.record_refusal(error);
             // The gateway soon repeats the step. The holder may wait for this transaction in a queue, so the edge must
             // stay known to the detector until then.
             if let (Some(id), RequestError::KeyLocked { lock, .. }) = (prewriting, error)
@@ -188,13 +189,16 @@ impl TransactionExecutor {
             let (key, lock) = match self.execute_once(target.clone(), step.clone(), deadline).await
             {
                 Err(RequestError::KeyLocked { key, lock }) => (key, lock),
-                result => return result,
+                result => {
+                    return result.inspect_err(|it| target.state().conflicts.record_refusal(it));
+                }
             };
             let Some(current) = position.take().filter(|position| *position.key() == key) else {
                 // The key may be released before this transaction is in its queue, so it tries once more from there.
                 position = Some(queues.enqueue(&key, id).ok_or(TOO_MANY_WAITING)?);
                 continue;
             };
+            target.state().conflicts.record(&key);
             current.set_holder(lock.clone());
             let edge = WaitForEdgeGuard::new(&self.edges, id, lock.start_ts);
             let is_expired = lock.expires_at() < self.reader.timestamps.latest_seen();

@@ -155,12 +155,16 @@ impl Writer {
             let refusal = write.check_guards(&write.target.state().write_guards).err();
             return Err(refusal.filter(RequestError::is_guarded).unwrap_or(error));
         }
+        let (key, _) = write.operation.first_key_and_size();
+        match &error {
+            RequestError::ConditionFailed { .. } => write.target.state().conflicts.record(&key),
+            error => write.target.state().conflicts.record_refusal(error),
+        }
         let may_change =
             error.is_guarded() || matches!(error, RequestError::ConditionFailed { .. });
         if !(may_change && write.identity.retry) {
             return Err(error);
         }
-        let (key, _) = write.operation.first_key_and_size();
         let Write { target, identity, deadline, .. } = write;
         let query = CommitStatusQuery { target, key, identity, deadline };
         self.commit_status_latched(query, latched).await?.ok_or(error)

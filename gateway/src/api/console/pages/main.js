@@ -4,6 +4,7 @@ import { parseAddress } from "./address.js";
 import { explain, getJson, hasToken, logIn, logOut, Problem, session } from "./api.js";
 import { showBackups } from "./backups.js";
 import { HISTORY_MS } from "./canvas.js";
+import { showConflicts } from "./conflicts.js";
 import { fill, find, notify } from "./dom.js";
 import { showEvents } from "./events.js";
 import { showHealth, showUnknownHealth } from "./health.js";
@@ -20,6 +21,7 @@ import { showReplication } from "./replication.js";
 /** Longer than the second for which the gateway shares a survey. */
 const OVERVIEW_PAUSE_MS = 1200;
 const BACKUPS_PAUSE_MS = 3000;
+const CONFLICTS_PAUSE_MS = 3000;
 const REPLICATION_PAUSE_MS = 2000;
 const EVENTS_PAUSE_MS = 2000;
 /** A survey waits for placement and then for the processes. */
@@ -105,6 +107,13 @@ function startCluster() {
   const load = () => getJson("console/api/backups");
   return [
     startRanges(isWanted),
+    poll({
+      sections: ["conflicts"],
+      pauseMs: CONFLICTS_PAUSE_MS,
+      load: () => getJson("console/api/conflicts"),
+      show: showConflicts,
+      isWanted,
+    }),
     poll({ sections: ["backups"], pauseMs: BACKUPS_PAUSE_MS, load, show: showBackups, isWanted }),
     poll({
       sections: ["replication"],
