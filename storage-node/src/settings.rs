@@ -68,6 +68,9 @@ pub struct Settings {
     /// True within `rangedb-cli dev`, where the whole cluster is one process. Set by that process, not by users.
     #[serde(skip)]
     pub is_dev: bool,
+    /// The consecutive dead keys that a scan records as a run. Set by the simulation, not by users.
+    #[serde(skip)]
+    pub dead_run_keys_min: usize,
     /// Memory for the data of the engine `memory`. It counts as the size of the disk, so new data is refused before it is
     /// used up. Default: half of `memory_limit`.
     pub memory_data: Option<Bytes>,
@@ -130,6 +133,7 @@ impl Default for Settings {
             memory_limit: None,
             process_memory_limit: None,
             is_dev: false,
+            dead_run_keys_min: store.dead_run_keys_min,
             memory_data: None,
             block_cache: None,
             write_buffer: None,
@@ -331,6 +335,7 @@ impl Settings {
     pub(crate) fn store_settings(&self, memory: &MemoryPlan) -> StoreSettings {
         let mut settings = StoreSettings {
             raft_threads: self.raft_threads,
+            dead_run_keys_min: self.dead_run_keys_min,
             apply_queue_bytes: memory.apply_queue,
             inbox_bytes: memory.inbox / self.raft_threads as u64,
             ..Default::default()

@@ -1,4 +1,4 @@
-//! A queue that is trimmed by DeleteRange costs the same at its last trim as at its first.
+//! A queue that is trimmed by DeleteRange costs the same at its last trim as at its first, and reads skip its deleted jobs.
 //!
 //! `RANGEDB_TEST_ROUNDS` sets the number of trims. The work is what the engines of all nodes count: seeks and steps.
 //! Garbage collection reads a range twice a minute whatever is written to it, so its steps are left out.
@@ -8,7 +8,9 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
 use rangedb_client::proto::{Eviction, Keyspace};
-use rangedb_client::{ChangeKind, Client, Consistency, RangeQuery, Version, WatchQuery};
+use rangedb_client::{
+    ChangeKind, Client, Consistency, RangeQuery, TransactionOptions, Version, WatchQuery,
+};
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::{ProcessCluster, Topology, admin, http, rounds, usage, wait};
 use std::ops::Range;
@@ -43,6 +45,46 @@ async fn the_last_trims_of_a_queue_cost_no_more_than_the_first() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_last_trims_of_a_queue_in_two_ranges_cost_no_more_than_the_first() -> Result<()> {
     trim_queue(Some(item(1))).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_kind_of_read_skips_deleted_jobs_and_finds_one_that_returns() -> Result<()> {
+    const DELETED: usize = 500;
+    let cluster = ProcessCluster::start(Topology::default()).await?;
+    cluster.wait_until_replicated().await?;
+    let client = cluster.client().await?.with_timeout(LIMIT);
+    let full = client.batch((0..=DELETED).map(|n| (item(n).into(), Some("{}".into())))).await?;
+    client.batch((0..DELETED).map(|n| (item(n).into(), None))).await?;
+    let queue = || RangeQuery::prefix("q/");
+    let skips = async || {
+        let name = "rangedb_store_dead_runs_skipped_total";
+        let values = cluster.nodes.iter().map(|node| http::metric(&node.http, name));
+        anyhow::Ok(try_join_all(values).await?.into_iter().sum::<f64>())
+    };
+    for _ in 0..2 {
+        check_keys(&client, queue(), DELETED..=DELETED).await?;
+    }
+
+    let mut counts = vec![skips().await?];
+    check_keys(&client, queue().reverse(), DELETED..=DELETED).await?;
+    counts.push(skips().await?);
+    ensure!(client.count(queue()).await? == 1);
+    counts.push(skips().await?);
+    let rows: Vec<_> = client.query(r#"SELECT _key FROM "q/""#).await?.try_collect().await?;
+    ensure!(rows.len() == 1);
+    counts.push(skips().await?);
+    let transaction = client.begin(TransactionOptions::default()).await?;
+    ensure!(transaction.range(queue().limit(1)).await?[0].key == item(DELETED));
+    counts.push(skips().await?);
+    transaction.delete(item(DELETED));
+    transaction.commit().await?;
+    counts.push(skips().await?);
+    ensure!(counts.is_sorted_by(|a, b| a < b), "a read has skipped nothing: {counts:?}");
+
+    client.put(item(7), "").await?;
+    check_keys(&client, queue(), 7..=7).await?;
+    check_keys(&client, queue().at(full), 0..=DELETED).await?;
+    cluster.finish(&[]).await
 }
 
 async fn trim_queue(split_key: Option<String>) -> Result<()> {

@@ -183,6 +183,15 @@ pub trait Snapshot: Send + Sync {
         None
     }
 
+    /// Reports that an iterator has stepped over so many removed keys of the lock family. Some calls load the family's
+    /// keys into the version cache, for later snapshots.
+    fn report_removed_locks(&self, _count: usize) {}
+
+    /// How many deletions the iterators of this thread have stepped over so far, inside their moves.
+    fn skipped_deletions(&self) -> usize {
+        0
+    }
+
     /// [`Snapshot::iterator`] of the write family that may use the version cache. For callers that move by
     /// [`Iter::next_prefix`].
     ///

@@ -6,14 +6,14 @@
 //! There are two ways to find the changes: a scan of the spans, or the keys that the Raft log says were written. Both
 //! return the same, because what the log names is read from the snapshot.
 
-use crate::key::{bounds, decode_key, encode_key, encode_version, split_version};
+use crate::dead_runs::{PartsToRead, Skip};
+use crate::key::{decode_key, encode_key, encode_version, split_version};
 use crate::read::{get_committed, long_value};
 use crate::record::{WriteKind, WriteRecord};
 use crate::scan::check_unblocked;
-use crate::tombstone::HiddenKeys;
 use crate::{ReadContext, Result, TombstoneSet, Value};
 use bytes::Bytes;
-use rangedb_engine::{Family, Snapshot};
+use rangedb_engine::{Family, Iter, Snapshot};
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeSet;
@@ -160,11 +160,12 @@ pub fn history_by_scan(
     let ends_scan = |records: usize| {
         records >= query.records_max || (records.is_multiple_of(RECORDS_PER_CHECK) && is_late())
     };
-    'search: for span in query.spans {
-        let bounds = bounds(span);
-        let mut iter = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
-        let mut hidden = HiddenKeys::new(tombstones, query.position.after);
-        let mut valid = hidden.seek_to_first(&mut *iter, &span.start)?;
+    // A position may lie within its version.
+    let (runs, skip) = (tombstones.dead_runs(), Skip::UnchangedAfter(query.position.after.prev()));
+    let parts = query.spans.iter().map(|span| PartsToRead::new(snapshot, runs, span, skip));
+    'search: for part in parts.collect::<Result<Vec<_>>>()?.into_iter().flatten() {
+        let mut iter = snapshot.iterator(Family::Write, &part.lower, &part.upper)?;
+        let mut valid = iter.seek_to_first()?;
         while valid {
             let (encoded, version) = split_version(Family::Write, iter.key())?;
             records += 1;
@@ -186,7 +187,7 @@ pub fn history_by_scan(
                     oldest.add(Candidate { version, key, end: None });
                 }
             }
-            valid = iter.next()? && hidden.skip(&mut *iter)?;
+            valid = advance(&mut *iter, query)?;
         }
     }
     let Some(end) = searched_end else {
@@ -198,6 +199,20 @@ pub fn history_by_scan(
     let query = HistoryQuery { spans: &spans, ..*query };
     add_deletions(tombstones, &query, &mut oldest);
     Ok(HistoryPage { searched_end: Some(end), ..page(snapshot, tombstones, &query, oldest)? })
+}
+
+/// Moves to the next record, and past the versions of the current key that lie outside the history.
+fn advance(iter: &mut dyn Iter, query: &HistoryQuery<'_>) -> Result<bool> {
+    let (encoded, version) = split_version(Family::Write, iter.key())?;
+    if version <= query.position.after {
+        return Ok(iter.next_prefix()?);
+    }
+    if version <= query.until {
+        return Ok(iter.next()?);
+    }
+    let last_included = [encoded, &encode_version(query.until)].concat();
+    // Most keys have one newer version, and a step is cheaper than a seek.
+    Ok(iter.next()? && (iter.key() >= last_included.as_slice() || iter.seek(&last_included)?))
 }
 
 /// Finds the changes among keys of the write family that were written since the beginning of the history. They may

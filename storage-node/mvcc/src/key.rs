@@ -59,6 +59,12 @@ pub fn encode_key_into(key: &[u8], encoded: &mut Vec<u8>) {
     encoded.extend_from_slice(&[0, TERMINATOR]);
 }
 
+/// The encoding of the smallest key above an encoded one, which is that key with a zero byte appended.
+pub(crate) fn next_encoded(encoded: &[u8]) -> Vec<u8> {
+    let unterminated = encoded.strip_suffix(&[TERMINATOR]).unwrap_or(encoded);
+    [unterminated, &[ESCAPED_ZERO, 0, TERMINATOR]].concat()
+}
+
 /// Decodes a key without a version.
 pub fn decode_key(family: Family, encoded: &[u8]) -> Result<Vec<u8>> {
     let mut key = Vec::with_capacity(encoded.len().saturating_sub(1));

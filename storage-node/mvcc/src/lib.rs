@@ -10,6 +10,7 @@ pub mod checksum;
 mod codec;
 mod condition;
 pub mod counter;
+mod dead_runs;
 mod error;
 pub mod expiry;
 pub mod fence;
@@ -18,6 +19,7 @@ pub mod history;
 mod intent;
 pub mod key;
 pub mod live_size;
+mod lock_family;
 mod read;
 pub mod record;
 mod scan;
@@ -32,6 +34,7 @@ pub use condition::{
     Condition, ConditionError, DeleteRangeProgress, check_condition, current_value,
     find_delete_range, find_request,
 };
+pub use dead_runs::{DEAD_RUN_KEYS_MIN, DeadRunPool, DeadRuns};
 pub use error::MvccError;
 pub use fence::FenceSet;
 pub use key::{FamilySpan, SpanBounds, bounds};

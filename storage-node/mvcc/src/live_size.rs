@@ -4,18 +4,17 @@
 //! since. Must not know: where the states and the written keys come from. Invariant: the size depends on the stored
 //! state only, not on a clock. A value whose time to live is over counts until its removal is written.
 
-use crate::key::{bounds, decode_key, encode_version, split_version, versioned_key};
+use crate::dead_runs::{PartsToRead, Skip};
+use crate::key::{bounds, decode_key, split_version, versioned_key};
+use crate::lock_family::find_intent;
 use crate::read::{get_committed, long_value};
-use crate::record::{LockKind, LockRecord, WriteKind, WriteRecord};
-use crate::tombstone::HiddenKeys;
+use crate::record::{LockKind, WriteKind, WriteRecord};
 use crate::{Result, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeSet;
 
-/// Older versions of a key that are passed one by one. If there are more, the iterator seeks the next key.
-const OLDER_VERSIONS_MAX: usize = 8;
 /// A page visits at most this many keys for each entry that it may have: most keys of a span may be deleted.
 const KEYS_PER_ENTRY: usize = 16;
 /// Keys that are counted together.
@@ -75,52 +74,30 @@ impl LiveSize {
 /// # Errors
 /// Engine errors and damage.
 pub fn live_page(contents: RangeContents<'_>, span: &Span, entries_max: usize) -> Result<LivePage> {
-    let bounds = bounds(span);
-    let mut iter = contents.snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
+    let RangeContents { snapshot, tombstones } = contents;
     let mut page = LivePage::default();
     let keys_max = entries_max.saturating_mul(KEYS_PER_ENTRY);
-    // The current encoded key, whether its newest version was found, and how many older ones were passed.
-    let (mut current, mut is_found, mut older) = (Vec::<u8>::new(), false, 0);
-    let mut keys = 0;
-    let mut hidden = HiddenKeys::new(contents.tombstones, Timestamp::MAX);
-    let mut valid = hidden.seek_to_first(&mut *iter, &span.start)?;
-    while valid {
-        let (encoded, version) = split_version(Family::Write, iter.key())?;
-        if encoded != current.as_slice() {
-            if page.entries.len() >= entries_max || keys >= keys_max {
-                page.resume = Some(decode_key(Family::Write, encoded)?);
-                return Ok(page);
+    let (mut keys, mut current) = (0, Vec::new());
+    let skip = Skip::AbsentAt(Timestamp::MAX);
+    for part in PartsToRead::new(snapshot, tombstones.dead_runs(), span, skip)? {
+        let mut iter = snapshot.iterator(Family::Write, &part.lower, &part.upper)?;
+        let mut valid = iter.seek_to_first()?;
+        while valid {
+            let (encoded, version) = split_version(Family::Write, iter.key())?;
+            if current != encoded {
+                if page.entries.len() >= entries_max || keys >= keys_max {
+                    page.resume = Some(decode_key(Family::Write, encoded)?);
+                    return Ok(page);
+                }
+                encoded.clone_into(&mut current);
+                keys += 1;
             }
-            current.clear();
-            current.extend_from_slice(encoded);
-            (is_found, older) = (false, 0);
-            keys += 1;
+            let record = WriteRecord::decode(iter.value())?;
+            page.entries.extend(live_entry(tombstones, encoded, version, &record)?);
+            valid = if record.kind.is_version() { iter.next_prefix()? } else { iter.next()? };
         }
-        if is_found {
-            older += 1;
-            valid = if older < OLDER_VERSIONS_MAX {
-                iter.next()?
-            } else {
-                iter.seek(&behind_versions(&current))?
-            };
-            continue;
-        }
-        let record = WriteRecord::decode(iter.value())?;
-        if record.kind.is_version() {
-            is_found = true;
-            page.entries.extend(live_entry(contents.tombstones, &current, version, &record)?);
-        }
-        valid = iter.next()? && hidden.skip(&mut *iter)?;
     }
     Ok(page)
-}
-
-/// A position behind all versions of a key and before the next key.
-fn behind_versions(encoded: &[u8]) -> Vec<u8> {
-    let mut behind = encoded.to_vec();
-    behind.extend_from_slice(&encode_version(Timestamp::ZERO));
-    behind.push(0);
-    behind
 }
 
 /// The entry of the newest version of a key; `None` if the key has no value.
@@ -165,21 +142,17 @@ pub fn live_size(contents: RangeContents<'_>, span: &Span) -> Result<LiveSize> {
 /// # Errors
 /// Engine errors and damage.
 pub fn intent_bytes(snapshot: &dyn Snapshot, span: &Span) -> Result<u64> {
-    let bounds = bounds(span);
-    let mut iter = snapshot.iterator(Family::Lock, &bounds.lower, &bounds.upper)?;
     let mut bytes = 0;
-    let mut valid = iter.seek_to_first()?;
-    while valid {
-        let lock = LockRecord::decode(iter.value())?;
+    find_intent(snapshot, &bounds(span), false, |encoded, lock| -> Result<Option<()>> {
         if lock.kind == LockKind::Put {
-            bytes += decode_key(Family::Lock, iter.key())?.len();
+            bytes += decode_key(Family::Lock, encoded)?.len();
             bytes += match &lock.short_value {
                 Some(value) => value.len(),
-                None => long_value(snapshot, iter.key(), lock.start_ts)?.len(),
+                None => long_value(snapshot, encoded, lock.start_ts)?.len(),
             };
         }
-        valid = iter.next()?;
-    }
+        Ok(None)
+    })?;
     Ok(bytes as u64)
 }
 

@@ -30,6 +30,7 @@ const METRICS: &[(&str, &str)] = &[
     ("gateway: link dropped an older write", "rangedb_gateway_replication_lost_writes_total"),
     ("node: conditional write of etcd", "rangedb_node_write_aligned_total"),
     ("node: credit lowered", "rangedb_node_credit_reductions_total"),
+    ("node: dead run skipped", "rangedb_store_dead_runs_skipped_total"),
     ("node: expired key removed", "rangedb_node_expired_keys_total"),
     ("node: old version collected", "rangedb_node_gc_versions_removed_total"),
     ("node: history from a scan", "rangedb_node_histories_total scan"),

@@ -99,6 +99,27 @@ pub const BUGS: &[Bug] = &[
         flags: "--seconds=50 --load=1",
     },
     Bug {
+        name: "dead-run-hides-put",
+        description: "scans still skip a run of dead keys after one of them was put",
+        workload: Workload::Keys,
+        checkers: &["keys"],
+        flags: "--work=keys --faults=slow-disk --nodes=3 --members=1 --no-administrator --load=6",
+    },
+    Bug {
+        name: "dead-run-misses-concurrent-put",
+        description: "a scan records a run of dead keys, one of which was put after its snapshot",
+        workload: Workload::Keys,
+        checkers: &["keys"],
+        flags: "--work=keys --faults=slow-disk --nodes=3 --members=1 --no-administrator --load=6",
+    },
+    Bug {
+        name: "old-read-skips-dead-run",
+        description: "a scan skips keys that were deleted after its version",
+        workload: Workload::Keys,
+        checkers: &["keys"],
+        flags: "--work=keys --faults=slow-disk --nodes=3 --members=1 --no-administrator --load=6",
+    },
+    Bug {
         name: "read-check-ignores-intents",
         description: "the check of a transaction's reads passes intents, which allows write skew",
         workload: Workload::Transactions,

@@ -6,7 +6,9 @@ use crate::{
     EngineError, Family, Iter, Result, Snapshot, VERSION_BYTES, VersionEntry, without_version,
 };
 use bytes::Bytes;
-use rocksdb::{DB, DBRawIteratorWithThreadMode, ReadOptions, SnapshotWithThreadMode};
+use rocksdb::{
+    DB, DBRawIteratorWithThreadMode, PerfContext, PerfMetric, ReadOptions, SnapshotWithThreadMode,
+};
 use self_cell::self_cell;
 use std::sync::Arc;
 
@@ -14,6 +16,8 @@ use std::sync::Arc;
 const STEPS_BEFORE_SEEK: usize = 8;
 /// After such a key, this many keys get one step only: neighbours tend to have as many versions.
 const EARLY_SEEKS: usize = 8;
+/// Fewer removed locks in a read are no reason to cache the keys of the lock family.
+const REMOVED_LOCKS_MIN: usize = 64;
 
 type RawSnapshot<'a> = SnapshotWithThreadMode<'a, DB>;
 
@@ -31,14 +35,14 @@ pub(super) struct RocksSnapshot {
     /// See [`CacheView`].
     settled: u64,
     /// The engine counts its snapshots by the references to this value.
-    _counted: Arc<()>,
+    counted: Arc<()>,
 }
 
 impl RocksSnapshot {
     pub(super) fn new(database: Arc<Database>, counted: Arc<()>) -> Self {
         let settled = database.versions().settled();
         let snapshot = OwnedSnapshot::new(database, |database| database.db().snapshot());
-        Self { snapshot, settled, _counted: counted }
+        Self { snapshot, settled, counted }
     }
 
     fn cache(&self) -> CacheView<'_> {
@@ -118,6 +122,20 @@ impl Snapshot for RocksSnapshot {
 
     fn lock_candidates(&self, lower: &[u8], upper: &[u8]) -> Option<Vec<Vec<u8>>> {
         self.cache().lock_candidates(lower, upper)
+    }
+
+    fn report_removed_locks(&self, count: usize) {
+        let latest = || -> Arc<dyn Snapshot> {
+            Arc::new(Self::new(Arc::clone(self.snapshot.borrow_owner()), Arc::clone(&self.counted)))
+        };
+        if count >= REMOVED_LOCKS_MIN {
+            // The read itself has succeeded, and the engine has recorded any damage.
+            let _ = self.database().versions().load_locks(count, latest);
+        }
+    }
+
+    fn skipped_deletions(&self) -> usize {
+        PerfContext::default().metric(PerfMetric::InternalDeleteSkippedCount) as usize
     }
 
     fn version_iterator(&self, lower: &[u8], upper: &[u8]) -> Result<Box<dyn Iter + '_>> {

@@ -29,6 +29,8 @@ rangedb_types::metrics! {
         "Commands proposed to Raft by the leaders on this node; plain writes that arrive together are one";
     pub static ANSWERED_AT_COMMIT: IntCounter("rangedb_store_answered_at_commit_total"),
         "Commands that were answered when their entry was committed, before it was applied";
+    pub static DEAD_RUNS_SKIPPED: IntCounter("rangedb_store_dead_runs_skipped_total"),
+        "Times that a read has skipped a run of deleted or expired keys";
     pub static PROPOSALS_WAITING: IntGauge("rangedb_store_waiting_proposals"),
         "Commands proposed to Raft by the leaders on this node and not applied yet";
     pub static APPLY_QUEUE_ENTRIES: IntGauge("rangedb_store_apply_queue_entries"),

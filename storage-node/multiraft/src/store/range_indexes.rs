@@ -1,4 +1,4 @@
-//! The fences and range tombstones of a replica in memory, kept up to date entry by entry.
+//! The fences, range tombstones and dead runs of a replica in memory, kept up to date entry by entry.
 //!
 //! Owns: which version of these indexes belongs to an engine snapshot. Must not know: what they mean (`rangedb_mvcc`).
 //!
@@ -10,9 +10,9 @@
 //! find one in their list load the indexes from their snapshot.
 
 use parking_lot::Mutex;
-use rangedb_engine::{BatchOp, Family, Snapshot};
+use rangedb_engine::{BatchOp, Family, Snapshot, WriteBatch};
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
-use rangedb_mvcc::{FenceSet, Result, TombstoneSet};
+use rangedb_mvcc::{DeadRunPool, DeadRuns, FenceSet, Result, TombstoneSet};
 use rangedb_types::{RangeDescriptor, RangeId, Span};
 use std::sync::{Arc, OnceLock};
 
@@ -42,14 +42,11 @@ impl RangeIndexes {
                 BatchOp::Delete { family, key } => (family, key, None),
                 BatchOp::DeleteSpan { .. } => unreachable!("entries change single records"),
             };
-            match (family, value) {
-                (Family::Write, Some(record)) => {
-                    next.as_ref().unwrap_or(self).tombstones.record_write(key, record);
-                }
-                (Family::RangeTombstone, _) => {
+            match family {
+                Family::RangeTombstone => {
                     next.get_or_insert_with(|| self.clone()).tombstones.apply(key, value)?;
                 }
-                (Family::Meta, _) if rangedb_mvcc::fence::decode_key(key).is_some() => {
+                Family::Meta if rangedb_mvcc::fence::decode_key(key).is_some() => {
                     next.get_or_insert_with(|| self.clone()).fences.apply(range_id, key, value)?;
                 }
                 _ => {}
@@ -135,16 +132,18 @@ impl IndexVersions {
         IndexCursor(Arc::clone(&self.published.lock()))
     }
 
-    /// Call with the changes of each entry, before they are written.
-    pub(super) fn stage<'a>(
+    /// Call for each entry before it is written. Its changes are those of `batch` from position `first` on.
+    pub(super) fn stage(
         &self,
         range_id: RangeId,
         applied_index: u64,
-        changes: impl Iterator<Item = BatchOp<'a>>,
+        batch: &WriteBatch,
+        first: usize,
     ) {
         let mut newest = self.newest.lock();
         let Some((span, indexes)) = &newest.contents else { return };
-        let contents = match indexes.after(range_id, changes) {
+        indexes.tombstones.stage(applied_index, batch.iter_from(first));
+        let contents = match indexes.after(range_id, batch.iter_from(first)) {
             Ok(None) => return,
             Ok(Some(indexes)) => Some((Arc::clone(span), indexes)),
             // Readers load the record, and report the error.
@@ -175,9 +174,14 @@ impl IndexVersions {
         reset: &IndexReset,
         snapshot: &dyn Snapshot,
         range: &RangeDescriptor,
+        pool: &Arc<DeadRunPool>,
     ) {
         // After an error the indexes stay unknown: readers load them, and report it.
-        let Ok(indexes) = RangeIndexes::load(snapshot, range.range_id, &range.span) else { return };
+        let Ok(mut indexes) = RangeIndexes::load(snapshot, range.range_id, &range.span) else {
+            return;
+        };
+        let Ok(dead_runs) = DeadRuns::new(snapshot, range.range_id, pool) else { return };
+        indexes.tombstones.track(dead_runs);
         let mut newest = self.newest.lock();
         if Arc::ptr_eq(&newest, &reset.0) {
             append(&mut newest, 0, Some((Arc::new(range.span.clone()), indexes)));
@@ -199,11 +203,15 @@ fn append(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, WriteBatch};
+    use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings};
     use rangedb_mvcc::{delete_range, fence};
     use rangedb_types::{Epoch, RequestId, Timestamp};
 
     const RANGE: RangeId = RangeId(1);
+
+    fn pool() -> Arc<DeadRunPool> {
+        DeadRunPool::new(1, || ())
+    }
 
     struct IndexedReplica {
         engine: Arc<dyn Engine>,
@@ -221,7 +229,7 @@ mod tests {
             let range =
                 RangeDescriptor { range_id: RANGE, span: Span::all(), epoch, replicas: Vec::new() };
             let versions = IndexVersions::default();
-            versions.load(&versions.reset(), &*engine.snapshot(), &range);
+            versions.load(&versions.reset(), &*engine.snapshot(), &range, &pool());
             Self { engine, versions, range, _folder: folder }
         }
 
@@ -240,7 +248,7 @@ mod tests {
         }
 
         fn stage(&self, index: u64) {
-            self.versions.stage(RANGE, index, Self::entry(index).iter());
+            self.versions.stage(RANGE, index, &Self::entry(index), 0);
         }
     }
 
@@ -285,10 +293,10 @@ mod tests {
         let (first, stale) = (replica.versions.reset(), replica.engine.snapshot());
         let second = replica.versions.reset();
         replica.write(7);
-        replica.versions.load(&first, &*stale, &replica.range);
+        replica.versions.load(&first, &*stale, &replica.range, &pool());
         let between = replica.versions.cursor();
         let snapshot = replica.engine.snapshot();
-        replica.versions.load(&second, &*snapshot, &replica.range);
+        replica.versions.load(&second, &*snapshot, &replica.range, &pool());
         for cursor in [early, between, replica.versions.cursor()] {
             assert_eq!(seen(&cursor, &*snapshot), (7, 1));
         }

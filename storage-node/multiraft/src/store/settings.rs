@@ -18,6 +18,8 @@ pub struct StoreSettings {
     pub retain_total_bytes: u64,
     /// Time between two rounds of log compaction.
     pub log_compaction_interval: Duration,
+    /// The consecutive dead keys that a scan records as a run.
+    pub dead_run_keys_min: usize,
 }
 
 impl Default for StoreSettings {
@@ -29,6 +31,7 @@ impl Default for StoreSettings {
             inbox_bytes: 64 << 20,
             retain_total_bytes: 0,
             log_compaction_interval: Duration::from_secs(1),
+            dead_run_keys_min: rangedb_mvcc::DEAD_RUN_KEYS_MIN,
         }
     }
 }

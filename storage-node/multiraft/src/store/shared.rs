@@ -20,6 +20,7 @@ use crate::snapshot::Snapshots;
 use crate::transport::RaftSender;
 use parking_lot::{Mutex, RwLock};
 use rangedb_engine::Engine;
+use rangedb_mvcc::DeadRunPool;
 use rangedb_raft_log::RaftLog;
 use rangedb_replica::ApplyBudget;
 use rangedb_replica::command::MergePlan;
@@ -46,6 +47,7 @@ pub struct Shared {
     pub change_feeds: ChangeFeeds,
     /// Limits the committed entries of all replicas that wait for the apply threads.
     pub apply_budget: ApplyBudget,
+    pub dead_runs: Arc<DeadRunPool>,
     /// The ranges that were loaded or have applied entries since the last round of log compaction.
     pub applied_ranges: Mutex<IdSet<RangeId>>,
     pub registry: RwLock<Registry>,

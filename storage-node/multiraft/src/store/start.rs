@@ -24,6 +24,7 @@ use crate::transport::RaftSender;
 use parking_lot::{Mutex, RwLock};
 use rangedb_engine::Engine;
 use rangedb_host::thread::JoinHandle;
+use rangedb_mvcc::DeadRunPool;
 use rangedb_raft_log::{LogPosition, RaftLog};
 use rangedb_replica::support::SupportTable;
 use rangedb_replica::{ApplyBudget, InvalidMessage};
@@ -93,6 +94,9 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         snapshots: options.snapshots,
         clock: options.clock,
         apply_budget: ApplyBudget::new(options.settings.apply_queue_bytes),
+        dead_runs: DeadRunPool::new(options.settings.dead_run_keys_min, || {
+            metrics::DEAD_RUNS_SKIPPED.inc()
+        }),
         settings: options.settings,
         levels: options.levels,
         changed: Arc::new(Notify::new()),

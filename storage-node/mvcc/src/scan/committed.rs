@@ -1,10 +1,10 @@
 //! Scans of committed versions.
 
 use super::{COUNT_PER_PAGE, Entry, Page, ScanOptions};
-use crate::key::{bounds, decode_key, decode_key_into, encode_version, split_version};
+use crate::dead_runs::{Deaths, PartsToRead, RunFinder, Skip};
+use crate::key::{SpanBounds, decode_key, decode_key_into, encode_version, split_version};
 use crate::read::long_value;
 use crate::record::{WriteKind, WriteRecord};
-use crate::tombstone::HiddenKeys;
 use crate::{Result, TombstoneSet};
 use bytes::{Bytes, BytesMut};
 use rangedb_engine::{Family, Iter, Snapshot};
@@ -38,17 +38,12 @@ pub(super) fn scan(
         block: BytesMut::new(),
         page: Page::default(),
     };
-    let bounds = bounds(span);
-    let iter = if options.reverse {
-        snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?
-    } else {
-        snapshot.version_iterator(&bounds.lower, &bounds.upper)?
-    };
-    let cursor = Cursor { iter, tombstones, encoded: Vec::new(), seek: Vec::new() };
-    if options.reverse {
-        scan_reverse(cursor, &mut builder)?;
-    } else {
-        scan_forward(cursor, &span.start, &mut builder)?;
+    let skip = Skip::AbsentAt(read_ts);
+    let mut parts = PartsToRead::new(snapshot, tombstones.dead_runs(), span, skip)?;
+    while let Some(part) = parts.take_part(options.reverse) {
+        if scan_part(span, &part, &mut builder)? == PageState::Full {
+            break;
+        }
     }
     Ok(builder.page)
 }
@@ -60,53 +55,45 @@ enum PageState {
     Full,
 }
 
-/// Loop invariant: the iterator is on the newest record of the next key to visit.
-fn scan_forward(mut cursor: Cursor<'_>, start: &[u8], builder: &mut PageBuilder<'_>) -> Result<()> {
-    let mut hidden = HiddenKeys::new(builder.tombstones, builder.read_ts);
-    let mut valid = hidden.seek_to_first(&mut *cursor.iter, start)?;
+/// Adds the keys of one part of `span` to the page, and records the dead runs among them.
+///
+/// Loop invariant: the iterator is on the newest record of the next key to visit, or in reverse on its oldest.
+fn scan_part(span: &Span, part: &SpanBounds, builder: &mut PageBuilder<'_>) -> Result<PageState> {
+    let PageBuilder { snapshot, tombstones, read_ts, .. } = *builder;
+    let (reverse, skipped_before) = (builder.options.reverse, snapshot.skipped_deletions());
+    let mut cursor = Cursor::open(snapshot, tombstones, part, reverse)?;
+    let deletions = snapshot.skipped_deletions() - skipped_before;
+    let mut finder = RunFinder::new(snapshot, tombstones.dead_runs(), part, reverse, deletions);
+    let (mut valid, mut copy) = (cursor.iter.valid(), Vec::new());
     while valid {
-        if builder.is_full() {
-            builder.resume_after_last();
-            return Ok(());
-        }
-        let newest = cursor.enter_key()?;
+        let first = cursor.enter_key()?;
         if builder.visit(&cursor.encoded)? == PageState::Full {
-            return Ok(());
+            finder.pass_live(&cursor.encoded)?;
+            return Ok(PageState::Full);
         }
-        if let Some(version) = cursor.seek_visible(newest, builder.read_ts)? {
-            let record = WriteRecord::decode(cursor.iter.value())?;
-            if builder.add(&cursor.encoded, version, &record)? == PageState::Full {
-                return Ok(());
-            }
+        let (version, stored) = if reverse {
+            (cursor.copy_visible_back(first, read_ts, &mut copy)?, copy.as_slice())
+        } else {
+            (cursor.seek_visible(first, read_ts)?, cursor.iter.value())
+        };
+        let visible = match version {
+            Some(version) => Some((version, WriteRecord::decode(stored)?)),
+            None => None,
+        };
+        let deaths = builder.enter_key(&cursor.encoded, cursor.newest, visible.as_ref())?;
+        match deaths {
+            Some(deaths) if cursor.newest <= read_ts => finder.pass_dead(deaths),
+            _ => finder.pass_live(&cursor.encoded)?,
         }
-        valid = cursor.skip_key()? && hidden.skip(&mut *cursor.iter)?;
+        if let (None, Some((version, record))) = (deaths, &visible)
+            && builder.add(&cursor.encoded, *version, record)? == PageState::Full
+        {
+            return Ok(PageState::Full);
+        }
+        valid = if reverse { cursor.skip_key_back()? } else { cursor.skip_key()? };
     }
-    Ok(())
-}
-
-/// Loop invariant: the iterator is on the oldest record of the next key to visit.
-fn scan_reverse(mut cursor: Cursor<'_>, builder: &mut PageBuilder<'_>) -> Result<()> {
-    let mut hidden = HiddenKeys::new(builder.tombstones, builder.read_ts);
-    let mut valid = cursor.iter.seek_to_last()?;
-    let mut copy = Vec::new();
-    while valid {
-        if builder.is_full() {
-            builder.resume_after_last();
-            return Ok(());
-        }
-        let oldest = cursor.enter_key()?;
-        if builder.visit(&cursor.encoded)? == PageState::Full {
-            return Ok(());
-        }
-        if let Some(version) = cursor.copy_visible_back(oldest, builder.read_ts, &mut copy)? {
-            let record = WriteRecord::decode(&copy)?;
-            if builder.add(&cursor.encoded, version, &record)? == PageState::Full {
-                return Ok(());
-            }
-        }
-        valid = cursor.skip_key_back()? && hidden.skip_back(&mut *cursor.iter)?;
-    }
-    Ok(())
+    finder.finish(span)?;
+    Ok(PageState::Open)
 }
 
 /// Iterates over the write records, key by key.
@@ -115,16 +102,38 @@ struct Cursor<'a> {
     tombstones: &'a TombstoneSet,
     /// The encoded current key.
     encoded: Vec<u8>,
+    /// The greatest version that was met among its records. Unless that is above the read's, the key has no greater one.
+    newest: Timestamp,
     /// A reused buffer for seek keys.
     seek: Vec<u8>,
 }
 
-impl Cursor<'_> {
+impl<'a> Cursor<'a> {
+    /// Begins on the first record in the direction of the scan.
+    fn open(
+        snapshot: &'a dyn Snapshot,
+        tombstones: &'a TombstoneSet,
+        SpanBounds { lower, upper }: &SpanBounds,
+        reverse: bool,
+    ) -> Result<Self> {
+        let mut iter;
+        if reverse {
+            iter = snapshot.iterator(Family::Write, lower, upper)?;
+            iter.seek_to_last()?;
+        } else {
+            iter = snapshot.version_iterator(lower, upper)?;
+            iter.seek_to_first()?;
+        }
+        let newest = Timestamp::ZERO;
+        Ok(Self { iter, tombstones, encoded: Vec::new(), newest, seek: Vec::new() })
+    }
+
     /// Makes the key at the iterator's position the current one, and returns the version there.
     fn enter_key(&mut self) -> Result<Timestamp> {
         let (encoded, version) = split_version(Family::Write, self.iter.key())?;
         self.encoded.clear();
         self.encoded.extend_from_slice(encoded);
+        self.newest = version;
         Ok(version)
     }
 
@@ -202,9 +211,12 @@ impl Cursor<'_> {
             }
             self.iter.prev()?;
             here = self.version_here()?;
+            self.newest = here.unwrap_or(version);
         }
-        // The key has many versions: seek the newest candidate and continue downwards.
-        let visible = match self.seek_version(read_ts)? {
+        // The key has many versions: seek the newest one and continue downwards.
+        let newest = self.seek_version(Timestamp::MAX)?;
+        self.newest = newest.unwrap_or(self.newest);
+        let visible = match newest {
             Some(newest) => self.seek_visible(newest, read_ts)?,
             None => None,
         };
@@ -255,8 +267,12 @@ struct PageBuilder<'a> {
 }
 
 impl PageBuilder<'_> {
-    /// Counts a key, and ends the page before it if there were too many.
+    /// Counts a key, and ends the page before it if the page is full or has visited too many.
     fn visit(&mut self, encoded: &[u8]) -> Result<PageState> {
+        if self.is_full() {
+            self.resume_after_last();
+            return Ok(PageState::Full);
+        }
         self.visited += 1;
         if self.visited <= VISITED_KEYS_MAX {
             return Ok(PageState::Open);
@@ -270,22 +286,34 @@ impl PageBuilder<'_> {
         Ok(PageState::Full)
     }
 
-    /// Adds a key to the page, unless the record that the read sees is a deletion or the page is full.
+    /// Makes a key the current one, and returns since when it is dead; `None` if the read sees a value. `visible` is its
+    /// version for the read, and `newest` that of its newest record.
+    fn enter_key(
+        &mut self,
+        encoded: &[u8],
+        newest: Timestamp,
+        visible: Option<&(Timestamp, WriteRecord<'_>)>,
+    ) -> Result<Option<Deaths>> {
+        self.key.clear();
+        decode_key_into(Family::Write, encoded, &mut self.key)?;
+        let deleted_at = self.tombstones.newest(&self.key, self.read_ts).unwrap_or_default();
+        let (died, by_expiry) = match visible {
+            Some((version, record)) if record.kind == WriteKind::Put && *version >= deleted_at => {
+                (record.expiry.filter(|_| record.is_expired_at(self.read_ts)), true)
+            }
+            _ => (Some(deleted_at), false),
+        };
+        Ok(died.map(|died| Deaths { dead_from: died.max(newest), newest, by_expiry }))
+    }
+
+    /// Adds the value of the current key to the page, unless it is a system key or the page is full.
     fn add(
         &mut self,
         encoded: &[u8],
         version: Timestamp,
         record: &WriteRecord<'_>,
     ) -> Result<PageState> {
-        if record.kind != WriteKind::Put {
-            return Ok(PageState::Open);
-        }
-        self.key.clear();
-        decode_key_into(Family::Write, encoded, &mut self.key)?;
-        if record.is_expired_at(self.read_ts)
-            || is_system_key(&self.key)
-            || self.tombstones.hides(&self.key, version, self.read_ts)
-        {
+        if is_system_key(&self.key) {
             return Ok(PageState::Open);
         }
         let (mut short, mut long): (&[u8], Option<Bytes>) = (&[], None);

@@ -1,6 +1,7 @@
 //! Finds the intents of a span that block a read, and those that it returns.
 
 use crate::key::{bounds, decode_key};
+use crate::lock_family::find_intent;
 use crate::record::LockRecord;
 use crate::{MvccError, ReadContext, Result, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
@@ -124,31 +125,8 @@ fn for_each_intent<T>(
     reverse: bool,
     mut visit: impl FnMut(Vec<u8>, LockRecord) -> ControlFlow<T>,
 ) -> Result<Option<T>> {
-    let mut visit = |encoded: &[u8], record: &[u8]| -> Result<Option<T>> {
-        let (key, lock) = (decode_key(Family::Lock, encoded)?, LockRecord::decode(record)?);
+    find_intent(snapshot, &bounds(span), reverse, |encoded, lock| {
+        let key = decode_key(Family::Lock, encoded)?;
         Ok(if is_system_key(&key) { None } else { visit(key, lock).break_value() })
-    };
-    let bounds = bounds(span);
-    // An iterator would step over every intent that was removed since the last compaction.
-    if let Some(mut keys) = snapshot.lock_candidates(&bounds.lower, &bounds.upper) {
-        if reverse {
-            keys.reverse();
-        }
-        for key in keys {
-            let Some(record) = snapshot.get(Family::Lock, &key)? else { continue };
-            if let Some(found) = visit(&key, &record)? {
-                return Ok(Some(found));
-            }
-        }
-        return Ok(None);
-    }
-    let mut iter = snapshot.iterator(Family::Lock, &bounds.lower, &bounds.upper)?;
-    let mut valid = if reverse { iter.seek_to_last()? } else { iter.seek_to_first()? };
-    while valid {
-        if let Some(found) = visit(iter.key(), iter.value())? {
-            return Ok(Some(found));
-        }
-        valid = if reverse { iter.prev()? } else { iter.next()? };
-    }
-    Ok(None)
+    })
 }

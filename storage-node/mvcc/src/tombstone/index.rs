@@ -24,19 +24,12 @@ pub(crate) struct CommittedTombstone {
     pub(crate) span: Span,
     pub(crate) timestamp: Timestamp,
     request_id: RequestId,
-    /// All writes since the tombstone were reported to its set. False if it was loaded.
-    pub(super) is_tracked: bool,
     centre: Option<Box<[u8]>>,
 }
 
 impl CommittedTombstone {
-    pub(super) fn new(
-        span: Span,
-        timestamp: Timestamp,
-        request_id: RequestId,
-        is_tracked: bool,
-    ) -> Arc<Self> {
-        Arc::new(Self { centre: centre(&span), span, timestamp, request_id, is_tracked })
+    pub(super) fn new(span: Span, timestamp: Timestamp, request_id: RequestId) -> Arc<Self> {
+        Arc::new(Self { centre: centre(&span), span, timestamp, request_id })
     }
 
     fn identity(&self) -> (Timestamp, &[u8]) {
@@ -191,20 +184,19 @@ impl TombstoneIndex {
         self.by_request.insert(tombstone);
     }
 
-    /// False if there was no such tombstone.
-    pub(super) fn remove(&mut self, start: &[u8], timestamp: Timestamp) -> bool {
+    /// Does nothing if there is no such tombstone.
+    pub(super) fn remove(&mut self, start: &[u8], timestamp: Timestamp) {
         if self.newest_timestamp() < Some(timestamp) {
-            return false;
+            return;
         }
         let identity = (timestamp, start);
         let next = self.by_timestamp.items_from(|it| it.identity() < identity).next();
         let Some(tombstone) = next.filter(|it| it.identity() == identity).cloned() else {
-            return false;
+            return;
         };
         self.by_centre.remove(&tombstone);
         self.by_timestamp.remove(&tombstone);
         self.by_request.remove(&tombstone);
-        true
     }
 
     /// A tombstone with the greatest rank. The rank of an extent must be at least that of every tombstone in it.

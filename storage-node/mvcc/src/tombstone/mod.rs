@@ -6,20 +6,17 @@
 //! A deletion of several ranges is a transaction. Until it is resolved, each of its parts is an intent, which blocks
 //! reads and writes of its span like the intent of a single key.
 
-mod hidden;
 mod index;
 
-pub(crate) use hidden::HiddenKeys;
-
+use crate::dead_runs::DeadRuns;
 use crate::key::{SpanBounds, bounds, decode_key, split_version, versioned_key};
-use crate::record::{LockRecord, TombstoneRecord, WriteRecord};
+use crate::record::{LockRecord, TombstoneRecord};
 use crate::{Mutation, Result};
-use hidden::LaterWrites;
-use index::{CommittedTombstone, Extent, TombstoneIndex, ordered_end};
-use rangedb_engine::{Family, Snapshot};
+use index::{CommittedTombstone, TombstoneIndex, ordered_end};
+use rangedb_engine::{BatchOp, Family, Snapshot};
 use rangedb_types::key::is_system_key;
 use rangedb_types::{RequestId, Span, Timestamp};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// The tombstones of one range in one state. A lookup or a change takes logarithmic time, and none if there are no
 /// tombstones. Clones share their memory.
@@ -31,8 +28,8 @@ pub struct TombstoneSet {
     committed: TombstoneIndex,
     /// Deletions of transactions that are not resolved, ordered by start. Each has its span.
     intents: Vec<LockRecord>,
-    /// Shared with the sets of earlier and later states. `None` while no tombstone is tracked.
-    later_writes: Option<Arc<Mutex<LaterWrites>>>,
+    /// Shared with the sets of earlier and later states. Without them, reads visit every key.
+    dead_runs: Option<Arc<DeadRuns>>,
 }
 
 /// One stored tombstone.
@@ -57,8 +54,8 @@ impl<'a> Tombstone<'a> {
         Ok(self.record.intent.map(LockRecord::decode).transpose()?.map(with_span))
     }
 
-    fn committed(&self, is_tracked: bool) -> Arc<CommittedTombstone> {
-        CommittedTombstone::new(self.span(), self.timestamp, self.record.request_id, is_tracked)
+    fn committed(&self) -> Arc<CommittedTombstone> {
+        CommittedTombstone::new(self.span(), self.timestamp, self.record.request_id)
     }
 }
 
@@ -78,7 +75,7 @@ pub fn tombstone_span(key: &[u8], record: &[u8]) -> Result<Span> {
 impl TombstoneSet {
     #[must_use]
     pub const fn empty() -> Self {
-        Self { committed: TombstoneIndex::new(), intents: Vec::new(), later_writes: None }
+        Self { committed: TombstoneIndex::new(), intents: Vec::new(), dead_runs: None }
     }
 
     /// Reads every tombstone that starts in `span`, which must be the range's whole span: no tombstone of a range
@@ -91,47 +88,64 @@ impl TombstoneSet {
         for_each_tombstone(snapshot, span, |tombstone| {
             match tombstone.intent()? {
                 Some(intent) => intents.push(intent),
-                None => committed.push(tombstone.committed(false)),
+                None => committed.push(tombstone.committed()),
             }
             Ok(())
         })?;
-        Ok(Self { committed: TombstoneIndex::of(committed), intents, later_writes: None })
+        Ok(Self { committed: TombstoneIndex::of(committed), intents, dead_runs: None })
     }
 
-    /// Updates the set for a change of the range tombstone family. From then on, every record that is put into the write
-    /// family must be passed to [`Self::record_write`] before it is visible.
+    /// Updates the set for a change of the range tombstone family.
     ///
     /// # Errors
     /// `Damaged` or `NewerFormat`; the set is then invalid.
     pub fn apply(&mut self, key: &[u8], record: Option<&[u8]>) -> Result<()> {
         let (start, timestamp) = decode_start(key)?;
-        let is_new = !self.committed.remove(&start, timestamp);
+        self.committed.remove(&start, timestamp);
         self.intents.retain(|it| (it.start_ts, &span_of(it).start) != (timestamp, &start));
-        if self.committed.is_empty() {
-            self.later_writes = None;
-        }
         let Some(record) = record else { return Ok(()) };
         let tombstone = Tombstone { start, timestamp, record: TombstoneRecord::decode(record)? };
         if let Some(intent) = tombstone.intent()? {
             let at = self.intents.partition_point(|it| span_of(it).start < tombstone.start);
             self.intents.insert(at, intent);
         } else {
-            self.committed.insert(tombstone.committed(is_new));
-            self.later_writes.get_or_insert_default();
+            self.committed.insert(tombstone.committed());
         }
         Ok(())
     }
 
-    /// Takes note of a record of the write family. A key that cannot be decoded is ignored: no read can return it.
-    pub fn record_write(&self, write_key: &[u8], record: &[u8]) {
-        if let Some(later_writes) = &self.later_writes
-            && WriteRecord::decode(record).ok().is_none_or(|record| record.kind.is_version())
-            && let Ok((encoded, version)) = split_version(Family::Write, write_key)
-            && let Ok(key) = decode_key(Family::Write, encoded)
-            && self.committed.greatest(|it| it.may_cover(&key, version).then_some(())).is_some()
-        {
-            later_writes.lock().unwrap_or_else(PoisonError::into_inner).add(&key, version);
+    /// Lets reads skip dead keys. From then on, every entry must be passed to [`Self::stage`].
+    pub fn track(&mut self, dead_runs: DeadRuns) {
+        self.dead_runs = Some(Arc::new(dead_runs));
+    }
+
+    /// Updates the dead runs for a log entry, before it is visible and before [`Self::apply`] gets its changes.
+    pub fn stage<'a>(&self, index: u64, changes: impl Iterator<Item = BatchOp<'a>>) {
+        let Some(mut runs) = self.dead_runs().map(|runs| runs.stage(index)) else { return };
+        for change in changes {
+            match change {
+                BatchOp::Put { family: Family::Write, key, value } => runs.add_write(key, value),
+                BatchOp::Put { family: Family::RangeTombstone, key, value } => {
+                    // Keys may have been put under a tombstone that is written again.
+                    if let Ok(tombstone) = Tombstone::decode(key, value)
+                        && tombstone.record.intent.is_none()
+                        && !self.contains(&tombstone)
+                    {
+                        runs.add_tombstone(&tombstone.span(), tombstone.timestamp);
+                    }
+                }
+                _ => {}
+            }
         }
+    }
+
+    pub(crate) fn dead_runs(&self) -> Option<&DeadRuns> {
+        self.dead_runs.as_deref()
+    }
+
+    fn contains(&self, Tombstone { start, timestamp, .. }: &Tombstone<'_>) -> bool {
+        let mut same = self.since(*timestamp).take_while(|it| it.timestamp == *timestamp);
+        same.any(|it| it.span.start == *start)
     }
 
     /// The deletions of spans whose transactions are not resolved.
@@ -201,24 +215,6 @@ impl TombstoneSet {
 
     fn newest_tombstone(&self, key: &[u8], read_ts: Timestamp) -> Option<&CommittedTombstone> {
         self.committed.greatest(|it| it.may_cover(key, read_ts).then_some(it.newest.min(read_ts)))
-    }
-
-    /// Spans around `key` whose versions are all hidden from a read at `read_ts`: that of the newest tombstone, under
-    /// which the least was written, and that of the tombstone with the greatest `reach`.
-    fn hidden_spans<'a, R: Ord>(
-        &'a self,
-        key: &[u8],
-        read_ts: Timestamp,
-        reach: impl Fn(Extent<'a>) -> R,
-    ) -> [Option<Span>; 2] {
-        let Some(later_writes) = &self.later_writes else { return [None, None] };
-        let Some(newest) = self.newest_tombstone(key, read_ts) else { return [None, None] };
-        let widest = self.committed.greatest(|it| it.may_cover(key, read_ts).then(|| reach(it)));
-        let later_writes = later_writes.lock().unwrap_or_else(PoisonError::into_inner);
-        [Some(newest), widest].map(|tombstone| {
-            let tombstone = tombstone.filter(|it| it.is_tracked)?;
-            later_writes.unwritten(&tombstone.span, key, tombstone.timestamp)
-        })
     }
 }
 

@@ -1,15 +1,18 @@
-//! The index against a list of tombstones, seeks against scans without them, and the work of both as tombstones add up.
+//! The index against a list of tombstones, and the work of lookups and scans as tombstones add up.
 
 use super::*;
 use crate::history::{HistoryQuery, Position, history_by_scan};
 use crate::live_size::{RangeContents, live_size};
+use crate::state::{AppliedState, RangeRecord as _};
 use crate::tree::VISITED;
 use crate::txn::{check_reads, roll_back};
-use crate::{ReadContext, ScanOptions, delete, delete_range, find_delete_range, get, put, scan};
+use crate::{
+    DeadRunPool, ReadContext, ScanOptions, delete_range, find_delete_range, get, put, scan,
+};
 use bytes::Bytes;
 use proptest::prelude::*;
 use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, WriteBatch};
-use rangedb_types::TransactionId;
+use rangedb_types::{RangeId, TransactionId};
 
 fn span(start: &str, end: &str) -> Span {
     Span { start: start.into(), end: end.into() }
@@ -48,19 +51,21 @@ impl TrackedEngine {
         let folder = tempfile::tempdir().unwrap();
         let (path, settings) = (folder.path().join("data"), EngineSettings::default());
         let engine = rangedb_engine::open(EngineKind::RocksDb, &path, &settings).unwrap();
-        Self { engine, set: TombstoneSet::empty(), now: 0, _folder: folder }
+        let (mut set, pool) = (TombstoneSet::empty(), DeadRunPool::new(4, || ()));
+        set.track(DeadRuns::new(&*engine.snapshot(), RangeId(1), &pool).unwrap());
+        Self { engine, set, now: 0, _folder: folder }
     }
 
     fn write(&mut self, mutations: impl FnOnce(Timestamp, RequestId) -> Vec<Mutation>) {
         self.now += 1;
         let mut batch = WriteBatch::new();
-        for mutation in mutations(Timestamp(self.now), RequestId(self.now.into())) {
-            mutation.add_to(&mut batch);
-            match (mutation.family, mutation.value.as_deref()) {
-                (Family::Write, Some(record)) => self.set.record_write(&mutation.key, record),
-                (_, record) => self.set.apply(&mutation.key, record).unwrap(),
-            }
+        let mutations = mutations(Timestamp(self.now), RequestId(self.now.into()));
+        mutations.iter().for_each(|mutation| mutation.add_to(&mut batch));
+        self.set.stage(self.now, batch.iter());
+        for mutation in mutations.iter().filter(|it| it.family == Family::RangeTombstone) {
+            self.set.apply(&mutation.key, mutation.value.as_deref()).unwrap();
         }
+        AppliedState { index: self.now, ..AppliedState::default() }.put(&mut batch, RangeId(1));
         self.engine.write(&batch, Durability::Buffered).unwrap();
     }
 }
@@ -138,41 +143,6 @@ proptest! {
             prop_assert_eq!(set.newest_over(&asked), newest(&|span, _| span.overlaps(&asked)));
             let since = list.iter().filter(|(_, at)| *at >= read_ts).count();
             prop_assert_eq!(set.since(Timestamp(read_ts)).count(), since);
-        }
-    }
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
-
-    #[test]
-    fn seeks_past_deleted_spans_change_no_result(
-        steps in prop::collection::vec((0..12, any_key(), any_span()), 1..120),
-        queries in prop::collection::vec((any_span(), 1..130_u64), 6),
-    ) {
-        let (mut tracked, mut states) = (TrackedEngine::new(), Vec::new());
-        for (kind, key, span) in steps {
-            tracked.write(|now, id| match kind {
-                0 | 1 => delete_range(&span, now, id),
-                2 => delete(&key, now, id),
-                _ => put(&key, b"v", 0, now, id),
-            });
-            if tracked.now.is_multiple_of(16) {
-                states.push((tracked.engine.snapshot(), tracked.set.clone()));
-            }
-            if tracked.now == 40 && kind < 4 {
-                tracked.set = TombstoneSet::load(&*tracked.engine.snapshot(), &Span::all()).unwrap();
-            }
-        }
-        states.push((tracked.engine.snapshot(), tracked.set.clone()));
-        for (snapshot, followed) in &states {
-            let loaded = TombstoneSet::load(&**snapshot, &Span::all()).unwrap();
-            for (span, at) in &queries {
-                let [with_seeks, without] = [followed, &loaded].map(|tombstones| {
-                    reads(RangeContents { snapshot: &**snapshot, tombstones }, span, *at, 0)
-                });
-                prop_assert_eq!(with_seeks, without);
-            }
         }
     }
 }

@@ -3,10 +3,11 @@
 use super::key_status::{KeyHistory, load_key_history};
 use super::{ActionError, Result};
 use crate::TombstoneSet;
+use crate::dead_runs::{PartsToRead, Skip};
 use crate::key::{bounds, decode_key, split_version};
+use crate::lock_family::find_intent;
 use crate::read::expiry_at;
 use crate::record::{LockRecord, WriteRecord};
-use crate::tombstone::HiddenKeys;
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp, TransactionId, planted};
@@ -44,7 +45,7 @@ impl CheckedReads {
 
 /// Checks that reads of keys and spans (cut to the range) return the same at `commit_ts` as at `snapshot_ts`. The
 /// caller guarantees that the range accepts no more writes at or below `commit_ts`. The check stops after about
-/// `limit` versions of a span.
+/// `limit` keys of a span.
 ///
 /// # Errors
 /// `WriteConflict`, or `KeyLocked` by an intent that may become a version at or below `commit_ts`.
@@ -101,17 +102,13 @@ fn check_locks(
     (snapshot_ts, commit_ts): (Timestamp, Timestamp),
     span: &Span,
 ) -> Result<()> {
-    let bounds = bounds(span);
-    let mut locks = snapshot.iterator(Family::Lock, &bounds.lower, &bounds.upper)?;
-    let mut valid = locks.seek_to_first()?;
-    while valid {
-        let lock = LockRecord::decode(locks.value())?;
-        let key = decode_key(Family::Lock, locks.key())?;
+    find_intent(snapshot, &bounds(span), false, |encoded, lock| -> Result<Option<()>> {
+        let key = decode_key(Family::Lock, encoded)?;
         if !is_system_key(&key) {
             check_lock(id, commit_ts, &key, lock)?;
         }
-        valid = locks.next()?;
-    }
+        Ok(None)
+    })?;
     for lock in tombstones.intents_over(span) {
         check_lock(id, commit_ts, &span.start, lock.clone())?;
     }
@@ -131,41 +128,38 @@ fn check_versions(
     limit: usize,
     checked: &mut CheckedReads,
 ) -> Result<Option<Vec<u8>>> {
-    let bounds = bounds(span);
-    let mut writes = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
-    let mut hidden = HiddenKeys::new(tombstones, snapshot_ts);
-    let mut valid = hidden.seek_to_first(&mut *writes, &span.start)?;
-    let (mut visited, mut last) = (0, Vec::new());
-    // The key whose version at the snapshot was visited.
-    let mut seen = Vec::new();
-    while valid {
-        let (encoded, version) = split_version(Family::Write, writes.key())?;
-        visited += 1;
-        if visited == limit {
-            last = encoded.to_vec();
-        } else if visited > limit && last != encoded {
-            return Ok(Some(decode_key(Family::Write, encoded)?));
-        }
-        if version > snapshot_ts {
-            let record = WriteRecord::decode(writes.value())?;
-            if record.kind.is_version() && !record.id().matches(id) {
-                let key = decode_key(Family::Write, encoded)?;
-                if !is_system_key(&key) {
-                    return Err(ActionError::WriteConflict { key, version });
+    let (mut keys, mut current) = (0, Vec::new());
+    let skip = Skip::UnchangedAfter(snapshot_ts);
+    for part in PartsToRead::new(snapshot, tombstones.dead_runs(), span, skip)? {
+        let mut writes = snapshot.version_iterator(&part.lower, &part.upper)?;
+        let mut valid = writes.seek_to_first()?;
+        while valid {
+            let (encoded, version) = split_version(Family::Write, writes.key())?;
+            let key = || decode_key(Family::Write, encoded);
+            if current != encoded {
+                if keys == limit {
+                    return Ok(Some(key()?));
                 }
+                keys += 1;
+                encoded.clone_into(&mut current);
             }
-        } else if seen != encoded {
             let record = WriteRecord::decode(writes.value())?;
-            if record.kind.is_version() {
-                seen.clear();
-                seen.extend_from_slice(encoded);
+            if version > snapshot_ts {
+                if record.kind.is_version() && !record.id().matches(id) && !is_system_key(&key()?) {
+                    return Err(ActionError::WriteConflict { key: key()?, version });
+                }
+                valid = writes.next()?;
+                continue;
             }
-            if record.expiry.is_some() {
-                let key = decode_key(Family::Write, encoded)?;
-                checked.add_expiry(record.expiry, snapshot_ts, &key);
+            let is_hidden =
+                tombstones.any_after(version) && tombstones.hides(&key()?, version, snapshot_ts);
+            if record.kind.is_version() && record.expiry.is_some() && !is_hidden {
+                checked.add_expiry(record.expiry, snapshot_ts, &key()?);
             }
+            // Nothing below the version that the transaction has read matters.
+            let is_last = record.kind.is_version() || is_hidden;
+            valid = if is_last { writes.next_prefix()? } else { writes.next()? };
         }
-        valid = writes.next()? && hidden.skip(&mut *writes)?;
     }
     Ok(None)
 }

@@ -5,6 +5,7 @@ use super::key_status::{KeyStatus, key_status};
 use super::prewrite::{commit_intent, has_long_value, write_record};
 use super::{ActionError, Result};
 use crate::key::{bounds, decode_key, encode_key, versioned_key};
+use crate::lock_family::find_intent;
 use crate::record::{LockRecord, WriteKind, WriteRecord};
 use crate::{Mutation, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
@@ -153,23 +154,18 @@ pub fn scan_intents(
     limit: usize,
     filter: impl Fn(&LockRecord) -> bool,
 ) -> Result<IntentPage> {
-    let bounds = bounds(span);
-    let mut iter = snapshot.iterator(Family::Lock, &bounds.lower, &bounds.upper)?;
-    let mut page = IntentPage::default();
-    let mut valid = iter.seek_to_first()?;
-    while valid {
-        let lock = LockRecord::decode(iter.value())?;
+    let mut intents = Vec::new();
+    let resume = find_intent(snapshot, &bounds(span), false, |encoded, lock| -> Result<_> {
         if filter(&lock) {
-            let key = decode_key(Family::Lock, iter.key())?;
-            if page.intents.len() == limit {
-                page.resume = Some(key);
-                break;
+            let key = decode_key(Family::Lock, encoded)?;
+            if intents.len() == limit {
+                return Ok(Some(key));
             }
-            page.intents.push((key, lock));
+            intents.push((key, lock));
         }
-        valid = iter.next()?;
-    }
-    Ok(page)
+        Ok(None)
+    })?;
+    Ok(IntentPage { intents, resume })
 }
 
 /// Removes an intent and its long value, and writes a rollback record.

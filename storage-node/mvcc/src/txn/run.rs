@@ -41,7 +41,9 @@ pub fn untouched_keys(
     {
         return Ok(vec![false; keys.len()]);
     }
-    if !has_any(Family::Write)? {
+    // The search for a record would step over the deletions in a collected run.
+    let has_dead_run = tombstones.dead_runs().is_some_and(|runs| runs.overlaps(&bounds(&span)));
+    if !has_dead_run && !has_any(Family::Write)? {
         return Ok(vec![true; keys.len()]);
     }
     let seeks: Vec<_> = keys.iter().map(|key| versioned_key(key, Timestamp::MAX)).collect();

@@ -26,10 +26,10 @@ const RESOLVE_PAGE: usize = 512;
 /// From this number on, the keys of a step are checked together.
 const CHECKED_TOGETHER_MIN: usize = 32;
 
-/// Versions that one page of `CheckReads` scans.
+/// Keys that one page of `CheckReads` scans.
 const CHECK_PAGE: usize = 50_000;
 
-/// Versions that a one-phase commit scans. It holds the latches of its reads meanwhile.
+/// Keys that a one-phase commit scans. It holds the latches of its reads meanwhile.
 const ONE_PHASE_READS_MAX: usize = 10_000;
 
 const STATUS_UNKNOWN: RequestError = RequestError::OutcomeUnknown(

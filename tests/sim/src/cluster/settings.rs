@@ -82,6 +82,8 @@ impl Installation {
             // The reserve file, which is a real one, has at least this size.
             write_buffer: Some(Bytes(1 << 20)),
             read_threads: 2,
+            // The workloads have few keys.
+            dead_run_keys_min: 1,
             raft_threads: self.plan.limits.raft_threads,
             raft_retain_entries: self.plan.limits.raft_retain_entries,
             raft_retain_total: Some(Bytes(0)),

@@ -66,7 +66,7 @@ fn apply_one(
     let (bytes_before, freed) = (batch.data_bytes(), range.applier.freed_bytes);
     let first = batch.len();
     let applied = range.applier.apply(entry, supported, batch);
-    range.handle.indexes.stage(range.handle.range_id(), entry.index, batch.iter_from(first));
+    range.handle.indexes.stage(range.handle.range_id(), entry.index, batch, first);
     range.handle.add_bytes(batch.data_bytes() - bytes_before);
     let freed = range.applier.freed_bytes - freed;
     if freed > 0 {
@@ -136,7 +136,8 @@ impl ApplyThread {
         match task {
             ApplyTask::Register { applier, handle, reset, reservation } => {
                 self.write()?;
-                handle.indexes.load(&reset, &*self.engine.snapshot(), &applier.descriptor);
+                let pool = &self.shared.dead_runs;
+                handle.indexes.load(&reset, &*self.engine.snapshot(), &applier.descriptor, pool);
                 handle.publish_applied(
                     applier.applied.index,
                     applier.largest_commit,
@@ -341,7 +342,8 @@ impl ApplyThread {
         let reset = handle.indexes.reset();
         self.write_with(Durability::Synced)?;
         handle.bump_metadata_generation();
-        handle.indexes.load(&reset, &*self.engine.snapshot(), &handle.descriptor());
+        let pool = &self.shared.dead_runs;
+        handle.indexes.load(&reset, &*self.engine.snapshot(), &handle.descriptor(), pool);
         Ok(())
     }
 

@@ -1,0 +1,220 @@
+//! Lets reads skip runs of deleted and expired keys, so that the head of a queue costs the same after any number of jobs.
+//!
+//! A deleted key keeps its records until garbage collection, and RocksDB keeps their deletions until a compaction. So each
+//! replica remembers *dead runs*: spans that a scan has found without a value, or that a range tombstone has deleted. They
+//! exist only in memory, and a split, a merge or a snapshot starts without any.
+//!
+//! Invariants:
+//! 1. Every log entry is *staged* here before a snapshot can show it. A put cuts its key out of its run, whatever its
+//!    version.
+//! 2. A confirmed run is true in every snapshot from its own log index to the staged one. No other snapshot uses it.
+//! 3. A scan knows nothing of the entries after its snapshot. So a new run is unconfirmed and has the staged index, and
+//!    only a scan whose snapshot has reached that index confirms it. Without concurrent writes, that is the same scan.
+//!
+//! ```text
+//! staged  event                                        runs
+//!   8     a scan of snapshot 7 finds [a, z) dead       [a, z) unconfirmed: entry 8 has put c
+//!   9     entry 9 puts m                               [a, m) and (m, z), unconfirmed
+//!   9     a scan of snapshot 8 finds (c, z) dead       (c, m) and (m, z) are confirmed
+//! ```
+//!
+//! Runs say nothing about intents, which every read checks separately, nor about system keys.
+
+mod finder;
+mod parts;
+mod table;
+
+pub(crate) use finder::RunFinder;
+pub(crate) use parts::{PartsToRead, Skip};
+pub(crate) use table::Deaths;
+
+use crate::Result;
+use crate::key::{SpanBounds, bounds, split_version};
+use crate::record::{WriteKind, WriteRecord};
+use crate::state::{AppliedState, RangeRecord as _};
+use rangedb_engine::{Family, Snapshot};
+use rangedb_types::{RangeId, Span, Timestamp, planted};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use table::RunTable;
+
+/// The default of the consecutive dead keys that make a run. Skipping one costs as much as visiting several keys.
+pub const DEAD_RUN_KEYS_MIN: usize = 64;
+const RUNS_MAX: usize = 1_024;
+const REPLICA_BYTES_MAX: usize = 256 << 10;
+const NODE_BYTES_MAX: usize = 16 << 20;
+/// The limit of a replica once half of the node's memory is used, so that a few replicas cannot take all of it.
+const CROWDED_REPLICA_BYTES_MAX: usize = 8 << 10;
+
+/// What the dead runs of all replicas of a node share.
+#[derive(Debug)]
+pub struct DeadRunPool {
+    keys_min: usize,
+    count_skip: fn(),
+    bytes: AtomicUsize,
+}
+
+impl DeadRunPool {
+    /// `count_skip` is called whenever a read skips keys.
+    pub fn new(keys_min: usize, count_skip: fn()) -> Arc<Self> {
+        Arc::new(Self { keys_min, count_skip, bytes: AtomicUsize::new(0) })
+    }
+
+    /// The memory that a replica may use which has `own_bytes` now.
+    fn allowance(&self, own_bytes: usize) -> usize {
+        let others = self.bytes.load(Ordering::Relaxed) - own_bytes;
+        if others < NODE_BYTES_MAX / 2 {
+            return REPLICA_BYTES_MAX;
+        }
+        NODE_BYTES_MAX.saturating_sub(others).min(CROWDED_REPLICA_BYTES_MAX)
+    }
+}
+
+/// The dead runs of one replica.
+#[derive(Debug)]
+pub struct DeadRuns {
+    range_id: RangeId,
+    pool: Arc<DeadRunPool>,
+    table: Mutex<RunTable>,
+}
+
+impl DeadRuns {
+    /// Begins without runs. `snapshot` has all entries that the replica has applied.
+    pub fn new(
+        snapshot: &dyn Snapshot,
+        range_id: RangeId,
+        pool: &Arc<DeadRunPool>,
+    ) -> Result<Self> {
+        let table = Mutex::new(RunTable::new(applied_index(snapshot, range_id)?));
+        Ok(Self { range_id, pool: Arc::clone(pool), table })
+    }
+
+    /// Begins to stage the entry with this index.
+    pub(crate) fn stage(&self, index: u64) -> RunUpdate<'_> {
+        let mut update = self.update();
+        update.table.staged_index = index;
+        update
+    }
+
+    /// True if a run has keys within these bounds.
+    pub(crate) fn overlaps(&self, bounds: &SpanBounds) -> bool {
+        !self.table().overlapping(bounds).is_empty()
+    }
+
+    fn update(&self) -> RunUpdate<'_> {
+        let table = self.table();
+        RunUpdate { pool: &self.pool, bytes_before: table.bytes(), table }
+    }
+
+    fn table(&self) -> MutexGuard<'_, RunTable> {
+        self.table.lock().expect("no holder of the lock panics")
+    }
+}
+
+impl Drop for DeadRuns {
+    fn drop(&mut self) {
+        if let Ok(table) = self.table.get_mut() {
+            self.pool.bytes.fetch_sub(table.bytes(), Ordering::Relaxed);
+        }
+    }
+}
+
+/// Changes that readers see together. The limits of memory are enforced when it is dropped.
+pub(crate) struct RunUpdate<'a> {
+    pool: &'a DeadRunPool,
+    table: MutexGuard<'a, RunTable>,
+    bytes_before: usize,
+}
+
+impl RunUpdate<'_> {
+    /// Stages a record of the write family.
+    pub(crate) fn add_write(&mut self, write_key: &[u8], record: &[u8]) {
+        // No read can return a key that cannot be decoded.
+        let Ok((encoded, version)) = split_version(Family::Write, write_key) else { return };
+        let Some(at) = self.table.position_of(encoded) else { return };
+        match WriteRecord::decode(record).map(|record| record.kind) {
+            Ok(WriteKind::Rollback | WriteKind::CommitOnly) => {}
+            Ok(WriteKind::Delete | WriteKind::Expire) => self.table.add_removal(at, version),
+            _ if planted!("dead-run-hides-put") => {}
+            Ok(WriteKind::Put) | Err(_) => self.table.cut(at, encoded),
+        }
+    }
+
+    /// Stages a new range tombstone. Its span has only older versions, because a deletion holds the latch or the intent
+    /// of its span from before it gets its timestamp until it is applied.
+    pub(crate) fn add_tombstone(&mut self, span: &Span, timestamp: Timestamp) {
+        let deaths = Deaths { dead_from: timestamp, newest: timestamp.prev(), by_expiry: false };
+        let index = self.table.staged_index;
+        self.table.add(&bounds(span), deaths, self.pool.keys_min, index);
+    }
+}
+
+impl Drop for RunUpdate<'_> {
+    fn drop(&mut self) {
+        if self.table.bytes() != self.bytes_before {
+            self.table.shrink_to(RUNS_MAX, self.pool.allowance(self.bytes_before));
+            self.pool.bytes.fetch_add(self.table.bytes(), Ordering::Relaxed);
+            self.pool.bytes.fetch_sub(self.bytes_before, Ordering::Relaxed);
+        }
+    }
+}
+
+fn applied_index(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<u64> {
+    Ok(AppliedState::load(snapshot, range_id)?.unwrap_or_default().index)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::put;
+    use rangedb_types::RequestId;
+
+    fn replica(pool: &Arc<DeadRunPool>) -> DeadRuns {
+        let table = Mutex::new(RunTable::new(0));
+        DeadRuns { range_id: RangeId(1), pool: Arc::clone(pool), table }
+    }
+
+    fn count(runs: &DeadRuns) -> usize {
+        runs.table().overlapping(&bounds(&Span::all())).len()
+    }
+
+    #[test]
+    fn a_replica_with_too_many_dead_runs_keeps_the_long_ones() {
+        let runs = replica(&DeadRunPool::new(DEAD_RUN_KEYS_MIN, || ()));
+        let long = bounds(&Span::of_prefix(b"0"));
+        runs.update().table.add(&long, Deaths::default(), 100_000, 0);
+        for n in 1..3 * RUNS_MAX as u64 {
+            runs.stage(n).add_tombstone(&Span::of_key(n.to_string().as_bytes()), Timestamp(n));
+            assert!(count(&runs) <= RUNS_MAX);
+        }
+        assert!(count(&runs) > RUNS_MAX / 2 && runs.overlaps(&long));
+    }
+
+    #[test]
+    fn the_dead_runs_of_a_node_stay_within_its_memory() {
+        let pool = DeadRunPool::new(DEAD_RUN_KEYS_MIN, || ());
+        let replicas: Vec<_> = (0..2_000).map(|_| replica(&pool)).collect();
+        for (runs, n) in replicas.iter().flat_map(|runs| (1..8).map(move |n| (runs, n))) {
+            runs.stage(n.into()).add_tombstone(&Span::of_key(&[n; 1_900]), Timestamp(n.into()));
+            assert!(pool.bytes.load(Ordering::Relaxed) <= NODE_BYTES_MAX);
+        }
+        assert_eq!([0, 1_000, 1_999].map(|at| count(&replicas[at])), [7, 2, 0]);
+        drop(replicas);
+        assert_eq!(pool.bytes.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn a_dead_run_that_is_filled_again_leaves_few_pieces() {
+        for stride in [1, 7_919] {
+            let runs = replica(&DeadRunPool::new(DEAD_RUN_KEYS_MIN, || ()));
+            runs.stage(1).add_tombstone(&Span::of_prefix(b"q/"), Timestamp(1));
+            for n in 2..5_000 {
+                let key = format!("q/5{:04}", n * stride % 10_000);
+                let put = put(key.as_bytes(), b"v", 0, Timestamp(n), RequestId(1)).remove(0);
+                runs.stage(n).add_write(&put.key, &put.value.unwrap());
+            }
+            assert!(count(&runs) <= table::PIECES_MAX);
+            assert!(runs.overlaps(&bounds(&Span::of_prefix(b"q/4"))), "the wide piece stays");
+        }
+    }
+}
