@@ -125,6 +125,26 @@ async fn transactions_need_no_session() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn reads_that_a_commit_leaves_out_are_without_conflict() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let address = &cluster.http_endpoints()[0];
+    for (reads, status) in [(json!([]), 200), (json!([{ "prefix": "hot" }]), 409)] {
+        put(address, "hot", &[], "old").await?;
+        let begun = post(address, "/transactions", &json!({})).await?.json()?;
+        put(address, "hot", &[], "new").await?;
+        let id = begun["id"].as_str().context("id")?;
+        ensure!(http::get(address, &format!("/keys/hot?at={id}")).await?.1 == "old");
+        let list = http::send(address, &format!("GET /keys?prefix=hot&at={id}"), &[], b"").await?;
+        ensure!(list.json()?["entries"][0]["value"] == "old", "{list:?}");
+        let writes = json!([{ "op": "put", "key": "copy", "value": "old" }]);
+        let commit = json!({ "token": begun["token"], "reads": reads, "writes": writes });
+        let ended = post(address, "/transactions/commit", &commit).await?;
+        ensure!(ended.status == status, "{ended:?}");
+    }
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_write_is_repeated_under_its_idempotency_key() -> Result<()> {
     let cluster = InProcessCluster::start(1, 3, 2).await?;
     let (client, gateways) = (cluster.client().await?, cluster.http_endpoints());

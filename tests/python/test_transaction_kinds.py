@@ -31,6 +31,39 @@ def test_an_explicit_transaction_commits_once_or_reports_its_conflict(client, pr
     assert client.count(prefix=prefix) == 1
 
 
+@pytest.mark.parametrize("also", [None, "get", "check", "delete"])
+def test_reads_without_conflict_see_the_snapshot_and_are_not_checked(client, prefix, also):
+    hot, own = prefix + "hot", prefix + "own"
+    client.put(hot, "old")
+    txn = client.begin()
+    client.put(hot, "new")
+    txn.put(own, "own")
+    assert txn.get(hot, conflict=False) == b"old"
+    assert txn.get_many([hot, own], conflict=False) == [b"old", b"own"]
+    assert [entry.value for entry in txn.range(prefix=prefix, conflict=False)] == [b"old", b"own"]
+    if also:
+        getattr(txn, also)(hot)
+    with pytest.raises(Conflict) if also else contextlib.nullcontext():
+        client.commit(client.resume(client.save(txn)))
+
+
+@pytest.mark.parametrize("pessimistic", [False, True])
+def test_async_reads_without_conflict_need_one_run(database, client, prefix, pessimistic):
+    async def run(txn):
+        assert await txn.get(prefix, conflict=False) is None
+        client.put(prefix, "new")
+        assert await txn.get_many([prefix], conflict=False) == [None]
+        assert await txn.range(prefix=prefix, conflict=False) == []
+        txn.put(prefix + "own", "own")
+
+    async def main():
+        async with AsyncClient(database.address) as db:
+            await db.transact(run, pessimistic=pessimistic)
+
+    asyncio.run(main())
+    assert client.get(prefix + "own") == b"own"
+
+
 def test_a_conditional_applies_one_of_its_branches(client, prefix):
     absent = [Condition(prefix, exists=False)]
     for succeeded, value in ((True, b"first"), (False, b"again")):

@@ -1,7 +1,7 @@
 //! The anomalies that each isolation level allows and forbids.
 
 use anyhow::{Result, ensure};
-use rangedb_client::{Client, Error, Isolation, TransactionOptions};
+use rangedb_client::{Client, Error, Isolation, RangeQuery, TransactionOptions};
 use rangedb_tests::InProcessCluster;
 
 async fn cluster() -> Result<(InProcessCluster, Client)> {
@@ -39,5 +39,41 @@ async fn write_skew_is_allowed_by_snapshots_and_forbidden_by_serializable() -> R
     let ended = both_leave(&client, Isolation::Serializable).await?;
     ensure!(ended[0].is_ok(), "{ended:?}");
     ensure!(matches!(ended[1], Err(Error::Conflict { .. })), "{ended:?}");
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_without_conflict_see_the_snapshot_and_are_not_checked() -> Result<()> {
+    let (cluster, client) = cluster().await?;
+    for also in ["nothing", "get", "check", "put"] {
+        client.put("a", "1").await?;
+        let txn = client.begin(at(Isolation::Serializable)).await?;
+        client.put("a", "2").await?;
+        txn.put("z", also);
+        match also {
+            "get" => drop(txn.get("a").await?),
+            "check" => txn.check("a"),
+            "put" => txn.put("a", "1"),
+            _ => {}
+        }
+        let expected = [Some("1".into()), Some(also.into())];
+        ensure!(txn.get_without_conflict("a").await? == expected[0]);
+        ensure!(txn.get_many_without_conflict(["a", "z"]).await? == expected);
+        let entries = txn.range_without_conflict(RangeQuery::all()).await?;
+        ensure!(entries.into_iter().map(|entry| Some(entry.value)).eq(expected));
+        match (also, txn.commit().await) {
+            ("nothing", ended) => ensure!(ended.is_ok(), "{ended:?}"),
+            (_, ended) => {
+                ensure!(matches!(ended, Err(Error::Conflict { .. })), "{also}: {ended:?}")
+            }
+        }
+    }
+
+    let txn = client.begin_pessimistic(at(Isolation::Serializable)).await?;
+    ensure!(txn.get_without_conflict("a").await? == Some("2".into()));
+    client.put("a", "3").await?;
+    ensure!(txn.range_without_conflict(RangeQuery::all()).await?[0].value == "2");
+    txn.put("z", "locked").await?;
+    txn.commit().await?;
     cluster.finish(&[]).await
 }

@@ -101,6 +101,8 @@ export function transactions(db: rangedb.Client, isolation: types.Isolation): Pr
 export async function branchesAndSavedTransactions(db: rangedb.Client): Promise<(types.Entry | undefined)[]> {
   const txn: types.OpenTransaction = db.resume((await db.begin(call)).save(), call);
   await txn.getEntries(["a"]);
+  const reads: types.TransactionReads = txn.withoutConflict();
+  await reads.get("a");
   const options: types.ConditionalOptions = { ...call, otherwise: {}, reads: ["a"], otherwiseReads: ["b"] };
   return (await db.conditional([{ key: "a", version: await txn.commit() }], {}, options)).entries;
 }

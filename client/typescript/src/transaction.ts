@@ -1,5 +1,6 @@
 // One run of an optimistic transaction. Owns: its reads and writes, and the body of its commit. Must not know: when it is
-// run again. Invariant: the commit has every key and span whose content the function could observe.
+// run again. Invariant: the commit has every key and span whose content the function could observe, except through
+// `withoutConflict`.
 
 import {
   append,
@@ -31,8 +32,8 @@ import {
   toLimit,
 } from "./reads.js";
 
-/** Consistent reads, and writes that are applied atomically at the commit. Reads include the transaction's own writes. */
-export interface Transaction {
+/** The reads of a transaction. They include its own writes. */
+export interface TransactionReads {
   /** Returns the value of a key as text. */
   get(key: Data): Promise<string | undefined>;
   getBytes(key: Data): Promise<Uint8Array | undefined>;
@@ -42,6 +43,12 @@ export interface Transaction {
   getEntries(keys: readonly Data[]): Promise<(Entry | undefined)[]>;
   /** The entries of a range. All of them are read at once, so give large ranges a `limit`. */
   range(query?: RangeQuery): Entries;
+}
+
+/** Consistent reads, and writes that are applied atomically at the commit. */
+export interface Transaction extends TransactionReads {
+  /** The same reads, but the commit does not check them. Use them where an outdated result does no harm. */
+  withoutConflict(): TransactionReads;
   /** Writes a key at the commit. It expires `ttlMs` after that. */
   put(key: Data, value: Data, options?: { ttlMs?: number | undefined }): void;
   /** Deletes a key at the commit. */
@@ -85,6 +92,17 @@ export class TransactionRun implements Transaction {
     this.#options = options;
   }
 
+  withoutConflict(): TransactionReads {
+    return {
+      get: async (key) => (await this.#getEntry(key, false))?.value,
+      getBytes: async (key) => (await this.#getEntry(key, false))?.valueBytes,
+      getEntry: (key) => this.#getEntry(key, false),
+      getMany: async (keys) => (await this.#getEntries(keys, false)).map((entry) => entry?.value),
+      getEntries: (keys) => this.#getEntries(keys, false),
+      range: (query = {}) => this.#range(query, false),
+    };
+  }
+
   async get(key: Data): Promise<string | undefined> {
     return (await this.getEntry(key))?.value;
   }
@@ -93,13 +111,17 @@ export class TransactionRun implements Transaction {
     return (await this.getEntry(key))?.valueBytes;
   }
 
-  async getEntry(key: Data): Promise<Entry | undefined> {
+  getEntry(key: Data): Promise<Entry | undefined> {
+    return this.#getEntry(key, true);
+  }
+
+  async #getEntry(key: Data, conflicts: boolean): Promise<Entry | undefined> {
     const bytes = toKey(key);
     const name = toBase64(bytes);
     return this.#read(async () => {
       const own = this.#writes.get(name);
       if (own) return entryOfOwn(own, false);
-      this.#keysRead.add(name);
+      if (conflicts) this.#keysRead.add(name);
       return this.#gateways.call(getCall(bytes, this.#options), this.#gateways.limit(this.#options));
     });
   }
@@ -108,21 +130,29 @@ export class TransactionRun implements Transaction {
     return (await this.getEntries(keys)).map((entry) => entry?.value);
   }
 
-  async getEntries(keys: readonly Data[]): Promise<(Entry | undefined)[]> {
+  getEntries(keys: readonly Data[]): Promise<(Entry | undefined)[]> {
+    return this.#getEntries(keys, true);
+  }
+
+  async #getEntries(keys: readonly Data[], conflicts: boolean): Promise<(Entry | undefined)[]> {
     const all = toKeys(keys);
     return this.#read(async () => {
       const own = all.map((key) => this.#writes.get(toBase64(key)));
       const others = all.filter((_, at) => !own[at]);
-      for (const key of others) this.#keysRead.add(toBase64(key));
+      if (conflicts) for (const key of others) this.#keysRead.add(toBase64(key));
       const stored = (await readKeys(this.#gateways, others, this.#options)).reverse();
       return own.map((write) => (write ? entryOfOwn(write, false) : stored.pop()));
     });
   }
 
   range(query: RangeQuery = {}): Entries {
+    return this.#range(query, true);
+  }
+
+  #range(query: RangeQuery, conflicts: boolean): Entries {
     checkOptions(query, RANGE_QUERY);
     const span = toSpanToRead(query);
-    const read = (): Promise<Entry[]> => this.#read(() => this.#readRange(span, query));
+    const read = (): Promise<Entry[]> => this.#read(() => this.#readRange(span, query, conflicts));
     return entriesOf(async function* () {
       yield* await read();
     });
@@ -221,7 +251,7 @@ export class TransactionRun implements Transaction {
     }
   }
 
-  async #readRange(span: Span, query: RangeQuery): Promise<Entry[]> {
+  async #readRange(span: Span, query: RangeQuery, conflicts: boolean): Promise<Entry[]> {
     const limit = toLimit(query.limit);
     if (limit === 0) return [];
     const own = new Map([...this.#writes].filter(([, write]) => contains(span, write.key)));
@@ -242,9 +272,8 @@ export class TransactionRun implements Transaction {
     found.sort(([a], [b]) => (query.reverse ? compare(b, a) : compare(a, b)));
     // A read that has reached its limit does not depend on the keys beyond its last one.
     const last = found[limit - 1]?.[0];
-    this.#spansRead.push(
-      !last ? span : query.reverse ? { ...span, start: last } : { ...span, end: append(last, "\0") },
-    );
+    const read = !last ? span : query.reverse ? { ...span, start: last } : { ...span, end: append(last, "\0") };
+    if (conflicts) this.#spansRead.push(read);
     return found.slice(0, limit).map(([, entry]) => entry);
   }
 }

@@ -176,6 +176,13 @@ pub const BUGS: &[Bug] = &[
         flags: "",
     },
     Bug {
+        name: "every-read-conflicts",
+        description: "the client has the commit check a read without conflict",
+        workload: Workload::Transactions,
+        checkers: &["transactions"],
+        flags: "",
+    },
+    Bug {
         name: "client-retries-without-id",
         description: "the client repeats a write as a new one",
         workload: Workload::Increments,

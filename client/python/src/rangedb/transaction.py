@@ -1,7 +1,8 @@
 """Transactions.
 
 Owns: the reads and writes of a transaction, and the messages of its Commit. Must not know: when it is retried.
-Invariant: Commit sends every key and span whose content the function could observe.
+Invariant: Commit sends every key and span whose content the function could observe, unless it was read with
+`conflict=False`.
 """
 
 from __future__ import annotations
@@ -55,22 +56,24 @@ class Transaction:
 
     `Client.transact` creates the transaction, commits it after the function has returned, and rolls it back if the
     function raises. Reads include the transaction's own writes, and have its timeout. Not thread-safe.
+
+    The commit does not check a read with `conflict=False`. Use that where an outdated result does no harm.
     """
 
     def __init__(self, transaction: AsyncTransaction) -> None:
         self._transaction = transaction
 
-    def get(self, key: Data) -> Optional[bytes]:
+    def get(self, key: Data, *, conflict: bool = True) -> Optional[bytes]:
         """Returns the value of a key, or `None`."""
-        return block_on(self._transaction.get(key))
+        return block_on(self._transaction.get(key, conflict=conflict))
 
     def get_for_update(self, key: Data) -> Optional[bytes]:
         """In a pessimistic transaction: waits until it has locked a key, and returns its value."""
         return block_on(self._transaction.get_for_update(key))
 
-    def get_many(self, keys: Iterable[Data]) -> list[Optional[bytes]]:
+    def get_many(self, keys: Iterable[Data], *, conflict: bool = True) -> list[Optional[bytes]]:
         """Returns the values of up to 10,000 keys in their order, with `None` for an absent one."""
-        return block_on(self._transaction.get_many(keys))
+        return block_on(self._transaction.get_many(keys, conflict=conflict))
 
     @warns_of_lone_start
     def range(
@@ -82,12 +85,15 @@ class Transaction:
         limit: Optional[int] = None,
         reverse: bool = False,
         keys_only: bool = False,
+        conflict: bool = True,
     ) -> EntryList:
         """Returns the entries from `start` to `end` (exclusive), or of all keys with `prefix`.
 
         The transaction's own writes have version 0.
         """
-        entries = self._transaction.range(start, end, prefix=prefix, limit=limit, reverse=reverse, keys_only=keys_only)
+        entries = self._transaction.range(
+            start, end, prefix=prefix, limit=limit, reverse=reverse, keys_only=keys_only, conflict=conflict
+        )
         return block_on(entries._list())
 
     def put(self, key: Data, value: Data, *, ttl: Optional[Duration] = None) -> None:
@@ -126,13 +132,13 @@ class AsyncTransaction:
         self._closed = False
         self._is_explicit = False
 
-    async def get(self, key: Data) -> Optional[bytes]:
+    async def get(self, key: Data, *, conflict: bool = True) -> Optional[bytes]:
         """Returns the value of a key, or `None`."""
         self._check_open()
         name = to_key(key)
         if name in self._writes:
             return self._writes[name]
-        response = await self._read(name)
+        response = await self._read(name, conflict)
         return response.value if response.found else None
 
     async def get_for_update(self, key: Data) -> Optional[bytes]:
@@ -143,24 +149,26 @@ class AsyncTransaction:
         name = to_key(key)
         return self._writes.get(name, await self._locks.lock(name, read=True))
 
-    async def get_many(self, keys: Iterable[Data]) -> list[Optional[bytes]]:
+    async def get_many(self, keys: Iterable[Data], *, conflict: bool = True) -> list[Optional[bytes]]:
         """See `Transaction.get_many`."""
         self._check_open()
         names = to_keys(keys)
         values = {name: self._writes[name] for name in names if name in self._writes}
-        stored = await self._read_many([name for name in names if name not in values])
+        stored = await self._read_many([name for name in names if name not in values], conflict)
         values.update((entry.key, entry.value) for entry in stored if entry)
         return [values.get(name) for name in names]
 
     @warns_of_lone_start
     def range(
         self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = OMITTED,
-        limit: Optional[int] = None, reverse: bool = False, keys_only: bool = False,
+        limit: Optional[int] = None, reverse: bool = False, keys_only: bool = False, conflict: bool = True,
     ) -> AsyncEntries:
         """For `await` or `async for`. All entries are read at once. See `Transaction.range`."""
-        return _OnePage(lambda: self._read_range(span_to_read(start, end, prefix), limit, reverse, keys_only))
+        return _OnePage(lambda: self._read_range(span_to_read(start, end, prefix), limit, reverse, keys_only, conflict))
 
-    async def _read_range(self, span: Span, limit: Optional[int], reverse: bool, keys_only: bool) -> EntryList:
+    async def _read_range(
+        self, span: Span, limit: Optional[int], reverse: bool, keys_only: bool, conflict: bool
+    ) -> EntryList:
         self._check_open()
         limit = limit and to_count(limit, "limit")
         own = {key: self._own_entry(key, keys_only) for key in self._writes if key in span}
@@ -171,7 +179,7 @@ class AsyncTransaction:
         entries = _overlay({entry.key: entry async for entry in found}, own)
         result = EntryList(sorted(entries.values(), reverse=reverse)[:limit])
         result.version = found._version
-        if limit != 0:
+        if conflict and limit != 0:
             self._spans_read.append(_read_span(span, result, limit, reverse))
         return result
 
@@ -200,16 +208,18 @@ class AsyncTransaction:
     def _keys_to_commit(self) -> set[bytes]:
         return self._checks | self._writes.keys()
 
-    async def _read_many(self, keys: list[bytes]) -> list[Optional[Entry]]:
+    async def _read_many(self, keys: list[bytes], conflict: bool = True) -> list[Optional[Entry]]:
         context = await self._context()
         entries = await read_keys(self._gateways, self._limit.step(), keys, context)
-        self._keys_read.update(keys)
+        if conflict:
+            self._keys_read.update(keys)
         return entries
 
-    async def _read(self, key: bytes) -> GetResponse:
+    async def _read(self, key: bytes, conflict: bool = True) -> GetResponse:
         request = GetRequest(key=key, context=await self._context())
         response: GetResponse = await self._gateways.unary(lambda it: it.key_value.Get, request, self._limit.step())
-        self._keys_read.add(key)
+        if conflict:
+            self._keys_read.add(key)
         return response
 
     def _own_entry(self, key: bytes, keys_only: bool) -> Optional[Entry]:

@@ -14,6 +14,7 @@ mod put_many;
 mod saved;
 mod scope;
 mod transact;
+mod without_conflict;
 
 pub use begin::{Isolation, TransactionOptions};
 pub use optimistic::Transaction;

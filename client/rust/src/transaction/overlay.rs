@@ -3,7 +3,21 @@
 use crate::Version;
 use crate::range::{Entry, RangeQuery};
 use bytes::Bytes;
+use rangedb_types::planted;
 use std::collections::BTreeMap;
+
+/// Whether the commit of a serializable transaction checks a read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Read {
+    Checked,
+    WithoutConflict,
+}
+
+impl Read {
+    pub fn is_checked(self) -> bool {
+        self == Self::Checked || planted!("every-read-conflicts")
+    }
+}
 
 /// The writes of a transaction in a span of keys; `None` is a delete.
 pub(crate) type OwnWrites = Vec<(Bytes, Option<Bytes>)>;

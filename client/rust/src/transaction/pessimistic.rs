@@ -2,7 +2,7 @@
 
 use super::begin::{Isolation, TransactionOptions, transactions};
 use super::commit::CommitMessages;
-use super::overlay::{OwnWrites, overlay, read_span, widen_limit};
+use super::overlay::{OwnWrites, Read, overlay, read_span, widen_limit};
 use super::saved::{SavedLocks, SavedTransaction};
 use crate::attempts::deadline_after;
 use crate::client::timed;
@@ -344,7 +344,10 @@ impl PessimisticTransaction {
     /// # Errors
     /// See [`Error`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
-        let key = key.into();
+        self.read_key(key.into(), Read::Checked).await
+    }
+
+    pub(super) async fn read_key(&self, key: Bytes, kind: Read) -> Result<Option<Bytes>, Error> {
         {
             let state = self.shared.lock();
             state.check_open()?;
@@ -356,7 +359,9 @@ impl PessimisticTransaction {
         let token = self.shared.lock().token.clone();
         let context = RequestContext { transaction: token, ..RequestContext::default() };
         let found = self.client.get_in(key.clone(), Some(context)).await?;
-        self.shared.lock().keys_read.insert(key);
+        if kind.is_checked() {
+            self.shared.lock().keys_read.insert(key);
+        }
         Ok(found.map(|value| value.value))
     }
 
@@ -366,6 +371,14 @@ impl PessimisticTransaction {
     /// # Errors
     /// See [`Error`].
     pub async fn range(&self, query: RangeQuery) -> Result<Vec<Entry>, Error> {
+        self.read_range(query, Read::Checked).await
+    }
+
+    pub(super) async fn read_range(
+        &self,
+        query: RangeQuery,
+        kind: Read,
+    ) -> Result<Vec<Entry>, Error> {
         self.shared.lock().check_open()?;
         self.take_snapshot().await?;
         let (all, limit, reverse) = query.clone().split();
@@ -378,7 +391,9 @@ impl PessimisticTransaction {
         let context = RequestContext { transaction: token, ..RequestContext::default() };
         let found = self.client.range_in(widen_limit(query, limit, &own), Some(context)).await?;
         let entries = overlay(found.try_collect().await?, own, limit, reverse);
-        self.shared.lock().spans_read.push(read_span(&all, &entries, limit, reverse));
+        if kind.is_checked() {
+            self.shared.lock().spans_read.push(read_span(&all, &entries, limit, reverse));
+        }
         Ok(entries)
     }
 

@@ -6,7 +6,7 @@
 use super::begin::Isolation;
 use super::commit::{CommitMessages, write_size};
 use super::increments::{self, OwnIncrements, with_increment};
-use super::overlay::{OwnWrites, overlay, read_span, widen_limit};
+use super::overlay::{OwnWrites, Read, overlay, read_span, widen_limit};
 use super::saved::{SavedTransaction, pack_token, unpack_token};
 use crate::error::Error;
 use crate::range::{Entry, RangeQuery};
@@ -160,7 +160,10 @@ impl TransactionScope {
     /// # Errors
     /// See [`Error`]. A missing key is not an error.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
-        let key = key.into();
+        self.read_key(key.into(), Read::Checked).await
+    }
+
+    pub(super) async fn read_key(&self, key: Bytes, kind: Read) -> Result<Option<Bytes>, Error> {
         let own = self.shared.state.lock().writes.get(&key).cloned();
         match own {
             Some(WriteOp::Put(value)) => return Ok(Some(value)),
@@ -169,7 +172,9 @@ impl TransactionScope {
         }
         let found = self.shared.client.get_in(key.clone(), self.context()).await;
         let found = self.record_conflict(found)?;
-        self.shared.state.lock().keys_read.insert(key.clone());
+        if kind.is_checked() {
+            self.shared.state.lock().keys_read.insert(key.clone());
+        }
         with_increment(&key, found.map(|value| value.value), own.as_ref())
     }
 
@@ -182,7 +187,14 @@ impl TransactionScope {
         K: IntoIterator,
         K::Item: Into<Bytes>,
     {
-        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+        self.read_keys(keys.into_iter().map(Into::into).collect(), Read::Checked).await
+    }
+
+    pub(super) async fn read_keys(
+        &self,
+        keys: Vec<Bytes>,
+        kind: Read,
+    ) -> Result<Vec<Option<Bytes>>, Error> {
         let found = self.shared.client.batch_get_in(keys.clone(), self.context()).await;
         let found = self.record_conflict(found)?;
         let mut state = self.shared.state.lock();
@@ -191,7 +203,9 @@ impl TransactionScope {
             Some(WriteOp::Put(value)) => Ok(Some(value.clone())),
             Some(WriteOp::Delete(_)) => Ok(None),
             Some(WriteOp::Check(_) | WriteOp::Increment(_)) | None => {
-                keys_read.insert(key.clone());
+                if kind.is_checked() {
+                    keys_read.insert(key.clone());
+                }
                 with_increment(&key, found.map(|value| value.value), writes.get(&key))
             }
         });
@@ -211,6 +225,14 @@ impl TransactionScope {
     /// # Errors
     /// See [`Error`].
     pub async fn range(&self, query: RangeQuery) -> Result<Vec<Entry>, Error> {
+        self.read_range(query, Read::Checked).await
+    }
+
+    pub(super) async fn read_range(
+        &self,
+        query: RangeQuery,
+        kind: Read,
+    ) -> Result<Vec<Entry>, Error> {
         let (all, limit, reverse) = query.clone().split();
         let own: OwnWrites = {
             let state = self.shared.state.lock();
@@ -229,7 +251,9 @@ impl TransactionScope {
         let found = self.record_conflict(read.await)?;
         let entries = overlay(increments.with_absent(found), own, limit, reverse);
         let span = read_span(&all, &entries, limit, reverse);
-        self.shared.state.lock().spans_read.push(span);
+        if kind.is_checked() {
+            self.shared.state.lock().spans_read.push(span);
+        }
         increments.add_to(entries)
     }
 

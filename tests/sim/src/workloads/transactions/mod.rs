@@ -6,6 +6,7 @@ mod history;
 mod interactive;
 mod single_calls;
 mod table;
+mod without_conflict;
 
 use super::callers::{Caller, Callers, Outcome};
 use crate::context::RunContext;
@@ -40,6 +41,9 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         let recorder = history.begin(caller.number);
         let result = if random::one_in(3) {
             single_calls::run(&recorder, &callers, &caller.client).await
+        } else if random::one_in(20) {
+            let rivals = Box::pin(race(history, &callers, caller));
+            without_conflict::run(&recorder, &caller.client, rivals).await
         } else {
             let is_pessimistic = random::below(100) < pessimistic_percent;
             interactive::run(&recorder, &callers, &caller.client, is_pessimistic).await
