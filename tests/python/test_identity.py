@@ -2,10 +2,12 @@
 
 import asyncio
 import pickle
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
 from databases import START_SECONDS, STOP_SECONDS, SecureDatabase
+from launcher import wait_until
 from rangedb import AsyncClient, Client, InvalidArgument, NotAuthenticated, PermissionDenied, Unavailable
 from rangedb.v1 import auth_pb2, auth_pb2_grpc
 
@@ -58,6 +60,17 @@ def auth(secure):
         # A gateway answers before the first range has a leader.
         admin.get("k")
         yield auth_pb2_grpc.AuthStub(admin.channel())
+
+
+def test_grants_for_the_two_keys_of_a_lock_cover_its_line(secure, auth):
+    grants = [auth_pb2.Grant(action="write", prefix=b"l/.lock/" + key) for key in (b"lease", b"token")]
+    auth.PutRole(auth_pb2.PutRoleRequest(name="holder", grants=grants, create=True))
+    key = auth.CreateApiKey(auth_pb2.CreateApiKeyRequest(roles=["holder"])).secret
+    with ThreadPoolExecutor(2) as threads, Client(secure.address, certs_dir=secure.certs, api_key=key) as db:
+        with db.lock("l"):
+            turns = [threads.submit(lambda: db.lock("l").release()) for _ in range(2)]
+            wait_until("both wait", lambda: db.count(prefix="l/.lock/lease/line/") == 2, START_SECONDS)
+        assert [turn.exception(START_SECONDS) for turn in turns] == [None, None]
 
 
 def test_a_login_is_renewed_for_calls_and_watches(secure, auth):

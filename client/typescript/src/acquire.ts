@@ -3,10 +3,10 @@
 import { checkOptions, type Data, randomId, toMs, toValue } from "./data.js";
 import { InvalidArgumentError, LockTimeoutError, RangeDBError } from "./errors.js";
 import { CALL_OPTIONS, type Gateways, type StepOptions } from "./gateways.js";
-import { Lease, type LockKeys } from "./lease.js";
+import { Lease, type LockKeys, type Standing } from "./lease.js";
 import { HeldLock } from "./lock.js";
+import { Line } from "./waiters.js";
 import { between, now, pause } from "./waiting.js";
-import { ResumingWatch } from "./watch.js";
 
 export interface TryLockOptions {
   /** The time after which the lock of a dead holder is free; 10,000 by default, and at least 1,000. */
@@ -27,7 +27,8 @@ export interface LockOptions extends TryLockOptions {
 const LOCK_OPTIONS = ["ttlMs", "value", ...CALL_OPTIONS];
 const DEFAULT_TTL_MS = 10_000;
 const TTL_MS_MIN = 1000;
-const WATCH_PAUSE_MS = 1000;
+const ERROR_PAUSE_MS = 300;
+const LINE_ERROR_PAUSE_MS = 1000;
 
 /** The attempts of one call. */
 class Claim {
@@ -51,61 +52,21 @@ class Claim {
     return new Claim(new Lease(gateways, keys, toMs(ttlMs, "ttlMs"), await randomId()), bytes, signal);
   }
 
-  /** Returns the lock, or the milliseconds for which another holder has it. */
-  async attempt(time: Omit<StepOptions, "signal">): Promise<HeldLock | number> {
+  /** Returns the lock, or the version at which it was not to be had. */
+  async attempt(
+    time: Omit<StepOptions, "signal">,
+    standing: Standing = { yieldsTo: [], removes: [] },
+  ): Promise<HeldLock | string> {
     const limit = this.#lease.gateways.limit({ ...time, signal: this.#signal });
     this.#isUnsure = true;
-    const grant = await this.#lease.acquire(this.#value, limit);
+    const grant = await this.#lease.acquire(this.#value, limit, standing);
     this.#isUnsure = false;
-    return typeof grant === "number" ? grant : new HeldLock(this.#lease, grant);
+    return typeof grant === "string" ? grant : new HeldLock(this.#lease, grant);
   }
 
   /** A lock that a failed attempt has taken would block others until it expires. */
   finish(): void {
     if (this.#isUnsure) this.#lease.release(this.#lease.gateways.limit({})).catch(() => {});
-  }
-}
-
-/** Notices when a lease is removed. It only shortens waits, so its errors are ignored. */
-class Removals {
-  readonly #gateways: Gateways;
-  readonly #key: Uint8Array;
-  readonly #closing = new AbortController();
-  #next = new AbortController();
-  #isWatching = false;
-
-  constructor(gateways: Gateways, key: Uint8Array) {
-    this.#gateways = gateways;
-    this.#key = key;
-  }
-
-  /** A signal for the next removal from now on. */
-  arm(): AbortSignal {
-    this.#next = new AbortController();
-    return this.#next.signal;
-  }
-
-  start(): void {
-    if (this.#isWatching) return;
-    this.#isWatching = true;
-    this.#watch().catch(async () => {
-      // The caller attempts again, and then starts another watch.
-      await pause(WATCH_PAUSE_MS, [this.#closing.signal]);
-      this.#isWatching = false;
-      this.#next.abort();
-    });
-  }
-
-  close(): void {
-    this.#closing.abort();
-  }
-
-  async #watch(): Promise<void> {
-    const kinds = ["delete", "expire", "delete_range"] as const;
-    const watch = await ResumingWatch.open(this.#gateways, { key: this.#key, kinds, signal: this.#closing.signal });
-    // The lease may have been removed before the watch began.
-    this.#next.abort();
-    for await (const _ of watch) this.#next.abort();
   }
 }
 
@@ -117,7 +78,7 @@ export async function tryLock(
   checkOptions(options, LOCK_OPTIONS);
   const claim = await Claim.of(gateways, keys, options);
   const outcome = await claim.attempt({ timeoutMs: options.timeoutMs }).finally(() => claim.finish());
-  return typeof outcome === "number" ? undefined : outcome;
+  return typeof outcome === "string" ? undefined : outcome;
 }
 
 export async function waitForLock(gateways: Gateways, keys: LockKeys, options: LockOptions): Promise<HeldLock> {
@@ -125,27 +86,34 @@ export async function waitForLock(gateways: Gateways, keys: LockKeys, options: L
   const { timeoutMs = Number.POSITIVE_INFINITY, signal } = options;
   const deadline = now() + (timeoutMs === 0 ? 0 : toMs(timeoutMs, "timeoutMs", Number.POSITIVE_INFINITY));
   const claim = await Claim.of(gateways, keys, options);
-  const removals = new Removals(gateways, keys.lease);
+  const line = new Line(gateways, keys.lease, { deadline, signal });
+  const pauseUpTo = (ms: number): Promise<void> =>
+    pause(Math.min(between(ms / 2, ms), deadline - now()), [signal, gateways.closed]);
   try {
-    for (;;) {
-      const removed = removals.arm();
-      const outcome = await claim.attempt(timeoutMs === 0 ? {} : { deadline }).catch((error: unknown) => {
+    for (let isNewcomer = timeoutMs !== 0; ; isNewcomer = false) {
+      const time = timeoutMs === 0 ? {} : { deadline };
+      const outcome = await claim.attempt(time, line.standing(isNewcomer)).catch((error: unknown) => {
         if (error instanceof RangeDBError && error.retryable) return error;
         throw error;
       });
       if (outcome instanceof HeldLock) return outcome;
-      const isTaken = typeof outcome === "number";
-      if (now() < deadline) {
-        if (isTaken) removals.start();
-        const waitMs = isTaken ? outcome + between(10, 50) : between(100, 300);
-        await pause(Math.min(waitMs, deadline - now()), [removed, signal, gateways.closed]);
+      if (outcome instanceof RangeDBError) {
+        await pauseUpTo(ERROR_PAUSE_MS);
+      } else if (now() < deadline) {
+        // Without a line, the caller polls. An error that concerns the lock itself is thrown by the next attempt.
+        await line.wait(outcome).catch(() => pauseUpTo(LINE_ERROR_PAUSE_MS));
+      } else if (!isNewcomer) {
+        // A newcomer has one more attempt, because it may have yielded to a dead waiter.
+        throw new LockTimeoutError("lock_timeout", `the lock ${keys.label} has another holder`);
       }
       signal?.throwIfAborted();
-      if (now() < deadline) continue;
-      throw isTaken ? new LockTimeoutError("lock_timeout", `the lock ${keys.label} has another holder`) : outcome;
+      if (outcome instanceof RangeDBError && now() >= deadline) throw outcome;
     }
+  } catch (error) {
+    const left = line.leave();
+    if (error instanceof LockTimeoutError) await left;
+    throw error;
   } finally {
-    removals.close();
     claim.finish();
   }
 }

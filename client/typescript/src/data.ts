@@ -24,7 +24,7 @@ export interface Span {
 }
 
 export const BOUNDS = ["prefix", "start", "end"];
-const KEY_BYTES_MAX = 8 << 10;
+export const KEY_BYTES_MAX = 8 << 10;
 const VALUE_BYTES_MAX = 8 << 20;
 const TTL_MS_MAX = 10 * 366 * 86_400_000;
 /** The number of bytes that are passed to a function as separate arguments. */

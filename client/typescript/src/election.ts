@@ -1,7 +1,7 @@
 // Elections. Owns: who leads, as others see it. Must not know: how a lock is held. An election is a lock with a value.
 
 import { type LockOptions, waitForLock } from "./acquire.js";
-import { checkOptions, compare, type Data, toSpan, toValue } from "./data.js";
+import { append, checkOptions, compare, contains, type Data, toSpan, toValue } from "./data.js";
 import { type Entry, record, type WithValue } from "./entry.js";
 import { RangeDBError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions, type Gateways } from "./gateways.js";
@@ -55,13 +55,15 @@ export function electionOf(gateways: Gateways, keys: LockKeys): Election {
 
   async function* observe(options: CallOptions = {}): AsyncGenerator<Leader | undefined> {
     checkOptions(options, CALL_OPTIONS);
+    const line = toSpan({ prefix: append(keys.lease, "/") });
     const watch = await ResumingWatch.open(gateways, { ...options, prefix: keys.prefix, keysOnly: true });
     try {
       let last = await leader(options);
       yield last;
       for await (const change of watch) {
         const isRenewal = change.kind === "put" && compare(change.keyBytes, keys.lease) === 0;
-        const current = isRenewal ? last : await leaderAfterChange(options);
+        const isOfLine = change.kind !== "delete_range" && contains(line, change.keyBytes);
+        const current = isRenewal || isOfLine ? last : await leaderAfterChange(options);
         if (current?.token === last?.token) continue;
         last = current;
         yield current;

@@ -29,6 +29,14 @@ export interface Grant {
   validUntil: number;
 }
 
+/** What the line adds to an attempt. The keys are in base64. */
+export interface Standing {
+  /** The attempt fails while one of these keys exists. */
+  yieldsTo: string[];
+  /** The acquisition deletes these keys. */
+  removes: string[];
+}
+
 interface ConditionalJson {
   succeeded: boolean;
   version: string;
@@ -43,9 +51,9 @@ export function lockKeysOf(name: Data): LockKeys {
   return { label: JSON.stringify(toText(bytes) ?? toBase64(bytes)), prefix, lease, token };
 }
 
-function conditional(condition: object, operations: object[], otherwise: object[]): Call<ConditionalJson> {
+function conditional(conditions: object[], operations: object[], otherwise: object[]): Call<ConditionalJson> {
   // biome-ignore lint/suspicious/noThenProperty: a member of the request, which is serialised at once
-  const body = JSON.stringify({ conditions: [condition], then: operations, otherwise });
+  const body = JSON.stringify({ conditions, then: operations, otherwise });
   return { method: "POST", path: "/batch", body, read: (response) => response.json(), isUrgent: true };
 }
 
@@ -63,26 +71,28 @@ export class Lease {
     this.#id = id;
   }
 
-  /** Returns the grant, or the milliseconds for which another holder has the lock. */
-  async acquire(value: Uint8Array, limit: Limit): Promise<Grant | number> {
+  /** Returns the grant, or the version at which the lock had another holder or was left to a waiter. */
+  async acquire(value: Uint8Array, limit: Limit, { yieldsTo, removes }: Standing): Promise<Grant | string> {
     const [lease, token] = [{ key_base64: toBase64(this.keys.lease) }, { key_base64: toBase64(this.keys.token) }];
-    const puts = [
+    const absent = [lease.key_base64, ...yieldsTo].map((key_base64) => ({ key_base64, exists: false }));
+    const writes = [
       { op: "put", ...lease, value_base64: toBase64(value), ttl_ms: this.ttlMs },
       { op: "put", ...token, value: this.#id },
+      ...removes.map((key_base64) => ({ op: "delete", key_base64 })),
     ];
     let sent = now();
     const headers = (): Record<string, string> => {
       sent = now();
       return {};
     };
-    const call = conditional({ ...lease, exists: false }, puts, [{ op: "get", ...token }]);
+    const call = conditional(absent, writes, [{ op: "get", ...token }]);
     const { succeeded, version, current, values } = await this.gateways.call(
       { ...call, headers, isUrgent: false },
       limit,
     );
     const leftMs = succeeded ? this.ttlMs : (current[0]?.expires_in_ms ?? this.ttlMs);
     // With this id, an earlier attempt was applied, and its answer was lost.
-    if (!succeeded && values[0]?.value !== this.#id) return leftMs;
+    if (!succeeded && !(current[0] && values[0]?.value === this.#id)) return version;
     const validUntil = sent + leftMs - this.ttlMs * CLOCK_MARGIN;
     if (now() >= validUntil) {
       throw new UnavailableError("unavailable", `the lock ${this.keys.label} expired before the answer arrived`);
@@ -117,7 +127,7 @@ export class Lease {
   /** Deletes the keys, if they are still this caller's. Returns false if they certainly were not. */
   async release(limit: Limit): Promise<boolean> {
     const deletes = [this.keys.lease, this.keys.token].map((key) => ({ op: "delete", key_base64: toBase64(key) }));
-    const call = conditional({ key_base64: toBase64(this.keys.token), value: this.#id }, deletes, []);
+    const call = conditional([{ key_base64: toBase64(this.keys.token), value: this.#id }], deletes, []);
     let attempts = 0;
     const headers = (): Record<string, string> => {
       attempts++;

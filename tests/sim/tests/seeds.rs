@@ -159,6 +159,11 @@ fn locks_leases_and_reservations_last_as_long_as_promised() {
 }
 
 #[test]
+fn waiters_for_a_lock_cost_few_calls_and_overtake_dead_ones() {
+    trace_of("1 --scenario=lock-waiters");
+}
+
+#[test]
 fn writes_go_on_while_the_link_between_the_leaders_of_placement_and_of_a_range_is_cut() {
     simulate("links 5 --barrier=silent");
 }

@@ -11,15 +11,14 @@ import math
 import random
 import secrets
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from typing import Any, NamedTuple
 
-from rangedb._data import KEY_BYTES_MAX, Data, Duration, in_seconds, key_after, to_bytes, to_ttl_ms, to_value
+from rangedb._data import KEY_BYTES_MAX, Data, Duration, in_seconds, to_bytes, to_ttl_ms, to_value
 from rangedb._gateways import Gateway
 from rangedb._limit import Limit, to_wait
+from rangedb._line import Line, deletions
 from rangedb._misuse import warn
-from rangedb._runtime import Event
-from rangedb._watch import AsyncWatch
 from rangedb._writer import Writer
 from rangedb.errors import ConditionFailed, InvalidArgument, LockTimeout, RangeDBError, Unavailable
 from rangedb.v1 import key_value_pb2 as wire
@@ -33,12 +32,11 @@ _RENEWAL_PAUSE = 0.1
 _RENEWAL_TIMEOUT_MIN = 3.0
 # A lock counts as lost this share of its time to live early, because the cluster's clocks may be off.
 _CLOCK_MARGIN = 0.1
-# Bounds of random pauses in seconds: after an attempt that failed, and after the expiry of another holder.
+# Bounds of random pauses in seconds: after an attempt that failed, and after a wait in the line that failed.
 _ERROR_PAUSE = (0.1, 0.3)
-_EXPIRY_PAUSE = (0.01, 0.05)
+_LINE_ERROR_PAUSE = (0.5, 1.0)
 # The number of acquisitions in a row that may each take longer than the lease lives.
 _LATE_ACQUISITIONS_MAX = 3
-_REMOVALS = (wire.CHANGE_KIND_DELETE, wire.CHANGE_KIND_EXPIRE, wire.CHANGE_KIND_DELETE_RANGE)
 
 
 class LockKeys(NamedTuple):
@@ -122,30 +120,46 @@ class Lease:
     async def acquire(self, timeout: Duration | None) -> None:
         total = math.inf if timeout is None else to_wait(timeout)
         deadline, limit = time.monotonic() + total, Limit(self.writer.timeout, total)
-        removals = _Removals(self.writer, self.keys.lease)
+        line = Line(self._gateways, self.keys.lease, limit)
         try:
-            while True:
-                removals.seen.clear()
-                failure: RangeDBError = LockTimeout(self.keys.name)
-                try:
-                    wait = await self._attempt(limit)
-                except RangeDBError as error:
-                    if not error.retryable:
-                        raise
-                    failure, wait = error, random.uniform(*_ERROR_PAUSE)
-                if wait is None:
+            await self._contend(line, limit, deadline)
+        except LockTimeout:
+            await line.leave()
+            raise
+        except BaseException as error:
+            if line.place and not self._gateways.closed and not isinstance(error, GeneratorExit):
+                self._runtime.clean_up(line.leave())
+            raise
+
+    async def _contend(self, line: Line, limit: Limit, deadline: float) -> None:
+        yields_to = [line.next] if line.is_usable and time.monotonic() < deadline else []
+        while True:
+            try:
+                failed_at = await self._attempt(limit, yields_to, line.removals())
+            except RangeDBError as error:
+                if not error.retryable or time.monotonic() >= deadline:
+                    raise
+                await self._pause(_ERROR_PAUSE, deadline)
+            else:
+                if failed_at is None:
                     return
-                left = deadline - time.monotonic()
-                if left <= 0:
-                    raise failure
-                if self._runtime.stream_refusal():
-                    # No watch can report the release.
-                    wait = min(wait, random.uniform(*_ERROR_PAUSE))
-                elif isinstance(failure, LockTimeout):
-                    removals.start()
-                await removals.seen.wait(min(wait, left))
-        finally:
-            removals.stop()
+                if time.monotonic() < deadline:
+                    await self._wait(line, failed_at, deadline)
+                # The last attempt yields to no waiter, which may be dead.
+                elif not yields_to:
+                    raise LockTimeout(self.keys.name)
+            yields_to = []
+
+    async def _wait(self, line: Line, failed_at: int, deadline: float) -> None:
+        """Without a line, the caller polls. An error that concerns the lock itself is raised by the next attempt."""
+        try:
+            await (line.wait(failed_at, deadline) if line.is_usable else self._pause(_ERROR_PAUSE, deadline))
+        except RangeDBError:
+            if not self._gateways.closed:
+                await self._pause(_LINE_ERROR_PAUSE, deadline)
+
+    async def _pause(self, bounds: tuple[float, float], deadline: float) -> None:
+        await self._runtime.sleep(max(min(random.uniform(*bounds), deadline - time.monotonic()), 0))
 
     async def release(self, timeout: float, warns_of_loss: bool = True) -> None:
         if self._gateways.is_inherited:
@@ -182,24 +196,30 @@ class Lease:
         response = await self._gateways.call(attempt, timeout)
         self._released, self._was_broken = True, not (response.succeeded or is_repeated)
 
-    async def _attempt(self, limit: Limit) -> float | None:
-        """Returns `None` if the lock is held now, or else the seconds until another attempt is due."""
+    async def _attempt(
+        self, limit: Limit, yields_to: Sequence[bytes] = (), removals: Sequence[TransactionWrite] = ()
+    ) -> int | None:
+        """Returns `None` if the lock is held now, or else the version at which it was not to be had."""
         for _ in range(_LATE_ACQUISITIONS_MAX):
-            if (wait := await self._write_keys(limit.step())) is not None:
-                return wait
+            if (failed_at := await self._write_keys(limit.step(), yields_to, removals)) is not None:
+                return failed_at
             if time.monotonic() < self._valid_until:
                 self._leases.renewed.add(self)
                 self._runtime.spawn(self._keep_renewed(), "rangedb-lock-renewal")
                 return None
         raise Unavailable("acquiring the lock takes longer than its time to live")
 
-    async def _write_keys(self, timeout: float) -> float | None:
-        """Returns the seconds until the lease of another holder has expired, if there is one."""
+    async def _write_keys(
+        self, timeout: float, yields_to: Sequence[bytes], removals: Sequence[TransactionWrite]
+    ) -> int | None:
+        """Returns the version of the attempt if the lock has another holder, or a key of `yields_to` exists."""
         lease = TransactionWrite(key=self.keys.lease, put=self._value, ttl_ms=self._ttl_ms)
         token = TransactionWrite(key=self.keys.token, put=self._id)
         request = wire.ConditionalRequest(
-            conditions=[wire.KeyCondition(key=self.keys.lease, absent=wire.KeyCondition.Absent())],
-            then=[wire.ConditionalOperation(write=lease), wire.ConditionalOperation(write=token)],
+            conditions=[
+                wire.KeyCondition(key=key, absent=wire.KeyCondition.Absent()) for key in (self.keys.lease, *yields_to)
+            ],
+            then=[wire.ConditionalOperation(write=write) for write in (lease, token, *removals)],
             otherwise=[wire.ConditionalOperation(get=self.keys.token)],
         )
         sent = time.monotonic()
@@ -217,8 +237,8 @@ class Lease:
         else:
             current, holder = response.current[0], response.values[0]
             expires_in = current.ttl_ms / 1000 or self._ttl
-            if holder.value != self._id:
-                return expires_in + random.uniform(*_EXPIRY_PAUSE)
+            if not current.found or holder.value != self._id:
+                return response.version
             # An earlier attempt was applied, and its response was lost.
             self.token, self._lease_version = holder.version, current.version
             self._valid_until = sent + expires_in - self._ttl * _CLOCK_MARGIN
@@ -268,48 +288,10 @@ class Lease:
             await self._conditional(request, self.writer.timeout)
 
     def _deletion(self, is_own: wire.KeyCondition) -> wire.ConditionalRequest:
-        deletes = [
-            wire.ConditionalOperation(write=TransactionWrite(key=key, delete=TransactionWrite.Delete()))
-            for key in (self.keys.lease, self.keys.token)
-        ]
+        deletes = [wire.ConditionalOperation(write=it) for it in deletions([self.keys.lease, self.keys.token])]
         return wire.ConditionalRequest(conditions=[is_own], then=deletes)
 
     async def _conditional(self, request: wire.ConditionalRequest, timeout: float) -> wire.ConditionalResponse:
         response: wire.ConditionalResponse
         response = await self._gateways.unary(lambda it: it.key_value.Conditional, request, timeout)
         return response
-
-
-class _Removals:
-    """Wakes a caller that waits for a lock when the lease key is removed. If it fails, the expiry still does."""
-
-    def __init__(self, writer: Writer, key: bytes) -> None:
-        self._writer = writer
-        self._key = key
-        self._watch: AsyncWatch | None = None
-        self.seen: Event = writer.gateways.runtime.event()
-
-    def start(self) -> None:
-        if self._watch is None:
-            request = wire.WatchRequest(start=self._key, end=key_after(self._key), kinds=_REMOVALS)
-            self._watch = AsyncWatch(self._writer.gateways, self._writer.timeout, request)
-            self._writer.gateways.runtime.spawn(self._follow(self._watch), "rangedb-lock-wait")
-
-    def stop(self) -> None:
-        if watch := self._watch:
-            watch._close()
-
-    async def _follow(self, watch: AsyncWatch) -> None:
-        try:
-            await watch
-            # The key may have been removed before the watch began.
-            self.seen.set()
-            async for _ in watch:
-                self.seen.set()
-        except RangeDBError:
-            pass
-        finally:
-            watch._close()
-            self._watch = None
-            if self._writer.gateways.closed:
-                self.seen.set()

@@ -109,7 +109,10 @@ class AsyncLeaders(AsyncIterator["Leader | None"]):
         while not self._watch._closed.is_set():
             if not self._stale:
                 change = await self._watch.__anext__()
-                self._stale = change.kind != "put" or change.key != self._election._keys.lease
+                lease = self._election._keys.lease
+                is_renewal = change.kind == "put" and change.key == lease
+                is_of_line = change.kind != "delete_range" and change.key.startswith(lease + b"/")
+                self._stale = not (is_renewal or is_of_line)
                 continue
             try:
                 leader = await self._election.leader(timeout=self._timeout)

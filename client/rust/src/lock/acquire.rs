@@ -1,22 +1,19 @@
 //! Acquiring a lock, and waiting for it.
 
-use super::claim::{Acquisition, Claim};
+use super::claim::{Acquisition, Claim, Standing};
 use super::error::LockError;
 use super::held::Lock;
-use crate::{ChangeKind, Changes, Client, Error, RetryAdvice, Version, WatchQuery};
+use super::line::{Line, WAIT_MAX};
+use crate::{Client, Error, RetryAdvice};
 use bytes::Bytes;
-use futures::StreamExt as _;
-use rangedb_host::{Backoff, SystemRandom};
-use rangedb_types::Random as _;
+use rangedb_host::Backoff;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
-/// Minimum and maximum pause after an attempt that failed.
+/// Minimum and maximum pause after an attempt or a wait that failed.
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_LONGEST: Duration = Duration::from_secs(1);
-/// A waiting caller tries again between one and two of these after a lease should have expired.
-const EXPIRY_MARGIN: Duration = Duration::from_millis(20);
 
 /// Options of a lock, or of a campaign in an election.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +72,7 @@ impl Client {
     /// # Ok(()) }
     /// ```
     ///
-    /// Waiting callers are not served in order, and a holder that calls it again waits for itself. If the future is
+    /// Waiting callers are served roughly in order, and a holder that calls it again waits for itself. If the future is
     /// dropped during an attempt, the lock may stay taken for its time to live.
     ///
     /// # Errors
@@ -94,29 +91,37 @@ impl Client {
         options: LockOptions,
     ) -> Result<Lock, LockError> {
         let claim = Claim::new(self.clone(), name.into(), options.ttl, options.value)?;
-        let (began, mut removals) = (Instant::now(), None);
+        let (began, mut line) = (Instant::now(), Line::new(&claim));
+        let left = || options.timeout.saturating_sub(began.elapsed());
+        let mut is_newcomer = !options.timeout.is_zero();
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LONGEST);
         let client = if options.timeout.is_zero() { self } else { &self.within(options.timeout) };
         loop {
-            let attempt = claim.acquire(client).await;
-            let left = options.timeout.saturating_sub(began.elapsed());
-            match attempt {
-                Ok(Acquisition::Acquired(lease)) => return Ok(Lock::start(claim, lease)),
-                Ok(Acquisition::Taken { .. }) if left.is_zero() => {
-                    return Err(LockError::Timeout { name: claim.keys.name });
+            let standing = line.standing(std::mem::take(&mut is_newcomer));
+            let waited = match claim.acquire(client, &standing).await {
+                Ok(Acquisition::Acquired(lease)) => {
+                    line.forget();
+                    return Ok(Lock::start(claim, lease));
                 }
-                Ok(Acquisition::Taken { at, expires_in }) => {
-                    // A watch reports an expiry up to a second late, so the lease's time limits the wait.
-                    let expiry = expires_in + EXPIRY_MARGIN + SystemRandom.jitter(EXPIRY_MARGIN);
-                    let _ = timeout(left.min(expiry), removal(&claim, at, &mut removals)).await;
-                    backoff.reset();
+                Ok(Acquisition::Taken { at }) if !left().is_zero() => {
+                    timeout(left().min(WAIT_MAX), Box::pin(line.wait(at))).await.unwrap_or(Ok(()))
                 }
-                Err(error) if left.is_zero() || error.retry_advice() == RetryAdvice::Never => {
+                // The last attempt yields to no waiter, which may be dead.
+                Ok(Acquisition::Taken { .. }) if standing.yields => continue,
+                Ok(Acquisition::Taken { .. }) => {
+                    line.leave().await;
+                    return Err(LockError::Timeout { name: claim.keys.name.clone() });
+                }
+                Err(error) if left().is_zero() || error.retry_advice() == RetryAdvice::Never => {
                     return Err(error.into());
                 }
+                Err(error) => Err(error),
+            };
+            match waited {
+                Ok(()) => backoff.reset(),
                 Err(error) => {
                     tracing::debug!(%error, "could not acquire a lock yet");
-                    sleep(left.min(backoff.pause())).await;
+                    sleep(left().min(backoff.pause())).await;
                 }
             }
         }
@@ -140,30 +145,12 @@ impl Client {
         options: LockOptions,
     ) -> Result<Option<Lock>, Error> {
         let claim = Claim::new(self.clone(), name.into(), options.ttl, options.value)?;
-        let attempt = claim.acquire(self).await?;
+        let attempt = claim.acquire(self, &Standing::default()).await?;
         Ok(match attempt {
             Acquisition::Acquired(lease) => Some(Lock::start(claim, lease)),
             Acquisition::Taken { .. } => None,
         })
     }
-}
-
-/// Waits until the lease key is removed after a version. `watch` keeps one watch for all waits. If it fails, this wait
-/// has no end, and the next one opens another watch.
-async fn removal(claim: &Claim, after: Version, watch: &mut Option<Changes>) {
-    if watch.is_none() {
-        let kinds = [ChangeKind::Delete, ChangeKind::Expire, ChangeKind::DeleteRange];
-        let query = WatchQuery::key(claim.keys.lease.clone()).kinds(kinds).after(after);
-        *watch = claim.client.watch(query).await.ok();
-    }
-    while let Some(changes) = watch {
-        match changes.next().await {
-            Some(Ok(change)) if change.version > after => return,
-            Some(Ok(_)) => {}
-            Some(Err(_)) | None => *watch = None,
-        }
-    }
-    std::future::pending().await
 }
 
 #[cfg(test)]

@@ -21,13 +21,17 @@ const RENEWAL_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 #[derive(Clone, Debug)]
 pub struct LockKeys {
     pub name: Bytes,
-    /// The prefix of the two keys.
+    /// The prefix of all its keys.
     pub prefix: Bytes,
     /// Has the value of the holder, and expires unless it is renewed.
     pub lease: Bytes,
     /// Has the id of the holder. Its version is the fencing token: renewals do not write it, so they cannot conflict
     /// with guarded writes.
     pub token: Bytes,
+    /// The prefix of the places of waiters. It and `next` begin with the lease key, so every grant for that covers them.
+    pub line: Bytes,
+    /// While it exists, newcomers join the line although the lock is free.
+    pub next: Bytes,
 }
 
 impl LockKeys {
@@ -40,8 +44,23 @@ impl LockKeys {
         let key = |last: &str| Bytes::from([&name[..], b"/.lock/", last.as_bytes()].concat());
         let (prefix, lease, token) = (key(""), key("lease"), key("token"));
         limits::key(&lease)?;
-        Ok(Self { name, prefix, lease, token })
+        let (line, next) = (key("lease/line/"), key("lease/next"));
+        Ok(Self { name, prefix, lease, token, line, next })
     }
+
+    /// The place of a waiter whose first attempt has failed at this version.
+    pub fn place(&self, version: Version) -> Bytes {
+        [&self.line[..], format!("{:020}", version.0).as_bytes()].concat().into()
+    }
+}
+
+/// What the line adds to an attempt.
+#[derive(Debug, Default)]
+pub struct Standing {
+    /// The attempt fails while the key `next` exists.
+    pub yields: bool,
+    /// The acquisition deletes these keys.
+    pub removes: Vec<Bytes>,
 }
 
 /// The state of a lease at its acquisition or last renewal.
@@ -58,10 +77,9 @@ pub struct Lease {
 #[derive(Clone, Copy, Debug)]
 pub enum Acquisition {
     Acquired(Lease),
-    /// At version `at`, the lock had another holder.
+    /// At version `at`, the lock had another holder, or was left to a waiter.
     Taken {
         at: Version,
-        expires_in: Duration,
     },
 }
 
@@ -94,32 +112,43 @@ impl Claim {
     }
 
     /// Acquires the lock unless it has another holder. `client` has the deadline of the caller.
-    pub async fn acquire(&self, client: &Client) -> Result<Acquisition, Error> {
-        match self.write_keys(client).await? {
+    pub async fn acquire(
+        &self,
+        client: &Client,
+        standing: &Standing,
+    ) -> Result<Acquisition, Error> {
+        match self.write_keys(client, standing).await? {
             // The call was slow, for example during a failover. The next one learns how long the lease really lasts.
             Acquisition::Acquired(lease) if lease.valid_until <= Instant::now() => {
-                self.write_keys(client).await
+                self.write_keys(client, standing).await
             }
             acquisition => Ok(acquisition),
         }
     }
 
-    async fn write_keys(&self, client: &Client) -> Result<Acquisition, Error> {
-        let LockKeys { lease, token, .. } = &self.keys;
+    async fn write_keys(&self, client: &Client, standing: &Standing) -> Result<Acquisition, Error> {
+        let LockKeys { lease, token, next, .. } = &self.keys;
         let writes = Operations::new()
             .put_with_ttl(lease.clone(), self.value.clone(), self.ttl)
             .put(token.clone(), self.id.clone());
-        let conditional = Conditional::new()
+        let writes = standing.removes.iter().cloned().fold(writes, Operations::delete);
+        let mut conditional = Conditional::new()
             .absent(lease.clone())
             .then(writes)
             .otherwise(Operations::new().get(token.clone()));
+        if standing.yields {
+            conditional = conditional.absent(next.clone());
+        }
         let sent = Instant::now();
         let mut outcome = client.conditional(conditional).await?;
         let at = outcome.version;
-        let Some(lease) = outcome.current.pop().flatten() else {
+        if outcome.succeeded {
             let lease =
                 Lease { token: at, version: at, valid_until: sent + self.trusted(self.ttl) };
             return Ok(Acquisition::Acquired(lease));
+        }
+        let Some(lease) = outcome.current.swap_remove(0) else {
+            return Ok(Acquisition::Taken { at });
         };
         let expires_in = lease.expires_in.unwrap_or(self.ttl);
         Ok(match outcome.values.pop().flatten() {
@@ -128,7 +157,7 @@ impl Claim {
                 version: lease.version,
                 valid_until: sent + self.trusted(expires_in),
             }),
-            _ => Acquisition::Taken { at, expires_in },
+            _ => Acquisition::Taken { at },
         })
     }
 

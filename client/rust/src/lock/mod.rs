@@ -9,6 +9,7 @@ mod claim;
 mod election;
 mod error;
 mod held;
+mod line;
 mod validity;
 
 pub use acquire::LockOptions;

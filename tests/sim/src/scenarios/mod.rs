@@ -12,6 +12,7 @@ mod setup;
 mod time;
 mod trio;
 mod unresolved;
+mod waiters;
 mod writes;
 
 use crate::excuses::Cause;
@@ -40,6 +41,7 @@ pub enum Scenario {
     StaleReads,
     Holders,
     Unresolved,
+    LockWaiters,
     Links,
     StartBehindClosedPort,
     SlowDisks,
@@ -91,6 +93,7 @@ impl Scenario {
                 | Self::Contention
                 | Self::Idle
                 | Self::Holders
+                | Self::LockWaiters
         );
         let _active = has_faults.then(|| Cause::Fault.begin());
         let sync_time = parameters.sync_ms.map(Duration::from_millis);
@@ -107,6 +110,7 @@ impl Scenario {
             Self::StaleReads => idle::read_from_followers().await,
             Self::Holders => holders::run().await,
             Self::Unresolved => unresolved::run().await,
+            Self::LockWaiters => waiters::run().await,
             Self::Links => links::run(parameters.case, parameters.barrier()).await,
             Self::StartBehindClosedPort => links::start_behind_closed_port().await,
             Self::SlowDisks => {

@@ -74,6 +74,10 @@ fn check(
     history: &History,
 ) -> Result<()> {
     let CommittedVersion { version, changes } = committed;
+    // No promise depends on the keys of the line.
+    let line = format!("{NAME}/.lock/lease/");
+    let changes: Vec<_> =
+        changes.iter().filter(|it| !it.key.starts_with(line.as_bytes())).collect();
     let mut others = &changes[..];
     if let [lease, token, rest @ ..] = others
         && token.key.ends_with(b"/.lock/token")
