@@ -148,7 +148,7 @@ fn keys_and_present_values_are_counted() {
         live_size(contents, &Span::all()).unwrap()
     };
     fixture.execute(&Step::Put(1, LONG));
-    for _ in 0..3 * OLDER_VERSIONS_MAX {
+    for _ in 0..24 {
         fixture.execute(&Step::Put(2, 10));
     }
     fixture.execute(&Step::RollBack(2));

@@ -165,7 +165,7 @@ pub fn scan_intents(
         }
         Ok(None)
     })?;
-    Ok(IntentPage { intents, resume })
+    Ok(IntentPage { intents, resume, ..IntentPage::default() })
 }
 
 /// Removes an intent and its long value, and writes a rollback record.
