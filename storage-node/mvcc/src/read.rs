@@ -223,7 +223,11 @@ pub(crate) fn intent_value(
         return Ok(None);
     }
     let expiry = expiry_and_origin(version, lock.ttl_ms, lock.origin).0.filter(|_| is_committed);
-    let bytes = match (lock.kind, lock.short_value) {
+    let (short_value, expiry) = match lock.sum.filter(|sum| sum.expiry > version) {
+        Some(sum) => (Some(sum.value), Some(sum.expiry)),
+        None => (lock.short_value, expiry),
+    };
+    let bytes = match (lock.kind, short_value) {
         (LockKind::Check, _) => return Ok(None),
         (LockKind::Delete, _) => return Ok(Some(None)),
         _ if expiry.is_some_and(|expiry| expiry <= context.read_ts) => return Ok(Some(None)),

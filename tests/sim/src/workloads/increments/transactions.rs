@@ -5,11 +5,16 @@ use crate::journal;
 use crate::workloads::callers::{Caller, Callers, Outcome};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use rangedb_client::{Client, Error, Isolation, RangeQuery, TransactionOptions, Version};
+use rangedb_client::{
+    Client, Error, IncrementOptions, Isolation, RangeQuery, TransactionOptions, Version,
+};
 use rangedb_sim_world::random;
 use std::rc::Rc;
+use std::time::Duration;
 use tokio::time::sleep;
 
+/// The counters that transactions create expire, though not during the run. Their intents have another form.
+const TTL: Duration = Duration::from_secs(365 * 86_400);
 /// Its value is no number.
 const TEXT_KEY: &str = "increments/text";
 
@@ -47,7 +52,7 @@ async fn commit(client: &Client, parts: &mut [Part], must_fail: bool) -> Result<
     for Part { counter, delta, read } in &mut *parts {
         let key = counter.key.clone();
         journal::record(&key, format_args!("{isolation:?} transaction {id} adds {delta:#x}"));
-        txn.increment(key.clone(), *delta)?;
+        txn.increment_with(key.clone(), *delta, IncrementOptions::new().ttl(TTL))?;
         *read = match random::below(8) {
             _ if isolation == Isolation::ReadCommitted => None,
             0 => txn.get(key).await?,
