@@ -107,6 +107,11 @@ export async function branchesAndSavedTransactions(db: rangedb.Client): Promise<
   return (await db.conditional([{ key: "a", version: await txn.commit() }], {}, options)).entries;
 }
 
+export async function increments(db: rangedb.Client, txn: types.Transaction): Promise<bigint> {
+  txn.increment("a", 1n, { ttlMs: 1 });
+  return db.batch({ a: { increment: 1 } satisfies types.Increment } satisfies types.BatchWrites);
+}
+
 export async function watches(db: rangedb.Client): Promise<bigint> {
   const options: types.WatchOptions = {
     ...bounds,

@@ -5,6 +5,7 @@ import { checkOptions, compare, type Data, toKey, toTtlMs, toValue, toVersion, t
 import type { Entry } from "./entry.js";
 import { ConditionFailedError, InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions } from "./gateways.js";
+import { toDelta } from "./increments.js";
 import { toKeys } from "./reads.js";
 import type { Work } from "./transact.js";
 import type { Transaction } from "./transaction.js";
@@ -13,10 +14,20 @@ import { isUnset, warnOnce } from "./warnings.js";
 /** Keys with their new values, as an object, a `Map` or a list of pairs. `null` deletes a key. */
 export type Writes = Readonly<Record<string, Data | null>> | Iterable<readonly [Data, Data | null]>;
 
+/** In the place of a value: adds to the number in the key, as `Transaction.increment` does. */
+export interface Increment {
+  increment: number | bigint;
+}
+
+/** `Writes` that may also increment keys. */
+export type BatchWrites =
+  | Readonly<Record<string, Data | Increment | null>>
+  | Iterable<readonly [Data, Data | Increment | null]>;
+
 export type Condition = { key: Data; version: Version } | { key: Data; value: Data } | { key: Data; exists: boolean };
 
 export interface BatchOptions extends CallOptions {
-  /** All written keys expire after this time. */
+  /** All keys that are put or created expire after this time. */
   ttlMs?: number | undefined;
   /** All of them must hold at the commit. Otherwise the batch throws `ConditionFailedError`. */
   conditions?: readonly Condition[] | undefined;
@@ -24,7 +35,7 @@ export interface BatchOptions extends CallOptions {
 
 export interface ConditionalOptions extends Omit<BatchOptions, "conditions"> {
   /** The batch for the case that a condition does not hold. */
-  otherwise?: Writes | undefined;
+  otherwise?: BatchWrites | undefined;
   /** The keys to read if all conditions hold. */
   reads?: readonly Data[] | undefined;
   /** The keys to read if one does not. */
@@ -40,7 +51,7 @@ export interface ConditionalResult {
   entries: (Entry | undefined)[];
 }
 
-type Pair = readonly [Uint8Array, Uint8Array | null];
+type Pair = readonly [Uint8Array, Uint8Array | bigint | null];
 
 interface Check {
   key: Uint8Array;
@@ -70,12 +81,18 @@ function checksOf(conditions: readonly Condition[]): Check[] {
   return conditions.map(checkOf);
 }
 
-function pairsOf(writes: Writes, lengthMin: number): Pair[] {
+function toValueOrDelta(value: Data | Increment): Uint8Array | bigint {
+  if (typeof value !== "object" || !("increment" in value)) return toValue(value);
+  checkOptions(value, ["increment"]);
+  return toDelta(value.increment);
+}
+
+function pairsOf(writes: BatchWrites, lengthMin: number): Pair[] {
   // A promise that was not awaited would be an empty batch.
   if (typeof writes === "object" && writes !== null && !(writes instanceof Promise)) {
     const pairs = Symbol.iterator in writes ? [...writes] : Object.entries(writes);
     if (pairs.length >= lengthMin && pairs.every((pair) => Array.isArray(pair) && pair.length === 2)) {
-      return pairs.map(([key, value]) => [toKey(key), value === null ? null : toValue(value)]);
+      return pairs.map(([key, value]) => [toKey(key), value === null ? null : toValueOrDelta(value)]);
     }
   }
   throw new InvalidArgumentError("a batch needs writes: { key: value }, a Map, or [key, value] pairs", "writes");
@@ -90,12 +107,13 @@ async function firstFailure(transaction: Transaction, checks: Check[]): Promise<
 function writeAll(transaction: Transaction, pairs: Pair[], ttlMs: number | undefined): void {
   for (const [key, value] of pairs) {
     if (value === null) transaction.delete(key);
+    else if (typeof value === "bigint") transaction.increment(key, value, { ttlMs });
     else transaction.put(key, value, { ttlMs });
   }
 }
 
 /** The transaction of a batch, which returns its version. With conditions it must be serializable. */
-export function batchWork(writes: Writes, options: BatchOptions): Work<void, bigint> {
+export function batchWork(writes: BatchWrites, options: BatchOptions): Work<void, bigint> {
   checkOptions(options, ["ttlMs", "conditions", ...CALL_OPTIONS]);
   if (isUnset(options, "conditions")) {
     warnOnce("with conditions: undefined the batch has no condition; if that is meant, pass conditions: []");
@@ -112,7 +130,7 @@ export function batchWork(writes: Writes, options: BatchOptions): Work<void, big
 /** The serializable transaction that applies one of two branches. */
 export function conditionalWork(
   conditions: readonly Condition[],
-  writes: Writes,
+  writes: BatchWrites,
   options: ConditionalOptions,
 ): Work<Omit<ConditionalResult, "version">, ConditionalResult> {
   checkOptions(options, ["ttlMs", "otherwise", "reads", "otherwiseReads", ...CALL_OPTIONS]);

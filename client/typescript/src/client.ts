@@ -3,12 +3,12 @@
 import { type LockOptions, type TryLockOptions, tryLock, waitForLock } from "./acquire.js";
 import {
   type BatchOptions,
+  type BatchWrites,
   batchWork,
   type Condition,
   type ConditionalOptions,
   type ConditionalResult,
   conditionalWork,
-  type Writes,
 } from "./batch.js";
 import {
   BOUNDS,
@@ -24,8 +24,8 @@ import {
 } from "./data.js";
 import { type Election, electionOf } from "./election.js";
 import type { Entry } from "./entry.js";
-import { InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions, Gateways } from "./gateways.js";
+import { toDelta } from "./increments.js";
 import { lockKeysOf } from "./lease.js";
 import type { Lock } from "./lock.js";
 import {
@@ -188,15 +188,12 @@ export class Client implements AsyncDisposable {
   /** Adds to the decimal value of a key, once, and returns the sum. A missing key counts as 0. */
   async increment(key: Data, by: number | bigint = 1, options: IncrementOptions = {}): Promise<bigint> {
     checkOptions(options, ["ttlMs", ...CALL_OPTIONS]);
-    if (typeof by === "bigint" ? BigInt.asIntN(64, by) !== by : !Number.isSafeInteger(by)) {
-      throw new InvalidArgumentError("the increment must be a safe integer, or a bigint of 64 bits", "by");
-    }
-    const path = pathOf("/increment", toKey(key), { by, ttl: ttlOf(options.ttlMs) });
+    const path = pathOf("/increment", toKey(key), { by: toDelta(by), ttl: ttlOf(options.ttlMs) });
     return this.#writer.write({ method: "POST", path, result: "value" }, options);
   }
 
   /** Writes several keys atomically at one version, and returns it. */
-  async batch(writes: Writes, options: BatchOptions = {}): Promise<bigint> {
+  async batch(writes: BatchWrites, options: BatchOptions = {}): Promise<bigint> {
     const work = batchWork(writes, options);
     const isolation = options.conditions?.length ? "serializable" : "read_committed";
     return transact(this.#gateways, work, { ...options, isolation });
@@ -205,7 +202,7 @@ export class Client implements AsyncDisposable {
   /** Applies the batch `writes` if all conditions hold, or else the batch `otherwise`. Both may be empty. */
   async conditional(
     conditions: readonly Condition[],
-    writes: Writes,
+    writes: BatchWrites,
     options: ConditionalOptions = {},
   ): Promise<ConditionalResult> {
     return transact(this.#gateways, conditionalWork(conditions, writes, options), options);

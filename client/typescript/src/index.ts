@@ -4,7 +4,15 @@
 // The interface of the package. No other module can be imported from outside.
 
 export type { LockOptions, TryLockOptions } from "./acquire.js";
-export type { BatchOptions, Condition, ConditionalOptions, ConditionalResult, Writes } from "./batch.js";
+export type {
+  BatchOptions,
+  BatchWrites,
+  Condition,
+  ConditionalOptions,
+  ConditionalResult,
+  Increment,
+  Writes,
+} from "./batch.js";
 export { Client, type IncrementOptions, type PutOptions } from "./client.js";
 export type { Bounds, Data, Version } from "./data.js";
 export type { Election, Leader } from "./election.js";

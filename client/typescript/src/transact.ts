@@ -7,6 +7,7 @@ import { checkOptions, type Span, toMs } from "./data.js";
 import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
 import { queuedConflicts } from "./failure.js";
 import { CALL_OPTIONS, type CallOptions, type Gateways, readVersion, type StepOptions } from "./gateways.js";
+import { withExactDeltas } from "./increments.js";
 import { type Commit, type Content, type Transaction, TransactionRun } from "./transaction.js";
 import { between, now, pause, TIMER_MS_MAX } from "./waiting.js";
 
@@ -77,7 +78,8 @@ export async function openTransaction(gateways: Gateways, given: TransactOptions
 
 export function resumeTransaction(gateways: Gateways, saved: string, options: CallOptions): OpenTransaction {
   try {
-    return openFrom(gateways, JSON.parse(saved), options);
+    const state = JSON.parse(saved);
+    return openFrom(gateways, state.withIncrements ?? state, options);
   } catch {
     throw new InvalidArgumentError("resume needs the unchanged text that save has returned", "saved");
   }
@@ -89,7 +91,9 @@ function openFrom(gateways: Gateways, saved: Saved, options: CallOptions): OpenT
   transaction.restore(saved);
   const save = (): string => {
     transaction.close();
-    return JSON.stringify({ token, id, isolation, ...transaction.content(isolation === "serializable") });
+    const state = { token, id, isolation, ...transaction.content(isolation !== "read_committed") };
+    // Version 0.2.0 would take increments for checks. It refuses the nested form.
+    return JSON.stringify(state.writes.some(({ by }) => by) ? { withIncrements: state } : state);
   };
   const end = async (own: CallOptions = {}): Promise<bigint> => {
     checkOptions(own, CALL_OPTIONS);
@@ -146,7 +150,8 @@ function commit<Result>(
   options: StepOptions,
 ): Promise<Result> {
   // Without `first_attempt`: a browser repeats a request by itself if its connection breaks.
-  const body = JSON.stringify({ token, writes, reads });
+  const json = JSON.stringify({ token, writes, reads });
+  const body = writes.some(({ by }) => by) ? withExactDeltas(json) : json;
   const read = async (response: Response): Promise<Result> => result(await readVersion(response));
   const destination: Destination = {};
 

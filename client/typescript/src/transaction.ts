@@ -19,6 +19,7 @@ import {
 import { type Entry, record } from "./entry.js";
 import { ConflictError, InvalidArgumentError, VersionTooOldError } from "./errors.js";
 import type { Gateways, StepOptions } from "./gateways.js";
+import { add, addToValue, entryAfter, type OwnIncrement, toDelta, withIncrement } from "./increments.js";
 import {
   type Entries,
   entriesOf,
@@ -53,6 +54,11 @@ export interface Transaction extends TransactionReads {
   put(key: Data, value: Data, options?: { ttlMs?: number | undefined }): void;
   /** Deletes a key at the commit. */
   delete(key: Data): void;
+  /**
+   * Adds to the number that a key has at the commit, by the rules of `Client.increment`. Concurrent writes of the key are
+   * no conflict, unless the transaction also reads or checks it. A refused increment fails the whole commit.
+   */
+  increment(key: Data, by?: number | bigint, options?: { ttlMs?: number | undefined }): void;
   /** Makes a concurrent write of the key a conflict. Serializable transactions do this for all their reads. */
   check(key: Data): void;
 }
@@ -66,7 +72,14 @@ interface OwnWrite {
 
 /** The members of a commit beside its token. */
 export interface Content {
-  writes: { op: string; key_base64: string; value_base64?: string; ttl_ms?: number | undefined }[];
+  writes: {
+    op: string;
+    key_base64: string;
+    value_base64?: string;
+    by?: string;
+    check?: boolean;
+    ttl_ms?: number | undefined;
+  }[];
   reads: ({ key_base64: string } | { start_base64: string; end_base64: string })[];
 }
 
@@ -80,6 +93,8 @@ export class TransactionRun implements Transaction {
   readonly #options: ReadOptions & StepOptions;
   /** Keys are in base64 here. */
   readonly #writes = new Map<string, OwnWrite>();
+  /** No key is also in `#writes`. */
+  readonly #increments = new Map<string, OwnIncrement>();
   readonly #checks = new Map<string, OwnWrite>();
   readonly #keysRead = new Set<string>();
   readonly #spansRead: Span[] = [];
@@ -122,7 +137,9 @@ export class TransactionRun implements Transaction {
       const own = this.#writes.get(name);
       if (own) return entryOfOwn(own, false);
       if (conflicts) this.#keysRead.add(name);
-      return this.#gateways.call(getCall(bytes, this.#options), this.#gateways.limit(this.#options));
+      const increment = this.#increments.get(name);
+      const stored = await this.#gateways.call(getCall(bytes, this.#options), this.#gateways.limit(this.#options));
+      return withIncrement(stored, increment);
     });
   }
 
@@ -137,11 +154,13 @@ export class TransactionRun implements Transaction {
   async #getEntries(keys: readonly Data[], conflicts: boolean): Promise<(Entry | undefined)[]> {
     const all = toKeys(keys);
     return this.#read(async () => {
-      const own = all.map((key) => this.#writes.get(toBase64(key)));
+      const names = all.map((key) => toBase64(key));
+      const own = names.map((name) => this.#writes.get(name));
+      const increments = names.map((name) => this.#increments.get(name));
       const others = all.filter((_, at) => !own[at]);
       if (conflicts) for (const key of others) this.#keysRead.add(toBase64(key));
       const stored = (await readKeys(this.#gateways, others, this.#options)).reverse();
-      return own.map((write) => (write ? entryOfOwn(write, false) : stored.pop()));
+      return own.map((write, at) => (write ? entryOfOwn(write, false) : withIncrement(stored.pop(), increments[at])));
     });
   }
 
@@ -167,6 +186,21 @@ export class TransactionRun implements Transaction {
     this.#write({ key: toKey(key) });
   }
 
+  increment(key: Data, by: number | bigint = 1, options: { ttlMs?: number | undefined } = {}): void {
+    this.#checkOpen();
+    checkOptions(options, ["ttlMs"]);
+    const [bytes, delta, ttlMs] = [toKey(key), toDelta(by), toTtlMs(options.ttlMs)];
+    const name = toBase64(bytes);
+    // A commit has one write for each key.
+    const own = this.#writes.get(name);
+    if (own) {
+      this.#write({ key: bytes, value: addToValue(bytes, own.value, delta), ttlMs: own.value ? own.ttlMs : ttlMs });
+    } else {
+      const earlier = this.#increments.get(name) ?? { key: bytes, by: 0n, ttlMs };
+      this.#increments.set(name, { ...earlier, by: add(bytes, earlier.by, delta) });
+    }
+  }
+
   check(key: Data): void {
     this.#checkOpen();
     const bytes = toKey(key);
@@ -189,12 +223,15 @@ export class TransactionRun implements Transaction {
       // As in `keys.forEach(async …)`: the writes that depend on these reads would be missing.
       throw new InvalidArgumentError("the function of transact must await its reads; nothing was written", "run");
     }
-    const sorted = [...new Map([...this.#checks, ...this.#writes])].sort(([, a], [, b]) => compare(a.key, b.key));
-    const writes = sorted.map(([key_base64, { value, ttlMs }]) =>
-      value
-        ? { op: "put", key_base64, value_base64: toBase64(value), ttl_ms: ttlMs }
-        : { op: this.#writes.has(key_base64) ? "delete" : "check", key_base64 },
-    );
+    const all = new Map<string, OwnWrite>([...this.#checks, ...this.#writes, ...this.#increments]);
+    const sorted = [...all].sort(([, a], [, b]) => compare(a.key, b.key));
+    const writes = sorted.map(([key_base64, { key, value, ttlMs }]) => {
+      if (value) return { op: "put", key_base64, value_base64: toBase64(value), ttl_ms: ttlMs };
+      const increment = this.#increments.get(key_base64);
+      if (!increment) return { op: this.#writes.has(key_base64) ? "delete" : "check", key_base64 };
+      const check = this.#checks.has(key_base64) || (!withReads && this.#hasRead(key));
+      return { op: "increment", key_base64, by: String(increment.by), check, ttl_ms: ttlMs };
+    });
     const keys = [...this.#keysRead].map((key_base64) => ({ key_base64 }));
     const spans = this.#spansRead.map(({ start, end }) => ({
       start_base64: toBase64(start),
@@ -205,11 +242,12 @@ export class TransactionRun implements Transaction {
 
   /** Continues after the `content` of another run. */
   restore({ writes, reads }: Content): void {
-    for (const { op, key_base64, value_base64, ttl_ms } of writes) {
+    for (const { op, key_base64, value_base64, by, check, ttl_ms } of writes) {
       const key = fromBase64(key_base64);
       if (value_base64 !== undefined) this.put(key, fromBase64(value_base64), { ttlMs: ttl_ms });
       else if (op === "delete") this.delete(key);
-      else this.check(key);
+      else if (by !== undefined) this.increment(key, BigInt(by), { ttlMs: ttl_ms });
+      if (op === "check" || check) this.check(key);
     }
     for (const read of reads) {
       if ("key_base64" in read) this.#keysRead.add(read.key_base64);
@@ -219,7 +257,7 @@ export class TransactionRun implements Transaction {
 
   /** The spans in which the run could have a conflict. */
   spans(withReads: boolean): Span[] {
-    const committed = [...this.#writes.keys(), ...this.#checks.keys()];
+    const committed = [...this.#writes.keys(), ...this.#increments.keys(), ...this.#checks.keys()];
     const keys = [...new Set([...committed, ...(withReads ? this.#keysRead : [])])].map(fromBase64);
     return [...keys.map((key) => ({ start: key, end: append(key, "\0") })), ...(withReads ? this.#spansRead : [])];
   }
@@ -233,7 +271,13 @@ export class TransactionRun implements Transaction {
 
   #write(write: OwnWrite): void {
     this.#checkOpen();
-    this.#writes.set(toBase64(write.key), write);
+    const name = toBase64(write.key);
+    this.#writes.set(name, write);
+    this.#increments.delete(name);
+  }
+
+  #hasRead(key: Uint8Array): boolean {
+    return this.#keysRead.has(toBase64(key)) || this.#spansRead.some((span) => contains(span, key));
   }
 
   async #read<Result>(read: () => Promise<Result>): Promise<Result> {
@@ -255,7 +299,9 @@ export class TransactionRun implements Transaction {
     const limit = toLimit(query.limit);
     if (limit === 0) return [];
     const own = new Map([...this.#writes].filter(([, write]) => contains(span, write.key)));
-    const found: [Uint8Array, Entry][] = [];
+    const increments = new Map([...this.#increments].filter(([, { key }]) => contains(span, key)));
+    // Increments are added last: one may throw, which also tells something about the span.
+    const found: [Uint8Array, Entry, (OwnIncrement | undefined)?][] = [];
     // Each own write can hide one stored entry.
     for await (const entry of readRange(this.#gateways, span, {
       ...query,
@@ -263,8 +309,11 @@ export class TransactionRun implements Transaction {
       limit: limit + own.size,
     })) {
       const key = entry.keyBytes;
-      if (!own.has(toBase64(key))) found.push([key, entry]);
+      const name = toBase64(key);
+      if (!own.has(name)) found.push([key, entry, increments.get(name)]);
+      increments.delete(name);
     }
+    for (const absent of increments.values()) found.push([absent.key, entryAfter(absent, undefined, query.keysOnly)]);
     for (const write of own.values()) {
       const entry = entryOfOwn(write, query.keysOnly ?? false);
       if (entry) found.push([write.key, entry]);
@@ -274,7 +323,7 @@ export class TransactionRun implements Transaction {
     const last = found[limit - 1]?.[0];
     const read = !last ? span : query.reverse ? { ...span, start: last } : { ...span, end: append(last, "\0") };
     if (conflicts) this.#spansRead.push(read);
-    return found.slice(0, limit).map(([, entry]) => entry);
+    return found.slice(0, limit).map(([, entry, added]) => (added ? entryAfter(added, entry, query.keysOnly) : entry));
   }
 }
 

@@ -6,6 +6,7 @@ generated interface.
 
 from rangedb._batch import Condition, ConditionalResult
 from rangedb._data import Entry
+from rangedb._increments import Increment
 from rangedb._misuse import ANY_VERSION
 from rangedb._query import AsyncRows, QueryResult, Rows
 from rangedb._range import AsyncEntries, Entries, EntryList
@@ -59,6 +60,7 @@ __all__ = [
     "Entries",
     "Entry",
     "EntryList",
+    "Increment",
     "InvalidArgument",
     "Isolation",
     "KeyspaceFull",

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, cast
 
 from rangedb._data import Data, Duration, Entry, to_count, to_key, to_keys, to_ttl_ms, to_value
+from rangedb._increments import Increment
 from rangedb._writer import Function
 from rangedb.errors import ConditionFailed, InvalidArgument
 from rangedb.transaction import AsyncTransaction
@@ -54,16 +55,24 @@ class ConditionalResult(_Outcome):
 class Branch:
     """Reads and writes. They are validated at once, so that a mistake in a rarely taken branch shows."""
 
-    def __init__(self, writes: Mapping[Data, Data | None], ttl: Duration | None, reads: Iterable[Data] = ()) -> None:
+    def __init__(
+        self, writes: Mapping[Data, Data | Increment | None], ttl: Duration | None, reads: Iterable[Data] = ()
+    ) -> None:
         if not hasattr(writes, "items"):
             raise InvalidArgument("the writes must be a dictionary of keys and values", "writes")
-        self._writes = {to_key(key): None if value is None else to_value(value) for key, value in writes.items()}
+        self._writes = {
+            to_key(key): value if value is None or isinstance(value, Increment) else to_value(value)
+            for key, value in writes.items()
+        }
         self._ttl_ms = to_ttl_ms(ttl) if any(value is not None for value in self._writes.values()) else 0
         self._reads = to_keys(reads)
 
     async def apply(self, transaction: AsyncTransaction) -> list[Entry | None]:
         for key, value in self._writes.items():
-            transaction._write(key, value, self._ttl_ms)
+            if isinstance(value, Increment):
+                transaction._increment(key, value.by, self._ttl_ms)
+            else:
+                transaction._write(key, value, self._ttl_ms)
         return await transaction._read_many(self._reads)
 
 
@@ -81,7 +90,7 @@ def write_either(
 
 
 def write_all(
-    writes: Mapping[Data, Data | None], ttl: Duration | None, conditions: Sequence[Condition]
+    writes: Mapping[Data, Data | Increment | None], ttl: Duration | None, conditions: Sequence[Condition]
 ) -> Function[None]:
     """Returns the function of a transaction that applies a batch. With conditions it must be serializable."""
     if not writes:

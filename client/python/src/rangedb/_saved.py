@@ -1,7 +1,8 @@
 """The state with which another process continues a transaction.
 
 It has a CRC-32 of the rest, the id in eight bytes, and the messages of the Commit. Without the checksum, a shortened
-state could commit a part of the writes.
+state could commit a part of the writes. With increments the CRC has another initial value, so that version 0.2.0 refuses
+the state: it would take them for deletes.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from rangedb.v1 import transactions_pb2 as wire
 
 def save(transaction: AsyncTransaction) -> bytes:
     content = transaction._id.to_bytes(8, "big") + b"".join(it.SerializeToString() for it in transaction._messages())
-    return _checksum(content) + content
+    return _checksum(content, bool(transaction._increments)) + content
 
 
 def resume(gateways: Gateways, timeout: float, saved: bytes) -> AsyncTransaction:
-    if not isinstance(saved, bytes) or len(saved) <= 12 or saved[:4] != _checksum(saved[4:]):
+    if not isinstance(saved, bytes) or len(saved) <= 12 or not _is_intact(saved):
         raise InvalidArgument("resume needs the unchanged bytes that save has returned", "saved")
     # Protobuf merges concatenated messages.
     commit = wire.CommitRequest.FromString(saved[12:])
@@ -32,12 +33,21 @@ def resume(gateways: Gateways, timeout: float, saved: bytes) -> AsyncTransaction
     for write in commit.writes:
         if write.HasField("check"):
             transaction.check(write.key)
+        elif write.HasField("increment"):
+            transaction._increment(write.key, write.increment.delta, write.ttl_ms)
+            if write.increment.check:
+                transaction.check(write.key)
         else:
             transaction._write(write.key, write.put if write.HasField("put") else None, write.ttl_ms)
     transaction._keys_read.update(commit.reads.keys)
     transaction._spans_read.extend(Span(span.start, span.end) for span in commit.reads.spans)
+    transaction._has_unknown_reads = not transaction._serializable
     return transaction
 
 
-def _checksum(content: bytes) -> bytes:
-    return zlib.crc32(content).to_bytes(4, "big")
+def _is_intact(saved: bytes) -> bool:
+    return any(saved[:4] == _checksum(saved[4:], has_increments) for has_increments in (False, True))
+
+
+def _checksum(content: bytes, has_increments: bool) -> bytes:
+    return zlib.crc32(content, int(has_increments)).to_bytes(4, "big")

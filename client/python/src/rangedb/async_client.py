@@ -33,6 +33,7 @@ from rangedb._data import (
 )
 from rangedb._gateways import Gateway, Gateways
 from rangedb._hold import Hold
+from rangedb._increments import Increment, to_delta
 from rangedb._lease import TTL_DEFAULT, Lease, Leases
 from rangedb._limit import Limit, to_timeout
 from rangedb._misuse import ANY_VERSION, OMITTED, span_to_read, warn, warns_of_lone_start
@@ -294,14 +295,12 @@ class AsyncClient:
         self, key: Data, by: int = 1, *, ttl: Duration | None = None, timeout: Duration | None = None
     ) -> int:
         """Adds to the decimal number in a key, and returns the sum. `ttl` applies if the call creates the key."""
-        if not isinstance(by, int) or not -(1 << 63) <= by < 1 << 63:
-            raise InvalidArgument(f"cannot add {by!r}; it must be a signed 64-bit integer", "by")
-        request = wire.IncrementRequest(key=to_key(key), delta=int(by), ttl_ms=to_ttl_ms(ttl))
+        request = wire.IncrementRequest(key=to_key(key), delta=to_delta(by), ttl_ms=to_ttl_ms(ttl))
         return await self._writer.increment(request, Limit.of(self._seconds(timeout)))
 
     async def batch(
         self,
-        writes: Mapping[Data, Data | None],
+        writes: Mapping[Data, Data | Increment | None],
         *,
         conditions: Sequence[Condition] = (),
         ttl: Duration | None = None,
@@ -314,9 +313,9 @@ class AsyncClient:
     async def conditional(
         self,
         conditions: Sequence[Condition],
-        then: Mapping[Data, Data | None],
+        then: Mapping[Data, Data | Increment | None],
         *,
-        otherwise: Mapping[Data, Data | None] | None = None,
+        otherwise: Mapping[Data, Data | Increment | None] | None = None,
         reads: Iterable[Data] = (),
         otherwise_reads: Iterable[Data] = (),
         ttl: Duration | None = None,

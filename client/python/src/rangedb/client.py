@@ -18,6 +18,7 @@ from rangedb._blocking import BlockingRuntime, block_on
 from rangedb._credentials import Folder
 from rangedb._data import Data, Duration, Entry
 from rangedb._gateways import Gateways
+from rangedb._increments import Increment
 from rangedb._lease import TTL_DEFAULT
 from rangedb._misuse import ANY_VERSION, OMITTED, warns_of_lone_start
 from rangedb._query import QueryResult, Rows, query_request
@@ -322,22 +323,23 @@ class Client:
 
     def batch(
         self,
-        writes: Mapping[Data, Optional[Data]],
+        writes: Mapping[Data, Union[Data, Increment, None]],
         *,
         conditions: Sequence[Condition] = (),
         ttl: Optional[Duration] = None,
         timeout: Optional[Duration] = None,
     ) -> int:
-        """Writes several keys atomically at one version, and returns the version. `None` deletes a key. `ttl` applies
-        to all written keys. Unless all `conditions` hold, the call raises `ConditionFailed` and writes nothing."""
+        """Writes several keys atomically at one version, and returns the version. `None` deletes a key, and an
+        `Increment` adds to it. `ttl` applies to all keys that are put or created. Unless all `conditions` hold, the
+        call raises `ConditionFailed` and writes nothing."""
         return block_on(self._client.batch(writes, conditions=conditions, ttl=ttl, timeout=timeout))
 
     def conditional(
         self,
         conditions: Sequence[Condition],
-        then: Mapping[Data, Optional[Data]],
+        then: Mapping[Data, Union[Data, Increment, None]],
         *,
-        otherwise: Optional[Mapping[Data, Optional[Data]]] = None,
+        otherwise: Optional[Mapping[Data, Union[Data, Increment, None]]] = None,
         reads: Iterable[Data] = (),
         otherwise_reads: Iterable[Data] = (),
         ttl: Optional[Duration] = None,

@@ -27,6 +27,7 @@ from rangedb._data import (
     to_value,
 )
 from rangedb._gateways import Gateways
+from rangedb._increments import OwnIncrement, add, add_to_value, to_delta, with_increment
 from rangedb._limit import Limit
 from rangedb._misuse import OMITTED, span_to_read, warns_of_lone_start
 from rangedb._pessimistic import KeyLocks
@@ -104,6 +105,14 @@ class Transaction:
         """Deletes a key when the transaction commits."""
         self._transaction.delete(key)
 
+    def increment(self, key: Data, by: int = 1, *, ttl: Optional[Duration] = None) -> None:
+        """Adds to the number that a key has at the commit, by the rules of `Client.increment`.
+
+        Concurrent writes of the key are no conflict, unless the transaction also reads or checks it. A commit that raises
+        `NotANumber` or `Overflow` has written nothing. Not for pessimistic transactions.
+        """
+        self._transaction.increment(key, by, ttl=ttl)
+
     def check(self, key: Data) -> None:
         """Makes a concurrent write of the key a conflict. Serializable transactions do this for all their reads."""
         self._transaction.check(key)
@@ -112,7 +121,7 @@ class Transaction:
 class AsyncTransaction:
     """A `Transaction` for asyncio.
 
-    Reads are awaited, and may run concurrently. `put` and `delete` are not awaited: the commit sends them.
+    Reads are awaited, and may run concurrently. Writes are not awaited: the commit sends them.
     """
 
     def __init__(self, gateways: Gateways, limit: Limit, begun: wire.BeginResponse, serializable: bool) -> None:
@@ -126,9 +135,13 @@ class AsyncTransaction:
         self._writes: dict[bytes, Optional[bytes]] = {}
         # The times to live of the written keys in milliseconds; 0 means none.
         self._ttls: dict[bytes, int] = {}
+        # No key is also in `_writes`.
+        self._increments: dict[bytes, OwnIncrement] = {}
         self._checks: set[bytes] = set()
         self._keys_read: set[bytes] = set()
         self._spans_read: list[Span] = []
+        # It was resumed from a state without reads, so further increments are checked.
+        self._has_unknown_reads = False
         self._closed = False
         self._is_explicit = False
 
@@ -138,8 +151,9 @@ class AsyncTransaction:
         name = to_key(key)
         if name in self._writes:
             return self._writes[name]
+        increment = self._increments.get(name)
         response = await self._read(name, conflict)
-        return response.value if response.found else None
+        return with_increment(name, response.value if response.found else None, increment)
 
     async def get_for_update(self, key: Data) -> Optional[bytes]:
         """See `Transaction.get_for_update`."""
@@ -154,9 +168,10 @@ class AsyncTransaction:
         self._check_open()
         names = to_keys(keys)
         values = {name: self._writes[name] for name in names if name in self._writes}
+        increments = [self._increments.get(name) for name in names]
         stored = await self._read_many([name for name in names if name not in values], conflict)
         values.update((entry.key, entry.value) for entry in stored if entry)
-        return [values.get(name) for name in names]
+        return [with_increment(name, values.get(name), own) for name, own in zip(names, increments)]
 
     @warns_of_lone_start
     def range(
@@ -172,15 +187,19 @@ class AsyncTransaction:
         self._check_open()
         limit = limit and to_count(limit, "limit")
         own = {key: self._own_entry(key, keys_only) for key in self._writes if key in span}
+        increments = {key: it for key, it in self._increments.items() if key in span}
         # Each own write can hide one stored entry.
         asked = limit + len(own) if limit else limit
         context = await self._context()
         found = read_range(self._gateways, self._limit.step(), span, asked, reverse, keys_only, context)
-        entries = _overlay({entry.key: entry async for entry in found}, own)
+        zeros = {key: it.zero(key) for key, it in increments.items()}
+        entries = _overlay(zeros | {entry.key: entry async for entry in found}, own)
         result = EntryList(sorted(entries.values(), reverse=reverse)[:limit])
         result.version = found._version
         if conflict and limit != 0:
             self._spans_read.append(_read_span(span, result, limit, reverse))
+        if increments:
+            result[:] = [increments[it.key].added_to(it, keys_only) if it.key in increments else it for it in result]
         return result
 
     def put(self, key: Data, value: Data, *, ttl: Optional[Duration] = None) -> None:
@@ -193,6 +212,13 @@ class AsyncTransaction:
         self._check_open()
         self._write(to_key(key), None, 0)
 
+    def increment(self, key: Data, by: int = 1, *, ttl: Optional[Duration] = None) -> None:
+        """See `Transaction.increment`."""
+        self._check_open()
+        if self._locks:
+            raise InvalidArgument("a pessimistic transaction cannot increment; use get_for_update and put", "pessimistic")
+        self._increment(to_key(key), to_delta(by), to_ttl_ms(ttl))
+
     def check(self, key: Data) -> None:
         """See `Transaction.check`."""
         self._check_open()
@@ -200,13 +226,29 @@ class AsyncTransaction:
 
     def _write(self, key: bytes, value: Optional[bytes], ttl_ms: int) -> None:
         self._writes[key], self._ttls[key] = value, 0 if value is None else ttl_ms
+        self._increments.pop(key, None)
+
+    def _increment(self, key: bytes, delta: int, ttl_ms: int) -> None:
+        """Combines an increment with the earlier write of its key, because a Commit has only one."""
+        if key in self._writes:
+            value = self._writes[key]
+            self._write(key, add_to_value(key, value, delta), ttl_ms if value is None else self._ttls[key])
+            return
+        earlier = self._increments.get(key, OwnIncrement(0, ttl_ms))
+        self._increments[key] = earlier._replace(delta=add(key, earlier.delta, delta))
+        if self._has_unknown_reads:
+            self._checks.add(key)
+
+    def _has_unsent_read(self, key: bytes) -> bool:
+        """Whether the key was read, although the Commit does not list it among its reads."""
+        return not self._serializable and (key in self._keys_read or any(key in span for span in self._spans_read))
 
     async def _context(self) -> RequestContext:
         token = await self._locks.read_token(self._limit.step()) if self._locks else self._token
         return RequestContext(transaction=token)
 
     def _keys_to_commit(self) -> set[bytes]:
-        return self._checks | self._writes.keys()
+        return self._checks | self._writes.keys() | self._increments.keys()
 
     async def _read_many(self, keys: list[bytes], conflict: bool = True) -> list[Optional[Entry]]:
         context = await self._context()
@@ -234,7 +276,7 @@ class AsyncTransaction:
         self._closed = True
 
     def _written_bytes(self) -> int:
-        return sum(len(key) + len(value or b"") for key, value in self._writes.items())
+        return sum(len(key) + len(value or b"") for key, value in self._writes.items()) + sum(map(len, self._increments))
 
     def _spans_to_reserve(self) -> list[wire.ReadSpan]:
         """The spans in which the transaction could have a conflict. Neighbours are joined to fit into one message."""
@@ -268,7 +310,10 @@ class AsyncTransaction:
         for key in sorted(self._keys_to_commit()):
             value = self._writes.get(key)
             write = wire.TransactionWrite(key=key, put=value, ttl_ms=self._ttls.get(key))
-            if key not in self._writes:
+            if key in self._increments:
+                write.increment.delta, write.ttl_ms = self._increments[key]
+                write.increment.check = key in self._checks or self._has_unsent_read(key)
+            elif key not in self._writes:
                 write.check.SetInParent()
             elif value is None:
                 write.delete.SetInParent()
