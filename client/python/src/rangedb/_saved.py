@@ -1,8 +1,8 @@
 """The state with which another process continues a transaction.
 
 It has a CRC-32 of the rest, the id in eight bytes, and the messages of the Commit. Without the checksum, a shortened
-state could commit a part of the writes. With increments the CRC has another initial value, so that version 0.2.0 refuses
-the state: it would take them for deletes.
+state could commit a part of the writes. With increments the CRC has another initial value, so that version 0.2.0
+refuses the state: it would take them for deletes.
 """
 
 from __future__ import annotations

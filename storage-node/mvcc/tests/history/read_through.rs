@@ -1,7 +1,7 @@
 //! A read that knows the outcome of a transaction returns what it would return if the intents were resolved.
 
 use super::*;
-use rangedb_mvcc::txn::resolve_keys;
+use rangedb_mvcc::txn::{Increment, resolve_keys};
 use rangedb_mvcc::{Entry, ScanOptions, get, multi_get, scan};
 
 const START: Timestamp = Timestamp::new(STEPS_MAX, 0);
@@ -111,4 +111,18 @@ fn pages_over_thousands_of_intents_keep_their_limits_and_lose_no_key() {
     assert!(unresolved.iter().all(|(_, count)| *count == 2_300));
     store.end(&batch, Some(COMMIT));
     assert!(unresolved == store.scans(&all, ReadContext::at(COMMIT)));
+}
+
+#[test]
+fn an_increment_reads_as_the_sum_at_its_commit() {
+    for (ttl_ms, expected) in [(1, "1"), (2 * STEPS_MAX, "8")] {
+        let (mut store, batch) = (Store::open(), transaction(START, b"k"));
+        store.write(&put(b"k", b"7", ttl_ms, Timestamp(1), RequestId(1)));
+        let one = Increment { delta: 1, ttl_ms: 0, is_checked: false };
+        store.prewrite(&batch, vec![(b"k".to_vec(), WriteOp::Increment(one))]);
+        let unresolved = store.gets(&[b"k"], through(COMMIT));
+        assert_eq!(unresolved[0].as_ref().expect("a sum").bytes, expected);
+        store.end(&batch, Some(COMMIT));
+        assert_eq!(unresolved, store.gets(&[b"k"], ReadContext::at(COMMIT)));
+    }
 }
