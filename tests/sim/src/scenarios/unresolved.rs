@@ -42,8 +42,9 @@ pub async fn run() -> Result<()> {
     for (at, rows) in states {
         check_reads(&client, at, rows).await.with_context(|| format!("at {at}"))?;
     }
-    let values = client.get_many((0..KEYS).map(key)).await?;
-    ensure!(values.into_iter().eq((0..KEYS).map(|number| write(number).1)), "a batch get differs");
+    let values = client.batch_get((0..KEYS).map(key)).await?;
+    let values = values.into_iter().map(|found| found.map(|it| it.value));
+    ensure!(values.eq((0..KEYS).map(|number| write(number).1)), "a batch get differs");
     for (at, rows) in states {
         check_walk(&client, at, rows).await.with_context(|| format!("at {at}"))?;
     }
