@@ -10,8 +10,8 @@ use std::time::Duration;
 const BYTES_PER_SECOND: f64 = 3.0 * (1 << 20) as f64;
 /// Minimum and maximum size of a batch.
 const BATCH_BYTES: (f64, f64) = (8.0 * 1024.0, 256.0 * 1024.0);
-/// A key counts as at least this many bytes.
-const KEY_BYTES: usize = 256;
+/// A key counts as at least this many bytes. A batch of fewer keys would spend most of its time on its round of consensus.
+const KEY_BYTES: usize = 128;
 /// Weight of the newest batch in the moving average.
 const NEWEST_SHARE: f64 = 0.125;
 /// A longer time does not measure the batch: it waited for another transaction, or for an election.
@@ -61,14 +61,14 @@ mod tests {
 
     #[test]
     fn batches_are_small_if_they_are_fast() {
-        assert_eq!(after(&[]), BatchLimits { bytes: 8 << 10, keys: 32 });
+        assert_eq!(after(&[]), BatchLimits { bytes: 8 << 10, keys: 64 });
         assert_eq!(after(&[1; 10]), after(&[]));
     }
 
     #[test]
     fn batches_grow_with_the_time_they_take() {
         let limits = after(&[8; 100]);
-        assert_eq!((limits.bytes >> 10, limits.keys), (24, 98));
+        assert_eq!((limits.bytes >> 10, limits.keys), (24, 196));
         let most = after(&[1_000; 100]);
         assert!(most.bytes <= 256 << 10 && most.bytes > 250 << 10, "{most:?}");
     }
