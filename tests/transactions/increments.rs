@@ -2,6 +2,9 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
+use rangedb_client::proto::transaction_write::{Increment, WriteOp};
+use rangedb_client::proto::transactions_client::TransactionsClient;
+use rangedb_client::proto::{AcquireRequest, BeginRequest, CommitRequest, TransactionWrite};
 use rangedb_client::{
     Client, Conditional, Error, IncrementOptions, IncrementRefusal, Isolation, Operations,
     RangeQuery, Transaction, TransactionOptions,
@@ -28,6 +31,7 @@ async fn increments_commit_with_the_other_writes_and_conflict_only_after_a_read(
     repeated(&client).await.context("repeated commits")?;
     concurrent(&client).await.context("concurrent batches")?;
     rest(&client, &cluster.http_endpoints()[0]).await.context("REST")?;
+    unsupported(&client, &cluster.endpoints()[0]).await.context("refusals")?;
     cluster.finish(&[]).await
 }
 
@@ -137,5 +141,26 @@ async fn rest(client: &Client, gateway: &str) -> Result<()> {
     let problem = post("/batch", json!({ "writes": writes })).await?;
     ensure!(problem["status"] == 409 && problem["code"] == "overflow", "{problem}");
     ensure!(number(client, "g").await? == 3 && number(client, "u").await? == i64::MAX - 1);
+    Ok(())
+}
+
+async fn unsupported(client: &Client, gateway: &str) -> Result<()> {
+    let mut rpc = TransactionsClient::connect(format!("http://{gateway}")).await?;
+    let write_op = Some(WriteOp::Increment(Increment::default()));
+    let writes = vec![TransactionWrite { key: "h".into(), write_op, ttl_ms: 0 }];
+    let token = rpc
+        .begin(BeginRequest { pessimistic: true, ..Default::default() })
+        .await?
+        .into_inner()
+        .token;
+    let acquired = rpc.acquire(AcquireRequest { token, writes: writes.clone(), read: false }).await;
+    let token = begin(client, Isolation::Snapshot).await?.save().token;
+    let commit = CommitRequest { token, writes, ..Default::default() };
+    let mut import = tonic::Request::new(futures::stream::iter([commit]));
+    import.metadata_mut().insert("rangedb-non-atomic", "true".parse()?);
+    for refusal in [acquired.err(), rpc.commit(import).await.err()] {
+        let refusal = refusal.context("it was accepted")?;
+        ensure!(refusal.message().contains("cannot increment"), "{refusal}");
+    }
     Ok(())
 }
