@@ -9,7 +9,7 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 case ${1:-run} in
-    run | serve) build ;;
+    run | serve) build local ;;
     show | docs) ;;
     *) die "unknown command $1; use run, serve, show or docs" ;;
 esac

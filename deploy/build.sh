@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Builds the release binaries for `make cluster`, `make package` and the other scripts: always the same packages with
 # the same features, so that nothing is compiled twice. With the argument `quick` it builds the one program of
-# `make run` instead, and with `without-rocksdb` that of `make run ENGINE=btree`. Every half minute it says what is being
-# compiled.
+# `make run` instead, and with `without-rocksdb` that of `make run ENGINE=btree`. With `local` the binaries may use the
+# prebuilt RocksDB, and then run only on this machine. Every half minute it says what is being compiled.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -16,8 +16,10 @@ elif [ "${1:-}" = without-rocksdb ]; then
     command=(env RANGEDB_ROCKSDB=bundled deploy/cargo.sh build --profile quick -p rangedb-cli --no-default-features)
     first_build="some 350 libraries, which takes some minutes"
 else
-    command=("${CARGO:-cargo}" build --release -p rangedb-cli -p rangedb-placement -p rangedb-storage-node -p rangedb-gateway)
-    first_build="some 350 libraries and RocksDB: about half an hour on two cores"
+    cargo=${CARGO:-cargo}
+    [ "${1:-}" != local ] || cargo=deploy/cargo.sh
+    command=("$cargo" build --release -p rangedb-cli -p rangedb-placement -p rangedb-storage-node -p rangedb-gateway)
+    first_build="some 350 libraries, and RocksDB unless it is prebuilt: up to half an hour on two cores"
 fi
 
 # The crates that rustc compiles at this moment, and how far RocksDB is.

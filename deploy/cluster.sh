@@ -69,7 +69,7 @@ wait_until_ready() { # NAME
 }
 
 start() {
-    build
+    build local
     mkdir -p "$folder"
     local name
     for name in "${names[@]}"; do run "$name"; done

@@ -16,7 +16,7 @@ die() {
 }
 
 # Builds the release binaries, unless RANGEDB_BIN_DIR names a folder with binaries.
-build() {
+build() { # [local]
     if [ -n "${RANGEDB_BIN_DIR:-}" ]; then
         local binary
         for binary in "${servers[@]}" rangedb-cli; do
@@ -24,7 +24,7 @@ build() {
         done
         return
     fi
-    "$repository/deploy/build.sh"
+    "$repository/deploy/build.sh" "$@"
 }
 
 # Cargo in the workspace of the operator.
