@@ -3,6 +3,7 @@
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
 use bytes::Bytes;
+use rangedb_host::fault_point;
 use rangedb_mvcc::{Page, ReadContext, ScanOptions, Value};
 use rangedb_types::Span;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
@@ -21,6 +22,7 @@ pub(super) fn page(
     context: ReadContext<'_>,
     options: &ScanOptions,
 ) -> Result<Page, RequestError> {
+    fault_point!(thread "between a snapshot and its scan");
     Ok(rangedb_mvcc::scan(&*view.snapshot, &view.metadata.tombstones, span, context, options)?)
 }
 

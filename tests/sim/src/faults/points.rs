@@ -10,11 +10,12 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 /// Each point, with the number of passes in which it fires once if it is on. Rare steps have small numbers.
-pub const POINTS: [(&str, u64); 19] = [
+pub const POINTS: [(&str, u64); 20] = [
     ("between commit and apply", 40),
     ("between apply and publish", 40),
     ("between sending entries and writing them", 60),
     ("between the lease check and the read", 40),
+    ("between a snapshot and its scan", 5),
     ("before a change of bounds is applied", 2),
     ("between a split and its new replicas", 2),
     ("between freeze and merge", 2),
