@@ -6,6 +6,7 @@
 use super::metrics;
 use crate::execution::error::RequestError;
 use crate::execution::target::Target;
+use rangedb_host::fault_point;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -32,6 +33,9 @@ pub(super) async fn waiting_for_intents<T, Read: Future<Output = Result<T, Reque
         let until = *until.get_or_insert_with(|| Instant::now() + WAIT_MAX);
         // The gateway must still have time to ask the primary.
         if repeats == REPEATS_MAX || lock.span.is_some() || until + WAIT_MAX > deadline {
+            return result;
+        }
+        if fault_point!(refuse "a read does not wait for an intent") {
             return result;
         }
         let intents = &target.state().intents;

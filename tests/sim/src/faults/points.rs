@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 /// Each point, with the number of passes in which it fires once if it is on. Rare steps have small numbers.
-pub const POINTS: [(&str, u64); 20] = [
+pub const POINTS: [(&str, u64); 21] = [
     ("between commit and apply", 40),
     ("between apply and publish", 40),
     ("between sending entries and writing them", 60),
@@ -29,6 +29,7 @@ pub const POINTS: [(&str, u64); 20] = [
     ("a resolution is skipped", 4),
     ("before the primary is committed", 5),
     ("before intents are resolved", 5),
+    ("a read does not wait for an intent", 1),
     ("inside a round of closed timestamps", 10),
     ("between the read and the write of one etcd key", 3),
 ];
@@ -36,13 +37,14 @@ pub const POINTS: [(&str, u64); 20] = [
 /// How long a stall waits for a server to pass its point.
 const STALL_WAIT_MAX: Duration = Duration::from_secs(2);
 /// The points at which a stall outlasts a lease, a closed timestamp or an intent.
-const STALLING: [&str; 6] = [
+const STALLING: [&str; 7] = [
     "between commit and apply",
     "before a change of bounds is applied",
     "between a split and its new replicas",
     "before a write is proposed",
     "before a step is proposed",
     "before the primary is committed",
+    "before intents are resolved",
 ];
 
 /// A stall that waits for the next pass through its point.
