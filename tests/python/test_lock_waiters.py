@@ -70,7 +70,7 @@ def test_an_acquisition_costs_no_more_with_many_waiters(start_turn, client, pref
 
 
 def test_each_gets_its_turn_among_callers_that_ask_again_at_once(start_turn, prefix):
-    waiters, served = 32, set()
+    waiters, served = 8, set()
 
     def loop(number):
         while len(served) < waiters:

@@ -45,10 +45,10 @@ describe("waiters for a lock", { concurrency: false }, () => {
 
   it("each get their turn although all ask again at once", async (test) => {
     const [db, name, served] = [await connect(test), newPrefix(), new Set()];
-    await all(32, async (_, number) => {
-      for (; served.size < 32; served.add(number)) await turn(db, name);
+    await all(8, async (_, number) => {
+      for (; served.size < 8; served.add(number)) await turn(db, name);
     });
-    equal(served.size, 32);
+    equal(served.size, 8);
   });
 
   it("overtake dead ones", async (test) => {

@@ -13,11 +13,8 @@ import { ResumingWatch, type Watch, type WatchOptions } from "./watch.js";
 /** The time for each waiter ahead to take a free lock, and for all of them. */
 const GRACE_MS = 250;
 const GRACE_MS_MAX = 2000;
-/** The time in which a waiter watches only its predecessor: for each waiter ahead, and for all of them. */
-const QUIET_MS = 100;
-const QUIET_MS_MAX = 2000;
-/** A line that has advanced by this many places in the quiet time is too busy for all waiters to watch it. */
-const BUSY_PLACES = 16;
+/** A line that has advanced by this many places within a grace is too busy for all waiters to watch it. */
+const BUSY_PLACES = 4;
 const PLACES_READ_MAX = 1000;
 /** Only removes leftovers: no waiter waits for the expiry of a place. */
 const PLACE_TTL_MS = 120_000;
@@ -56,14 +53,8 @@ export class Line {
     const deadline = Math.min(this.#limit.deadline, now() + WAIT_MS_MAX);
     const leftUntil = (time: number): number => Math.max(Math.min(time, deadline) - now(), 0);
     const span = { start: this.#lease, end: await this.#writePlace(failedAt) };
-    let view = await this.#read(span);
-    for (let before = Number.POSITIVE_INFINITY; view.predecessor && view.ahead.size + BUSY_PLACES <= before; ) {
-      before = view.ahead.size;
-      const removals = await this.#watch({ key: view.predecessor, kinds: ["delete"], after: view.readAt });
-      await removals.poll(leftUntil(now() + Math.min(QUIET_MS * before, QUIET_MS_MAX))).finally(() => removals.close());
-      if (now() >= deadline) return;
-      view = await this.#read(span);
-    }
+    const view = await this.#waitWhileBusy(span, deadline);
+    if (now() >= deadline) return;
     let changes: Watch | undefined;
     try {
       while (leftUntil(view.due) > 0) {
@@ -82,6 +73,24 @@ export class Line {
   async leave(): Promise<void> {
     if (this.#place)
       await this.#write(this.#ownKeys, { op: "delete" }, { timeoutMs: LEAVE_TIMEOUT_MS }).catch(() => {});
+  }
+
+  /** Watches only the predecessor, until it is gone or the line is slow. So a busy line wakes one waiter at a time. */
+  async #waitWhileBusy(span: Span, deadline: number): Promise<View> {
+    let view = await this.#read(span);
+    const { predecessor } = view;
+    if (!predecessor) return view;
+    const removals = await this.#watch({ key: predecessor, kinds: ["delete"], after: view.readAt });
+    try {
+      for (;;) {
+        const before = view.ahead.size;
+        await removals.poll(Math.max(Math.min(view.graceMs, deadline - now()), 0));
+        if (now() < deadline) view = await this.#read(span);
+        if (!view.ahead.has(toBase64(predecessor)) || view.ahead.size + BUSY_PLACES > before) return view;
+      }
+    } finally {
+      removals.close();
+    }
   }
 
   get #ownKeys(): string[] {
@@ -151,7 +160,11 @@ class View {
   }
 
   get due(): number {
-    return this.#turnAt + Math.min(GRACE_MS * this.ahead.size, GRACE_MS_MAX);
+    return this.#turnAt + this.graceMs;
+  }
+
+  get graceMs(): number {
+    return Math.min(GRACE_MS * this.ahead.size, GRACE_MS_MAX);
   }
 
   apply(change: Change): void {

@@ -7,7 +7,6 @@ missed their turn. Invariant: the line decides only when a caller tries, so excl
 from __future__ import annotations
 
 import contextlib
-import math
 import time
 from collections.abc import Iterable
 
@@ -23,11 +22,8 @@ from rangedb.v1.transactions_pb2 import TransactionWrite
 # The seconds for each waiter ahead to take a free lock, and for all of them.
 _GRACE = 0.25
 _GRACE_MAX = 2.0
-# The seconds in which a waiter watches only its predecessor: for each waiter ahead, and for all of them.
-_QUIET = 0.1
-_QUIET_MAX = 2.0
-# A line that has advanced by this many places in the quiet time is too busy for all waiters to watch it.
-_BUSY_PLACES = 16
+# A line that has advanced by this many places within a grace is too busy for all waiters to watch it.
+_BUSY_PLACES = 4
 _PLACES_READ_MAX = 1000
 # Only removes leftovers: no waiter waits for the expiry of a place.
 _PLACE_TTL_MS = 120_000
@@ -60,15 +56,10 @@ class Line:
         """Waits until another attempt is due. `failed_at` is the version of the last one."""
         deadline = min(deadline, time.monotonic() + _WAIT_MAX)
         await self._write_place(failed_at)
-        view, before = await self._read(), math.inf
-        while 0 < len(view.ahead) <= before - _BUSY_PLACES:
-            before, predecessor = len(view.ahead), max(view.ahead)
-            async with self._watch(Span(predecessor, key_after(predecessor)), view, ["delete"]) as removals:
-                await removals._next(min(time.monotonic() + min(_QUIET * before, _QUIET_MAX), deadline))
-            if time.monotonic() >= deadline:
-                return
-            view = await self._read()
-        if time.monotonic() < min(view.due, deadline):
+        view = await self._wait_while_busy(deadline)
+        if time.monotonic() >= deadline:
+            return
+        if time.monotonic() < view.due:
             async with self._watch(Span(self._lease, self.place), view) as changes:
                 while time.monotonic() < (end := min(view.due, deadline)) and (change := await changes._next(end)):
                     if change.kind == "delete_range":
@@ -82,6 +73,21 @@ class Line:
         if self.place:
             with contextlib.suppress(RangeDBError):
                 await self._write(deletions([self.place, self.next]), CLEAN_UP_SHORTEST)
+
+    async def _wait_while_busy(self, deadline: float) -> _View:
+        """Watches only the predecessor, until it is gone or the line is slow. So a busy line wakes one at a time."""
+        view = await self._read()
+        if not view.ahead:
+            return view
+        predecessor = max(view.ahead)
+        async with self._watch(Span(predecessor, key_after(predecessor)), view, ["delete"]) as removals:
+            while True:
+                before = len(view.ahead)
+                await removals._next(min(time.monotonic() + view.grace, deadline))
+                if time.monotonic() < deadline:
+                    view = await self._read()
+                if predecessor not in view.ahead or len(view.ahead) + _BUSY_PLACES > before:
+                    return view
 
     def _place_at(self, version: int) -> bytes:
         return self._lease + _PLACES + b"%020d" % version
@@ -122,7 +128,11 @@ class _View:
 
     @property
     def due(self) -> float:
-        return self._turn_at + min(_GRACE * len(self.ahead), _GRACE_MAX)
+        return self._turn_at + self.grace
+
+    @property
+    def grace(self) -> float:
+        return min(_GRACE * len(self.ahead), _GRACE_MAX)
 
     def apply(self, change: Change) -> None:
         now, is_put = time.monotonic(), change.kind == "put"

@@ -20,11 +20,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 /// The time for each waiter ahead to take a free lock, and for all of them.
 const GRACE: Duration = Duration::from_millis(250);
 const GRACE_MAX: Duration = Duration::from_secs(2);
-/// The time in which a waiter watches only its predecessor: for each waiter ahead, and for all of them.
-const QUIET: Duration = Duration::from_millis(100);
-const QUIET_MAX: Duration = Duration::from_secs(2);
-/// A line that has advanced by this many places in the quiet time is too busy for all waiters to watch it.
-const BUSY_PLACES: usize = 16;
+/// A line that has advanced by this many places within a grace is too busy for all waiters to watch it.
+const BUSY_PLACES: usize = 4;
 const PLACES_READ_MAX: u32 = 1000;
 /// Only removes leftovers: no waiter waits for the expiry of a place.
 const PLACE_TTL: Duration = Duration::from_secs(120);
@@ -59,17 +56,7 @@ impl<'a> Line<'a> {
     pub async fn wait(&mut self, failed_at: Version) -> Result<(), Error> {
         let place = self.write_place(failed_at).await?;
         let client = &self.claim.client;
-        let (mut view, mut before) = (self.read(&place).await?, usize::MAX);
-        while let Some(predecessor) = view.ahead.last()
-            && view.ahead.len() + BUSY_PLACES <= before
-        {
-            before = view.ahead.len();
-            let query = WatchQuery::key(predecessor.clone()).kinds([ChangeKind::Delete]);
-            let mut removals = client.watch(query.after(view.read_at)).await?;
-            let quiet = (QUIET * before as u32).min(QUIET_MAX);
-            timeout(quiet, removals.try_next()).await.ok().transpose()?;
-            view = self.read(&place).await?;
-        }
+        let mut view = self.wait_while_busy(&place).await?;
         if Instant::now() < view.due() {
             let query = WatchQuery::between(self.claim.keys.lease.clone(), place).keys_only();
             let mut changes = client.watch(query.after(view.read_at)).await?;
@@ -84,6 +71,22 @@ impl<'a> Line<'a> {
         }
         self.overtaken = view.ahead;
         Ok(())
+    }
+
+    /// Watches only the predecessor, until it is gone or the line is slow. So a busy line wakes one waiter at a time.
+    async fn wait_while_busy(&self, place: &Bytes) -> Result<View<'a>, Error> {
+        let mut view = self.read(place).await?;
+        let Some(predecessor) = view.ahead.last().cloned() else { return Ok(view) };
+        let query = WatchQuery::key(predecessor.clone()).kinds([ChangeKind::Delete]);
+        let mut removals = self.claim.client.watch(query.after(view.read_at)).await?;
+        loop {
+            let before = view.ahead.len();
+            timeout(view.grace(), removals.try_next()).await.ok().transpose()?;
+            view = self.read(place).await?;
+            if !view.ahead.contains(&predecessor) || view.ahead.len() + BUSY_PLACES > before {
+                return Ok(view);
+            }
+        }
     }
 
     /// For a caller whose acquisition has deleted its place.
@@ -164,7 +167,11 @@ struct View<'a> {
 
 impl View<'_> {
     fn due(&self) -> Instant {
-        self.turn_at + (GRACE * self.ahead.len() as u32).min(GRACE_MAX)
+        self.turn_at + self.grace()
+    }
+
+    fn grace(&self) -> Duration {
+        (GRACE * self.ahead.len() as u32).min(GRACE_MAX)
     }
 
     fn apply(&mut self, change: Change) {

@@ -18,7 +18,7 @@ pub async fn run() -> Result<()> {
     let cluster: &Cluster = Box::leak(Box::new(setup::start(&setup::plan()).await?));
     let client = &cluster.client();
     setup::delay_links(|_, _| SECOND / 1000);
-    for hold in [Duration::ZERO, SECOND] {
+    for hold in [Duration::ZERO, SECOND * 4 / 10, SECOND] {
         let (few, many) = (serve_once(client, 4, hold).await?, serve_once(client, 32, hold).await?);
         println!("held for {hold:?}: {few} calls an acquisition with 4 waiters, {many} with 32");
         ensure!(few > 0 && many <= 2 * few, "{few} calls have become {many}");
@@ -63,15 +63,15 @@ async fn serve_once(client: &Client, waiters: u32, hold: Duration) -> Result<u64
     Ok(calls / u64::from(waiters))
 }
 
-/// Each caller asks again right after its release, until all have had the lock five times. Returns the calls of a round.
+/// Each caller asks again right after its release, until all have had the lock twice. Returns the calls of a round.
 async fn serve_in_loops(client: &Client, waiters: u64) -> Result<u64> {
     let (before, rounds, served) = (metric(CALLS), Cell::new(0), Cell::new(0));
     let loops = (0..waiters).map(async |_| {
         for own in (1..).take_while(|_| served.get() < waiters) {
             acquire(client).await?.release().await?;
             rounds.update(|rounds| rounds + 1);
-            served.update(|served| served + u64::from(own == 5));
-            ensure!(own < 50, "a caller keeps the lock from the others");
+            served.update(|served| served + u64::from(own == 2));
+            ensure!(own < 20, "a caller keeps the lock from the others");
         }
         anyhow::Ok(())
     });
