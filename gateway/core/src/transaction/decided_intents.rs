@@ -4,21 +4,23 @@
 //! cost an operation one round of consensus for each key. Therefore:
 //!
 //! 1. A read sends the outcome along, and the node treats the intents as if they were resolved.
-//! 2. An operation that cannot do that resolves them: at first singly, and then in pages, twice as many each time. These
-//!    are writes, checks of reads, histories, and reads for which the node reports the transaction again, as a node of an
-//!    older release does.
+//! 2. An operation that cannot do that resolves them: at first singly, and then on all of its keys, or in pages of its
+//!    span, twice as many each time. These are writes, checks of reads, histories, and reads for which the node reports the
+//!    transaction again, as a node of an older release does.
 
-use super::steps::{execute_step, resolve_between, resolve_intent, transaction_of};
+use super::steps::{execute_step, resolve_between, resolve_intent, resolve_keys, transaction_of};
 use crate::dispatch::{Dispatcher, KeyBound, Operation, TransactionStep};
 use crate::errors::Failure;
 use crate::metrics;
-use crate::routing::KeyPosition;
+use crate::routing::{KeyPosition, reaches};
+use bytes::Bytes;
 use rangedb_proto::internal::v1::Intent;
+use rangedb_proto::internal::v1::transaction_step::{Kind, Write};
 use rangedb_types::{Timestamp, TransactionId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
-/// So many intents of one transaction are resolved singly, because a page latches the rest of its range.
+/// So many intents of one transaction are resolved singly, because a page latches the rest of its span.
 const SINGLE_INTENTS_MAX: u32 = 4;
 
 /// The decided transactions that one operation has met.
@@ -52,8 +54,49 @@ impl DecidedIntents {
         let Some(doublings) = meetings.checked_sub(SINGLE_INTENTS_MAX + 1) else {
             return resolve_intent(dispatcher, intent, version, deadline).await;
         };
-        resolve_pages(dispatcher, intent, version, 2_u32.saturating_pow(doublings), deadline).await
+        let keys = listed_keys(operation);
+        if keys.binary_search(&intent.key).is_ok() {
+            return resolve_keys(dispatcher, id, &keys, version, deadline).await;
+        }
+        let (end, pages) = (span_end(operation, &intent.key), 2_u32.saturating_pow(doublings));
+        resolve_pages(dispatcher, intent, end, version, pages, deadline).await
     }
+}
+
+/// The single keys of an operation that has several, in key order.
+fn listed_keys(operation: &Operation) -> Vec<Bytes> {
+    let (written, read): (&[Write], &[Bytes]) = match operation {
+        Operation::Get { keys, .. } => (&[], keys),
+        Operation::TransactionStep(step) => match &step.kind {
+            Kind::Prewrite(it) => (&it.writes, &[]),
+            Kind::Acquire(it) => (&it.writes, &[]),
+            Kind::OnePhaseCommit(it) => {
+                (&it.writes, it.reads.as_ref().map_or(&[][..], |it| &it.keys))
+            }
+            Kind::CheckReads(it) => (&[], &it.keys),
+            _ => (&[], &[]),
+        },
+        _ => (&[], &[]),
+    };
+    let keys: BTreeSet<_> = written.iter().map(|write| &write.key).chain(read).cloned().collect();
+    keys.into_iter().collect()
+}
+
+/// The end of the operation's span that contains the key; empty if it is unbounded or not known.
+fn span_end(operation: &Operation, key: &Bytes) -> Bytes {
+    let end = match operation {
+        Operation::Scan(scan, _) => Some(&scan.end),
+        Operation::Query(page) => Some(&page.wire.end),
+        Operation::DeleteRange(delete, _) => Some(&delete.end),
+        Operation::History(history, _) => {
+            history.spans.iter().map(|it| &it.end).find(|end| *end > key)
+        }
+        Operation::TransactionStep(TransactionStep { upper: KeyBound::Excluded(end), .. }) => {
+            Some(end)
+        }
+        _ => None,
+    };
+    end.filter(|end| *end > key).cloned().unwrap_or_default()
 }
 
 /// Adds the outcome of a transaction to a read. False if the operation needs the intents resolved.
@@ -73,16 +116,18 @@ fn add_outcome(operation: &mut Operation, id: TransactionId, version: Option<Tim
     true
 }
 
-/// Resolves an intent, and those of its transaction that follow it in its range, in at most so many pages.
+/// Resolves an intent, and those of its transaction that follow it in its range and before `end`, in at most so many pages.
 async fn resolve_pages(
     dispatcher: &Dispatcher,
     intent: &Intent,
+    end: Bytes,
     version: Option<Timestamp>,
     pages: u32,
     deadline: Instant,
 ) -> Result<(), Failure> {
     let mut first = intent.key.clone();
-    let end = dispatcher.range_end(&KeyPosition::At(first.clone()), deadline).await?;
+    let range_end = dispatcher.range_end(&KeyPosition::At(first.clone()), deadline).await?;
+    let end = if reaches(&range_end, &end) { end } else { range_end };
     for _ in 0..pages {
         let kind = resolve_between(transaction_of(intent), &first, &end, version);
         let step = TransactionStep { first, upper: KeyBound::Excluded(end.clone()), kind };

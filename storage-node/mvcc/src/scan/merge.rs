@@ -2,7 +2,7 @@
 
 use super::{Entry, Page, ScanOptions, committed};
 use crate::read::intent_value;
-use crate::record::LockRecord;
+use crate::record::{LockKind, LockRecord};
 use crate::{ReadContext, Result, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::Snapshot;
@@ -30,7 +30,11 @@ pub(super) fn scan(
         let page = scan(snapshot, tombstones, span, intents, context, &listed)?;
         return Ok(Page { entries: Vec::new(), ..page });
     }
-    let versions = committed::scan(snapshot, tombstones, span, context.read_ts, options)?;
+    // Each deletion may take an entry out of the page, which would otherwise end empty after `limit` deleted keys.
+    let deletions = intents.iter().filter(|(_, lock)| lock.kind == LockKind::Delete).count();
+    let limit = if options.limit == 0 { 0 } else { options.limit.saturating_add(deletions) };
+    let widened = ScanOptions { limit, ..*options };
+    let versions = committed::scan(snapshot, tombstones, span, context.read_ts, &widened)?;
     if intents.is_empty() {
         Ok(versions)
     } else {

@@ -109,6 +109,13 @@ fn pages_over_thousands_of_intents_keep_their_limits_and_lose_no_key() {
     assert!(before == store.scans(&all, ReadContext { bypass: &[ID], ..ReadContext::at(START) }));
     let unresolved = store.scans(&all, through(COMMIT));
     assert!(unresolved.iter().all(|(_, count)| *count == 2_300));
+    let (deleted, first) = (
+        Span { start: key(900), ..Span::all() },
+        ScanOptions { limit: 1, ..ScanOptions::default() },
+    );
+    let page =
+        scan(&*store.engine.snapshot(), &store.tombstones(), &deleted, through(COMMIT), &first);
+    assert_eq!(page.unwrap().count, 1, "one page passes all deletions");
     store.end(&batch, Some(COMMIT));
     assert!(unresolved == store.scans(&all, ReadContext::at(COMMIT)));
 }

@@ -48,6 +48,8 @@ pub async fn run() -> Result<()> {
     for (at, rows) in states {
         check_walk(&client, at, rows).await.with_context(|| format!("at {at}"))?;
     }
+    // A write resolves only its own keys, and leaves the others for the watch.
+    client.batch((1..SECOND_RANGE).step_by(200).map(write)).await?;
     let for_reads = counters::metric(PROPOSALS) - proposals;
 
     let changes = client.watch(WatchQuery::prefix(PREFIX).after(version.prev())).await?;
