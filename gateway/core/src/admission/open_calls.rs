@@ -125,7 +125,8 @@ impl Drop for AdmittedCall<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
         let mut counts = self.calls.0.lock();
-        if self.is_served {
+        // If most calls wait for their turn, the latency says nothing about the load.
+        if self.is_served && 2 * counts.queued.0.load(Ordering::Relaxed) < counts.all {
             counts.record_served(now - self.began, now);
         }
         counts.all -= 1;

@@ -30,47 +30,58 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 /// A turn lasts at most twice as long as the lost attempt did, within these bounds.
 const TURN_MIN: Duration = Duration::from_millis(10);
 const TURN_MAX: Duration = Duration::from_secs(1);
+/// A loser that is defeated in so many turns in a row goes to the end of the queue.
+const TURNS_IN_A_ROW_MAX: u32 = 8;
 /// No loser queues behind an intent whose transaction began this much earlier than it did. Such an intent may stay for
 /// long, and the losers would take turns in vain.
 const HOLDER_AGE_MAX: Duration = Duration::from_secs(1);
+/// With less time left, a Commit has not yielded but waited until its deadline. Its client may still repeat it.
+const TIME_LEFT_MIN: Duration = Duration::from_millis(250);
 
 /// What has to be kept of an attempt to commit, in case it loses.
 pub struct Contender {
     id: Timestamp,
-    /// The written keys, in key order; none if they are too many.
-    keys: Vec<Bytes>,
+    /// In key order; none if they are too many.
+    written: Vec<Bytes>,
+    /// The turns that the transaction has had in a row, with that of this attempt.
+    turns: u32,
 }
 
 /// An attempt that has lost against another transaction.
 pub struct Loser {
     dispatcher: Arc<Dispatcher>,
-    id: Timestamp,
-    /// In key order, and not empty.
+    attempt: Contender,
+    /// The written keys and the conflicting one, in key order.
     keys: Vec<Bytes>,
-    /// `keys` lacks the written keys.
-    is_large: bool,
 }
 
 impl Contender {
-    pub fn new(id: Timestamp, writes: &[Write]) -> Self {
+    pub fn new(dispatcher: &Dispatcher, id: Timestamp, writes: &[Write]) -> Self {
         let listed = if writes.len() < QUEUED_KEYS_MAX { writes } else { &[] };
-        Self { id, keys: listed.iter().map(|write| write.key.clone()).collect() }
+        let written: Vec<_> = listed.iter().map(|write| write.key.clone()).collect();
+        Self { id, turns: dispatcher.recent_turns.take(&written, id).unwrap_or(0), written }
+    }
+
+    /// What orders the loser in the queues. One that was defeated in its turn goes ahead of all that can still be waiting.
+    fn queue_id(&self) -> u64 {
+        let lead_ms = if self.turns == 0 { 0 } else { millis(2 * WAIT_MAX) };
+        self.id.0.saturating_sub(Timestamp::new(lead_ms.into(), 0).0)
     }
 
     /// `None` if waiting for a turn does not help against this failure.
-    pub fn lose(self, dispatcher: &Arc<Dispatcher>, failure: &Failure) -> Option<Loser> {
+    pub fn lose(mut self, dispatcher: &Arc<Dispatcher>, failure: &Failure) -> Option<Loser> {
         let conflicting = match failure {
             Failure::WriteConflict { key, .. } => key,
             Failure::KeyLocked { key, id } if self.id.since(*id) < HOLDER_AGE_MAX => key,
             _ => return None,
         };
         // The keys are copied, because slices would keep the whole request in memory.
-        let keys = self.keys.iter().chain([conflicting]).map(|key| Bytes::copy_from_slice(key));
-        let mut keys: Vec<_> = keys.collect();
-        keys.sort_unstable();
-        keys.dedup();
-        let (dispatcher, is_large) = (Arc::clone(dispatcher), self.keys.is_empty());
-        Some(Loser { dispatcher, id: self.id, keys, is_large })
+        self.written.iter_mut().for_each(|key| *key = Bytes::copy_from_slice(key));
+        let mut keys = self.written.clone();
+        if let Err(at) = keys.binary_search(conflicting) {
+            keys.insert(at, conflicting.clone());
+        }
+        Some(Loser { dispatcher: Arc::clone(dispatcher), attempt: self, keys })
     }
 }
 
@@ -79,7 +90,7 @@ impl Loser {
     /// call. False if the loser could not queue, and has to pause instead.
     pub async fn wait_for_turn(self, duration: Duration, deadline: Instant) -> bool {
         // A turn on one key helps a large transaction little. It needs the time to reach its reservation.
-        let (now, share) = (Instant::now(), if self.is_large { 16 } else { 2 });
+        let (now, share) = (Instant::now(), if self.attempt.written.is_empty() { 16 } else { 2 });
         let wait = (deadline.saturating_duration_since(now) / share).min(WAIT_MAX);
         if wait < TURN_MIN {
             return false;
@@ -96,32 +107,38 @@ impl Loser {
         self.dispatcher.queued_calls.enter()
     }
 
-    /// Waits for the turn of a client's Commit, and returns the failure to report. `primary` is its smallest key.
+    /// Waits for the turn of a client's Commit, and returns its result: the conflict, unless another Commit of the
+    /// transaction has succeeded. `primary` is its smallest key.
     pub async fn delay_conflict(
         self,
         conflict: Failure,
         (id, primary): (TransactionId, Bytes),
         duration: Duration,
         deadline: Instant,
-    ) -> Failure {
+    ) -> Result<Timestamp, Failure> {
         if let Failure::KeyLocked { .. } = conflict {
+            let time_left = deadline.saturating_duration_since(Instant::now());
+            if time_left < TIME_LEFT_MIN {
+                return Err(conflict);
+            }
             // After `KeyLocked`, clients repeat the Commit and would miss their turn. They begin again if they are told
             // that the transaction is rolled back, which therefore has to be certain.
-            let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
-            if decide_outcome(&self.dispatcher, id, &primary, until).await != Ok(None) {
-                return conflict;
+            match decide_outcome(&self.dispatcher, id, &primary, deadline - time_left / 2).await {
+                Ok(None) => {}
+                Ok(Some(version)) => return Ok(version),
+                Err(_) => return Err(conflict),
             }
         }
         drop(primary);
         let is_queued = self.wait_for_turn(duration, deadline).await;
-        if is_queued { Failure::Queued(Box::new(conflict)) } else { conflict }
+        Err(if is_queued { Failure::Queued(Box::new(conflict)) } else { conflict })
     }
 
     async fn take_turn(self, until: Instant, turn: Duration, is_queued: oneshot::Sender<bool>) {
         let Ok(mut parts) = small_batches(&self.dispatcher, &self.keys, until).await else {
             return;
         };
-        let (id, wait_ms) = (self.id.0, millis(until - Instant::now()));
+        let (id, wait_ms) = (self.attempt.queue_id(), millis(until - Instant::now()));
         let queued = try_join_all(parts.iter().map(|part| {
             let keys = part.iter().map(|at| self.keys[*at].clone()).collect();
             self.send(part[0], Kind::Queue(Queue { id, keys, wait_ms }))
@@ -132,6 +149,11 @@ impl Loser {
             Err(_) => ("timeout", false),
         };
         metrics::QUEUED_CONFLICTS.with_label_values(&[result]).inc();
+        let Contender { written, turns, .. } = &self.attempt;
+        if result != "refused" && !written.is_empty() && turns + 1 < TURNS_IN_A_ROW_MAX {
+            let now = self.dispatcher.timestamps.latest_seen();
+            self.dispatcher.recent_turns.add(written, now, turns + 1);
+        }
         let has_caller = is_queued.send(result != "refused").is_ok();
 
         let step = |length| Kind::Turn(Turn { id, length_ms: millis(length) });

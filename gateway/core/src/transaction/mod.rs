@@ -1,8 +1,7 @@
 //! Coordinates transactions (`docs/internals/transactions.md`).
 //!
-//! Invariants: the primary of a transaction is resolved before its other keys; a transaction that may be committed is
-//! never reported as failed; no state is kept between calls, except for background tasks that resolve intents, and what
-//! batches share (`batch`).
+//! Invariants: a transaction that may be committed is never reported as failed, and its primary is resolved before its
+//! other keys; no result depends on state that is kept between calls.
 
 mod abandoned;
 mod batch;

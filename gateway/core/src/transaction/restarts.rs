@@ -4,6 +4,7 @@ use super::contender::Loser;
 use crate::backoff::Backoff;
 use crate::dispatch::AttemptFailures;
 use crate::errors::Failure;
+use rangedb_types::Timestamp;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -18,7 +19,10 @@ pub struct Restarts {
     failures: AttemptFailures,
     attempt_began: Instant,
     deadline: Instant,
-    /// The attempts that ended in a conflict.
+    /// The transaction whose intent has ended the last attempt.
+    last_holder: Option<Timestamp>,
+    /// The conflicts so far. Several in a row with one transaction count once: a reservation would not end that
+    /// transaction, and would only make other writers wait for it too.
     pub losses: usize,
 }
 
@@ -35,6 +39,7 @@ impl Restarts {
             failures: AttemptFailures::new(attempt_began, deadline),
             attempt_began,
             deadline,
+            last_holder: None,
             losses: 0,
         }
     }
@@ -58,7 +63,9 @@ impl Restarts {
 
     /// As [`Self::after`] without a loser, for a caller that has something to do before it pauses.
     pub fn pause_for(&mut self, conflict: Failure) -> Result<Duration, Failure> {
-        self.losses += 1;
+        let holder = if let Failure::KeyLocked { id, .. } = conflict { Some(id) } else { None };
+        self.losses += usize::from(holder.is_none() || holder != self.last_holder);
+        self.last_holder = holder;
         let (failure, pause) = (self.failure(conflict), self.backoff.pause());
         if Instant::now() + pause >= self.deadline { Err(failure) } else { Ok(pause) }
     }
@@ -77,7 +84,6 @@ impl Restarts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_types::Timestamp;
 
     #[tokio::test(start_paused = true)]
     async fn conflicts_are_retried_until_the_deadline_and_then_reported() {
@@ -87,7 +93,11 @@ mod tests {
         let overwritten = Failure::WriteConflict { key: "k".into(), version: Timestamp(1) };
         assert_eq!(restarts.after(overwritten, None).await, Ok(()));
         assert_eq!(restarts.after(Failure::Aborted, None).await, Ok(()));
-        assert_eq!(restarts.losses, 2);
+        for _ in 0..3 {
+            let locked = Failure::KeyLocked { key: "k".into(), id: Timestamp(2) };
+            assert_eq!(restarts.after(locked, None).await, Ok(()));
+        }
+        assert_eq!(restarts.losses, 3, "one holder counts once");
         while restarts.after(Failure::Aborted, None).await.is_ok() {}
         let lacked_time = Failure::PlacementUnavailable { why: String::new() };
         assert_eq!(restarts.failure(lacked_time), Failure::Aborted);

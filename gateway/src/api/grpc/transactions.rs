@@ -248,7 +248,7 @@ impl TransactionsService {
         let expires = received_at + token.timeout.saturating_sub(age);
         let id = TransactionId { start_ts: token.id, writes_digest: input.digest };
         let primary = input.writes[0].key.clone();
-        let contender = Contender::new(token.id, &input.writes);
+        let contender = Contender::new(&self.dispatcher, token.id, &input.writes);
         let dispatcher = Arc::clone(&self.dispatcher);
         let committing = async move {
             let _until_committed = held;
@@ -260,7 +260,7 @@ impl TransactionsService {
         };
         let Some(loser) = contender.lose(&self.dispatcher, &failure) else { return Err(failure) };
         let (duration, deadline) = (age + received_at.elapsed(), deadline.min(expires));
-        Err(Box::pin(loser.delay_conflict(failure, (id, primary), duration, deadline)).await)
+        Box::pin(loser.delay_conflict(failure, (id, primary), duration, deadline)).await
     }
 
     /// The reads that a Commit checks. Without any, a serializable transaction is checked like one at `snapshot`.

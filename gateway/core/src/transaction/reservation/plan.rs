@@ -2,9 +2,13 @@
 
 use crate::transaction::read_set::ReadSet;
 use bytes::Bytes;
+use rangedb_types::limits::QUEUED_KEYS_MAX;
 
 /// A transaction reserves when it has lost this many attempts.
 const LOSSES_MIN: usize = 3;
+/// The same for a transaction of a few single keys. Unless it is slow, it soon wins one of its turns in the wait queue,
+/// which cost the others less than a reservation.
+const SMALL_LOSSES_MIN: usize = 6;
 /// Limits of the spans of a reservation, and of the size of their bounds.
 const SPANS_MAX: usize = 128;
 const BYTES_MAX: usize = 64 << 10;
@@ -32,6 +36,11 @@ impl ReservationPlan {
         let mut spans = spans();
         spans.retain(|(start, end)| (end.is_empty() || start < end) && may_write(start, end));
         let spans = ReadSet { keys: Vec::new(), spans }.sorted().with_merged_spans().spans;
+        let is_small = spans.len() < QUEUED_KEYS_MAX
+            && spans.iter().all(|(start, end)| end.strip_suffix(&[0]) == Some(&start[..]));
+        if is_small && losses < SMALL_LOSSES_MIN {
+            return None;
+        }
         let longest = spans.iter().map(|(start, end)| start.len() + end.len()).max()?;
         let count = (BYTES_MAX / longest.max(1)).min(SPANS_MAX);
         (count > 0).then(|| Self { spans: joined(spans, count, may_write) })
@@ -70,13 +79,14 @@ mod tests {
     }
 
     #[test]
-    fn valid_spans_are_reserved_from_the_third_loss_on() {
+    fn large_transactions_reserve_sooner_than_small_ones() {
         let reserves = |losses, spans: Vec<(Bytes, Bytes)>| {
             ReservationPlan::after(losses, || spans, &|_, _| true).is_some()
         };
-        for spans in [keys("a", 1), vec![("a".into(), "".into())]] {
+        for spans in [keys("a", QUEUED_KEYS_MAX), vec![("a".into(), "".into())]] {
             assert_eq!([2, 3, 4].map(|it| reserves(it, spans.clone())), [false, true, true]);
         }
+        assert_eq!([5, 6, 7].map(|it| reserves(it, keys("a", 2))), [false, true, true]);
         assert!(!reserves(3, vec![("b".into(), "a".into())]));
         assert!(!reserves(3, vec![(vec![1; BYTES_MAX].into(), "a".into())]));
     }
