@@ -108,7 +108,11 @@ def started_servers(settings: Settings, count: int, key_sets: list[KeySet]) -> I
             system.cli("admin", "config", "set", "gc_retention", settings.gc_retention)
         if split_keys:
             splits.split_at(system, split_keys)
-            system.processes.wait_until("the nodes lead the ranges in turn", lambda: rates.deal_out_leaders(system))
+            splits.wait_until_even(system)
+            # Even nodes could still leave the few hot keys with one leader.
+            system.processes.wait_until(
+                "the nodes lead the hot keys in turn", lambda: rates.deal_out_leaders(system, f"/{HOT.name}/")
+            )
         yield replace(system, name=ranges.name_of(count))
         splits.check_count(system, len(split_keys) + 1)
 

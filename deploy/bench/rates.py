@@ -97,10 +97,11 @@ def prepare(system: System) -> None:
         fill(system)
 
 
-def deal_out_leaders(system: System) -> bool:
+def deal_out_leaders(system: System, prefix: str = "") -> bool:
     """Ranges with the same leader share messages and syncs, so every run needs the same layout. True if it has it."""
     is_dealt = True
-    for place, one in enumerate(system.cli("admin", "ranges", "list")["items"]):
+    ranges = system.cli("admin", "ranges", "list")["items"]
+    for place, one in enumerate(it for it in ranges if (it.get("start") or "").startswith(prefix)):
         nodes = sorted(replica["node_id"] for replica in one["replicas"])
         if one["leader_node_id"] != (node := nodes[place % len(nodes)]):
             system.cli("admin", "ranges", "transfer-leader", one["range_id"], "--to", node, "--wait")
