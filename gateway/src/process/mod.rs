@@ -392,7 +392,6 @@ fn dispatcher(
         memory: memory.clone(),
         open_queries: 0.into(),
         queued_calls: Default::default(),
-        recent_turns: Default::default(),
         attempt_timeout: settings.attempt_timeout.get(),
         new_intent_resolver: intent_resolver,
         levels: levels.clone(),

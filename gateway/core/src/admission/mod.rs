@@ -6,13 +6,11 @@ mod call_places;
 pub mod deadline;
 mod open_calls;
 mod priority;
-mod recent_turns;
 mod window;
 
 pub use call_places::{CallPlace, CallPlaces};
 pub use open_calls::{AdmittedCall, OpenCalls, QueuedCall, QueuedCalls};
 pub use priority::{Origin, Priority};
-pub use recent_turns::RecentTurns;
 pub use window::{InFlight, Window};
 
 /// So many concurrent calls are never refused for their number or their delay.

@@ -26,7 +26,7 @@ pub use operation::{
 pub(crate) use resolver::Resolution;
 pub use resolver::Resolvers;
 
-use crate::admission::{Origin, QueuedCalls, RecentTurns};
+use crate::admission::{Origin, QueuedCalls};
 use crate::cluster::Cluster;
 use crate::errors::Failure;
 use crate::metrics;
@@ -67,7 +67,6 @@ pub struct Dispatcher {
     /// The queries in progress. The more there are, the fewer ranges each reads at a time.
     pub open_queries: AtomicUsize,
     pub queued_calls: QueuedCalls,
-    pub recent_turns: RecentTurns,
     /// Time limit of one attempt.
     pub attempt_timeout: Duration,
     pub new_intent_resolver: NewIntentResolver,

@@ -109,7 +109,7 @@ pub async fn write_all(
             // The transaction yielded to another one to avoid a deadlock, or was rolled back as abandoned. A new one
             // can replace it, because nothing depends on its id.
             Err(failure @ (Failure::KeyLocked { .. } | Failure::Aborted)) => {
-                let loser = Contender::new(dispatcher, id, &writes).lose(dispatcher, &failure);
+                let loser = Contender::new(id, &writes).lose(dispatcher, &failure);
                 restarts.after(failure, loser).await?;
             }
             done => return done.map_err(|failure| restarts.failure(failure)),

@@ -119,7 +119,7 @@ impl Conditional {
         let version = if branch.writes.is_empty() {
             id
         } else {
-            *contender = Some(Contender::new(dispatcher, id, &branch.writes));
+            *contender = Some(Contender::new(id, &branch.writes));
             commit_at_snapshot(dispatcher, id, self.with_checks(branch), deadline).await?
         };
         let of = |key: &Bytes| found[key].clone();

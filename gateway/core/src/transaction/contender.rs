@@ -30,8 +30,6 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 /// A turn lasts at most twice as long as the lost attempt did, within these bounds.
 const TURN_MIN: Duration = Duration::from_millis(10);
 const TURN_MAX: Duration = Duration::from_secs(1);
-/// A loser that is defeated in so many turns in a row goes to the end of the queue.
-const TURNS_IN_A_ROW_MAX: u32 = 8;
 /// No loser queues behind an intent whose transaction began this much earlier than it did. Such an intent may stay for
 /// long, and the losers would take turns in vain.
 const HOLDER_AGE_MAX: Duration = Duration::from_secs(1);
@@ -41,47 +39,40 @@ const TIME_LEFT_MIN: Duration = Duration::from_millis(250);
 /// What has to be kept of an attempt to commit, in case it loses.
 pub struct Contender {
     id: Timestamp,
-    /// In key order; none if they are too many.
-    written: Vec<Bytes>,
-    /// The turns that the transaction has had in a row, with that of this attempt.
-    turns: u32,
+    /// The written keys, in key order; none if they are too many.
+    keys: Vec<Bytes>,
 }
 
 /// An attempt that has lost against another transaction.
 pub struct Loser {
     dispatcher: Arc<Dispatcher>,
-    attempt: Contender,
-    /// The written keys and the conflicting one, in key order.
+    id: Timestamp,
+    /// In key order, and not empty.
     keys: Vec<Bytes>,
+    /// `keys` lacks the written keys.
+    is_large: bool,
 }
 
 impl Contender {
-    pub fn new(dispatcher: &Dispatcher, id: Timestamp, writes: &[Write]) -> Self {
+    pub fn new(id: Timestamp, writes: &[Write]) -> Self {
         let listed = if writes.len() < QUEUED_KEYS_MAX { writes } else { &[] };
-        let written: Vec<_> = listed.iter().map(|write| write.key.clone()).collect();
-        Self { id, turns: dispatcher.recent_turns.take(&written, id).unwrap_or(0), written }
-    }
-
-    /// What orders the loser in the queues. One that was defeated in its turn goes ahead of all that can still be waiting.
-    fn queue_id(&self) -> u64 {
-        let lead_ms = if self.turns == 0 { 0 } else { millis(2 * WAIT_MAX) };
-        self.id.0.saturating_sub(Timestamp::new(lead_ms.into(), 0).0)
+        Self { id, keys: listed.iter().map(|write| write.key.clone()).collect() }
     }
 
     /// `None` if waiting for a turn does not help against this failure.
-    pub fn lose(mut self, dispatcher: &Arc<Dispatcher>, failure: &Failure) -> Option<Loser> {
+    pub fn lose(self, dispatcher: &Arc<Dispatcher>, failure: &Failure) -> Option<Loser> {
         let conflicting = match failure {
             Failure::WriteConflict { key, .. } => key,
             Failure::KeyLocked { key, id } if self.id.since(*id) < HOLDER_AGE_MAX => key,
             _ => return None,
         };
         // The keys are copied, because slices would keep the whole request in memory.
-        self.written.iter_mut().for_each(|key| *key = Bytes::copy_from_slice(key));
-        let mut keys = self.written.clone();
-        if let Err(at) = keys.binary_search(conflicting) {
-            keys.insert(at, conflicting.clone());
-        }
-        Some(Loser { dispatcher: Arc::clone(dispatcher), attempt: self, keys })
+        let keys = self.keys.iter().chain([conflicting]).map(|key| Bytes::copy_from_slice(key));
+        let mut keys: Vec<_> = keys.collect();
+        keys.sort_unstable();
+        keys.dedup();
+        let (dispatcher, is_large) = (Arc::clone(dispatcher), self.keys.is_empty());
+        Some(Loser { dispatcher, id: self.id, keys, is_large })
     }
 }
 
@@ -90,7 +81,7 @@ impl Loser {
     /// call. False if the loser could not queue, and has to pause instead.
     pub async fn wait_for_turn(self, duration: Duration, deadline: Instant) -> bool {
         // A turn on one key helps a large transaction little. It needs the time to reach its reservation.
-        let (now, share) = (Instant::now(), if self.attempt.written.is_empty() { 16 } else { 2 });
+        let (now, share) = (Instant::now(), if self.is_large { 16 } else { 2 });
         let wait = (deadline.saturating_duration_since(now) / share).min(WAIT_MAX);
         if wait < TURN_MIN {
             return false;
@@ -138,7 +129,7 @@ impl Loser {
         let Ok(mut parts) = small_batches(&self.dispatcher, &self.keys, until).await else {
             return;
         };
-        let (id, wait_ms) = (self.attempt.queue_id(), millis(until - Instant::now()));
+        let (id, wait_ms) = (self.id.0, millis(until - Instant::now()));
         let queued = try_join_all(parts.iter().map(|part| {
             let keys = part.iter().map(|at| self.keys[*at].clone()).collect();
             self.send(part[0], Kind::Queue(Queue { id, keys, wait_ms }))
@@ -149,11 +140,6 @@ impl Loser {
             Err(_) => ("timeout", false),
         };
         metrics::QUEUED_CONFLICTS.with_label_values(&[result]).inc();
-        let Contender { written, turns, .. } = &self.attempt;
-        if result != "refused" && !written.is_empty() && turns + 1 < TURNS_IN_A_ROW_MAX {
-            let now = self.dispatcher.timestamps.latest_seen();
-            self.dispatcher.recent_turns.add(written, now, turns + 1);
-        }
         let has_caller = is_queued.send(result != "refused").is_ok();
 
         let step = |length| Kind::Turn(Turn { id, length_ms: millis(length) });

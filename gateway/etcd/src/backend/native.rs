@@ -130,7 +130,7 @@ impl NativeBackend {
             && reads.spans.is_empty()
             && reads.keys.iter().all(|key| *key == writes[0].key);
         let (dispatcher, deadline) = (Arc::clone(&self.dispatcher), call.deadline);
-        let contender = Contender::new(&self.dispatcher, snapshot, &writes);
+        let contender = Contender::new(snapshot, &writes);
         let commit =
             async move { commit_aligned(&dispatcher, snapshot, writes, reads, deadline).await };
         // A commit of several keys may have intents, which would block others if it were dropped with its call.

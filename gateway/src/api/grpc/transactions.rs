@@ -248,7 +248,7 @@ impl TransactionsService {
         let expires = received_at + token.timeout.saturating_sub(age);
         let id = TransactionId { start_ts: token.id, writes_digest: input.digest };
         let primary = input.writes[0].key.clone();
-        let contender = Contender::new(&self.dispatcher, token.id, &input.writes);
+        let contender = Contender::new(token.id, &input.writes);
         let dispatcher = Arc::clone(&self.dispatcher);
         let committing = async move {
             let _until_committed = held;

@@ -108,7 +108,6 @@ impl Gateway {
             memory: memory(),
             open_queries: 0.into(),
             queued_calls: Default::default(),
-            recent_turns: Default::default(),
             attempt_timeout: ATTEMPT_TIMEOUT,
             new_intent_resolver: intent_resolver,
             levels: FeatureGate::new(supported, levels),
