@@ -347,8 +347,8 @@ pub const BUGS: &[Bug] = &[
         name: "index-misses-committed-intent",
         description: "a lookup in an index leaves out the rows that are still intents of a committed transaction",
         workload: Workload::Indexes,
-        checkers: &["indexes"],
-        flags: "--work=indexes --nodes=3 --members=1",
+        checkers: &["scenario"],
+        flags: "--scenario=unresolved",
     },
     Bug {
         name: "watch-passes-intents",
