@@ -126,6 +126,12 @@ impl Gateway {
         sent.collect()
     }
 
+    /// Answers a request for a timestamp, which may have been cancelled. The ages of intents follow the latest answer.
+    pub(super) fn grant(&self, waiter: oneshot::Sender<Timestamp>, timestamp: Timestamp) {
+        self.timestamps.observe(timestamp);
+        let _ = waiter.send(timestamp);
+    }
+
     /// Ends a message with an outcome.
     pub(super) fn answer(&self, pending: &Message, outcome: RequestOutcome) {
         self.connections[pending.connection].connection.end(pending.tag, outcome);

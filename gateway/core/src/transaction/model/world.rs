@@ -190,7 +190,7 @@ impl World {
             for (waiter, is_aligned) in gateway.timestamps.take_requests() {
                 anything = true;
                 if !is_aligned && gateway.state.only_time.swap(false, Ordering::Relaxed) {
-                    let _ = waiter.send(Timestamp::new(time(self.start), 0));
+                    gateway.grant(waiter, Timestamp::new(time(self.start), 0));
                 } else {
                     gateway.timestamp_requests.push((waiter, is_aligned));
                 }
@@ -352,8 +352,7 @@ impl World {
                 gateway.record(("timestamp", timestamp, self.start.elapsed()));
                 let reads_latest = std::mem::take(&mut gateway.reads_latest);
                 gateway.state.only_time.store(reads_latest, Ordering::Relaxed);
-                // Cancelled requests have been removed from the list, so sending cannot fail.
-                let _ = waiter.send(timestamp);
+                gateway.grant(waiter, timestamp);
                 short(timestamp.0)
             }
             Step::Deliver(at) => {
