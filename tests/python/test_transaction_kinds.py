@@ -47,6 +47,15 @@ def test_reads_without_conflict_see_the_snapshot_and_are_not_checked(client, pre
         client.commit(client.resume(client.save(txn)))
 
 
+def test_only_false_makes_a_read_without_conflict(client, prefix):
+    txn = client.begin()
+    txn.get(prefix, conflict=None)
+    client.put(prefix, "new")
+    txn.put(prefix + "own", "own")
+    with pytest.raises(Conflict):
+        client.commit(txn)
+
+
 @pytest.mark.parametrize("pessimistic", [False, True])
 def test_async_reads_without_conflict_need_one_run(database, client, prefix, pessimistic):
     async def run(txn):

@@ -196,7 +196,7 @@ class AsyncTransaction:
         entries = _overlay(zeros | {entry.key: entry async for entry in found}, own)
         result = EntryList(sorted(entries.values(), reverse=reverse)[:limit])
         result.version = found._version
-        if conflict and limit != 0:
+        if conflict is not False and limit != 0:
             self._spans_read.append(_read_span(span, result, limit, reverse))
         if increments:
             result[:] = [increments[it.key].added_to(it, keys_only) if it.key in increments else it for it in result]
@@ -253,14 +253,14 @@ class AsyncTransaction:
     async def _read_many(self, keys: list[bytes], conflict: bool = True) -> list[Optional[Entry]]:
         context = await self._context()
         entries = await read_keys(self._gateways, self._limit.step(), keys, context)
-        if conflict:
+        if conflict is not False:
             self._keys_read.update(keys)
         return entries
 
     async def _read(self, key: bytes, conflict: bool = True) -> GetResponse:
         request = GetRequest(key=key, context=await self._context())
         response: GetResponse = await self._gateways.unary(lambda it: it.key_value.Get, request, self._limit.step())
-        if conflict:
+        if conflict is not False:
             self._keys_read.add(key)
         return response
 
