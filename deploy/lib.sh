@@ -16,6 +16,7 @@ die() {
 }
 
 # Builds the release binaries, unless RANGEDB_BIN_DIR names a folder with binaries.
+# shellcheck disable=SC2120 # The argument is optional.
 build() { # [local]
     if [ -n "${RANGEDB_BIN_DIR:-}" ]; then
         local binary
