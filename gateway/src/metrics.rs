@@ -76,6 +76,7 @@ mod tests {
             "rangedb_gateway_query_received_bytes_total",
             "rangedb_gateway_queued_conflicts_total",
             "rangedb_gateway_range_pages_total",
+            "rangedb_gateway_reads_through_intents_total",
             "rangedb_gateway_recent_timestamp_seconds",
             "rangedb_gateway_refused_total",
             "rangedb_gateway_replication_lost_writes_total",
