@@ -1,4 +1,4 @@
-//! Many clients transfer money among ten accounts. A commit costs few lost attempts and proposals, nobody starves, and
+//! Many clients transfer money among ten accounts. A commit costs few lost attempts and proposals, every client commits, and
 //! large transactions on the same keys commit too.
 
 use super::{conclude, setup};

@@ -7,7 +7,7 @@
 //! * The place of an **owner** is a reservation. It covers spans, goes ahead of all losers, and refuses other writes.
 //!
 //! For example, transactions 7, 8 and 9 lose against a commit of key `a`. Transaction 7 is first, and begins its turn.
-//! The next version of `a`, whoever writes it, ends that turn and lets 8 begin. So each commit releases one loser.
+//! The next version of `a`, from any writer, ends that turn and lets 8 begin. So each commit releases one loser.
 //!
 //! Invariants: no result depends on the queue, so it may be lost at any time. Every place ends by a time limit.
 
@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// How often a loser checks for events that wake nobody: the expiry of a reservation, and the loss of the leadership.
+/// How often a loser checks for events without a notification: an expired reservation, and a lost leadership.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The queue of one replica.
