@@ -2,6 +2,10 @@
 
 use crate::{Family, VERSION_BYTES};
 
+/// From this size on, RocksDB ingests the new keys of a batch as a table file. Fewer cost less in a write buffer than
+/// the syncs of a file of their own.
+pub const RUN_BYTES_MIN: usize = 2 << 20;
+
 /// Changes in the order in which they were added; a later change of the same key overrides an earlier one.
 ///
 /// All keys and values are in one buffer, so that adding a change rarely allocates, and a cleared batch can be reused.
@@ -10,6 +14,7 @@ pub struct WriteBatch {
     bytes: Vec<u8>,
     ops: Vec<Op>,
     data_bytes: usize,
+    owns_span: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +55,13 @@ pub enum BatchOp<'a> {
 }
 
 impl<'a> BatchOp<'a> {
+    pub const fn family(self) -> Family {
+        let (Self::Put { family, .. }
+        | Self::Delete { family, .. }
+        | Self::DeleteSpan { family, .. }) = self;
+        family
+    }
+
     /// The changed key; `None` for the deletion of a span.
     const fn key(self) -> Option<(Family, &'a [u8])> {
         match self {
@@ -62,12 +74,12 @@ impl<'a> BatchOp<'a> {
 impl WriteBatch {
     #[must_use]
     pub const fn new() -> Self {
-        Self { bytes: Vec::new(), ops: Vec::new(), data_bytes: 0 }
+        Self { bytes: Vec::new(), ops: Vec::new(), data_bytes: 0, owns_span: false }
     }
 
     #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
-        Self { bytes: Vec::with_capacity(bytes), ops: Vec::new(), data_bytes: 0 }
+        Self { bytes: Vec::with_capacity(bytes), ..Self::new() }
     }
 
     /// Keys of a versioned family ([`Family::is_versioned`]) must end in a version.
@@ -92,6 +104,32 @@ impl WriteBatch {
         if start < end {
             self.push(family, Kind::DeleteSpan, start, end);
         }
+    }
+
+    /// Promises that no other thread writes between the first and the last write record of this batch, and that a
+    /// synced write precedes any later bulk load there. The engine may then ingest these records, and delete their span
+    /// after a crash. The record that it stores for this needs feature level 4.
+    pub const fn claim_span(&mut self) {
+        self.owns_span = true;
+    }
+
+    /// See [`Self::claim_span`].
+    pub const fn owns_span(&self) -> bool {
+        self.owns_span
+    }
+
+    /// The changes of all other families.
+    #[cfg(feature = "rocksdb")]
+    pub(crate) fn without(&self, families: &[Family]) -> Self {
+        let mut rest = Self::new();
+        for op in self.iter().filter(|op| !families.contains(&op.family())) {
+            match op {
+                BatchOp::Put { family, key, value } => rest.put(family, key, value),
+                BatchOp::Delete { family, key } => rest.delete(family, key),
+                BatchOp::DeleteSpan { family, start, end } => rest.delete_span(family, start, end),
+            }
+        }
+        rest
     }
 
     fn push(&mut self, family: Family, kind: Kind, first: &[u8], second: &[u8]) {
@@ -137,6 +175,7 @@ impl WriteBatch {
         self.bytes.clear();
         self.ops.clear();
         self.data_bytes = 0;
+        self.owns_span = false;
     }
 
     /// The changes, in order.

@@ -19,7 +19,7 @@ mod rocks;
 mod settings;
 mod stats;
 
-pub use batch::{BatchOp, WriteBatch};
+pub use batch::{BatchOp, RUN_BYTES_MIN, WriteBatch};
 pub use damage::{DamagedFile, EngineDamage};
 pub use engine::{
     BulkLoader, DiskUsage, Durability, Engine, Iter, MemorySpace, Snapshot, VerifyReport,

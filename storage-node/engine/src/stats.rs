@@ -22,6 +22,8 @@ pub struct EngineStats {
     pub block_cache_misses: u64,
     /// The memory of the cached newest versions.
     pub version_cache_bytes: u64,
+    /// The keys and values of batches that were ingested as table files.
+    pub ingested_run_bytes: u64,
     /// Seeks and steps of iterators that have ended.
     pub iterator_moves: u64,
 }

@@ -37,6 +37,8 @@ rangedb_types::metrics! {
         "Blocks that were read from files";
     static VERSION_CACHE: IntGauge("rangedb_engine_version_cache_bytes"),
         "Memory of the cached newest versions of keys";
+    static INGESTED_RUNS: IntCounter("rangedb_engine_ingested_run_bytes_total"),
+        "Keys and values of sorted runs that were written as table files, past the write buffers";
     static ITERATOR_MOVES: IntCounter("rangedb_engine_iterator_moves_total"),
         "Seeks and steps of iterators: the records that reads and background work have visited";
     static MEMORY_DATA: IntGauge("rangedb_engine_memory_data_bytes"),
@@ -107,6 +109,7 @@ fn update_engine(before: &EngineStats, now: &EngineStats) {
     let grown = |now: u64, before: u64| now.saturating_sub(before);
     BLOCK_CACHE_HITS.inc_by(grown(now.block_cache_hits, before.block_cache_hits));
     BLOCK_CACHE_MISSES.inc_by(grown(now.block_cache_misses, before.block_cache_misses));
+    INGESTED_RUNS.inc_by(grown(now.ingested_run_bytes, before.ingested_run_bytes));
     ITERATOR_MOVES.inc_by(grown(now.iterator_moves, before.iterator_moves));
 }
 
@@ -163,6 +166,7 @@ mod tests {
             "rangedb_engine_block_cache_bytes",
             "rangedb_engine_block_cache_hits_total",
             "rangedb_engine_block_cache_misses_total",
+            "rangedb_engine_ingested_run_bytes_total",
             "rangedb_engine_iterator_moves_total",
             "rangedb_engine_level0_files",
             "rangedb_engine_memory_data_bytes",

@@ -184,10 +184,5 @@ impl CacheView<'_> {
 }
 
 fn ops_of(batch: &WriteBatch, wanted: Family) -> impl Iterator<Item = BatchOp<'_>> {
-    batch.iter().filter(move |op| {
-        let (BatchOp::Put { family, .. }
-        | BatchOp::Delete { family, .. }
-        | BatchOp::DeleteSpan { family, .. }) = op;
-        *family == wanted
-    })
+    batch.iter().filter(move |op| op.family() == wanted)
 }

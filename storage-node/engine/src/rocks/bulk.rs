@@ -54,6 +54,19 @@ impl RocksBulkLoader {
         }
     }
 
+    pub(super) fn finish_files(&mut self) -> Result<()> {
+        self.families.iter_mut().try_for_each(FamilyLoad::finish_file)
+    }
+
+    /// Moves the finished files of a family into the database. The caller tells the version cache.
+    pub(super) fn ingest_family(&self, family: Family) -> Result<()> {
+        let mut options = IngestExternalFileOptions::default();
+        options.set_move_files(true);
+        let (db, handle) = (self.database.db(), self.database.handle(family));
+        let paths = self.families[family.index()].paths.clone();
+        db.ingest_external_file_cf_opts(handle, &options, paths).map_err(self.database.errors())
+    }
+
     fn start_file(&mut self, family: Family) -> Result<()> {
         self.files += 1;
         let path = self.dir.join(format!("{}-{:06}.sst", family.name(), self.files));
@@ -108,23 +121,17 @@ impl BulkLoader for RocksBulkLoader {
     }
 
     fn ingest(mut self: Box<Self>) -> Result<()> {
-        for load in &mut self.families {
-            load.finish_file()?;
-        }
+        self.finish_files()?;
         for family in Family::ALL {
-            let paths = std::mem::take(&mut self.families[family.index()].paths);
+            let FamilyLoad { paths, first_key, last_key, .. } = &self.families[family.index()];
             if paths.is_empty() {
                 continue;
             }
-            let mut options = IngestExternalFileOptions::default();
-            options.set_move_files(true);
-            let handle = self.database.handle(family);
             let ingest = || {
-                let db = self.database.db();
-                db.ingest_external_file_cf_opts(handle, &options, paths)
-                    .map_err(self.database.errors())
+                self.ingest_family(family)?;
+                self.database.visibility().wait_until_visible();
+                Ok(())
             };
-            let FamilyLoad { first_key, last_key, .. } = &self.families[family.index()];
             let end = [last_key.as_slice(), &[0]].concat();
             self.database.versions().track_span(family, (first_key, &end), ingest)?;
         }

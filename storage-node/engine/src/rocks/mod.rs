@@ -4,17 +4,17 @@
 //! are never recycled. Recovery restores a prefix of all writes, across all families, that includes every synced
 //! write: a power failure loses the newest writes only, and any other loss is an error. A write that fails because
 //! the disk is full was not applied, and is repeated until RocksDB has recovered (`docs/internals/disk-states.md`).
-//! The one exception to "one batch" are sorted runs of long values, which are stored just before it (`long_runs`).
+//! The one exception to "one batch" are megabytes of new keys, which are ingested as files (`runs`).
 
 mod bulk;
 mod compaction_size;
 mod damaged_files;
 mod error;
 mod full_disk;
-mod long_runs;
 mod manifest;
 mod open;
 mod options;
+mod runs;
 mod snapshot;
 mod stats;
 mod synced_sequence;
@@ -34,6 +34,7 @@ use rocksdb::{
     BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, FlushOptions, Options, Range,
     ReadOptions, WriteOptions,
 };
+use runs::{SmallFiles, Visibility};
 use self_cell::self_cell;
 use snapshot::RocksSnapshot;
 use std::path::{Path, PathBuf};
@@ -53,6 +54,7 @@ pub(crate) struct Instance {
     damage: Mutex<EngineDamage>,
     /// Every change of the write family and the lock family must pass through it.
     versions: VersionCache,
+    visibility: Visibility,
 }
 
 self_cell!(
@@ -71,6 +73,22 @@ impl Database {
 
     fn versions(&self) -> &VersionCache {
         &self.borrow_owner().versions
+    }
+
+    fn visibility(&self) -> &Visibility {
+        &self.borrow_owner().visibility
+    }
+
+    /// Rewrites the files of a span into the bottommost level.
+    fn compact(&self, family: Family, start: &[u8], end: &[u8]) {
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        // The bottommost level must be included, because deleted keys may be only there. Files that this
+        // compaction has written are not written again.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        if self.may_compact(family) {
+            self.db().compact_range_cf_opt(self.handle(family), Some(start), Some(end), &options);
+        }
     }
 
     /// The conversion for all errors of an open database: it records damage.
@@ -95,8 +113,10 @@ pub(crate) struct RocksEngine {
     counters: Options,
     closed: AtomicBool,
     full_disk: FullDiskWaits,
-    /// The number of runs for which a file was begun. It names their folders.
-    long_runs: AtomicU64,
+    /// Numbers the folders in which the files of runs are built.
+    run_folders: AtomicU64,
+    ingested_run_bytes: AtomicU64,
+    small_files: SmallFiles,
     /// The limit of all compactions together, and the present `max_compaction_bytes`.
     compactions_total_bytes: AtomicU64,
     compaction_bytes_max: AtomicU64,
@@ -110,7 +130,6 @@ impl RocksEngine {
         let tuning = Tuning::new(settings);
         let open::Opened { database, synced_sequence, options: counters } =
             open::open(path, &tuning)?;
-        long_runs::remove_unfinished(path)?;
         let mut buffered = WriteOptions::default();
         buffered.disable_wal(!settings.wal);
         let mut synced = WriteOptions::default();
@@ -119,7 +138,7 @@ impl RocksEngine {
         } else {
             synced.disable_wal(true);
         }
-        Ok(Self {
+        let engine = Self {
             path: path.to_owned(),
             database: Arc::new(database),
             tuning,
@@ -129,11 +148,19 @@ impl RocksEngine {
             counters,
             closed: AtomicBool::new(false),
             full_disk: FullDiskWaits::default(),
-            long_runs: AtomicU64::new(0),
+            run_folders: AtomicU64::new(0),
+            ingested_run_bytes: AtomicU64::new(0),
+            small_files: SmallFiles::default(),
             compactions_total_bytes: AtomicU64::new(u64::MAX),
             compaction_bytes_max: AtomicU64::new(compaction_size::COMPACTION_BYTES_MAX),
             snapshots: Arc::new(()),
-        })
+        };
+        engine.undo_interrupted_run()?;
+        Ok(engine)
+    }
+
+    fn latest_snapshot(&self) -> Arc<dyn Snapshot> {
+        Arc::new(RocksSnapshot::new(Arc::clone(&self.database), Arc::clone(&self.snapshots)))
     }
 
     fn has_log(&self) -> bool {
@@ -219,14 +246,18 @@ impl RocksEngine {
 impl Engine for RocksEngine {
     fn write(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
         self.check_open()?;
-        let rest = self.ingest_long_runs(batch)?;
-        let batch = rest.as_ref().unwrap_or(batch);
-        let write = || self.retry_while_disk_full(|| self.write_once(batch, durability));
-        self.database.versions().track(batch, write)
+        if self.write_as_runs(batch, durability)? {
+            return Ok(());
+        }
+        self.database.versions().track(batch, || {
+            self.retry_while_disk_full(|| self.write_once(batch, durability))?;
+            self.database.visibility().wait_until_visible();
+            Ok(())
+        })
     }
 
     fn snapshot(&self) -> Arc<dyn Snapshot> {
-        Arc::new(RocksSnapshot::new(Arc::clone(&self.database), Arc::clone(&self.snapshots)))
+        self.database.visibility().snapshot(self)
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
@@ -333,15 +364,7 @@ impl Engine for RocksEngine {
 
     fn compact_family(&self, family: Family, start: &[u8], end: &[u8]) -> Result<()> {
         self.check_open()?;
-        let mut options = CompactOptions::default();
-        options.set_exclusive_manual_compaction(false);
-        // The bottommost level must be included, because deleted keys may be only there. Files that this
-        // compaction has written are not written again.
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        if self.database.may_compact(family) {
-            let handle = self.database.handle(family);
-            self.database.db().compact_range_cf_opt(handle, Some(start), Some(end), &options);
-        }
+        self.database.compact(family, start, end);
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 
 use super::error::{convert, convert_open};
 use super::options::Tuning;
+use super::runs::Visibility;
 use super::synced_sequence::SyncedSequence;
 use super::{Database, Handles, Instance, damaged_files, stats};
 use crate::{EngineError, Family, Result};
@@ -50,7 +51,12 @@ pub(super) fn open(path: &Path, tuning: &Tuning) -> Result<Opened> {
         .map_err(|error| convert_open(path, error))?;
     let synced_sequence = SyncedSequence::open(path, db.latest_sequence_number())?;
     check_format(path, &db)?;
-    let instance = Instance { db, damage: Mutex::default(), versions: tuning.version_cache() };
+    let instance = Instance {
+        db,
+        damage: Mutex::default(),
+        versions: tuning.version_cache(),
+        visibility: Visibility::default(),
+    };
     let database = Database::try_new(instance, |instance| handles(path, &instance.db))?;
     if !damaged.is_empty() {
         database.load_damaged_files(&damaged)?;

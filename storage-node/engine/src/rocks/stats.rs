@@ -4,6 +4,7 @@ use super::RocksEngine;
 use crate::{EngineStats, Family};
 use rocksdb::Options;
 use rocksdb::statistics::{StatsLevel, Ticker};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Enables counters. Timers and histograms stay off, because they slow down every read.
@@ -33,6 +34,7 @@ impl RocksEngine {
             block_cache_hits: counted(Ticker::BlockCacheHit),
             block_cache_misses: counted(Ticker::BlockCacheMiss),
             version_cache_bytes: self.database.versions().bytes() as u64,
+            ingested_run_bytes: self.ingested_run_bytes.load(Ordering::Relaxed),
             iterator_moves: [Ticker::NumberDbSeek, Ticker::NumberDbNext, Ticker::NumberDbPrev]
                 .into_iter()
                 .map(counted)

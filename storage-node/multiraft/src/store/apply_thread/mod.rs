@@ -19,13 +19,13 @@ use super::task_queue::TaskReceiver;
 use super::{IdMap, range_state};
 use merges::StalledMerges;
 use raft::eraftpb::{ConfChangeV2, Entry};
-use rangedb_engine::{Durability, Engine, WriteBatch};
+use rangedb_engine::{Durability, Engine, RUN_BYTES_MIN, WriteBatch};
 use rangedb_host::fault_point;
 use rangedb_raft_log::LogPosition;
 use rangedb_replica::apply::{Applier, ApplyResult, CommittedEntry, Outcome, SplitOff};
 use rangedb_replica::proposals::ProposeReply;
 use rangedb_replica::{Halt, ProposeError};
-use rangedb_types::{RangeId, SupportedLevels, invariant};
+use rangedb_types::{FeatureLevel, RangeId, SupportedLevels, invariant};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -208,6 +208,10 @@ impl ApplyThread {
                 }
             }
             let CommittedEntry { entry, replies } = committed;
+            let may_be_run = entry.data.len() >= RUN_BYTES_MIN;
+            if may_be_run {
+                self.write()?;
+            }
             match self.apply_entry(range_id, &entry)? {
                 Some((outcome, result)) => {
                     self.answers.push((replies, result));
@@ -215,8 +219,20 @@ impl ApplyThread {
                 }
                 None => self.answers.push((replies, Err(ProposeError::OutcomeUnknown))),
             }
+            if may_be_run {
+                self.write_run()?;
+            }
         }
         Ok(())
+    }
+
+    /// Writes a batch of one large entry, which the engine may ingest. Its keys lie in one range, which only this thread
+    /// writes. Together with other entries, the batch would span existing keys.
+    fn write_run(&mut self) -> Result<(), String> {
+        if !self.batch.is_empty() && self.shared.levels.is_active(FeatureLevel::FOURTH) {
+            self.batch.claim_span();
+        }
+        self.write()
     }
 
     /// Tries an entry on a copy of the range's state, because a split must not overwrite another range of this node.

@@ -1,0 +1,135 @@
+use super::*;
+use crate::{EngineSettings, Snapshot};
+
+const KEYS: u32 = 2_100;
+const APPLIED: &[u8] = b"applied";
+
+fn open(path: &Path) -> RocksEngine {
+    RocksEngine::open(path, &EngineSettings { open_files_max: 64, ..Default::default() }).unwrap()
+}
+
+fn key(run: u8, number: u32) -> Vec<u8> {
+    [&[b'k', run][..], &number.to_be_bytes(), b"-version"].concat()
+}
+
+/// Write records of 1 KiB, and the number of the run as the applied index.
+fn run(run: u8) -> WriteBatch {
+    let mut batch = WriteBatch::new();
+    for number in 0..KEYS {
+        batch.put(Family::Write, &key(run, number), &[run; 1024]);
+    }
+    batch.put(Family::Meta, APPLIED, &[run]);
+    batch.claim_span();
+    batch
+}
+
+fn put(engine: &RocksEngine, key: &[u8], value: &[u8]) {
+    let mut batch = WriteBatch::new();
+    batch.put(Family::Write, key, value);
+    engine.write(&batch, Durability::Buffered).unwrap();
+}
+
+/// Checks that the snapshot has the run of its applied index, and nothing of the next one.
+fn applied_run(snapshot: &dyn Snapshot) -> u8 {
+    let applied = snapshot.get(Family::Meta, APPLIED).unwrap().unwrap()[0];
+    for number in [0, KEYS - 1] {
+        let has = |run| snapshot.first_version(Family::Write, &key(run, number)).unwrap().is_some();
+        assert!(has(applied) && !has(applied + 1), "at run {applied}");
+    }
+    applied
+}
+
+#[test]
+fn write_records_bypass_the_log_only_in_an_empty_span_that_the_batch_owns() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let is_ingested = |batch: &WriteBatch| {
+        let before = (engine.stats().ingested_run_bytes, engine.disk_usage().log_bytes);
+        engine.write(batch, Durability::Synced).unwrap();
+        let is_ingested = engine.stats().ingested_run_bytes > before.0;
+        assert_eq!(engine.disk_usage().log_bytes < before.1 + 1024, is_ingested);
+        is_ingested
+    };
+    assert!(is_ingested(&run(1)));
+    assert_eq!(engine.file_count(Family::Write, LEVELS - 1..LEVELS), 1);
+    assert!(!is_ingested(&run(1)), "the keys exist");
+    assert!(!is_ingested(&run(2).without(&[])), "the copy does not own its span");
+    let mut deleting = run(3);
+    deleting.delete(Family::Write, &key(1, 7));
+    assert!(!is_ingested(&deleting));
+    assert_eq!(applied_run(&*engine.snapshot()), 3);
+}
+
+#[test]
+fn a_crash_at_any_step_leaves_all_of_a_batch_or_nothing() {
+    for steps in 0..4 {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path());
+        engine.write(&run(1), Durability::Buffered).unwrap();
+        put(&engine, &key(2, KEYS), b"neighbour");
+        let batch = run(2);
+        let runs = engine.find_runs(&batch).unwrap();
+        let files = engine.build_files(&runs, &dir.path().join(FOLDER).join("0")).unwrap();
+        if steps >= 1 {
+            engine.sync_undo_record(&runs).unwrap();
+        }
+        if steps >= 2 {
+            let rest = engine.ingest(&batch, &runs, &files).unwrap();
+            assert!(engine.get(Family::Write, &key(2, 0)).unwrap().is_some());
+            if steps >= 3 {
+                engine.write_once(&rest, Durability::Buffered).unwrap();
+            }
+        }
+        drop((files, engine));
+
+        let engine = open(dir.path());
+        assert_eq!(applied_run(&*engine.snapshot()), if steps == 3 { 2 } else { 1 });
+        engine.write(&batch, Durability::Buffered).unwrap();
+        drop(engine);
+        assert_eq!(open(dir.path()).verify().unwrap().entries, u64::from(2 * KEYS + 2));
+    }
+}
+
+#[test]
+fn snapshots_show_whole_batches_and_every_write_that_has_returned() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    let ingest = |number| engine.write(&run(number), Durability::Buffered).unwrap();
+    ingest(0);
+    std::thread::scope(|scope| {
+        let runs = Arc::new(scope.spawn(|| (1..20).for_each(ingest)));
+        let (engine, same_runs) = (&engine, Arc::clone(&runs));
+        scope.spawn(move || {
+            for number in (0_u64..).take_while(|_| !same_runs.is_finished()) {
+                put(engine, b"other-version", &number.to_be_bytes());
+                let read = engine.snapshot().get(Family::Write, b"other-version").unwrap();
+                assert_eq!(read.unwrap()[..], number.to_be_bytes());
+            }
+        });
+        while !runs.is_finished() {
+            let next = applied_run(&*engine.snapshot()) + 1;
+            engine.cache_versions(&key(next, 0)[..6], b"l", 100).unwrap();
+        }
+    });
+    assert_eq!(applied_run(&*engine.snapshot()), 19);
+}
+
+#[test]
+fn the_files_of_runs_are_merged_when_they_cannot_all_be_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    for number in 0..70 {
+        engine.write(&run(number), Durability::Buffered).unwrap();
+        engine.small_files.wait_for_merge();
+    }
+    assert_eq!(engine.file_count(Family::Write, 0..LEVELS), 70 - 15);
+    assert_eq!(engine.verify().unwrap().entries, u64::from(70 * KEYS + 1));
+}
+
+#[test]
+fn the_undo_record_has_its_documented_format() {
+    let stored = undo::record(b"a", b"m\0");
+    let value = b"\x01\0\0\0\x01am\0";
+    assert!(stored.iter().eq([BatchOp::Put { family: Family::Meta, key: b"\xfe", value }]));
+    assert!(undo::revert(b"\x02\0\0\0\x01am\0").is_err() && undo::revert(&value[..5]).is_err());
+}
