@@ -7,10 +7,11 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use rangedb_cli_formats::Record;
 use rangedb_client::Error;
 
-/// Limits of the records of one call. A single value may be larger.
-const RUN_RECORDS_MAX: usize = 4_096;
-const RUN_BYTES_MAX: usize = 1 << 20;
-const CONCURRENT_RUNS_MAX: usize = 4;
+/// Limits of the records of one call. A single value may be larger. Storage nodes ingest runs of half these bytes or more
+/// as table files.
+const RUN_RECORDS_MAX: usize = 16_384;
+const RUN_BYTES_MAX: usize = 4 << 20;
+const CONCURRENT_RUNS_MAX: usize = 3;
 /// Fewer records are written one by one.
 const RUN_RECORDS_MIN: usize = 32;
 /// Number of concurrent writes for records that are not written as a run.
@@ -45,15 +46,18 @@ impl RecordStore for RunWriter<'_> {
     }
 }
 
+/// Divides records into runs of about the same length, so that the last one is not too short to be ingested.
 fn runs(mut records: &[Record]) -> impl Iterator<Item = &[Record]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
         let fits = |record: &&Record| {
-            bytes += record.key.len() + record.value.len();
+            // As the gateway counts, which would otherwise divide a run of long keys again.
+            bytes += 2 * record.key.len() + record.value.len();
             bytes <= RUN_BYTES_MAX
         };
-        let count = records.iter().take(RUN_RECORDS_MAX).take_while(fits).count();
-        records.split_off(..count.max(1))
+        let longest = records.iter().take(RUN_RECORDS_MAX).take_while(fits).count().max(1);
+        let remaining_runs = records.len().div_ceil(longest);
+        records.split_off(..records.len().checked_div(remaining_runs)?)
     })
 }
 
@@ -87,8 +91,8 @@ mod tests {
             let record = Record { key: "k".into(), value: vec![0; value_bytes].into(), ttl: None };
             runs(&vec![record; count]).map(<[Record]>::len).collect::<Vec<_>>()
         };
-        assert_eq!(lengths(5_000, 1), [4_096, 904]);
-        assert_eq!(lengths(4, 300 << 10), [3, 1]);
-        assert_eq!(lengths(2, 2 << 20), [1, 1]);
+        assert_eq!(lengths(20_001, 1), [10_000, 10_001]);
+        assert_eq!(lengths(27, 300 << 10), [9, 9, 9]);
+        assert_eq!(lengths(2, 5 << 20), [1, 1]);
     }
 }

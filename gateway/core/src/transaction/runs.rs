@@ -17,8 +17,8 @@ use rangedb_types::{Random as _, Timestamp, TransactionId};
 use tokio::time::Instant;
 
 /// Limits of a run; a single value may be larger. Other writes of its span wait for it. The bytes are those of a whole
-/// file of a backup, and enough for storage nodes to ingest long values as a file.
-pub const RUN_KEYS_MAX: usize = 4_096;
+/// file of a backup, and enough for storage nodes to ingest a run as a table file.
+pub const RUN_KEYS_MAX: usize = 16_384;
 pub const RUN_BYTES_MAX: usize = 5 << 20;
 const CONCURRENT_RUNS_MAX: usize = 8;
 /// How often the runs of one call are divided again because ranges changed.
@@ -132,7 +132,7 @@ mod tests {
     fn a_run_ends_with_its_range_or_at_a_limit() {
         assert_eq!(run_length(&writes(100, 1), b""), 100);
         assert_eq!(run_length(&writes(100, 1), b"00040"), 40);
-        assert_eq!(run_length(&writes(5_000, 1), b""), RUN_KEYS_MAX);
+        assert_eq!(run_length(&writes(20_000, 1), b""), RUN_KEYS_MAX);
         assert_eq!(run_length(&writes(100, 300 << 10), b""), 17);
         assert_eq!(run_length(&writes(2, 6 << 20), b""), 1);
     }

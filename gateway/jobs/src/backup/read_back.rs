@@ -16,6 +16,8 @@ use tokio::time::Instant;
 
 /// The keys and values that a node reads for one checksum.
 const PAGE_BYTES: u64 = 1 << 20;
+/// The keys that are read with one request.
+pub(super) const COMPARED_KEYS_MAX: usize = 4_096;
 
 /// True if the span of a batch has exactly its puts at `version`, as after a full backup. The leader reads the span from
 /// its engine, and returns checksums. False at the first difference, if the range was split, and if the scan fails.

@@ -201,5 +201,8 @@ async fn commit_and_compare(run: &Run, writes: &[Write]) -> Result<(), JobError>
     if is_restore && read_back::span_matches(dispatcher, writes, version).await {
         return Ok(());
     }
-    Ok(read_back::compare_keys(dispatcher, writes, version).await?)
+    for part in writes.chunks(read_back::COMPARED_KEYS_MAX) {
+        read_back::compare_keys(dispatcher, part, version).await?;
+    }
+    Ok(())
 }
