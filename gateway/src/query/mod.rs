@@ -7,10 +7,10 @@ mod report;
 mod sample;
 
 use crate::metrics;
-use parts::{HeldPage, PARTS_MAX, Parts};
+use parts::{HeldPage, Parts};
 use rangedb_gateway_core::dispatch::{Dispatcher, QueryPage};
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::reads::{NewerVersions, PageDeadline};
+use rangedb_gateway_core::reads::{NewerVersions, PageDeadline, RangeWindow};
 use rangedb_query::{Cells, Merger, Query, ResultError};
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_types::{FeatureLevel, Timestamp};
@@ -191,7 +191,7 @@ impl QueryReader {
 
     /// Reads as many pages as the window has places, or until the next page in key order is there.
     async fn read_pages(&mut self) -> Result<(), Failure> {
-        for _ in 0..PARTS_MAX {
+        for _ in 0..RangeWindow::WIDTH_MAX {
             let rows_max = self.merger.rows_wanted().unwrap_or(0);
             self.parts.start_reads(rows_max, self.deadline.deadline()).await;
             if !self.receive_page().await? {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use rangedb_gateway_core::admission::Origin;
 use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation, QueryPage};
 use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::reads::{RangeWindow, bound_after};
 use rangedb_gateway_core::routing::{KeyPosition, reaches};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeQueryResult, QueryWalk};
@@ -20,17 +21,12 @@ use rangedb_types::limits::PAGE_BYTES_MAX;
 use rangedb_types::{Timestamp, invariant};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// The ranges that one query reads at the same time.
-pub const PARTS_MAX: usize = 16;
-/// The ranges that all queries of a gateway read at the same time, unless there are more queries than that.
-const ALL_PARTS_MAX: usize = 128;
 /// Above the size of small calls, so that queries do not take the memory with which other calls start.
 const FIRST_PAGE_BYTES: u64 = 2 * SMALL_BYTES_MAX;
-/// The factor by which full pages grow, and the number of ranges that a query with a limit reads at a time.
+/// The factor by which full pages grow.
 const GROWTH: u64 = 4;
 
 /// The bytes of a page, and their memory.
@@ -82,7 +78,7 @@ pub struct Parts {
     is_reversed: bool,
     /// In the order in which they were cut off.
     open: VecDeque<Part>,
-    open_max: usize,
+    window: RangeWindow,
     is_in_key_order: bool,
     /// Each read has a task, so that it ends by its deadline also while the client takes no rows.
     reads: JoinSet<Read>,
@@ -93,7 +89,7 @@ pub struct Parts {
 impl Parts {
     pub fn new(dispatcher: Arc<Dispatcher>, query: &Query, template: QueryPage) -> Self {
         metrics::QUERIES.inc();
-        dispatcher.open_queries.fetch_add(1, Ordering::Relaxed);
+        let window = RangeWindow::new(Arc::clone(&dispatcher));
         let version = template.at.version;
         let mut parts = Self {
             dispatcher,
@@ -101,7 +97,7 @@ impl Parts {
             has_rest: false,
             is_reversed: query.key_walk().is_some_and(|order| order.is_descending),
             open: VecDeque::new(),
-            open_max: 0,
+            window,
             is_in_key_order: query.is_in_key_order() && !query.is_explain(),
             reads: JoinSet::new(),
             last_id: 0,
@@ -122,7 +118,7 @@ impl Parts {
         self.reads = JoinSet::new();
         // A query with a limit often ends in its first range.
         let may_end_early = query.rows_wanted().is_some() || query.key_walk().is_some();
-        self.open_max = if may_end_early { 1 } else { PARTS_MAX };
+        self.window.resize(if may_end_early { 1 } else { RangeWindow::WIDTH_MAX });
     }
 
     /// Leaves out the keys that no part covers yet.
@@ -151,8 +147,7 @@ impl Parts {
 
     /// Fills the window with reads.
     pub async fn start_reads(&mut self, rows_max: u64, deadline: Instant) {
-        let queries = self.dispatcher.open_queries.load(Ordering::Relaxed).max(1);
-        let width = self.open_max.min(ALL_PARTS_MAX / queries).max(1);
+        let width = self.window.width();
         while self.has_rest && self.open.len() < width {
             self.open_next(deadline).await;
         }
@@ -199,15 +194,11 @@ impl Parts {
     async fn cut_off(&mut self, deadline: Instant) -> (Bytes, Bytes) {
         let rest = &mut self.template.wire;
         let (start, end) = (rest.start.clone(), rest.end.clone());
-        let cut = if self.is_reversed {
-            let route =
-                self.dispatcher.routes.find(&KeyPosition::Below(end.clone()), deadline).await;
-            let cut = route.ok().map(|it| Bytes::copy_from_slice(&it.descriptor.span.start));
-            cut.filter(|cut| *cut > start)
-        } else {
-            let cut = self.dispatcher.range_end(&KeyPosition::At(start.clone()), deadline).await;
-            cut.ok().filter(|cut| !reaches(cut, &end))
-        };
+        let reverse = self.is_reversed;
+        let position =
+            if reverse { KeyPosition::Below(end.clone()) } else { KeyPosition::At(start.clone()) };
+        let route = self.dispatcher.routes.find(&position, deadline).await.ok();
+        let cut = route.and_then(|it| bound_after(&it.descriptor.span, &start, &end, reverse));
         self.has_rest = cut.is_some();
         match cut {
             None => (start, end),
@@ -244,7 +235,7 @@ impl Parts {
         part.is_scanned = !part.begins_range && result.index.is_empty();
         part.walk = result.walk;
         if part.begins_range {
-            self.open_max = (self.open_max * GROWTH as usize).min(PARTS_MAX);
+            self.window.grow();
         }
         // The range may have been split since the part was cut off.
         let beyond_range = (!reaches(&range_end, &part.end)).then_some(range_end);
@@ -287,6 +278,5 @@ async fn read(
 impl Drop for Parts {
     fn drop(&mut self) {
         metrics::QUERIES.dec();
-        self.dispatcher.open_queries.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -64,7 +64,7 @@ pub struct Dispatcher {
     pub timestamps: Arc<TimestampClient>,
     /// Memory for requests and answers of calls.
     pub memory: CallMemory,
-    /// The queries in progress. The more there are, the fewer ranges each reads at a time.
+    /// The queries, scans and counts that have a [`crate::reads::RangeWindow`].
     pub open_queries: AtomicUsize,
     pub queued_calls: QueuedCalls,
     /// Time limit of one attempt.

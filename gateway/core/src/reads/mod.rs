@@ -3,10 +3,12 @@
 mod batch_get;
 mod kept_version;
 mod range_read;
+mod range_window;
 
 pub use batch_get::{KEY_ANSWER_BYTES, batch_get};
 pub use kept_version::{NewerVersions, read_at_kept_version};
 pub use range_read::{PageDeadline, RangeQuery, RangeReader};
+pub use range_window::{RangeWindow, bound_after};
 
 use rangedb_types::Timestamp;
 

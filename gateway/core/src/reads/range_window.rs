@@ -1,0 +1,56 @@
+//! How many ranges a scan, count or query reads at the same time, and where it divides its span.
+
+use crate::dispatch::Dispatcher;
+use crate::routing::reaches;
+use bytes::Bytes;
+use rangedb_types::Span;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The ranges in all windows of a gateway, unless there are more windows than that.
+const ALL_RANGES_MAX: usize = 128;
+const GROWTH: usize = 4;
+
+/// Begins with one range, because many reads end there. The more windows a gateway has, the narrower each is.
+pub struct RangeWindow {
+    dispatcher: Arc<Dispatcher>,
+    wanted: usize,
+}
+
+impl RangeWindow {
+    pub const WIDTH_MAX: usize = 16;
+
+    pub fn new(dispatcher: Arc<Dispatcher>) -> Self {
+        dispatcher.open_queries.fetch_add(1, Ordering::Relaxed);
+        Self { dispatcher, wanted: 1 }
+    }
+
+    /// The number of ranges, including the first unfinished one.
+    pub fn width(&self) -> usize {
+        let windows = self.dispatcher.open_queries.load(Ordering::Relaxed).max(1);
+        self.wanted.min(ALL_RANGES_MAX / windows).max(1)
+    }
+
+    pub fn grow(&mut self) {
+        self.resize(self.wanted * GROWTH);
+    }
+
+    pub fn resize(&mut self, width: usize) {
+        self.wanted = width.min(Self::WIDTH_MAX);
+    }
+}
+
+impl Drop for RangeWindow {
+    fn drop(&mut self) {
+        self.dispatcher.open_queries.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The bound at which a read of the keys from `start` to `end` leaves a range. `None`: the read ends in that range.
+pub fn bound_after(range: &Span, start: &[u8], end: &[u8], reverse: bool) -> Option<Bytes> {
+    if reverse {
+        (range.start.as_slice() > start).then(|| Bytes::copy_from_slice(&range.start))
+    } else {
+        (!reaches(&range.end, end)).then(|| Bytes::copy_from_slice(&range.end))
+    }
+}
