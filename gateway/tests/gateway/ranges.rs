@@ -96,6 +96,24 @@ async fn a_gateway_without_routes_finds_the_last_range_in_reverse() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_without_routes_scans_more_ranges_than_one_lookup_returns() {
+    let fake = Fake::start(3).await;
+    let server = fake.gateway(fake.settings()).await;
+    filled(&fake, &server).await;
+    let bounds: Vec<_> = (0..600).map(|number| format!("key/{number:03}")).collect();
+    fake.store.split(&bounds.iter().map(String::as_str).collect::<Vec<_>>());
+    for (query, wanted) in [
+        (RangeQuery::all(), expected(0..60)),
+        (RangeQuery::all().reverse().limit(45), expected((15..60).rev())),
+    ] {
+        let cold = fake.gateway(fake.settings()).await;
+        assert_eq!(keys(&client(&cold).await, query).await, wanted);
+        cold.shutdown().await.unwrap();
+    }
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn batch_get_reads_across_ranges_in_order() {
     let fake = Fake::start(3).await;
     let server = fake.gateway(fake.settings()).await;

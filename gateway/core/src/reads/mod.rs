@@ -4,6 +4,9 @@ mod batch_get;
 mod kept_version;
 mod range_read;
 mod range_window;
+mod read_ahead;
+#[cfg(test)]
+mod tests;
 
 pub use batch_get::{KEY_ANSWER_BYTES, batch_get};
 pub use kept_version::{NewerVersions, read_at_kept_version};

@@ -1,11 +1,14 @@
 //! Reads a span of keys in pages, over any number of ranges.
 //!
 //! Invariants: all pages are read at one version; they follow each other in key order (or reverse), without gaps or
-//! duplicates; no page is read before the caller asks for it.
+//! duplicates; reads begin only while the caller waits for a page. After a small range, they include the first pages
+//! of the next ranges (`read_ahead.rs`).
 
 use super::kept_version::NewerVersions;
+use super::range_window::RangeWindow;
+use super::read_ahead::{EARLY_PAGE_BYTES, EarlyRead, ReadAhead, size_bytes};
 use crate::admission::Origin;
-use crate::dispatch::{Dispatcher, Execution, Operation, ReadOptions, ReadPolicy};
+use crate::dispatch::{Dispatcher, Execution, Operation, OperationAnswer, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
 use crate::routing::{KeyPosition, reaches};
 use bytes::Bytes;
@@ -28,8 +31,10 @@ const ENTRY_BYTES: u64 = 1280;
 const SMALL_LIMIT_MAX: u64 = 200;
 /// A stale read with a limit asks so many further ranges whether they keep its version. It rarely reaches more.
 const LIMITED_CHECKS_MAX: usize = 16;
-/// Ranges that one read counts at the same time. Each occupies a read thread of a node.
-const CONCURRENT_COUNTS_MAX: usize = 4;
+/// Large ranges that one read counts at the same time. Each occupies a read thread of a node.
+const LARGE_COUNTS_MAX: usize = 4;
+/// After a range with at most so many keys, a count widens its window.
+const SMALL_COUNT_MAX: u64 = 1000;
 /// A page that begins so shortly before the deadline fails for lack of time, whatever it reports.
 const LAST_MOMENT: Duration = Duration::from_secs(1);
 
@@ -71,7 +76,6 @@ impl PageDeadline {
 type RangePage = (NodeScanResult, CallReservation);
 
 /// A read in progress.
-#[derive(Clone)]
 pub struct RangeReader {
     dispatcher: Arc<Dispatcher>,
     /// The span still to read: its start advances, or its end in a reverse read.
@@ -87,6 +91,12 @@ pub struct RangeReader {
     next_page_bytes: u64,
     /// Later pages are read outside of the task of the call.
     origin: Origin,
+    /// The next page is not the first one of its range.
+    is_resuming: bool,
+    /// No further ranges than these are read ahead.
+    ranges_max: usize,
+    /// `None` unless the read is passing small ranges.
+    ahead: Option<Box<ReadAhead>>,
 }
 
 impl RangeReader {
@@ -110,6 +120,20 @@ impl RangeReader {
             answered_at: None,
             next_page_bytes,
             origin: Origin::current(),
+            is_resuming: false,
+            ranges_max: usize::MAX,
+            ahead: None,
+        }
+    }
+
+    /// A reader at the same position, without the pages that were read ahead.
+    fn fork(&self) -> Self {
+        Self {
+            dispatcher: Arc::clone(&self.dispatcher),
+            remaining: self.remaining.clone(),
+            at: self.at.clone(),
+            ahead: None,
+            ..*self
         }
     }
 
@@ -121,11 +145,11 @@ impl RangeReader {
 
     /// The first page. A read whose version is only a lower bound begins again if that version is no longer kept.
     pub async fn first_page(&mut self) -> Result<Option<RangePage>, Failure> {
-        let (unread, mut versions) = (self.clone(), NewerVersions::new(true));
+        let (unread, mut versions) = (self.fork(), NewerVersions::new(true));
         loop {
             let failure = match self.next_page().await {
                 Ok(page) if self.at.accepts_newer && self.at.policy == ReadPolicy::StaleRead => {
-                    match Box::pin(self.clone().check_kept()).await {
+                    match Box::pin(self.fork().check_kept()).await {
                         Err(failure @ Failure::VersionTooOld { .. }) => failure,
                         // The read may end before a range that does not answer.
                         _ => return Ok(page),
@@ -136,7 +160,7 @@ impl RangeReader {
             };
             let deadline = self.page_deadline.deadline();
             let version = versions.after(&self.dispatcher, failure, deadline).await?;
-            self.clone_from(&unread);
+            *self = unread.fork();
             self.at.version = version;
         }
     }
@@ -168,11 +192,11 @@ impl RangeReader {
         let deadline = now + self.page_deadline.deadline().saturating_duration_since(now) / 2;
         let checks_max = self.remaining.limit.map_or(usize::MAX, |_| LIMITED_CHECKS_MAX);
         self.remaining.keys_only = true;
-        for _ in 0..checks_max {
+        for checks in 0..checks_max {
             if self.finished {
                 break;
             }
-            self.remaining.limit = Some(1);
+            (self.remaining.limit, self.ranges_max) = (Some(1), checks_max - checks);
             let (_, range, _) = self.read(deadline).await?;
             self.advance(&mut NodeScanResult::default(), &range);
         }
@@ -209,11 +233,13 @@ impl RangeReader {
         }
         self.choose_version(self.page_deadline.deadline()).await?;
         let (mut counting, mut next) = (FuturesOrdered::new(), Some(self.remaining.start.clone()));
+        let mut window: Option<RangeWindow> = None;
         loop {
-            while counting.len() < CONCURRENT_COUNTS_MAX
+            let width = window.as_ref().map_or(0, RangeWindow::width).max(LARGE_COUNTS_MAX);
+            while counting.len() < width
                 && let Some(start) = next.take()
             {
-                let mut part = Self { counted: 0, ..self.clone() };
+                let mut part = Self { counted: 0, ..self.fork() };
                 // Only a version that is known can be shared. Without a route, the read itself reports the failure.
                 if !self.at.version.is_zero() {
                     let position = KeyPosition::At(start.clone());
@@ -228,6 +254,11 @@ impl RangeReader {
                 self.finished = true;
                 return Ok(());
             };
+            if next.is_some() && part.counted <= SMALL_COUNT_MAX {
+                window.get_or_insert_with(|| RangeWindow::new(Arc::clone(&self.dispatcher))).grow();
+            } else {
+                window = None;
+            }
             self.counted += part.counted;
             self.answered_at = self.answered_at.max(part.answered_at);
             self.at.version = part.at.version;
@@ -259,7 +290,11 @@ impl RangeReader {
         let scan =
             Operation::Scan(NodeScan { reverse, keys_only, count_only, ..scan }, self.at.clone());
         let execution = Execution::new(Instant::now(), deadline, false).of(self.origin);
-        let answered = self.dispatcher.execute(&scan, execution).await?;
+        let answered = if self.ahead.is_some() {
+            Box::pin(self.execute_ahead(&scan, execution)).await?
+        } else {
+            self.dispatcher.execute(&scan, execution).await?
+        };
         self.answered_at = Some(Instant::now());
         let descriptor = answered.route.descriptor.clone();
         let Answer::Scan(page) = answered.answer else { return Err(Failure::unexpected_answer()) };
@@ -272,6 +307,24 @@ impl RangeReader {
         self.at.version = self.at.version.max(Timestamp(page.read_version));
         self.next_page_bytes = (self.next_page_bytes * PAGE_GROWTH).min(self.remaining.page_bytes);
         Ok((page, descriptor, answered.reservation))
+    }
+
+    /// Executes a scan, unless its page was read ahead.
+    async fn execute_ahead(
+        &mut self,
+        scan: &Operation,
+        mut execution: Execution,
+    ) -> Result<OperationAnswer, Failure> {
+        if let Some(ahead) = &mut self.ahead {
+            match ahead.take(scan, self.ranges_max, execution.deadline).await {
+                EarlyRead::Answered(answered) => return Ok(*answered),
+                EarlyRead::TimedOut(retry) => {
+                    self.dispatcher.prepare_retry(scan, &mut execution, retry).await?;
+                }
+                EarlyRead::Missing => {}
+            }
+        }
+        self.dispatcher.execute(scan, execution).await
     }
 
     /// Fetches the version of a read that has none, unless the cached route has the remaining span in one range, which
@@ -296,6 +349,8 @@ impl RangeReader {
             *limit = limit.saturating_sub(page.entries.len() as u64);
             self.finished |= *limit == 0;
         }
+        let is_whole_range = !self.is_resuming && page.resume.is_none();
+        self.is_resuming = page.resume.is_some();
         let remaining = &mut self.remaining;
         match (page.resume.take(), remaining.reverse) {
             (Some(resume), true) => remaining.end = resume,
@@ -310,6 +365,19 @@ impl RangeReader {
             }
         }
         self.finished |= !remaining.end.is_empty() && remaining.start >= remaining.end;
+        self.adjust_window(page, is_whole_range);
+    }
+
+    /// Reads further ahead after a small range. Large ranges need several pages anyway, so early ones gain little.
+    fn adjust_window(&mut self, page: &NodeScanResult, is_whole_range: bool) {
+        if self.finished || self.remaining.count_only || self.at.version.is_zero() {
+            self.ahead = None;
+        } else if is_whole_range && size_bytes(page) as u64 <= EARLY_PAGE_BYTES {
+            let new = || Box::new(ReadAhead::new(Arc::clone(&self.dispatcher), self.origin));
+            self.ahead.get_or_insert_with(new).widen(page.entries.len());
+        } else if self.ahead.as_mut().is_some_and(|ahead| !ahead.narrow()) {
+            self.ahead = None;
+        }
     }
 }
 

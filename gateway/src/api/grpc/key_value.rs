@@ -379,7 +379,7 @@ impl KeyValue for KeyValueService {
             Ok(opened) => opened,
             Err(failure) => return call.finish(Err(failure)),
         };
-        // Each further page is read when the client asks for it.
+        // The reader advances only when the client asks for a further page.
         let trace = TraceContext::current();
         let rest =
             try_unfold((reader, open, call), move |(mut reader, mut open, call)| async move {
