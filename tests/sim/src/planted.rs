@@ -155,6 +155,13 @@ pub const BUGS: &[Bug] = &[
         flags: "",
     },
     Bug {
+        name: "scan-takes-later-page",
+        description: "a scan continues with a page that it has read ahead, and skips the range before it",
+        workload: Workload::Transactions,
+        checkers: &["transactions"],
+        flags: "--work=transactions --no-faults",
+    },
+    Bug {
         name: "watch-misses-split",
         description: "a watch takes the changes of the left part of a split for all",
         workload: Workload::Watches,

@@ -23,6 +23,7 @@ use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeScan, NodeScanResult};
 use rangedb_service::calls::SMALL_BYTES_MAX;
 use rangedb_service::traces;
+use rangedb_types::planted;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -90,6 +91,7 @@ impl ReadAhead {
             let Some(task) = self.start(scan, at, bound.clone(), deadline) else { break };
             self.reads.push_back((bound, task));
         }
+        let read = if planted!("scan-takes-later-page") { self.reads.pop_front() } else { read };
         let Some((_, task)) = read else { return EarlyRead::Missing };
         let mut read = task.await.unwrap_or(EarlyRead::Missing);
         if let EarlyRead::Answered(answered) = &mut read
