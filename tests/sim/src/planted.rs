@@ -333,8 +333,8 @@ pub const BUGS: &[Bug] = &[
         name: "unknown-prewrite-counts-as-lost",
         description: "an async commit of unknown outcome is rolled back without asking its primary",
         workload: Workload::Transactions,
-        checkers: ALL_DATA,
-        flags: "--work=transactions",
+        checkers: &["scenario"],
+        flags: "--scenario=lost-answers",
     },
     Bug {
         name: "watch-skips-newer-entries",

@@ -154,6 +154,11 @@ fn reads_return_all_of_an_unresolved_batch_and_none_of_it_below_its_version() {
 }
 
 #[test]
+fn a_batch_stays_whole_if_the_answers_to_its_prewrites_are_lost() {
+    trace_of("1 --scenario=lost-answers");
+}
+
+#[test]
 fn locks_leases_and_reservations_last_as_long_as_promised() {
     trace_of("1 --scenario=holders");
 }

@@ -6,6 +6,7 @@ mod disks;
 mod holders;
 mod idle;
 pub mod links;
+mod lost_answers;
 mod overload;
 mod regions;
 mod setup;
@@ -41,6 +42,7 @@ pub enum Scenario {
     StaleReads,
     Holders,
     Unresolved,
+    LostAnswers,
     LockWaiters,
     Links,
     StartBehindClosedPort,
@@ -110,6 +112,7 @@ impl Scenario {
             Self::StaleReads => idle::read_from_followers().await,
             Self::Holders => holders::run().await,
             Self::Unresolved => unresolved::run().await,
+            Self::LostAnswers => lost_answers::run().await,
             Self::LockWaiters => waiters::run().await,
             Self::Links => links::run(parameters.case, parameters.barrier()).await,
             Self::StartBehindClosedPort => links::start_behind_closed_port().await,
