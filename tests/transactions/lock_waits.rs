@@ -21,6 +21,8 @@ use tonic::transport::Channel;
 /// Clients that increment one counter; a full run has 100.
 const CLIENTS: usize = 20;
 const INCREMENTS: usize = 5;
+/// On a busy machine, the turns of all other clients take longer than the default timeout of a call.
+const LOCK_WAIT_LIMIT: Duration = Duration::from_secs(30);
 /// Limit of an optimistic increment, including retries.
 const OPTIMISTIC_LIMIT: Duration = Duration::from_secs(60);
 
@@ -52,6 +54,8 @@ impl Txn {
         let write =
             TransactionWrite { key: key.to_owned().into(), write_op: Some(write_op), ttl_ms: 0 };
         let request = AcquireRequest { token: self.token.clone(), writes: vec![write], read: true };
+        let mut request = tonic::Request::new(request);
+        request.set_timeout(LOCK_WAIT_LIMIT);
         let mut locked = self.next().acquire(request).await?.into_inner();
         self.token = locked.token;
         locked.values.pop().ok_or_else(|| Status::internal("no value"))

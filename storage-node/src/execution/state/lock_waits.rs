@@ -14,7 +14,9 @@ use rangedb_types::Timestamp;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 /// Maximum number of transactions that wait in one range.
 pub const WAITING_MAX: usize = 10_000;
@@ -41,6 +43,8 @@ struct Waiter {
     /// Calls of the transaction that hold this position. A finished call keeps it for a while, so that the next one can
     /// take it over.
     calls: AtomicUsize,
+    /// Notified when a further call takes this position.
+    taken_over: Notify,
 }
 
 /// The position of a transaction in the queue of a key.
@@ -59,6 +63,7 @@ impl LockWaitQueues {
         let mut known = queues.keys.get(key).into_iter().flatten();
         if let Some(waiter) = known.find(|waiter| waiter.transaction == transaction) {
             waiter.calls.fetch_add(1, Ordering::Relaxed);
+            waiter.taken_over.notify_one();
             let (waiter, queues) = (Arc::clone(waiter), Arc::clone(&self.queues));
             return Some(LockWaitGuard { key: key.clone(), waiter, queues });
         }
@@ -71,6 +76,7 @@ impl LockWaitQueues {
             notified: Notify::new(),
             deadlock: Mutex::new(None),
             calls: AtomicUsize::new(1),
+            taken_over: Notify::new(),
         });
         queues.keys.entry(key.clone()).or_default().push_back(Arc::clone(&waiter));
         Some(LockWaitGuard { key: key.clone(), waiter, queues: Arc::clone(&self.queues) })
@@ -139,6 +145,15 @@ impl LockWaitGuard {
     pub async fn notified(&self) {
         self.waiter.notified.notified().await;
     }
+
+    /// Keeps the position until the next call of the transaction takes it over, for at most `time`. If it were kept beyond
+    /// that call, it would block the queue after the transaction has had its turn.
+    pub fn hand_over(self, time: Duration) {
+        tokio::spawn(async move {
+            let _elapsed = timeout(time, self.waiter.taken_over.notified()).await;
+            drop(self);
+        });
+    }
 }
 
 impl Drop for LockWaitGuard {
@@ -164,6 +179,7 @@ impl Drop for LockWaitGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::until;
     use futures::FutureExt as _;
 
     fn at(id: u64) -> Timestamp {
@@ -195,6 +211,19 @@ mod tests {
         assert_eq!(third.head(), None);
         drop(third);
         assert!(waits.has_no_waiters(&key));
+    }
+
+    #[tokio::test]
+    async fn a_position_that_was_handed_over_ends_with_the_next_call() {
+        let (waits, key) = (LockWaitQueues::default(), Bytes::from_static(b"k"));
+        waits.enqueue(&key, at(9)).unwrap().hand_over(Duration::from_secs(3600));
+        let second = waits.enqueue(&key, at(5)).unwrap();
+        tokio::task::yield_now().await;
+        let again = waits.enqueue(&key, at(9)).unwrap();
+        tokio::task::yield_now().await;
+        assert_eq!((again.head(), second.head()), (None, Some(at(9))));
+        drop(again);
+        until("the second transaction is the head", || second.head().is_none()).await;
     }
 
     #[tokio::test]

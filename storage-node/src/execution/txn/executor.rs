@@ -68,10 +68,10 @@ impl Drop for WaitForEdgeGuard {
     }
 }
 
-fn drop_after(time: Duration, guards: impl Send + 'static) {
+fn drop_after(time: Duration, edge: WaitForEdgeGuard) {
     tokio::spawn(async move {
         tokio::time::sleep(time).await;
-        drop(guards);
+        drop(edge);
     });
 }
 
@@ -175,15 +175,13 @@ impl TransactionExecutor {
             Some(queues.enqueue(&first_key, id).ok_or(TOO_MANY_WAITING)?)
         };
         loop {
-            if let Some(current) = &position {
-                if let Err(error) = self.wait_for_head(current, id, deadline).await {
+            if let Some(current) = position.take() {
+                if let Err(error) = self.wait_for_head(&current, id, deadline).await {
                     let is_queued = matches!(error, RequestError::KeyLocked { .. });
-                    drop_after(
-                        if is_queued { QUEUED_HANDOVER_TIME } else { HANDOVER_TIME },
-                        position,
-                    );
+                    current.hand_over(if is_queued { QUEUED_HANDOVER_TIME } else { HANDOVER_TIME });
                     return Err(error);
                 }
+                position = Some(current);
                 target.refresh()?;
             }
             let (key, lock) = match self.execute_once(target.clone(), step.clone(), deadline).await
@@ -211,7 +209,8 @@ impl TransactionExecutor {
             }
             if is_expired || Instant::now() >= deadline {
                 // The gateway checks the status of the holder and repeats the step.
-                drop_after(HANDOVER_TIME, (current, edge));
+                current.hand_over(HANDOVER_TIME);
+                drop_after(HANDOVER_TIME, edge);
                 return Err(RequestError::KeyLocked { key, lock });
             }
             position = Some(current);
