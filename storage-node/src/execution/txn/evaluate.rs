@@ -22,6 +22,9 @@ use rangedb_types::{Span, Timestamp, TransactionId};
 const PREWRITE_PAGE: usize = 256;
 /// Intents of one page of `Resolve`.
 const RESOLVE_PAGE: usize = 512;
+/// The gateway chooses the lifetime before a call waits for its locks, and renews it afterwards. Without this minimum, a
+/// lock could have expired when it is placed, and the next waiter would roll it back before that renewal.
+const NEW_LOCK_LIFETIME_MS_MIN: u64 = 2_000;
 
 /// From this number on, the keys of a step are checked together.
 const CHECKED_TOGETHER_MIN: usize = 32;
@@ -298,8 +301,12 @@ impl TransactionStep {
             (Self::Acquire { transaction, .. }, Evaluation::Locks(locks)) => {
                 let is_alive = |value: &Value| value.expiry.is_none_or(|expiry| expiry > version);
                 let values = locks.iter().map(|lock| lock.value.clone().filter(is_alive)).collect();
+                let age_ms =
+                    version.physical_ms().saturating_sub(transaction.id.start_ts.physical_ms());
+                let lifetime_ms = transaction.lifetime_ms.max(age_ms + NEW_LOCK_LIFETIME_MS_MIN);
+                let transaction = Transaction { lifetime_ms, ..transaction.clone() };
                 let mutations =
-                    locks.into_iter().flat_map(|lock| lock.into_intent(transaction, version));
+                    locks.into_iter().flat_map(|lock| lock.into_intent(&transaction, version));
                 (mutations.collect(), StepResult::Acquired { values, version })
             }
             (Self::DeleteSpan { transaction, .. }, Evaluation::Deletion(deletion)) => {

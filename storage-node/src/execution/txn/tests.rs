@@ -446,6 +446,19 @@ async fn a_renewal_does_not_wait_for_every_reader_that_pushes() {
     }
 }
 
+#[tokio::test]
+async fn a_lock_is_alive_after_a_wait_that_outlasted_its_lifetime() {
+    let node = TestNode::start();
+    let id = node.oracle.now();
+    node.oracle.jump_to(Timestamp::new(id.physical_ms() + 10_000, 0));
+    let acquire =
+        TransactionStep::Acquire { transaction: transaction(id, "c"), writes: puts(&["c"], "1") };
+    node.execute(acquire).await.unwrap();
+    let refused = node.prewrite(node.oracle.now(), &["c"], "2").await;
+    let Err(RequestError::KeyLocked { lock, .. }) = refused else { panic!("the key is locked") };
+    assert!(lock.expires_at() > node.oracle.now());
+}
+
 /// No step of this transaction was applied, but its client received "outcome unknown".
 #[tokio::test]
 async fn a_transaction_older_than_the_safe_point_places_no_intents() {
