@@ -101,13 +101,22 @@ export function transactions(db: rangedb.Client, isolation: types.Isolation): Pr
 export async function branchesAndSavedTransactions(db: rangedb.Client): Promise<(types.Entry | undefined)[]> {
   const txn: types.OpenTransaction = db.resume((await db.begin(call)).save(), call);
   await txn.getEntries(["a"]);
-  const reads: types.TransactionReads = txn.withoutConflict();
-  await reads.get("a");
   const options: types.ConditionalOptions = { ...call, otherwise: {}, reads: ["a"], otherwiseReads: ["b"] };
   return (await db.conditional([{ key: "a", version: await txn.commit() }], {}, options)).entries;
 }
 
-export async function increments(db: rangedb.Client, txn: types.Transaction): Promise<bigint> {
+type Reads = "get" | "getBytes" | "getEntry" | "getMany" | "getEntries" | "range";
+
+/** An object with the members of version 0.2.0 is a transaction. */
+export function fakes(
+  fake: Pick<types.OpenTransaction, Reads | "put" | "delete" | "check" | "commit" | "save">,
+): [types.Transaction, types.OpenTransaction] {
+  return [fake, fake];
+}
+
+export async function increments(db: rangedb.Client): Promise<bigint> {
+  await db.transact((scope) => (scope.withoutConflict() satisfies types.TransactionReads).get("a"));
+  const txn: types.TransactionScope = await db.begin();
   txn.increment("a", 1n, { ttlMs: 1 });
   return db.batch({ a: { increment: 1 } satisfies types.Increment } satisfies types.BatchWrites);
 }

@@ -8,13 +8,13 @@ import { CALL_OPTIONS, type CallOptions } from "./gateways.js";
 import { toDelta } from "./increments.js";
 import { toKeys } from "./reads.js";
 import type { Work } from "./transact.js";
-import type { Transaction } from "./transaction.js";
+import type { TransactionScope } from "./transaction.js";
 import { isUnset, warnOnce } from "./warnings.js";
 
 /** Keys with their new values, as an object, a `Map` or a list of pairs. `null` deletes a key. */
 export type Writes = Readonly<Record<string, Data | null>> | Iterable<readonly [Data, Data | null]>;
 
-/** In the place of a value: adds to the number in the key, as `Transaction.increment` does. */
+/** In the place of a value: adds to the number in the key, as `TransactionScope.increment` does. */
 export interface Increment {
   increment: number | bigint;
 }
@@ -98,13 +98,13 @@ function pairsOf(writes: BatchWrites, lengthMin: number): Pair[] {
   throw new InvalidArgumentError("a batch needs writes: { key: value }, a Map, or [key, value] pairs", "writes");
 }
 
-async function firstFailure(transaction: Transaction, checks: Check[]): Promise<ConditionFailedError | undefined> {
+async function firstFailure(transaction: TransactionScope, checks: Check[]): Promise<ConditionFailedError | undefined> {
   const entries = await transaction.getEntries(checks.map(({ key }) => key));
   const failed = checks.findIndex(({ holds }, index) => !holds(entries[index]));
   return failed < 0 ? undefined : new ConditionFailedError(entries[failed]?.version, failed);
 }
 
-function writeAll(transaction: Transaction, pairs: Pair[], ttlMs: number | undefined): void {
+function writeAll(transaction: TransactionScope, pairs: Pair[], ttlMs: number | undefined): void {
   for (const [key, value] of pairs) {
     if (value === null) transaction.delete(key);
     else if (typeof value === "bigint") transaction.increment(key, value, { ttlMs });
@@ -119,7 +119,7 @@ export function batchWork(writes: BatchWrites, options: BatchOptions): Work<void
     warnOnce("with conditions: undefined the batch has no condition; if that is meant, pass conditions: []");
   }
   const [pairs, checks, ttlMs] = [pairsOf(writes, 1), checksOf(options.conditions ?? []), toTtlMs(options.ttlMs)];
-  const run = async (transaction: Transaction): Promise<void> => {
+  const run = async (transaction: TransactionScope): Promise<void> => {
     const failure = await firstFailure(transaction, checks);
     if (failure) throw failure;
     writeAll(transaction, pairs, ttlMs);
@@ -138,7 +138,7 @@ export function conditionalWork(
   const [checks, ttlMs] = [checksOf(conditions), toTtlMs(options.ttlMs)];
   const first = { pairs: pairsOf(writes, 0), keys: toKeys(reads) };
   const second = { pairs: pairsOf(otherwise, 0), keys: toKeys(otherwiseReads) };
-  const run = async (transaction: Transaction): Promise<Omit<ConditionalResult, "version">> => {
+  const run = async (transaction: TransactionScope): Promise<Omit<ConditionalResult, "version">> => {
     const succeeded = !(await firstFailure(transaction, checks));
     const { pairs, keys } = succeeded ? first : second;
     const entries = await transaction.getEntries(keys);

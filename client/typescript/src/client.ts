@@ -59,7 +59,7 @@ import {
   transact,
   workOf,
 } from "./transact.js";
-import type { Transaction } from "./transaction.js";
+import type { TransactionScope } from "./transaction.js";
 import { ResumingWatch, type Watch, type WatchOptions } from "./watch.js";
 import { type ConditionOptions, conditionOf, Writer } from "./writes.js";
 
@@ -209,13 +209,13 @@ export class Client implements AsyncDisposable {
   }
 
   /** Begins a transaction that the caller commits. It lives for `timeoutMs`, at least one minute and at most ten. */
-  async begin(options: TransactOptions = {}): Promise<OpenTransaction> {
+  async begin(options: TransactOptions = {}): Promise<OpenTransaction & TransactionScope> {
     checkOptions(options, ["isolation", ...CALL_OPTIONS]);
     return openTransaction(this.#gateways, options);
   }
 
   /** Continues a saved transaction, within its lifetime. Resume it once: copies can commit separately. */
-  resume(saved: string, options: CallOptions = {}): OpenTransaction {
+  resume(saved: string, options: CallOptions = {}): OpenTransaction & TransactionScope {
     checkOptions(options, CALL_OPTIONS);
     return resumeTransaction(this.#gateways, saved, options);
   }
@@ -225,7 +225,7 @@ export class Client implements AsyncDisposable {
    * its side effects may happen more than once. If it throws, nothing is written.
    */
   async transact<Result>(
-    run: (transaction: Transaction) => Result | Promise<Result>,
+    run: (transaction: TransactionScope) => Result | Promise<Result>,
     options: TransactOptions = {},
   ): Promise<Result> {
     checkOptions(options, ["isolation", ...CALL_OPTIONS]);

@@ -24,6 +24,6 @@ export type { Cell, QueryOptions, QueryParameter, QueryResult, QueryRows, QueryS
 export type { Entries, RangeQuery, ReadOptions, VersionedEntries } from "./reads.js";
 export type { ClientOptions, Endpoints } from "./settings.js";
 export type { Isolation, OpenTransaction, TransactOptions } from "./transact.js";
-export type { Transaction, TransactionReads } from "./transaction.js";
+export type { Transaction, TransactionReads, TransactionScope } from "./transaction.js";
 export type { Watch, WatchOptions } from "./watch.js";
 export type { ConditionOptions } from "./writes.js";

@@ -8,7 +8,7 @@ import { CALL_OPTIONS, type CallOptions } from "./gateways.js";
 import { Holding } from "./holding.js";
 import type { Grant, Lease } from "./lease.js";
 import { transact, type Work, workOf } from "./transact.js";
-import type { Transaction } from "./transaction.js";
+import type { TransactionScope } from "./transaction.js";
 import { warn } from "./warnings.js";
 
 /**
@@ -27,7 +27,10 @@ export interface Lock extends AsyncDisposable {
   delete(key: Data, options?: CallOptions): Promise<bigint>;
   batch(writes: Writes, options?: BatchOptions): Promise<bigint>;
   /** Like `Client.transact`, and always serializable. */
-  transact<Result>(run: (transaction: Transaction) => Result | Promise<Result>, options?: CallOptions): Promise<Result>;
+  transact<Result>(
+    run: (transaction: TransactionScope) => Result | Promise<Result>,
+    options?: CallOptions,
+  ): Promise<Result>;
   /** Lets the next holder in. If this fails, the lock expires. Further calls do nothing. */
   release(options?: CallOptions): Promise<void>;
 }
@@ -82,7 +85,7 @@ export class HeldLock implements Leadership {
   }
 
   async transact<Result>(
-    run: (transaction: Transaction) => Result | Promise<Result>,
+    run: (transaction: TransactionScope) => Result | Promise<Result>,
     options: CallOptions = {},
   ): Promise<Result> {
     checkOptions(options, CALL_OPTIONS);
@@ -117,7 +120,7 @@ export class HeldLock implements Leadership {
   #guarded<Returned, Result>(work: Work<Returned, Result>, { timeoutMs, signal }: CallOptions): Promise<Result> {
     this.#checkHeld();
     const { lease } = this.#holding;
-    const run = async (transaction: Transaction): Promise<Returned> => {
+    const run = async (transaction: TransactionScope): Promise<Returned> => {
       const token = await transaction.getEntry(lease.keys.token);
       if (token?.version !== this.token) this.#holding.lose("it has another holder, or was deleted");
       this.#checkHeld();

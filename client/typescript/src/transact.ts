@@ -8,7 +8,7 @@ import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError 
 import { queuedConflicts } from "./failure.js";
 import { CALL_OPTIONS, type CallOptions, type Gateways, readVersion, type StepOptions } from "./gateways.js";
 import { withExactDeltas } from "./increments.js";
-import { type Commit, type Content, type Transaction, TransactionRun } from "./transaction.js";
+import { type Commit, type Content, type Transaction, TransactionRun, type TransactionScope } from "./transaction.js";
 import { between, now, pause, TIMER_MS_MAX } from "./waiting.js";
 
 /** docs/develop/consistency.md describes the guarantees of each level. */
@@ -37,7 +37,7 @@ interface Saved extends Content {
 
 /** What a transaction does, and what it returns once it is committed. */
 export interface Work<Returned, Result> {
-  run: (transaction: Transaction) => Returned | Promise<Returned>;
+  run: (transaction: TransactionScope) => Returned | Promise<Returned>;
   result: (returned: Returned, version: bigint) => Result;
 }
 
@@ -51,7 +51,7 @@ const LIFETIME_MS_MAX = 600_000;
 /** The assumed minimum throughput of a commit. The time for its body is added to its time limit. */
 const COMMIT_BYTES_PER_MS = 2000;
 
-export function workOf<Result>(run: (transaction: Transaction) => Result | Promise<Result>): Work<Result, Result> {
+export function workOf<Result>(run: (transaction: TransactionScope) => Result | Promise<Result>): Work<Result, Result> {
   if (typeof run !== "function") throw new InvalidArgumentError("transact needs a function", "run");
   return { run, result: (returned) => returned };
 }
@@ -70,13 +70,20 @@ function planOf(
   return { isolation, deadline, options, settings };
 }
 
-export async function openTransaction(gateways: Gateways, given: TransactOptions): Promise<OpenTransaction> {
+export async function openTransaction(
+  gateways: Gateways,
+  given: TransactOptions,
+): Promise<OpenTransaction & TransactionScope> {
   const { isolation, options, settings } = planOf(gateways, given);
   const { token, id } = await begin(gateways, settings, { losses: 0, spans: () => [] }, options);
   return openFrom(gateways, { token, id, isolation, writes: [], reads: [] }, options);
 }
 
-export function resumeTransaction(gateways: Gateways, saved: string, options: CallOptions): OpenTransaction {
+export function resumeTransaction(
+  gateways: Gateways,
+  saved: string,
+  options: CallOptions,
+): OpenTransaction & TransactionScope {
   try {
     const state = JSON.parse(saved);
     return openFrom(gateways, state.withIncrements ?? state, options);
@@ -85,7 +92,7 @@ export function resumeTransaction(gateways: Gateways, saved: string, options: Ca
   }
 }
 
-function openFrom(gateways: Gateways, saved: Saved, options: CallOptions): OpenTransaction {
+function openFrom(gateways: Gateways, saved: Saved, options: CallOptions): OpenTransaction & TransactionScope {
   const { token, id, isolation } = saved;
   const transaction = new TransactionRun(gateways, { ...options, at: isolation === "read_committed" ? undefined : id });
   transaction.restore(saved);

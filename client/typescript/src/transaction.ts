@@ -48,19 +48,23 @@ export interface TransactionReads {
 
 /** Consistent reads, and writes that are applied atomically at the commit. */
 export interface Transaction extends TransactionReads {
-  /** The same reads, but the commit does not check them. Use them where an outdated result does no harm. */
-  withoutConflict(): TransactionReads;
   /** Writes a key at the commit. It expires `ttlMs` after that. */
   put(key: Data, value: Data, options?: { ttlMs?: number | undefined }): void;
   /** Deletes a key at the commit. */
   delete(key: Data): void;
+  /** Makes a concurrent write of the key a conflict. Serializable transactions do this for all their reads. */
+  check(key: Data): void;
+}
+
+/** A transaction of this client. Programs implement `Transaction`, for example in tests, so that has only the basic calls. */
+export interface TransactionScope extends Transaction {
+  /** The same reads, but the commit does not check them. Use them where an outdated result does no harm. */
+  withoutConflict(): TransactionReads;
   /**
    * Adds to the number that a key has at the commit, by the rules of `Client.increment`. Concurrent writes of the key are
    * no conflict, unless the transaction also reads or checks it. A refused increment fails the whole commit.
    */
   increment(key: Data, by?: number | bigint, options?: { ttlMs?: number | undefined }): void;
-  /** Makes a concurrent write of the key a conflict. Serializable transactions do this for all their reads. */
-  check(key: Data): void;
 }
 
 /** Without a value, a delete or a check. */
@@ -88,7 +92,7 @@ export interface Commit extends Content {
   primary: string;
 }
 
-export class TransactionRun implements Transaction {
+export class TransactionRun implements TransactionScope {
   readonly #gateways: Gateways;
   readonly #options: ReadOptions & StepOptions;
   /** Keys are in base64 here. */
