@@ -167,12 +167,16 @@ mod tests {
     #[test]
     fn a_write_has_the_members_of_its_operation() {
         let put = |ttl| WriteOp::Put { value: vec![0xff].into(), ttl };
+        let increment = |by| WriteOp::Increment { by, ttl: None, check: false };
         let ttl = Some(Duration::from_secs(30));
         for (text, op) in [
             (r#"{"op":"put","key":"k","value_base64":"/w==","ttl_ms":null}"#, put(None)),
             (r#"{"op":"put","key":"k","value_base64":"/w==","ttl_ms":30000}"#, put(ttl)),
             (r#"{"op":"put","key":"k","value_base64":"/w==","expires_in_ms":30000}"#, put(ttl)),
             (r#"{"op":"delete","key_base64":"aw=="}"#, WriteOp::Delete),
+            (r#"{"op":"increment","key":"k"}"#, increment(1)),
+            (r#"{"op":"increment","key":"k","by":null}"#, increment(1)),
+            (r#"{"op":"increment","key":"k","by":0}"#, increment(0)),
         ] {
             assert_eq!(write(text), Ok(Write { key: "k".into(), op }));
         }
