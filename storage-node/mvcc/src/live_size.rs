@@ -3,6 +3,8 @@
 //! Owns: which keys count, and how the size follows from the size of an earlier state and the keys that were written
 //! since. Must not know: where the states and the written keys come from. Invariant: the size depends on the stored
 //! state only, not on a clock. A value whose time to live is over counts until its removal is written.
+//!
+//! The spans must have no system keys, which a dead run may hide. Placement refuses a key space that could contain one.
 
 use crate::dead_runs::{PartsToRead, Skip};
 use crate::key::{bounds, decode_key, split_version, versioned_key};
