@@ -90,9 +90,11 @@ impl LoadLimit {
             let pause = self.adjust();
             self.interval = Observations::new(now + pause);
         } else if length >= INTERVAL_MAX {
-            // Requests that wait for something else must not keep all others out.
+            // Requests that wait for something else must not keep all others out. Without any answer the server may
+            // have stalled, and all further work would pile up.
+            let step = if self.interval.answers == 0 { self.bounds.min } else { self.value };
             let is_unused = self.interval.load < self.value / 2;
-            self.set(if is_unused { self.bounds.max } else { self.value * 2 });
+            self.set(if is_unused { self.bounds.max } else { self.value + step });
             self.interval = Observations::new(now);
         }
         self.value

@@ -66,14 +66,17 @@ fn under_overload_the_queue_is_short_and_the_capacity_stays_in_use() {
 }
 
 #[test]
-fn the_limit_opens_while_nothing_is_answered() {
-    for load in [0, 50] {
-        let mut server = Server::new();
-        server.run(20, 10, 5_000);
-        assert!(server.limit.value < 2_000);
-        server.run(load, 0, 10_000);
-        assert_eq!(server.limit.value, BOUNDS.max);
-    }
+fn a_stall_opens_the_limit_by_addition_and_idleness_at_once() {
+    let mut server = Server::new();
+    server.run(20, 10, 5_000);
+    assert!(server.limit.value < 2_000);
+    server.run(50, 0, 2_000);
+    let before = server.limit.value;
+    server.run(50, 0, 6_000);
+    assert_eq!(server.limit.value, before + 6 * BOUNDS.min);
+    server.queue.clear();
+    server.run(0, 0, 3_000);
+    assert_eq!(server.limit.value, BOUNDS.max);
 }
 
 #[test]
