@@ -7,7 +7,9 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::response::Response;
 use futures::StreamExt as _;
-use rangedb_gateway_core::admission::{CallPlace, CallPlaces, OpenCalls, Origin, Priority};
+use rangedb_gateway_core::admission::{
+    CallGate, CallPlace, CallPlaces, CountedCall, OpenCalls, Origin, Priority,
+};
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::REFUSED;
@@ -19,7 +21,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::Status;
+use tonic::{Code, Status};
 
 const KEY_VALUE: &str = "/rangedb.v1.KeyValue";
 const ETCD: &str = "/etcdserverpb.KV";
@@ -42,8 +44,7 @@ pub struct Entrance {
     identified: CallPlaces,
     /// Shared out by address.
     anonymous: CallPlaces,
-    reads: Arc<OpenCalls>,
-    writes: Arc<OpenCalls>,
+    open_calls: OpenCalls,
 }
 
 /// What differs between gRPC and HTTP.
@@ -64,8 +65,7 @@ impl Entrance {
             limits,
             identified: CallPlaces::new(all - anonymous),
             anonymous: CallPlaces::new(anonymous),
-            reads: Arc::default(),
-            writes: Arc::new(OpenCalls::without(dispatcher.queued_calls.clone())),
+            open_calls: dispatcher.open_calls.clone(),
         }
     }
 
@@ -102,33 +102,35 @@ impl Entrance {
         };
         let (origin, place) = admitted?;
         let call = self.limits.begin(&mut request, interface.protocol)?;
-        let counted =
-            match self.open_calls(request.uri().path()).map_or(Ok(None), |it| it.admit(origin)) {
-                Ok(counted) => counted,
-                Err(refusal) => {
-                    REFUSED[origin.priority as usize].inc();
-                    discard(request.into_body()).await;
-                    return Err(refusal.into());
-                }
-            };
+        let counted = match self.gate(request.uri().path()).map_or(Ok(None), |it| it.admit(origin))
+        {
+            Ok(counted) => counted,
+            Err(refusal) => {
+                REFUSED[origin.priority as usize].inc();
+                discard(request.into_body()).await;
+                return Err(refusal.into());
+            }
+        };
+        let of_task = CountedCall::of(counted.as_ref());
         // Only known callers can have their calls traced.
         let mut response = CallAccount::default()
-            .scope(origin.scope(traces::serve_call(request, !is_open, service)))
+            .scope(of_task.scope(origin.scope(traces::serve_call(request, !is_open, service))))
             .await;
         if let Some(counted) = counted {
             // Only an error has its status in the head.
-            counted.end(!response.headers().contains_key(Status::GRPC_STATUS));
+            let status = response.headers().get(Status::GRPC_STATUS);
+            counted.end(status.map_or(Code::Ok, |it| Code::from_bytes(it.as_bytes())));
         }
         call.finish(&mut response, (place, held));
         Ok(response)
     }
 
     /// `None` for streams, and for calls that end transactions, keep leases or administer.
-    fn open_calls(&self, path: &str) -> Option<&OpenCalls> {
+    fn gate(&self, path: &str) -> Option<&CallGate> {
         match path.rsplit_once('/')? {
-            (KEY_VALUE, "Get" | "BatchGet") | (ETCD, "Range") => Some(&self.reads),
+            (KEY_VALUE, "Get" | "BatchGet") | (ETCD, "Range") => Some(&self.open_calls.reads),
             (KEY_VALUE, "Put" | "Delete" | "Increment" | "Batch" | "Conditional")
-            | (ETCD, "Put" | "DeleteRange" | "Txn") => Some(&self.writes),
+            | (ETCD, "Put" | "DeleteRange" | "Txn") => Some(&self.open_calls.writes),
             _ => None,
         }
     }

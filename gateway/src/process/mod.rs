@@ -391,7 +391,7 @@ fn dispatcher(
         timestamps: Arc::clone(timestamps),
         memory: memory.clone(),
         open_queries: 0.into(),
-        queued_calls: Default::default(),
+        open_calls: Default::default(),
         attempt_timeout: settings.attempt_timeout.get(),
         new_intent_resolver: intent_resolver,
         levels: levels.clone(),

@@ -9,7 +9,7 @@ mod priority;
 mod window;
 
 pub use call_places::{CallPlace, CallPlaces};
-pub use open_calls::{AdmittedCall, OpenCalls, QueuedCall, QueuedCalls};
+pub use open_calls::{AdmittedCall, CallGate, CountedCall, OpenCalls, QueuedCall};
 pub use priority::{Origin, Priority};
 pub use window::{InFlight, Window};
 

@@ -8,7 +8,7 @@ use crate::admission::{Origin, Priority};
 use crate::backoff::Backoff;
 use crate::errors::Failure;
 use crate::nodes::CallerId;
-use rangedb_proto::internal::v1::Intent;
+use rangedb_proto::internal::v1::{Intent, transaction_step};
 use rangedb_service::calls::CallReservation;
 use rangedb_types::RangeId;
 use std::time::Duration;
@@ -26,6 +26,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// For this time an operation that finds no leader pauses a quarter as long, because an election is about to end.
 const ELECTION_TIME: Duration = Duration::from_secs(2);
 const ELECTION_PAUSE_MIN: Duration = Duration::from_millis(20);
+/// A write that may have been applied is retried for this time, however many calls wait, so that an election leaves no
+/// outcome unknown. So is a prewrite, because each one that is given up leaves a rollback that waits for the same range.
+const OUTCOME_WAIT_MIN: Duration = Duration::from_secs(3);
 /// Between two lookups of a route that may be right.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
@@ -65,6 +68,11 @@ impl RetryReason {
     /// True if the attempt may have applied a write.
     pub const fn may_be_applied(self) -> bool {
         matches!(self, Self::Lost | Self::TimedOut | Self::OutcomeUnknown)
+    }
+
+    /// True if the range, or placement, has no leader that serves.
+    pub(super) const fn lacks_leader(self) -> bool {
+        !matches!(self, Self::EpochMismatch | Self::Overloaded | Self::Refused)
     }
 
     /// True if the request may have gone to the wrong node, so that placement may know a better route.
@@ -245,6 +253,14 @@ impl Execution {
         }
         failed.attempt_began = now + pause;
         Ok(NextAttempt { pause, refresh })
+    }
+
+    /// True if the operation may be given up before its deadline. Steps that end transactions never are.
+    pub(super) fn may_end_early(&self, operation: &Operation, now: Instant) -> bool {
+        let is_prewrite = matches!(operation, Operation::TransactionStep(step) if matches!(step.kind, transaction_step::Kind::Prewrite(_)));
+        let is_costly = is_prewrite || (may_write(operation) && self.maybe_applied());
+        (!is_costly || now >= self.began + OUTCOME_WAIT_MIN)
+            && operation.priority(self.priority) != Priority::System
     }
 
     /// How many attempts may fail for this reason; `None`: any number. After a refusal by this gateway, only callers

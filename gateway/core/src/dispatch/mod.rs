@@ -26,7 +26,7 @@ pub use operation::{
 pub(crate) use resolver::Resolution;
 pub use resolver::Resolvers;
 
-use crate::admission::{Origin, QueuedCalls};
+use crate::admission::{CountedCall, OpenCalls, Origin};
 use crate::cluster::Cluster;
 use crate::errors::Failure;
 use crate::metrics;
@@ -66,7 +66,7 @@ pub struct Dispatcher {
     pub memory: CallMemory,
     /// The queries, scans and counts that have a [`crate::reads::RangeWindow`].
     pub open_queries: AtomicUsize,
-    pub queued_calls: QueuedCalls,
+    pub open_calls: OpenCalls,
     /// Time limit of one attempt.
     pub attempt_timeout: Duration,
     pub new_intent_resolver: NewIntentResolver,
@@ -143,7 +143,7 @@ impl Dispatcher {
         F: Future<Output = Result<T, Failure>> + Send + 'static,
     {
         let work = CallAccount::current().scope(Origin::current().scope(traces::follow(work)));
-        let done = self.tasks.spawn(work).await;
+        let done = self.tasks.spawn(CountedCall::current().scope(work)).await;
         done.map_err(|error| Failure::Internal { message: error.to_string() })?
     }
 
@@ -280,7 +280,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Pauses and refreshes the route, according to the retry rules.
+    /// Pauses and refreshes the route, according to the retry rules. Fails if too many calls wait for a leader.
     pub async fn prepare_retry(
         &self,
         operation: &Operation,
@@ -288,6 +288,13 @@ impl Dispatcher {
         retry: Retry,
     ) -> Result<(), Failure> {
         let next = execution.next_attempt(operation, &retry, Instant::now())?;
+        if retry.reason.lacks_leader()
+            && !next.pause.is_zero()
+            && !CountedCall::current().try_wait_for_leader(retry.range_id)
+            && execution.may_end_early(operation, Instant::now())
+        {
+            return Err(execution.final_failure(operation));
+        }
         let (range_id, reason, pause) = (retry.range_id, retry.reason.into(), next.pause);
         metrics::RETRIES.with_label_values(&[reason]).inc();
         tracing::debug!(%range_id, reason, ?pause, "retrying an operation");

@@ -11,7 +11,6 @@ use super::outcome::decide_outcome;
 use super::range_batches::small_batches;
 use super::steps::single_key_step;
 use super::write::Write;
-use crate::admission::QueuedCall;
 use crate::dispatch::{AttemptResult, Dispatcher, Execution, Operation};
 use crate::errors::Failure;
 use crate::metrics;
@@ -91,11 +90,6 @@ impl Loser {
         // The turn outlasts the call, and the places must be given up if the call is cancelled.
         Arc::clone(&self.dispatcher).spawn_background(self.take_turn(now + wait, turn, is_queued));
         result.await.unwrap_or(false)
-    }
-
-    /// For a call that admission control counts as open.
-    pub(super) fn leave_open_calls(&self) -> QueuedCall {
-        self.dispatcher.queued_calls.enter()
     }
 
     /// Waits for the turn of a client's Commit, and returns its result: the conflict, unless another Commit of the

@@ -1,6 +1,7 @@
 //! Begins a transaction of the gateway again after a conflict, until the deadline of its call.
 
 use super::contender::Loser;
+use crate::admission::CountedCall;
 use crate::backoff::Backoff;
 use crate::dispatch::AttemptFailures;
 use crate::errors::Failure;
@@ -49,7 +50,7 @@ impl Restarts {
         let resume = Instant::now() + self.pause_for(conflict)?;
         let is_queued = match loser {
             Some(loser) => {
-                let _uncounted = loser.leave_open_calls();
+                let _uncounted = CountedCall::current().enter_queue();
                 loser.wait_for_turn(self.attempt_began.elapsed(), self.deadline).await
             }
             None => false,

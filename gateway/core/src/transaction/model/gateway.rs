@@ -107,7 +107,7 @@ impl Gateway {
             timestamps: Arc::clone(&self.timestamps),
             memory: memory(),
             open_queries: 0.into(),
-            queued_calls: Default::default(),
+            open_calls: Default::default(),
             attempt_timeout: ATTEMPT_TIMEOUT,
             new_intent_resolver: intent_resolver,
             levels: FeatureGate::new(supported, levels),

@@ -10,6 +10,7 @@
 //!
 //! By default the scenarios are limited so that they take seconds; `RANGEDB_TEST_ROUNDS` raises the limits.
 
+mod admission_tests;
 mod checker;
 mod client;
 mod explore;

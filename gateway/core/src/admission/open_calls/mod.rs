@@ -1,0 +1,248 @@
+//! Limits the calls in progress while three quarters of them are late, or none is answered.
+//!
+//! The credit of nodes does not cover this: no node sees a queue in the gateway, and a call with several steps must be
+//! refused before its first one. The range of a call is not known yet at that point. So a call that later has to wait
+//! for a leader, or for its turn after a conflict, stops counting as running, and leaves room for those of other ranges.
+//!
+//! Invariants: while calls are answered, a caller with less than an equal share of the limit is not refused; only a call
+//! that is counted can leave room, and only once.
+//!
+//! Six seconds into a stall, for example, the limits are 256 + 6 × 32 running calls of each kind, and 1,024 calls that
+//! wait for leaders: 1,920 in all. The surplus of the first half second has ended when its attempts timed out.
+
+use super::{CALLS_MIN, CallPlace, CallPlaces, Origin, Priority};
+use crate::errors::Failure;
+use parking_lot::Mutex;
+use rangedb_service::load_limit::{LoadBounds, LoadLimit};
+use rangedb_types::RangeId;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::Code;
+
+const BOUNDS: LoadBounds = LoadBounds {
+    min: CALLS_MIN,
+    max: 1 << 20,
+    target: Duration::from_millis(100),
+    unloaded_max: Duration::from_millis(400),
+};
+/// So many served calls count with their lower quartile. While too many transactions wait for each other, a few meet no
+/// other one, and would hide the delay.
+const GROUP_CALLS: u32 = 32;
+/// A [`Silence`] of this length is a stall. It exceeds the latency of a distant quorum.
+const STALL_AFTER: Duration = Duration::from_millis(500);
+/// A stall admits one call beyond [`CALLS_MIN`] in this time, because the running ones may all wait for one lock or node.
+const PROBE_INTERVAL: Duration = Duration::from_millis(32);
+/// So many reads and writes may wait for leaders. Ranges share these places as callers share [`CallPlaces`].
+const LEADERLESS_CALLS_MAX: usize = 1_024;
+
+tokio::task_local! {
+    static CURRENT: CountedCall;
+}
+
+/// The open calls of a gateway. Cheap to clone.
+#[derive(Clone)]
+pub struct OpenCalls {
+    pub reads: CallGate,
+    pub writes: CallGate,
+}
+
+/// Admits the calls of one kind.
+#[derive(Clone)]
+pub struct CallGate(Arc<Mutex<CallCounts>>);
+
+/// Counts as open until it is dropped.
+pub struct AdmittedCall<'a> {
+    gate: &'a CallGate,
+    id: u64,
+    caller: u64,
+    began: Instant,
+    code: Code,
+}
+
+/// The admitted call for which a task works, if there is one. It belongs to the task like an [`Origin`].
+#[derive(Clone, Default)]
+pub struct CountedCall(Option<(CallGate, u64)>);
+
+/// Counts as waiting for its turn until it is dropped.
+pub struct QueuedCall(CountedCall);
+
+struct CallCounts {
+    limit: LoadLimit,
+    last_id: u64,
+    /// By id. Each open call is in one of these three.
+    running: HashSet<u64>,
+    queued: HashSet<u64>,
+    leaderless: HashMap<u64, CallPlace>,
+    leaderless_places: CallPlaces,
+    /// No entry is zero.
+    by_caller: BTreeMap<u64, usize>,
+    /// The latencies of fewer than [`GROUP_CALLS`] calls.
+    group: Vec<Duration>,
+    silence: Option<Silence>,
+}
+
+/// The time from when [`CALLS_MIN`] calls run until one is answered, or none runs.
+struct Silence {
+    began: Instant,
+    probes: u32,
+}
+
+impl Default for OpenCalls {
+    fn default() -> Self {
+        let places = CallPlaces::new(LEADERLESS_CALLS_MAX);
+        Self { reads: CallGate::new(places.clone()), writes: CallGate::new(places) }
+    }
+}
+
+impl CallGate {
+    fn new(leaderless_places: CallPlaces) -> Self {
+        Self(Arc::new(Mutex::new(CallCounts {
+            limit: LoadLimit::new(BOUNDS, Instant::now()),
+            last_id: 0,
+            running: HashSet::new(),
+            queued: HashSet::new(),
+            leaderless: HashMap::new(),
+            leaderless_places,
+            by_caller: BTreeMap::new(),
+            group: Vec::new(),
+            silence: None,
+        })))
+    }
+
+    /// Admits or refuses a call. Batch calls are not counted, because they wait for all others.
+    pub fn admit(&self, origin: Origin) -> Result<Option<AdmittedCall<'_>>, Failure> {
+        let (Origin { priority, caller }, began) = (origin, Instant::now());
+        let counts = &mut *self.0.lock();
+        let limit = counts.limit.update(counts.running.len(), began);
+        if counts.has_reached(limit, origin) || !counts.try_pass_stall(priority, began) {
+            return Err(Failure::Overloaded);
+        }
+        if priority == Priority::Batch {
+            return Ok(None);
+        }
+        counts.last_id += 1;
+        let id = counts.last_id;
+        counts.running.insert(id);
+        *counts.by_caller.entry(caller).or_default() += 1;
+        Ok(Some(AdmittedCall { gate: self, id, caller, began, code: Code::Cancelled }))
+    }
+}
+
+impl CallCounts {
+    fn has_reached(&self, limit: usize, origin: Origin) -> bool {
+        let callers = &self.by_caller;
+        let has_share =
+            || callers.get(&origin.caller).is_some_and(|it| it * callers.len() >= limit);
+        self.running.len() >= limit && (origin.priority == Priority::Batch || has_share())
+    }
+
+    /// False if a stall has no room for a further call. The limit cannot tell: it is wide open after a healthy time, and
+    /// only answers lower it.
+    fn try_pass_stall(&mut self, priority: Priority, now: Instant) -> bool {
+        if self.running.is_empty() {
+            self.silence = None;
+        }
+        if self.running.len() < CALLS_MIN {
+            return true;
+        }
+        let silence = self.silence.get_or_insert(Silence { began: now, probes: 0 });
+        let length = now.saturating_duration_since(silence.began);
+        if length < STALL_AFTER {
+            return true;
+        }
+        let is_probe = priority != Priority::Batch && PROBE_INTERVAL * silence.probes < length;
+        silence.probes += u32::from(is_probe);
+        is_probe
+    }
+
+    fn record_served(&mut self, latency: Duration, now: Instant) {
+        self.group.push(latency);
+        if self.group.len() == GROUP_CALLS as usize {
+            let (_, quartile, _) = self.group.select_nth_unstable(GROUP_CALLS as usize / 4);
+            self.limit.record_answers(GROUP_CALLS, *quartile, now);
+            self.group.clear();
+        }
+    }
+}
+
+impl CountedCall {
+    pub fn of(call: Option<&AdmittedCall<'_>>) -> Self {
+        Self(call.map(|call| (call.gate.clone(), call.id)))
+    }
+
+    pub fn current() -> Self {
+        CURRENT.try_with(Self::clone).unwrap_or_default()
+    }
+
+    pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, work)
+    }
+
+    /// The call waits for its turn after a conflict, and causes no load meanwhile.
+    pub fn enter_queue(self) -> QueuedCall {
+        if let Some((gate, id)) = &self.0 {
+            let mut counts = gate.0.lock();
+            if counts.running.remove(id) {
+                counts.queued.insert(*id);
+            }
+        }
+        QueuedCall(self)
+    }
+
+    /// Counts the call as waiting for a leader until it ends. False if too many wait already.
+    pub fn try_wait_for_leader(&self, range_id: RangeId) -> bool {
+        let Some((gate, id)) = &self.0 else { return true };
+        let mut counts = gate.0.lock();
+        if counts.running.contains(id) {
+            let Some(place) = counts.leaderless_places.take(range_id.get()) else { return false };
+            counts.running.remove(id);
+            counts.leaderless.insert(*id, place);
+        }
+        true
+    }
+}
+
+impl Drop for QueuedCall {
+    fn drop(&mut self) {
+        let Some((gate, id)) = &self.0.0 else { return };
+        let mut counts = gate.0.lock();
+        if counts.queued.remove(id) {
+            counts.running.insert(*id);
+        }
+    }
+}
+
+impl AdmittedCall<'_> {
+    /// Only a call that is served is measured: some errors are immediate, and others take long without any load.
+    pub fn end(mut self, code: Code) {
+        self.code = code;
+    }
+}
+
+impl Drop for AdmittedCall<'_> {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        let mut counts = self.gate.0.lock();
+        // If most calls wait for their turn, the latency says nothing about the load.
+        let shows_load = counts.queued.len() < counts.running.len();
+        if !counts.running.remove(&self.id) {
+            counts.queued.remove(&self.id);
+            counts.leaderless.remove(&self.id);
+        } else if self.code == Code::Ok && shows_load {
+            counts.record_served(now - self.began, now);
+        }
+        match counts.by_caller.get_mut(&self.caller) {
+            Some(open) if *open > 1 => *open -= 1,
+            _ => drop(counts.by_caller.remove(&self.caller)),
+        }
+        // A failed condition and a conflict are answers of a node, too.
+        if matches!(self.code, Code::Ok | Code::FailedPrecondition | Code::Aborted) {
+            counts.silence = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
