@@ -43,6 +43,8 @@ pub use security::{
 pub use server::{serve, serve_port};
 #[cfg(feature = "server")]
 pub use services::{PortService, parse_timeout};
+#[cfg(feature = "server")]
+pub use turn::Behind;
 
 use connector::connector;
 use std::time::Duration;

@@ -4,7 +4,7 @@
 use crate::accept::{AcceptedConnection, Acceptor};
 use crate::corked::Corked;
 use crate::peer::early_status;
-use crate::turn::Turn;
+use crate::turn::{Behind, BusyConnections, Turn};
 use crate::{
     APPLICATION_KEEPALIVE_TIMEOUT, CONNECTION_AGE_MIN, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL,
     KEEPALIVE_TIMEOUT, Port, PortService, STREAM_WINDOW_BYTES, Security,
@@ -59,10 +59,13 @@ pub fn serve_port(
     Box::pin(async move {
         let mut removals = security.removals();
         let connections = TaskTracker::new();
+        let busy = BusyConnections::default();
         while !stop.is_cancelled() {
             let end = stop.child_token();
             let _ends_connections = end.drop_guard_ref();
-            let serve = |io| serve_connection(io, port, Arc::clone(&service), end.child_token());
+            let serve = |io| {
+                serve_connection(io, port, Arc::clone(&service), busy.clone(), end.child_token())
+            };
             tokio::select! {
                 () = acceptor.run(|io| drop(connections.spawn(serve(io)))) => {}
                 // After the removal of a certificate authority, all clients must connect again.
@@ -114,16 +117,20 @@ async fn serve_connection(
     (io, info, common_name): AcceptedConnection,
     port: Port,
     service: Arc<dyn PortService>,
+    busy: BusyConnections,
     end: CancellationToken,
 ) {
-    let turn = Arc::new(Turn::default());
+    let turn = Arc::new(Turn::new(busy));
     let io = Corked::new(if port == Port::Internal { io } else { io.with_turn(Arc::clone(&turn)) });
     let accepted_at = Instant::now();
     let builder = builder(port, service.calls_max());
-    let service = service_fn(|mut request: Request<Incoming>| {
+    let calls = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(info.clone());
         if let Some(name) = &common_name {
             request.extensions_mut().insert(name.clone());
+        }
+        if turn.is_behind() {
+            request.extensions_mut().insert(Behind);
         }
         let may_end = port == Port::Internal && accepted_at.elapsed() >= CONNECTION_AGE_MIN;
         let end = may_end.then(|| end.clone());
@@ -135,10 +142,10 @@ async fn serve_connection(
             Ok::<_, Infallible>(response)
         })
     });
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(io), calls));
     let mut end = pin!(end.cancelled().fuse());
     let served = poll_fn(|cx| {
-        turn.renew();
+        turn.renew(service.is_overloaded());
         let served = connection.poll_unpin(cx);
         if served.is_pending() && end.poll_unpin(cx).is_ready() {
             connection.as_mut().graceful_shutdown();

@@ -8,13 +8,13 @@ use axum::extract::Request;
 use axum::response::Response;
 use futures::StreamExt as _;
 use rangedb_gateway_core::admission::{
-    CallGate, CallPlace, CallPlaces, CountedCall, OpenCalls, Origin, Priority,
+    AdmittedCall, CallGate, CallPlace, CallPlaces, CountedCall, OpenCalls, Origin, Priority,
 };
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::REFUSED;
 use rangedb_service::calls::{ADMINISTRATION, CallAccount, CallLimits, Protocol};
-use rangedb_service::grpc::ConnectionInfo;
+use rangedb_service::grpc::{Behind, ConnectionInfo};
 use rangedb_service::traces;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -83,6 +83,10 @@ impl Entrance {
         self.limits.memory.calls_max()
     }
 
+    pub fn is_overloaded(&self) -> bool {
+        self.open_calls.is_overloaded()
+    }
+
     /// Passes a request to `service`, with its [`Caller`] in its extensions, or refuses it. `held` is kept until the
     /// response is sent or dropped.
     pub async fn serve<F: Future<Output = Response>>(
@@ -102,8 +106,8 @@ impl Entrance {
         };
         let (origin, place) = admitted?;
         let call = self.limits.begin(&mut request, interface.protocol)?;
-        let counted = match self.gate(request.uri().path()).map_or(Ok(None), |it| it.admit(origin))
-        {
+        let counted = self.count_call(&request, origin);
+        let counted = match counted {
             Ok(counted) => counted,
             Err(refusal) => {
                 REFUSED[origin.priority as usize].inc();
@@ -123,6 +127,20 @@ impl Entrance {
         }
         call.finish(&mut response, (place, held));
         Ok(response)
+    }
+
+    fn count_call(
+        &self,
+        request: &Request,
+        origin: Origin,
+    ) -> Result<Option<AdmittedCall<'_>>, Failure> {
+        match self.gate(request.uri().path()) {
+            None => Ok(None),
+            Some(gate) if request.extensions().get::<Behind>().is_some() => {
+                gate.admit_behind(origin)
+            }
+            Some(gate) => gate.admit(origin),
+        }
     }
 
     /// `None` for streams, and for calls that end transactions, keep leases or administer.

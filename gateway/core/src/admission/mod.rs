@@ -13,7 +13,7 @@ pub use open_calls::{AdmittedCall, CallGate, CountedCall, OpenCalls, QueuedCall}
 pub use priority::{Origin, Priority};
 pub use window::{InFlight, Window};
 
-/// So many concurrent calls are never refused for their number or their delay.
+/// So many concurrent calls are never refused for their number or their delay, unless their connection is behind.
 pub(crate) const CALLS_MIN: usize = 256;
 /// A request costs one unit for each operation, and one for this many bytes.
 const UNIT_BYTES: usize = 4 << 10;

@@ -17,6 +17,7 @@ use rangedb_service::load_limit::{LoadBounds, LoadLimit};
 use rangedb_types::RangeId;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
@@ -34,6 +35,11 @@ const GROUP_CALLS: u32 = 32;
 const STALL_AFTER: Duration = Duration::from_millis(500);
 /// A stall admits one call beyond [`CALLS_MIN`] in this time, because the running ones may all wait for one lock or node.
 const PROBE_INTERVAL: Duration = Duration::from_millis(32);
+/// The gateway counts as overloaded for this time after the limit has refused a call.
+const OVERLOADED_FOR: Duration = Duration::from_secs(1);
+/// The limit for the calls of a connection that is behind. It is not zero, so that a gateway that cannot even refuse
+/// calls as fast as they arrive still serves some.
+const BEHIND_CALLS_MAX: usize = 64;
 /// So many reads and writes may wait for leaders. Ranges share these places as callers share [`CallPlaces`].
 const LEADERLESS_CALLS_MAX: usize = 1_024;
 
@@ -46,6 +52,7 @@ tokio::task_local! {
 pub struct OpenCalls {
     pub reads: CallGate,
     pub writes: CallGate,
+    overload: Arc<LastRefusal>,
 }
 
 /// Admits the calls of one kind.
@@ -81,6 +88,7 @@ struct CallCounts {
     /// The latencies of fewer than [`GROUP_CALLS`] calls.
     group: Vec<Duration>,
     silence: Option<Silence>,
+    overload: Arc<LastRefusal>,
 }
 
 /// The time from when [`CALLS_MIN`] calls run until one is answered, or none runs.
@@ -89,15 +97,49 @@ struct Silence {
     probes: u32,
 }
 
+/// When a limit has last refused a call.
+#[derive(Default)]
+struct LastRefusal {
+    at: Mutex<Option<Instant>>,
+    /// Saves connections the lock and the clock without overload. Written under the lock.
+    may_be_recent: AtomicBool,
+}
+
+impl LastRefusal {
+    fn record(&self, now: Instant) {
+        let mut at = self.at.lock();
+        *at = Some(now);
+        self.may_be_recent.store(true, Relaxed);
+    }
+
+    fn is_recent(&self) -> bool {
+        if !self.may_be_recent.load(Relaxed) {
+            return false;
+        }
+        let at = self.at.lock();
+        let is_recent = at.is_some_and(|at| at.elapsed() < OVERLOADED_FOR);
+        self.may_be_recent.store(is_recent, Relaxed);
+        is_recent
+    }
+}
+
+impl OpenCalls {
+    pub fn is_overloaded(&self) -> bool {
+        self.overload.is_recent()
+    }
+}
+
 impl Default for OpenCalls {
     fn default() -> Self {
         let places = CallPlaces::new(LEADERLESS_CALLS_MAX);
-        Self { reads: CallGate::new(places.clone()), writes: CallGate::new(places) }
+        let overload = Arc::new(LastRefusal::default());
+        let reads = CallGate::new(places.clone(), Arc::clone(&overload));
+        Self { reads, writes: CallGate::new(places, Arc::clone(&overload)), overload }
     }
 }
 
 impl CallGate {
-    fn new(leaderless_places: CallPlaces) -> Self {
+    fn new(leaderless_places: CallPlaces, overload: Arc<LastRefusal>) -> Self {
         Self(Arc::new(Mutex::new(CallCounts {
             limit: LoadLimit::new(BOUNDS, Instant::now()),
             last_id: 0,
@@ -108,6 +150,7 @@ impl CallGate {
             by_caller: BTreeMap::new(),
             group: Vec::new(),
             silence: None,
+            overload,
         })))
     }
 
@@ -116,7 +159,11 @@ impl CallGate {
         let (Origin { priority, caller }, began) = (origin, Instant::now());
         let counts = &mut *self.0.lock();
         let limit = counts.limit.update(counts.running.len(), began);
-        if counts.has_reached(limit, origin) || !counts.try_pass_stall(priority, began) {
+        if counts.has_reached(limit, origin) {
+            counts.overload.record(began);
+            return Err(Failure::Overloaded);
+        }
+        if !counts.try_pass_stall(priority, began) {
             return Err(Failure::Overloaded);
         }
         if priority == Priority::Batch {
@@ -127,6 +174,13 @@ impl CallGate {
         counts.running.insert(id);
         *counts.by_caller.entry(caller).or_default() += 1;
         Ok(Some(AdmittedCall { gate: self, id, caller, began, code: Code::Cancelled }))
+    }
+
+    /// As [`Self::admit`], for a call that has waited unread in its connection. No latency shows that wait, and
+    /// refusals end it soonest. They do not prolong the overload, which would then sustain itself.
+    pub fn admit_behind(&self, origin: Origin) -> Result<Option<AdmittedCall<'_>>, Failure> {
+        let is_full = self.0.lock().has_reached(BEHIND_CALLS_MAX, origin);
+        if is_full { Err(Failure::Overloaded) } else { self.admit(origin) }
     }
 }
 

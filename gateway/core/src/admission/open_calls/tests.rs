@@ -127,3 +127,16 @@ async fn calls_that_fail_slowly_do_not_limit_others() {
     let gate = after_slow_calls(Code::Unavailable).await;
     assert_eq!(admit(&gate, 1, 5_000).len(), 5_000);
 }
+
+#[tokio::test(start_paused = true)]
+async fn calls_that_are_behind_have_a_lower_limit_which_does_not_prolong_the_overload() {
+    let calls = OpenCalls::default();
+    assert!(!calls.is_overloaded());
+    end_slow_calls(&calls.writes, Code::Ok).await;
+    assert!(admit(&calls.writes, 1, 1_000).len() < 1_000 && calls.is_overloaded());
+    advance(OVERLOADED_FOR).await;
+    let behind: Vec<_> =
+        (0..100).filter_map(|_| calls.writes.admit_behind(Origin::default()).ok()).collect();
+    assert_eq!(behind.len(), BEHIND_CALLS_MAX);
+    assert!(!calls.is_overloaded());
+}
