@@ -20,8 +20,9 @@ def run(settings: Settings, results: Results) -> None:
     """The generator has processors of its own. Otherwise its further calls would take capacity from the servers."""
     of_generator, of_servers = halves()
     for name in settings.rangedb_systems * settings.bulk_rounds:
-        for work in WORK:
-            is_etcd = work == ETCD_PUTS
+        for chosen in settings.overload_work:
+            is_etcd = chosen == "etcd"
+            work = ETCD_PUTS if is_etcd else chosen
             with (
                 results.attempt(f"the overload of {name} by {work}"),
                 on_processors(of_servers),

@@ -18,6 +18,7 @@ PARTS = (
 # Run only if they are chosen.
 FURTHER_PARTS = ("many-ranges",)
 STORAGE_CONFIGURATIONS = ("rocksdb", "btree", "memory", "encrypted", "cold")
+OVERLOAD_WORK = ("puts", "batches", "etcd")
 GROWTH_DIMENSIONS = ("clients", "watches", "versions", "ranges")
 
 
@@ -50,6 +51,7 @@ class Settings:
     records: list[int]
     restore_bytes: int
     overload_seconds: float
+    overload_work: list[str]
     storage_configurations: list[str]
     storage_keys: list[int]
     storage_seconds: float
@@ -89,6 +91,7 @@ class Settings:
                 records=[int(word) for word in words("RECORDS", "300000 3000000")],
                 restore_bytes=int(text("RESTORE_MIB", "512")) << 20,
                 overload_seconds=float(text("OVERLOAD_SECONDS", "60")),
+                overload_work=chosen("OVERLOAD", OVERLOAD_WORK),
                 storage_configurations=chosen("STORAGE", STORAGE_CONFIGURATIONS),
                 storage_keys=[int(word) for word in words("STORAGE_KEYS", "1000000 10000000")],
                 storage_seconds=float(text("STORAGE_SECONDS", "2")),
