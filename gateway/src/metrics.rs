@@ -61,6 +61,7 @@ mod tests {
             "rangedb_gateway_abandoned_resolved_total",
             "rangedb_gateway_audit_dropped_total",
             "rangedb_gateway_audit_failing",
+            "rangedb_gateway_bulk_wait_seconds_total",
             "rangedb_gateway_commits_without_reads_total",
             "rangedb_gateway_node_messages_total",
             "rangedb_gateway_node_queue_bytes",

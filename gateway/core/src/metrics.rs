@@ -62,6 +62,8 @@ rangedb_types::metrics! {
         "How many requests may be sent to storage nodes at a time.";
     pub static HELD_BACK: IntGauge("rangedb_gateway_node_requests_held_back"),
         "Requests that wait because a storage node is overloaded.";
+    pub static BULK_WAIT: Counter("rangedb_gateway_bulk_wait_seconds_total"),
+        "Time for which batches of bulk work have waited for the write backlog of storage nodes.";
     pub static QUEUE_BYTES: IntGauge("rangedb_gateway_node_queue_bytes"),
         "Bytes of requests not yet passed to a stream.";
 }

@@ -9,6 +9,8 @@ pub struct EngineStats {
     pub stalled: Duration,
     /// Writes are currently delayed or stopped.
     pub is_stalling: bool,
+    /// How far flushes and compactions are behind: 0 while they keep up, and 100 shortly before a stall.
+    pub backlog_percent: u64,
     /// The number of bytes that compactions have to rewrite until every level has its target size.
     pub pending_compaction_bytes: u64,
     pub running_compactions: u64,

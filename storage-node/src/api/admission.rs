@@ -5,6 +5,7 @@
 
 use super::credit::CreditController;
 use super::metrics::REFUSED;
+use crate::execution::backlog::WriteBacklog;
 use crate::memory::MemoryPlan;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -27,6 +28,7 @@ pub struct Admission {
     usage: MemoryUsage,
     requests: ByteBudget,
     answers: ByteBudget,
+    pub(crate) backlog: WriteBacklog,
     pub(super) credit: Arc<Mutex<CreditController>>,
 }
 
@@ -36,6 +38,7 @@ impl Admission {
             usage: MemoryUsage::new(plan.process_limit),
             requests: ByteBudget::new(plan.requests),
             answers: ByteBudget::new(plan.answers),
+            backlog: WriteBacklog::default(),
             credit: Arc::new(Mutex::new(CreditController::new(Instant::now()))),
         }
     }
@@ -49,6 +52,7 @@ impl Admission {
             usage: MemoryUsage::new(limit.expect("large enough")),
             requests: ByteBudget::new(u64::MAX),
             answers: ByteBudget::new(u64::MAX),
+            backlog: WriteBacklog::default(),
             credit: Arc::new(Mutex::new(CreditController::new(Instant::now()))),
         }
     }

@@ -4,7 +4,8 @@
 //! both together exceed one limit, no message is read from the stream, and HTTP/2 flow control slows down the gateway.
 //!
 //! While a stream owes answers it sends signs of life, so that the gateway can tell a slow request from a silent node.
-//! Every message carries the stream's [`Credit`], and signs of life go on until that has no limit.
+//! Every message carries the stream's [`Credit`] and the node's write backlog, and signs of life go on while either
+//! limits the gateway.
 
 use super::admission::Admission;
 use super::credit::Credit;
@@ -166,6 +167,7 @@ pub(super) fn channel(admission: Admission) -> (ResponseSender, ResponseStream) 
         signs_of_life,
         has_sent_sign: false,
         granted: Credit::default(),
+        reported_backlog_percent: 0,
     };
     (ResponseSender { usage, admission, queue }, stream)
 }
@@ -181,6 +183,7 @@ pub struct ResponseStream {
     /// The first sign is sent in any case: it tells the gateway to expect them.
     has_sent_sign: bool,
     granted: Credit,
+    reported_backlog_percent: u32,
 }
 
 impl ResponseStream {
@@ -206,19 +209,27 @@ impl ResponseStream {
         DataResponses { responses, pressure_percent, ..self.grant() }
     }
 
-    /// A message with only the credit.
+    /// A message with only the credit and the write backlog.
     fn grant(&mut self) -> DataResponses {
         let bytes = self.usage.bytes.load(Ordering::Acquire);
         self.granted = self.admission.credit.lock().update(bytes, Instant::now());
         let Credit { all: credit_bytes, batch: batch_credit_bytes } = self.granted;
-        DataResponses { credit_bytes, batch_credit_bytes, ..DataResponses::default() }
+        self.reported_backlog_percent = self.admission.backlog.percent();
+        DataResponses {
+            credit_bytes,
+            batch_credit_bytes,
+            backlog_percent: self.reported_backlog_percent,
+            ..DataResponses::default()
+        }
     }
 
     fn poll_sign_of_life(&mut self, context: &mut Context<'_>) -> Poll<DataResponses> {
         loop {
             ready!(self.signs_of_life.poll_tick(context));
             let is_first = !std::mem::replace(&mut self.has_sent_sign, true);
-            let is_limited = self.granted != Credit::default();
+            let is_limited = self.granted != Credit::default()
+                || self.reported_backlog_percent > 0
+                || self.admission.backlog.percent() > 0;
             if is_first || is_limited || self.usage.bytes.load(Ordering::Acquire) > 0 {
                 let sign = DataResponses { is_sign_of_life: true, ..self.grant() };
                 return Poll::Ready(sign);
@@ -301,6 +312,18 @@ mod tests {
         let mut signs = stream.take(30).map(|sign| sign.unwrap().credit_bytes);
         assert_ne!(signs.next().await, Some(0));
         assert!(signs.any(|credit| async move { credit == 0 }).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stream_without_requests_reports_a_backlog_and_its_end() {
+        let (answers, mut stream) = channel();
+        for (engine, apply_queue, reported) in [(0, 0, 0), (40, 0, 40), (40, 130, 100), (0, 20, 0)]
+        {
+            answers.admission.backlog.record(engine, apply_queue);
+            let next = tokio::time::timeout(2 * SIGN_OF_LIFE_INTERVAL, stream.next()).await;
+            assert_eq!(next.unwrap().unwrap().unwrap().backlog_percent, reported);
+        }
+        assert!(tokio::time::timeout(2 * SIGN_OF_LIFE_INTERVAL, stream.next()).await.is_err());
     }
 
     #[tokio::test]

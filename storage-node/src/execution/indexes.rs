@@ -1,5 +1,6 @@
 //! Runs the builder of secondary indexes.
 
+use super::backlog::WriteBacklog;
 use super::walk_pause;
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
@@ -18,6 +19,8 @@ const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_FACTOR: u32 = 100;
 /// The pause after a step is half as long as the step, up to this.
 const STEP_PAUSE_MAX: Duration = Duration::from_millis(50);
+/// A further pause grows with the square of the node's write backlog, up to this.
+const BACKLOG_PAUSE_MAX: Duration = Duration::from_secs(1);
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(2);
 const ERROR_PAUSE: Duration = Duration::from_secs(10);
 
@@ -36,12 +39,18 @@ pub struct IndexUpkeep {
     store: Store,
     indexes: Arc<Indexes>,
     builder: Arc<Mutex<Builder>>,
+    backlog: WriteBacklog,
 }
 
 impl IndexUpkeep {
-    pub fn new(store: Store, engine: Arc<dyn Engine>, indexes: Arc<Indexes>) -> Self {
+    pub fn new(
+        store: Store,
+        engine: Arc<dyn Engine>,
+        indexes: Arc<Indexes>,
+        backlog: WriteBacklog,
+    ) -> Self {
         let builder = Arc::new(Mutex::new(Builder::new(engine, Arc::clone(&indexes))));
-        Self { store, indexes, builder }
+        Self { store, indexes, builder, backlog }
     }
 
     pub async fn run(self) {
@@ -74,7 +83,8 @@ impl IndexUpkeep {
                 Step::Worked => {}
             }
             has_worked = true;
-            sleep((step_began.elapsed() / 2).min(STEP_PAUSE_MAX)).await;
+            let for_backlog = BACKLOG_PAUSE_MAX * self.backlog.percent().pow(2) / (100 * 100);
+            sleep((step_began.elapsed() / 2).min(STEP_PAUSE_MAX) + for_backlog).await;
         }
         if !has_worked {
             sleep((review * IDLE_FACTOR).clamp(REVIEW_INTERVAL, IDLE_PAUSE_MAX)).await;

@@ -11,6 +11,7 @@
 //! * [`read`], [`write`], [`txn`]: the requests themselves;
 //! * [`closed_timestamps`], [`deadlock`], [`indexes`]: the tasks that follower reads, transactions and queries rely on.
 
+pub mod backlog;
 pub mod closed_timestamps;
 pub mod deadlock;
 mod error;

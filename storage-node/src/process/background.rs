@@ -8,6 +8,7 @@ use super::connections::PeerConnections;
 use super::open::{ENGINE_DIR, KIND, LOG_DIR};
 use super::running::SharedParts;
 use crate::control::recovery::points;
+use crate::execution::backlog::WriteBacklog;
 use crate::execution::closed_timestamps::ClosedTimestampSender;
 use crate::execution::deadlock::{DetectorClient, WaitForReporter};
 use crate::execution::indexes::IndexUpkeep;
@@ -130,7 +131,11 @@ impl SharedParts {
     }
 
     /// Returns where transactions report which other transactions they wait for.
-    pub(super) fn start_execution_tasks(&self, context: &Context) -> Arc<dyn WaitForEdges> {
+    pub(super) fn start_execution_tasks(
+        &self,
+        context: &Context,
+        backlog: WriteBacklog,
+    ) -> Arc<dyn WaitForEdges> {
         let Self { store, states, background, engine_writers, connections, .. } = self;
         let sender = ClosedTimestampSender::new(
             store.clone(),
@@ -139,7 +144,9 @@ impl SharedParts {
             connections.identity.node_id,
         );
         background.run(sender.run());
-        let indexes = IndexUpkeep::new(store.clone(), self.engine(), Arc::clone(&states.indexes));
+        background.run(backlog.clone().keep_sampling(store.clone(), self.engine()));
+        let indexes =
+            IndexUpkeep::new(store.clone(), self.engine(), Arc::clone(&states.indexes), backlog);
         engine_writers.run(indexes.run());
         let (trimmed, store, changes) =
             (Arc::clone(states), store.clone(), store.replica_changes());

@@ -178,8 +178,9 @@ impl SharedParts {
             self.oracle(),
             requests.tracker.clone(),
         );
-        let executor =
-            TransactionExecutor::new(Arc::clone(&reader), self.start_execution_tasks(context));
+        let admission = Admission::new(&context.settings.memory()?);
+        let wait_for_edges = self.start_execution_tasks(context, admission.backlog.clone());
+        let executor = TransactionExecutor::new(Arc::clone(&reader), wait_for_edges);
         self.start_space_tasks(context, &executor);
         Ok(RequestDispatcher::new(
             self.replicas(),
@@ -187,7 +188,7 @@ impl SharedParts {
             reader,
             executor,
             (requests.tracker.clone(), requests.cancel.clone()),
-            Admission::new(&context.settings.memory()?),
+            admission,
         ))
     }
 

@@ -2,12 +2,14 @@
 //!
 //! Invariants: requests of the system are never limited; a node that is not overloaded gets every request at once.
 
+mod bulk_pacer;
 mod call_places;
 pub mod deadline;
 mod open_calls;
 mod priority;
 mod window;
 
+pub(crate) use bulk_pacer::BulkPacer;
 pub use call_places::{CallPlace, CallPlaces};
 pub use open_calls::{AdmittedCall, CallGate, CountedCall, OpenCalls, QueuedCall};
 pub use priority::{Origin, Priority};

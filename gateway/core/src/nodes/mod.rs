@@ -3,12 +3,14 @@
 //! Invariants: connections exist exactly for the listed nodes; every call names the cluster and the node it is meant
 //! for, so that another process at the same address refuses it.
 
+mod bulk_write;
 mod connection;
 mod liveness;
 mod pending;
 mod queue;
 mod waiter;
 
+pub use bulk_write::BulkWrite;
 pub use connection::Connection;
 pub use pending::{SMALL_ANSWER_BYTES_MAX, Submission};
 pub use queue::CallerId;

@@ -29,6 +29,10 @@ pub struct Write {
 }
 
 impl Write {
+    pub fn key_and_size(&self) -> (&Bytes, usize) {
+        (&self.key, self.byte_size())
+    }
+
     /// The start and the end of the span that contains only its key.
     pub(super) fn span(&self) -> (Bytes, Bytes) {
         (self.key.clone(), next_key(&self.key).into())

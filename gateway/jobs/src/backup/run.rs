@@ -5,7 +5,8 @@ use crate::runner::{ErrorStreak, JobError, new_holder};
 use parking_lot::Mutex;
 use rangedb_backup::{Archive, EncryptionKey, Store};
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::transaction::RunOptions;
+use rangedb_gateway_core::nodes::BulkWrite;
+use rangedb_gateway_core::transaction::{RunOptions, Write};
 use rangedb_jobs::backup::{Change, Job, JobState, Location, Progress};
 use rangedb_types::{Pacer, Timestamp, invariant};
 use std::time::Duration;
@@ -15,6 +16,8 @@ use tokio::time::{Instant, sleep};
 const ERROR_PAUSE: Duration = Duration::from_secs(2);
 /// After this time without access to the store, another gateway gets to try.
 const STORE_OUTAGE_MAX: Duration = Duration::from_secs(10);
+/// The longest wait of a batch for the write backlog of storage nodes.
+const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Longer messages and errors are cut.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
@@ -112,6 +115,13 @@ impl Run {
             let wait = self.state.lock().bandwidth.reserve(bytes, Instant::now());
             sleep(wait).await;
         }
+    }
+
+    /// Waits while the replicas of sorted writes have a backlog. Call it before taking their snapshot and deadline.
+    pub(super) async fn yield_to_backlog(&self, writes: &[Write]) {
+        let dispatcher = &self.jobs.dispatcher;
+        let bulk = BulkWrite::new(&dispatcher.routes, writes.iter().map(Write::key_and_size));
+        bulk.pace(&dispatcher.nodes, BACKLOG_WAIT_MAX).await;
     }
 
     pub(super) fn set_error(&self, activity: Activity, error: Option<&JobError>) {

@@ -169,6 +169,7 @@ async fn write_batch(
     let writes: Vec<_> = batch.into_iter().map(|entry| to_write(entry, moment)).collect();
     let bytes: usize = writes.iter().map(Write::byte_size).sum();
     run.throttle(bytes as u64).await;
+    run.yield_to_backlog(&writes).await;
     let (mut retries, mut full_since, mut may_be_written) = (Retries::new(), None, false);
     while let Err(error) = commit_and_compare(run, &writes).boxed().await {
         if when_full == WhenFull::Return || !error.is_keyspace_full() {

@@ -14,6 +14,7 @@ use rangedb_gateway_core::admission::deadline;
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::Method;
+use rangedb_gateway_core::nodes::BulkWrite;
 use rangedb_gateway_core::transaction::{
     CommitInput, Contender, Isolation, PessimisticState, ReadSet, ReservationGuard,
     ReservationPlan, RunOptions, Token, TokenSigner, Write, acquire, begin_attempt, commit,
@@ -192,6 +193,8 @@ impl TransactionsService {
                 "a Commit that is not atomic cannot increment, because it could not be repeated";
             return Err(Failure::invalid("writes.increment", message));
         }
+        let bulk = BulkWrite::new(&self.dispatcher.routes, writes.iter().map(Write::key_and_size));
+        bulk.pace_call(&self.dispatcher.nodes, deadline).await;
         let version =
             write_runs(&self.dispatcher, token.id, &writes, RunOptions::default(), deadline)
                 .await?;

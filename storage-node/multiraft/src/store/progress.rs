@@ -94,6 +94,11 @@ impl Store {
         self.transfer_leaders_to(&working.map(|peer| peer.node_id).collect::<Vec<_>>());
     }
 
+    /// How much of the memory for committed entries that wait to be applied is in use. It may exceed 100.
+    pub fn apply_queue_percent(&self) -> u64 {
+        self.shared.apply_budget.used_bytes() * 100 / self.shared.settings.apply_queue_bytes.max(1)
+    }
+
     /// The other nodes that reach placement's leader, and exchange rounds with this node.
     #[must_use]
     pub fn nodes_reaching_placement(&self) -> Vec<NodeId> {

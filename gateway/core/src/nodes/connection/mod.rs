@@ -22,7 +22,7 @@ use super::liveness::Liveness;
 use super::pending::{PendingRequest, PendingTable, Submission, needs_leader};
 use super::queue::FairQueue;
 use super::waiter::{RequestOutcome, RequestWaiter, complete_all};
-use crate::admission::{CALLS_MIN, Priority, Window};
+use crate::admission::{BulkPacer, CALLS_MIN, Priority, Window};
 use crate::backoff::Backoff;
 use crate::metrics;
 use futures::task::AtomicWaker;
@@ -97,6 +97,7 @@ struct State {
     /// By priority: the requests with small answers, and those with large ones.
     queues: [[FairQueue; 2]; Priority::ALL.len()],
     window: Window,
+    bulk: BulkPacer,
     /// Requests wait for a place in the window.
     is_held_back: bool,
     /// What this connection has added to the gauges of [`Connection::update_gauges`].
@@ -121,6 +122,7 @@ impl Connection {
             table: PendingTable::default(),
             queues: Default::default(),
             window: Window::default(),
+            bulk: BulkPacer::default(),
             is_held_back: false,
             gauges: [0; 4],
             liveness: Liveness::default(),
@@ -131,6 +133,11 @@ impl Connection {
 
     pub fn is_up(&self) -> bool {
         self.state.lock().up
+    }
+
+    /// See [`BulkPacer::try_admit`].
+    pub(super) fn try_admit_bulk(&self, bytes: u64, now: Instant) -> Result<(), Duration> {
+        self.state.lock().bulk.try_admit(bytes, now)
     }
 
     /// Queues requests under a single lock. A request that cannot be queued ends immediately.
@@ -293,6 +300,7 @@ impl Connection {
         let is_held_back = {
             let mut state = self.state.lock();
             state.window.record_message(&message);
+            state.bulk.record_backlog(message.backlog_percent, now);
             for response in message.responses {
                 // The request may have expired before its answer arrived.
                 if let Some(pending) = state.table.remove(response.tag) {

@@ -2,7 +2,10 @@ use super::super::pending::Load;
 use super::super::queue::CallerId;
 use super::super::waiter::oneshot_waiter;
 use super::*;
+use crate::nodes::{BulkWrite, Nodes};
+use futures::FutureExt as _;
 use rangedb_service::load_limit::REQUEST_OVERHEAD_BYTES;
+use rangedb_types::NodeId;
 use tokio::sync::oneshot::Receiver;
 
 const CALL: CallerId = CallerId::Call(1);
@@ -42,6 +45,28 @@ fn grant(connection: &Connection, requests: usize) {
     let credit_bytes = (requests * REQUEST_OVERHEAD_BYTES) as u64;
     let batch_credit_bytes = credit_bytes / 4;
     connection.receive(DataResponses { credit_bytes, batch_credit_bytes, ..Default::default() });
+}
+
+#[tokio::test(start_paused = true)]
+async fn bulk_writes_wait_for_the_backlog_of_any_replica_but_not_for_ever() {
+    let (leader, follower) = (Connection::manual(), Connection::manual());
+    let nodes = Nodes::manual([(NodeId(1), &leader), (NodeId(2), &follower)]);
+    let batch = |replicas: u64, bytes: usize| {
+        let mut batch = BulkWrite::default();
+        batch.add((1..=replicas).map(NodeId), bytes);
+        batch
+    };
+    let in_seconds = |seconds: u64| Instant::now() + Duration::from_secs(seconds);
+    let waits = |it: BulkWrite| it.pace_call(&nodes, in_seconds(10)).now_or_never().is_none();
+    follower.receive(DataResponses { backlog_percent: 100, ..DataResponses::default() });
+    assert!(!waits(batch(2, 64 << 20)) && waits(batch(2, 1 << 20)));
+    assert!(!waits(batch(1, 1 << 20)), "the range has no replica there");
+    assert!(!waits(batch(2, 1 << 10)), "a small call is no bulk work");
+    let deadline = in_seconds(2);
+    batch(2, 1 << 20).pace_call(&nodes, deadline).await;
+    assert!(Instant::now() < deadline && waits(batch(2, 1 << 20)));
+    tokio::time::advance(Duration::from_secs(3)).await;
+    assert!(!waits(batch(2, 1 << 20)), "the follower has stopped reporting");
 }
 
 #[test]

@@ -13,17 +13,21 @@ use crate::runner::deadline;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use rangedb_backup::Entry;
+use rangedb_gateway_core::nodes::BulkWrite;
 use rangedb_gateway_core::transaction::{ChunkContent, LinkWrite, final_version};
 use rangedb_jobs::links::{CopyProgress, Phase, Position, Start};
 use rangedb_proto::v1::ExportedChange;
 use rangedb_proto::v1::exported_change::Kind;
 use rangedb_types::key::next_key;
 use rangedb_types::{Span, Timestamp};
+use std::time::Duration;
 use tokio::time::sleep;
 
 /// Limits of a chunk. A single value may be larger.
 const CHUNK_KEYS_MAX: usize = 8_192;
 const CHUNK_BYTES_MAX: usize = 4 << 20;
+/// The longest wait of a chunk for the write backlog of storage nodes. The source ends a stream that is not read.
+const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Stores the position of a copy that has written nothing yet.
 pub(super) async fn begin(
@@ -109,6 +113,10 @@ fn is_unchanged(present: &Entry, wanted: &ExportedChange) -> bool {
     present.value == wanted.value && present.expiry_version == wanted.expiry_version
 }
 
+fn key_and_size(write: &LinkWrite) -> (&Bytes, usize) {
+    (&write.key, write.key.len() + write.value.as_ref().map_or(0, Bytes::len))
+}
+
 /// Collects the differences into chunks.
 struct Writer<'a> {
     run: &'a Run,
@@ -149,6 +157,9 @@ impl Writer<'_> {
     }
 
     async fn commit(&mut self, phase: Phase) -> Result<(), LinkError> {
+        let dispatcher = &self.run.cluster.dispatcher;
+        let bulk = BulkWrite::new(&dispatcher.routes, self.writes.iter().map(key_and_size));
+        bulk.pace(&dispatcher.nodes, BACKLOG_WAIT_MAX).await;
         let writes = ChunkContent::Writes(std::mem::take(&mut self.writes));
         self.cursor.commit(Position { phase, ..self.start.clone() }, writes, None).await?;
         self.run.advance(&self.cursor);
