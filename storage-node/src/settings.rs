@@ -337,6 +337,7 @@ impl Settings {
             raft_threads: self.raft_threads,
             dead_run_keys_min: self.dead_run_keys_min,
             apply_queue_bytes: memory.apply_queue,
+            log_purge_bytes: self.raft_log.purge_threshold.0,
             inbox_bytes: memory.inbox / self.raft_threads as u64,
             ..Default::default()
         };

@@ -11,6 +11,8 @@ const SAMPLES_MAX: usize = 2048;
 /// A sample is taken whenever this many bytes or entries were appended.
 const SAMPLE_BYTES: u64 = 64 << 10;
 const SAMPLE_ENTRIES: u64 = 64;
+/// A leader keeps one of so many parts of its budget, even if all followers have the entries.
+const RESERVE_PARTS: u64 = 8;
 
 /// The limits of a replica's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +30,8 @@ pub struct LogSizer {
     samples: VecDeque<(u64, u64)>,
     last_index: u64,
     total: u64,
+    /// The bytes of the last sample that was truncated.
+    truncated_total: u64,
 }
 
 impl LogSizer {
@@ -71,23 +75,29 @@ impl LogSizer {
     ) -> Option<u64> {
         let last = self.last_index.max(applied);
         let by_entries = last.saturating_sub(budget.retain_entries);
-        let excess = self.total.saturating_sub(budget.retain_bytes);
-        let by_bytes = match self.samples.partition_point(|(_, bytes)| *bytes <= excess) {
-            0 => 0,
-            count => self.samples[count - 1].0,
-        };
-        let over_budget = by_entries.max(by_bytes);
-        let reserve = budget.retain_entries / 8;
-        let replicated = matched.map_or(0, |matched| matched.saturating_sub(reserve));
+        let over_budget = by_entries.max(self.index_before_last(budget.retain_bytes));
+        let replicated = matched.map_or(0, |matched| {
+            let by_bytes = self.index_before_last(budget.retain_bytes / RESERVE_PARTS).min(matched);
+            by_bytes.max(matched.saturating_sub(budget.retain_entries / RESERVE_PARTS))
+        });
         let target = over_budget.max(replicated).min(applied);
         (target > first).then_some(target)
+    }
+
+    /// The highest sampled index that at least `bytes` follow; 0 if there is none.
+    fn index_before_last(&self, bytes: u64) -> u64 {
+        let excess = self.total.saturating_sub(bytes);
+        match self.samples.partition_point(|(_, total)| *total <= excess) {
+            0 => 0,
+            count => self.samples[count - 1].0,
+        }
     }
 
     /// The approximate size of the log after an index, without entries from before the start of the process.
     #[must_use]
     pub fn bytes_after(&self, index: u64) -> u64 {
         let before = match self.samples.partition_point(|(sample, _)| *sample <= index) {
-            0 => return self.total - self.samples.front().map_or(self.total, |(_, bytes)| *bytes),
+            0 => self.truncated_total,
             count => self.samples[count - 1].1,
         };
         self.total - before
@@ -95,7 +105,10 @@ impl LogSizer {
 
     /// Records a truncation of the entries up to `index`.
     pub fn record_truncation(&mut self, index: u64) {
-        while self.samples.front().is_some_and(|(sample, _)| *sample <= index) {
+        while let Some((sample, total)) = self.samples.front().copied()
+            && sample <= index
+        {
+            self.truncated_total = total;
             self.samples.pop_front();
         }
     }
@@ -136,13 +149,22 @@ mod tests {
     }
 
     #[test]
+    fn the_reserve_of_a_leader_is_limited_in_bytes() {
+        let mut sizer = log(6, 128 << 10);
+        assert_eq!(sizer.truncation_target(0, Some(6), 6, BUDGET), Some(5));
+        assert_eq!(sizer.truncation_target(0, Some(2), 6, BUDGET), Some(2));
+        sizer.record_truncation(5);
+        assert_eq!(sizer.bytes_after(5), 128 << 10);
+    }
+
+    #[test]
     fn the_size_after_an_index_is_estimated() {
         let mut sizer = log(5000, 1024);
         assert!(sizer.bytes_after(5000) <= 64 * 1024);
         let half = sizer.bytes_after(2500);
         assert!((2500 * 1024..=2564 * 1024).contains(&half), "{half}");
         sizer.record_truncation(4000);
-        assert!(sizer.bytes_after(10) <= 1000 * 1024);
+        assert!(sizer.bytes_after(10) <= 1064 * 1024);
         assert_eq!(LogSizer::default().bytes_after(7), 0);
         let long = log(1_000_000, 1024).bytes_after(64);
         assert!(

@@ -3,6 +3,9 @@
 //! A log is only truncated up to an index that is applied and durable in the data engine: the applied indexes are read
 //! first, then the data engine's write-ahead log is synced, then the logs are truncated. A round visits only ranges that
 //! have applied entries since the last one, that hold old files, or that retain entries for a follower.
+//!
+//! The purge of raft-engine asks for a truncation only if a log has 32 old entries, and rewrites fewer, whatever their
+//! size. So that bulk data is written once, large logs are cut before a purge that may rewrite.
 
 use super::raft_task::{RaftTask, RaftTaskSender};
 use super::shared::Shared;
@@ -20,6 +23,8 @@ const ROUNDS_WHEN_TIGHT: u32 = 10;
 const PAUSE_FACTOR: u32 = 3;
 /// … up to this time.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
+/// How long a purge waits for a Raft thread to cut its logs. That thread may itself wait for the space of old files.
+const CUT_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The thread that compacts the logs.
 pub struct LogCompaction {
@@ -34,12 +39,12 @@ impl LogCompaction {
     ) -> Result<Self, std::io::Error> {
         let (stop, stopped) = bounded::<()>(1);
         let thread = rangedb_host::spawn_thread("log-compaction", move || {
-            let mut took = Duration::ZERO;
+            let (mut took, mut bytes_after_purge) = (Duration::ZERO, 0);
             while receive_within(&stopped, interval(&shared, took))
                 == Err(RecvTimeoutError::Timeout)
             {
                 let began = shared.clock.now();
-                if let Err(reason) = compact_logs(&shared, &raft_threads) {
+                if let Err(reason) = run_round(&shared, &raft_threads, &mut bytes_after_purge) {
                     shared.fail(reason);
                     return;
                 }
@@ -68,12 +73,43 @@ fn interval(shared: &Shared, took: Duration) -> Duration {
     }
 }
 
+/// `bytes_after_purge` is the size of the files after the last purge. Entries become old only when a file is added.
+fn run_round(
+    shared: &Shared,
+    raft_threads: &[RaftTaskSender],
+    bytes_after_purge: &mut u64,
+) -> Result<(), String> {
+    let files_bytes = shared.log.size_bytes();
+    if files_bytes > shared.settings.log_purge_bytes.max(*bytes_after_purge) {
+        let (reply, replies) = bounded(raft_threads.len());
+        request_truncations(shared, raft_threads, Vec::new(), Some(reply))?;
+        let sizes = raft_threads.iter().map_while(|_| receive_within(&replies, CUT_WAIT_MAX).ok());
+        let live_bytes: u64 = sizes.sum();
+        let disk = shared.peers.own_disk().state();
+        if retention::postpones_purge(&shared.settings, disk, files_bytes, live_bytes) {
+            return Ok(());
+        }
+    }
+    compact_logs(shared, raft_threads)?;
+    *bytes_after_purge = shared.log.size_bytes().min(files_bytes);
+    Ok(())
+}
+
 pub(super) fn compact_logs(shared: &Shared, raft_threads: &[RaftTaskSender]) -> Result<(), String> {
     let purged = shared.use_log(|| shared.log.purge()).map_err(|error| error.to_string())?;
-    let force: Arc<IdSet<ReplicaId>> = Arc::new(purged.into_iter().collect());
+    request_truncations(shared, raft_threads, purged, None)
+}
+
+fn request_truncations(
+    shared: &Shared,
+    raft_threads: &[RaftTaskSender],
+    force: Vec<ReplicaId>,
+    before_purge: Option<Sender<u64>>,
+) -> Result<(), String> {
+    let force: Arc<IdSet<ReplicaId>> = Arc::new(force.into_iter().collect());
     // Entries that are applied while the indexes are read are handled in the next round.
     let changed = std::mem::take(&mut *shared.applied_ranges.lock());
-    if changed.is_empty() && force.is_empty() {
+    if changed.is_empty() && force.is_empty() && before_purge.is_none() {
         return Ok(());
     }
     let applied: IdMap<RangeId, u64> = {
@@ -93,8 +129,8 @@ pub(super) fn compact_logs(shared: &Shared, raft_threads: &[RaftTaskSender]) -> 
         parts[thread_index(*range_id, raft_threads.len())].insert(*range_id, *index);
     }
     for (raft_thread, durable) in raft_threads.iter().zip(parts) {
-        let force = Arc::clone(&force);
-        raft_thread.send(RaftTask::CompactLogs { durable, force, keep_bytes });
+        let (force, before_purge) = (Arc::clone(&force), before_purge.clone());
+        raft_thread.send(RaftTask::CompactLogs { durable, force, keep_bytes, before_purge });
     }
     Ok(())
 }

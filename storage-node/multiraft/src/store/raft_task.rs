@@ -115,6 +115,8 @@ pub enum RaftTask {
         force: Arc<IdSet<ReplicaId>>,
         /// Maximum bytes that the logs may retain for followers that are away.
         keep_bytes: u64,
+        /// Set if a purge waits for this task. Large logs are then cut too, and this gets the bytes that remain of them.
+        before_purge: Option<crossbeam_channel::Sender<u64>>,
     },
     Stop,
 }

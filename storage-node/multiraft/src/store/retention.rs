@@ -12,6 +12,25 @@ use std::collections::BTreeSet;
 /// deleted yet.
 const FILES_BYTES_MIN: u64 = 256 << 20;
 
+/// Rewriting fewer bytes is no reason to postpone a purge.
+const POSTPONING_BYTES_MIN: u64 = 16 << 20;
+/// While a purge is postponed, the files grow by at most this many times its threshold.
+const POSTPONED_GROWTH_MAX: u64 = 3;
+
+/// True if a purge should wait, because it would rewrite some of the `live_bytes` that a follower or an apply thread
+/// still needs. raft-engine leaves only about the newest quarter of the files alone.
+pub(super) fn postpones_purge(
+    settings: &StoreSettings,
+    disk: DiskState,
+    files_bytes: u64,
+    live_bytes: u64,
+) -> bool {
+    let growth_max = settings.log_purge_bytes.saturating_mul(POSTPONED_GROWTH_MAX);
+    let growth_max = growth_max.min(retained_bytes_max(settings, disk, files_bytes));
+    live_bytes > POSTPONING_BYTES_MIN.max(files_bytes / 4)
+        && files_bytes.saturating_sub(settings.log_purge_bytes) < growth_max
+}
+
 /// Bytes that may be retained now. After a restart the replicas do not know how much their logs retain, so the total
 /// size of the files is checked too.
 pub(super) fn retained_bytes_max(
@@ -59,6 +78,16 @@ mod tests {
         let settings = StoreSettings { retain_total_bytes: 1 << 30, ..StoreSettings::default() };
         assert_eq!(retained_bytes_max(&settings, DiskState::Normal, 2 << 30), 1 << 30);
         assert_eq!(retained_bytes_max(&settings, DiskState::Normal, 3 << 30), 0);
+    }
+
+    #[test]
+    fn a_purge_waits_for_live_entries_only_while_there_is_space() {
+        let settings = StoreSettings { retain_total_bytes: 1 << 30, ..StoreSettings::default() };
+        let waits =
+            |disk, files: u64, live: u64| postpones_purge(&settings, disk, files << 20, live << 20);
+        assert!(waits(DiskState::Normal, 128, 60));
+        assert!(!waits(DiskState::Normal, 256, 60), "they are in the newest files");
+        assert!(!waits(DiskState::Normal, 384, 300) && !waits(DiskState::Low, 128, 60));
     }
 
     #[test]

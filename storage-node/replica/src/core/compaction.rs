@@ -7,6 +7,9 @@ use rangedb_raft_log::{LogChange, LogPosition};
 use rangedb_types::ReplicaId;
 use std::collections::HashMap;
 
+/// A smaller log is cheap to rewrite.
+const LARGE_LOG_BYTES: u64 = 128 << 10;
+
 /// What determines how much of the log is kept.
 ///
 /// Invariant: the log after the position of a snapshot is kept until the snapshot is sent.
@@ -61,11 +64,24 @@ impl Replica {
         Some(LogChange::Truncate { replica_id: self.replica_id, position })
     }
 
-    /// True if a later [`Self::compaction`] with the same `durable` may truncate more than one now.
+    /// The truncation that saves a purge from rewriting a large log. A leader keeps what any follower lacks.
+    pub fn compaction_before_purge(&self, durable: u64) -> Option<LogChange> {
+        self.large_log_bytes()?;
+        self.compaction(durable.min(self.min_matched().unwrap_or(u64::MAX)), true, true)
+    }
+
+    /// The size of the log, if it is large.
+    pub fn large_log_bytes(&self) -> Option<u64> {
+        let bytes = self.log_retention.sizer.bytes_after(self.node.store().truncated().index);
+        (bytes >= LARGE_LOG_BYTES).then_some(bytes)
+    }
+
+    /// True if a later compaction with the same `durable` may truncate more than one now.
     #[must_use]
     pub fn may_truncate_later(&self, durable: u64) -> bool {
         self.is_busy()
             || self.apply.applied.index < durable
+            || self.large_log_bytes().is_some()
             || !self.log_retention.snapshots_sending.is_empty()
             || self.min_matched().is_some_and(|matched| matched < durable)
     }

@@ -43,3 +43,28 @@ fn entries_that_a_follower_lacks_are_kept_while_there_is_disk_space() {
     let last = cluster.replica(leader).last_index();
     assert_eq!(truncation(&mut cluster, leader, true), Some(last), "no follower needs the log");
 }
+
+#[test]
+fn large_logs_are_cut_before_a_purge_except_for_what_a_follower_lacks() {
+    let cut = |cluster: &mut Cluster, id: u64| match cluster
+        .replica(id)
+        .compaction_before_purge(u64::MAX)
+    {
+        Some(LogChange::Truncate { position, .. }) => Some(position.index),
+        _ => None,
+    };
+    let mut cluster = Cluster::voters(3);
+    let leader = cluster.elect();
+    let (behind, current) = (1 + leader % 3, 1 + (leader + 1) % 3);
+    cluster.propose(leader, 1);
+    cluster.deliver_all();
+    assert_eq!(cut(&mut cluster, leader), None, "the log is small");
+    let needed = cluster.replica(behind).last_index();
+    cluster.crash(behind, false);
+    for value in 2..=15 * WRITES {
+        cluster.propose(leader, value);
+        cluster.deliver_all();
+    }
+    assert_eq!(cut(&mut cluster, leader), Some(needed));
+    assert!(cut(&mut cluster, current) > Some(14 * WRITES));
+}

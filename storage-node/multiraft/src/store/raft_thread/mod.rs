@@ -215,8 +215,8 @@ impl RaftThread {
                 }
             }
             RaftTask::MergeImpossible { range_id } => self.request_snapshot(range_id),
-            RaftTask::CompactLogs { durable, force, keep_bytes } => {
-                self.compact_logs(durable, &force, keep_bytes)?;
+            RaftTask::CompactLogs { durable, force, keep_bytes, before_purge } => {
+                self.compact_logs(durable, &force, keep_bytes, before_purge)?;
             }
             RaftTask::Stop => unreachable!("handled by the caller"),
         }
@@ -364,6 +364,7 @@ impl RaftThread {
         changed: IdMap<RangeId, u64>,
         force: &IdSet<ReplicaId>,
         keep_bytes: u64,
+        before_purge: Option<crossbeam_channel::Sender<u64>>,
     ) -> Result<(), String> {
         let mut durable = std::mem::take(&mut self.retaining);
         durable.extend(changed);
@@ -382,14 +383,24 @@ impl RaftThread {
             let for_absent = keep_bytes > 0
                 && !to_cut.contains(range_id)
                 && driver.core.bytes_for_lagging_followers() <= driver.snapshot_bytes();
-            let Some(change) = driver.core.compaction(*index, force, for_absent) else { continue };
+            let early =
+                before_purge.as_ref().and_then(|_| driver.core.compaction_before_purge(*index));
+            let change = early.or_else(|| driver.core.compaction(*index, force, for_absent));
+            let Some(change) = change else { continue };
             if let LogChange::Truncate { position, .. } = &change {
                 invariant!(position.index <= *index, "a log is cut only where its data is durable");
                 driver.core.log_compacted(*position);
             }
             log.changes.push(change);
         }
-        self.write_log(log, false)
+        self.write_log(log, false)?;
+        if let Some(reply) = before_purge {
+            let sizes =
+                durable.keys().filter_map(|id| self.replicas.get(id)?.core.large_log_bytes());
+            // The purge may have stopped waiting; the send error is ignored.
+            let _ = reply.try_send(sizes.sum());
+        }
+        Ok(())
     }
 
     fn stop(&mut self) {
