@@ -21,6 +21,8 @@ use std::sync::Arc;
 
 /// The number of zeros that are written at once.
 const ZERO_FILL_BYTES: usize = 256 << 10;
+/// After a large write, the portions double from this size on: the next large write wastes what is left of one.
+const ZERO_FILL_BYTES_MIN: usize = 8 << 10;
 
 /// No zeros follow a write of this size: for such writes, writing everything twice costs more than the journal.
 const LARGE_WRITE_BYTES: usize = 64 << 10;
@@ -116,11 +118,21 @@ pub(super) struct ZeroFillWriter<W> {
     allocated: usize,
     /// The number of further small writes that no zeros follow.
     writes_without_zeros: u8,
+    /// The size of the next portion of zeros.
+    portion_bytes: usize,
 }
 
 impl<W: Write + Seek> ZeroFillWriter<W> {
     const fn new(inner: W, spare: Arc<Reserve>) -> Self {
-        Self { inner, spare, offset: 0, written: 0, allocated: 0, writes_without_zeros: 0 }
+        Self {
+            inner,
+            spare,
+            offset: 0,
+            written: 0,
+            allocated: 0,
+            writes_without_zeros: 0,
+            portion_bytes: ZERO_FILL_BYTES,
+        }
     }
 
     /// Writes data of the log. If the disk is full, the spare file is shrunk to make space.
@@ -140,7 +152,8 @@ impl<W: Write + Seek> ZeroFillWriter<W> {
 
     /// Writes the next portion of zeros behind the current position.
     fn write_zeros(&mut self) -> Result<()> {
-        let count = self.allocated.saturating_sub(self.offset).min(ZERO_FILL_BYTES);
+        let count = self.allocated.saturating_sub(self.offset).min(self.portion_bytes);
+        self.portion_bytes = (2 * self.portion_bytes).min(ZERO_FILL_BYTES);
         self.written = self.offset + count;
         if count > 0 {
             let zeros = self.inner.write_all(&ZEROS[..count]);
@@ -159,6 +172,7 @@ impl<W: Write + Seek> Write for ZeroFillWriter<W> {
         self.offset += count;
         if count >= LARGE_WRITE_BYTES {
             self.writes_without_zeros = WRITES_AFTER_LARGE;
+            self.portion_bytes = ZERO_FILL_BYTES_MIN;
         } else if self.writes_without_zeros > 0 {
             self.writes_without_zeros -= 1;
         } else if self.offset > self.written {
@@ -293,7 +307,19 @@ mod tests {
         }
         assert_eq!(file.inner.writes.len(), 30);
         (0..WRITES_AFTER_LARGE).for_each(|_| file.write_all(&[7; 50]).expect("it writes"));
-        assert!(file.inner.writes.iter().any(|(_, count)| *count == ZERO_FILL_BYTES));
+        assert!(file.inner.writes.iter().any(|(_, count)| *count == ZERO_FILL_BYTES_MIN));
+    }
+
+    #[test]
+    fn bulk_data_between_many_small_writes_is_written_once() {
+        let mut file = ZeroFillWriter::new(RecordingFile::default(), no_spare());
+        file.allocate(0, ALLOCATED).expect("it allocates");
+        for _ in 0..7 {
+            file.write_all(&vec![7; ZERO_FILL_BYTES]).expect("it writes");
+            (0..50).for_each(|_| file.write_all(&[7; 100]).expect("it writes"));
+        }
+        let written: usize = file.inner.writes.iter().map(|(_, count)| count).sum();
+        assert!(written < file.offset + file.offset / 20, "{written}");
     }
 
     #[test]
