@@ -69,13 +69,13 @@ down: ## Stop it and keep its data; DATA=delete deletes them
 demo: setup ## Import a real data set into a cluster while a node is killed, and check every byte
 	@exec $(WITH_CACHE) deploy/demo.sh
 
-bench: setup-test ## Measure speed beside etcd, then run the tests that have bounds on speed; PART=etcd, ranges, contention or bounds
-	@[[ "$(PART)" =~ ^(|etcd|ranges|contention|bounds)$$ ]] || { echo "PART must be etcd, ranges, contention or bounds" >&2; exit 2; }
-	@[[ "$(PART)" =~ ranges|contention|bounds ]] || deploy/setup.sh bench
+bench: setup-test ## Measure speed beside etcd, then run the tests that have bounds on speed; PART=etcd, ranges, contention, life or bounds
+	@[[ "$(PART)" =~ ^(|etcd|ranges|contention|life|bounds)$$ ]] || { echo "PART must be etcd, ranges, contention, life or bounds" >&2; exit 2; }
+	@[[ "$(PART)" =~ ranges|contention|life|bounds ]] || deploy/setup.sh bench
 	@[ "$(PART)" != ranges ] || export RANGEDB_BENCH_PARTS="ranges nodes failover"; \
-		[ "$(PART)" != contention ] || export RANGEDB_BENCH_PARTS=contention; \
+		[[ ! "$(PART)" =~ contention|life ]] || export RANGEDB_BENCH_PARTS=$(PART); \
 		[ "$(PART)" = bounds ] || $(WITH_CACHE) deploy/bench.sh
-	@[[ "$(PART)" =~ etcd|ranges|contention ]] || $(RUN_TESTS) speed
+	@[[ "$(PART)" =~ etcd|ranges|contention|life ]] || $(RUN_TESTS) speed
 
 package: setup ## Write an archive, a Debian package and the Python and npm packages to dist/
 	@deploy/setup.sh package

@@ -8,6 +8,8 @@ set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
+# This part needs no program but rangedb-cli.
+[ "${RANGEDB_BENCH_PARTS:-}" != life ] || servers=()
 case ${1:-run} in
     run | serve) build local ;;
     show | docs) ;;

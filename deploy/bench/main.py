@@ -15,6 +15,7 @@ import etcd_api
 import failover
 import growth
 import instructions
+import life
 import many_ranges
 import nodes
 import overload
@@ -35,6 +36,7 @@ RANGES_CHART = PAGE.with_name("benchmarks-ranges.svg")
 RANGES_CHART_TEXT = "The rates of RangeDB with one range and with many, relative to those of etcd"
 RANGES_BEGIN = "<!-- `deploy/bench.sh docs` writes the figures of many ranges from here -->"
 CONTENTION_BEGIN = "<!-- `deploy/bench.sh docs` writes the figures of contention from here -->"
+LIFE_BEGIN = "<!-- `deploy/bench.sh docs` writes the life of a cluster from here -->"
 PARTS = {
     "rates": rates.run,
     "ranges": ranges.run,
@@ -51,6 +53,7 @@ PARTS = {
     "growth": growth.run,
     "queries": queries.run,
     "replication": replication.run,
+    "life": life.run,
 }
 
 
@@ -76,7 +79,7 @@ def serve(settings: Settings, results: Results) -> None:
 
 def show(_: Settings, results: Results) -> None:
     sections = [tables.markdown(results), tables.ranges_markdown(results), tables.contention_markdown(results)]
-    print("\n\n".join(filter(None, sections)))
+    print("\n\n".join(filter(None, [*sections, tables.life_markdown(results)])))
 
 
 def docs(_: Settings, results: Results) -> None:
@@ -85,9 +88,11 @@ def docs(_: Settings, results: Results) -> None:
     # The fewest ranges, and as many of the largest numbers as the chart has colours for.
     counts = counts[:1] + counts[1:][1 - len(chart.COLOURS) :]
     rows, range_rows = tables.comparisons(results), tables.comparisons(results, ranges.PART, counts)
+    if life_table := tables.life_markdown(results):
+        replace_section(PAGE, LIFE_BEGIN, life_table)
     if any(results.rounds(row.name, "etcd") for row in contention.ROWS):
         replace_section(PAGE, CONTENTION_BEGIN, tables.contention_markdown(results))
-    elif not any(row.ratios for row in rows + range_rows):
+    elif not life_table and not any(row.ratios for row in rows + range_rows):
         raise BenchError(f"{results.path} has no run beside etcd")
     if any(row.ratios for row in rows):
         CHART.write_text(chart.svg(rows, tables.COLUMNS))

@@ -111,6 +111,13 @@ class Processes:
         (self.folder / f"{name}.log").replace(self.folder / f"{name}.killed")
         self.start(name, *process.args)
 
+    def destroy(self, name: str) -> None:
+        """Kills a process for good, and deletes its data."""
+        process = self.running.pop(name)
+        process.kill()
+        process.wait()
+        shutil.rmtree(self.data / name)
+
     def check_running(self) -> None:
         for name, process in self.running.items():
             if process.poll() is not None:

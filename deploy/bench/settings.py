@@ -13,12 +13,13 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rang
 SYSTEMS = ("separate", "server", "etcd")
 PARTS = (
     *("rates", "ranges", "contention", "nodes", "failover", "etcd-api", "defaults", "bulk", "overload"),
-    *("instructions", "storage", "growth", "queries", "replication"),
+    *("instructions", "storage", "growth", "queries", "replication", "life"),
 )
 # Run only if they are chosen.
 FURTHER_PARTS = ("many-ranges",)
 STORAGE_CONFIGURATIONS = ("rocksdb", "btree", "memory", "encrypted", "cold")
 OVERLOAD_WORK = ("puts", "batches", "etcd")
+LIFE_STAGES = ("rest", "import", "grow", "lose", "backup", "restore")
 GROWTH_DIMENSIONS = ("clients", "watches", "versions", "ranges")
 
 
@@ -50,6 +51,9 @@ class Settings:
     bulk_rounds: int
     records: list[int]
     restore_bytes: int
+    life_bytes: int
+    life_value_bytes: int
+    life_stages: list[str]
     overload_seconds: float
     overload_work: list[str]
     storage_configurations: list[str]
@@ -69,6 +73,8 @@ class Settings:
     etcd: str
     # If not, all systems run with their default settings.
     is_tuned: bool = True
+    # Empty: the default.
+    server_memory_limit: str = ""
 
     @staticmethod
     def from_environment() -> Settings:
@@ -90,6 +96,9 @@ class Settings:
                 bulk_rounds=int(text("BULK_ROUNDS", "1")),
                 records=[int(word) for word in words("RECORDS", "300000 3000000")],
                 restore_bytes=int(text("RESTORE_MIB", "512")) << 20,
+                life_bytes=int(text("LIFE_MIB", "1024")) << 20,
+                life_value_bytes=int(text("LIFE_VALUE", "1024")),
+                life_stages=chosen("LIFE_STAGES", LIFE_STAGES),
                 overload_seconds=float(text("OVERLOAD_SECONDS", "60")),
                 overload_work=chosen("OVERLOAD", OVERLOAD_WORK),
                 storage_configurations=chosen("STORAGE", STORAGE_CONFIGURATIONS),

@@ -11,6 +11,7 @@ import contention
 import defaults
 import etcd_api
 import growth
+import life
 import nodes
 import ranges
 import replication
@@ -305,3 +306,32 @@ def contention_cell(row: contention.Row, rounds: list[Record]) -> str:
     if row.work == "transfer" and row.clients > 1 and operations:
         text += f" ({number(conflicts / operations)})"
     return f"{text}, {errors:,} errors" if errors else text
+
+
+def life_markdown(results: Results) -> str:
+    """Only the last run, because its stages follow from each other."""
+    records = [it for it in results.records if it["part"] == life.PART]
+    if not records:
+        return ""
+    last = records[-1]
+    head = ["stage", "s", "MB/s", "processor, s", "p99 and longest, s", "failed", "written", "stalled, s", "MiB"]
+    return (
+        f"{last['keys']:,} keys with values of {last['value_bytes']:,} bytes ({number(last['data_bytes'] / 2**30)} "
+        f"GiB), on {last['processors']} processors. Latencies and failed calls are the application's.\n"
+        "*Written* is the most that one server wrote, relative to the data, and *MiB* the most memory of one:\n\n"
+        + table(head, [life_row(it) for it in records if it["run"] == last["run"]])
+    )
+
+
+def life_row(stage: Record) -> list[str]:
+    return [
+        stage["row"],
+        number(stage["seconds"]),
+        number(stage["mb_per_second"]) if "mb_per_second" in stage else NOTHING,
+        number(stage["cpu_seconds"]),
+        f"{number(stage['p99_seconds'])} and {number(stage['longest_seconds'])}",
+        str(stage["failed"]),
+        number(max(sum(it.values()) for it in stage["written_bytes"].values()) / stage["data_bytes"]),
+        number(stage["stalled_seconds"]),
+        f"{stage['memory_bytes'] >> 20:,}",
+    ]
