@@ -20,9 +20,9 @@ from systems import System, server_addresses
 SOCKET_SECONDS_MAX = 60
 APPLICATION_PAUSE_SECONDS = 0.05
 MEMORY_PAUSE_SECONDS = 0.2
-# The work that follows a stage has ended when these gauges have been zero for so long.
+# The work that follows a stage has ended when these gauges have been zero for so long. A node samples them every 5 s.
 BACKGROUND_WORK = ("rangedb_engine_running_compactions", "rangedb_engine_running_flushes")
-SETTLED_SECONDS = 3
+SETTLED_SECONDS = 6
 # Linux counts the written bytes of each thread, and the start of its name says what they are. An apply thread writes
 # RocksDB's log and the tables that it ingests.
 WRITERS = {
