@@ -132,14 +132,16 @@ case $part in
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-20} run_long '(binary(faults) & test(/^(kills|power)::/))
             | (binary(faults) & test(a_copied_folder_of)) | (binary(released) & test(killed))'
         RANGEDB_TEST_ROUNDS=8 run_long 'test(after_a_power_cut_of_all_nodes_the_cluster_recovers)'
+        RANGEDB_TEST_ROUNDS=2 run_long 'binary(faults) & test(/^ingestion::/)'
         ;;
     engines)
         build_tests dev
-        suites='(binary(faults) & test(/^(kills|power)::/)) | (binary(transactions) & not test(/^performance::/))'
+        suites='(binary(faults) & test(/^(kills|power)::/)) | (binary(transactions) & not test(/^performance::/))
+            | test(an_import_survives_a_power_cut_of_one_node)'
         RANGEDB_TEST_ENGINE=btree run_tests -E "$suites | test(disks_without_a_free_byte)"
         RANGEDB_TEST_ENGINE=memory run_tests -E "$suites"
-        RANGEDB_TEST_ENGINE=btree RANGEDB_TEST_ENCRYPTED=1 run_tests -E 'binary(faults) & test(/^(kills|power)::/)'
-        RANGEDB_TEST_ENCRYPTED=1 run_tests -E "$suites | (binary(faults) & test(/^(damage|disk_states|full_disk)::/))"
+        RANGEDB_TEST_ENGINE=btree RANGEDB_TEST_ENCRYPTED=1 run_tests -E 'binary(faults) & test(/^(kills|power|ingestion)::/)'
+        RANGEDB_TEST_ENCRYPTED=1 run_tests -E "$suites | (binary(faults) & test(/^(damage|disk_states|full_disk|ingestion)::/))"
         ;;
     load-clients)
         build_tests dev

@@ -18,6 +18,7 @@ mod full_disk;
 mod full_engine;
 mod hostile;
 mod indexes;
+mod ingestion;
 mod interval_sync;
 mod isolated_leader;
 mod kills;
