@@ -62,7 +62,7 @@ async fn commit(client: &Client, read: &str, keys: &[&str], value: String) -> Re
 }
 
 /// A transaction in one range is one write. A transaction over three ranges makes one write per range in parallel
-/// before the response, and after it another one per range and a last one in the range of the primary.
+/// before the response, and after it another one per range. The primary's mark shares a write of the next transaction.
 #[tokio::test(flavor = "multi_thread")]
 async fn rounds_of_consensus_are_as_few_as_promised() -> Result<()> {
     let (cluster, client) = start().await?;
@@ -70,7 +70,7 @@ async fn rounds_of_consensus_are_as_few_as_promised() -> Result<()> {
         ("one key", "d", &["a"], 1),
         ("one range", "d", &["a", "b", "c"], 1),
         // A key that is also written needs no separate check.
-        ("three ranges", "m", &["a", "m", "z"], 7),
+        ("three ranges", "m", &["a", "m", "z"], 6),
     ];
     for (name, read, keys, wanted) in kinds {
         let before = proposals(&cluster).await?;
