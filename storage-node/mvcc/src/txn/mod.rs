@@ -28,8 +28,8 @@ pub use prewrite::{
     PreparedWrite, WriteOp, commit_intent, prepare_checked_write, prepare_write, prewrite_lock,
 };
 pub use resolve::{
-    IntentPage, commit, intents_below, mark_resolved, resolve, resolve_keys, roll_back,
-    scan_intents, transaction_intents,
+    IntentPage, commit, intents_below, mark_cached, mark_resolved, resolve, resolve_keys,
+    roll_back, scan_intents, transaction_intents,
 };
 pub use run::untouched_keys;
 pub use status::{

@@ -4,11 +4,11 @@ use super::delete_span::resolve_deletion;
 use super::key_status::{KeyStatus, key_status};
 use super::prewrite::{commit_intent, has_long_value, write_record};
 use super::{ActionError, Result};
-use crate::key::{bounds, decode_key, encode_key, versioned_key};
+use crate::key::{bounds, decode_key, decode_version, encode_key, versioned_key};
 use crate::lock_family::find_intent;
 use crate::record::{LockRecord, WriteKind, WriteRecord};
 use crate::{Mutation, TombstoneSet};
-use rangedb_engine::{Family, Snapshot};
+use rangedb_engine::{Engine, Family, Snapshot};
 use rangedb_types::{Span, Timestamp, TransactionId};
 
 /// Commits a transaction on one key. `unresolved`: the key is the primary, and intents on other keys are resolved
@@ -196,12 +196,31 @@ pub fn mark_resolved(
 ) -> Result<Vec<Mutation>> {
     let key = versioned_key(primary, commit_ts);
     let Some(stored) = snapshot.get(Family::Write, &key)? else { return Ok(Vec::new()) };
-    let record = WriteRecord::decode(&stored)?;
+    Ok(mark_record(key, &stored, id)?.into_iter().collect())
+}
+
+/// [`mark_resolved`] from the version cache of the engine, which does not block. `None` unless the cache has the
+/// unresolved version as the newest record of the primary.
+#[must_use]
+pub fn mark_cached(
+    engine: &dyn Engine,
+    id: TransactionId,
+    primary: &[u8],
+    commit_ts: Timestamp,
+) -> Option<Mutation> {
+    let newest = engine.cached_version(&encode_key(primary)).flatten();
+    let entry = newest.filter(|entry| decode_version(entry.version) == commit_ts)?;
+    mark_record(versioned_key(primary, commit_ts), &entry.value, id).ok().flatten()
+}
+
+/// Replaces a stored write record, if it is an unresolved one of the transaction.
+fn mark_record(key: Vec<u8>, stored: &[u8], id: TransactionId) -> Result<Option<Mutation>> {
+    let record = WriteRecord::decode(stored)?;
     if !record.id().matches(id) || !record.unresolved {
-        return Ok(Vec::new());
+        return Ok(None);
     }
     let record = WriteRecord { unresolved: false, intent_spans: &[], ..record };
-    Ok(vec![Mutation::put(Family::Write, key, record.encode())])
+    Ok(Some(Mutation::put(Family::Write, key, record.encode())))
 }
 
 /// The record that keeps every attempt of a transaction from writing the key, whatever its writes are.

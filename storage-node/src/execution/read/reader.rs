@@ -105,7 +105,7 @@ pub struct LocalRead<T> {
 
 /// Executes reads on the engine.
 pub struct Reader {
-    pub(super) engine: Arc<dyn Engine>,
+    pub(in crate::execution) engine: Arc<dyn Engine>,
     pub(super) pool: Arc<ReadPool>,
     pub(super) query_pool: Arc<ReadPool>,
     pub(in crate::execution) timestamps: Arc<dyn TimestampSource>,

@@ -15,7 +15,8 @@ use rangedb_engine::Family;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::record::WriteRecord;
 use rangedb_mvcc::txn::{
-    CheckedReads, Transaction, WriteOp, commit_intent, intents_below, prepare_checked_write,
+    CheckedReads, Transaction, WriteOp, commit_intent, intents_below, mark_cached,
+    prepare_checked_write,
 };
 use rangedb_types::{Span, Timestamp, TransactionId};
 use tokio::time::Instant;
@@ -79,6 +80,13 @@ impl TransactionStep {
             Self::ResolveKeys { id, keys, commit_ts: Some(commit_ts) } => {
                 let mutations = commit_intents(target, *id, keys, *commit_ts, None)?;
                 Some(Evaluation::Ready { mutations, version: *commit_ts, result: StepResult::Done })
+            }
+            Self::MarkResolved { primaries } => {
+                // A resolver sends a step for each primary.
+                let [(primary, id, commit_ts)] = &primaries[..] else { return None };
+                let mutations = vec![mark_cached(&*reader.engine, *id, primary, *commit_ts)?];
+                let result = StepResult::Marked;
+                Some(Evaluation::Ready { mutations, version: Timestamp::ZERO, result })
             }
             _ => None,
         }

@@ -5,6 +5,7 @@ use crate::execution::Target;
 use crate::execution::latch::Scope;
 use crate::execution::read::RangeSnapshot;
 use crate::execution::txn::evaluate::StepDecision;
+use rangedb_mvcc::txn::mark_resolved;
 use rangedb_types::{Random, SeededRandom};
 use std::collections::HashSet;
 
@@ -100,6 +101,31 @@ async fn one_step_marks_the_primaries_of_several_transactions() {
     let step = TransactionStep::MarkResolved { primaries: primaries.clone() };
     assert_eq!(node.execute(step).await, Ok(StepResult::Marked));
     assert!(!primaries.iter().any(is_unresolved));
+}
+
+#[tokio::test]
+async fn the_mark_of_a_cached_version_needs_no_read_thread() {
+    let node = warm_node().await;
+    let all = rangedb_mvcc::bounds(target(&node).span());
+    node.engine.cache_versions(&all.lower, &all.upper, 1_000).unwrap();
+    node.pool.stop();
+    let id = node.oracle.now();
+    node.execute(prewrite(blind(id, "c"), &["c"], true)).await.unwrap();
+    let (at, other) = (node.oracle.now(), node.oracle.now());
+    node.execute(commit(id, &["c"], at)).await.unwrap();
+    let mark = |id, at| {
+        let primaries = vec![(bytes("c"), TransactionId::new(id), at)];
+        node.execute(TransactionStep::Resolutions(vec![TransactionStep::MarkResolved {
+            primaries,
+        }]))
+    };
+    assert!(mark(other, at).await.is_err(), "the mark of another transaction reads");
+    assert!(mark(id, other).await.is_err(), "the mark of another version reads");
+    let snapshot = node.engine.snapshot();
+    let expected = mark_resolved(&*snapshot, TransactionId::new(id), b"c", at).unwrap().remove(0);
+    assert_eq!(mark(id, at).await, Ok(StepResult::Skipped(Vec::new())));
+    assert_eq!(node.engine.get(Family::Write, &expected.key).unwrap(), expected.value);
+    assert!(mark(id, at).await.is_err(), "a repetition reads");
 }
 
 #[tokio::test]
