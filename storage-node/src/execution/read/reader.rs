@@ -136,7 +136,10 @@ impl Reader {
         at: ReadAt,
         deadline: Instant,
     ) -> GetResult {
-        match source.leader().filter(|_| at.is_past) {
+        let skips_oracle = |target: &&Target| {
+            at.is_past && !target.state().timestamp_gate.reads_overtake_writes(at.version)
+        };
+        match source.leader().filter(skips_oracle) {
             Some(target) => self.close_and_await(target, at.version, deadline).await?,
             None => self.await_version(source, at.version, deadline).await?,
         }

@@ -22,10 +22,13 @@ use rangedb_multiraft::store::Leadership;
 use rangedb_types::{RangeId, Timestamp, invariant};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// Maximum number of reads of one range that wait for writes in flight.
 pub const WAITING_READS_MAX: usize = 4096;
+/// How long [`TimestampGate::reads_overtake_writes`] holds, in the time of the oracle. It outlasts the write's next fetch.
+const OVERTAKEN_TIME: Duration = Duration::from_secs(5);
 
 /// The state of one range, which belongs to one term at a time.
 pub struct TimestampGate {
@@ -39,6 +42,8 @@ struct State {
     term: u64,
     /// The largest timestamp at which a read was admitted in this term.
     max_read_ts: Timestamp,
+    /// `max_read_ts` when it last made a write fetch another timestamp.
+    overtaken_at: Option<Timestamp>,
     /// Unknown until the first write under a leadership or under new bounds.
     lookup_floor: Option<LookupFloor>,
     /// The timestamps of writes in flight, and how many writes share each.
@@ -95,12 +100,22 @@ impl TimestampGate {
         if !std::mem::replace(&mut state.is_reported, true) {
             self.floor.report(self.range_id);
         }
+        if version <= state.max_read_ts {
+            state.overtaken_at = Some(state.max_read_ts);
+        }
         if version <= state.max_read_ts.max(self.floor.get()) {
             return Err(TimestampGateError::BelowServedRead);
         }
         *state.in_flight.entry(version).or_default() += 1;
         drop(state);
         Ok(InFlightWrite { gate: Arc::clone(self), term, version })
+    }
+
+    /// True if a write was refused because of a read shortly before `version`. Timestamps may reach this node faster
+    /// through gateways than from the oracle, and a stream of such reads would refuse every timestamp of a write. So a read
+    /// must then wait until the node itself has received its version from the oracle.
+    pub fn reads_overtake_writes(&self, version: Timestamp) -> bool {
+        self.state.lock().overtaken_at.is_some_and(|at| version.since(at) < OVERTAKEN_TIME)
     }
 
     /// Admits a read at `version`: from now on no write gets a timestamp at or below it. If the read has to wait,

@@ -59,3 +59,21 @@ async fn a_get_at_a_version_that_is_known_to_be_past_needs_no_timestamp() {
     let values = node.reader.get_at(&source, vec!["c".into()], usize::MAX, at, deadline).await;
     assert_eq!(values.unwrap()[0].as_ref().map(|it| it.version), Some(written));
 }
+
+#[tokio::test]
+async fn gets_ask_the_oracle_for_a_while_after_one_has_overtaken_a_write() {
+    let node = TestNode::start();
+    let source = ReadSource::Leader(node.target());
+    let get = |version| {
+        let at = ReadAt { version, is_past: true, ..ReadAt::default() };
+        node.reader.get_at(&source, vec!["c".into()], usize::MAX, at, Instant::now() + SOON)
+    };
+    let (late, read) = (node.oracle.now(), node.oracle.now());
+    get(read).await.unwrap();
+    node.oracle.next.lock().push(late);
+    assert!(node.put("c", "1").await > read);
+    // Only a get that asks the oracle finds out that these versions are in the future.
+    let [soon, later] = [1_000, 60_000].map(|ms| Timestamp::new(read.physical_ms() + ms, 0));
+    assert!(matches!(get(soon).await, Err(RequestError::Invalid(_))));
+    get(later).await.unwrap();
+}
