@@ -169,6 +169,7 @@ async fn transaction_read_options(
         version,
         reader,
         policy: ReadPolicy::LeaderAtSnapshot,
+        is_past: !version.is_zero() && version <= dispatcher.timestamps.latest_seen(),
         ..ReadOptions::default()
     })
 }

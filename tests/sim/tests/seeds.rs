@@ -100,7 +100,7 @@ fn writes_have_the_round_trips_of_the_manual_and_those_of_etcd_fewer_than_at_lev
     let manual =
         fs::read_to_string(format!("{REPOSITORY}/docs/internals/life-of-a-write.md")).unwrap();
     let [newest, previous] = ["round-trips", "round-trips-at-second-level"].map(round_trips);
-    assert_eq!(newest.len(), 6);
+    assert_eq!(newest.len(), 7);
     for (write, count) in &newest {
         assert!(manual.contains(&format!("\n| {write} | {count} |")), "{newest:?}");
         assert!(!write.starts_with("etcd") || *count < previous[write], "{newest:?} {previous:?}");

@@ -7,9 +7,9 @@ use crate::plan::Plan;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::future::try_join_all;
-use rangedb_client::Client;
 use rangedb_client::proto::transaction_write::WriteOp;
 use rangedb_client::proto::{BatchRequest, CreateEtcdStoreRequest, TransactionWrite};
+use rangedb_client::{Client, TransactionOptions};
 use rangedb_etcd::wire::compare::{CompareTarget, TargetUnion};
 use rangedb_etcd::wire::{self, kv_client::KvClient, request_op::Request};
 use rangedb_sim_world::random;
@@ -52,7 +52,20 @@ pub async fn count_round_trips(first_level: u16) -> Result<()> {
         compare_and_put(&mut etcd, key, revisions[key]).await.map(drop)
     })
     .await?;
-    print_row("etcd: put", async |key| Ok(etcd.put(put_request(key)).await.map(drop)?)).await
+    print_row("etcd: put", async |key| Ok(etcd.put(put_request(key)).await.map(drop)?)).await?;
+    print_row("transfer over two ranges", async |number| transfer(&client, number).await).await
+}
+
+/// Reads a key of two ranges, and writes both.
+async fn transfer(client: &Client, number: usize) -> Result<()> {
+    let keys = ["x", "y"].map(|range| Bytes::from(format!("{range}/account/{number}")));
+    let txn = client.begin(TransactionOptions::default()).await?;
+    txn.get_many(keys.clone()).await?;
+    for key in keys {
+        txn.put(key, "value");
+    }
+    txn.commit().await?;
+    Ok(())
 }
 
 async fn print_row(write: &'static str, call: impl AsyncFnMut(usize) -> Result<()>) -> Result<()> {
