@@ -35,7 +35,12 @@ impl SimCluster {
 
     /// As [`Self::healthy`]. Only the first three nodes have replicas.
     pub(super) fn healthy_with(nodes: u64) -> Self {
-        let mut cluster = Self::new(1, Plan { nodes, raft_threads: 1, ..Plan::of_seed(1) });
+        Self::healthy_with_delay(nodes, 0)
+    }
+
+    pub(super) fn healthy_with_delay(nodes: u64, batch_delay_ms: u64) -> Self {
+        let mut cluster =
+            Self::new(1, Plan { nodes, raft_threads: 1, batch_delay_ms, ..Plan::of_seed(1) });
         cluster.until("a leader", |cluster| cluster.leader(LEFT).is_some());
         let plan = cluster.split_plan(12);
         cluster.change_bounds(LEFT, BoundaryChange::Split(plan));

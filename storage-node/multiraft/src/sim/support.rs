@@ -19,7 +19,11 @@ const FAILOVER_ROUNDS: u32 = 26;
 impl SimCluster {
     /// Two ranges whose replicas are all quiescent. Returns the node that leads both.
     fn idle() -> (Self, usize) {
-        let mut cluster = Self::healthy();
+        Self::idle_with_delay(0)
+    }
+
+    fn idle_with_delay(batch_delay_ms: u64) -> (Self, usize) {
+        let mut cluster = Self::healthy_with_delay(3, batch_delay_ms);
         let at = cluster.until_leased();
         cluster.until_quiescent();
         assert_eq!(cluster.leader(RIGHT).map(|(at, _)| at), Some(at));
@@ -49,6 +53,22 @@ impl SimCluster {
     /// Raft messages and notices.
     fn sent(&self) -> u64 {
         self.checker.messages + self.streams.notices
+    }
+
+    /// Proposes a write on the leader's node. Its first appends are in `packets` afterwards.
+    fn begin_put(&mut self, at: usize, key_number: u64) {
+        self.evaluate(key(key_number)).expect("the range has a leader");
+        self.propose_evaluated();
+        self.run_node(at, true).expect("no invariant is violated");
+    }
+
+    fn ready_calls(&self, range_id: RangeId) -> u64 {
+        let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
+        running.map(|it| it.store.ready_calls(range_id)).sum()
+    }
+
+    fn applied_indexes(&self, range_id: RangeId) -> [u64; 3] {
+        [0, 1, 2].map(|at| self.handle(at, range_id).expect("the replica exists").applied_index())
     }
 
     /// Makes the leader of the left range step down as if it had been removed, while its node lives on.
@@ -81,6 +101,26 @@ fn a_write_sends_six_messages_and_reaches_every_replica() {
         assert_eq!(cluster.sent() - before, 6);
         let applied = |at| cluster.handle(at, LEFT).map(|handle| handle.applied_index());
         assert_eq!([applied(1), applied(2)], [applied(0); 2]);
+    }
+}
+
+#[test]
+fn a_put_to_an_idle_range_visits_replicas_at_most_eight_times() {
+    let (mut cluster, at) = SimCluster::idle_with_delay(10);
+    // The number of rounds is odd, so the puts meet the ticks in both phases.
+    for _ in 0..4 {
+        let before =
+            [LEFT, RIGHT].map(|id| (id, cluster.ready_calls(id), cluster.applied_indexes(id)));
+        cluster.begin_put(at, 1);
+        cluster.rounds(1);
+        cluster.begin_put(at, 13);
+        cluster.rounds(40);
+        for (range_id, calls, applied) in before {
+            let visits = cluster.ready_calls(range_id) - calls;
+            println!("a put to the idle range {range_id} visits replicas {visits} times");
+            assert!((3..=8).contains(&visits));
+            assert_eq!(cluster.applied_indexes(range_id), applied.map(|index| index + 1));
+        }
     }
 }
 

@@ -176,6 +176,12 @@ impl SimStore {
         self.shared.halted.list()
     }
 
+    /// How often the Raft thread has called `Replica::ready` for a range.
+    pub fn ready_calls(&self, range_id: RangeId) -> u64 {
+        let drivers = self.pairs.iter().filter_map(|(thread, _)| thread.replicas.get(&range_id));
+        drivers.map(|driver| driver.ready_calls).sum()
+    }
+
     /// The cores of all replicas, initialised or not.
     pub fn cores(&self) -> impl Iterator<Item = (RangeId, &Replica)> {
         let driver = self.pairs.iter().flat_map(|(raft_thread, _)| &raft_thread.replicas);

@@ -83,6 +83,13 @@ impl Replica {
         self.elections.binding.as_ref().is_some_and(|binding| binding.promise.is_valid(now))
     }
 
+    /// True if [`Self::review_binding`] may end the binding.
+    pub(super) fn must_review_binding(&self, now: MonotonicTime) -> bool {
+        let binding = self.elections.binding.as_ref();
+        binding
+            .is_some_and(|it| it.term <= self.elections.released_term || !it.promise.is_valid(now))
+    }
+
     /// Ends a binding that is released or whose promise is over.
     pub(super) fn review_binding(&mut self, now: MonotonicTime) {
         let released_term = self.elections.released_term;

@@ -67,6 +67,11 @@ impl GroupCommit {
         self.bytes += bytes;
     }
 
+    /// True if writes wait, or if [`Self::is_due`] has not seen the commit of the last entry yet.
+    pub fn has_work(&self, committed: u64) -> bool {
+        self.deadline().is_some() || self.uncommitted.is_some_and(|entry| entry.index <= committed)
+    }
+
     /// True if the waiting writes are to be proposed now.
     pub fn is_due(&mut self, committed: u64, now: MonotonicTime) -> bool {
         if let Some(entry) = self.uncommitted.take_if(|entry| entry.index <= committed) {

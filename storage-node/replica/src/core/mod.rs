@@ -2,7 +2,7 @@
 //!
 //! The host passes events to `step`, then calls `ready` until it returns nothing: it sends `send_now` immediately,
 //! passes `apply` to the apply threads, writes the log changes of all replicas together, and then calls
-//! `persisted`, whose messages may be sent. It does so again at `deadline`.
+//! `persisted`, whose messages may be sent. It does so again at `deadline`. If `settle` finds no work, it may skip `ready`.
 //!
 //! [`Replica`] is implemented in several modules, one for each concern. Each module also defines the state that
 //! belongs to its concern, with the invariant of that state.

@@ -62,6 +62,26 @@ pub(super) struct InFlight {
 }
 
 impl Replica {
+    /// Call after an input, a tick or `persisted`. True if neither [`Self::take_deferred_entries`] nor [`Self::ready`]
+    /// has anything to do before [`Self::deadline`]; an idle follower is quiescent again then.
+    ///
+    /// Each step at the beginning of `ready` has its condition here.
+    pub fn settle(&mut self, now: MonotonicTime) -> bool {
+        let leadership = &self.leadership;
+        let has_work = self.is_busy()
+            || self.group_commit.has_work(self.node.raft.raft_log.committed)
+            || self.node.has_ready()
+            || !self.reads.is_empty()
+            || leadership.term != self.is_leader().then_some(self.term())
+            || leadership.pending_boundary_change.is_some() != leadership.lease.fixed_end.is_some()
+            || self.must_review_binding(now)
+            || (self.has_deferred_entries() && self.apply.paused_until.is_none());
+        if !has_work {
+            self.quiesce_idle_follower();
+        }
+        !has_work
+    }
+
     /// Returns the next effects. `None` if there are none, or while earlier ones are still being done.
     pub fn ready(&mut self, now: MonotonicTime) -> Option<Effects> {
         if self.is_busy() {

@@ -70,20 +70,20 @@ impl RaftThread {
     pub fn tick(&mut self, now: MonotonicTime) {
         self.queue_affected(now);
         self.wake_queued(now);
-        let mut awake = std::mem::take(&mut self.active_replicas.active);
+        let awake = std::mem::take(&mut self.active_replicas.active);
         metrics::VISITS.inc_by(awake.len() as u64);
-        awake.retain(|range_id| {
-            let Some(driver) = self.replicas.get_mut(range_id) else { return false };
-            if !driver.core.is_quiescent() {
-                self.check_ready.insert(*range_id);
+        self.active_replicas.active.reserve(awake.len());
+        for range_id in awake {
+            if let Some(driver) = self.replicas.get_mut(&range_id)
+                && !driver.core.is_quiescent()
+            {
                 driver.tick(now, &self.shared, &mut self.outbound);
+                if !driver.core.is_quiescent() {
+                    self.active_replicas.add_active(range_id);
+                }
+                self.schedule(range_id, now);
             }
-            !driver.core.is_quiescent()
-        });
-        if awake.is_empty() {
-            awake.shrink_to(ACTIVE_TARGET);
         }
-        self.active_replicas.active = awake;
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         metrics::REPLICAS.set(gauge(self.replicas.len()));
         metrics::ACTIVE.set(gauge(self.active_replicas.active.len()));

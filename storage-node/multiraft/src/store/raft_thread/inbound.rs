@@ -65,7 +65,7 @@ impl RaftThread {
             };
             driver.step(input, now);
         }
-        self.check_ready.insert(range_id);
+        self.schedule(range_id, now);
     }
 
     /// A notice needs no check of its sender: a term has one leader, and an entry is committed only if the log has it.

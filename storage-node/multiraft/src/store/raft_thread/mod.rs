@@ -227,10 +227,28 @@ impl RaftThread {
         match self.replicas.get_mut(&range_id) {
             Some(driver) => {
                 driver.step(input, now);
-                self.check_ready.insert(range_id);
+                self.schedule(range_id, now);
             }
             None => ReplicaDriver::reject(input),
         }
+    }
+
+    /// Call after a replica has changed. The next pass visits it only if it has work: most ticks, applied entries and
+    /// answers after the commit leave none.
+    fn schedule(&mut self, range_id: RangeId, now: MonotonicTime) {
+        let Some(driver) = self.replicas.get_mut(&range_id) else { return };
+        if !driver.settle(&self.shared, now) {
+            self.check_ready.insert(range_id);
+            return;
+        }
+        driver.take_notices(&mut self.attachments);
+        if !driver.core.is_quiescent() {
+            self.active_replicas.add_active(range_id);
+        }
+        match driver.core.deadline() {
+            Some(deadline) => self.deadlines.insert(range_id, deadline),
+            None => self.deadlines.remove(&range_id),
+        };
     }
 
     fn handle_applied(&mut self, notices: Vec<AppliedNotice>, now: MonotonicTime) {
@@ -258,7 +276,7 @@ impl RaftThread {
             if notice.bounds_changed {
                 driver.core.broadcast_commit();
             }
-            self.check_ready.insert(notice.range_id);
+            self.schedule(notice.range_id, now);
         }
     }
 
@@ -322,7 +340,7 @@ impl RaftThread {
         Self::send_entries(&self.apply_thread, range_id, persisted.apply);
         driver.step_deferred(now);
         // Effects of the persisted entries are collected in the next pass, together with new tasks.
-        self.check_ready.insert(range_id);
+        self.schedule(range_id, now);
     }
 
     fn send_entries(

@@ -67,6 +67,8 @@ pub struct ReplicaDriver {
     peer_nodes: HashMap<u64, NodeId>,
     /// The state last published to the handle.
     published: RaftStatus,
+    #[cfg(test)]
+    pub ready_calls: u64,
 }
 
 impl ReplicaDriver {
@@ -83,15 +85,30 @@ impl ReplicaDriver {
             installing: None,
             peer_nodes: HashMap::new(),
             published: RaftStatus::default(),
+            #[cfg(test)]
+            ready_calls: 0,
         }
     }
 
     /// Collects the effects of the core. If they end the lease or the leadership, the handle is updated
     /// first: another replica may be elected as soon as a message has left, and writing the log takes time.
     pub fn ready(&mut self, shared: &Shared, now: MonotonicTime) -> Option<Effects> {
+        #[cfg(test)]
+        {
+            self.ready_calls += 1;
+        }
         let effects = self.core.ready(now);
         self.publish(shared);
         effects
+    }
+
+    /// True if the replica needs no call of [`Self::ready`] before its deadline. Its state is published then.
+    pub fn settle(&mut self, shared: &Shared, now: MonotonicTime) -> bool {
+        let is_settled = self.pending.is_none() && self.core.settle(now);
+        if is_settled {
+            self.publish(shared);
+        }
+        is_settled
     }
 
     /// Log size from which on a snapshot is less work for a follower, counting that a snapshot is written twice.
