@@ -325,7 +325,7 @@ impl SnapshotReceiver for Store {
 struct NoMessages;
 
 impl RaftReceiver for NoMessages {
-    fn deliver(&self, _message: Inbound) {}
+    fn deliver(&self, _messages: Vec<Inbound>) {}
 
     fn receive_header(&self, _header: &FrameHeader) -> Option<SupportEpoch> {
         None

@@ -25,13 +25,22 @@ impl Store {
 }
 
 impl RaftReceiver for Store {
-    fn deliver(&self, message: Inbound) {
-        if self.must_drop_entries(&message) {
-            return;
-        }
-        // A message that does not fit is dropped; Raft sends it again.
-        if !self.raft_thread(message.range_id).deliver(message) {
-            metrics::INBOX_DROPPED.inc();
+    /// Wakes each Raft thread after its last message, so that the entries of a frame share a sync.
+    fn deliver(&self, mut messages: Vec<Inbound>) {
+        messages.retain(|message| !self.must_drop_entries(message));
+        for (index, thread) in self.raft_threads.iter().enumerate() {
+            let count = messages.len();
+            let is_ours =
+                |it: &mut Inbound| thread_index(it.range_id, self.raft_threads.len()) == index;
+            for message in messages.extract_if(.., is_ours) {
+                // A message that does not fit is dropped; Raft sends it again.
+                if !thread.enqueue_message(message) {
+                    metrics::INBOX_DROPPED.inc();
+                }
+            }
+            if messages.len() < count {
+                thread.wake();
+            }
         }
     }
 

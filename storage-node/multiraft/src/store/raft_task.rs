@@ -163,9 +163,9 @@ impl RaftTaskSender {
         }
     }
 
-    /// Sends a message from another node. False if the budget is exhausted; Raft sends the message again.
+    /// Queues a message from another node, and does not wake the thread. False if it does not fit.
     #[must_use]
-    pub fn deliver(&self, inbound: Inbound) -> bool {
+    pub(super) fn enqueue_message(&self, inbound: Inbound) -> bool {
         let bytes = inbound.payload_bytes();
         let memory = if bytes <= SMALL_MESSAGE_BYTES {
             Reservation::default()
@@ -175,16 +175,17 @@ impl RaftTaskSender {
                 None => return false,
             }
         };
-        self.try_send(RaftTask::Inbound { inbound: Box::new(inbound), memory })
+        self.has_room() && self.enqueue(RaftTask::Inbound { inbound: Box::new(inbound), memory })
     }
 
     /// Sends a task from outside the store. False if too many tasks are waiting or the thread has ended.
     #[must_use]
     pub fn try_send(&self, task: RaftTask) -> bool {
-        if self.waiting.load(Ordering::Relaxed) >= INBOX_TASKS_MAX {
-            return false;
-        }
-        self.send(task)
+        self.has_room() && self.send(task)
+    }
+
+    fn has_room(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) < INBOX_TASKS_MAX
     }
 
     /// Sends a task from the store's own threads: never rejected while the thread runs.

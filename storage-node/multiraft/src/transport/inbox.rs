@@ -58,16 +58,18 @@ impl RaftInbox {
         };
         let epoch = self.receiver.receive_header(&header);
         metrics::RECEIVED.inc_by((messages.len() + notices.len()) as u64);
+        let mut decoded = Vec::with_capacity(messages.len());
         for message in &messages {
             let inbound = decode_inbound(from, message).inspect_err(|_| {
                 metrics::DROPPED.with_label_values(&[dropped::MALFORMED]).inc();
             })?;
             if inbound.message.as_ref().is_none_or(may_be_sent) {
-                self.receiver.deliver(inbound.in_epoch(epoch));
+                decoded.push(inbound.in_epoch(epoch));
             } else {
                 metrics::DROPPED.with_label_values(&[dropped::FORBIDDEN]).inc();
             }
         }
+        self.receiver.deliver(decoded);
         if !notices.is_empty() {
             self.receiver.receive_notices(notices);
         }

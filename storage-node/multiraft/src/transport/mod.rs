@@ -148,7 +148,8 @@ pub trait RaftSender: Send + Sync {
 
 /// Receives the messages of other nodes. Never blocks; drops messages that do not fit.
 pub trait RaftReceiver: Send + Sync {
-    fn deliver(&self, message: Inbound);
+    /// Handles the messages of a frame.
+    fn deliver(&self, messages: Vec<Inbound>);
 
     /// Handles the header of a frame, before its messages. Returns the epoch in which they arrive.
     fn receive_header(&self, header: &FrameHeader) -> Option<SupportEpoch>;

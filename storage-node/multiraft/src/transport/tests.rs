@@ -67,8 +67,10 @@ fn frame(hello: Option<wire::RaftHello>, messages: Vec<wire::RaftMessage>) -> wi
 struct Receiver(mpsc::UnboundedSender<Inbound>);
 
 impl RaftReceiver for Receiver {
-    fn deliver(&self, message: Inbound) {
-        self.0.send(message).expect("the test listens");
+    fn deliver(&self, messages: Vec<Inbound>) {
+        for message in messages {
+            self.0.send(message).expect("the test listens");
+        }
     }
 
     fn receive_header(&self, _header: &FrameHeader) -> Option<SupportEpoch> {

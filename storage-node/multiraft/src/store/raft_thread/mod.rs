@@ -58,6 +58,8 @@ pub struct RaftThread {
     pending_votes: PendingVotes,
     active_replicas: ActiveReplicas,
     outbound: Vec<Outbound>,
+    /// Committed entries. Empty between tasks, so that no other task for the apply thread overtakes them.
+    to_apply: Vec<ApplyTask>,
     /// Sent at the end of a pass, so that no message of a leader follows its release.
     attachments: Vec<(NodeId, Attachment)>,
     /// The last pass with new entries had them from several tasks.
@@ -90,6 +92,7 @@ impl RaftThread {
             pending_votes: PendingVotes::default(),
             active_replicas: ActiveReplicas::default(),
             outbound: Vec::new(),
+            to_apply: Vec::new(),
             attachments: Vec::new(),
             is_concurrent: false,
             sync_due: None,
@@ -291,7 +294,7 @@ impl RaftThread {
             self.steps.step();
             let Some(driver) = self.replicas.get_mut(&range_id) else { continue };
             let deferred = driver.core.take_deferred_entries(now)?;
-            Self::send_entries(&self.apply_thread, range_id, deferred);
+            Self::add_entries(&mut self.to_apply, range_id, deferred);
             let effects = driver.ready(&self.shared, now);
             driver.take_notices(&mut self.attachments);
             if !driver.core.is_quiescent() {
@@ -310,7 +313,7 @@ impl RaftThread {
                 self.sync_due = self.shared.settings.replica.sync_interval.map(|it| now + it);
             }
             driver.send(effects.send_now, &self.shared, &self.sender, &mut self.outbound);
-            Self::send_entries(&self.apply_thread, range_id, effects.apply);
+            Self::add_entries(&mut self.to_apply, range_id, effects.apply);
             log.changes.extend(effects.log);
             if effects.install.is_some() {
                 driver.install(&self.shared, &self.sender);
@@ -319,14 +322,14 @@ impl RaftThread {
                 written.push(range_id);
             }
         }
-        self.flush_outbound();
+        self.flush();
         // A snapshot that is being installed asks for a sync, but has nothing to write yet.
         let sync = sync && (self.sync_due.take().is_some() || !log.is_empty());
         self.write_log(log, sync)?;
         for range_id in written {
             self.handle_persisted(range_id, now);
         }
-        self.flush_outbound();
+        self.flush();
         if !self.attachments.is_empty() {
             self.shared.sender.attach(std::mem::take(&mut self.attachments));
         }
@@ -337,21 +340,16 @@ impl RaftThread {
         let Some(driver) = self.replicas.get_mut(&range_id) else { return };
         let persisted = driver.persisted(&self.shared);
         driver.send(persisted.send, &self.shared, &self.sender, &mut self.outbound);
-        Self::send_entries(&self.apply_thread, range_id, persisted.apply);
+        Self::add_entries(&mut self.to_apply, range_id, persisted.apply);
         driver.step_deferred(now);
         // Effects of the persisted entries are collected in the next pass, together with new tasks.
         self.schedule(range_id, now);
     }
 
-    fn send_entries(
-        apply_thread: &TaskSender<ApplyTask>,
-        range_id: RangeId,
-        entries: Vec<CommittedEntry>,
-    ) {
+    fn add_entries(to_apply: &mut Vec<ApplyTask>, range_id: RangeId, entries: Vec<CommittedEntry>) {
         if !entries.is_empty() {
             metrics::apply_queue_grew(&entries);
-            // The apply thread ends before this one only if the process is failing; the send error is ignored.
-            let _ = apply_thread.send(ApplyTask::Entries { range_id, entries });
+            to_apply.push(ApplyTask::Entries { range_id, entries });
         }
     }
 
@@ -370,7 +368,15 @@ impl RaftThread {
         Ok(())
     }
 
-    fn flush_outbound(&mut self) {
+    /// Passes on the collected entries and messages. Their receivers are woken once, and handle them as one batch.
+    fn flush(&mut self) {
+        if !self.to_apply.is_empty() {
+            for task in self.to_apply.drain(..) {
+                // The apply thread ends before this one only if the process is failing; the send error is ignored.
+                let _ = self.apply_thread.enqueue(task);
+            }
+            self.apply_thread.wake();
+        }
         if !self.outbound.is_empty() {
             self.shared.sender.send(std::mem::take(&mut self.outbound));
         }

@@ -151,6 +151,7 @@ impl RaftThread {
         self.shared.changed.notify_waiters();
         let now = self.shared.clock.now();
         self.handle_persisted(range_id, now);
+        self.flush();
         done(Ok(()));
         Ok(())
     }
