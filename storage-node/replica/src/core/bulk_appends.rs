@@ -13,6 +13,7 @@ use super::group_commit::FULL_BYTES;
 use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 use rangedb_types::MonotonicTime;
+use std::time::Duration;
 
 /// The appends of one leadership that are not sent yet.
 #[derive(Default)]
@@ -85,7 +86,8 @@ impl Replica {
             }
             self.release_appends(&mut send, |held| held.message.to == message.to);
             if is_small_append(&message, 0) && self.may_hold_for(message.to) {
-                let (bytes, due) = (entry_bytes(&message), now + self.options.batch_delay);
+                let (bytes, due) =
+                    (entry_bytes(&message), end_of_period(now, self.options.batch_delay));
                 self.bulk_appends.held.push(HeldAppend { message, bytes, due });
             } else {
                 send.push(message);
@@ -119,7 +121,7 @@ impl Replica {
             && progress.is_some_and(|progress| progress.state == ProgressState::Replicate)
     }
 
-    /// Decides by a message whether committed entries stay in the log for a tick. They do during a stream of small
+    /// Decides by a message whether committed entries stay in the log for up to a tick. They do during a stream of small
     /// appends: most intents are resolved within that time, and the engine then does not store them. A leader that needs
     /// them applied, for a read or a change of the range, sends a heartbeat.
     pub(super) fn plan_bulk_apply(&mut self, message: &Message, now: MonotonicTime) {
@@ -130,7 +132,7 @@ impl Replica {
         if is_awaited || !is_small_append(message, 0) || self.options.batch_delay.is_zero() {
             self.apply.paused_until = None;
         } else if self.apply.paused_until.is_none() && !self.has_deferred_entries() {
-            self.apply.paused_until = Some(now + self.options.tick);
+            self.apply.paused_until = Some(end_of_period(now, self.options.tick));
         }
     }
 
@@ -141,6 +143,13 @@ impl Replica {
         let deadlines = [self.group_commit.deadline(), self.bulk_appends.deadline(), apply];
         deadlines.into_iter().flatten().min().filter(|_| !self.is_busy())
     }
+}
+
+/// The next multiple of `period`. All replicas of a node thus end their waits together, and share a frame, a sync or a
+/// write of the engine.
+fn end_of_period(now: MonotonicTime, period: Duration) -> MonotonicTime {
+    let elapsed = now.0.as_nanos() % period.as_nanos().max(1);
+    now + period.saturating_sub(Duration::from_nanos(elapsed as u64))
 }
 
 /// True for an append with entries that, together with `held_bytes`, would not fill a message.

@@ -133,3 +133,16 @@ fn after_a_tick_all_followers_compete_for_the_quorum() {
     let appends = cluster.network.iter().filter(|it| it.get_msg_type() == MessageType::MsgAppend);
     assert_eq!(appends.count(), 2);
 }
+
+#[test]
+fn held_appends_are_due_at_the_same_time_whenever_they_began_to_wait() {
+    for late_ms in [1, 9] {
+        let (mut cluster, leader, ..) = cluster();
+        let due = cluster.now + 2 * DELAY;
+        advance(&mut cluster, DELAY + Duration::from_millis(late_ms));
+        cluster.deliver_all();
+        cluster.propose(leader, 3);
+        cluster.deliver_all();
+        assert_eq!(cluster.replica(leader).deadline(), Some(due));
+    }
+}
