@@ -28,6 +28,7 @@ pub mod membership;
 pub mod merge;
 pub mod options;
 pub mod proposals;
+mod quorums;
 pub mod read_index;
 #[cfg(test)]
 mod sim;

@@ -15,6 +15,7 @@
 mod blocking;
 
 use crate::options::{LEASE_PROMISE_MAX, ReplicaOptions};
+use crate::quorums::Quorums;
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1::{SupportGrant, SupportHeader};
 use rangedb_types::slow_disk::STALL_MAX;
@@ -170,6 +171,8 @@ pub struct SupportTable {
     options: ReplicaOptions,
     started: MonotonicTime,
     state: Mutex<State>,
+    /// Here because all replicas of a node share this table. No promise depends on them.
+    pub(crate) quorums: Quorums,
 }
 
 impl SupportTable {
@@ -177,7 +180,13 @@ impl SupportTable {
     #[must_use]
     pub fn new(process_id: u64, options: ReplicaOptions, now: MonotonicTime) -> Self {
         let state = State { last_epoch: process_id, ..State::default() };
-        Self { process_id, options, started: now, state: Mutex::new(state) }
+        Self {
+            process_id,
+            options,
+            started: now,
+            state: Mutex::new(state),
+            quorums: Quorums::default(),
+        }
     }
 
     #[must_use]

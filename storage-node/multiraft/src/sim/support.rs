@@ -125,6 +125,22 @@ fn a_put_to_an_idle_range_visits_replicas_at_most_eight_times() {
 }
 
 #[test]
+fn ranges_on_the_same_nodes_share_a_quorum_and_commit_without_it() {
+    let (mut cluster, at) = SimCluster::idle_with_delay(10);
+    let applied = cluster.applied_indexes(RIGHT)[at];
+    cluster.begin_put(at, 1);
+    assert_eq!(cluster.packets.len(), 2, "both followers compete");
+    let fastest = cluster.nodes[usize::from(at == 0)].id;
+    cluster.packets.retain(|packet| packet.to == fastest);
+    cluster.rounds(1);
+    cluster.begin_put(at, 13);
+    let lost: Vec<_> = cluster.packets.drain(..).map(|packet| packet.to).collect();
+    assert_eq!(lost, [fastest]);
+    cluster.rounds(1);
+    assert_eq!(cluster.applied_indexes(RIGHT)[at], applied + 1);
+}
+
+#[test]
 fn followers_elect_a_leader_as_soon_as_their_promise_is_over() {
     let (mut cluster, at) = SimCluster::idle();
     cluster.crash(at, true);

@@ -2,23 +2,27 @@
 //!
 //! The followers whose answers committed the last entry get the next one at once. The appends to the others are
 //! combined for up to [`crate::ReplicaOptions::batch_delay`], which saves them most messages and syncs. If a follower of
-//! the quorum becomes slower by more than that, another one commits the entry and replaces it. After every tick, one
-//! entry goes to all followers at once, so that the fastest ones form the quorum again.
+//! the quorum becomes slower by more than that, another one commits the entry and replaces it. Ranges on the same nodes
+//! share their quorum. It lasts for at most a tick. Then entries go to all followers at once, until the fastest ones have
+//! formed the next one.
 //!
 //! Invariants: the messages to one follower stay in order. Appends are only delayed, combined or dropped, which a
 //! network may do as well.
 
 use super::Replica;
 use super::group_commit::FULL_BYTES;
+use crate::quorums::Quorum;
 use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
-use rangedb_types::MonotonicTime;
+use rangedb_types::{MonotonicTime, Replica as Member};
 use std::time::Duration;
 
 /// The appends of one leadership that are not sent yet.
 #[derive(Default)]
 pub(super) struct BulkAppends {
-    /// The followers that lacked the last entry when it was committed.
+    /// The choice under which the last small append was sent.
+    quorum: Option<Quorum>,
+    /// The followers on the nodes outside it.
     outside_quorum: Vec<u64>,
     /// The quorum is chosen by entries above this index.
     chosen_after: u64,
@@ -40,12 +44,6 @@ impl HeldAppend {
 }
 
 impl BulkAppends {
-    /// Sends the entries above `last_index` to all followers at once, until one of them is committed.
-    pub fn choose_quorum_after(&mut self, last_index: u64) {
-        self.outside_quorum.clear();
-        self.chosen_after = last_index;
-    }
-
     pub fn deadline(&self) -> Option<MonotonicTime> {
         self.held.iter().map(|held| held.due).min()
     }
@@ -53,14 +51,48 @@ impl BulkAppends {
 
 impl Replica {
     /// Call when the answer of a follower has advanced the commit index.
-    pub(super) fn record_quorum(&mut self) {
-        let (raft, appends) = (&self.node.raft, &mut self.bulk_appends);
+    pub(super) fn record_quorum(&self, now: MonotonicTime) {
+        let (raft, appends) = (&self.node.raft, &self.bulk_appends);
         let committed = raft.raft_log.committed;
-        if committed > appends.chosen_after && !self.options.batch_delay.is_zero() {
-            let behind = raft.prs().iter().filter(|(_, progress)| progress.matched < committed);
-            appends.outside_quorum.clear();
-            appends.outside_quorum.extend(behind.map(|(id, _)| *id));
+        if committed <= appends.chosen_after || self.options.batch_delay.is_zero() {
+            return;
         }
+        let behind = self.other_members().filter(|member| {
+            raft.prs().get(member.replica_id.get()).is_some_and(|it| it.matched < committed)
+        });
+        let behind = behind.map(|member| member.node_id);
+        let used = appends.quorum.as_ref();
+        if used.is_none_or(|it| behind.clone().any(|node_id| !it.outside.contains(&node_id))) {
+            let (period, new) =
+                (end_of_period(now, self.options.tick), Quorum { outside: behind.collect() });
+            self.support.quorums.replace(&self.descriptor, period, used, new);
+        }
+    }
+
+    /// Takes the node's quorum for the entries above `index`, unless one of its followers lags in this range.
+    fn adopt_quorum(&mut self, index: u64, now: MonotonicTime) {
+        let keeps_up = |member: &Member| {
+            let progress = self.node.raft.prs().get(member.replica_id.get());
+            progress.is_some_and(|it| {
+                it.state == ProgressState::Replicate && it.next_idx > self.last_index()
+            })
+        };
+        let period = end_of_period(now, self.options.tick);
+        let quorum = self.support.quorums.get(&self.descriptor, period).filter(|quorum| {
+            self.other_members().all(|it| quorum.outside.contains(&it.node_id) || keeps_up(it))
+        });
+        let appends = &mut self.bulk_appends;
+        if appends.quorum != quorum {
+            let nodes = quorum.iter().flat_map(|it| it.outside.iter());
+            let outside = nodes.filter_map(|node_id| self.descriptor.replica_on(*node_id));
+            appends.outside_quorum.clear();
+            appends.outside_quorum.extend(outside.map(|member| member.replica_id.get()));
+            (appends.quorum, appends.chosen_after) = (quorum, index);
+        }
+    }
+
+    fn other_members(&self) -> impl Iterator<Item = &Member> + Clone {
+        self.descriptor.replicas.iter().filter(move |it| it.replica_id != self.replica_id)
     }
 
     /// Returns the messages to send now: those of `messages` that may not wait, and held appends that are due.
@@ -69,6 +101,9 @@ impl Replica {
         messages: Vec<Message>,
         now: MonotonicTime,
     ) -> Vec<Message> {
+        if let Some(append) = messages.iter().rfind(|it| is_small_append(it, 0)) {
+            self.adopt_quorum(append.index, now);
+        }
         if self.bulk_appends.held.is_empty() && self.bulk_appends.outside_quorum.is_empty() {
             return messages;
         }

@@ -310,7 +310,7 @@ impl Replica {
             self.check_recovery(term, committed);
         }
         if kind == T::MsgAppendResponse && self.node.raft.raft_log.committed > committed_before {
-            self.record_quorum();
+            self.record_quorum(now);
         }
         match kind {
             T::MsgAppend | T::MsgHeartbeat | T::MsgSnapshot => {

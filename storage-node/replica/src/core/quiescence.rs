@@ -77,7 +77,6 @@ impl Replica {
     }
 
     pub(super) fn tick_leader(&mut self, now: MonotonicTime) {
-        self.bulk_appends.choose_quorum_after(self.last_index());
         self.quiescence.active_ticks = self.quiescence.active_ticks.saturating_add(1);
         let descriptor = std::sync::Arc::clone(&self.descriptor);
         let others = descriptor.replicas.iter().filter(|it| it.replica_id != self.replica_id);
