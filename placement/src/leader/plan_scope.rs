@@ -1,7 +1,7 @@
 //! Decides which ranges the next plan covers: all, those that have changed, or none.
 //!
 //! Invariant: changed ranges are planned alone only while the last plan of all ranges found nothing to do or to wait
-//! for, and nodes and settings are as they were then. So the other ranges need nothing but, at most, balancing.
+//! for, and nodes and settings are as they were then. So the other ranges need nothing that is urgent.
 
 use super::LeaderState;
 use crate::leader::view::{RangeChanges, dev_policy, policy};
@@ -86,7 +86,7 @@ pub(super) struct PlanScope {
 
 impl PlanScope {
     pub(super) fn add(&mut self, changes: RangeChanges) {
-        self.may_be_unbalanced |= !changes.range_ids.is_empty();
+        self.may_be_unbalanced |= changes.has_minor_changes || !changes.range_ids.is_empty();
         self.has_new_roles |= changes.has_new_roles;
         self.changed.extend(changes.range_ids);
     }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     fn change(has_new_roles: bool) -> RangeChanges {
-        RangeChanges { range_ids: [RangeId(7)].into(), has_new_roles }
+        RangeChanges { range_ids: [RangeId(7)].into(), has_new_roles, has_minor_changes: false }
     }
 
     #[test]
@@ -163,6 +163,13 @@ mod tests {
         assert_eq!(small.next(&inputs, at(1)), Scope::All);
         let timed = after(Outcome::Settled, 50, Some(at(600)));
         assert_eq!([599, 600].map(|it| timed.next(&inputs, at(it))), [Scope::Nothing, Scope::All]);
+    }
+
+    #[test]
+    fn minor_changes_wait_for_a_plan_of_all_ranges() {
+        let (mut scope, inputs) = (after(Outcome::Settled, 100_000, None), PlanInputs::default());
+        scope.add(RangeChanges { has_minor_changes: true, ..RangeChanges::default() });
+        assert_eq!([9, 10].map(|it| scope.next(&inputs, at(it))), [Scope::Nothing, Scope::All]);
     }
 
     #[test]

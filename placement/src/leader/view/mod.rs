@@ -394,8 +394,7 @@ impl View {
         if self.ranges.get(&range_id).is_none_or(|known| known.leader != report.leader) {
             self.new_leaders.push(range_id);
         }
-        let is_same = self.ranges.get(&range_id).is_some_and(|known| known.has_same_roles(&report));
-        self.range_changes.add(range_id, !is_same);
+        self.range_changes.add_report(self.ranges.get(&range_id), &report);
         self.ranges.insert(range_id, report);
         Some(descriptor)
     }

@@ -2,8 +2,12 @@
 
 use super::health::LEADER_COOLDOWN;
 use super::{ReportedRange, View};
+use rangedb_planner::BUSY_REQUESTS_MIN;
 use rangedb_types::{MonotonicTime, RangeId};
 use std::collections::BTreeSet;
+
+/// A change of size, or a second of writes, of up to so many bytes is minor.
+const MINOR_BYTES_MAX: u64 = 64 << 10;
 
 /// Ranges that a plan must look at.
 #[derive(Debug, Default)]
@@ -11,23 +15,47 @@ pub struct RangeChanges {
     pub range_ids: BTreeSet<RangeId>,
     /// In some of them more has changed than size and load: bounds, replicas, their progress, or the leader.
     pub has_new_roles: bool,
+    /// Other ranges have changed so little that they wait for the next plan of all ranges.
+    pub has_minor_changes: bool,
 }
 
 impl RangeChanges {
     /// Ranges in which anything may have changed.
     pub fn of(range_ids: impl IntoIterator<Item = RangeId>) -> Self {
         let range_ids: BTreeSet<_> = range_ids.into_iter().collect();
-        Self { has_new_roles: !range_ids.is_empty(), range_ids }
+        Self { has_new_roles: !range_ids.is_empty(), range_ids, has_minor_changes: false }
     }
 
     pub(super) fn add(&mut self, range_id: RangeId, has_new_roles: bool) {
         self.range_ids.insert(range_id);
         self.has_new_roles |= has_new_roles;
     }
+
+    /// Nodes report each range that becomes used or idle. With writes spread over very many ranges that is twice for
+    /// each write, so such a report causes no plan of its range.
+    pub(super) fn add_report(&mut self, known: Option<&ReportedRange>, report: &ReportedRange) {
+        let same = known.filter(|known| known.has_same_roles(report));
+        if same.is_some_and(|known| known.differs_little(report)) {
+            self.has_minor_changes = true;
+        } else {
+            self.add(report.descriptor.range_id, same.is_none());
+        }
+    }
 }
 
 impl ReportedRange {
-    pub(super) fn has_same_roles(&self, other: &Self) -> bool {
+    fn differs_little(&self, other: &Self) -> bool {
+        let is_quiet = |it: &Self| {
+            it.reads_per_second.saturating_add(it.writes_per_second) < BUSY_REQUESTS_MIN
+                && it.bytes_written_per_second <= MINOR_BYTES_MAX
+        };
+        let sizes = self.size_bytes.zip(other.size_bytes);
+        is_quiet(self)
+            && is_quiet(other)
+            && sizes.is_some_and(|(old, new)| old.abs_diff(new) <= MINOR_BYTES_MAX)
+    }
+
+    fn has_same_roles(&self, other: &Self) -> bool {
         (self.descriptor.epoch, self.leader, self.merging)
             == (other.descriptor.epoch, other.leader, other.merging)
             && (&self.caught_up, &self.down) == (&other.caught_up, &other.down)

@@ -60,6 +60,21 @@ fn reports_of_an_old_leader_are_ignored() {
 }
 
 #[test]
+fn a_few_writes_are_a_minor_change_of_their_range() {
+    let mut view = View::new(at(0));
+    view.connected(NODE, SessionId(1), at(0));
+    let reports =
+        [(0, 0, false), (1, 300, true), (0, 300, true), (1, 1 << 20, false), (500, 1 << 20, false)];
+    for (writes_per_second, bytes, is_minor) in reports {
+        let range =
+            wire::RangeReport { writes_per_second, size_bytes: Some(bytes), ..report(5, 1) };
+        view.heartbeat(NODE, SessionId(1), &heartbeat(vec![range]), at(1)).unwrap();
+        let changes = view.take_range_changes();
+        assert_eq!([changes.range_ids.is_empty(), changes.has_minor_changes], [is_minor; 2]);
+    }
+}
+
+#[test]
 fn epochs_never_go_back() {
     let mut view = View::new(at(0));
     view.connected(NODE, SessionId(1), at(0));
