@@ -2,7 +2,7 @@
 //! without a replica here looks up whether its keys are free.
 
 use super::handle::ReplicaHandle;
-use super::metrics;
+use super::{IdMap, metrics};
 use rangedb_types::{RangeId, Span};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -17,7 +17,9 @@ const BEFORE_MAX: usize = 256;
 /// that a replica that is being removed may still be registered beside the one that replaced it.
 #[derive(Default)]
 pub struct Registry {
-    by_id: BTreeMap<RangeId, Arc<ReplicaHandle>>,
+    by_id: IdMap<RangeId, Arc<ReplicaHandle>>,
+    /// The same handles. Every request looks one up, which in a tree costs a cache miss for each level.
+    in_order: BTreeMap<RangeId, Arc<ReplicaHandle>>,
     by_start: BTreeSet<(Vec<u8>, RangeId)>,
 }
 
@@ -26,11 +28,13 @@ impl Registry {
         let (range_id, start) = (handle.range_id(), handle.descriptor().span.start.clone());
         self.remove(range_id);
         self.by_start.insert((start, range_id));
+        self.in_order.insert(range_id, Arc::clone(&handle));
         self.by_id.insert(range_id, handle);
     }
 
     pub fn remove(&mut self, range_id: RangeId) {
         if let Some(handle) = self.by_id.remove(&range_id) {
+            self.in_order.remove(&range_id);
             self.by_start.remove(&(handle.descriptor().span.start.clone(), range_id));
         }
     }
@@ -46,11 +50,11 @@ impl Registry {
     /// All replicas, by range id.
     pub fn handles(&self) -> impl Iterator<Item = &Arc<ReplicaHandle>> {
         metrics::VISITS.inc_by(self.by_id.len() as u64);
-        self.by_id.values()
+        self.in_order.values()
     }
 
     pub fn range_ids_from(&self, first: RangeId) -> impl Iterator<Item = RangeId> {
-        self.by_id.range(first..).map(|(range_id, _)| *range_id)
+        self.in_order.range(first..).map(|(range_id, _)| *range_id)
     }
 
     /// The replicas whose ranges overlap a span, in key order.

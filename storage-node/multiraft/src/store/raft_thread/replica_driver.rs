@@ -2,6 +2,7 @@
 //! handle, and defers inputs while a snapshot is installed.
 
 use crate::snapshot::{DeliveryDone, SendJob, StagedSnapshot, set_closed_timestamp};
+use crate::store::IdMap;
 use crate::store::handle::{Leadership, ReplicaHandle};
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use crate::store::shared::Shared;
@@ -14,7 +15,7 @@ use rangedb_replica::{Effects, Input, Notice, Persisted, ProposeError, ReadError
 use rangedb_types::{
     MonotonicTime, NodeId, Replica as Member, ReplicaId, Span, Timestamp, invariant,
 };
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -64,7 +65,9 @@ pub struct ReplicaDriver {
     pending: Option<PendingSnapshot>,
     /// The snapshot that is being installed: its reserved span, its closed timestamp, and its callback.
     installing: Option<(SpanReservation, Timestamp, DeliveryDone)>,
-    peer_nodes: HashMap<u64, NodeId>,
+    peer_nodes: IdMap<u64, NodeId>,
+    /// The value last stored in the handle. Each store is a memory barrier.
+    awaits_applied: Option<bool>,
     /// The state last published to the handle.
     published: RaftStatus,
     #[cfg(test)]
@@ -83,7 +86,8 @@ impl ReplicaDriver {
             stale_checks: 0,
             pending: None,
             installing: None,
-            peer_nodes: HashMap::new(),
+            peer_nodes: IdMap::default(),
+            awaits_applied: None,
             published: RaftStatus::default(),
             #[cfg(test)]
             ready_calls: 0,
@@ -252,7 +256,10 @@ impl ReplicaDriver {
     /// Publishes the state to the handle.
     fn publish(&mut self, shared: &Shared) {
         let core = &self.core;
-        self.handle.awaits_applied.store(core.awaits_applied(), Ordering::SeqCst);
+        let awaits_applied = core.awaits_applied();
+        if self.awaits_applied.replace(awaits_applied) != Some(awaits_applied) {
+            self.handle.awaits_applied.store(awaits_applied, Ordering::SeqCst);
+        }
         let now = RaftStatus {
             leader: core.leader_id().and_then(|id| core.descriptor().replica(id).copied()),
             is_leader: core.is_leader(),
