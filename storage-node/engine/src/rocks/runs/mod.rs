@@ -117,8 +117,14 @@ impl RocksEngine {
         let changes = batch.sorted_changes();
         let families = [Family::Data].into_iter().chain(batch.owns_span().then_some(Family::Write));
         for run in families.filter_map(|family| Run::of(&changes, family)) {
-            if self.accepts_file(run.family) && self.is_empty(run.family, run.start, &run.end)? {
-                runs.push(run);
+            if !self.accepts_file(run.family) {
+                continue;
+            }
+            match self.is_empty(run.family, run.start, &run.end) {
+                Ok(true) => runs.push(run),
+                // The damage is recorded for its repair. An ordinary write reads no file.
+                Ok(false) | Err(EngineError::Corruption { .. }) => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(runs)
@@ -171,7 +177,7 @@ impl RocksEngine {
         self.sync_wal()
     }
 
-    /// Returns what remains to be written, which includes the runs that a full disk has refused.
+    /// Returns what remains to be written, which includes the runs that a full disk or a damaged file has kept out.
     fn ingest(
         &self,
         batch: &WriteBatch,
@@ -182,7 +188,7 @@ impl RocksEngine {
         for run in runs {
             match files.ingest_family(run.family) {
                 Ok(()) => ingested.push(run.family),
-                Err(EngineError::Full { .. }) => break,
+                Err(EngineError::Full { .. } | EngineError::Corruption { .. }) => break,
                 Err(error) => return Err(error),
             }
         }

@@ -91,6 +91,24 @@ fn a_crash_at_any_step_leaves_all_of_a_batch_or_nothing() {
 }
 
 #[test]
+fn a_run_that_meets_a_damaged_file_is_written_to_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    engine.write(&run(1), Durability::Buffered).unwrap();
+    let files = engine.database.db().live_files().unwrap();
+    let file = files.iter().find(|it| it.column_family_name == Family::Write.name()).unwrap();
+    drop(engine);
+    let path = dir.path().join(file.name.trim_start_matches('/'));
+    let mut bytes = std::fs::read(&path).unwrap();
+    bytes[10] ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+
+    let engine = open(dir.path());
+    engine.write(&run(1), Durability::Buffered).unwrap();
+    assert_eq!((engine.damage().files.len(), engine.stats().ingested_run_bytes), (1, 0));
+}
+
+#[test]
 fn snapshots_show_whole_batches_and_every_write_that_has_returned() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
