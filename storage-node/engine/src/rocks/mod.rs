@@ -246,7 +246,7 @@ impl RocksEngine {
 impl Engine for RocksEngine {
     fn write(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
         self.check_open()?;
-        if self.write_as_runs(batch, durability)? {
+        if self.write_as_runs(batch)? {
             return Ok(());
         }
         self.database.versions().track(batch, || {

@@ -88,8 +88,8 @@ impl RocksEngine {
         self.write_once(&undo::revert(&record)?, Durability::Synced)
     }
 
-    /// Writes a batch that has runs. False if it has none, or if the disk has no space for their files.
-    pub(super) fn write_as_runs(&self, batch: &WriteBatch, durability: Durability) -> Result<bool> {
+    /// Writes and syncs a batch that has runs. False if it has none, or if the disk has no space for their files.
+    pub(super) fn write_as_runs(&self, batch: &WriteBatch) -> Result<bool> {
         let runs = self.find_runs(batch)?;
         if runs.is_empty() {
             return Ok(false);
@@ -97,7 +97,7 @@ impl RocksEngine {
         let number = self.run_folders.fetch_add(1, Ordering::Relaxed);
         let folder = self.path.join(FOLDER).join(number.to_string());
         let written = match self.build_files(&runs, &folder) {
-            Ok(files) => self.ingest_with_rest(batch, &runs, &files, durability).map(|()| true),
+            Ok(files) => self.ingest_with_rest(batch, &runs, &files).map(|()| true),
             Err(EngineError::Full { .. }) => Ok(false),
             Err(error) => Err(error),
         };
@@ -157,16 +157,18 @@ impl RocksEngine {
         batch: &WriteBatch,
         runs: &[Run<'_>],
         files: &RocksBulkLoader,
-        durability: Durability,
     ) -> Result<()> {
         let turn = self.database.visibility().take_turn();
         self.sync_undo_record(runs)?;
         self.database.versions().track(batch, || {
             turn.hide(self, || {
                 let rest = self.ingest(batch, runs, files)?;
-                self.retry_while_disk_full(|| self.write_once(&rest, durability))
+                self.retry_while_disk_full(|| self.write_once(&rest, Durability::Buffered))
             })
-        })
+        })?;
+        // A recovery reaches the sequence number of an ingested file even without the log. `SyncedSequence` notices a
+        // damaged log only if it has a higher number.
+        self.sync_wal()
     }
 
     /// Also makes all earlier writes durable.

@@ -109,6 +109,23 @@ fn a_run_that_meets_a_damaged_file_is_written_to_the_log() {
 }
 
 #[test]
+fn a_run_does_not_hide_the_loss_of_synced_writes() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = open(dir.path());
+    put(&engine, &key(0, 0), b"synced before the run");
+    engine.write(&run(1), Durability::Buffered).unwrap();
+    drop(engine);
+    for entry in std::fs::read_dir(dir.path()).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "log") {
+            std::fs::write(path, b"").unwrap();
+        }
+    }
+    let opened = RocksEngine::open(dir.path(), &EngineSettings::default());
+    assert!(opened.is_err_and(|error| error.is_corruption()));
+}
+
+#[test]
 fn snapshots_show_whole_batches_and_every_write_that_has_returned() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
