@@ -6,11 +6,14 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use rangedb_cli_formats::Record;
 use rangedb_client::Error;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Limits of the records of one call. A single value may be larger. Storage nodes ingest runs of half these bytes or more
 /// as table files.
 const RUN_RECORDS_MAX: usize = 16_384;
 const RUN_BYTES_MAX: usize = 4 << 20;
+/// The limit for the rest of a window after a larger run has failed, as on a slow link or with little memory.
+const SMALL_RUN_BYTES_MAX: usize = 1 << 20;
 const CONCURRENT_RUNS_MAX: usize = 3;
 /// Fewer records are written one by one.
 const RUN_RECORDS_MIN: usize = 32;
@@ -37,7 +40,9 @@ impl RecordStore for RunWriter<'_> {
         if in_flight.is_some() || records.len() < RUN_RECORDS_MIN {
             return write_singly(database, &records, in_flight.unwrap_or(IN_FLIGHT)).await;
         }
-        let written = stream::iter(runs(&records)).map(|run| write_run(database, run));
+        let has_failed = AtomicBool::new(false);
+        let written = stream::iter(runs(&records, RUN_BYTES_MAX))
+            .map(|run| write_run(database, run, &has_failed));
         written.buffer_unordered(CONCURRENT_RUNS_MAX).try_collect().await
     }
 
@@ -47,13 +52,13 @@ impl RecordStore for RunWriter<'_> {
 }
 
 /// Divides records into runs of about the same length, so that the last one is not too short to be ingested.
-fn runs(mut records: &[Record]) -> impl Iterator<Item = &[Record]> {
+fn runs(mut records: &[Record], bytes_max: usize) -> impl Iterator<Item = &[Record]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
         let fits = |record: &&Record| {
             // As the gateway counts, which would otherwise divide a run of long keys again.
             bytes += 2 * record.key.len() + record.value.len();
-            bytes <= RUN_BYTES_MAX
+            bytes <= bytes_max
         };
         let longest = records.iter().take(RUN_RECORDS_MAX).take_while(fits).count().max(1);
         let remaining_runs = records.len().div_ceil(longest);
@@ -61,14 +66,36 @@ fn runs(mut records: &[Record]) -> impl Iterator<Item = &[Record]> {
     })
 }
 
-async fn write_run(database: &Database, run: &[Record]) -> Result<(), Failure> {
+/// Writes a run as a whole, or else in small runs, or else record by record.
+async fn write_run(
+    database: &Database,
+    run: &[Record],
+    has_failed: &AtomicBool,
+) -> Result<(), Failure> {
+    let parts: Vec<_> = runs(run, SMALL_RUN_BYTES_MAX).collect();
+    if parts.len() > 1 && !has_failed.load(Ordering::Relaxed) {
+        if try_run(database, run).await? {
+            return Ok(());
+        }
+        has_failed.store(true, Ordering::Relaxed);
+    }
+    for part in parts {
+        if !try_run(database, part).await? {
+            // Single writes do not conflict, fit into smaller quotas, and wait out an overload. If they fail too, their
+            // error is that of one record.
+            write_singly(database, part, IN_FLIGHT).await?;
+        }
+    }
+    Ok(())
+}
+
+/// False after a failure that smaller writes may avoid.
+async fn try_run(database: &Database, run: &[Record]) -> Result<bool, Failure> {
     let entries = run.iter().map(|it| (it.key.clone(), it.value.clone(), it.ttl));
     match database.client().put_many(entries).await {
-        Ok(_) => Ok(()),
+        Ok(_) => Ok(true),
         Err(error @ Error::NoGateway { .. }) => Err(error.into()),
-        // Single writes do not conflict, fit into smaller quotas, and wait out an overload. If they fail too, their
-        // error is that of one record.
-        Err(_) => write_singly(database, run, IN_FLIGHT).await,
+        Err(_) => Ok(false),
     }
 }
 
@@ -89,7 +116,7 @@ mod tests {
     fn runs_are_limited_and_have_every_record() {
         let lengths = |count, value_bytes| {
             let record = Record { key: "k".into(), value: vec![0; value_bytes].into(), ttl: None };
-            runs(&vec![record; count]).map(<[Record]>::len).collect::<Vec<_>>()
+            runs(&vec![record; count], RUN_BYTES_MAX).map(<[Record]>::len).collect::<Vec<_>>()
         };
         assert_eq!(lengths(20_001, 1), [10_000, 10_001]);
         assert_eq!(lengths(27, 300 << 10), [9, 9, 9]);
