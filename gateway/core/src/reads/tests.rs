@@ -113,7 +113,7 @@ impl PlayedNode {
             timestamps: TimestampClient::manual(),
             memory: CallMemory::new(limit, MemoryUsage::new(limit)),
             open_queries: 0.into(),
-            queued_calls: Default::default(),
+            open_calls: Default::default(),
             attempt_timeout: TIMEOUT,
             new_intent_resolver: |_| Box::new(StillPending),
             levels: FeatureGate::new(supported, levels),
