@@ -258,7 +258,7 @@ impl Execution {
     /// True if the operation may be given up before its deadline. Steps that end transactions never are.
     pub(super) fn may_end_early(&self, operation: &Operation, now: Instant) -> bool {
         let is_prewrite = matches!(operation, Operation::TransactionStep(step) if matches!(step.kind, transaction_step::Kind::Prewrite(_)));
-        let is_costly = is_prewrite || (may_write(operation) && self.maybe_applied());
+        let is_costly = is_prewrite || self.has_unknown_outcome(operation);
         (!is_costly || now >= self.began + OUTCOME_WAIT_MIN)
             && operation.priority(self.priority) != Priority::System
     }
@@ -428,6 +428,15 @@ mod tests {
         }
         assert!((3..=4).contains(&lookups), "{lookups}");
         assert!(next(now).unwrap().pause >= PAUSE_MAX / 2);
+    }
+
+    #[test]
+    fn a_write_that_an_earlier_call_may_have_applied_outlasts_an_election() {
+        let now = Instant::now();
+        let execution = Execution::new(now, now + 2 * OUTCOME_WAIT_MIN, false);
+        assert!(execution.may_end_early(&put(false), now));
+        assert!(!execution.may_end_early(&put(true), now + ELECTION_TIME));
+        assert!(execution.may_end_early(&put(true), now + OUTCOME_WAIT_MIN));
     }
 
     #[test]
