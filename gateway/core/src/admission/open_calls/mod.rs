@@ -12,6 +12,7 @@
 
 use super::{CALLS_MIN, CallPlace, CallPlaces, Origin, Priority};
 use crate::errors::Failure;
+use foldhash::fast::FixedState;
 use parking_lot::Mutex;
 use rangedb_service::load_limit::{LoadBounds, LoadLimit};
 use rangedb_types::RangeId;
@@ -79,7 +80,7 @@ struct CallCounts {
     limit: LoadLimit,
     last_id: u64,
     /// By id. Each open call is in one of these three.
-    running: HashSet<u64>,
+    running: HashSet<u64, FixedState>,
     queued: HashSet<u64>,
     leaderless: HashMap<u64, CallPlace>,
     leaderless_places: CallPlaces,
@@ -143,7 +144,7 @@ impl CallGate {
         Self(Arc::new(Mutex::new(CallCounts {
             limit: LoadLimit::new(BOUNDS, Instant::now()),
             last_id: 0,
-            running: HashSet::new(),
+            running: HashSet::default(),
             queued: HashSet::new(),
             leaderless: HashMap::new(),
             leaderless_places,
