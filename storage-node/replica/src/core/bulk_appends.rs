@@ -58,7 +58,11 @@ impl Replica {
             return;
         }
         let behind = self.other_members().filter(|member| {
-            raft.prs().get(member.replica_id.get()).is_some_and(|it| it.matched < committed)
+            let progress = raft.prs().get(member.replica_id.get());
+            // A follower that catches up in this range may be the fastest one for the others.
+            progress.is_some_and(|it| it.matched < committed)
+                && (self.has_streamed(member, committed)
+                    || !self.support.status(member.node_id, now).is_reachable)
         });
         let behind = behind.map(|member| member.node_id);
         let used = appends.quorum.as_ref();
@@ -71,12 +75,7 @@ impl Replica {
 
     /// Takes the node's quorum for the entries above `index`, unless one of its followers lags in this range.
     fn adopt_quorum(&mut self, index: u64, now: MonotonicTime) {
-        let keeps_up = |member: &Member| {
-            let progress = self.node.raft.prs().get(member.replica_id.get());
-            progress.is_some_and(|it| {
-                it.state == ProgressState::Replicate && it.next_idx > self.last_index()
-            })
-        };
+        let keeps_up = |member: &Member| self.has_streamed(member, self.last_index());
         let period = end_of_period(now, self.options.tick);
         let quorum = self.support.quorums.get(&self.descriptor, period).filter(|quorum| {
             self.other_members().all(|it| quorum.outside.contains(&it.node_id) || keeps_up(it))
@@ -89,6 +88,12 @@ impl Replica {
             appends.outside_quorum.extend(outside.map(|member| member.replica_id.get()));
             (appends.quorum, appends.chosen_after) = (quorum, index);
         }
+    }
+
+    /// True if Raft has sent the log up to `index` to a follower without waiting for its answers.
+    fn has_streamed(&self, member: &Member, index: u64) -> bool {
+        let progress = self.node.raft.prs().get(member.replica_id.get());
+        progress.is_some_and(|it| it.state == ProgressState::Replicate && it.next_idx > index)
     }
 
     fn other_members(&self) -> impl Iterator<Item = &Member> + Clone {

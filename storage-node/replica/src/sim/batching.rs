@@ -1,7 +1,9 @@
 //! Writes share entries, and followers that no commit waits for work in bulk.
 
 use super::Cluster;
+use crate::input::Input;
 use raft::eraftpb::MessageType;
+use rangedb_types::ReplicaId;
 use std::time::Duration;
 
 const DELAY: Duration = Duration::from_millis(10);
@@ -145,4 +147,25 @@ fn held_appends_are_due_at_the_same_time_whenever_they_began_to_wait() {
         cluster.deliver_all();
         assert_eq!(cluster.replica(leader).deadline(), Some(due));
     }
+}
+
+#[test]
+fn a_follower_that_catches_up_is_not_taken_for_a_slow_node() {
+    let (mut cluster, leader, fast, _) = cluster();
+    cluster.has_frames = true;
+    for _ in 0..5 {
+        cluster.tick();
+        cluster.deliver_all();
+    }
+    cluster.step(leader, Input::Unreachable(ReplicaId(fast)));
+    cluster.propose(leader, 3);
+    cluster.process(leader);
+    let probes: Vec<_> = cluster.network.extract_if(.., |it| it.to == fast).collect();
+    cluster.deliver_all();
+    assert_eq!(acknowledged(&cluster), 3);
+    cluster.network.extend(probes);
+    cluster.deliver_all();
+    cluster.propose(leader, 4);
+    cluster.process(leader);
+    assert!(cluster.network.iter().any(|it| it.to == fast && !it.entries.is_empty()));
 }
