@@ -39,6 +39,7 @@ impl Drop for SmallFiles {
 
 impl RocksEngine {
     /// Starts a merge in the background, if one is needed and none is running.
+    #[expect(clippy::disallowed_methods, reason = "the simulation does not run RocksDB")]
     pub(super) fn merge_small_files(&self, family: Family) {
         let mut running = self.small_files.0.lock();
         if running.as_ref().is_some_and(|merge| !merge.is_finished())
