@@ -6,6 +6,7 @@
 
 mod merges;
 mod replace;
+mod waiting_runs;
 
 use super::apply_task::ApplyTask;
 use super::change_feeds::ChangedKeys;
@@ -19,7 +20,7 @@ use super::task_queue::TaskReceiver;
 use super::{IdMap, range_state};
 use merges::StalledMerges;
 use raft::eraftpb::{ConfChangeV2, Entry};
-use rangedb_engine::{Durability, Engine, RUN_BYTES_MIN, WriteBatch};
+use rangedb_engine::{Durability, Engine, WriteBatch};
 use rangedb_host::fault_point;
 use rangedb_raft_log::LogPosition;
 use rangedb_replica::apply::{Applier, ApplyResult, CommittedEntry, Outcome, SplitOff};
@@ -28,6 +29,8 @@ use rangedb_replica::{Halt, ProposeError};
 use rangedb_types::{FeatureLevel, RangeId, SupportedLevels, invariant};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
+use waiting_runs::{WaitingRuns, may_be_run};
 
 /// Maximum size of a batch, unless a single entry is larger.
 const BATCH_BYTES_TARGET: usize = 4 << 20;
@@ -83,6 +86,7 @@ pub struct ApplyThread {
     raft_thread: RaftTaskSender,
     ranges: IdMap<RangeId, AppliedRange>,
     merges: StalledMerges,
+    runs: WaitingRuns,
     batch: WriteBatch,
     answers: Answers,
     effects: IdMap<RangeId, BatchEffects>,
@@ -102,6 +106,7 @@ impl ApplyThread {
             raft_thread,
             ranges: IdMap::default(),
             merges: StalledMerges::default(),
+            runs: WaitingRuns::default(),
             batch: WriteBatch::new(),
             answers: Vec::new(),
             effects: IdMap::default(),
@@ -115,19 +120,30 @@ impl ApplyThread {
             self.steps.step();
             // A merge may wait for a snapshot that was discarded meanwhile.
             self.hand_over_frozen_ranges()?;
-            let Some(task) = self.tasks.take_within(IDLE_STEP) else { continue };
-            if !self.handle(task)? {
-                return Ok(());
-            }
+            let mut wait = if self.runs.is_empty() { IDLE_STEP } else { Duration::ZERO };
             while self.batch.byte_size() < BATCH_BYTES_TARGET
-                && let Some(task) = self.tasks.take()
+                && let Some(task) = self.tasks.take_within(std::mem::take(&mut wait))
             {
-                if !self.handle(task)? {
+                if !self.accept(task)? {
                     return Ok(());
                 }
             }
+            if let Some(run) = self.runs.take_one() {
+                self.handle(run)?;
+            }
             self.write()?;
         }
+    }
+
+    /// Handles a task, unless it is set aside with the runs. Only entries overtake those. False after `Stop`.
+    fn accept(&mut self, task: ApplyTask) -> Result<bool, String> {
+        let Some(task) = self.runs.set_aside(task) else { return Ok(true) };
+        while !matches!(task, ApplyTask::Entries { .. })
+            && let Some(run) = self.runs.take_one()
+        {
+            self.handle(run)?;
+        }
+        self.handle(task)
     }
 
     /// False after `Stop`.
@@ -207,8 +223,8 @@ impl ApplyThread {
                     Err(halt) => self.halt(range_id, &halt)?,
                 }
             }
+            let may_be_run = may_be_run(&committed);
             let CommittedEntry { entry, replies } = committed;
-            let may_be_run = entry.data.len() >= RUN_BYTES_MIN;
             if may_be_run {
                 self.write()?;
             }
