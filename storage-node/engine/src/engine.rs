@@ -7,6 +7,7 @@ use bytes::Bytes;
 use rangedb_encryption::Keyring;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The durability of a write when `write` returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,6 +109,9 @@ pub trait Engine: Send + Sync {
     fn limit_compactions(&self, _bytes: u64) -> Result<()> {
         Ok(())
     }
+
+    /// Reports how long the disk takes for a sync. On a slow one, [`Engine::write`] avoids work that needs several.
+    fn record_sync_time(&self, _time: Duration) {}
 
     /// The disk space that running or next compactions need beyond the present table files. It exceeds their limit
     /// while they are behind the writes.

@@ -9,6 +9,7 @@ use rangedb_engine::{
 use rangedb_mvcc::SpanBounds;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// An engine that maintains the indexes. A batch gets the entries of its versions. A bulk load removes the builds of its
 /// keys.
@@ -88,6 +89,10 @@ impl Engine for IndexedEngine {
 
     fn limit_compactions(&self, bytes: u64) -> Result<()> {
         self.inner.limit_compactions(bytes)
+    }
+
+    fn record_sync_time(&self, time: Duration) {
+        self.inner.record_sync_time(time);
     }
 
     fn compaction_bytes(&self) -> u64 {

@@ -40,6 +40,7 @@ use snapshot::RocksSnapshot;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use synced_sequence::SyncedSequence;
 
 /// A key in the meta family that no record uses. Deleting it is a write without effect.
@@ -116,6 +117,7 @@ pub(crate) struct RocksEngine {
     /// Numbers the folders in which the files of runs are built.
     run_folders: AtomicU64,
     ingested_run_bytes: AtomicU64,
+    has_slow_syncs: AtomicBool,
     small_files: SmallFiles,
     /// The limit of all compactions together, and the present `max_compaction_bytes`.
     compactions_total_bytes: AtomicU64,
@@ -150,6 +152,7 @@ impl RocksEngine {
             full_disk: FullDiskWaits::default(),
             run_folders: AtomicU64::new(0),
             ingested_run_bytes: AtomicU64::new(0),
+            has_slow_syncs: AtomicBool::new(false),
             small_files: SmallFiles::default(),
             compactions_total_bytes: AtomicU64::new(u64::MAX),
             compaction_bytes_max: AtomicU64::new(compaction_size::COMPACTION_BYTES_MAX),
@@ -375,6 +378,10 @@ impl Engine for RocksEngine {
     fn limit_compactions(&self, bytes: u64) -> Result<()> {
         self.check_open()?;
         self.set_compaction_limit(bytes)
+    }
+
+    fn record_sync_time(&self, time: Duration) {
+        self.has_slow_syncs.store(time > runs::SYNC_TIME_MAX, Ordering::Relaxed);
     }
 
     fn compaction_bytes(&self) -> u64 {

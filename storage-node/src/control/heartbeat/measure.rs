@@ -148,6 +148,7 @@ impl Meter {
             disk_sync: self.measure_sync_duration(),
             ..Measurements::default()
         };
+        self.engine.record_sync_time(measurements.disk_sync);
         match rangedb_host::disk_space(&self.path) {
             Ok(space) => {
                 let available = space.free_bytes + usage.reusable_bytes;

@@ -40,7 +40,10 @@ use crate::{
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+/// An ingestion takes six syncs in a row. With slower ones, its thread would count as stalled.
+pub(super) const SYNC_TIME_MAX: Duration = Duration::from_millis(250);
 /// Each file of a family makes opening and ingesting slower.
 const FILES_MAX: u64 = 32_768;
 /// A file that overlaps deleted keys may land in level 0, where RocksDB slows all writes at 20 files.
@@ -132,6 +135,7 @@ impl RocksEngine {
 
     fn accepts_file(&self, family: Family) -> bool {
         self.database.may_compact(family)
+            && !self.has_slow_syncs.load(Ordering::Relaxed)
             && self.file_count(family, 0..1) < LEVEL0_FILES_MAX
             && self.file_count(family, 0..LEVELS) < FILES_MAX
     }

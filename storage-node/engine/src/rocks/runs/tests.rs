@@ -57,7 +57,11 @@ fn write_records_bypass_the_log_only_in_an_empty_span_that_the_batch_owns() {
     let mut deleting = run(3);
     deleting.delete(Family::Write, &key(1, 7));
     assert!(!is_ingested(&deleting));
-    assert_eq!(applied_run(&*engine.snapshot()), 3);
+    engine.record_sync_time(2 * SYNC_TIME_MAX);
+    assert!(!is_ingested(&run(4)), "the disk is slow");
+    engine.record_sync_time(SYNC_TIME_MAX);
+    assert!(is_ingested(&run(5)));
+    assert_eq!(applied_run(&*engine.snapshot()), 5);
 }
 
 #[test]
