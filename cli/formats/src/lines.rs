@@ -105,7 +105,7 @@ impl Lines {
         let other_end = if self.ends_with_return { b'\r' } else { b'\n' };
         loop {
             let chunk = self.chunk()?;
-            let end = chunk.iter().position(|&byte| byte == b'\n' || byte == other_end);
+            let end = memchr::memchr2(b'\n', other_end, chunk);
             let taken = end.map_or(chunk.len(), |end| end + 1);
             buffer.extend_from_slice(&chunk[..taken]);
             self.consume(taken);
@@ -147,5 +147,5 @@ pub fn too_long(line: u64) -> ReadError {
 }
 
 fn count_feeds(text: &[u8]) -> usize {
-    text.iter().filter(|&&byte| byte == b'\n').count()
+    memchr::memchr_iter(b'\n', text).count()
 }
