@@ -21,6 +21,7 @@ use rangedb_proto::internal::v1::LookupRangesRequest;
 use rangedb_service::traces::{self, TraceSpan};
 use rangedb_types::{NodeId, RangeDescriptor, RangeId, Span};
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -36,7 +37,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Identifies a lookup in flight: the end of the cached range before its start, and whether it refreshes cached routes.
 type LookupKey = (Vec<u8>, bool);
-type Lookup = Shared<BoxFuture<'static, Result<Bytes, PlacementError>>>;
+type Lookup = Shared<BoxFuture<'static, Result<Range<Bytes>, PlacementError>>>;
 
 /// Selects a range by a key or by an upper bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,9 +115,12 @@ impl Routes {
                 KeyPosition::At(key) => key.clone(),
                 KeyPosition::Below(_) => Bytes::from(self.cache.read().gap_start(position)),
             };
-            let end = self.lookup(from.clone(), false, deadline).await?;
+            let Range { start, end } = self.lookup(from.clone(), false, deadline).await?;
             if let Some(route) = self.cache.read().find(position).cloned() {
                 return Ok(route);
+            }
+            if start != from {
+                continue; // The lookup was that of another caller, for another key of the gap.
             }
             // A search below a bound may have to cross a gap of many ranges. In any other case the range is not in
             // placement's map yet.
@@ -139,7 +143,7 @@ impl Routes {
             if let Some(route) = cached() {
                 return Ok(Some(route));
             }
-            let end = self.lookup(from.clone(), true, deadline).await?;
+            let end = self.lookup(from.clone(), true, deadline).await?.end;
             if end <= from {
                 break; // The last range is unbounded.
             }
@@ -163,14 +167,14 @@ impl Routes {
         }
     }
 
-    /// Looks up the ranges from a key on, together with other callers that need the same gap. Returns the end of the
-    /// last range found.
+    /// Looks up the ranges from a key on, together with other callers that need the same gap. Returns the key at
+    /// which that lookup began, and the end of the last range found.
     async fn lookup(
         self: &Arc<Self>,
         from: Bytes,
         again: bool,
         deadline: Instant,
-    ) -> Result<Bytes, PlacementError> {
+    ) -> Result<Range<Bytes>, PlacementError> {
         let span = TraceSpan::client("route_lookup");
         let lookup = traces::enter(span.context(), || self.share_lookup(from, again));
         tokio::time::timeout_at(deadline, lookup).await.unwrap_or_else(|_| {
@@ -190,7 +194,7 @@ impl Routes {
         let routes = Arc::clone(self);
         let key = lookup_key.clone();
         let lookup = async move {
-            let result = routes.fetch(from).await;
+            let result = routes.fetch(from.clone()).await.map(|end| from..end);
             routes.lookups.lock().remove(&key);
             result
         };

@@ -35,3 +35,15 @@ fn announced_routes_are_kept_up_to_the_limit_and_get_their_new_leaders() {
     routes.apply_changes(vec![route(2, 8), route(4, 8)]);
     assert_eq!(known(), [(1, 7), (2, 8), (3, 7)]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_caller_asks_placement_itself_if_a_shared_lookup_has_missed_its_key() {
+    let routes = Routes::new(PlacementClient::new(Vec::new()), 16);
+    let of_another_caller = async { Ok(Bytes::from("x")..Bytes::new()) };
+    routes.lookups.lock().insert((Vec::new(), false), of_another_caller.boxed().shared());
+    let (position, deadline) = (KeyPosition::At("k".into()), Instant::now() + 2 * LOOKUP_TIMEOUT);
+    let Err(error) = routes.find(&position, deadline).await else {
+        panic!("there is no placement")
+    };
+    assert!(!error.to_string().contains("has no range"), "{error}");
+}
