@@ -175,7 +175,8 @@ impl PlayedNode {
         let Some(wire::data_request::Operation::Scan(scan)) = request.operation else {
             panic!("a scan")
         };
-        assert_eq!((scan.read_version, request.answer_bytes_max), (VERSION.0, scan.bytes_max));
+        assert_eq!(scan.read_version, VERSION.0);
+        assert!(request.answer_bytes_max >= scan.bytes_max, "the page is reserved");
         if self.silent.as_ref() == Some(&scan.start) {
             return None;
         }
