@@ -25,18 +25,18 @@ use rangedb_tests::{
     ProcessCluster, ServerProcess, Topology, Workload, admin, encryption, engine, http, queries,
     rounds, seed, wait,
 };
-use std::ops::Range;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Of 1 KiB each: more runs than a job writes at a time.
-const ROWS: usize = 28_000;
-/// A fault begins when one of these rows can be read. They are in the first run that is long enough for a file.
-const EARLY_ROWS: Range<usize> = 1_500..3_000;
+const ROWS: usize = 20_000;
+/// A fault comes up to this long after its victim has begun to write a run, so that it meets any step.
+const FAULT_DELAY_MAX: Duration = Duration::from_millis(60);
+/// Some MiB for each of two followers.
+const SENT_RUN_BYTES: f64 = 8e6;
 /// The values of the indexed field. Every run has rows with each of them.
 const BUCKETS: usize = 100;
 const IMPORTED: &str = "rows/imported/";
 const RESTORED: &str = "rows/restored/";
-const INGESTED_BYTES: &str = "rangedb_engine_ingested_run_bytes_total";
 const JOB_DELAYED: &str = "a backup job is delayed by an error";
 
 #[derive(Clone, Copy, Debug)]
@@ -103,8 +103,6 @@ struct BulkJobs {
     workload: Workload,
     random: StdRng,
     values: Vec<String>,
-    /// The counter [`INGESTED_BYTES`] of each node at the start of a job, or zero if the node has restarted since.
-    ingested_before: Vec<f64>,
     interrupted_jobs: usize,
 }
 
@@ -120,15 +118,7 @@ impl BulkJobs {
         let profile =
             Profile { writers: 1, readers: 0, keys_per_writer: 2_000, ..Profile::new(seed) };
         let workload = Workload::start(&cluster.endpoints(), profile).await?;
-        Ok(Self {
-            cluster,
-            client,
-            workload,
-            random,
-            values,
-            ingested_before: Vec::new(),
-            interrupted_jobs: 0,
-        })
+        Ok(Self { cluster, client, workload, random, values, interrupted_jobs: 0 })
     }
 
     async fn import(&mut self, fault: Fault) -> Result<()> {
@@ -138,14 +128,10 @@ impl BulkJobs {
         let file = self.cluster.folder().join("rows.tsv");
         std::fs::write(&file, lines.concat())?;
         let command = format!("import {}", file.display());
-        if !self.run_with_fault(&command, IMPORTED, fault).await? {
+        if !self.run_with_fault(&command, fault).await? {
             // The import resumes behind the records whose progress it has saved.
             let status = self.spawn(&command)?.wait_for_exit(LIMIT).await?;
             ensure!(status.success(), "the resumed import has failed; see commands.log");
-        }
-        // After an outage of all nodes, the import may write its remaining records one by one.
-        if fault.victims() == Victims::OneNode {
-            self.check_ingested().await?;
         }
         Ok(())
     }
@@ -154,7 +140,7 @@ impl BulkJobs {
         let url = self.cluster.folder().join("backups").display().to_string();
         succeed(&self.cluster, &format!("backup create {url} --bandwidth 0B --wait")).await?;
         let command = format!("admin backup restore {url} --prefix {IMPORTED} --into {RESTORED}");
-        if !self.run_with_fault(&command, RESTORED, fault).await? {
+        if !self.run_with_fault(&command, fault).await? {
             // The job continues without the command that waited for it.
             wait::until("the restore succeeds", LIMIT, async || {
                 let output = cli(&self.cluster, "backup status --output json").await?;
@@ -165,7 +151,7 @@ impl BulkJobs {
             })
             .await?;
         }
-        self.check_ingested().await
+        Ok(())
     }
 
     fn spawn(&self, command: &str) -> Result<Child> {
@@ -175,27 +161,38 @@ impl BulkJobs {
         Child::spawn("rangedb-cli", &arguments, &self.cluster.folder().join("commands.log"))
     }
 
-    /// Runs a command that writes the rows under `prefix`. True if it has succeeded in spite of the fault.
-    async fn run_with_fault(&mut self, command: &str, prefix: &str, fault: Fault) -> Result<bool> {
-        self.ingested_before = self.ingested_bytes().await?;
-        let early_key = key(prefix, self.random.random_range(EARLY_ROWS));
-        let mut job = self.spawn(command)?;
-        wait::until("the job has written a run", LIMIT, async || {
-            self.client.get(early_key.clone()).await?.context("its key is missing")
-        })
-        .await?;
+    /// Runs a command that writes the rows. True if it has succeeded in spite of the fault.
+    async fn run_with_fault(&mut self, command: &str, fault: Fault) -> Result<bool> {
+        let victim = self.random.random_range(0..self.cluster.nodes.len());
+        let mut job = self.spawn_until_run(command, victim).await?;
+        wait::let_run(self.random.random_range(Duration::ZERO..FAULT_DELAY_MAX)).await;
         self.interrupted_jobs += usize::from(job.is_running().is_ok());
-        self.inject(fault).await?;
-        ensure!(self.client.get(early_key.clone()).await?.is_some(), "{early_key} is lost");
+        self.inject(fault, victim).await?;
         Ok(job.wait_for_exit(LIMIT).await?.success())
     }
 
+    /// Returns when RocksDB on this node has begun the file of a run, or other engines have been sent a run.
+    async fn spawn_until_run(&self, command: &str, node: usize) -> Result<Child> {
+        let folder = self.cluster.nodes[node].data_dir.join("engine/runs");
+        let last_file = || std::fs::metadata(&folder).and_then(|it| it.modified()).ok();
+        let (file_before, sent_before) = (last_file(), self.sent_bytes().await?);
+        let job = self.spawn(command)?;
+        wait::until("the job writes a run", LIMIT, async || {
+            if engine() == "rocksdb" {
+                ensure!(last_file() != file_before, "nothing is ingested");
+            } else {
+                ensure!(self.sent_bytes().await? > sent_before + SENT_RUN_BYTES);
+            }
+            Ok(())
+        })
+        .await?;
+        Ok(job)
+    }
+
     /// Ends nodes, starts them again, and waits until the cluster serves.
-    async fn inject(&mut self, fault: Fault) -> Result<()> {
+    async fn inject(&mut self, fault: Fault, one: usize) -> Result<()> {
         let all = 0..self.cluster.nodes.len();
-        let one = self.random.random_range(all.clone());
         let victims = if fault.victims() == Victims::AllNodes { all } else { one..one + 1 };
-        self.ingested_before[victims.clone()].fill(0.0);
         let nodes = &mut self.cluster.nodes[victims];
         match fault {
             Fault::Kill(_) => nodes.iter_mut().try_for_each(ServerProcess::kill)?,
@@ -208,28 +205,10 @@ impl BulkJobs {
         Ok(())
     }
 
-    async fn ingested_bytes(&self) -> Result<Vec<f64>> {
-        // A node may have no such metric before its first sample.
-        wait::until("the nodes report their ingestions", LIMIT, async || {
-            let nodes = self.cluster.nodes.iter();
-            try_join_all(nodes.map(|node| http::metric(&node.http, INGESTED_BYTES))).await
-        })
-        .await
-    }
-
-    async fn check_ingested(&self) -> Result<()> {
-        if engine() != "rocksdb" {
-            return Ok(());
-        }
-        wait::until("a node has ingested a run of the job", LIMIT, async || {
-            let now = self.ingested_bytes().await?;
-            ensure!(
-                now.iter().zip(&self.ingested_before).any(|(now, before)| now > before),
-                "{now:?}"
-            );
-            Ok(())
-        })
-        .await
+    async fn sent_bytes(&self) -> Result<f64> {
+        let nodes = self.cluster.nodes.iter();
+        let sent = nodes.map(|node| http::metric(&node.http, "rangedb_raft_sent_bytes_total"));
+        Ok(try_join_all(sent).await?.into_iter().sum())
     }
 
     async fn check_index(&mut self) -> Result<()> {

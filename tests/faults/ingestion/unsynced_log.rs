@@ -1,7 +1,7 @@
 //! Removes the unsynced writes from the folder of a RocksDB engine whose process has ended.
 //!
 //! RocksDB syncs an ingested file, its link and the manifest before the ingestion returns, but not the write with the
-//! applied index that follows. So a power cut can leave a file without that write for as long as no other sync follows.
+//! applied index that follows. So a power cut can leave a file without that write until the next sync.
 //! A kill hardly ever does, and an older copy of the folder has neither.
 
 use anyhow::{Context as _, Result};
