@@ -274,7 +274,7 @@ case $part in
         build_tests speed
         RANGEDB_TEST_SPEED=1 run_long "$(listed speed)"
         RANGEDB_TEST_SPEED=1 tests/etcd/run.sh maintenance "$target_dir/speed" -k test_check
-        RANGEDB_TEST_SPEED=1 CARGO_TARGET_DIR=$target_dir tests/python/run.sh speed -k test_timeouts
+        RANGEDB_TEST_SPEED=1 CARGO_TARGET_DIR=$target_dir tests/python/run.sh speed -rP -k 'test_timeouts or test_sixteen_workers'
         RANGEDB_TEST_SPEED=1 tests/typescript/run.sh "$(realpath "$target_dir/speed")" mistakes.test.mjs
         ;;
     *) die "there is no part '$part'; CONTRIBUTING.md lists them" ;;
