@@ -3,8 +3,7 @@
 //! An empty list element has two bytes on the wire and up to 200 bytes in memory, so a message of a few MiB could take
 //! several hundred MiB. The codec therefore counts the elements before it decodes a message.
 //!
-//! Owns: the maximum number of list elements in a client's request. Must not know: what requests mean; most of them
-//! have stricter limits, which are checked later with better error messages.
+//! Most requests of clients have stricter limits, which are checked later with better error messages.
 
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost::{Message, Name, decode_length_delimiter};

@@ -88,7 +88,6 @@ impl From<DiskState> for wire::DiskState {
 }
 
 /// Converts a disk state from the wire. An unknown state counts as normal, because the sender enforces its own state.
-#[must_use]
 pub fn disk_state(state: i32) -> DiskState {
     u8::try_from(state).ok().and_then(DiskState::from_number).unwrap_or_default()
 }

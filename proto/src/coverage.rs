@@ -4,7 +4,6 @@ use rangedb_types::Span;
 
 /// The digest of a span. The wrapping sum of the digests of adjacent spans is the digest of their union, because the
 /// inner bounds cancel out. A gap or an overlap gives another sum.
-#[must_use]
 pub fn coverage(span: &Span) -> u64 {
     hash(&span.end).wrapping_sub(hash(&span.start))
 }

@@ -25,22 +25,17 @@ pub struct Destination {
 
 impl Destination {
     /// Any placement member of the cluster, or of any cluster if `cluster_id` is `None`.
-    #[must_use]
     pub const fn placement(cluster_id: Option<ClusterId>) -> Self {
         Self { cluster_id, node_id: None }
     }
 
     /// A storage node.
-    #[must_use]
     pub const fn node(cluster_id: ClusterId, node_id: NodeId) -> Self {
         Self { cluster_id: Some(cluster_id), node_id: Some(node_id) }
     }
 
-    /// Checks that this process is the destination of a call.
-    ///
-    /// # Errors
-    /// FAILED_PRECONDITION with the cluster of this process, which [`refusing_cluster`] returns. The call had no
-    /// effect.
+    /// Checks that this process is the destination of a call. If not, the call has no effect and fails with
+    /// FAILED_PRECONDITION, from which [`refusing_cluster`] reads the cluster of this process.
     pub fn admit(self, call: &MetadataMap) -> Result<(), Status> {
         let wanted = Self::read(call)?;
         let is_own_cluster = match (self.cluster_id, wanted.cluster_id) {
@@ -102,7 +97,6 @@ impl Interceptor for Destination {
 }
 
 /// Returns the cluster of the process that rejected a call because it was not the destination.
-#[must_use]
 pub fn refusing_cluster(refusal: &Status) -> Option<ClusterId> {
     refusal.metadata().get(CLUSTER_METADATA)?.to_str().ok()?.parse().ok()
 }

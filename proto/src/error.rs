@@ -35,7 +35,6 @@ struct RpcStatus {
 }
 
 /// Creates a status with a typed detail.
-#[must_use]
 pub fn status_with_detail(code: Code, message: &str, detail: &ErrorDetail) -> Status {
     let value = bounded(detail.clone()).encode_to_vec();
     let is_large = value.len() > SHORT_MESSAGE_BYTES_MAX;
@@ -65,7 +64,6 @@ fn bounded(mut detail: ErrorDetail) -> ErrorDetail {
 }
 
 /// Returns the typed detail of a status; `None` if there is none, or if it cannot be decoded.
-#[must_use]
 pub fn detail_of(status: &Status) -> Option<ErrorDetail> {
     let envelope = RpcStatus::decode(status.details()).ok()?;
     let any = envelope.details.iter().find(|any| any.type_url == TYPE_URL)?;
@@ -73,7 +71,6 @@ pub fn detail_of(status: &Status) -> Option<ErrorDetail> {
 }
 
 /// Returns what the caller may do next. Without a detail it depends on the gRPC code.
-#[must_use]
 pub fn retry_advice(status: &Status) -> RetryAdvice {
     match detail_of(status) {
         Some(detail) if detail.retry() != RetryAdvice::Unspecified => detail.retry(),

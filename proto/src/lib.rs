@@ -1,7 +1,6 @@
 //! Generated wire types, and their conversions to and from domain types.
 //!
-//! Owns: the definition of every message. Must not know: servers. Servers use the generated types only at their network
-//! interfaces, and the types of `rangedb_types` everywhere else.
+//! Servers use the generated types only at their network interfaces, and the types of `rangedb_types` everywhere else.
 //!
 //! The servers of the public API and everything internal need the feature `server`, which clients leave out.
 

@@ -1,4 +1,4 @@
-//! Debug output of messages that contain secrets. Owns: what it shows. Invariant: no field that is or contains a secret.
+//! Debug output of messages that contain secrets. Invariant: the output shows no field that is or contains a secret.
 
 use crate::v1::{
     BackupLocation, CreateApiKeyResponse, LinkCredentials, LoginRequest, LoginResponse,

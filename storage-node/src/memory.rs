@@ -1,7 +1,7 @@
 //! Divides the memory of the node between its parts.
 //!
-//! Owns: the shares, all derived from `memory_limit`. Must not know: the parts. Invariant: the shares leave a fifth of
-//! the limit for memory that is not counted (copies in flight, compactions, the allocator).
+//! All shares are derived from `memory_limit`. Invariant: the shares leave a fifth of the limit for memory that is not
+//! counted (copies in flight, compactions, the allocator).
 
 use rangedb_engine::EngineKind;
 use rangedb_service::Bytes;
@@ -75,10 +75,8 @@ pub enum MemoryPlanError {
 }
 
 impl MemoryPlan {
-    /// Derives the shares. Explicit settings take precedence.
-    ///
-    /// # Errors
-    /// The limit is too small, by itself or for the explicit settings.
+    /// Derives the shares. Explicit settings take precedence. Fails if the limit is too small, by itself or for the
+    /// explicit settings.
     pub fn new(settings: &MemorySettings) -> Result<Self, MemoryPlanError> {
         let limit = MemoryLimit::resolve(settings.limit, PARTS)?;
         let process_limit = match settings.process_limit {

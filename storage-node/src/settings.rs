@@ -206,10 +206,7 @@ impl ProcessSettings for Settings {
 }
 
 impl Settings {
-    /// Checks what the types do not guarantee.
-    ///
-    /// # Errors
-    /// The first invalid setting, and what to write instead.
+    /// Checks what the types do not guarantee. An error names the first invalid setting, and what to write instead.
     pub fn check(&self) -> Result<(), InvalidSettings> {
         if self.placement.is_empty() {
             return Err(InvalidSettings::NoPlacement);
@@ -261,8 +258,6 @@ impl Settings {
         }
     }
 
-    /// # Errors
-    /// `Locality`.
     pub fn locality(&self) -> Result<Locality, InvalidSettings> {
         let mut locality = Locality::default();
         for part in self.locality.split(',').map(str::trim).filter(|part| !part.is_empty()) {
@@ -282,8 +277,6 @@ impl Settings {
         Ok(locality)
     }
 
-    /// # Errors
-    /// `Engine`.
     pub fn engine_kind(&self) -> Result<EngineKind, InvalidSettings> {
         let refused = |error: &dyn std::error::Error| InvalidSettings::Engine(error.to_string());
         let kind = self.engine.parse::<EngineKind>().map_err(|error| refused(&error))?;
@@ -291,9 +284,6 @@ impl Settings {
     }
 
     /// The address at which others reach this node, which listens on `listening`.
-    ///
-    /// # Errors
-    /// `Unreachable`.
     pub fn advertised(&self, listening: SocketAddr) -> Result<String, InvalidSettings> {
         match &self.advertise {
             Some(address) => Ok(address.clone()),
@@ -303,9 +293,6 @@ impl Settings {
     }
 
     /// The memory shares of the parts.
-    ///
-    /// # Errors
-    /// `Engine` or `Memory`.
     pub(crate) fn memory(&self) -> Result<MemoryPlan, InvalidSettings> {
         Ok(MemoryPlan::new(&MemorySettings {
             limit: self.memory_limit,

@@ -1,4 +1,4 @@
-//! Runs `rangedb-cli` against a cluster. Must not know: what the commands do.
+//! Runs `rangedb-cli` against a cluster.
 
 use anyhow::{Context as _, Result};
 use rangedb_tests::ProcessCluster;

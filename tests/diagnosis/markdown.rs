@@ -1,5 +1,4 @@
-//! Finds the calls of `rangedb-cli` in Markdown. Owns: as much of the shell's syntax as the documentation uses. Must not
-//! know: the commands.
+//! Finds the calls of `rangedb-cli` in Markdown. Parses only as much of the shell's syntax as the documentation uses.
 
 const PROGRAM: &str = "rangedb-cli";
 

@@ -24,8 +24,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Raw(Grpc<Channel>);
 
 impl Raw {
-    /// # Errors
-    /// The server does not respond.
     pub async fn connect(address: &str) -> Result<Self> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
         let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect().await?;

@@ -1,5 +1,5 @@
-//! The recorded lists. Owns: their comparison with today's interface, and additions. Must not know: what an item is.
-//! Invariant: no line is ever removed from a list.
+//! Compares the recorded lists with today's interface, and adds to them. Invariant: no line is ever removed from a
+//! list.
 
 use anyhow::{Context as _, Result, ensure};
 use std::collections::BTreeSet;

@@ -1,7 +1,6 @@
 //! Deletions of spans through all gateways, repeated with the same request id until their outcome is known.
 //!
-//! Owns: request ids and repetition. Must not know: what the writes are for. The SDK repeats its calls as well, but does
-//! not tell tests when.
+//! The SDK repeats its calls as well, but does not tell tests when.
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -36,8 +35,6 @@ pub struct Callers {
 }
 
 impl Callers {
-    /// # Errors
-    /// A gateway does not respond.
     pub async fn connect(cluster: &ProcessCluster) -> Result<Self> {
         let mut clients = Vec::new();
         for gateway in 0..cluster.gateways.len() {
@@ -53,10 +50,8 @@ impl Callers {
         RequestId { id, seen_version: self.seen_version.load(Ordering::SeqCst) }
     }
 
-    /// Writes, beginning at the gateway `first`, until the outcome is known: the version, or the refusal.
-    ///
-    /// # Errors
-    /// The outcome is still unknown when the limit is reached.
+    /// Writes, beginning at the gateway `first`, until the outcome is known: the version, or the refusal. Fails if the
+    /// outcome is still unknown at the time limit.
     pub async fn write(
         &self,
         first: usize,
@@ -66,9 +61,6 @@ impl Callers {
     }
 
     /// As [`Self::write`], with a request id. `is_repeated`: it was used before.
-    ///
-    /// # Errors
-    /// As there.
     pub async fn write_as(
         &self,
         first: usize,
@@ -119,17 +111,11 @@ pub const fn expiry(version: Version, ttl_ms: u64) -> Version {
 }
 
 /// Writes a key that belongs to the caller alone, and returns the version: the time of the oracle.
-///
-/// # Errors
-/// The write failed.
 pub async fn now(client: &Client, caller: usize) -> Result<Version> {
     Ok(client.put(format!("now/{caller}"), "").await?)
 }
 
 /// Waits until the oracle has passed a timestamp, and returns a version that is not below it.
-///
-/// # Errors
-/// It has not, in time.
 pub async fn wait_until_passed(client: &Client, caller: usize, at: Version) -> Result<Version> {
     wait::until("the time has passed", LIMIT, async || {
         let now = now(client, caller).await?;

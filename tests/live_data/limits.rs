@@ -23,9 +23,6 @@ const LIMIT: Duration = Duration::from_secs(30);
 const TTL_MS: u64 = 600_000;
 
 /// Sets the rules of a key space.
-///
-/// # Errors
-/// They were refused.
 pub async fn set(client: &Client, keyspace: Keyspace) -> Result<()> {
     client.admin().set_keyspace(SetKeyspaceRequest { keyspace: Some(keyspace) }).await?;
     Ok(())

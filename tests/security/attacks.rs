@@ -83,9 +83,6 @@ async fn read_range(caller: &Caller, request: RangeRequest) -> Result<(), Status
 }
 
 /// Reads, watches and deletes spans that end at, before and beyond the edge of a prefix.
-///
-/// # Errors
-/// A span was permitted or refused wrongly.
 pub async fn spans(cluster: &ProcessCluster) -> Result<()> {
     let admin = cluster.caller(0).await?;
     for key in OUTSIDE {
@@ -133,10 +130,8 @@ fn write(key: &'static [u8]) -> TransactionWrite {
     TransactionWrite { key: key.into(), write_op: Some(WriteOp::Put("changed".into())), ttl_ms: 0 }
 }
 
-/// Hides a forbidden key beside permitted ones, in every call that has several keys.
-///
-/// # Errors
-/// A call was permitted, or changed something.
+/// Hides a forbidden key beside permitted ones, in every call that has several keys. Each call must be refused, and
+/// change nothing.
 pub async fn mixed_keys(cluster: &ProcessCluster) -> Result<()> {
     let admin = cluster.caller(0).await?;
     put(&admin, OWN, "old").await?;
@@ -286,10 +281,7 @@ async fn pipeline(caller: &Caller) -> Result<()> {
     Ok(())
 }
 
-/// Continues the list of somebody else.
-///
-/// # Errors
-/// A cursor shows keys that its user must not read.
+/// Continues the list of somebody else. The cursor must not show keys that its user may not read.
 pub async fn cursors(cluster: &ProcessCluster) -> Result<()> {
     let admin = cluster.caller(0).await?;
     for key in [&b"list/1"[..], b"list/2", b"secrets/1", b"secrets/2"] {

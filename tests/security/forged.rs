@@ -36,10 +36,7 @@ fn foreign_token(cluster: &str, key_id: &str, user: &str, generation: &Value) ->
     Ok(issued.context("there is a key and a user")?.0)
 }
 
-/// Sends forged tokens and API keys.
-///
-/// # Errors
-/// One was accepted, or the refusal says more than that it is invalid.
+/// Sends forged tokens and API keys. Each must be refused, and the refusal must say only that it is invalid.
 pub async fn check(cluster: &ProcessCluster) -> Result<()> {
     let caller = cluster.caller(0).await?.anonymous();
     let token = caller.login(ADMIN, ADMIN_PASSWORD, 0).await?;
@@ -91,10 +88,8 @@ pub async fn check(cluster: &ProcessCluster) -> Result<()> {
     Ok(())
 }
 
-/// Connects with certificates of clients and of processes, and without other credentials.
-///
-/// # Errors
-/// A certificate was taken for somebody else.
+/// Connects with certificates of clients and of processes, and without other credentials. No certificate may be taken
+/// for another identity.
 pub async fn certificates(cluster: &ProcessCluster) -> Result<()> {
     let (secured, admin) = (cluster.secured()?, cluster.caller(0).await?);
     admin.create_user("certified", "", &["reader"]).await?;

@@ -1,6 +1,6 @@
 //! Certificates that prove something else than what a port requires.
 //!
-//! Owns: which kind of process may call which internal service. Must not know: what the calls do.
+//! These tests check which kind of process may call which internal service.
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -63,9 +63,6 @@ async fn is_served(
 }
 
 /// Calls internal services with certificates of applications, of other kinds of processes, and of other authorities.
-///
-/// # Errors
-/// A certificate was accepted or refused wrongly.
 pub async fn check(cluster: &ProcessCluster) -> Result<()> {
     let secured = cluster.secured()?;
     let certificates = &secured.certificates;
@@ -112,10 +109,7 @@ async fn claim_newer_generation(cluster: &ProcessCluster) -> Result<()> {
     Ok(caller.attempt("rangedb.internal.v1.Placement/Hello", hello.into()).await?)
 }
 
-/// A log filter of `trace` would write keys and values into the logs.
-///
-/// # Errors
-/// A process lets anybody change it.
+/// Checks that the log filter is protected in every process: `trace` would write keys and values into the logs.
 pub async fn log_filters(cluster: &ProcessCluster) -> Result<()> {
     for server in cluster.placement.iter().chain(&cluster.nodes).chain(&cluster.gateways) {
         let request = "PUT /log?filter=trace";

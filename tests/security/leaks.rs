@@ -27,10 +27,8 @@ fn ensure_clean(what: &str, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Looks for the records of access control in everything that an administrator can read.
-///
-/// # Errors
-/// A secret or a hash was found.
+/// Looks for the records of access control in everything that an administrator can read. No secret or hash may be
+/// found.
 pub async fn records(cluster: &ProcessCluster) -> Result<()> {
     let admin = cluster.caller(0).await?;
     metadata(&admin).await?;
@@ -105,9 +103,6 @@ async fn metadata(admin: &Caller) -> Result<()> {
 }
 
 /// Searches the metrics of all processes for the secrets that the tests have used, and for their hashes.
-///
-/// # Errors
-/// One was found.
 pub async fn metrics(cluster: &ProcessCluster) -> Result<()> {
     let secured = cluster.secured()?;
     let hash = ApiKey::parse(&secured.admin_key()).context("an API key")?.hash();

@@ -1,6 +1,6 @@
 //! Every method of every public gRPC service, for every kind of caller.
 //!
-//! Owns: the permission that each method needs, written down a second time, apart from the gateway's own rules. The
+//! The permission that each method needs is written down here a second time, apart from the gateway's own rules. The
 //! methods come from the descriptors, so a new one fails this test until it has a row.
 
 use crate::users::Needs::{self, Admin, Identity, Nothing, Read, Write};
@@ -139,9 +139,6 @@ struct Case {
 }
 
 /// Compares the answers to every caller with the table.
-///
-/// # Errors
-/// All differences, one a line.
 pub async fn check(columns: &[Column]) -> Result<()> {
     let mut wrong = Vec::new();
     let methods = methods()?;

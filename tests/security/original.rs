@@ -52,10 +52,7 @@ impl Person<'_> {
     }
 }
 
-/// Runs the commands.
-///
-/// # Errors
-/// One does not do what it says.
+/// Runs the commands, and checks that each does what it says.
 pub async fn check(cluster: &ProcessCluster) -> Result<()> {
     let secured = cluster.secured()?;
     let person = Person { cluster, ca: secured.client_folder.join("ca.crt").display().to_string() };

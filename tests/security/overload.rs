@@ -36,10 +36,8 @@ const SLOWEST_MAX: Duration = Duration::from_secs(2);
 const CALLS_MIN: usize = 6;
 const LOGIN_LIMIT: Duration = Duration::from_secs(60);
 
-/// Compares failed logins of a user, of a user without a password, and of nobody.
-///
-/// # Errors
-/// The answer or its time tells whether a user exists.
+/// Compares failed logins of a user, of a user without a password, and of nobody. Neither the answer nor its time may
+/// tell whether a user exists.
 pub async fn failed_logins(cluster: &ProcessCluster) -> Result<()> {
     let admin = cluster.caller(0).await?;
     admin.create_user("no-password", "", &["reader"]).await?;
@@ -104,10 +102,8 @@ async fn slowest_call(
     Ok(slowest)
 }
 
-/// Opens connections that begin a handshake and send nothing more, and a request whose body never arrives.
-///
-/// # Errors
-/// Others wait for them.
+/// Opens connections that begin a handshake and send nothing more, and a request whose body never arrives. Other
+/// clients must not have to wait for them.
 pub async fn stalled_handshakes(cluster: &ProcessCluster) -> Result<()> {
     let gateway = &cluster.gateways[0];
     let mut stalled = Vec::new();
@@ -156,10 +152,8 @@ async fn log_in_until(caller: Caller, stop: CancellationToken) -> usize {
     attempts
 }
 
-/// Many clients log in with wrong passwords, each of which costs the gateway much work.
-///
-/// # Errors
-/// Other calls wait for them, or nobody can log in afterwards.
+/// Many clients log in with wrong passwords, each of which costs the gateway much work. Other calls must not wait for
+/// these logins, and logins must work afterwards.
 pub async fn login_flood(cluster: &ProcessCluster) -> Result<()> {
     let stop = CancellationToken::new();
     let mut attackers = Vec::new();
@@ -181,10 +175,8 @@ pub async fn login_flood(cluster: &ProcessCluster) -> Result<()> {
     Ok(())
 }
 
-/// An application opens as many idle streams as it can.
-///
-/// # Errors
-/// It is not limited, or others are refused.
+/// An application opens as many idle streams as it can. The application must be limited, and other callers still
+/// served.
 pub async fn idle_streams(cluster: &ProcessCluster) -> Result<()> {
     let admin = cluster.caller(0).await?;
     let greedy = limited(&admin, "greedy", &[("read", b"greedy/")]).await?;
@@ -207,10 +199,7 @@ pub async fn idle_streams(cluster: &ProcessCluster) -> Result<()> {
     Ok(())
 }
 
-/// An outsider sends a login that never ends, or that goes on with more messages.
-///
-/// # Errors
-/// The gateway keeps the call.
+/// An outsider sends a login that never ends, or that goes on with more messages. The gateway must end the call.
 pub async fn endless_logins(cluster: &ProcessCluster) -> Result<()> {
     let channel = cluster.caller(0).await?.channel;
     for message_bytes in [0, 64 << 10] {

@@ -23,10 +23,8 @@ const REFUSED: [&str; 7] = [
     "EXPLAIN SELECT * FROM 'shop/' WHERE n = 7",
 ];
 
-/// Compares all that a reader of `shop/a/` gets before and after other keys are written.
-///
-/// # Errors
-/// It differs, or a query beyond the prefix is served.
+/// Compares all that a reader of `shop/a/` gets before and after other keys are written. The results must be equal, and
+/// a query beyond the prefix must be refused.
 pub async fn check(cluster: &ProcessCluster) -> Result<()> {
     let admin = cluster.caller(0).await?;
     admin.create_role("shop-a", &[("read", b"shop/a/")]).await?;

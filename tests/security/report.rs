@@ -15,8 +15,7 @@ impl Report {
         }
     }
 
-    /// # Errors
-    /// All failures, one a line.
+    /// Reports all failures, one a line.
     pub fn finish(self) -> Result<()> {
         ensure!(self.0.is_empty(), "{} failures:\n{}", self.0.len(), self.0.join("\n"));
         Ok(())

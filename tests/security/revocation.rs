@@ -27,10 +27,7 @@ fn ensure_refused<T>(what: &str, end: Result<T, Status>) -> Result<()> {
     Ok(())
 }
 
-/// Revokes an API key and a user's tokens while streams use them.
-///
-/// # Errors
-/// A stream continued.
+/// Revokes an API key and a user's tokens while streams use them. The streams must end.
 pub async fn open_streams(cluster: &ProcessCluster) -> Result<()> {
     let admin = cluster.caller(0).await?;
     pipeline(&admin).await?;

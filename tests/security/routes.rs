@@ -1,7 +1,7 @@
 //! Every REST route, for every kind of caller.
 //!
-//! Owns: the permission that each route needs, written down apart from the gateway's own rules. The routes come from
-//! `/openapi.json`, so a new one fails this test until it has a row.
+//! The permission that each route needs is written down here a second time, apart from the gateway's own rules. The
+//! routes come from `/openapi.json`, so a new one fails this test until it has a row.
 
 use crate::users::Column;
 use crate::users::Needs::{self, Admin, Identity, Nothing, Read, Write};
@@ -79,9 +79,6 @@ const CONSOLE_ROWS: &[Row] = &[
 ];
 
 /// Compares the answers to every caller with the table.
-///
-/// # Errors
-/// All differences, one a line.
 pub async fn check(cluster: &ProcessCluster, columns: &[Column]) -> Result<()> {
     let address = &cluster.gateways[0].http;
     let https = cluster.secured()?.https()?;

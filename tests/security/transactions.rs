@@ -44,10 +44,8 @@ fn ensure_not_owner<T>(what: &str, result: Result<T, Status>) -> Result<()> {
     Ok(())
 }
 
-/// Uses the tokens of another user in every call that takes one.
-///
-/// # Errors
-/// A call was permitted, or disturbed the transaction.
+/// Uses the tokens of another user in every call that takes one. Each call must be refused, and leave the transaction
+/// undisturbed.
 pub async fn check(cluster: &ProcessCluster) -> Result<()> {
     let admin = cluster.caller(0).await?;
     let owner = limited(&admin, "owner", &[("write", b"shared/")]).await?;
@@ -81,10 +79,8 @@ pub async fn check(cluster: &ProcessCluster) -> Result<()> {
     Ok(())
 }
 
-/// Asks for the outcome of transactions that never existed.
-///
-/// # Errors
-/// An id in the future was accepted, or a committed value is gone.
+/// Asks for the outcome of transactions that never existed. An id in the future must be refused, and committed values
+/// must remain.
 pub async fn invented_ids(cluster: &ProcessCluster) -> Result<()> {
     let caller = cluster.caller(0).await?;
     let messages = stream::iter([commit(begin(&caller, false).await?, vec![write(WRITTEN)])]);
@@ -104,10 +100,8 @@ pub async fn invented_ids(cluster: &ProcessCluster) -> Result<()> {
     Ok(())
 }
 
-/// Asks for reservations. A span has one at a time, so each grant also shows that the one before was released.
-///
-/// # Errors
-/// Keys were reserved without the permission to write them, or a reservation has outlasted its transaction.
+/// Asks for reservations. A span has one at a time, so each grant also shows that the one before was released. A
+/// reservation must require the permission to write its keys, and end with its transaction.
 pub async fn reservations(cluster: &ProcessCluster) -> Result<()> {
     let admin = cluster.caller(0).await?;
     let user = limited(&admin, "reserver", &[("write", b"own/"), ("read", b"seen/")]).await?;

@@ -42,9 +42,6 @@ impl Column {
 }
 
 /// One caller of each kind.
-///
-/// # Errors
-/// A call fails.
 pub async fn columns(cluster: &ProcessCluster) -> Result<Vec<Column>> {
     use Needs::{Admin, Identity, Nothing, Read, Write};
     let admin = cluster.caller(0).await?;
@@ -69,9 +66,6 @@ pub async fn columns(cluster: &ProcessCluster) -> Result<Vec<Column>> {
 }
 
 /// A caller with an API key whose only role has these grants.
-///
-/// # Errors
-/// A call fails.
 pub async fn limited(
     admin: &Caller,
     role: &str,
@@ -83,9 +77,6 @@ pub async fn limited(
 }
 
 /// Fails unless a call was refused for lack of permission.
-///
-/// # Errors
-/// The call was made, or failed for another reason.
 pub fn ensure_denied<T>(what: &str, result: Result<T, Status>) -> Result<()> {
     let status = result.err().with_context(|| format!("{what}: it was permitted"))?;
     ensure!(status.code() == Code::PermissionDenied, "{what}: {status:?}");

@@ -21,9 +21,6 @@ const VERIFY_ATTEMPT: Duration = Duration::from_secs(15);
 const VERIFIED_AT_A_TIME: usize = 16;
 
 /// Lists all ranges.
-///
-/// # Errors
-/// The error of the gateway.
 pub async fn ranges(client: &Client) -> Result<Vec<RangeStatus>> {
     let mut ranges = Vec::new();
     let mut request = ListRangesRequest::default();
@@ -39,17 +36,11 @@ pub async fn ranges(client: &Client) -> Result<Vec<RangeStatus>> {
 }
 
 /// Lists all storage nodes.
-///
-/// # Errors
-/// The error of the gateway.
 pub async fn nodes(client: &Client) -> Result<Vec<NodeStatus>> {
     Ok(client.admin().list_nodes(ListNodesRequest {}).await?.into_inner().nodes)
 }
 
 /// Waits until every range has exactly `voters` voters and no other replicas.
-///
-/// # Errors
-/// It does not happen in time.
 pub async fn wait_until_replicated(client: &Client, voters: usize) -> Result<()> {
     wait::until(&format!("every range has {voters} voters"), REPLICATION_LIMIT, async || {
         let ranges = ranges(client).await?;
@@ -65,10 +56,7 @@ pub async fn wait_until_replicated(client: &Client, voters: usize) -> Result<()>
 }
 
 /// Waits until all replicas of every range respond, and checks that they have the same checksum. Returns the number
-/// of replicas compared.
-///
-/// # Errors
-/// Replicas that differ (at once), or that do not respond within the limit.
+/// of replicas compared. Fails at once if replicas differ.
 pub async fn verify_replicas(client: &Client) -> Result<usize> {
     stream::iter(ranges(client).await?)
         .map(|range| async move { verify_range_replicas(client, &range).await })
@@ -105,9 +93,6 @@ async fn verify_range_replicas(client: &Client, range: &RangeStatus) -> Result<u
 }
 
 /// Changes a runtime setting.
-///
-/// # Errors
-/// The error of the gateway.
 pub async fn set_config(client: &Client, name: &str, value: &str) -> Result<()> {
     let request =
         SetConfigRequest { name: name.to_owned(), value: value.to_owned(), expected_version: 0 };
@@ -116,9 +101,6 @@ pub async fn set_config(client: &Client, name: &str, value: &str) -> Result<()> 
 }
 
 /// Returns the address of placement's leader.
-///
-/// # Errors
-/// The error of the gateway, or there is no leader in time.
 pub async fn placement_leader(client: &Client) -> Result<String> {
     wait::until("placement has a leader", VERIFY_LIMIT, async || {
         let request = rangedb_client::proto::ListPlacementRequest {};
@@ -130,9 +112,6 @@ pub async fn placement_leader(client: &Client) -> Result<String> {
 }
 
 /// Splits the range that contains a key at that key.
-///
-/// # Errors
-/// It was not split in time.
 pub async fn split_at(client: &Client, key: &[u8]) -> Result<()> {
     wait::until("the range is split", VERIFY_LIMIT, async || {
         let at = Some(At::AtKey(key.to_vec().into()));
@@ -147,9 +126,6 @@ pub async fn split_at(client: &Client, key: &[u8]) -> Result<()> {
 }
 
 /// Requests a leadership transfer of the first range to another of its nodes, and returns that node.
-///
-/// # Errors
-/// No other node could lead it in time.
 pub async fn request_leader_transfer_of_first_range(client: &Client) -> Result<u64> {
     wait::until("a leadership transfer of the first range starts", VERIFY_LIMIT, async || {
         let range = ranges(client).await?.into_iter().next().context("no range")?;
@@ -166,9 +142,6 @@ pub async fn request_leader_transfer_of_first_range(client: &Client) -> Result<u
 }
 
 /// Transfers leadership of the first range to another of its nodes.
-///
-/// # Errors
-/// It did not happen in time.
 pub async fn transfer_leader_of_first_range(client: &Client) -> Result<()> {
     let node_id = request_leader_transfer_of_first_range(client).await?;
     wait::until("another node leads the first range", VERIFY_LIMIT, async || {
@@ -180,9 +153,6 @@ pub async fn transfer_leader_of_first_range(client: &Client) -> Result<()> {
 }
 
 /// Waits until the ranges cover all keys without gap or overlap.
-///
-/// # Errors
-/// They do not, in time.
 pub async fn check_contiguous_ranges(client: &Client) -> Result<()> {
     wait::until("the ranges cover all keys without gap or overlap", VERIFY_LIMIT, async || {
         let ranges = ranges(client).await?;

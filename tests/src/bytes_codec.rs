@@ -1,4 +1,4 @@
-//! A gRPC codec that passes messages unchanged, for requests that no library would send. Must not know: services.
+//! A gRPC codec that passes messages unchanged, for requests that no library would send.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use tonic::Status;

@@ -1,7 +1,7 @@
 //! Certificates of test clusters, good ones and others.
 //!
-//! Owns: certificate authorities, and the folders that `--certs-dir` names. Must not know: servers. Invariant: a file
-//! is replaced as a whole, so a server never reads half of one.
+//! This module creates certificate authorities, and the folders that `--certs-dir` names. Invariant: a file is replaced
+//! as a whole, so a server never reads half of one.
 
 use anyhow::{Context as _, Result};
 use rcgen::{
@@ -29,8 +29,6 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// # Errors
-    /// No key can be generated.
     pub fn new(name: &str) -> Result<Self> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
@@ -42,31 +40,21 @@ impl Authority {
     }
 
     /// Its own certificate.
-    #[must_use]
     pub fn pem(&self) -> &str {
         &self.pem
     }
 
     /// Issues a certificate for all hosts of tests and these URIs.
-    ///
-    /// # Errors
-    /// A URI is not ASCII.
     pub fn issue(&self, uris: &[&str]) -> Result<Issued> {
         self.issue_until(uris, date_time_ymd(4000, 1, 1).into())
     }
 
     /// As [`Self::issue`], but the certificate has expired.
-    ///
-    /// # Errors
-    /// As for [`Self::issue`].
     pub fn issue_expired(&self, uris: &[&str]) -> Result<Issued> {
         self.issue_until(uris, date_time_ymd(2020, 1, 1).into())
     }
 
     /// As [`Self::issue`], but the certificate expires at this time.
-    ///
-    /// # Errors
-    /// As for [`Self::issue`].
     pub fn issue_until(&self, uris: &[&str], end: SystemTime) -> Result<Issued> {
         let mut params = CertificateParams::new(HOSTS.map(str::to_owned))?;
         params.distinguished_name.push(DnType::CommonName, "test");
@@ -100,9 +88,6 @@ impl Certificates {
     pub const KINDS: [&'static str; 3] = ["placement", "storage-node", "gateway"];
 
     /// Writes the certificates of all kinds of processes below `folder`.
-    ///
-    /// # Errors
-    /// A file cannot be written.
     pub fn create(folder: PathBuf, cluster: &str) -> Result<Self> {
         let processes = Authority::new(&format!("processes of {cluster}"))?;
         let clients = Authority::new(&format!("clients of {cluster}"))?;
@@ -118,27 +103,21 @@ impl Certificates {
     }
 
     /// The folder of all processes of a kind.
-    #[must_use]
     pub fn folder_of(&self, kind: &str) -> PathBuf {
         self.folder.join(kind)
     }
 
     /// The name of a process in its certificate.
-    #[must_use]
     pub fn process_uri(&self, kind: &str) -> String {
         format!("rangedb://{}/{kind}", self.cluster)
     }
 
     /// The name of a client in its certificate.
-    #[must_use]
     pub fn client_uri(&self, user: &str) -> String {
         format!("rangedb://{}/client/{user}", self.cluster)
     }
 
     /// Lets all processes trust exactly these authorities.
-    ///
-    /// # Errors
-    /// A file cannot be written.
     pub fn trust(&self, authorities: &[&Authority]) -> Result<()> {
         let bundle: String = authorities.iter().map(|authority| authority.pem()).collect();
         Self::KINDS
@@ -147,9 +126,6 @@ impl Certificates {
     }
 
     /// Gives all processes new certificates of an authority.
-    ///
-    /// # Errors
-    /// A file cannot be written.
     pub fn certify(&self, authority: &Authority) -> Result<()> {
         for kind in Self::KINDS {
             let issued = authority.issue(&[&self.process_uri(kind)])?;
@@ -159,9 +135,6 @@ impl Certificates {
     }
 
     /// Creates a folder for a client that trusts these authorities and has the given certificate, if any.
-    ///
-    /// # Errors
-    /// A file cannot be written.
     pub fn client_folder(
         &self,
         name: &str,
@@ -180,9 +153,6 @@ impl Certificates {
 }
 
 /// Writes `NAME.key` and `NAME.crt`.
-///
-/// # Errors
-/// A file cannot be written.
 pub fn write_pair(folder: &Path, name: &str, issued: &Issued) -> Result<()> {
     replace(&folder.join(format!("{name}.key")), &issued.key)?;
     replace(&folder.join(format!("{name}.crt")), &issued.certificate)

@@ -11,10 +11,7 @@ use std::time::Duration;
 pub const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
 
 /// Returns the path of a program of this workspace, next to the test's own executable. An absolute path names
-/// a program elsewhere.
-///
-/// # Errors
-/// It was not built.
+/// a program elsewhere. Fails if the program was not built.
 pub fn program(name: &str) -> Result<PathBuf> {
     let test = std::env::current_exe()?;
     let profile = test.parent().and_then(Path::parent).context("a test lies in deps")?;
@@ -38,18 +35,12 @@ pub struct Child {
 
 impl Child {
     /// Starts a program; its output is appended to `log`.
-    ///
-    /// # Errors
-    /// It cannot be started.
     pub fn spawn(program_name: &str, arguments: &[String], log: &Path) -> Result<Self> {
         Self::spawn_in(program_name, arguments, &[], None, log)
     }
 
     /// As [`Self::spawn`], with RangeDB environment variables (those of the test are never inherited) and a limit
     /// on open files that the process cannot raise.
-    ///
-    /// # Errors
-    /// As there.
     pub fn spawn_in(
         program_name: &str,
         arguments: &[String],
@@ -78,24 +69,17 @@ impl Child {
     }
 
     /// Starts a prepared command.
-    ///
-    /// # Errors
-    /// It cannot be started.
     pub fn start(command: &mut Command, name: &str) -> Result<Self> {
         let process = command.spawn().with_context(|| name.to_owned())?;
         Ok(Self { process, name: name.to_owned() })
     }
 
     /// Its process id.
-    #[must_use]
     pub fn id(&self) -> u32 {
         self.process.id()
     }
 
     /// Sends SIGKILL and waits for the exit.
-    ///
-    /// # Errors
-    /// The system refused.
     pub fn kill(&mut self) -> Result<()> {
         self.process.kill()?;
         self.process.wait()?;
@@ -103,18 +87,12 @@ impl Child {
     }
 
     /// Sends SIGTERM and waits for the exit.
-    ///
-    /// # Errors
-    /// It did not exit in time.
     pub async fn terminate(&mut self, limit: Duration) -> Result<ExitStatus> {
         self.signal("-TERM")?;
         self.wait_for_exit(limit).await
     }
 
     /// Sends a signal to this process only.
-    ///
-    /// # Errors
-    /// The process has exited.
     pub fn signal(&self, signal: &str) -> Result<()> {
         let id = self.process.id().to_string();
         let sent = Command::new("kill").args([signal, &id]).status()?;
@@ -123,9 +101,6 @@ impl Child {
     }
 
     /// Simulates a full disk: writes beyond this file size fail. `None` removes the limit.
-    ///
-    /// # Errors
-    /// The process has exited.
     pub fn limit_file_size(&self, size_bytes_max: Option<u64>) -> Result<()> {
         let size = size_bytes_max.map_or("unlimited".to_owned(), |size| size.to_string());
         let id = self.process.id().to_string();
@@ -136,17 +111,13 @@ impl Child {
     }
 
     /// Waits for the exit.
-    ///
-    /// # Errors
-    /// It still runs when the limit is reached.
     pub async fn wait_for_exit(&mut self, limit: Duration) -> Result<ExitStatus> {
         let what = format!("{} exits", self.name);
         let process = &mut self.process;
         wait::until(&what, limit, async || process.try_wait()?.context("it still runs")).await
     }
 
-    /// # Errors
-    /// It has exited.
+    /// Fails if the process has exited.
     pub fn is_running(&mut self) -> Result<()> {
         match self.process.try_wait()? {
             None => Ok(()),
@@ -164,9 +135,6 @@ impl Drop for Child {
 }
 
 /// A command for a program of this workspace, without the RangeDB environment variables of the test.
-///
-/// # Errors
-/// The program was not built.
 pub fn command(program_name: &str, arguments: &[String]) -> Result<Command> {
     let mut command = clean_command(program(program_name)?);
     command.args(arguments);
@@ -196,17 +164,11 @@ pub struct Output {
 }
 
 /// Runs a program until it exits.
-///
-/// # Errors
-/// It does not exit in time.
 pub async fn run(program_name: &str, arguments: &[String], limit: Duration) -> Result<Output> {
     run_command(command(program_name, arguments)?, program_name, limit).await
 }
 
 /// As [`run`], with a folder for the state that the program keeps between calls.
-///
-/// # Errors
-/// As [`run`].
 pub async fn run_with_state(
     program_name: &str,
     arguments: &[String],
@@ -219,9 +181,6 @@ pub async fn run_with_state(
 }
 
 /// As [`run`], with these bytes in a pipe as stdin.
-///
-/// # Errors
-/// As [`run`].
 pub async fn run_with_input(
     program_name: &str,
     arguments: &[String],
@@ -238,9 +197,6 @@ pub async fn run_with_input(
 }
 
 /// As [`run_with_state`], in a shell session of its own.
-///
-/// # Errors
-/// As [`run`].
 pub async fn run_in_new_session(
     program_name: &str,
     arguments: &[String],
@@ -254,9 +210,6 @@ pub async fn run_in_new_session(
 }
 
 /// Runs a program of the system, such as `curl`, until it exits. `None` if it is not installed.
-///
-/// # Errors
-/// It does not exit in time.
 pub async fn run_installed(
     name: &str,
     arguments: &[&str],
@@ -284,18 +237,12 @@ async fn run_command(mut command: Command, name: &str, limit: Duration) -> Resul
 
 /// Runs a server that must refuse to start: it exits with a non-zero code, does not panic, and its last line on
 /// stderr has the program's name and the problem. Returns that line.
-///
-/// # Errors
-/// It started, or failed in another way.
 pub async fn expect_refusal(program_name: &str, arguments: &[String]) -> Result<String> {
     let output = run(program_name, arguments, REFUSAL_LIMIT).await?;
     refusal(program_name, &output)
 }
 
 /// As [`expect_refusal`], but bound by the permissions of files, which root may ignore.
-///
-/// # Errors
-/// As [`expect_refusal`].
 pub async fn expect_refusal_without_root(
     program_name: &str,
     arguments: &[String],

@@ -1,6 +1,6 @@
 //! A store of the etcd API on a cluster of processes, and a client for it.
 //!
-//! Owns: short forms of the calls that tests make often. Must not know: what is tested.
+//! The client has short forms of the calls that tests make often.
 
 use crate::processes::READY_LIMIT;
 use crate::{ProcessCluster, ports, wait};
@@ -28,9 +28,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// Creates the store, and restarts each gateway with an etcd port. Returns a client of each, which is an administrator.
-///
-/// # Errors
-/// The store does not serve in time.
 pub async fn serve(cluster: &mut ProcessCluster) -> Result<Vec<EtcdClient>> {
     let native = cluster.client().await?;
     wait::until("the store is created", READY_LIMIT, async || {
@@ -58,7 +55,6 @@ pub async fn serve(cluster: &mut ProcessCluster) -> Result<Vec<EtcdClient>> {
 }
 
 /// `key` and `range_end` for all keys with a prefix.
-#[must_use]
 pub fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
     if prefix.is_empty() {
         return ("\0".into(), "\0".into());
@@ -67,13 +63,11 @@ pub fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
 }
 
 /// A watch of all keys with a prefix, from now on.
-#[must_use]
 pub fn watch_of(prefix: &str) -> wire::WatchCreateRequest {
     let (key, range_end) = prefix_range(prefix);
     wire::WatchCreateRequest { key, range_end, ..Default::default() }
 }
 
-#[must_use]
 pub fn put_op(key: &str, value: &str, lease: i64) -> wire::RequestOp {
     let (key, value) = (key.to_owned().into(), value.to_owned().into());
     let put = wire::PutRequest { key, value, lease, ..Default::default() };
@@ -81,7 +75,6 @@ pub fn put_op(key: &str, value: &str, lease: i64) -> wire::RequestOp {
 }
 
 /// Deletes all keys with a prefix.
-#[must_use]
 pub fn delete_op(prefix: &str) -> wire::RequestOp {
     let (key, range_end) = prefix_range(prefix);
     let delete = wire::DeleteRangeRequest { key, range_end, prev_kv: false };
@@ -89,7 +82,6 @@ pub fn delete_op(prefix: &str) -> wire::RequestOp {
 }
 
 /// The revision of a header; 0 without one.
-#[must_use]
 pub fn revision(header: Option<wire::ResponseHeader>) -> i64 {
     header.unwrap_or_default().revision
 }
@@ -103,7 +95,6 @@ pub struct EtcdClient {
 
 impl EtcdClient {
     /// The same connection, with this metadata in each call.
-    #[must_use]
     pub fn with(&self, name: &'static str, value: &str) -> Self {
         let mut client = self.clone();
         client.metadata.push((name, value.to_owned()));
@@ -112,7 +103,6 @@ impl EtcdClient {
 
     /// # Panics
     /// The metadata is not ASCII.
-    #[must_use]
     pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         for (name, value) in &self.metadata {
@@ -121,12 +111,10 @@ impl EtcdClient {
         request
     }
 
-    #[must_use]
     pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone())
     }
 
-    #[must_use]
     pub fn leases(&self) -> LeaseClient<Channel> {
         LeaseClient::new(self.channel.clone())
     }
@@ -198,25 +186,18 @@ impl Watches {
     }
 
     /// Returns the next response, which is the answer unless other watches have events.
-    ///
-    /// # Errors
-    /// As [`Self::response`].
     pub async fn create(&mut self, watch: wire::WatchCreateRequest) -> Result<wire::WatchResponse> {
         self.send(RequestUnion::CreateRequest(watch));
         self.response().await
     }
 
-    /// # Errors
-    /// The stream ends, or has no response in time.
+    /// Fails if the stream ends, or has no response in time.
     pub async fn response(&mut self) -> Result<wire::WatchResponse> {
         let next = timeout(RESPONSE_LIMIT, self.responses.message()).await;
         next.context("a watch has no response")??.context("the stream of watches has ended")
     }
 
     /// Asks for progress, and returns the responses before the answer.
-    ///
-    /// # Errors
-    /// As [`Self::response`].
     pub async fn until_progress(&mut self) -> Result<Vec<wire::WatchResponse>> {
         self.request_progress();
         let mut responses = Vec::new();

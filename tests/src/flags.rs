@@ -1,6 +1,4 @@
 //! Parses the flags of the real programs for the test programs.
-//!
-//! Owns: the conversion of arguments to settings. Must not know: which settings exist.
 
 use anyhow::{Context as _, Result, bail};
 use rangedb_service::settings;
@@ -9,9 +7,6 @@ use serde::de::DeserializeOwned;
 use std::path::PathBuf;
 
 /// Returns the settings for these arguments; each flag has a value.
-///
-/// # Errors
-/// An argument that is no flag, or a flag that is no setting of the program.
 pub fn settings<T: Default + Serialize + DeserializeOwned>(arguments: &[String]) -> Result<T> {
     let (mut config, mut given) = (None, serde_json::Map::new());
     for pair in arguments.chunks(2) {

@@ -26,35 +26,23 @@ pub struct Response {
 
 impl Response {
     /// The body as JSON.
-    ///
-    /// # Errors
-    /// It is none.
     pub fn json(&self) -> Result<serde_json::Value> {
         serde_json::from_slice(&self.body).with_context(|| format!("{self:?}"))
     }
 }
 
 /// Requests a path; returns the status and the body.
-///
-/// # Errors
-/// The process cannot be reached or does not answer in HTTP.
 pub async fn get(address: &str, path: &str) -> Result<(u16, String)> {
     request("GET", address, path).await
 }
 
 /// Sends a request without a body; returns the status and the body of the response.
-///
-/// # Errors
-/// As for [`get`].
 pub async fn request(method: &str, address: &str, path: &str) -> Result<(u16, String)> {
     let response = send(address, &format!("{method} {path}"), &[], b"").await?;
     Ok((response.status, String::from_utf8(response.body)?))
 }
 
 /// Sends a request; `request` is the method and the path.
-///
-/// # Errors
-/// As for [`get`].
 pub async fn send(
     address: &str,
     request: &str,
@@ -73,9 +61,6 @@ pub struct HttpClient {
 
 impl HttpClient {
     /// A client for HTTPS that trusts the authorities in a PEM text, and shows a certificate if it has one.
-    ///
-    /// # Errors
-    /// A certificate or a key cannot be used.
     pub fn encrypted(authorities: &str, identity: Option<&Issued>) -> Result<Self> {
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(authorities.as_bytes()) {
@@ -96,15 +81,11 @@ impl HttpClient {
     }
 
     /// The same client for requests that take long, such as large uploads.
-    #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
     }
 
     /// As the function [`send`].
-    ///
-    /// # Errors
-    /// As for [`get`].
     pub async fn send(
         &self,
         address: &str,
@@ -123,9 +104,6 @@ impl HttpClient {
     }
 
     /// Sends any bytes and receives the response.
-    ///
-    /// # Errors
-    /// As for [`get`].
     pub async fn exchange(&self, address: &str, request: &[u8]) -> Result<Response> {
         let response = async {
             match &self.tls {
@@ -139,9 +117,6 @@ impl HttpClient {
     }
 
     /// The certificate that a server shows, in DER.
-    ///
-    /// # Errors
-    /// The server does not respond, or this client does not trust it.
     pub async fn certificate_of(&self, address: &str) -> Result<Vec<u8>> {
         let tls = self.tls.as_ref().context("the connection is not encrypted")?;
         let connected = tokio::time::timeout(TIMEOUT, encrypt(tls, address)).await;
@@ -151,9 +126,6 @@ impl HttpClient {
     }
 
     /// Succeeds if the process reports that it is ready.
-    ///
-    /// # Errors
-    /// The reason why it is not ready.
     pub async fn check_ready(&self, address: &str) -> Result<()> {
         let response = self.send(address, "GET /health/ready", &[], b"").await?;
         ensure!(response.status == 200, "{}", String::from_utf8_lossy(&response.body).trim());
@@ -183,10 +155,7 @@ async fn exchange(
     Ok(Response { status: status.context("no HTTP status")?, head, body })
 }
 
-/// The sum of a metric over its labels.
-///
-/// # Errors
-/// The process has no such metric.
+/// The sum of a metric over its labels. Fails if the process has no such metric.
 pub async fn metric(address: &str, name: &str) -> Result<f64> {
     let (_, body) = get(address, "/metrics").await?;
     let values: Vec<f64> = body.lines().filter_map(|line| sample(line, name)).collect();

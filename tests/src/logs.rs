@@ -61,9 +61,6 @@ pub enum Threshold {
 }
 
 /// Returns the unexpected lines of a JSON log, without those that contain one of `allowed`.
-///
-/// # Errors
-/// The file cannot be read.
 pub fn unexpected_lines(log: &Path, threshold: Threshold, allowed: &[&str]) -> Result<Vec<String>> {
     let text = std::fs::read_to_string(log).with_context(|| log.display().to_string())?;
     let found = text.lines().filter(|line| is_unexpected(line, threshold, allowed));
@@ -118,7 +115,6 @@ impl LogCollector {
     }
 
     /// Returns the events collected so far, without those that contain one of `allowed`.
-    #[must_use]
     pub fn unexpected_lines(&self, threshold: Threshold, allowed: &[&str]) -> Vec<String> {
         let lines = self.lines.lock();
         let is_relevant =

@@ -1,8 +1,6 @@
 //! Host names that a test can point at any process, as a DNS cache does with the addresses of pods that are gone.
 //!
 //! A name is a port of `localhost` with a proxy. As with DNS, a change concerns only later connections.
-//!
-//! Owns: the proxies. Must not know: protocols.
 
 use crate::{ports, wait};
 use anyhow::Result;
@@ -23,9 +21,6 @@ pub struct Name {
 
 impl Name {
     /// A name that leads to its owner.
-    ///
-    /// # Errors
-    /// No port is free.
     pub async fn of(owner: &str) -> Result<Self> {
         let port = ports::free()?;
         let listener = TcpListener::bind(("127.0.0.1", port)).await?;

@@ -5,8 +5,6 @@
 //! So the link between any two processes can be cut in either direction, without privileges and without network
 //! namespaces. Bytes sent over a cut link are held back and delivered in order once it is healed, as TCP would
 //! retransmit them.
-//!
-//! Owns: the proxies, and the set of cut links. Must not know: protocols, or the schedule of faults.
 
 use crate::processes::Process;
 use crate::{ports, wait};
@@ -102,9 +100,6 @@ impl Default for Network {
 impl Network {
     /// Starts a proxy for a process that listens at `target`, and returns the address to advertise. Must be called on
     /// a tokio runtime.
-    ///
-    /// # Errors
-    /// No port is free.
     pub fn proxy(&self, to: Process, target: &str) -> Result<String> {
         let address = ports::free_address()?;
         let listener = std::net::TcpListener::bind(&address)?;

@@ -27,9 +27,6 @@ fn own_ports() -> Range<u16> {
 }
 
 /// Returns a free port; no port is returned twice by this process.
-///
-/// # Errors
-/// No port is free.
 pub fn free() -> Result<u16> {
     let mut taken = TAKEN.lock();
     let taken = taken.get_or_insert_default();
@@ -40,9 +37,6 @@ pub fn free() -> Result<u16> {
 }
 
 /// Returns a free address.
-///
-/// # Errors
-/// No port is free.
 pub fn free_address() -> Result<String> {
     Ok(format!("127.0.0.1:{}", free()?))
 }

@@ -35,7 +35,6 @@ pub enum Kind {
 
 impl Kind {
     /// The name of its program.
-    #[must_use]
     pub const fn program(self) -> &'static str {
         match self {
             Self::Placement => "rangedb-placement",
@@ -45,7 +44,6 @@ impl Kind {
     }
 
     /// The name in certificates.
-    #[must_use]
     pub const fn certified_name(self) -> &'static str {
         match self {
             Self::Placement => "placement",
@@ -120,13 +118,11 @@ pub struct ServerProcess {
 }
 
 impl ServerProcess {
-    #[must_use]
     pub const fn process(&self) -> Process {
         Process { kind: self.kind, number: self.number }
     }
 
     /// The name used in messages.
-    #[must_use]
     pub fn name(&self) -> String {
         self.process().to_string()
     }
@@ -136,8 +132,6 @@ impl ServerProcess {
         if faulty { FAULTY_NODE } else { self.kind.program() }
     }
 
-    /// # Errors
-    /// It cannot be started.
     pub fn start(&mut self) -> Result<()> {
         ensure!(self.child.is_none(), "{} already runs", self.name());
         let (program, arguments) = if self.is_next {
@@ -157,9 +151,6 @@ impl ServerProcess {
     }
 
     /// Restarts it with the program of the next release or of this one, as in a rolling upgrade.
-    ///
-    /// # Errors
-    /// It does not stop cleanly, or is not ready in time.
     pub async fn restart_as(&mut self, is_next: bool) -> Result<()> {
         self.stop().await?;
         self.is_next = is_next;
@@ -168,9 +159,6 @@ impl ServerProcess {
     }
 
     /// Sends SIGKILL.
-    ///
-    /// # Errors
-    /// It is not running.
     pub fn kill(&mut self) -> Result<()> {
         let name = self.name();
         let mut child = self.child.take().with_context(|| format!("{name} does not run"))?;
@@ -178,9 +166,6 @@ impl ServerProcess {
     }
 
     /// Sends SIGTERM; it must exit with code 0.
-    ///
-    /// # Errors
-    /// It does not, or not in time.
     pub async fn stop(&mut self) -> Result<()> {
         let name = self.name();
         let mut child = self.child.take().with_context(|| format!("{name} does not run"))?;
@@ -190,18 +175,12 @@ impl ServerProcess {
     }
 
     /// The running process.
-    ///
-    /// # Errors
-    /// It is not running.
     pub fn child(&mut self) -> Result<&mut Child> {
         let name = self.name();
         self.child.as_mut().with_context(|| format!("{name} does not run"))
     }
 
     /// Waits until it exits by itself, which must be with an error.
-    ///
-    /// # Errors
-    /// It still runs when the limit is reached, or exits with code 0.
     pub async fn wait_for_failure(&mut self, limit: Duration) -> Result<()> {
         let name = self.name();
         let mut child = self.child.take().with_context(|| format!("{name} does not run"))?;
@@ -210,15 +189,11 @@ impl ServerProcess {
         Ok(())
     }
 
-    #[must_use]
     pub const fn is_started(&self) -> bool {
         self.child.is_some()
     }
 
     /// Waits until it reports that it is ready.
-    ///
-    /// # Errors
-    /// It exited, or is not ready in time.
     pub async fn wait_until_ready(&mut self) -> Result<()> {
         let name = self.name();
         let child = self.child.as_mut().with_context(|| format!("{name} does not run"))?;
@@ -245,33 +220,21 @@ pub struct ProcessCluster {
 
 impl ProcessCluster {
     /// As [`Self::start`], with proxies that can cut links, and nodes whose disks can be slowed down.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
     pub async fn start_with_faults(topology: Topology) -> Result<Self> {
         Self::prepare_with_faults(&topology)?.start_all().await
     }
 
     /// As [`Self::prepare`], for a cluster like that of [`Self::start_with_faults`].
-    ///
-    /// # Errors
-    /// As [`Self::prepare`].
     pub fn prepare_with_faults(topology: &Topology) -> Result<Self> {
         Self::prepare_with(topology, Some(Network::default()))
     }
 
     /// Starts all processes and waits until they are ready.
-    ///
-    /// # Errors
-    /// A process does not get ready.
     pub async fn start(topology: Topology) -> Result<Self> {
         Self::prepare(&topology)?.start_all().await
     }
 
     /// Starts every process of a prepared cluster and waits until they are ready.
-    ///
-    /// # Errors
-    /// A process does not get ready.
     pub async fn start_all(mut self) -> Result<Self> {
         for server in self.servers() {
             server.start()?;
@@ -284,9 +247,6 @@ impl ProcessCluster {
     }
 
     /// Chooses folders and addresses without starting anything.
-    ///
-    /// # Errors
-    /// No folder can be created, or no port is free.
     pub fn prepare(topology: &Topology) -> Result<Self> {
         Self::prepare_with(topology, None)
     }
@@ -335,9 +295,6 @@ impl ProcessCluster {
     }
 
     /// Adds a storage node without starting it.
-    ///
-    /// # Errors
-    /// No port is free.
     pub fn add_node(&mut self) -> Result<&mut ServerProcess> {
         let mut server = self.new_server(Kind::Node, self.nodes.len() + 1)?;
         let settings = self.node_settings.display().to_string();
@@ -348,9 +305,6 @@ impl ProcessCluster {
     }
 
     /// Adds a placement member without starting it; it must still be added to the quorum.
-    ///
-    /// # Errors
-    /// No port is free.
     pub fn add_placement(&mut self) -> Result<&mut ServerProcess> {
         let number = self.placement.len() + 1;
         let mut server = self.new_server(Kind::Placement, number)?;
@@ -422,10 +376,7 @@ impl ProcessCluster {
         })
     }
 
-    /// The network, which can cut links.
-    ///
-    /// # Errors
-    /// The cluster was not started by [`Self::start_with_faults`].
+    /// The network, which can cut links. Fails unless the cluster was started by [`Self::start_with_faults`].
     pub fn network(&self) -> Result<Network> {
         self.network
             .clone()
@@ -433,17 +384,11 @@ impl ProcessCluster {
     }
 
     /// What tests know about a secured cluster.
-    ///
-    /// # Errors
-    /// The cluster is not secured.
     pub fn secured(&self) -> Result<&Secured> {
         self.secured.as_ref().context("start the cluster with `secure: true`")
     }
 
     /// An administrator of a secured cluster, connected to a gateway.
-    ///
-    /// # Errors
-    /// The gateway does not respond.
     pub async fn caller(&self, gateway: usize) -> Result<Caller> {
         let secured = self.secured()?;
         let caller = secured.connect(&self.gateways[gateway].grpc, None).await?;
@@ -454,13 +399,11 @@ impl ProcessCluster {
     ///
     /// # Panics
     /// Never: the folder exists until the cluster is dropped.
-    #[must_use]
     pub fn folder(&self) -> &Path {
         self.folder.as_ref().expect("it exists until the cluster is dropped").path()
     }
 
     /// The addresses of all placement members, in the format of the flag.
-    #[must_use]
     pub fn placement_addresses(&self) -> String {
         self.placement.iter().map(|server| server.grpc.as_str()).collect::<Vec<_>>().join(",")
     }
@@ -471,9 +414,6 @@ impl ProcessCluster {
     }
 
     /// Waits until every started process is ready.
-    ///
-    /// # Errors
-    /// One is not ready in time.
     pub async fn wait_until_ready(&mut self) -> Result<()> {
         for server in self.servers().filter(|server| server.is_started()) {
             server.wait_until_ready().await?;
@@ -482,24 +422,17 @@ impl ProcessCluster {
     }
 
     /// Waits until every range has replicas on all nodes of this cluster (at most three).
-    ///
-    /// # Errors
-    /// It does not happen in time.
     pub async fn wait_until_replicated(&self) -> Result<()> {
         let voters = self.nodes.iter().filter(|node| node.is_started()).count().min(3);
         admin::wait_until_replicated(&self.client().await?, voters).await
     }
 
     /// The addresses of the gateways.
-    #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
         self.gateways.iter().map(|server| server.grpc.clone()).collect()
     }
 
     /// A client of all gateways; an administrator if the cluster is secured.
-    ///
-    /// # Errors
-    /// No gateway responds.
     pub async fn client(&self) -> Result<Client> {
         self.connect(self.endpoints()).await
     }
@@ -511,9 +444,6 @@ impl ProcessCluster {
     }
 
     /// A client of one gateway.
-    ///
-    /// # Errors
-    /// It does not respond.
     pub async fn client_of(&self, gateway: usize) -> Result<Client> {
         self.connect(vec![self.gateways[gateway].grpc.clone()]).await
     }
@@ -521,9 +451,6 @@ impl ProcessCluster {
     /// Checks the logs (a WARN or ERROR that contains none of `allowed` fails), then stops all processes; each must
     /// exit with code 0 and without logging an ERROR. No secret that a test has used may be in a log or in placement's
     /// data.
-    ///
-    /// # Errors
-    /// What was found.
     pub async fn finish(mut self, allowed: &[&str]) -> Result<()> {
         self.check_logs(Threshold::Warn, allowed)?;
         let started = self.gateways.iter_mut().chain(&mut self.nodes).chain(&mut self.placement);

@@ -1,6 +1,5 @@
 //! A program on a pseudo-terminal, as a user at a keyboard runs it.
 //!
-//! Owns: the terminal, the keys that are typed, and the record of what the program wrote. Must not know: the program.
 //! Invariant: the terminal is the program's controlling terminal, so Ctrl-C is a signal and `/dev/tty` opens.
 
 use crate::child::{self, Child};
@@ -39,9 +38,6 @@ pub struct Terminal {
 
 impl Terminal {
     /// Starts a program of this workspace, with `home` as its home folder.
-    ///
-    /// # Errors
-    /// There is no free terminal, or the program cannot be started.
     pub fn spawn(program_name: &str, arguments: &[String], home: &Path) -> Result<Self> {
         let master = pty::posix_openpt(OFlag::O_RDWR | OFlag::O_NOCTTY | OFlag::O_CLOEXEC)?;
         pty::grantpt(&master)?;
@@ -73,25 +69,16 @@ impl Terminal {
     }
 
     /// Types keys. Enter is `\r`.
-    ///
-    /// # Errors
-    /// The terminal is closed.
     pub fn send(&self, keys: &str) -> Result<()> {
         Ok((&*self.keyboard).write_all(keys.as_bytes())?)
     }
 
     /// Sends a signal, such as `-TERM`, to the program.
-    ///
-    /// # Errors
-    /// It has exited.
     pub fn signal(&self, signal: &str) -> Result<()> {
         self.child.signal(signal)
     }
 
     /// True if the terminal echoes keys and collects lines, as it does at first.
-    ///
-    /// # Errors
-    /// The terminal is closed.
     pub fn is_cooked(&self) -> Result<bool> {
         let flags = tcgetattr(self.keyboard.as_raw_fd())?.local_flags;
         Ok(flags.contains(LocalFlags::ECHO | LocalFlags::ICANON))
@@ -99,9 +86,6 @@ impl Terminal {
 
     /// Waits until `text` appears after the previous match. Returns all from there to the end of `text`, without
     /// carriage returns and escape sequences. Typed keys appear too, if they are echoed.
-    ///
-    /// # Errors
-    /// It does not appear.
     pub async fn expect(&mut self, text: &str) -> Result<String> {
         let found = wait::until(&format!("the terminal shows {text:?}"), LIMIT, async || {
             let shown = self.shown();
@@ -115,9 +99,6 @@ impl Terminal {
     }
 
     /// Waits for the exit and for the last output. Returns the exit code; `None` after a signal.
-    ///
-    /// # Errors
-    /// The program still runs.
     pub async fn exit_code(&mut self) -> Result<Option<i32>> {
         let status = self.child.wait_for_exit(LIMIT).await.with_context(|| self.shown())?;
         wait::until("the terminal is closed", LIMIT, async || {
@@ -129,7 +110,6 @@ impl Terminal {
     }
 
     /// All that the program has written, without carriage returns and escape sequences.
-    #[must_use]
     pub fn shown(&self) -> String {
         let written = self.written();
         let mut shown = String::new();
@@ -150,7 +130,6 @@ impl Terminal {
     }
 
     /// All that the program has written, unchanged.
-    #[must_use]
     pub fn written(&self) -> String {
         String::from_utf8_lossy(&self.written.lock()).into_owned()
     }

@@ -16,25 +16,15 @@ pub struct QueryResult {
 }
 
 /// A connection to a gateway without TLS, which is opened when it is used.
-///
-/// # Errors
-/// The address is invalid.
 pub fn channel(address: &str) -> anyhow::Result<Channel> {
     Ok(Endpoint::from_shared(format!("http://{address}"))?.connect_lazy())
 }
 
-#[must_use]
 pub fn request(sql: &str) -> QueryRequest {
     QueryRequest { sql: sql.to_owned(), ..QueryRequest::default() }
 }
 
-/// Reads all responses.
-///
-/// # Errors
-/// The error of the call.
-///
-/// # Panics
-/// The responses break the protocol.
+/// Reads all responses. Panics if they break the protocol.
 pub async fn run(
     channel: &Channel,
     request: impl IntoRequest<QueryRequest>,

@@ -1,6 +1,5 @@
 //! Calls to a secured cluster, with any credentials.
 //!
-//! Owns: the first administrator, and the secrets that tests have used. Must not know: how servers check credentials.
 //! Invariant: every password, key and token that is created here is remembered, so that logs and files can be searched
 //! for it.
 
@@ -61,9 +60,6 @@ impl Secrets {
     }
 
     /// Fails if a text contains a secret.
-    ///
-    /// # Errors
-    /// The beginning of the secret.
     pub fn check(&self, what: &str, text: &str) -> Result<()> {
         let secrets = self.0.lock();
         let found = secrets.iter().find(|secret| text.contains(*secret));
@@ -73,9 +69,6 @@ impl Secrets {
     }
 
     /// As [`Self::check`], for a file or all files of a folder, if it exists.
-    ///
-    /// # Errors
-    /// As there, or a file cannot be read.
     pub fn check_files(&self, path: &Path) -> Result<()> {
         if path.is_dir() {
             for entry in fs::read_dir(path)? {
@@ -103,9 +96,6 @@ pub struct Secured {
 
 impl Secured {
     /// Creates the certificates of a cluster below `folder`.
-    ///
-    /// # Errors
-    /// A file cannot be written.
     pub fn prepare(folder: &Path) -> Result<Self> {
         let certificates = Certificates::create(folder.join("certificates"), CLUSTER)?;
         let client_folder = certificates.client_folder(ADMIN, &[&certificates.processes], None)?;
@@ -114,32 +104,22 @@ impl Secured {
     }
 
     /// An API key with the role `admin`. Empty before the cluster has started.
-    #[must_use]
     pub fn admin_key(&self) -> String {
         self.admin_key.lock().clone()
     }
 
     /// The administrator's credentials for the SDK.
-    ///
-    /// # Errors
-    /// A certificate cannot be read.
     pub fn credentials(&self) -> Result<Credentials> {
         let credentials = Credentials::default().with_certs_dir(&self.client_folder)?;
         Ok(credentials.with_api_key(&self.admin_key())?)
     }
 
     /// Connects to a gRPC port, with or without a certificate, and without other credentials.
-    ///
-    /// # Errors
-    /// The server does not respond, or refuses the certificate.
     pub async fn connect(&self, address: &str, identity: Option<&Issued>) -> Result<Caller> {
         self.connect_trusting(&self.certificates.processes, address, identity).await
     }
 
     /// As [`Self::connect`], and trusts only this authority.
-    ///
-    /// # Errors
-    /// As there.
     pub async fn connect_trusting(
         &self,
         authority: &Authority,
@@ -156,17 +136,12 @@ impl Secured {
     }
 
     /// A client for HTTPS that trusts the processes.
-    ///
-    /// # Errors
-    /// The authority cannot be used.
     pub fn https(&self) -> Result<HttpClient> {
         HttpClient::encrypted(self.certificates.processes.pem(), None)
     }
 
     /// Exchanges the first admin key for the user `admin`, as a person would, and creates an API key for the tests.
-    ///
-    /// # Errors
-    /// The key is missing or can be read by others, or a call fails.
+    /// Fails if other users can read the file with the first admin key.
     pub async fn create_admin(&self, data_dir: &Path, gateway: &str) -> Result<()> {
         let file = data_dir.join("first-admin-key");
         let text = wait::until("there is a first admin key", KEY_LIMIT, async || {
@@ -206,14 +181,12 @@ pub struct Caller {
 
 impl Caller {
     /// The same connection with this token or API key.
-    #[must_use]
     pub fn with(&self, bearer: &str) -> Self {
         self.secrets.remember(bearer);
         Self { bearer: Some(bearer.to_owned()), ..self.clone() }
     }
 
     /// The same connection without credentials.
-    #[must_use]
     pub fn anonymous(&self) -> Self {
         Self { bearer: None, ..self.clone() }
     }
@@ -222,7 +195,6 @@ impl Caller {
     ///
     /// # Panics
     /// The credentials are not ASCII.
-    #[must_use]
     pub fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(CALL_TIMEOUT);
@@ -234,38 +206,28 @@ impl Caller {
         request
     }
 
-    #[must_use]
     pub fn key_value(&self) -> KeyValueClient<Channel> {
         KeyValueClient::new(self.channel.clone())
     }
 
-    #[must_use]
     pub fn transactions(&self) -> TransactionsClient<Channel> {
         TransactionsClient::new(self.channel.clone())
     }
 
-    #[must_use]
     pub fn admin(&self) -> AdminClient<Channel> {
         AdminClient::new(self.channel.clone())
     }
 
-    #[must_use]
     pub fn auth(&self) -> AuthClient<Channel> {
         AuthClient::new(self.channel.clone())
     }
 
     /// Sends one message to any method, such as `rangedb.v1.KeyValue/Get`, and waits for the first response.
-    ///
-    /// # Errors
-    /// The error of the call.
     pub async fn attempt(&self, method: &str, message: Bytes) -> Result<(), Status> {
         self.attempt_within(method, message, SILENCE).await
     }
 
     /// Like [`Self::attempt`]. A stream without a response for `silence` counts as accepted.
-    ///
-    /// # Errors
-    /// The error of the call.
     pub async fn attempt_within(
         &self,
         method: &str,
@@ -285,9 +247,6 @@ impl Caller {
     }
 
     /// Sends an HTTP request with the credentials of this caller.
-    ///
-    /// # Errors
-    /// The server does not respond.
     pub async fn http(
         &self,
         client: &HttpClient,
@@ -302,9 +261,6 @@ impl Caller {
     }
 
     /// Exchanges a password for a token. A lifetime of 0 is the default.
-    ///
-    /// # Errors
-    /// The error of the call.
     pub async fn login(&self, user: &str, password: &str, lifetime: u32) -> Result<String, Status> {
         self.secrets.remember(password);
         let (username, password) = (user.to_owned(), password.to_owned());
@@ -315,9 +271,6 @@ impl Caller {
     }
 
     /// Creates a user with these roles.
-    ///
-    /// # Errors
-    /// The error of the call.
     pub async fn create_user(&self, name: &str, password: &str, roles: &[&str]) -> Result<()> {
         self.secrets.remember(password);
         let message = PutUserRequest {
@@ -334,9 +287,6 @@ impl Caller {
     }
 
     /// Creates a role with grants of actions on prefixes.
-    ///
-    /// # Errors
-    /// The error of the call.
     pub async fn create_role(&self, name: &str, grants: &[(&str, &'static [u8])]) -> Result<()> {
         let grant = |(action, prefix): &(&str, &'static [u8])| Grant {
             action: (*action).to_owned(),
@@ -349,9 +299,6 @@ impl Caller {
     }
 
     /// Creates an API key that does not expire; returns its id and the complete key.
-    ///
-    /// # Errors
-    /// The error of the call.
     pub async fn create_api_key(&self, roles: &[&str]) -> Result<(String, String)> {
         let message = CreateApiKeyRequest { roles: owned(roles), ..CreateApiKeyRequest::default() };
         let created = self.auth().create_api_key(self.request(message)).await?.into_inner();

@@ -1,7 +1,6 @@
 //! Small file systems that tests fill completely.
 //!
-//! Owns: mounting them, where that is permitted, and filling them with other data. Must not know: what is stored
-//! there.
+//! They can be used only where mounting is permitted.
 
 use anyhow::{Context as _, Result, ensure};
 use rangedb_service::disk::{self, Reserve, is_full};
@@ -21,10 +20,7 @@ pub struct SmallDisk {
 
 impl SmallDisk {
     /// Creates each folder and mounts a file system in memory over it. Returns `None`, after [`skip`](crate::skip),
-    /// where mounting is not permitted.
-    ///
-    /// # Errors
-    /// A folder cannot be created, or the test may not be skipped.
+    /// where mounting is not permitted. Fails there if the test may not be skipped.
     pub fn mount_all<'a>(
         folders: impl IntoIterator<Item = &'a Path>,
         size_bytes: u64,
@@ -45,16 +41,11 @@ impl SmallDisk {
         Ok(Some(disks))
     }
 
-    /// # Errors
-    /// The free space cannot be read.
     pub fn free_bytes(&self) -> Result<u64> {
         Ok(disk::space(&self.path)?.free_bytes)
     }
 
-    /// Fills the disk with other data until `free_bytes` are left.
-    ///
-    /// # Errors
-    /// Less is free already.
+    /// Fills the disk with other data until `free_bytes` are left. Fails if less is free already.
     pub fn fill_except(&self, free_bytes: u64) -> Result<()> {
         let taken = self.free_bytes()?.checked_sub(free_bytes).context("less is free already")?;
         Reserve::released(self.path.join(OTHER_DATA)).grow_to(taken)?;
@@ -62,9 +53,6 @@ impl SmallDisk {
     }
 
     /// Writes other data until the disk is completely full.
-    ///
-    /// # Errors
-    /// Any error other than a full disk.
     pub fn fill_to_the_last_byte(&self) -> Result<()> {
         let mut file =
             File::options().create(true).append(true).open(self.path.join(OTHER_DATA))?;
@@ -78,9 +66,6 @@ impl SmallDisk {
     }
 
     /// Limits the disk to the files that it has, and one of other data.
-    ///
-    /// # Errors
-    /// The limit cannot be set.
     pub fn use_up_inodes(&self) -> Result<()> {
         File::create(self.path.join(OTHER_DATA))?;
         let used = nix::sys::statvfs::statvfs(&self.path).map(|it| it.files() - it.files_free())?;
@@ -91,9 +76,6 @@ impl SmallDisk {
     }
 
     /// Deletes the other data.
-    ///
-    /// # Errors
-    /// There was none.
     pub fn delete_other_data(&self) -> Result<()> {
         let path = self.path.join(OTHER_DATA);
         std::fs::remove_file(&path).with_context(|| path.display().to_string())?;

@@ -1,8 +1,7 @@
 //! Bounds on rates, latencies and processor time.
 //!
-//! Owns: whether this run judges speed. The figures are always printed. The bounds hold for release builds on a quiet
-//! machine, and are asserted only with `RANGEDB_TEST_SPEED=1`, which `make bench` sets. Must not know: results, which
-//! every run asserts.
+//! The figures are always printed. The bounds hold for release builds on a quiet machine, and are asserted only with
+//! `RANGEDB_TEST_SPEED=1`, which `make bench` sets. Results are asserted in every run.
 
 use anyhow::{Result, ensure};
 use std::fmt::Display;
@@ -12,29 +11,21 @@ use std::time::Duration;
 const GENEROUS_LIMIT: Duration = Duration::from_secs(60);
 
 /// True if this run asserts bounds on speed.
-#[must_use]
 pub fn is_judged() -> bool {
     std::env::var_os("RANGEDB_TEST_SPEED").is_some_and(|value| value == "1")
 }
 
-/// Prints a figure.
-///
-/// # Errors
-/// Speed is judged, and the figure is not within its bound.
+/// Prints a figure. If this run checks speed, fails unless the figure is within its bound.
 pub fn check(is_within_bound: bool, figure: impl Display) -> Result<()> {
     judge(is_judged(), is_within_bound, figure)
 }
 
-/// Prints how long something took.
-///
-/// # Errors
-/// Speed is judged, and it took longer than `bound`.
+/// Prints how long something took. If this run checks speed, fails if it took longer than `bound`.
 pub fn at_most(what: impl Display, took: Duration, bound: Duration) -> Result<()> {
     check(took <= bound, format!("{what}: {took:?}, bound {bound:?}"))
 }
 
 /// The timeout for something that takes at most `bound` if speed is judged.
-#[must_use]
 pub fn limit(bound: Duration) -> Duration {
     if is_judged() { bound } else { bound.max(GENEROUS_LIMIT) }
 }

@@ -1,8 +1,8 @@
 //! Transactions that use a different gateway for each call: Begin at one, a read at the next, Commit at a third, a
 //! repeated Commit at a fourth.
 //!
-//! Owns: one client per gateway, and a common interface to both kinds of transactions of the SDK. Must not know:
-//! the workload. Invariant: a repeated Commit returns the same result as the first one.
+//! There is one client per gateway, and a common interface to both kinds of transactions of the SDK. Invariant: a
+//! repeated Commit returns the same result as the first one.
 
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
@@ -27,8 +27,6 @@ pub struct Gateways {
 }
 
 impl Gateways {
-    /// # Errors
-    /// No gateway answers.
     pub async fn connect(endpoints: Vec<String>, options: Options) -> Result<Arc<Self>> {
         let mut clients = Vec::new();
         for number in 0..endpoints.len() {
@@ -114,9 +112,6 @@ pub struct SpreadTransaction {
 
 impl SpreadTransaction {
     /// Begins at the gateway `at`.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn begin(
         gateways: &Arc<Gateways>,
         at: usize,
@@ -141,9 +136,6 @@ impl SpreadTransaction {
     }
 
     /// Reads a key; if `locked`, a pessimistic transaction locks it.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn get(&mut self, key: String, locked: bool) -> Result<Option<Bytes>, Error> {
         self.switch_gateway().await;
         match &self.handle {
@@ -154,9 +146,6 @@ impl SpreadTransaction {
     }
 
     /// Writes a key; only a pessimistic transaction makes a call for it.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn put(&mut self, key: String, value: String) -> Result<(), Error> {
         if let Handle::Optimistic(txn) = &self.handle {
             txn.put(key, value);
@@ -172,8 +161,7 @@ impl SpreadTransaction {
     /// Commits. An unknown outcome is resolved by repeating the Commit at the next gateway; some successful Commits
     /// are repeated there, too.
     ///
-    /// # Errors
-    /// An error that the interface does not document, or two different results of one Commit.
+    /// Fails on an error that the interface does not document, and on two different results of one Commit.
     pub async fn commit(mut self) -> Result<CommitOutcome> {
         let saved = self.switch_gateway().await;
         let client = self.gateways.client(self.at).await;
@@ -243,7 +231,6 @@ fn primary_key(saved: &SavedTransaction) -> Option<Bytes> {
 }
 
 /// True if the transaction ran longer than old versions are kept.
-#[must_use]
 pub fn is_too_old(error: &Error) -> bool {
     matches!(error, Error::VersionTooOld { .. })
 }

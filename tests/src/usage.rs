@@ -7,9 +7,6 @@ use std::time::Duration;
 use std::{fs, io};
 
 /// Processor time of all live threads.
-///
-/// # Errors
-/// The process does not exist.
 pub fn processor_time(process_id: u32) -> Result<Duration> {
     let mut total = Duration::ZERO;
     for thread in fs::read_dir(format!("/proc/{process_id}/task"))? {
@@ -22,9 +19,6 @@ pub fn processor_time(process_id: u32) -> Result<Duration> {
 }
 
 /// Anonymous resident memory, without mapped files.
-///
-/// # Errors
-/// The process does not exist.
 pub fn resident_bytes(process_id: u32) -> Result<u64> {
     let text = fs::read_to_string(format!("/proc/{process_id}/status"))?;
     let line = text.lines().find_map(|line| line.strip_prefix("RssAnon:"));
@@ -33,9 +27,6 @@ pub fn resident_bytes(process_id: u32) -> Result<u64> {
 }
 
 /// Peak resident memory, including mapped files.
-///
-/// # Errors
-/// The process does not exist.
 pub fn peak_resident_bytes(process_id: u32) -> Result<u64> {
     let text = fs::read_to_string(format!("/proc/{process_id}/status"))?;
     let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:"));
@@ -44,25 +35,16 @@ pub fn peak_resident_bytes(process_id: u32) -> Result<u64> {
 }
 
 /// Disk space allocated to the files of a folder. It may be less or more than their length.
-///
-/// # Errors
-/// The folder cannot be read.
 pub fn disk_bytes(folder: &Path) -> Result<u64> {
     sum_of_files(folder, &|file| file.blocks() * 512)
 }
 
 /// As [`disk_bytes`], without preallocated space that is not written yet.
-///
-/// # Errors
-/// The folder cannot be read.
 pub fn written_bytes(folder: &Path) -> Result<u64> {
     sum_of_files(folder, &|file| (file.blocks() * 512).min(file.len()))
 }
 
 /// The sum of the lengths of a folder's files.
-///
-/// # Errors
-/// The folder cannot be read.
 pub fn apparent_bytes(folder: &Path) -> Result<u64> {
     sum_of_files(folder, &fs::Metadata::len)
 }

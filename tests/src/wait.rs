@@ -7,9 +7,6 @@ use std::time::{Duration, Instant};
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Repeats `condition` until it succeeds; returns its last error when the limit is reached.
-///
-/// # Errors
-/// The last error of the condition, with a description of the condition.
 pub async fn until<T, F>(what: &str, limit: Duration, mut condition: F) -> Result<T>
 where
     F: AsyncFnMut() -> Result<T>,

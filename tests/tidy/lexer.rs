@@ -1,5 +1,5 @@
 //! Separates code, comments and literals of Rust source text. Implements as much of the lexical structure (The Rust
-//! Reference, "Lexical structure") as the rules need. Must not know: the rules.
+//! Reference, "Lexical structure") as the rules need.
 
 use crate::source::Literal;
 

@@ -1,4 +1,4 @@
-//! A Markdown file, split into links, code and headings. Must not know: the rules.
+//! A Markdown file, split into links, code and headings.
 
 use std::collections::BTreeSet;
 

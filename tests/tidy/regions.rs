@@ -1,4 +1,4 @@
-//! Finds functions, and code that is only compiled for tests. Must not know: the rules.
+//! Finds functions, and code that is only compiled for tests.
 
 use crate::lexer::is_word;
 use crate::source::Source;

@@ -1,5 +1,4 @@
-//! The files under version control, and new files that are not ignored. Owns: finding and reading them. Must not
-//! know: the rules.
+//! The files under version control, and new files that are not ignored.
 
 use crate::regions;
 use crate::source::Source;

@@ -1,4 +1,4 @@
-//! A Rust file, split into code, comments and literals. Must not know: the rules.
+//! A Rust file, split into code, comments and literals.
 
 use crate::{lexer, regions};
 

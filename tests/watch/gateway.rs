@@ -14,8 +14,6 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// # Errors
-    /// The address is invalid.
     pub fn new(address: &str) -> Result<Self> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
         let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy();

@@ -24,9 +24,6 @@ pub struct OpenStream {
 
 impl OpenStream {
     /// Opens a stream of the changes above `after_version`; 0: from now on.
-    ///
-    /// # Errors
-    /// The status of the gateway, or that it does not respond.
     pub async fn open(
         gateway: &Gateway,
         watch: &WatchRecord,
@@ -56,9 +53,6 @@ impl OpenStream {
     }
 
     /// Receives the next response.
-    ///
-    /// # Errors
-    /// The status with which the stream ended.
     pub async fn receive(&mut self) -> Result<(), Status> {
         let response = self.responses.message().await?;
         let response = response.ok_or_else(|| Status::internal("it ended without a status"))?;
@@ -68,9 +62,6 @@ impl OpenStream {
     }
 
     /// Receives responses until all changes up to a version are there. The last of them must be of a watched key.
-    ///
-    /// # Errors
-    /// The status with which the stream ended.
     pub async fn receive_until(&mut self, version: u64) -> Result<(), Status> {
         while self.complete < version {
             self.receive().await?;
@@ -85,9 +76,6 @@ pub fn watch(span: Span, previous_values: bool) -> WatchRecord {
 }
 
 /// Opens a stream from now on, and receives its first response.
-///
-/// # Errors
-/// The gateway refuses, or does not respond.
 pub async fn open_now(gateway: &Gateway, watch: &WatchRecord) -> Result<OpenStream> {
     let limit = speed::limit(OPEN_TIMEOUT);
     let mut stream = OpenStream::open_within(limit, gateway, watch, 0).await?;
@@ -97,9 +85,6 @@ pub async fn open_now(gateway: &Gateway, watch: &WatchRecord) -> Result<OpenStre
 }
 
 /// Checks that a watch may go on after the status with which its stream ended.
-///
-/// # Errors
-/// It may not.
 pub fn check_end(status: &Status) -> Result<()> {
     let is_final = detail_of(status).is_some_and(|it| it.retry() == RetryAdvice::Never);
     ensure!(!is_final, "a watch cannot go on: {status}");

@@ -1,4 +1,4 @@
-//! Errors of a migration. Owns: their texts.
+//! Errors of a migration.
 
 use std::fmt::Display;
 use std::path::PathBuf;

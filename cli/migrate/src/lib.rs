@@ -1,7 +1,6 @@
 //! Converts data folders of the release before feature levels to feature level 1: see `docs/operate/migration.md`.
 //!
-//! Owns: all knowledge of the old records, and the order of the steps. Must not know: running servers; they only
-//! recognise such folders. Invariants:
+//! Only this crate reads the old records; servers just recognise such folders. Invariants:
 //! * Nothing is converted before all old records of the folder were read and found convertible.
 //! * A folder is marked before its first record changes, and until its last one is on disk. No release serves it then.
 //! * Every step is atomic and synced, and shows in the stored data whether it is done. A new run does the missing ones.
@@ -28,17 +27,13 @@ enum Pass {
 }
 
 /// True if [`migrate`] has something to do in this folder. Changes no file, and blocks on the disk.
-#[must_use]
 pub fn needs_migration(path: &Path) -> bool {
     let folders = folder::data_folders(path).unwrap_or_default();
     folders.iter().any(|path| folder::is_old(path))
 }
 
 /// Converts the folder of a stopped storage node, placement member or `dev`. Returns the data folders that it
-/// converted: none if all have today's format. Blocks on the disk.
-///
-/// # Errors
-/// `MigrateError`. The call may be repeated.
+/// converted: none if all have today's format. Blocks on the disk. After an error, the call may be repeated.
 pub fn migrate(path: &Path) -> Result<Vec<PathBuf>, MigrateError> {
     let paths = folder::data_folders(path)?;
     let _dev_lock = folder::lock_dev(path)?;

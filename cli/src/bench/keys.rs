@@ -1,8 +1,7 @@
 //! The keys and values of a benchmark.
 //!
-//! Owns: the names of keys, and which of them an operation chooses. Must not know: operations, protocols. Invariants:
-//! keys are numbered from 0 without gaps, in the order of their names; only keys whose first write was acknowledged are
-//! chosen.
+//! Invariants: keys are numbered from 0 without gaps, in the order of their names; only keys whose first write was
+//! acknowledged are chosen.
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;

@@ -1,6 +1,6 @@
 //! The results of a benchmark, as clients record them.
 //!
-//! Owns: counts and histograms. Must not know: how they are printed. Invariant: a failed operation has no latency.
+//! Invariant: a failed operation has no latency.
 
 use super::target::{Answer, OperationError};
 use super::workload::{Done, Operation};

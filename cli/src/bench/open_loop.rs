@@ -1,8 +1,8 @@
 //! An open-loop load generator: it sends operations at a fixed rate, whether earlier ones are answered or not.
 //!
-//! Owns: the schedule. Must not know: protocols. Invariants: a latency counts from the scheduled time, so a server that
-//! stalls cannot hide it; the number of unanswered operations is bounded, and the operations that could not be sent are
-//! counted. The time that an operation waits in the generator is also reported apart.
+//! Invariants: a latency counts from the scheduled time, so a server that stalls cannot hide it; the number of
+//! unanswered operations is bounded, and the operations that could not be sent are counted. The time that an operation
+//! waits in the generator is also reported apart.
 
 use super::load::Load;
 use super::target::Target;

@@ -1,7 +1,6 @@
 //! The operations of a benchmark, and their mixtures.
 //!
-//! Owns: the requests of each operation, and the check of their answers. Must not know: protocols, when operations are
-//! sent. Invariant: an operation with a wrong or empty answer is an error.
+//! Invariant: an operation with a wrong or empty answer is an error.
 
 use super::keys::{Distribution, Keys, Values};
 use super::target::{Answer, Found, OperationError, Scanned, Target, WatchedVersions};

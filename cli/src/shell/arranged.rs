@@ -1,7 +1,7 @@
 //! Turns the words of a line into arguments for clap.
 //!
-//! Owns: letter case, which words are options, the value of `PUT`, and the text of a query. Must not know: what commands do. Invariant: a
-//! quoted word is never a command or an option.
+//! This module handles letter case, tells options from other words, and joins the value of `PUT` and the text of a
+//! query. Invariant: a quoted word is never a command or an option.
 //!
 //! `Put k hello  world --TTL 5s` becomes `put --ttl 5s -- k "hello  world"`.
 

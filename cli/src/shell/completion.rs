@@ -1,7 +1,7 @@
 //! What Tab offers: commands, options, names of transactions, and keys.
 //!
-//! Owns: the candidates. Invariants: a search for keys has limits of time and size, and is no part of a transaction;
-//! no candidate has a control character.
+//! Invariants: a search for keys has limits of time and size, and is no part of a transaction; no candidate has a
+//! control character.
 
 use super::arranged::Arranged;
 use super::grammar::{Grammar, is_operation};

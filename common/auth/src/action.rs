@@ -17,7 +17,6 @@ pub enum Action {
 impl Action {
     pub(crate) const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
 
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Read => "read",

@@ -32,7 +32,6 @@ fn push_digits(text: &mut String, mut number: u128, count: usize) {
 
 impl ApiKey {
     /// The key of these random numbers.
-    #[must_use]
     pub fn new(id: u64, secret: [u128; 2]) -> Self {
         let mut text = API_KEY_PREFIX.to_owned();
         push_digits(&mut text, id.into(), ID_DIGITS);
@@ -44,7 +43,6 @@ impl ApiKey {
     }
 
     /// The key with this id that belongs to a secret of the cluster. It can be derived from the secret again.
-    #[must_use]
     pub fn derived(cluster_secret: &[u8], id: u64) -> Self {
         let signing = hmac::Key::new(hmac::HMAC_SHA256, cluster_secret);
         let tag = hmac::sign(&signing, format!("first admin key {id}").as_bytes());
@@ -55,7 +53,6 @@ impl ApiKey {
     }
 
     /// `None` if the text is not a complete API key.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let length = API_KEY_PREFIX.len() + ID_DIGITS + 2 * HALF_DIGITS + CHECKSUM_DIGITS;
         let digits = text.strip_prefix(API_KEY_PREFIX)?;
@@ -69,19 +66,16 @@ impl ApiKey {
     }
 
     /// Identifies the key. It is no secret.
-    #[must_use]
     pub fn id(&self) -> &str {
         &self.0[API_KEY_PREFIX.len()..API_KEY_PREFIX.len() + ID_DIGITS]
     }
 
     /// What the cluster stores of the key.
-    #[must_use]
     pub fn hash(&self) -> String {
         BASE64.encode(digest::digest(&digest::SHA256, self.0.as_bytes()))
     }
 
     /// The complete key, to show it once to its owner.
-    #[must_use]
     pub fn reveal(&self) -> &str {
         &self.0
     }

@@ -1,7 +1,7 @@
 //! Changes of the records, and the rules for them.
 //!
-//! Owns: what each change does and when it is refused. Invariants: a role in use exists; a cluster with an
-//! administrator keeps one; the first admin key ends with the first other administrator.
+//! Invariants: a role in use exists; a cluster with an administrator keeps one; the first admin key ends with the first
+//! other administrator.
 
 use crate::directory::{Directory, RecordChange};
 use crate::records::{
@@ -113,9 +113,6 @@ fn put(prefix: &str, name: &str, record: &impl Serialize) -> RecordChange {
 
 impl Directory {
     /// The new records after a change. `revision` is the one that the change gets; every change has its own.
-    ///
-    /// # Errors
-    /// Why the change is refused.
     pub fn decide(&self, change: &Change, revision: u64) -> Result<Vec<RecordChange>, Rejection> {
         let mut changes = match change {
             Change::PutUser { name, .. } => {
@@ -159,7 +156,6 @@ impl Directory {
 
     /// The changes that add the roles, users and API keys of `source` that this directory lacks. A role of the same name
     /// with other grants is refused, and its users and keys are left out: they must not get other permissions.
-    #[must_use]
     pub fn imports(&self, source: &Self) -> Vec<Change> {
         let differs = |name: &String| {
             self.roles.get(name).is_some_and(|own| source.roles.get(name) != Some(own))

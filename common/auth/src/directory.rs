@@ -28,8 +28,7 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// # Errors
-    /// `CorruptRecord` for the first record that cannot be read.
+    /// Fails at the first record that cannot be read.
     pub fn new<'a>(
         records: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Result<Self, CorruptRecord> {
@@ -40,10 +39,8 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Stores or removes one record. Keys of a later release are ignored.
-    ///
-    /// # Errors
-    /// `CorruptRecord`; nothing has changed.
+    /// Stores or removes one record. Keys of a later release are ignored. A corrupt record is refused, and changes
+    /// nothing.
     pub fn update(&mut self, key: &str, json: Option<&str>) -> Result<(), CorruptRecord> {
         let result = if let Some(name) = key.strip_prefix(USERS) {
             set_record(&mut self.users, name, json)
@@ -66,18 +63,15 @@ impl Directory {
     }
 
     /// The users and roles of the etcd store with this prefix.
-    #[must_use]
     pub fn store(&self, prefix: &[u8]) -> StoreUsers {
         self.stores.get(&store_name(prefix)).cloned().unwrap_or_default()
     }
 
     /// The changes that remove all records of an etcd store.
-    #[must_use]
     pub fn store_removal(&self, prefix: &[u8]) -> Vec<RecordChange> {
         self.store(prefix).records(&store_name(prefix)).into_keys().map(|key| (key, None)).collect()
     }
 
-    #[must_use]
     pub fn user(&self, name: &str) -> Option<&UserRecord> {
         self.users.get(name)
     }
@@ -86,7 +80,6 @@ impl Directory {
         self.users.iter().map(|(name, user)| (name.as_str(), user))
     }
 
-    #[must_use]
     pub fn api_key(&self, id: &str) -> Option<&ApiKeyRecord> {
         self.api_keys.get(id)
     }
@@ -100,7 +93,6 @@ impl Directory {
     }
 
     /// All roles with their grants, the built-in ones first.
-    #[must_use]
     pub fn roles(&self) -> Vec<(&str, Vec<Grant>)> {
         let built_in =
             BUILT_IN_ROLES.map(|(name, action)| (name, vec![Grant { action, prefix: Vec::new() }]));
@@ -109,7 +101,6 @@ impl Directory {
     }
 
     /// The grants of a role; empty if it does not exist.
-    #[must_use]
     pub fn grants_of(&self, role: &str) -> Vec<Grant> {
         if let Some((_, action)) = BUILT_IN_ROLES.iter().find(|(name, _)| *name == role) {
             return vec![Grant { action: *action, prefix: Vec::new() }];
@@ -118,7 +109,6 @@ impl Directory {
     }
 
     /// The role and its grant that allow an action on a key; the shortest prefix if there are several.
-    #[must_use]
     pub fn deciding_grant<'a>(
         &self,
         roles: &'a [String],
@@ -140,7 +130,6 @@ impl Directory {
     }
 
     /// True if a user can administer the cluster with a password.
-    #[must_use]
     pub fn has_admin_user(&self) -> bool {
         let is_admin =
             |user: &UserRecord| !user.password_hash.0.is_empty() && self.is_admin(&user.roles);
@@ -148,7 +137,6 @@ impl Directory {
     }
 
     /// True if somebody can administer the cluster with a password, or with an API key that does not expire.
-    #[must_use]
     pub fn has_admin(&self) -> bool {
         let is_admin = |key: &ApiKeyRecord| key.expires_at == 0 && self.is_admin(&key.roles);
         self.has_admin_user() || self.api_keys.values().any(is_admin)

@@ -25,7 +25,6 @@ pub enum Identity {
 
 impl Identity {
     /// `None` unless the caller belongs to an etcd store.
-    #[must_use]
     pub fn store_user(&self) -> Option<&str> {
         match self {
             Self::OfStore { user, .. } => Some(user),

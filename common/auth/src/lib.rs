@@ -1,8 +1,8 @@
 //! Access control: users, roles, API keys, and what they may do.
 //!
-//! Owns: the stored records and the rules for their changes, the formats of tokens and API keys, and every decision
-//! about a permission. Must not know: how requests arrive and how records are replicated. Time and randomness are
-//! arguments. Invariants: a span of keys is permitted as a whole or not at all; no secret appears in `Debug` output.
+//! This crate defines the stored records, the rules for their changes and the formats of tokens and API keys, and makes
+//! every decision about a permission. Time and randomness are arguments. Invariants: a span of keys is permitted as a
+//! whole or not at all; no secret appears in `Debug` output.
 
 mod action;
 mod api_key;

@@ -1,5 +1,5 @@
-//! Passwords. Owns: their limits, and the parameters of their hash (Argon2id, RFC 9106). Hashing takes about 20 ms and
-//! 19 MiB: callers run few of these functions at the same time, and never on a thread that serves connections.
+//! Checks the length of passwords, and hashes them with Argon2id (RFC 9106). Hashing takes about 20 ms and 19 MiB:
+//! callers run few of these functions at the same time, and never on a thread that serves connections.
 
 use argon2::password_hash::{PasswordHash, PasswordHasher as _, PasswordVerifier as _, SaltString};
 use argon2::{Algorithm, Argon2, Params, Version};
@@ -23,10 +23,7 @@ fn argon2() -> Argon2<'static> {
     Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
 }
 
-/// The text to store for a password, with its parameters and salt.
-///
-/// # Errors
-/// `InvalidPassword` if it is too short or too long.
+/// The text to store for a password, with its parameters and salt. Refuses a password that is too short or too long.
 pub fn hash_password(password: &str, salt: u128) -> Result<String, InvalidPassword> {
     if password.len() < PASSWORD_BYTES_MIN {
         return Err(InvalidPassword);
@@ -35,9 +32,6 @@ pub fn hash_password(password: &str, salt: u128) -> Result<String, InvalidPasswo
 }
 
 /// [`hash_password`] for the user of an etcd store, whose password may be as short as in etcd.
-///
-/// # Errors
-/// `InvalidPassword` if it is too long.
 pub fn hash_store_password(password: &str, salt: u128) -> Result<String, InvalidPassword> {
     if password.len() > PASSWORD_BYTES_MAX {
         return Err(InvalidPassword);
@@ -49,7 +43,6 @@ pub fn hash_store_password(password: &str, salt: u128) -> Result<String, Invalid
 
 /// True if the password belongs to the stored text. Without one the same work is done, so that the time of a login does
 /// not tell whether a user exists.
-#[must_use]
 pub fn verify_password(password: &str, stored: Option<&str>) -> bool {
     static OTHER: OnceLock<String> = OnceLock::new();
     let other = OTHER.get_or_init(|| hash_password("no password", 1).unwrap_or_default());

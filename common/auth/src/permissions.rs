@@ -13,7 +13,6 @@ pub enum End<'a> {
 
 impl<'a> End<'a> {
     /// The end as wire messages and `rangedb_types::Span` have it: empty if there is none.
-    #[must_use]
     pub const fn from_wire(end: &'a [u8]) -> Self {
         if end.is_empty() { Self::Unbounded } else { Self::Before(end) }
     }
@@ -81,21 +80,18 @@ impl Permissions {
         spans.get(after.checked_sub(1)?)
     }
 
-    #[must_use]
     pub fn allows_key(&self, action: Action, key: &[u8]) -> bool {
         let is_before = |end: &Vec<u8>| key < end.as_slice();
         self.around(action, key).is_some_and(|span| span.end.as_ref().is_none_or(is_before))
     }
 
     /// True if the action is allowed for every key from `start` to `end`.
-    #[must_use]
     pub fn allows_span(&self, action: Action, start: &[u8], end: End<'_>) -> bool {
         // If `start` is beyond the end of the permission, so is `end`, or the span has no key.
         self.around(action, start).is_some_and(|span| span.reaches(end))
     }
 
     /// The first key from `start` on for which the action is not allowed. `None` if there is none before `end`.
-    #[must_use]
     pub fn first_denied<'a>(
         &'a self,
         action: Action,
@@ -110,14 +106,12 @@ impl Permissions {
     }
 
     /// True if the action is allowed for at least one key from `start` to before `end`.
-    #[must_use]
     pub fn allows_some(&self, action: Action, start: &[u8], end: &[u8]) -> bool {
         let begins_inside = |span: &Allowed| (start..end).contains(&span.start.as_slice());
         self.allows_key(action, start) || self.0[action as usize].iter().any(begins_inside)
     }
 
     /// True if the action is allowed for all keys.
-    #[must_use]
     pub fn allows_all(&self, action: Action) -> bool {
         self.allows_span(action, b"", End::Unbounded)
     }

@@ -1,7 +1,7 @@
 //! Recognises callers by their credentials, and knows what they may do.
 //!
-//! Owns: the check of every credential. Must not know: where the credential came from. Invariant: the answer depends only
-//! on the present records, so a revoked user or key is unknown as soon as the records are.
+//! Invariant: the answer depends only on the present records, so a revoked user or key is unknown as soon as the
+//! records are.
 
 use crate::token::{CredentialError, Tokens};
 use crate::{API_KEY_PREFIX, Action, ApiKey, Directory, Grant, Identity, Permissions};
@@ -37,7 +37,6 @@ pub struct Session {
 
 impl Session {
     /// A caller that may do everything, for a server that requires no identity.
-    #[must_use]
     pub fn anonymous() -> Self {
         let everything = Grant { action: Action::Admin, prefix: Vec::new() };
         let principal = Principal {
@@ -54,35 +53,29 @@ impl Session {
         }
     }
 
-    #[must_use]
     pub const fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    #[must_use]
     pub fn roles(&self) -> &[String] {
         &self.principal.roles
     }
 
-    #[must_use]
     pub fn permissions(&self) -> &Permissions {
         &self.principal.permissions
     }
 
     /// Changes when the user's password or tokens do; always 0 for an API key.
-    #[must_use]
     pub fn generation(&self) -> u64 {
         self.principal.generation
     }
 
     /// Units a second; 0 means no limit.
-    #[must_use]
     pub fn rate_limit(&self) -> u32 {
         self.principal.rate_limit
     }
 
     /// Unix time in seconds; 0 means never.
-    #[must_use]
     pub const fn expires_at(&self) -> u64 {
         self.expires_at
     }
@@ -106,7 +99,6 @@ impl fmt::Debug for Principals {
 
 impl Principals {
     /// `revision` is that of the records; `cluster` is the name of the cluster in its tokens.
-    #[must_use]
     pub fn new(directory: Directory, revision: u64, cluster: &str) -> Self {
         let principal = |roles: &[String], rate_limit, generation| {
             let grants: Vec<Grant> =
@@ -125,15 +117,11 @@ impl Principals {
         Self { directory, revision, tokens, users, api_keys }
     }
 
-    #[must_use]
     pub const fn directory(&self) -> &Directory {
         &self.directory
     }
 
     /// Checks the token or API key of an `Authorization: Bearer` header. `now` is in Unix seconds.
-    ///
-    /// # Errors
-    /// `Invalid` or `Expired`.
     pub fn bearer(&self, text: &str, now: u64) -> Result<Session, CredentialError> {
         if !text.starts_with(API_KEY_PREFIX) {
             let claims = self.tokens.verify(text, now)?;
@@ -150,18 +138,14 @@ impl Principals {
         self.session(identity, Credential::ApiKey, record.expires_at, now)
     }
 
-    /// The session of a user with a client certificate, which the TLS layer has verified.
-    ///
-    /// # Errors
-    /// `Invalid` if the user does not exist.
+    /// The session of a user with a client certificate, which the TLS layer has verified. Fails with `Invalid` if the
+    /// user does not exist.
     pub fn certificate(&self, user: &str) -> Result<Session, CredentialError> {
         self.session(Identity::User(user.to_owned()), Credential::Certificate, 0, 0)
     }
 
-    /// The same session by the present records, for calls that last longer than these stay the same.
-    ///
-    /// # Errors
-    /// `Invalid` if it was revoked, or `Expired`.
+    /// The same session by the present records, for calls that last longer than these stay the same. Fails with
+    /// `Invalid` if the credential was revoked, or with `Expired`.
     pub fn renew(&self, session: &Session, now: u64) -> Result<Session, CredentialError> {
         if session.credential == Credential::None {
             return Ok(session.clone());
@@ -198,7 +182,6 @@ impl Principals {
 
     /// A token for a user whose password was verified, and when it expires. `None` if the user does not exist, or the
     /// cluster has no signing key yet.
-    #[must_use]
     pub fn issue_token(&self, user: &str, lifetime: Duration, now: u64) -> Option<(String, u64)> {
         let generation = self.users.get(user)?.generation;
         let expires_at = now + lifetime.min(crate::TOKEN_LIFETIME_MAX).as_secs().max(1);

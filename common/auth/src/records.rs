@@ -36,7 +36,6 @@ pub const BUILT_IN_ROLES: [(&str, Action); 3] =
     [(ADMIN_ROLE, Action::Admin), ("writer", Action::Write), ("reader", Action::Read)];
 
 /// True for names of 1 to 64 letters, digits and `.`, `_`, `-`, `@`.
-#[must_use]
 pub fn is_valid_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-@".contains(&byte);
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)

@@ -56,7 +56,6 @@ impl ServedStore {
 
 impl StorePrincipals {
     /// `revision` is that of the records.
-    #[must_use]
     pub fn new(served: ServedStore, records: StoreUsers, revision: u64) -> Self {
         let name: Arc<str> = served.prefix.escape_ascii().to_string().into();
         let key =
@@ -70,17 +69,14 @@ impl StorePrincipals {
         Self { served, name, records, revision, tokens, users, guest }
     }
 
-    #[must_use]
     pub const fn records(&self) -> &StoreUsers {
         &self.records
     }
 
-    #[must_use]
     pub fn prefix(&self) -> &[u8] {
         &self.served.prefix
     }
 
-    #[must_use]
     pub const fn requires_login(&self) -> bool {
         let records = &self.records;
         records.requires_login
@@ -89,7 +85,6 @@ impl StorePrincipals {
                 || records.awaits_users)
     }
 
-    #[must_use]
     pub fn identity(&self, user: &str) -> Identity {
         Identity::OfStore { store: Arc::clone(&self.name), user: user.to_owned() }
     }
@@ -97,8 +92,7 @@ impl StorePrincipals {
     /// The session of a caller that the port has admitted without a token. `common_name` is that of its verified
     /// certificate, or empty. As in etcd, a name that is no user's is recognised, and has no permissions.
     ///
-    /// # Errors
-    /// `Invalid` without a name, if the store requires a login.
+    /// If the store requires a login, a caller without a name gets `Invalid`.
     pub fn without_token(&self, common_name: &str) -> Result<Session, CredentialError> {
         let principal = match (self.requires_login(), common_name) {
             (false, _) => Arc::clone(&self.guest),
@@ -109,10 +103,7 @@ impl StorePrincipals {
         Ok(Session { identity, credential, expires_at: 0, principal })
     }
 
-    /// Checks a token. `now` is in Unix seconds.
-    ///
-    /// # Errors
-    /// `Invalid` also for credentials of the cluster.
+    /// Checks a token. `now` is in Unix seconds. Credentials of the cluster are `Invalid` here.
     pub fn bearer(&self, token: &str, now: u64) -> Result<Session, CredentialError> {
         if self.records.signing_key.is_none() {
             return Err(CredentialError::Invalid);
@@ -121,10 +112,7 @@ impl StorePrincipals {
         self.with_token(&claims.sub, claims.generation, claims.exp)
     }
 
-    /// The same session by the present records.
-    ///
-    /// # Errors
-    /// `Invalid` if it was revoked, or `Expired`.
+    /// The same session by the present records. Fails with `Invalid` if the credential was revoked, or with `Expired`.
     pub fn renew(&self, session: &Session, now: u64) -> Result<Session, CredentialError> {
         let user = session.identity.store_user().ok_or(CredentialError::Invalid)?;
         match session.credential {
@@ -138,14 +126,12 @@ impl StorePrincipals {
 
     /// A token for a user whose password was verified against these records. etcd's tokens last as long as they are used,
     /// so it has the longest lifetime.
-    #[must_use]
     pub fn issue_token(&self, user: &str, now: u64) -> Option<String> {
         let generation = self.records.users.get(user)?.generation;
         self.tokens.issue(user, generation, now, now + TOKEN_LIFETIME_MAX.as_secs())
     }
 
     /// As whom a caller may administer the store; `None` if it may not.
-    #[must_use]
     pub fn author(&self, session: &Session) -> Option<Author> {
         let Some(name) = session.identity.store_user() else {
             return session.permissions().allows_all(Action::Admin).then_some(Author::Cluster);

@@ -1,7 +1,7 @@
 //! The tokens of users: JSON Web Tokens (RFC 7519) signed with HMAC-SHA256.
 //!
-//! Owns: their claims and lifetimes. Invariants: only tokens of this cluster with this one algorithm are accepted. A token
-//! names the generation of its user, so that revoking it needs no list.
+//! Invariants: only tokens of this cluster with this one algorithm are accepted. A token names the generation of its
+//! user, so that revoking it needs no list.
 
 use crate::SigningKeyRecord;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};

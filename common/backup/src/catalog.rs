@@ -1,4 +1,5 @@
-//! The backups and change logs of an archive. Owns: which of them a moment needs, and which may be deleted.
+//! The backups and change logs of an archive. The catalog decides which of them are needed to restore a point in time,
+//! and which may be deleted.
 
 use crate::archive::Archive;
 use crate::error::{Error, Result};
@@ -22,9 +23,6 @@ pub struct Catalog {
 
 impl Catalog {
     /// Reads all manifests and checkpoints.
-    ///
-    /// # Errors
-    /// Those of the store.
     pub async fn read(archive: &Archive) -> Result<Self> {
         let (mut backups, mut logs) = (BTreeMap::new(), BTreeMap::new());
         for version in archive.numbers(layout::BACKUPS).await?.into_iter().map(Timestamp) {
@@ -49,15 +47,12 @@ impl Catalog {
     }
 
     /// The versions of the backups whose manifests are intact, and those of their parents, oldest first.
-    #[must_use]
     pub fn usable(&self) -> Vec<Timestamp> {
         self.backups.keys().copied().filter(|version| self.chain(*version).is_ok()).collect()
     }
 
-    /// A full backup, and the incremental ones that lead from it to the backup of `version`.
-    ///
-    /// # Errors
-    /// The manifest that is missing or damaged.
+    /// A full backup, and the incremental ones that lead from it to the backup of `version`. Fails if one of their
+    /// manifests is missing or damaged.
     pub fn chain(&self, mut version: Timestamp) -> Result<Vec<Manifest>> {
         let mut chain = Vec::new();
         while !version.is_zero() {
@@ -76,16 +71,12 @@ impl Catalog {
     }
 
     /// The change log that continues a backup: the last one that began before it.
-    #[must_use]
     pub fn log_after(&self, backup: Timestamp) -> Option<ChangeLog> {
         let (start, _) = self.logs.range(..=backup).next_back()?;
         Some(ChangeLog::new(&self.archive, *start))
     }
 
     /// The newest moment that can be restored from a backup.
-    ///
-    /// # Errors
-    /// The checkpoint of its change log is missing or damaged.
     pub fn restorable_until(&self, backup: Timestamp) -> Result<Timestamp> {
         match self.logs.range(..=backup).next_back() {
             Some((_, checkpoint)) => Ok(backup.max(Timestamp(checkpoint.clone()?.until))),
@@ -94,16 +85,13 @@ impl Catalog {
     }
 
     /// The greatest version that the cluster is known to have used.
-    #[must_use]
     pub fn newest_version(&self) -> Timestamp {
         let logged = self.logs.values().flatten().map(|checkpoint| Timestamp(checkpoint.until));
         logged.chain(self.usable()).max().unwrap_or_default()
     }
 
-    /// The backup with which a restore of a moment begins, and the moment. `None` stands for the newest one.
-    ///
-    /// # Errors
-    /// The file that is missing or damaged; `Refused` if nothing covers the moment.
+    /// The backup with which a restore of a moment begins, and the moment. `None` stands for the newest one. Fails with
+    /// `Refused` if nothing covers the moment.
     pub fn choose(&self, to: Option<Timestamp>) -> Result<(Timestamp, Timestamp)> {
         let (url, limit) = (self.archive.url(), to.unwrap_or(Timestamp::MAX));
         let Some((&newest, _)) = self.backups.range(..=limit).next_back() else {
@@ -132,7 +120,6 @@ impl Catalog {
     }
 
     /// The backups that no moment from `oldest` on needs, newest first.
-    #[must_use]
     pub fn obsolete(&self, oldest: Timestamp) -> Vec<Timestamp> {
         let usable = self.usable();
         let Some(first) = usable.iter().rposition(|version| *version <= oldest) else {
@@ -147,10 +134,8 @@ impl Catalog {
             .collect()
     }
 
-    /// Deletes a backup, and the changes that are older than all remaining backups.
-    ///
-    /// # Errors
-    /// `Refused` if it does not exist, or if another one builds on it; those of the store.
+    /// Deletes a backup, and the changes that are older than all remaining backups. Fails with `Refused` if the backup
+    /// does not exist, or if another one builds on it.
     pub async fn delete(&mut self, version: Timestamp) -> Result<()> {
         if let Some(child) = self.backups.values().flatten().find(|it| it.parent == version.0) {
             let child = child.version;

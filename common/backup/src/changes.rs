@@ -1,4 +1,4 @@
-//! Computes changes from two states, and combines changes. Must not know: where entries come from.
+//! Computes changes from two states, and combines changes.
 
 use crate::records::{Entry, EntryKind};
 use bytes::Bytes;
@@ -40,7 +40,6 @@ pub(crate) fn join<'a, E: Send + 'a>(
 
 /// The puts and deletes that turn one state into another; all three are ordered by key. `is_same` compares what `from`
 /// has of a key with an entry of `to`.
-#[must_use]
 pub fn difference<'a, E: Send + 'a>(
     from: EntryStream<'a, E>,
     to: EntryStream<'a, E>,
@@ -89,7 +88,6 @@ impl ChangeSet {
     }
 
     /// The union of the deleted spans, in key order.
-    #[must_use]
     pub fn deleted_spans(&self) -> Vec<Span> {
         let mut spans = self.deleted_spans.clone();
         spans.sort_unstable_by(|a, b| a.start.cmp(&b.start));

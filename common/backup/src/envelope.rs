@@ -24,10 +24,7 @@ pub(crate) const CONTENT_BYTES_MAX: u64 = 1 << 30;
 pub struct EncryptionKey([u8; KEY_BYTES]);
 
 impl EncryptionKey {
-    /// `None` for empty bytes.
-    ///
-    /// # Errors
-    /// `Invalid` for any other length than 32.
+    /// Returns `None` for empty bytes. Any other length than 32 is `Invalid`.
     pub fn from_bytes(bytes: &[u8]) -> Result<Option<Self>> {
         if bytes.is_empty() {
             return Ok(None);

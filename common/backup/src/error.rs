@@ -26,7 +26,6 @@ pub enum Error {
 
 impl Error {
     /// True if the same request may succeed later.
-    #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(self, Self::Unavailable { .. })
     }

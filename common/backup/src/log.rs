@@ -25,7 +25,6 @@ pub struct LogFile {
 
 impl ChangeLog {
     /// The log of the changes above `start`.
-    #[must_use]
     pub fn new(archive: &Archive, start: Timestamp) -> Self {
         Self { archive: archive.clone(), start }
     }
@@ -35,31 +34,21 @@ impl ChangeLog {
     }
 
     /// Writes a file.
-    ///
-    /// # Errors
-    /// Those of the store.
     pub async fn append(&self, file: LogFile, changes: LogChanges) -> Result<()> {
         let name = self.name(file);
         self.archive.write(&name, changes, PutMode::Overwrite).await.map(|_| ())
     }
 
     /// Replaces the checkpoint. The files that it covers must be written.
-    ///
-    /// # Errors
-    /// Those of the store.
     pub async fn set_checkpoint(&self, checkpoint: Checkpoint) -> Result<()> {
         let name = layout::checkpoint(self.start);
         self.archive.write(&name, checkpoint, PutMode::Overwrite).await.map(|_| ())
     }
 
-    /// # Errors
-    /// The file is missing or damaged; those of the store.
     pub async fn checkpoint(&self) -> Result<Checkpoint> {
         self.archive.read(&layout::checkpoint(self.start)).await
     }
 
-    /// # Errors
-    /// As [`Self::checkpoint`].
     pub async fn read(&self, file: LogFile) -> Result<LogChanges> {
         self.archive.read(&self.name(file)).await
     }
@@ -78,10 +67,8 @@ impl ChangeLog {
         Ok(files)
     }
 
-    /// Files that together have all changes above `after` up to `until`, in order. They may have others, too.
-    ///
-    /// # Errors
-    /// The first file that is missing; `Refused` if the log ends before `until`; those of the store.
+    /// Files that together have all changes above `after` up to `until`, in order. They may have others, too. Fails if
+    /// a file is missing, and with `Refused` if the log ends before `until`.
     pub async fn files(&self, after: Timestamp, until: Timestamp) -> Result<Vec<LogFile>> {
         // The checkpoint is read first, so that the list has every file that it covers.
         let checkpoint = self.checkpoint().await;

@@ -13,7 +13,6 @@ use rangedb_types::{Span, Timestamp};
 const NAME_BYTES_MAX: usize = 128;
 
 /// The data files of a backup that may have keys of a span, in key order. The stream goes on after an error.
-#[must_use]
 pub fn data_files(
     archive: &Archive,
     backup: &Manifest,
@@ -47,9 +46,6 @@ fn span_of(file: &DataFile) -> Span {
 }
 
 /// The entries of a data file that lie in a span.
-///
-/// # Errors
-/// The file is missing or damaged; those of the store.
 pub async fn read_data(archive: &Archive, file: &DataFile, span: &Span) -> Result<Vec<Entry>> {
     let Entries { mut entries } = archive.read(&file.name).await?;
     let listed = span_of(file);
@@ -64,9 +60,6 @@ pub async fn read_data(archive: &Archive, file: &DataFile, span: &Span) -> Resul
 }
 
 /// Placement's metadata in a backup.
-///
-/// # Errors
-/// As [`read_data`].
 pub async fn read_metadata(
     archive: &Archive,
     backup: Timestamp,
@@ -76,7 +69,6 @@ pub async fn read_metadata(
 }
 
 /// The keys of a span at the version of the last backup of a chain, in key order.
-#[must_use]
 pub fn read_state(
     archive: &Archive,
     chain: &[Manifest],

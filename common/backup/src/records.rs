@@ -32,19 +32,16 @@ pub enum EntryKind {
 }
 
 impl Entry {
-    #[must_use]
     pub fn delete(key: Bytes) -> Self {
         Self { kind: EntryKind::Delete.into(), key, ..Self::default() }
     }
 
     /// The size of key and value.
-    #[must_use]
     pub fn size_bytes(&self) -> u64 {
         (self.key.len() + self.value.len()) as u64
     }
 
     /// The memory that the entry uses.
-    #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         self.size_bytes() + size_of::<Self>() as u64
     }
@@ -136,7 +133,6 @@ pub struct Manifest {
 
 impl Manifest {
     /// The numbers and spans of the parts. Together they cover all keys.
-    #[must_use]
     pub fn parts(&self) -> Vec<(usize, Span)> {
         let starts = [Vec::new()].into_iter().chain(self.bounds.iter().cloned());
         let ends = self.bounds.iter().cloned().chain([Vec::new()]);

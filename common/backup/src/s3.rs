@@ -1,4 +1,4 @@
-//! The client for S3. Owns: the meaning of the `AWS_` variables. Must not know: what the files contain.
+//! The client for S3. It is configured by the `AWS_` variables.
 //!
 //! `object_store` puts the variables into URLs and headers unchecked, and panics if the result is invalid. Invariant:
 //! no message repeats a value, because it may be a secret.

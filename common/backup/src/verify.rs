@@ -25,7 +25,6 @@ pub struct Verifier<'a> {
 }
 
 impl<'a> Verifier<'a> {
-    #[must_use]
     pub fn new(archive: &'a Archive, inspect: &'a (dyn Fn(&[Entry]) + Sync)) -> Self {
         Self { archive, inspect, problems: Vec::new(), problems_not_named: 0 }
     }
@@ -49,9 +48,6 @@ impl<'a> Verifier<'a> {
     }
 
     /// Reads all that any restore may need.
-    ///
-    /// # Errors
-    /// Those of the store.
     pub async fn check_all(&mut self, catalog: &Catalog) -> Result<()> {
         for (version, manifest) in &catalog.backups {
             self.record(catalog.chain(*version))?;
@@ -73,9 +69,6 @@ impl<'a> Verifier<'a> {
     }
 
     /// Reads the metadata of a backup, and its files with keys of a span.
-    ///
-    /// # Errors
-    /// Those of the store.
     pub async fn check_backup(&mut self, backup: &Manifest, span: &Span) -> Result<()> {
         let archive = self.archive;
         for file in MetadataFile::ALL {
@@ -91,9 +84,6 @@ impl<'a> Verifier<'a> {
     }
 
     /// Reads files of a change log.
-    ///
-    /// # Errors
-    /// Those of the store.
     pub async fn check_log(&mut self, log: &ChangeLog, files: Vec<LogFile>) -> Result<()> {
         let mut reads =
             stream::iter(files).map(|file| log.read(file)).buffered(CONCURRENT_MAX).boxed();
@@ -103,8 +93,7 @@ impl<'a> Verifier<'a> {
         Ok(())
     }
 
-    /// # Errors
-    /// `Refused` with the problems that were found.
+    /// Fails with `Refused`, which lists the problems, if the checks have found any.
     pub fn finish(mut self) -> Result<()> {
         if self.problems_not_named > 0 {
             self.problems.push(format!("and {} more files", self.problems_not_named));

@@ -27,9 +27,6 @@ pub struct BackupWriter {
 impl BackupWriter {
     /// Begins the backup of `version` with parts that are divided at `bounds`. If it was begun before, the earlier
     /// bounds apply.
-    ///
-    /// # Errors
-    /// Those of the store.
     pub async fn begin(
         archive: &Archive,
         version: Timestamp,
@@ -42,15 +39,11 @@ impl BackupWriter {
         Ok(Self { archive: archive.clone(), version, plan })
     }
 
-    #[must_use]
     pub fn parts(&self) -> Vec<(usize, Span)> {
         self.plan.parts()
     }
 
     /// The size of the keys and values of a part; `None` if it is not written yet.
-    ///
-    /// # Errors
-    /// Those of the store.
     pub async fn written_bytes(&self, part: usize) -> Result<Option<u64>> {
         match self.archive.read::<Index>(&layout::index(self.version, part)).await {
             Ok(index) => Ok(Some(index.files.iter().map(|file| file.size_bytes).sum())),
@@ -60,9 +53,6 @@ impl BackupWriter {
     }
 
     /// Writes all entries of a part. They are ordered by key.
-    ///
-    /// # Errors
-    /// Those of the entries and of the store.
     pub async fn write_part<E: From<Error>>(
         &self,
         part: usize,
@@ -98,17 +88,12 @@ impl BackupWriter {
         Ok(Some(file))
     }
 
-    /// # Errors
-    /// Those of the store.
     pub async fn write_metadata(&self, file: MetadataFile, snapshot: Vec<u8>) -> Result<()> {
         let name = layout::metadata(self.version, file);
         self.archive.write(&name, snapshot, PutMode::Create).await.map(|_| ())
     }
 
     /// Checks that every data file exists with its size, removes those of interrupted attempts, and writes the manifest.
-    ///
-    /// # Errors
-    /// The first file that is missing; those of the store.
     pub async fn finish(self) -> Result<Manifest> {
         let Self { archive, version, plan: mut manifest } = self;
         for (part, _) in manifest.parts() {

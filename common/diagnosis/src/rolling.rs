@@ -1,8 +1,7 @@
 //! The next step of a rolling restart or upgrade, and whether it is safe now (docs/internals/feature-levels.md). Pure.
 //!
-//! Owns: the order of the processes, and when one may be stopped. Must not know: how it is stopped. Invariants: a step
-//! without blockers leaves a majority of placement and of every range that has caught up, and a ready gateway; the parts
-//! of a combined server stop together, whichever of them is named.
+//! Invariants: a step without blockers leaves a majority of placement and of every range that has caught up, and a
+//! ready gateway; the parts of a combined server stop together, whichever of them is named.
 
 use super::servers::SurveyedServer;
 use super::survey::{
@@ -79,8 +78,7 @@ pub struct RollingStep {
     pub blockers: Vec<String>,
 }
 
-/// # Errors
-/// The goal names a process that does not exist.
+/// Fails if the goal names a process that does not exist.
 pub fn next_step(survey: &Survey, goal: &RollingGoal) -> Result<RollingStep, String> {
     let cluster = match &survey.cluster {
         Ok(cluster) => cluster,

@@ -1,7 +1,6 @@
 //! The rules of `admin doctor`: from a survey to problems and their remedies. Pure.
 //!
-//! Owns: what counts as a problem, and the words for it. Must not know: how the survey is collected. Invariant: a
-//! remedy that can lose data is named only after the one that cannot.
+//! Invariant: a remedy that can lose data is named only after the one that cannot.
 
 mod availability;
 mod broken_links;

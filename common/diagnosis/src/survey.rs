@@ -1,5 +1,4 @@
-//! What placement and the processes reported at one time. Owns: the data, and the majority of a range. Must not know:
-//! how it is collected.
+//! What placement and the processes reported at one time.
 
 use rangedb_proto::v1::{
     ClusterStatusResponse, ConfigEntry, NodeStatus, PlacementMember, ProcessStatus, RangeStatus,

@@ -6,8 +6,7 @@
 //! with a host of the same length. All lengths stay the same, before and after Huffman coding, so that both ends keep
 //! the same compression table (RFC 7541, section 4.1).
 //!
-//! Owns: the parts of the frames that this requires. Must not know: services and messages. Invariant: all other bytes
-//! are passed on unchanged and in order; at most one HEADERS frame is held back.
+//! Invariant: all other bytes are passed on unchanged and in order; at most one HEADERS frame is held back.
 
 use crate::PREFACE_BYTES;
 use std::io::{self, Cursor};

@@ -5,8 +5,6 @@
 //! seconds, earlier if its slot is needed, and immediately when the server stops, because HTTP/2 has no way to close it
 //! gracefully. A connection is also closed if its client does not receive any of the bytes that are sent to it, because
 //! unsent data stays in memory.
-//!
-//! Owns: when a connection is closed by the server. Must not know: the data after the preface.
 
 use crate::PREFACE_BYTES;
 use crate::authority::AuthorityRewriter;
@@ -53,7 +51,6 @@ struct PrefaceWait {
 impl<T> Connection<T> {
     /// A connection whose client must first send `opening_bytes`. Afterwards only the client, or the shutdown of the
     /// server, closes it.
-    #[must_use]
     pub fn new(io: T, slot: ConnectionSlot, opening_bytes: usize) -> Self {
         let preface_wait =
             PrefaceWait { missing: opening_bytes, timeout: Box::pin(sleep(PREFACE_TIMEOUT)) };
@@ -72,13 +69,11 @@ impl<T> Connection<T> {
 
     /// Like [`Self::new`], but the connection is also closed when its slot is needed later. Its server finds out by the
     /// preface whether the client uses HTTP/2, and has no time limit for that.
-    #[must_use]
     pub fn evictable(io: T, slot: ConnectionSlot) -> Self {
         Self { is_evictable: true, ..Self::new(io, slot, PREFACE_BYTES) }
     }
 
     /// Accepts requests with any `:authority`: see [`AuthorityRewriter`].
-    #[must_use]
     pub fn with_any_authority(mut self) -> Self {
         self.authority_rewriter = Some(AuthorityRewriter::default());
         self

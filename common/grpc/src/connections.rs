@@ -1,8 +1,8 @@
 //! Limits the number of open connections of a listener.
 //!
-//! Owns: the limit, the choice of the connection that is closed to make room, and the connection counts of the process.
-//! Must not know: the data of connections. Invariants: a connection counts until its socket is closed; connections
-//! without a preface are closed first, in the order of their age.
+//! This module also chooses the connection that is closed to make room, and counts the connections of the process.
+//! Invariants: a connection counts until its socket is closed; connections without a preface are closed first, in the
+//! order of their age.
 
 use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
@@ -78,21 +78,18 @@ pub struct ConnectionSlot {
 }
 
 impl ConnectionLimiter {
-    #[must_use]
     pub fn new(max: usize, evictable: Evictable) -> Self {
         let max = max.max(CONNECTIONS_MIN);
         Self(Arc::new(Shared { max, evictable, state: Mutex::default() }))
     }
 
     /// A limit as a percentage of the files that the process may open.
-    #[must_use]
     pub fn percent_of_open_files(percentage: usize, evictable: Evictable) -> Self {
         Self::new(open_files_max() / 100 * percentage, evictable)
     }
 
     /// Returns a slot for a new connection, which is also closed when `stop` is cancelled. `None` if the limit is
     /// reached and no connection could be closed in time.
-    #[must_use]
     pub fn admit(&self, stop: &CancellationToken) -> Option<ConnectionSlot> {
         let Shared { max, state, .. } = &*self.0;
         let mut state = state.lock();
@@ -159,7 +156,6 @@ impl Drop for ConnectionSlot {
 }
 
 /// The maximum number of open files of this process.
-#[must_use]
 pub fn open_files_max() -> usize {
     let soft = getrlimit(Resource::RLIMIT_NOFILE).map(|(soft, _hard)| soft);
     soft.map_or(OPEN_FILES_UNKNOWN, |soft| usize::try_from(soft).unwrap_or(usize::MAX))

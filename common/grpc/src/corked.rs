@@ -11,8 +11,6 @@
 //! the next one. A yield there would let a connection send two such frames for each pass through the run queue, and the
 //! fewer the busier its process is. So the flush after a write in two parts is skipped. Invariant: the task is then
 //! woken, and its owner flushes whenever it is polled, as hyper does with HTTP/1 and HTTP/2.
-//!
-//! Owns: when to write. Must not know: the data.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -33,7 +31,6 @@ pub struct Corked<T> {
 }
 
 impl<T: AsyncWrite> Corked<T> {
-    #[must_use]
     pub fn new(io: T) -> Self {
         Self { io: BufWriter::with_capacity(BYTES_MAX, io), has_yielded: false, skips_flush: false }
     }

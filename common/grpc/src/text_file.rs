@@ -1,7 +1,7 @@
 //! Small text files as editors and shells save them: certificates, keys, passwords and settings. It is in this crate
 //! because clients need it for their credentials.
 //!
-//! Owns: encodings, line ends, and the layout of PEM. Must not know: what a file means.
+//! This module handles encodings, line ends, and the layout of PEM.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
@@ -12,17 +12,11 @@ pub const BYTES_MAX: u64 = 4 << 20;
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Reads a file or a pipe, and [`decode`]s it.
-///
-/// # Errors
-/// It cannot be read, is too large, or is not text.
 pub fn read(path: &Path) -> io::Result<String> {
     decode(&read_bytes(path)?)
 }
 
-/// Reads a file or a pipe.
-///
-/// # Errors
-/// It cannot be read, or has more than [`BYTES_MAX`] bytes.
+/// Reads a file or a pipe. Fails if it has more than [`BYTES_MAX`] bytes.
 pub fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
@@ -34,7 +28,6 @@ pub fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// The path of a file in a folder. If there is none with exactly this name, the case of the letters does not matter.
-#[must_use]
 pub fn find(folder: &Path, name: &str) -> PathBuf {
     let exact = folder.join(name);
     if exact.symlink_metadata().is_ok() {
@@ -45,10 +38,8 @@ pub fn find(folder: &Path, name: &str) -> PathBuf {
     similar.map(|entry| entry.path()).min().unwrap_or(exact)
 }
 
-/// Decodes UTF-8, UTF-16 or UTF-32. The text has no byte order mark, and its lines end with `\n`.
-///
-/// # Errors
-/// `InvalidData`, with the first line that has another encoding.
+/// Decodes UTF-8, UTF-16 or UTF-32. The text has no byte order mark, and its lines end with `\n`. An error names the
+/// first line that has another encoding.
 pub fn decode(bytes: &[u8]) -> io::Result<String> {
     let mut text = String::with_capacity(bytes.len());
     for character in characters(bytes) {
@@ -65,7 +56,6 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
 
 /// PEM as strict parsers want it: without indentation and empty lines, and also if it was joined from files that have
 /// byte order marks or lack their last line end. Text outside the sections may have any encoding.
-#[must_use]
 pub fn decode_pem(bytes: &[u8]) -> String {
     let known = characters(bytes).map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER));
     let text: String = known.filter(|it| *it != BYTE_ORDER_MARK).collect();

@@ -1,4 +1,4 @@
-//! Batches, their conditions and their results. Owns: which members go together. Must not know: how they are executed.
+//! Batches, their conditions and their results.
 
 use crate::binary::{InvalidMember, one_of, required_key};
 use crate::entry::{EntryJson, VersionNumber};
@@ -83,8 +83,6 @@ pub struct BatchJson {
 }
 
 impl BatchJson {
-    /// # Errors
-    /// The first member that is wrong.
     pub fn into_batch(self) -> Result<Batch, InvalidMember> {
         let Self { writes, conditions, then, otherwise } = self;
         if conditions.is_none() && then.is_none() && otherwise.is_none() {

@@ -1,6 +1,4 @@
 //! Keys and values as a pair of members, of which one is set: `key` for UTF-8, `key_base64` for any bytes.
-//!
-//! Owns: the choice between the two. Must not know: the documents that have such pairs.
 
 use base64::Engine as _;
 use base64::display::Base64Display;
@@ -39,16 +37,12 @@ pub(crate) fn pair(bytes: Option<&[u8]>) -> (Option<&str>, Option<Base64<'_>>) {
 }
 
 /// The two members for bytes, as copies.
-#[must_use]
 pub fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
     let (text, base64) = pair(Some(bytes));
     (text.map(str::to_owned), base64.map(|bytes| encode_base64(bytes.0)))
 }
 
-/// The bytes of the members `name` and `name_base64`.
-///
-/// # Errors
-/// Both are set, or the second one is not valid base64.
+/// The bytes of the members `name` and `name_base64`. Fails if both are set.
 pub fn one_of(
     name: &'static str,
     text: Option<String>,
@@ -66,27 +60,21 @@ pub fn one_of(
     }
 }
 
-/// # Errors
-/// The key is missing, given twice, or not valid base64.
 pub fn required_key(text: Option<String>, base64: Option<String>) -> Result<Bytes, InvalidMember> {
     one_of("key", text, base64)?
         .ok_or_else(|| InvalidMember::new("key", "either `key` or `key_base64` is required"))
 }
 
-/// # Errors
-/// The text is not valid base64.
 pub fn decode_base64(member: &'static str, text: &str) -> Result<Bytes, InvalidMember> {
     let decoded = BASE64.decode(text).map(Bytes::from);
     decoded.map_err(|error| InvalidMember::new(member, format!("not valid base64: {error}")))
 }
 
-#[must_use]
 pub fn encode_base64(bytes: &[u8]) -> String {
     BASE64.encode(bytes)
 }
 
 /// The maximum length of bytes as a JSON string.
-#[must_use]
 pub fn string_bytes_max(bytes: &[u8]) -> usize {
     /// A control character is written as `\u0000`.
     const ESCAPE_BYTES: usize = 5;

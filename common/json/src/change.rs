@@ -1,4 +1,4 @@
-//! What watches deliver. Owns: the names of the kinds, and which members each has. Must not know: how changes are sent.
+//! What watches deliver.
 
 use crate::binary::{Base64, pair};
 use crate::entry::{EntryJson, VersionNumber, milliseconds};
@@ -17,7 +17,6 @@ pub enum ChangeKind {
 }
 
 impl ChangeKind {
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Put => "put",

@@ -1,4 +1,4 @@
-//! What reads and writes return: entries, counts and versions. Must not know: who prints them.
+//! What reads and writes return: entries, counts and versions.
 
 use crate::binary::{Base64, pair};
 use serde::{Serialize, Serializer};
@@ -36,7 +36,6 @@ pub struct VersionJson {
 }
 
 impl VersionJson {
-    #[must_use]
     pub const fn new(version: u64) -> Self {
         Self { version: VersionNumber(version) }
     }
@@ -53,7 +52,6 @@ pub struct IncrementJson {
 }
 
 impl IncrementJson {
-    #[must_use]
     pub fn new(value: i64, version: u64) -> Self {
         Self { value: value.to_string(), version: VersionNumber(version) }
     }
@@ -95,13 +93,11 @@ pub struct EntryJson<'a> {
 
 impl<'a> EntryJson<'a> {
     /// `value` is `None` for reads of keys only.
-    #[must_use]
     pub fn new(key: &'a [u8], value: Option<&'a [u8]>, version: u64) -> Self {
         Self::of_parts(Some(key), value, version)
     }
 
     /// The entry of a key that its reader knows.
-    #[must_use]
     pub fn without_key(value: &'a [u8], version: u64) -> Self {
         Self::of_parts(None, Some(value), version)
     }
@@ -113,7 +109,6 @@ impl<'a> EntryJson<'a> {
     }
 
     /// Adds the time that is left until the key expires.
-    #[must_use]
     pub fn expires_in(self, left: Option<Duration>) -> Self {
         Self { expires_in_ms: left.map(milliseconds), ..self }
     }
@@ -135,7 +130,6 @@ pub struct RecordJson<'a> {
 }
 
 impl<'a> RecordJson<'a> {
-    #[must_use]
     pub fn new(key: &'a [u8], value: &'a [u8], expires_in: Option<Duration>) -> Self {
         let ((key, key_base64), (value, value_base64)) = (pair(Some(key)), pair(Some(value)));
         Self { key, key_base64, value, value_base64, expires_in_ms: expires_in.map(milliseconds) }
@@ -143,7 +137,6 @@ impl<'a> RecordJson<'a> {
 }
 
 /// A duration as a number.
-#[must_use]
 pub fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,8 +1,7 @@
 //! The JSON that the REST interface and `rangedb-cli` share: entries, changes, operations, conditions, batches and queries.
 //!
-//! Owns: the names of their members, their JSON Schemas, and how documents are read. Must not know: HTTP, wire
-//! messages, the command line. Invariants: bytes that are not UTF-8 are in a member whose name ends in `_base64`;
-//! versions are strings, because they exceed 2^53.
+//! This crate defines the names of their members and their JSON Schemas, and reads the documents. Invariants: bytes
+//! that are not UTF-8 are in a member whose name ends in `_base64`; versions are strings, because they exceed 2^53.
 
 mod batch;
 mod binary;

@@ -1,4 +1,4 @@
-//! The operations of batches and commits. Owns: which members each has. Must not know: how they are executed.
+//! The operations of batches and commits.
 
 use crate::binary::{InvalidMember, one_of, required_key};
 use crate::forms::Member::{Is, May, Set};
@@ -99,8 +99,7 @@ pub(crate) const OPERATION_FORMS: Forms = forms!("delete", "check", "get");
 pub(crate) const WRITE_FORMS: Forms = forms!("delete", "check");
 
 impl OperationJson {
-    /// # Errors
-    /// A member is missing, or does not belong to the operation.
+    /// Fails if a member is missing, or does not belong to the operation.
     pub fn into_operation(self) -> Result<Operation, InvalidMember> {
         let ttl = self.ttl()?;
         if self.op != Op::Increment && (self.by.is_some() || self.check.is_some()) {
@@ -143,8 +142,7 @@ impl OperationJson {
 }
 
 impl WriteJson {
-    /// # Errors
-    /// It is a `get`, or no valid operation.
+    /// Fails for a `get`, and for an invalid operation.
     pub fn into_write(self) -> Result<Write, InvalidMember> {
         match self.0.into_operation()? {
             Operation::Write(write) => Ok(write),

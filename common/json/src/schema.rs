@@ -1,6 +1,6 @@
 //! What the derived JSON Schemas cannot say: which members go together, and the limits that all documents share.
 //!
-//! Owns: how such rules are written as JSON Schema (2020-12). Must not know: routes.
+//! These rules are written in JSON Schema 2020-12.
 
 use crate::ELEMENTS_MAX;
 use crate::batch::CONDITION_FORMS;
@@ -47,7 +47,6 @@ pub fn refine(schemas: &mut Value) {
 }
 
 /// A reference to a schema of an OpenAPI document.
-#[must_use]
 pub fn reference(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{name}") })
 }

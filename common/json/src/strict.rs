@@ -1,8 +1,8 @@
 //! Reads documents of users, more strictly than `serde_json` does by itself.
 //!
-//! Owns: which JSON value may stand for which Rust type, and the length of lists. Must not know: the members of any
-//! document. Invariants: a struct is read only from an object, and an enum only from a string; a long string is cut
-//! before an error can quote it, because serde's messages take up to seven times the length of what they quote.
+//! The reader restricts which JSON value may stand for which Rust type, and limits the length of lists. Invariants: a
+//! struct is read only from an object, and an enum only from a string; a long string is cut before an error can quote
+//! it, because serde's messages take up to seven times the length of what they quote.
 
 use serde::de::value::StrDeserializer;
 use serde::de::{
@@ -20,10 +20,7 @@ const EXACT_FLOAT_MAX: f64 = (1_u64 << 53) as f64;
 /// Programs on Windows put it before UTF-8 (RFC 8259, section 8.1).
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// Reads one document. Enums must consist of names only.
-///
-/// # Errors
-/// What is wrong, with its line and column.
+/// Reads one document. Enums must consist of names only. An error has the line and column.
 pub fn from_slice<'de, T: Deserialize<'de>>(text: &'de [u8]) -> serde_json::Result<T> {
     let text = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text);
     let mut deserializer = serde_json::Deserializer::from_slice(text);

@@ -38,8 +38,7 @@ pub(crate) enum SelectionError {
 /// so, or if a member of the cluster lists it. With `is_early`, the cluster must also have more addresses than there
 /// are members without a cluster.
 ///
-/// # Errors
-/// The reason why no cluster was selected. The caller may try again at any time.
+/// An error says why no cluster was selected; the caller may try again at any time.
 pub(crate) fn select_cluster(
     given: &[String],
     answers: &[MemberAnswer],

@@ -24,13 +24,11 @@ pub enum PlacementError {
 
 impl PlacementError {
     /// True if the same call may succeed later.
-    #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(self, Self::NoLeader { .. } | Self::Overloaded)
     }
 
     /// The error of the leader, if it rejected the call.
-    #[must_use]
     pub fn refusal(&self) -> Option<&Status> {
         match self {
             Self::Refused(status) => Some(status),

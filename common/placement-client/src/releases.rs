@@ -15,10 +15,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 impl PlacementClient {
     /// Checks the releases of all running processes, until that has succeeded once. A cluster above the levels of the
     /// skipped releases has no such process. If the leader does not answer, the check passes, and the next call repeats
-    /// it.
-    ///
-    /// # Errors
-    /// This process must end.
+    /// it. After an error, this process must end.
     pub async fn check_releases(
         &self,
         leader: &Leader,

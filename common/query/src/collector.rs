@@ -41,7 +41,6 @@ pub struct Collector<'q> {
 
 impl<'q> Collector<'q> {
     /// `rows_max` applies to a query in key order; 0 is no limit.
-    #[must_use]
     pub fn new(query: &'q Query, bytes_max: usize, rows_max: u64) -> Self {
         Self {
             query,
@@ -58,9 +57,6 @@ impl<'q> Collector<'q> {
     }
 
     /// Adds the next row. Their order matters only to a query in key order.
-    ///
-    /// # Errors
-    /// `RowTooLarge`.
     pub fn add(&mut self, key: &[u8], value: &[u8], version: u64) -> Result<Progress, ResultError> {
         let input = self.query.input(key, value, version);
         let fields = self.query.fields.paths().len();
@@ -91,19 +87,16 @@ impl<'q> Collector<'q> {
     }
 
     /// The rows so far that match the filter and follow the cursor.
-    #[must_use]
     pub const fn matched(&self) -> u64 {
         self.matched
     }
 
     /// The bytes for [`FieldTypes::add_page`].
-    #[must_use]
     pub fn field_types(&self) -> Vec<u8> {
         self.types.to_page(self.query.fields.paths().len())
     }
 
     /// The bytes for [`Merger::add`](crate::Merger::add).
-    #[must_use]
     pub fn finish(self) -> Vec<u8> {
         let mut page = self.listed;
         self.sorted.write(&mut page);

@@ -54,7 +54,6 @@ pub(crate) fn index_prefix(prefix: &[u8]) -> Vec<u8> {
 }
 
 /// The length of the index encoding with which the bytes begin. `None` if they begin with none.
-#[must_use]
 pub fn index_encoding_len(bytes: &[u8]) -> Option<usize> {
     let length = match bytes.first()? {
         1 | 5 => 1,
@@ -67,7 +66,6 @@ pub fn index_encoding_len(bytes: &[u8]) -> Option<usize> {
 }
 
 /// True if only equal values have this index encoding.
-#[must_use]
 pub fn is_exact_in_index(mut encoding: &[u8]) -> bool {
     // That of a large number, an object or an array is only the start of the exact encoding.
     match decode_exact(&mut encoding) {

@@ -40,19 +40,16 @@ pub struct Row<'a> {
 impl Fields {
     /// # Panics
     /// If there are more than [`FIELDS_MAX`] paths.
-    #[must_use]
     pub fn new(paths: Vec<FieldPath>) -> Self {
         assert!(paths.len() <= FIELDS_MAX, "the caller limits the number of fields");
         Self { paths }
     }
 
-    #[must_use]
     pub fn paths(&self) -> &[FieldPath] {
         &self.paths
     }
 
     /// Finds the fields. Of members with the same name, the last one counts.
-    #[must_use]
     pub fn extract<'a>(&self, value: &'a [u8]) -> Row<'a> {
         let more = vec![&value[..0]; self.paths.len().saturating_sub(INLINE_FIELDS)];
         let mut row = Row { inline: [&value[..0]; INLINE_FIELDS], more, raw: None };
@@ -73,7 +70,6 @@ impl Fields {
 
 impl<'a> Row<'a> {
     /// The value of a field. `_value` of a value that is not JSON is a string of its bytes.
-    #[must_use]
     pub fn value(&self, field: usize) -> Value<'a> {
         match self.raw {
             Some((bytes, whole)) if whole & (1 << field) != 0 => {

@@ -1,7 +1,6 @@
 //! The tokens of JSON (RFC 8259): checks them in place, and converts strings.
 //!
-//! Owns: the grammar of strings and numbers. Must not know: fields. A library would build a tree or round numbers;
-//! a query needs a few fields of each value, as they are written.
+//! A library would build a tree or round numbers; a query needs a few fields of each value, as they are written.
 
 use std::borrow::Cow;
 

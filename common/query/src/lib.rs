@@ -1,8 +1,7 @@
 //! Queries: a subset of SQL over JSON values (`docs/develop/queries.md`).
 //!
-//! Owns: the language, the meaning of values, and the results of pages and of whole queries. Must not know: ranges,
-//! wire messages, clocks. A gateway and the storage nodes parse the same text into a [`Query`]. A node passes the rows
-//! of a page to a [`Collector`], and the gateway passes the pages to a [`Merger`].
+//! A gateway and the storage nodes parse the same text into a [`Query`]. A node passes the rows of a page to a
+//! [`Collector`], and the gateway passes the pages to a [`Merger`].
 //!
 //! Invariants: a result does not depend on how the rows are divided into pages; no stored value is an error.
 

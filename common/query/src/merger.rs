@@ -38,7 +38,6 @@ pub struct Merger {
 }
 
 impl Merger {
-    #[must_use]
     pub fn new(query: Arc<Query>) -> Self {
         let (rows_left, rows_to_skip) = (query.rows_kept(), query.offset);
         Self {
@@ -54,31 +53,26 @@ impl Merger {
     }
 
     /// The number of matching rows after which no more pages are needed. `None`: all pages are.
-    #[must_use]
     pub fn rows_wanted(&self) -> Option<u64> {
         self.query.rows_wanted().map(|_| self.rows_left)
     }
 
     /// The memory of the groups or sorted rows.
-    #[must_use]
     pub const fn held_bytes(&self) -> usize {
         self.sorted.bytes + self.groups.bytes
     }
 
     /// The number of groups or sorted rows.
-    #[must_use]
     pub fn held_rows(&self) -> u64 {
         (self.sorted.rows.len() + self.groups.states.len()) as u64
     }
 
     /// After [`Self::finish`]: the bytes for [`FieldTypes::add_page`] from the expressions of groups.
-    #[must_use]
     pub fn field_types(&self) -> Vec<u8> {
         self.types.to_page(self.query.fields.paths().len())
     }
 
     /// After the last row: the cursor for the rest of the result at this version. `None` unless `LIMIT` was reached.
-    #[must_use]
     pub fn cursor(&self, version: Timestamp) -> Option<String> {
         let query = &self.query;
         let has_rows = !query.is_explain && !query.is_describe && query.rows_kept() > 0;
@@ -94,9 +88,7 @@ impl Merger {
     }
 
     /// Adds a page. Returns its rows if the query is in key order; otherwise all rows come from [`Self::take_rows`].
-    ///
-    /// # Errors
-    /// A limit is exceeded, or the page is malformed.
+    /// Fails if a limit is exceeded, or the page is malformed.
     pub fn add(&mut self, mut page: &[u8]) -> Result<Vec<Cells>, ResultError> {
         let mut rows = Vec::new();
         while !page.is_empty() && self.rows_left > 0 {
@@ -146,9 +138,6 @@ impl Merger {
     }
 
     /// Turns the groups into sorted rows, and applies `OFFSET`. Call it once, after the last page.
-    ///
-    /// # Errors
-    /// As [`Self::add`].
     pub fn finish(&mut self) -> Result<(), ResultError> {
         self.sort_groups()?;
         while self.rows_to_skip > 0 && self.pass_sorted_row().is_some() {
@@ -208,9 +197,6 @@ impl Merger {
     }
 
     /// After [`Self::finish`]: the next rows, within so many bytes of memory, but at least one. None at the end.
-    ///
-    /// # Errors
-    /// `Malformed`.
     pub fn take_rows(&mut self, bytes_max: usize) -> Result<Vec<Cells>, ResultError> {
         let (mut rows, mut bytes, columns) = (Vec::new(), 0, self.query.columns.len());
         while let Some(first) = self.sorted.rows.values().next() {

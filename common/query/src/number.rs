@@ -63,7 +63,6 @@ impl Number {
     }
 
     /// The nearest double.
-    #[must_use]
     pub fn to_f64(self) -> f64 {
         match self {
             Self::Integer(integer) => integer as f64,

@@ -52,7 +52,6 @@ pub struct CursorRow {
 impl Query {
     /// The result depends only on the first matching rows of each of these orders. Empty if there are no such orders,
     /// or the result is in key order.
-    #[must_use]
     pub fn row_orders(&self) -> Vec<RowOrder> {
         match &self.shape {
             Shape::Rows { order, .. } => self.sorted_order(order).into_iter().collect(),
@@ -65,7 +64,6 @@ impl Query {
     }
 
     /// The only one of [`Self::row_orders`], if it is that of the keys.
-    #[must_use]
     pub fn key_walk(&self) -> Option<RowOrder> {
         let [order] = <[RowOrder; 1]>::try_from(self.row_orders()).ok()?;
         order.fields.is_empty().then_some(order)

@@ -84,8 +84,7 @@ impl Query {
     /// Makes the query return the rows after a cursor, instead of those after its `OFFSET`. Returns the version at
     /// which it must be read.
     ///
-    /// # Errors
-    /// The cursor is not from [`Merger::cursor`](crate::Merger::cursor) of this query.
+    /// Fails unless the cursor is from [`Merger::cursor`](crate::Merger::cursor) of this query.
     pub fn continue_after(&mut self, cursor: &str) -> Result<Timestamp, CursorError> {
         let (version, position) = self.paging.decode(cursor).ok_or(CursorError)?;
         (self.paging.from, self.offset) = (position.from, position.skip);
@@ -94,7 +93,6 @@ impl Query {
     }
 
     /// The cursor that storage nodes must apply; empty if [`Self::span`] and the merger do all.
-    #[must_use]
     pub fn cursor_for_nodes(&self) -> String {
         let is_sorted = matches!(&self.shape, Shape::Rows { order, .. } if !order.is_empty());
         if is_sorted { self.paging.cursor.clone() } else { String::new() }
@@ -114,26 +112,22 @@ impl Query {
         }
     }
 
-    #[must_use]
     pub const fn is_explain(&self) -> bool {
         self.is_explain
     }
 
     /// The names of the columns of `SELECT`, which differ from each other.
-    #[must_use]
     pub fn columns(&self) -> &[String] {
         &self.columns
     }
 
     /// The keys of the prefix that the conditions on `_key` and the cursor leave. `None` if there are none.
-    #[must_use]
     pub fn span(&self) -> Option<Span> {
         let spans = self.key_spans().into_iter();
         spans.reduce(|first, last| Span { start: first.start, end: last.end }).and_then(shortened)
     }
 
     /// The parts of [`Self::span`] in which keys can match, in order.
-    #[must_use]
     pub fn key_spans(&self) -> Vec<Span> {
         let Some(prefix) = Span::of_prefix(&self.prefix).intersect(&self.keys_after_cursor())
         else {
@@ -146,40 +140,34 @@ impl Query {
     }
 
     /// The only keys that can match, in order, if the filter lists them: `_key IN (…)`.
-    #[must_use]
     pub fn listed_keys(&self) -> Option<Vec<Vec<u8>>> {
         let keys = Restriction::of(&self.filter, Source::Key).filter(|keys| keys.is_points)?;
         Some(keys.spans.into_iter().map(|span| span.start).collect())
     }
 
     /// The index encodings that a field can have in a matching row. `None`: any.
-    #[must_use]
     pub fn restriction(&self, field: &FieldPath) -> Option<Restriction> {
         let position = self.fields.paths().iter().position(|path| path == field)?;
         Restriction::of(&self.filter, Source::Field(position))
     }
 
     /// False if the keys and versions of rows are enough.
-    #[must_use]
     pub fn reads_values(&self) -> bool {
         !self.fields.paths().is_empty()
     }
 
     /// True if the result consists of the rows of all pages, in the order of their keys.
-    #[must_use]
     pub fn is_in_key_order(&self) -> bool {
         matches!(&self.shape, Shape::Rows { order, .. } if order.is_empty())
     }
 
     /// The number of matching rows after which the query can stop reading.
-    #[must_use]
     pub fn rows_wanted(&self) -> Option<u64> {
         self.limit.filter(|limit| *limit == 0 || self.is_in_key_order()).map(|_| self.rows_kept())
     }
 
     /// The rows up to the end of `LIMIT`, with those that `OFFSET` skips. Of sorted rows at most one more than are
     /// allowed, which shows that there are too many.
-    #[must_use]
     pub fn rows_kept(&self) -> u64 {
         let rows = match self.limit {
             Some(0) => 0,

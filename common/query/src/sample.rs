@@ -20,14 +20,12 @@ const NAME_BYTES_MAX: usize = 256;
 
 impl Query {
     /// True for `DESCRIBE`, whose result is that of a [`Sample`].
-    #[must_use]
     pub const fn is_describe(&self) -> bool {
         self.is_describe
     }
 
     /// The text and the parameters of the query whose rows [`Sample::add`] takes. It stays within [`Self::span`], for
     /// which the caller has the permission.
-    #[must_use]
     pub fn sample_query(&self, rows: u64) -> (String, Vec<String>) {
         let (filter, bounds, rows) = match self.span() {
             Some(span) if span.end.is_empty() => ("WHERE _key >= $1", vec![span.start], rows),
@@ -78,7 +76,6 @@ impl Sample {
     pub const DESCRIBED_ROWS_MAX: u64 = 1000;
 
     /// True if it takes no more rows.
-    #[must_use]
     pub const fn is_full(&self) -> bool {
         // The other half is for completing the last row.
         self.bytes >= BYTES_MAX || self.members >= MEMBERS_MAX / 2
@@ -139,7 +136,6 @@ impl Sample {
     }
 
     /// The result of `DESCRIBE`.
-    #[must_use]
     pub fn description(&self) -> Vec<Cells> {
         let text = |text: &str| Value::String(text.as_bytes().into()).to_json();
         let row = |field: &SampledField| {
@@ -149,7 +145,6 @@ impl Sample {
     }
 
     /// What the result of `DESCRIBE` does not cover.
-    #[must_use]
     pub fn notices(&self) -> Vec<String> {
         let mut notices = Vec::new();
         if self.is_full() || self.rows == Self::DESCRIBED_ROWS_MAX {

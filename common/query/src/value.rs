@@ -112,7 +112,6 @@ impl<'a> Value<'a> {
     }
 
     /// The value as compact JSON.
-    #[must_use]
     pub fn to_json(&self) -> String {
         let mut text = Vec::new();
         self.write_json(&mut text);

@@ -1,4 +1,4 @@
-//! The memory allocator of all programs. Owns: its settings. Must not know: how much memory a process may use.
+//! The memory allocator of all programs, and its settings.
 
 /// Makes jemalloc the allocator of a program, whose crate must depend on `tikv-jemallocator`.
 ///

@@ -1,4 +1,4 @@
-//! Command-line flags shared by all servers. Owns: their names and help texts. Must not know: other flags.
+//! Command-line flags shared by all servers.
 
 use crate::logging::LogFormat;
 use serde::ser::SerializeMap;

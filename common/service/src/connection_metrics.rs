@@ -1,6 +1,4 @@
 //! Metrics of the process's network connections, as its listeners count them.
-//!
-//! Owns: the metrics. Must not know: why a connection is closed.
 
 use crate::grpc::connections::COUNTS;
 use prometheus::core::{Collector, Desc};

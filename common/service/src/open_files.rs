@@ -1,4 +1,4 @@
-//! The limit of open files. Owns: the limit. Must not know: what the files are.
+//! The limit of open files.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 

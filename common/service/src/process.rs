@@ -1,4 +1,4 @@
-//! Process name, exit codes and runtime. Owns: how a process ends. Must not know: why it ends.
+//! Process name, exit codes and runtime.
 
 use crate::recent_log;
 use crate::stderr::{self, QueuedStderr};
@@ -12,7 +12,6 @@ pub const EXIT_CODE_FAILED: u8 = 1;
 pub const EXIT_CODE_REMOVED: u8 = 7;
 
 /// The name under which the program was started, for messages and traces.
-#[must_use]
 pub fn program_name() -> String {
     let path = std::env::args_os().next().unwrap_or_default();
     let name = std::path::Path::new(&path).file_name().unwrap_or_default();
@@ -23,7 +22,6 @@ pub fn program_name() -> String {
 }
 
 /// Prints in one line on stderr why the process ends. Returns the exit code for [`exit`].
-#[must_use]
 pub fn report_failure(error: &dyn std::error::Error) -> u8 {
     let reason = crate::text::chain(error);
     print_line(&format!("{}: {reason}", program_name()));
@@ -62,9 +60,6 @@ pub const GLOBAL_QUEUE_INTERVAL: u32 = 2;
 
 /// Creates the tokio runtime of a server. `threads` = 0 means half of the machine's processors: fewer threads hand over
 /// work less often, and other threads and processes need the rest. Also raises the limit of open files.
-///
-/// # Errors
-/// The threads cannot be started.
 pub fn runtime(threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
     let processors = rangedb_host::processors();
     let threads = if threads == 0 { (processors / 2).max(1) } else { threads };

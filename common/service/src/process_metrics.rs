@@ -1,7 +1,7 @@
 //! Metrics of the process itself, read from /proc on every scrape.
 //!
-//! Owns: CPU time, resident memory, open files and start time. Must not know: the database. Invariant: if a file cannot
-//! be read, the metric keeps its last value.
+//! The metrics are CPU time, resident memory, open files and start time. Invariant: if a file cannot be read, the
+//! metric keeps its last value.
 
 use parking_lot::Mutex;
 use prometheus::core::{Collector, Desc};

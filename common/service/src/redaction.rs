@@ -1,8 +1,7 @@
 //! Removes keys and secrets from what goes into a debug bundle.
 //!
-//! Owns: the forms in which servers print keys, and the names of fields that hold keys or secrets. Must not know: where
-//! a text comes from. Invariant: a key may contain any character, so a text is cut where a key begins; its end is never
-//! searched for.
+//! Redaction recognises the forms in which servers print keys, and the names of fields that hold keys or secrets.
+//! Invariant: a key may contain any character, so a text is cut where a key begins; its end is never searched for.
 
 use serde_json::Value;
 
@@ -31,7 +30,6 @@ const PRIVATE_NAMES: [&str; 15] = [
 const COMMANDS: [&str; 3] = ["admin ", "rangedb-", "--"];
 
 /// The text up to the first key, without credentials in URLs.
-#[must_use]
 pub fn redact_text(text: &str) -> String {
     let starts = [quoted_key(text), debug_bytes(text), split_key(text), text.find("rdb_")];
     let kept = match starts.into_iter().flatten().min() {

@@ -1,4 +1,4 @@
-//! The requests that a process has served, for its report. Owns: which metrics they are taken from.
+//! The requests that a process has served, for its report. The counts are taken from its metrics.
 
 use prometheus::proto::{Metric, MetricFamily};
 use rangedb_report::RequestCounts;

@@ -1,5 +1,4 @@
-//! Shutdown signals. Owns: turning signals into a cancellation, and the time that a process has after one. Must not
-//! know: what is stopped.
+//! Turns shutdown signals into a cancellation, and limits the time that a process has to stop.
 
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -21,7 +20,6 @@ const EXIT_LIMIT: Duration = Duration::from_millis(9_700);
 ///
 /// # Panics
 /// If the operating system refuses to install a signal handler.
-#[must_use]
 pub fn signals() -> CancellationToken {
     let mut terminate = signal(SignalKind::terminate()).expect("SIGTERM may be handled");
     let mut interrupt = signal(SignalKind::interrupt()).expect("SIGINT may be handled");

@@ -1,4 +1,4 @@
-//! Error texts. Owns: formatting an error as one line. Must not know: what the error means.
+//! Formats an error as one line.
 
 /// Replaces line breaks and runs of blanks by one blank.
 pub(crate) fn one_line(text: &str) -> String {

@@ -1,6 +1,4 @@
 //! Disk space, and the disk states that follow from it: see `docs/internals/disk-states.md`.
-//!
-//! Owns: the thresholds between the states. Must not know: files; how processes react to a state.
 
 const GIB: u64 = 1 << 30;
 /// Thresholds are multiples of a margin: this percentage of the disk …
@@ -45,7 +43,6 @@ pub enum DiskState {
 impl DiskSpace {
     /// The space of a process that may use at most `limit_bytes` of the disk and uses `used_bytes`. A limit of 0 is the
     /// whole disk.
-    #[must_use]
     pub fn limited_to(self, limit_bytes: u64, used_bytes: u64) -> Self {
         if limit_bytes == 0 || limit_bytes >= self.size_bytes {
             return self;
@@ -55,21 +52,18 @@ impl DiskSpace {
     }
 
     /// Free space that is needed to complete running operations after new writes are rejected.
-    #[must_use]
     pub fn margin_bytes(self) -> u64 {
         let part = self.size_bytes / 100 * MARGIN_PERCENT;
         part.clamp(MARGIN_BYTES_MIN, MARGIN_BYTES_MAX).min(self.size_bytes / MARGIN_PART_MAX)
     }
 
     /// The largest size of the reserve file, which is deleted when no other space is left.
-    #[must_use]
     pub fn reserve_bytes_max(self) -> u64 {
         (self.margin_bytes() / RESERVE_PART).min(RESERVE_BYTES_MAX)
     }
 
     /// The size of the reserve file for a store of `stored_bytes`. It is larger than `resume_bytes`, the free space
     /// without which even an empty store does not write again after it has met a full disk.
-    #[must_use]
     pub fn reserve_bytes(self, resume_bytes: u64, stored_bytes: u64) -> u64 {
         let needed = stored_bytes.saturating_mul(RESERVE_PER_STORED_BYTE);
         let steps = needed.saturating_add(resume_bytes) / RESERVE_STEP_BYTES + 1;
@@ -77,7 +71,6 @@ impl DiskSpace {
     }
 
     /// The disk is in this state, or a worse one, if less than this is free.
-    #[must_use]
     pub fn threshold_bytes(self, state: DiskState) -> u64 {
         let (margin, percent) = (self.margin_bytes(), self.size_bytes / 100);
         match state {
@@ -90,7 +83,6 @@ impl DiskSpace {
     }
 
     /// True if the remaining space is needed to complete running operations.
-    #[must_use]
     pub fn is_exhausted(self) -> bool {
         self.size_bytes > 0 && self.free_bytes < self.reserve_bytes_max()
     }
@@ -100,7 +92,6 @@ impl DiskState {
     pub const ALL: [Self; 5] = [Self::Normal, Self::Low, Self::Tight, Self::Full, Self::Critical];
 
     /// The state of a disk without a previous state.
-    #[must_use]
     pub fn of(space: DiskSpace) -> Self {
         if space.size_bytes == 0 {
             return Self::Normal;
@@ -111,13 +102,11 @@ impl DiskState {
     }
 
     /// The next state. A state begins below its threshold and ends above 1.25 times the threshold.
-    #[must_use]
     pub fn next(self, space: DiskSpace) -> Self {
         let eased = DiskSpace { free_bytes: space.free_bytes / 5 * 4, ..space };
         Self::of(space).max(self.min(Self::of(eased)))
     }
 
-    #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
             Self::Normal => "normal",
@@ -129,13 +118,11 @@ impl DiskState {
     }
 
     /// The index of the state in [`Self::ALL`].
-    #[must_use]
     pub const fn number(self) -> u8 {
         self as u8
     }
 
     /// The state with this index; `None` if there is none.
-    #[must_use]
     pub fn from_number(number: u8) -> Option<Self> {
         Self::ALL.get(usize::from(number)).copied()
     }

@@ -13,14 +13,12 @@ pub struct Epoch {
 
 impl Epoch {
     /// True if both parts are greater than or equal to those of `other`.
-    #[must_use]
     pub const fn at_least(self, other: Self) -> bool {
         self.version >= other.version && self.conf_version >= other.conf_version
     }
 
     /// True if this is a later epoch of the same range than `other`. Both parts only increase, so two epochs of one
     /// range are always comparable.
-    #[must_use]
     pub const fn newer_than(self, other: Self) -> bool {
         self.at_least(other)
             && (self.version > other.version || self.conf_version > other.conf_version)

@@ -1,9 +1,8 @@
 //! Feature levels, which control the formats and commands that the processes of a cluster may use: see
 //! `docs/internals/feature-levels.md`.
 //!
-//! Owns: the levels, those that this release supports, and the cluster's levels as known to this process. Must not
-//! know: how a process learns the levels; the features that depend on them. Invariant: `active` ≤ `target`, and neither
-//! ever decreases.
+//! This module defines the levels and which of them this release supports, and holds the cluster's levels as known to
+//! this process. Invariant: `active` ≤ `target`, and neither ever decreases.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -29,20 +28,17 @@ impl FeatureLevel {
     pub const NEWEST_SKIPPED: Self = Self::SECOND;
 
     /// The level after this one.
-    #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
 
     /// The plain number, for network messages and files.
-    #[must_use]
     pub const fn get(self) -> u8 {
         self.0
     }
 
     /// Converts a number from the wire. 0 (absent) is the first level. A number that does not fit is treated as newer
     /// than all known levels.
-    #[must_use]
     pub fn from_wire(number: u32) -> Self {
         Self(u8::try_from(number.max(1)).unwrap_or(u8::MAX))
     }
@@ -71,13 +67,11 @@ impl SupportedLevels {
     /// The levels that this release supports.
     pub const THIS_RELEASE: Self = Self { min: FeatureLevel::FIRST, max: FeatureLevel::FOURTH };
 
-    #[must_use]
     pub fn contains(self, level: FeatureLevel) -> bool {
         (self.min..=self.max).contains(&level)
     }
 
-    /// # Errors
-    /// `UnsupportedLevel` for a level outside of these.
+    /// Checks that a level is one of the supported ones.
     pub fn check(self, needed: FeatureLevel) -> Result<(), UnsupportedLevel> {
         if self.contains(needed) {
             Ok(())
@@ -86,10 +80,8 @@ impl SupportedLevels {
         }
     }
 
-    /// Checks that this release can run beside `process`, whose newest level is `max`.
-    ///
-    /// # Errors
-    /// `SkippedRelease` if that process is of `c098985` or `49b7c6a0`, and another release lies between the two.
+    /// Checks that this release can run beside `process`, whose newest level is `max`. Fails if that process is of
+    /// `c098985` or `49b7c6a0`, and another release lies between the two.
     pub fn check_peer(self, process: &str, max: FeatureLevel) -> Result<(), SkippedRelease> {
         if max <= FeatureLevel::NEWEST_SKIPPED && self.max > max.next() {
             let (release, steps) = match max {
@@ -177,7 +169,6 @@ impl Default for SharedLevels {
 }
 
 impl FeatureGate {
-    #[must_use]
     pub fn new(supported: SupportedLevels, cluster: ClusterLevels) -> Self {
         let levels = Self { supported, shared: Arc::default() };
         levels.raise(cluster);
@@ -185,12 +176,10 @@ impl FeatureGate {
     }
 
     /// The levels that this release supports.
-    #[must_use]
     pub const fn supported(&self) -> SupportedLevels {
         self.supported
     }
 
-    #[must_use]
     pub fn cluster(&self) -> ClusterLevels {
         // The active level is read first, because the target is raised first.
         let active = self.active();
@@ -198,13 +187,11 @@ impl FeatureGate {
     }
 
     /// The level that is used for writing.
-    #[must_use]
     pub fn active(&self) -> FeatureLevel {
         FeatureLevel(self.shared.active.load(Ordering::Acquire))
     }
 
     /// True if features of this level may be used.
-    #[must_use]
     pub fn is_active(&self, level: FeatureLevel) -> bool {
         level <= self.active()
     }

@@ -15,7 +15,6 @@ macro_rules! id {
 
         impl $name {
             /// The plain number, for network messages and files.
-            #[must_use]
             pub const fn get(self) -> u64 {
                 self.0
             }
@@ -84,21 +83,16 @@ macro_rules! wide_id {
     ($name:ident) => {
         impl $name {
             /// True if the identifier is absent.
-            #[must_use]
             pub const fn is_none(self) -> bool {
                 self.0 == 0
             }
 
             /// Sixteen bytes, big-endian.
-            #[must_use]
             pub const fn to_bytes(self) -> [u8; 16] {
                 self.0.to_be_bytes()
             }
 
             /// Decodes sixteen bytes. An empty slice is the absent identifier.
-            ///
-            /// # Errors
-            /// `InvalidId` for any other length.
             pub fn from_bytes(bytes: &[u8]) -> Result<Self, InvalidId> {
                 if bytes.is_empty() {
                     return Ok(Self(0));

@@ -11,7 +11,6 @@ pub const ETCD_KEY_KIND: u8 = b'k';
 /// True if the key is reserved for the system. Inside ranges, only gets return such keys, and no deletion of a span
 /// removes them.
 #[inline]
-#[must_use]
 pub fn is_system_key(key: &[u8]) -> bool {
     key.starts_with(SYSTEM_PREFIX)
 }
@@ -32,13 +31,11 @@ pub enum KeyError {
 
 impl Span {
     /// The span of all keys.
-    #[must_use]
     pub const fn all() -> Self {
         Self { start: Vec::new(), end: Vec::new() }
     }
 
-    /// # Errors
-    /// `StartNotBeforeEnd` if the span would hold no key.
+    /// Fails if the span would hold no key.
     pub fn new(start: Vec<u8>, end: Vec<u8>) -> Result<Self, KeyError> {
         if !end.is_empty() && start >= end {
             return Err(KeyError::StartNotBeforeEnd);
@@ -47,37 +44,31 @@ impl Span {
     }
 
     /// The span that contains only this key.
-    #[must_use]
     pub fn of_key(key: &[u8]) -> Self {
         Self { start: key.to_vec(), end: next_key(key) }
     }
 
     /// The span of all keys with this prefix.
-    #[must_use]
     pub fn of_prefix(prefix: &[u8]) -> Self {
         Self { start: prefix.to_vec(), end: prefix_end(prefix) }
     }
 
-    #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= self.start.as_slice() && (self.end.is_empty() || key < self.end.as_slice())
     }
 
     /// True if this span contains every key of `other`.
-    #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         other.start >= self.start
             && (self.end.is_empty() || (!other.end.is_empty() && other.end <= self.end))
     }
 
-    #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         (self.end.is_empty() || other.start < self.end)
             && (other.end.is_empty() || self.start < other.end)
     }
 
     /// The intersection of both spans; `None` if it is empty.
-    #[must_use]
     pub fn intersect(&self, other: &Self) -> Option<Self> {
         if !self.overlaps(other) {
             return None;
@@ -92,7 +83,6 @@ impl Span {
     }
 
     /// The smallest span that contains both.
-    #[must_use]
     pub fn hull(self, other: Self) -> Self {
         let is_unbounded = self.end.is_empty() || other.end.is_empty();
         let end = if is_unbounded { Vec::new() } else { self.end.max(other.end) };
@@ -100,7 +90,6 @@ impl Span {
     }
 
     /// The parts of this span outside of `others`, which are disjoint and in key order.
-    #[must_use]
     pub fn without(mut self, others: &[Self]) -> Vec<Self> {
         let mut parts = Vec::new();
         for other in others {
@@ -119,7 +108,6 @@ impl Span {
 }
 
 /// The smallest key greater than `key`.
-#[must_use]
 pub fn next_key(key: &[u8]) -> Vec<u8> {
     let mut next = Vec::with_capacity(key.len() + 1);
     next.extend_from_slice(key);
@@ -128,7 +116,6 @@ pub fn next_key(key: &[u8]) -> Vec<u8> {
 }
 
 /// The smallest key greater than every key with this prefix; empty (unbounded) if there is none.
-#[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {

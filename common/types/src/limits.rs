@@ -49,10 +49,7 @@ pub enum LimitError {
     SystemKey,
 }
 
-/// Checks a key from an application.
-///
-/// # Errors
-/// The limit that the key violates.
+/// Checks a key from an application against the limits.
 pub fn check_key(key: &[u8]) -> Result<(), LimitError> {
     if key.is_empty() {
         return Err(LimitError::KeyEmpty);
@@ -66,10 +63,7 @@ pub fn check_key(key: &[u8]) -> Result<(), LimitError> {
     Ok(())
 }
 
-/// Checks a value from an application.
-///
-/// # Errors
-/// `ValueTooLong` above [`VALUE_BYTES_MAX`].
+/// Checks that a value from an application does not exceed [`VALUE_BYTES_MAX`].
 pub fn check_value(value: &[u8]) -> Result<(), LimitError> {
     if value.len() > VALUE_BYTES_MAX {
         return Err(LimitError::ValueTooLong(value.len()));

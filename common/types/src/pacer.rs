@@ -1,7 +1,7 @@
 //! Limits a rate: a token bucket.
 //!
-//! Owns: the tokens. Must not know: their unit, the clock (times are passed in), whether the caller waits or refuses.
-//! Invariant: work that is larger than the bucket is possible, and uses up future tokens.
+//! The caller passes the time in, chooses the unit of the tokens, and decides whether to wait or to refuse. Invariant:
+//! work that is larger than the bucket is possible, and uses up future tokens.
 
 use std::ops::Sub;
 use std::time::Duration;
@@ -21,7 +21,6 @@ pub struct Pacer<T> {
 
 impl<T: Copy + Ord + Sub<Output = Duration>> Pacer<T> {
     /// A full bucket, which holds the tokens of the time `burst`.
-    #[must_use]
     pub fn new(per_second: u64, burst: Duration, now: T) -> Self {
         Self { per_second, burst, parts: parts_in(burst, per_second), refilled: now }
     }
@@ -52,10 +51,8 @@ impl<T: Copy + Ord + Sub<Output = Duration>> Pacer<T> {
         wait
     }
 
-    /// Takes tokens if the bucket has them, or is full.
-    ///
-    /// # Errors
-    /// The time after which the same call succeeds. No tokens were taken.
+    /// Takes tokens if the bucket has them, or is full. Otherwise takes none, and returns the time after which the same
+    /// call succeeds.
     pub fn try_take(&mut self, tokens: u64, now: T) -> Result<(), Duration> {
         self.refill(now);
         let wait = self.time_until((i128::from(tokens) * PARTS).min(self.parts_max()));
@@ -66,12 +63,10 @@ impl<T: Copy + Ord + Sub<Output = Duration>> Pacer<T> {
         Ok(())
     }
 
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.parts <= 0
     }
 
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.parts >= self.parts_max()
     }

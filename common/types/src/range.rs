@@ -38,19 +38,16 @@ pub struct RangeDescriptor {
 
 impl RangeDescriptor {
     /// The replica on this node; `None` if there is none.
-    #[must_use]
     pub fn replica_on(&self, node_id: NodeId) -> Option<&Replica> {
         self.replicas.iter().find(|replica| replica.node_id == node_id)
     }
 
     /// The replica with this id; `None` if it is not a member.
-    #[must_use]
     pub fn replica(&self, replica_id: ReplicaId) -> Option<&Replica> {
         self.replicas.iter().find(|replica| replica.replica_id == replica_id)
     }
 
     /// True if the range is in a joint configuration.
-    #[must_use]
     pub fn is_joint(&self) -> bool {
         self.replicas.iter().any(|replica| {
             matches!(replica.role, ReplicaRole::IncomingVoter | ReplicaRole::DemotingVoter)

@@ -16,20 +16,17 @@ const SLOW_FACTOR: u32 = 4;
 const PERIOD: Duration = Duration::from_secs(5);
 
 /// True if a disk with this sync time is slow, and clearly slower than one with the `other` time.
-#[must_use]
 pub fn is_clearly_slower(time: Duration, other: Duration) -> bool {
     time >= SLOW_SYNC && time >= other.saturating_mul(SLOW_FACTOR)
 }
 
 /// How long it takes until `count` of the processes with these times are done. `None` if they are too few.
-#[must_use]
 pub fn time_of_fastest(mut times: Vec<Duration>, count: usize) -> Option<Duration> {
     times.sort_unstable();
     count.checked_sub(1).map_or(Some(Duration::ZERO), |last| times.get(last).copied())
 }
 
 /// The wait after which a process is clearly slower than `count` of the `others`, at most [`STALL_MAX`].
-#[must_use]
 pub fn tolerated_stall(others: Vec<Duration>, count: usize) -> Duration {
     let time = time_of_fastest(others, count).unwrap_or(STALL_MAX);
     time.saturating_mul(SLOW_FACTOR).min(STALL_MAX)
@@ -56,7 +53,6 @@ impl RecentWaits {
         self.present = self.present.max(wait.min(STALL_MAX));
     }
 
-    #[must_use]
     pub fn longest(mut self, now: MonotonicTime) -> Duration {
         self.record(Duration::ZERO, now);
         self.present.max(self.previous)

@@ -1,6 +1,6 @@
 //! Users' text in messages, logs and terminals.
 //!
-//! Owns: which characters must not be shown as they are, and how much of its input a message repeats.
+//! This module decides which characters must not be shown as they are, and how much of its input a message repeats.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -10,27 +10,23 @@ const EXCERPT_BYTES_MAX: usize = 48;
 const ELLIPSIS: &str = "...";
 
 /// True for characters that a terminal executes, that end a line, or that change the direction of the text after them.
-#[must_use]
 pub fn is_control(character: char) -> bool {
     character.is_control()
         || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// The text as one line, with control characters written as in Rust: `\n`, `\u{1b}`.
-#[must_use]
 pub fn printable(text: &str) -> Cow<'_, str> {
     replace(text, is_control, |line, control| line.extend(control.escape_default()))
 }
 
 /// Like [`printable`], but line feeds and tabs stay.
-#[must_use]
 pub fn printable_lines(text: &str) -> Cow<'_, str> {
     let is_replaced = |character| is_control(character) && !matches!(character, '\n' | '\t');
     replace(text, is_replaced, |lines, control| lines.extend(control.escape_default()))
 }
 
 /// The same JSON document without raw control characters in its strings. JSON itself escapes only those below U+0020.
-#[must_use]
 pub fn printable_json(document: &str) -> Cow<'_, str> {
     let is_replaced = |character| character >= ' ' && is_control(character);
     replace(document, is_replaced, |json, control| {
@@ -58,13 +54,11 @@ fn replace(
 }
 
 /// The start of a key or value as printable ASCII, for a message.
-#[must_use]
 pub fn excerpt(bytes: &[u8]) -> String {
     excerpt_with(bytes, |start| start.escape_ascii().to_string())
 }
 
 /// The start of a key or value, as `escape` writes it.
-#[must_use]
 pub fn excerpt_with(bytes: &[u8], escape: impl FnOnce(&[u8]) -> String) -> String {
     if bytes.len() <= EXCERPT_BYTES_MAX {
         return escape(bytes);
@@ -77,7 +71,6 @@ pub fn excerpt_with(bytes: &[u8], escape: impl FnOnce(&[u8]) -> String) -> Strin
 
 /// The message without as much of its middle as exceeds `bytes_max`. The cause usually stands before or after the
 /// input that a message quotes.
-#[must_use]
 pub fn shortened(message: &str, bytes_max: usize) -> Cow<'_, str> {
     if message.len() <= bytes_max {
         return Cow::Borrowed(message);

@@ -17,7 +17,6 @@ impl Tier {
     pub const ALL: [Self; 2] = [Self::Hot, Self::Cold];
 
     /// The name in settings, statuses and metrics.
-    #[must_use]
     pub const fn label(self) -> &'static str {
         match self {
             Self::Hot => "hot",
@@ -25,7 +24,6 @@ impl Tier {
         }
     }
 
-    #[must_use]
     pub const fn is_hot(&self) -> bool {
         matches!(self, Self::Hot)
     }

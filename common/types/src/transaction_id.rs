@@ -18,13 +18,11 @@ pub struct TransactionId {
 
 impl TransactionId {
     /// A transaction that has only one set of writes, or a query that matches any attempt.
-    #[must_use]
     pub const fn new(start_ts: Timestamp) -> Self {
         Self { start_ts, writes_digest: 0 }
     }
 
     /// True if both identify the same attempt. A digest of zero matches any other.
-    #[must_use]
     pub const fn matches(self, other: Self) -> bool {
         self.start_ts.0 == other.start_ts.0
             && (self.writes_digest == other.writes_digest

@@ -19,18 +19,15 @@ pub enum Access {
 
 /// A recognised client. Its permissions are those for the native keys.
 pub trait Caller: Send + Sync {
-    /// Checks the credentials again, and takes over changed permissions. Streams do this before each step.
-    ///
-    /// # Errors
+    /// Checks the credentials again, and takes over changed permissions. Streams do this before each step. Fails with
     /// `InvalidToken` if the credentials have expired or were revoked.
     fn renew(&self) -> Result<(), Error>;
 
-    /// # Errors
-    /// `PermissionDenied` unless the access is allowed for the whole span; others if the keys are closed.
+    /// Fails with `PermissionDenied` unless the access is allowed for the whole span, and with other errors if the keys
+    /// are closed.
     fn may(&self, access: Access, span: &KeySpan) -> Result<(), Error>;
 
-    /// # Errors
-    /// `PermissionDenied` unless the access is allowed for at least one key of the span.
+    /// Fails with `PermissionDenied` unless the access is allowed for at least one key of the span.
     fn may_some(&self, access: Access, span: &KeySpan) -> Result<(), Error>;
 
     /// True if the caller may write every key of the span. False is no refusal, and is not audited.
@@ -58,7 +55,6 @@ pub struct Call {
 }
 
 impl Call {
-    #[must_use]
     pub fn new(caller: Option<Arc<dyn Caller>>, deadline: Instant) -> Self {
         Self {
             caller,
@@ -69,20 +65,17 @@ impl Call {
         }
     }
 
-    /// # Errors
     /// As [`Caller::may`].
     pub fn may(&self, access: Access, span: &KeySpan) -> Result<(), Error> {
         self.caller.as_ref().map_or(Ok(()), |caller| caller.may(access, span))
     }
 
-    /// # Errors
     /// As [`Caller::may_some`].
     pub fn may_some(&self, access: Access, span: &KeySpan) -> Result<(), Error> {
         self.caller.as_ref().map_or(Ok(()), |caller| caller.may_some(access, span))
     }
 
     /// As [`Caller::writes_some`].
-    #[must_use]
     pub fn writes_some(&self, span: &KeySpan) -> bool {
         self.caller.as_ref().is_none_or(|caller| caller.writes_some(span))
     }
@@ -92,10 +85,8 @@ impl Call {
         self.memory.lock().merge(reservation);
     }
 
-    /// Reserves further memory. The wait is short, because the call keeps what it has.
-    ///
-    /// # Errors
-    /// `RESOURCE_EXHAUSTED` if the memory does not become free, or the call needs more than all calls may use.
+    /// Reserves further memory. The wait is short, because the call keeps what it has. Fails with `RESOURCE_EXHAUSTED`
+    /// if the memory does not become free, or the call needs more than all calls may use.
     pub async fn reserve(&self, memory: &CallMemory, bytes: u64) -> Result<(), Error> {
         let held = self.held_bytes();
         let grown = memory.try_grow(&mut self.memory.lock(), held + bytes);
@@ -107,13 +98,11 @@ impl Call {
         Ok(())
     }
 
-    #[must_use]
     pub fn held_bytes(&self) -> u64 {
         self.memory.lock().bytes()
     }
 
     /// The memory of the answer, to be kept until the answer is sent.
-    #[must_use]
     pub fn take_memory(&self) -> CallReservation {
         std::mem::take(&mut *self.memory.lock())
     }

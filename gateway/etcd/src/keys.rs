@@ -23,7 +23,6 @@ pub struct LeaseId(pub i64);
 impl LeaseId {
     pub const NONE: Self = Self(0);
 
-    #[must_use]
     pub const fn is_none(self) -> bool {
         self.0 == 0
     }
@@ -38,7 +37,6 @@ pub struct KeySpan {
 
 impl KeySpan {
     /// The span that contains only this key.
-    #[must_use]
     pub fn of_key(key: &[u8]) -> Self {
         let end = Bytes::from([key, &[0]].concat());
         Self { start: end.slice(..key.len()), end }
@@ -50,18 +48,15 @@ impl KeySpan {
     }
 
     /// True if the span can contain no key.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.start >= self.end
     }
 
     /// True if the span can contain `start` and no other key.
-    #[must_use]
     pub fn is_one_key(&self) -> bool {
         self.end.split_last() == Some((&0, &self.start[..]))
     }
 
-    #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         &self.start[..] <= key && key < &self.end[..]
     }
@@ -74,36 +69,30 @@ pub struct Keys {
 }
 
 impl Keys {
-    #[must_use]
     pub const fn new(prefix: Bytes) -> Self {
         Self { prefix }
     }
 
-    #[must_use]
     pub const fn prefix(&self) -> &Bytes {
         &self.prefix
     }
 
     /// The longest key of a client: its attachment must fit into a native key.
-    #[must_use]
     pub fn key_bytes_max(&self) -> usize {
         KEY_BYTES_MAX.saturating_sub(self.prefix.len() + 1 + LEASE_ID_BYTES)
     }
 
     /// The native key of a client's key.
-    #[must_use]
     pub fn key(&self, key: &[u8]) -> Bytes {
         self.join(ETCD_KEY_KIND, key, &[])
     }
 
     /// The client's key in a native key from [`Self::key`] or [`Self::span`].
-    #[must_use]
     pub fn client_key(&self, native: &Bytes) -> Bytes {
         native.slice(self.prefix.len() + 1..)
     }
 
     /// The native keys for `key` and `range_end` of a request. The span may be empty.
-    #[must_use]
     pub fn span(&self, key: &[u8], range_end: &[u8]) -> KeySpan {
         // A bound above the longest key is replaced by a short one with the same keys before it.
         let max = self.key_bytes_max();
@@ -123,56 +112,46 @@ impl Keys {
     }
 
     /// The native keys of all keys of clients.
-    #[must_use]
     pub fn all_keys(&self) -> KeySpan {
         self.span(&[], &[0])
     }
 
-    #[must_use]
     pub fn lease(&self, lease: LeaseId) -> Bytes {
         self.join(b'l', &lease.0.to_be_bytes(), &[])
     }
 
-    #[must_use]
     pub fn all_leases(&self) -> KeySpan {
         KeySpan::of_prefix(self.join(b'l', &[], &[]))
     }
 
     /// The lease whose record has this native key.
-    #[must_use]
     pub fn lease_of(&self, native: &[u8]) -> Option<LeaseId> {
         let id = native.strip_prefix(&self.prefix[..])?.strip_prefix(b"l")?;
         Some(LeaseId(i64::from_be_bytes(id.try_into().ok()?)))
     }
 
     /// The native key that attaches a client's key to a lease.
-    #[must_use]
     pub fn attachment(&self, lease: LeaseId, key: &[u8]) -> Bytes {
         self.join(b'a', &lease.0.to_be_bytes(), key)
     }
 
-    #[must_use]
     pub fn attachments(&self, lease: LeaseId) -> KeySpan {
         KeySpan::of_prefix(self.attachment(lease, &[]))
     }
 
-    #[must_use]
     pub fn all_attachments(&self) -> KeySpan {
         KeySpan::of_prefix(self.join(b'a', &[], &[]))
     }
 
     /// The client's key in a native key from [`Self::attachments`].
-    #[must_use]
     pub fn attached_key(&self, native: &Bytes) -> Bytes {
         native.slice(self.prefix.len() + 1 + LEASE_ID_BYTES..)
     }
 
-    #[must_use]
     pub fn metadata(&self) -> Bytes {
         self.join(b'm', &[], &[])
     }
 
-    #[must_use]
     pub fn import_progress(&self) -> Bytes {
         self.join(b'i', &[], &[])
     }

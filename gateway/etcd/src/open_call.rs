@@ -1,6 +1,6 @@
 //! A call that lasts longer than a request: a stream, or the wait for a lock.
 //!
-//! Owns: the deadline of each step, and the reasons for which such a call ends by itself.
+//! Each step has its own deadline. This module also decides when such a call ends by itself.
 
 use crate::call::{Access, Call, Caller};
 use crate::error::Error;

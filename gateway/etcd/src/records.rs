@@ -26,7 +26,6 @@ impl Envelope {
     /// The size of a record without the client's value.
     pub const HEADER_BYTES: usize = 33;
 
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut record = Vec::with_capacity(Self::HEADER_BYTES + self.value.len());
         record.put_u8(FORMAT);
@@ -37,8 +36,6 @@ impl Envelope {
         record.into()
     }
 
-    /// # Errors
-    /// `Corrupt` if the record is no envelope.
     pub fn decode(mut record: Bytes) -> Result<Self, Error> {
         check_format(&record, record.len() >= Self::HEADER_BYTES, "a key")?;
         record.advance(1);
@@ -52,7 +49,6 @@ impl Envelope {
     }
 
     /// Replaces each revision of 0 by that of the record.
-    #[must_use]
     pub fn filled(self, revision: i64) -> Self {
         let fill = |own| if own == 0 { revision } else { own };
         Self {
@@ -63,7 +59,6 @@ impl Envelope {
     }
 
     /// What a client sees of its `key`. `revision` is that of the record.
-    #[must_use]
     pub fn into_key_value(self, key: Bytes, revision: i64) -> KeyValue {
         let Self { create_revision, mod_revision, version, lease, value } = self.filled(revision);
         KeyValue { key, create_revision, mod_revision, version, value, lease: lease.0 }
@@ -86,13 +81,10 @@ pub struct LeaseRecord {
 }
 
 impl LeaseRecord {
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         [&[FORMAT][..], &self.ttl_seconds.to_be_bytes(), &[u8::from(self.revoking)]].concat().into()
     }
 
-    /// # Errors
-    /// `Corrupt` if the record is no lease.
     pub fn decode(mut record: &[u8]) -> Result<Self, Error> {
         check_format(record, record.len() == 10 && record[9] <= 1, "a lease")?;
         record.advance(1);
@@ -110,13 +102,11 @@ pub struct Metadata {
 
 impl Metadata {
     /// The record of an empty store, which is at revision 1 at the timestamp `now` of the oracle.
-    #[must_use]
     pub fn new(now: Timestamp) -> Self {
         let revisions = Revisions::starting_at(1, now);
         Self { revisions: revisions.unwrap_or(Revisions { base: Timestamp::ZERO }), compacted: 0 }
     }
 
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut record = vec![FORMAT];
         record.put_u64(self.revisions.base.0);
@@ -125,8 +115,6 @@ impl Metadata {
         record.into()
     }
 
-    /// # Errors
-    /// `Corrupt` if the record is not the metadata of a store.
     pub fn decode(mut record: &[u8]) -> Result<Self, Error> {
         let is_valid = record.len() == 18 && u32::from(record[9]) == REVISION_SHIFT;
         check_format(record, is_valid, "the store")?;

@@ -18,7 +18,6 @@ pub struct Revisions {
 
 impl Revisions {
     /// The numbering in which `now` has the revision `first`; `None` if `first` is not positive, or too large.
-    #[must_use]
     pub fn starting_at(first: i64, now: Timestamp) -> Option<Self> {
         let first = u64::try_from(first).ok().filter(|first| *first > 0)?;
         let base = (now.0 >> REVISION_SHIFT).checked_sub(first)? << REVISION_SHIFT;
@@ -26,13 +25,11 @@ impl Revisions {
     }
 
     /// The newest revision that a read at this version sees.
-    #[must_use]
     pub const fn revision(self, version: Timestamp) -> i64 {
         (version.0.saturating_sub(self.base.0) >> REVISION_SHIFT).cast_signed()
     }
 
     /// The version of a revision. Negative revisions count as 0, and those beyond all versions give `Timestamp::MAX`.
-    #[must_use]
     pub fn version(self, revision: i64) -> Timestamp {
         let distance = revision.max(0).cast_unsigned().saturating_mul(1 << REVISION_SHIFT);
         Timestamp(self.base.0.saturating_add(distance))

@@ -1,7 +1,7 @@
 //! One file of the audit log, or a stream such as a named pipe or `/dev/stdout`.
 //!
-//! Owns: opening, rotation and syncs. Must not know: what the lines mean. Invariants: a line goes to the file that is
-//! at the path now, also if the previous one was moved, deleted or replaced; a stream is never waited for.
+//! This module opens, rotates and syncs the file. Invariants: a line goes to the file that is at the path now, also if
+//! the previous one was moved, deleted or replaced; a stream is never waited for.
 
 use rustix::fs::OFlags;
 use rustix::io::Errno;

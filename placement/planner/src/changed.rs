@@ -10,7 +10,6 @@ use std::time::Duration;
 
 /// Plans for a view with all nodes, and only the changed ranges with their neighbours. Balances nothing. `None` if they
 /// need a step that depends on the other ranges, as every choice of a node does: then all ranges must be planned.
-#[must_use]
 pub fn plan_changed(
     view: &ClusterView,
     policy: &Policy,
@@ -34,7 +33,6 @@ pub fn plan_changed(
 pub struct NodeConditions(Vec<(NodeView, [bool; 3])>);
 
 impl NodeConditions {
-    #[must_use]
     pub fn of(nodes: Vec<NodeView>) -> Self {
         let view = ClusterView { nodes, ranges: Vec::new() };
         let conditions = Cluster::of(&view, 0).nodes.into_iter().map(|node| {

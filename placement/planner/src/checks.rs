@@ -62,9 +62,6 @@ pub enum TransferRefusal {
 }
 
 /// Checks that enough nodes and disk space remain without this node.
-///
-/// # Errors
-/// `DrainRefusal` says what is missing.
 pub fn can_drain(view: &ClusterView, policy: &Policy, node_id: NodeId) -> Result<(), DrainRefusal> {
     let cluster = Cluster::of(view, 0);
     let node = cluster.get(node_id).ok_or(DrainRefusal::UnknownNode(node_id))?;
@@ -99,9 +96,6 @@ pub fn can_drain(view: &ClusterView, policy: &Policy, node_id: NodeId) -> Result
 }
 
 /// Checks whether the range's replica on one node can be moved to another one.
-///
-/// # Errors
-/// `MoveRefusal` says why not.
 pub fn can_move(
     range: &RangeView,
     from: NodeId,
@@ -147,9 +141,6 @@ pub fn can_move(
 }
 
 /// Checks whether the range's replica on a node can become its leader.
-///
-/// # Errors
-/// `TransferRefusal` says why not.
 pub fn can_transfer(
     range: &RangeView,
     to: NodeId,

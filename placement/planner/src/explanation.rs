@@ -30,18 +30,15 @@ impl Explanation {
     }
 
     /// The number of ranges with fewer live replicas than the replication factor.
-    #[must_use]
     pub const fn under_replicated(&self) -> usize {
         self.under_replicated
     }
 
-    #[must_use]
     pub const fn misplaced(&self) -> Misplaced {
         self.misplaced
     }
 
     /// One sentence for each pending change; the last one counts those left out.
-    #[must_use]
     pub fn pending(&self) -> Vec<String> {
         let mut pending = self.pending.clone();
         if self.omitted > 0 {

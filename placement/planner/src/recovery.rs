@@ -70,7 +70,6 @@ pub struct Assessment<'a> {
 
 impl Assessment<'_> {
     /// True if the sources have every synced write and no damage, provided that all affected nodes have answered.
-    #[must_use]
     pub fn has_sound_sources(&self) -> bool {
         let damaged = self.affected.iter().filter(|it| it.damaged);
         let damaged: BTreeSet<_> = damaged.map(|it| it.replica_id).collect();
@@ -107,7 +106,6 @@ impl<'a> Segments<'a> {
 }
 
 /// Compares the replicas of all nodes that are not `lost`. `map` is placement's range map.
-#[must_use]
 pub fn assess<'a>(
     survivors: &'a [Survivor],
     map: &[RangeDescriptor],

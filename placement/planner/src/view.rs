@@ -58,7 +58,6 @@ pub struct NodeView {
 
 impl NodeView {
     /// A node that is up and empty, with unknown locality and disk.
-    #[must_use]
     pub const fn new(node_id: NodeId) -> Self {
         Self {
             node_id,
@@ -138,7 +137,6 @@ pub struct RangeView {
 
 impl RangeView {
     /// A range of which only the descriptor is known.
-    #[must_use]
     pub const fn new(descriptor: RangeDescriptor) -> Self {
         Self {
             descriptor,
@@ -165,7 +163,6 @@ impl RangeView {
     }
 
     /// True while a merge, a change of voters or the copy for a learner is in progress.
-    #[must_use]
     pub fn is_in_motion(&self) -> bool {
         let mut learners = self.descriptor.with_role(ReplicaRole::Learner);
         self.merging.is_some()

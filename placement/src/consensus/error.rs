@@ -48,7 +48,6 @@ pub enum ProposeError {
 
 impl ProposeError {
     /// True if the command has and will have no effect, so that it can be sent to another member.
-    #[must_use]
     pub const fn surely_not_applied(&self) -> bool {
         matches!(self, Self::NotLeader { .. })
     }

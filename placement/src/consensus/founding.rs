@@ -1,7 +1,7 @@
-//! The feature level of a new cluster (`docs/internals/feature-levels.md`).
+//! Chooses the feature level of a new cluster (`docs/internals/feature-levels.md`).
 //!
-//! Owns: the choice of the level. Invariant: it is chosen before the metadata has a cluster id, and until then the
-//! leader serves no node and no gateway. No process has to persist the level first, so it is active at once.
+//! Invariant: the level is chosen before the metadata has a cluster id, and until then the leader serves no node and no
+//! gateway. No process has to persist the level first, so it is active at once.
 
 use super::core::Core;
 use super::releases::{MemberLevels, member_levels};

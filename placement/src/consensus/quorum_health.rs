@@ -5,14 +5,12 @@ use super::leadership::Leadership;
 
 impl Consensus {
     /// True if this member has neither stored nor applied anything for seconds, although it should have.
-    #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.core.network.watchdog.is_stalled_for_long()
     }
 
     /// True if the quorum has other voters, and no member has reached this one for seconds. It can lead
     /// nevertheless, because votes and acknowledgements are responses to its own calls.
-    #[must_use]
     pub fn is_unreached(&self) -> bool {
         let metrics = self.core.raft.server_metrics();
         let metrics = metrics.borrow();

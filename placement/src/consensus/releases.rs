@@ -39,8 +39,8 @@ impl Consensus {
     /// member's release yet, the member is the first step of a rolling upgrade that skips a release, and stops: the
     /// cluster then continues with its old programs. Otherwise a stray old program must not stop the cluster.
     ///
-    /// # Errors
-    /// UNAVAILABLE if this member stops, and FAILED_PRECONDITION, which ends the process, if it does not.
+    /// The error is UNAVAILABLE if this member stops, and otherwise FAILED_PRECONDITION, which ends the connecting
+    /// process.
     pub fn check_release(&self, process: &str, levels: SupportedLevels) -> Result<(), Status> {
         let own = self.supported();
         let Err(skipped) = own.check_peer(process, levels.max) else { return Ok(()) };

@@ -1,7 +1,6 @@
 //! The gateways that are connected to placement's leader.
 //!
-//! Owns: the release that each gateway reported. Must not know: streams. Invariant: an entry is removed with the
-//! gateway's stream.
+//! Each entry has the release that the gateway reported. Invariant: an entry is removed with the gateway's stream.
 
 use crate::consensus::Release;
 use rangedb_types::FeatureLevel;

@@ -34,7 +34,6 @@ impl RecoveryProgress {
     }
 
     /// What is left to do before applications can use a recovered cluster.
-    #[must_use]
     pub fn unfinished_work(&self, state: &State) -> Option<String> {
         let recovery = state.recovery().filter(|it| !it.lost.is_empty())?;
         if recovery.phase != RecoveryPhase::Done {
@@ -53,7 +52,6 @@ impl RecoveryProgress {
     }
 
     /// The result of the last round, unless the record has changed since.
-    #[must_use]
     pub fn result_for(&self, recovery: &Recovery) -> RoundResult {
         match &*self.last.lock() {
             Some((known, result)) if known == recovery => result.clone(),

@@ -250,9 +250,6 @@ impl State {
     }
 
     /// Checks whether a process that supports these feature levels may be part of the cluster.
-    ///
-    /// # Errors
-    /// The level that it does not support, with what to do.
     pub fn check_process_levels(&self, supported: SupportedLevels) -> Result<(), UnsupportedLevel> {
         // Processes may write by the active level now, and by the target at any moment.
         supported.check(self.levels.target)?;

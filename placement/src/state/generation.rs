@@ -42,7 +42,6 @@ impl Command {
 }
 
 impl State {
-    #[must_use]
     pub fn generation(&self) -> Generation {
         self.record(GENERATION).unwrap_or_default()
     }
@@ -53,9 +52,6 @@ impl State {
 
     /// The first state of the next generation, without members, range jobs and running backup jobs, all of which may
     /// have ended since. `now_ms` is the time of day.
-    ///
-    /// # Errors
-    /// `CorruptState` if an entry cannot be decoded.
     pub fn next_generation(&self, now_ms: u64) -> Result<Self, CorruptState> {
         let number = now_ms.max(self.generation().number + 1);
         // There is less than one revision a millisecond.
@@ -90,9 +86,6 @@ impl State {
 
     /// This result of [`Self::next_generation`], with the window of the state from which it was made. So a wrong clock
     /// of the command only lengthens the recovery's hold, and the clock of the started member decides the cluster's time.
-    ///
-    /// # Errors
-    /// `CorruptState` if an entry cannot be decoded.
     pub fn with_window_of(&self, source: &Self) -> Result<Self, CorruptState> {
         let entries = self.meta_list(META_PREFIX, "").map(|mut entry| {
             if entry.key == TIMESTAMPS_UNTIL {

@@ -28,13 +28,11 @@ impl State {
         self.holds.values()
     }
 
-    #[must_use]
     pub fn hold(&self, hold_id: u64) -> Option<&Hold> {
         self.holds.get(&hold_id)
     }
 
     /// Versions below this one may be removed when the oracle's time is `now`.
-    #[must_use]
     pub fn safe_point(&self, now: Timestamp) -> Timestamp {
         self.unheld_version(now).min(self.retention_start(now))
     }
@@ -45,7 +43,6 @@ impl State {
     /// than storing a hold takes: then a hold of the present version is respected there, too. They may have lost older
     /// versions that a new hold can still keep elsewhere. Reads at those are refused, because every range refuses reads
     /// below the point up to which it has removed versions.
-    #[must_use]
     pub fn unheld_version(&self, now: Timestamp) -> Timestamp {
         let held = self.holds.values().filter(|hold| hold.expires > now);
         held.map(|hold| hold.version).fold(now, Timestamp::min)
@@ -53,7 +50,6 @@ impl State {
 
     /// The oldest version that a new hold can keep; older ones may already be removed. Reclaimed prefixes are an
     /// exception, and so are key spaces that evict: see [`Self::unheld_version`].
-    #[must_use]
     pub fn oldest_holdable_version(&self, now: Timestamp) -> Timestamp {
         let oldest = self.retention_start(now).max(self.safe_point_floor).max(self.history_start());
         // Ranges without a leader remove nothing, so a rewind after a recovery may reach further back.

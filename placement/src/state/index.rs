@@ -1,7 +1,6 @@
 //! The definitions of secondary indexes, stored under `_/indexes/<name>`. Feature level 2.
 //!
-//! Owns: their record, and which definitions are allowed. Must not know: what a field means, which replicas have built
-//! an index. Invariant: no index overlaps a key space that evicts, because its entries would exceed that disk bound.
+//! Invariant: no index overlaps a key space that evicts, because its entries would exceed that disk bound.
 
 use super::meta::{Change, put};
 use super::{Eviction, Keyspace, Rejection, State, StoredKey};

@@ -1,7 +1,6 @@
 //! Key spaces: the rules for all keys with a prefix, stored under `_/keyspaces/<prefix>`.
 //!
-//! Owns: their record, and which rules are allowed. Must not know: how much data a key space holds. Invariant: no key
-//! belongs to two key spaces.
+//! Invariant: no key belongs to two key spaces.
 
 use super::meta::{Change, put};
 use super::{KEYSPACES, Rejection, State, StoredKey};
@@ -47,13 +46,11 @@ pub struct Keyspace {
 
 impl Keyspace {
     /// A key space without any rule.
-    #[must_use]
     pub const fn new(prefix: StoredKey) -> Self {
         Self { prefix, bytes_max: 0, eviction: Eviction::None, ttl_default_ms: 0, tier: None }
     }
 
     /// True if it is pinned to a tier, and has no other rule.
-    #[must_use]
     pub const fn has_only_tier(&self) -> bool {
         self.tier.is_some() && self.bytes_max == 0 && self.ttl_default_ms == 0
     }
@@ -71,14 +68,12 @@ impl State {
     }
 
     /// The key space with this prefix.
-    #[must_use]
     pub fn keyspace(&self, prefix: &[u8]) -> Option<&Keyspace> {
         self.keyspaces.get(prefix)
     }
 
     /// The keys at which ranges must begin, because a range has one retention and one tier: the bounds of key spaces
     /// with a byte limit or a tier, and of stores of the etcd API.
-    #[must_use]
     pub fn keyspace_bounds(&self) -> BTreeSet<Vec<u8>> {
         let limited = self.keyspaces().filter(|it| it.bytes_max > 0 || it.tier.is_some());
         let spans = limited.map(|keyspace| Span::of_prefix(&keyspace.prefix.0));
@@ -88,7 +83,6 @@ impl State {
     }
 
     /// The tier of the key space that contains the whole span, if that is pinned to one.
-    #[must_use]
     pub fn pinned_tier(&self, span: &Span) -> Option<Tier> {
         let up_to_start = (Bound::Unbounded, Bound::Included(span.start.as_slice()));
         let (prefix, keyspace) = self.keyspaces.range::<[u8], _>(up_to_start).next_back()?;

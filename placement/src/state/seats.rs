@@ -44,13 +44,11 @@ pub struct ServerRemoval {
 }
 
 impl State {
-    #[must_use]
     pub fn seats(&self) -> Seats {
         self.record(SEATS).unwrap_or_default()
     }
 
     /// An id above those of all members and offers that this state knows of.
-    #[must_use]
     pub fn unused_member_id(&self) -> PlacementId {
         let last = self.members().map(|member| member.id).fold(self.seats().last_id, Ord::max);
         PlacementId(last.get().saturating_add(1))
@@ -100,7 +98,6 @@ impl State {
 }
 
 impl Command {
-    #[must_use]
     pub fn set_seats(expected: Seats, seats: Seats) -> Self {
         Self::SetSeats { expected: Box::new(expected), seats: Box::new(seats) }
     }

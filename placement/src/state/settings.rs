@@ -124,9 +124,6 @@ const LEVEL_GATED: &[(&str, FeatureLevel)] =
     &[(COLD_AFTER, FeatureLevel::SECOND), (LEADER_REGION, FeatureLevel::THIRD)];
 
 /// Checks whether a setting may be changed while this feature level is active.
-///
-/// # Errors
-/// The level that it needs.
 pub(super) fn check_level(name: &str, active: FeatureLevel) -> Result<(), FeatureLevel> {
     check_level_in(LEVEL_GATED, name, active)
 }
@@ -165,19 +162,16 @@ fn find(name: &str) -> Option<&'static Setting> {
 }
 
 /// The default of a setting.
-#[must_use]
 pub fn default_of(name: &str) -> Option<&'static str> {
     find(name).map(|setting| setting.default)
 }
 
 /// True if the setting is a size.
-#[must_use]
 pub fn is_size(name: &str) -> bool {
     find(name).is_some_and(|setting| matches!(setting.kind, Kind::Bytes { .. }))
 }
 
 /// True if the setting is a duration.
-#[must_use]
 pub fn is_period(name: &str) -> bool {
     find(name).is_some_and(|setting| matches!(setting.kind, Kind::Period { .. }))
 }
@@ -238,7 +232,6 @@ pub(super) fn view(name: &str, stored: Option<(&str, u64)>) -> Option<SettingVie
 }
 
 /// A whole number.
-#[must_use]
 pub fn parse_integer(text: &str) -> Option<u64> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
 }
@@ -250,7 +243,6 @@ fn number_and_unit(text: &str) -> Option<(u64, &str)> {
 }
 
 /// A number with `ms`, `s`, `m`, `h` or `d`.
-#[must_use]
 pub fn parse_period(text: &str) -> Option<Duration> {
     let (number, unit) = number_and_unit(text)?;
     let unit_ms: u64 = match unit {
@@ -265,7 +257,6 @@ pub fn parse_period(text: &str) -> Option<Duration> {
 }
 
 /// A number with `B`, `KiB`, `MiB`, `GiB` or `TiB`.
-#[must_use]
 pub fn parse_bytes(text: &str) -> Option<u64> {
     let (number, unit) = number_and_unit(text)?;
     let unit_bytes: u64 = match unit {

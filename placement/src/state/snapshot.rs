@@ -35,7 +35,6 @@ pub enum SnapshotError {
 
 impl State {
     /// Encodes the state.
-    #[must_use]
     pub fn to_snapshot(&self) -> Vec<u8> {
         let body =
             Body { revision: self.revision(), entries: self.meta_list(META_PREFIX, "").collect() };
@@ -49,10 +48,8 @@ impl State {
         bytes
     }
 
-    /// Decodes a state, for a program that supports these feature levels.
-    ///
-    /// # Errors
-    /// `SnapshotError` if the bytes are damaged, or have an unknown format or an unsupported feature level.
+    /// Decodes a state, for a program that supports these feature levels. Fails if the bytes are damaged, or have an
+    /// unknown format or an unsupported feature level.
     pub fn from_snapshot(bytes: &[u8], supported: SupportedLevels) -> Result<Self, SnapshotError> {
         let word = |at: usize| -> Option<u32> {
             bytes.get(at..at + 4)?.try_into().ok().map(u32::from_be_bytes)

@@ -72,12 +72,10 @@ impl<'a> BatchOp<'a> {
 }
 
 impl WriteBatch {
-    #[must_use]
     pub const fn new() -> Self {
         Self { bytes: Vec::new(), ops: Vec::new(), data_bytes: 0, owns_span: false }
     }
 
-    #[must_use]
     pub fn with_capacity(bytes: usize) -> Self {
         Self { bytes: Vec::with_capacity(bytes), ..Self::new() }
     }
@@ -147,25 +145,21 @@ impl WriteBatch {
     }
 
     /// The size of all keys and values.
-    #[must_use]
     pub fn byte_size(&self) -> usize {
         self.bytes.len()
     }
 
     /// The size of the keys and values of ranges that are put ([`Family::is_range_data`]): the growth of the data if
     /// all keys are new.
-    #[must_use]
     pub const fn data_bytes(&self) -> usize {
         self.data_bytes
     }
 
     /// The number of changes.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.ops.len()
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }

@@ -15,7 +15,6 @@ pub struct DamagedFile {
 
 impl DamagedFile {
     /// The name in the engine's folder.
-    #[must_use]
     pub fn name(&self) -> String {
         format!("{:06}.sst", self.number)
     }

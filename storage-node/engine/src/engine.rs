@@ -23,9 +23,8 @@ pub trait Engine: Send + Sync {
     /// Applies a batch atomically. If the disk is full, the call waits for free space; reads are not affected.
     /// Megabytes of new keys of the data family may be stored just before the rest, and survive a crash without it.
     ///
-    /// # Errors
-    /// Any. If the error [`is fatal`](crate::EngineError::is_fatal), it is unknown whether the batch was applied,
-    /// and the process must end.
+    /// If an error [`is fatal`](crate::EngineError::is_fatal), it is unknown whether the batch was applied, and the
+    /// process must end.
     fn write(&self, batch: &WriteBatch, durability: Durability) -> Result<()>;
 
     /// A view of all writes so far. It may outlive `close`. As long as it exists, the disk space of everything it shows
@@ -33,9 +32,6 @@ pub trait Engine: Send + Sync {
     fn snapshot(&self) -> Arc<dyn Snapshot>;
 
     /// The latest value of a key.
-    ///
-    /// # Errors
-    /// `Corruption` or `Io`.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>>;
 
     /// The first record of a prefix in the write family, now, if the version cache knows it and the lock family lacks
@@ -46,23 +42,15 @@ pub trait Engine: Send + Sync {
 
     /// Reports a read of so many prefixes of the write family from `start` on. Some calls load keys of `[start, end)`
     /// into the version cache. No prefix in the span may begin with another one or with a bound.
-    ///
-    /// # Errors
-    /// `Corruption` or `Io`.
     fn cache_versions(&self, _start: &[u8], _end: &[u8], _keys: usize) -> Result<()> {
         Ok(())
     }
 
     /// Makes all writes so far durable. It waits for free space like `write`. Without a write-ahead log it is `flush`.
-    ///
-    /// # Errors
-    /// Fatal ones.
+    /// A failure is fatal.
     fn sync_wal(&self) -> Result<()>;
 
-    /// Writes the in-memory tables to files, durably.
-    ///
-    /// # Errors
-    /// Fatal ones, or `Full`.
+    /// Writes the in-memory tables to files, durably. A failure is fatal, unless the disk is full.
     fn flush(&self) -> Result<()>;
 
     /// The compressed size of `[start, end)` on disk, in all families with data of ranges (all but meta), estimated
@@ -75,25 +63,16 @@ pub trait Engine: Send + Sync {
 
     /// Removes every key of `[start, end)` and reclaims its disk space, which may take a second or more. It is
     /// meant for spans without readers (removed replicas); to remove keys quickly or together with other changes,
-    /// use [`WriteBatch::delete_span`]. Durable once `sync_wal` or `flush` has returned.
-    ///
-    /// # Errors
-    /// Fatal ones.
+    /// use [`WriteBatch::delete_span`]. Durable once `sync_wal` or `flush` has returned. A failure is fatal.
     fn delete_span(&self, family: Family, start: &[u8], end: &[u8]) -> Result<()>;
 
     /// Reclaims the disk space of deleted keys in `[start, end)`, in all families with data of ranges. It may take
     /// long, and needs free space for a few files.
-    ///
-    /// # Errors
-    /// `Closed`.
     fn compact(&self, _start: &[u8], _end: &[u8]) -> Result<()> {
         Ok(())
     }
 
     /// Reclaims the disk space of deleted keys in `[start, end)` of one family. Otherwise as [`Engine::compact`].
-    ///
-    /// # Errors
-    /// `Closed`.
     fn compact_family(&self, _family: Family, _start: &[u8], _end: &[u8]) -> Result<()> {
         Ok(())
     }
@@ -103,9 +82,7 @@ pub trait Engine: Send + Sync {
 
     /// Makes later compactions so small that they need about `bytes` of disk space at a time, which costs more
     /// rewriting. `u64::MAX` ends the limit, and so does closing the engine. Cheap if the limit is nearly the same.
-    ///
-    /// # Errors
-    /// `Closed`, `Full` or `Io`; the call may be repeated.
+    /// After an error, the call may be repeated.
     fn limit_compactions(&self, _bytes: u64) -> Result<()> {
         Ok(())
     }
@@ -121,9 +98,6 @@ pub trait Engine: Send + Sync {
 
     /// Starts loading many sorted keys at once. The files are built in `dir`, which must exist, be empty, and be on the
     /// engine's file system.
-    ///
-    /// # Errors
-    /// `Io` or `Full`.
     fn bulk_loader(&self, dir: &Path) -> Result<Box<dyn BulkLoader>>;
 
     /// The sizes of the engine on disk.
@@ -136,9 +110,6 @@ pub trait Engine: Send + Sync {
 
     /// Checks whether a flush or compaction has failed in the background. The engine recovers by itself if the disk was
     /// full, and refuses writes after any other failure.
-    ///
-    /// # Errors
-    /// `Io` if one has failed.
     fn health(&self) -> Result<()>;
 
     /// How often a write was repeated because the disk is full. It grows while a write waits, and does not block.
@@ -151,35 +122,21 @@ pub trait Engine: Send + Sync {
     }
 
     /// Reads all data and verifies every checksum. Slow.
-    ///
-    /// # Errors
-    /// `Corruption` or `Io`.
     fn verify(&self) -> Result<VerifyReport>;
 
     /// Makes all writes durable, stops background work, and refuses further writes. The files are released when the
-    /// last snapshot and handle are dropped.
-    ///
-    /// # Errors
-    /// Fatal ones.
+    /// last snapshot and handle are dropped. A failure is fatal.
     fn close(&self) -> Result<()>;
 }
 
 /// The contents of the engine at one point in time.
 pub trait Snapshot: Send + Sync {
-    /// # Errors
-    /// `Corruption` or `Io`.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>>;
 
     /// The values in the order of the keys.
-    ///
-    /// # Errors
-    /// `Corruption` or `Io`.
     fn multi_get(&self, family: Family, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>>;
 
     /// An iterator over `[lower, upper)`, not yet on any key. An empty `upper` is unbounded.
-    ///
-    /// # Errors
-    /// `Corruption` or `Io`.
     fn iterator(&self, family: Family, lower: &[u8], upper: &[u8]) -> Result<Box<dyn Iter + '_>>;
 
     /// Ascending keys that include all those of `[lower, upper)` in the lock family, if the version cache knows them.
@@ -198,9 +155,6 @@ pub trait Snapshot: Send + Sync {
 
     /// [`Snapshot::iterator`] of the write family that may use the version cache. For callers that move by
     /// [`Iter::next_prefix`].
-    ///
-    /// # Errors
-    /// `Corruption` or `Io`.
     fn version_iterator(&self, lower: &[u8], upper: &[u8]) -> Result<Box<dyn Iter + '_>> {
         self.iterator(Family::Write, lower, upper)
     }
@@ -208,14 +162,10 @@ pub trait Snapshot: Send + Sync {
     /// For versioned families: the first key at or after `seek` that equals `seek` except for the version. Much cheaper
     /// than an iterator, because Bloom filters exclude most files.
     ///
-    /// # Errors
-    /// `Corruption` or `Io`; `Invalid` if the family has no versions.
+    /// Fails with `Invalid` if the family has no versions.
     fn first_version(&self, family: Family, seek: &[u8]) -> Result<Option<VersionEntry>>;
 
     /// [`Snapshot::first_version`] for many keys. It is fastest if they are sorted.
-    ///
-    /// # Errors
-    /// As `first_version`.
     fn first_versions(&self, family: Family, seeks: &[&[u8]]) -> Result<Vec<Option<VersionEntry>>>;
 }
 
@@ -230,37 +180,23 @@ pub struct VersionEntry {
 /// the iterator is not valid.
 pub trait Iter: Send {
     /// Moves to the first key at or after `key`.
-    ///
-    /// # Errors
-    /// `Corruption` or `Io`.
     fn seek(&mut self, key: &[u8]) -> Result<bool>;
 
     /// Moves to the last key at or before `key`.
-    ///
-    /// # Errors
-    /// `Corruption` or `Io`.
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<bool>;
 
-    /// # Errors
-    /// `Corruption` or `Io`.
     fn seek_to_first(&mut self) -> Result<bool>;
 
-    /// # Errors
-    /// `Corruption` or `Io`.
     fn seek_to_last(&mut self) -> Result<bool>;
 
-    /// # Errors
-    /// `Corruption` or `Io`; `Invalid` if the iterator is not valid.
+    /// Fails with `Invalid` if the iterator is not on a key.
     fn next(&mut self) -> Result<bool>;
 
-    /// # Errors
-    /// `Corruption` or `Io`; `Invalid` if the iterator is not valid.
+    /// Fails with `Invalid` if the iterator is not on a key.
     fn prev(&mut self) -> Result<bool>;
 
-    /// For versioned families: moves past the remaining versions of the current prefix.
-    ///
-    /// # Errors
-    /// As `next`.
+    /// For versioned families: moves past the remaining versions of the current prefix. Fails with `Invalid` if the
+    /// iterator is not on a key.
     fn next_prefix(&mut self) -> Result<bool> {
         let prefix = without_version(self.key()).to_vec();
         while self.next()? && without_version(self.key()) == prefix {}
@@ -281,9 +217,6 @@ pub trait Iter: Send {
 /// remain in the folder of a loader that is dropped.
 pub trait BulkLoader: Send {
     /// Adds a key. Keys of one family must be in ascending order; families may be interleaved.
-    ///
-    /// # Errors
-    /// `Invalid` if the key is not greater than the last one; `Io` or `Full`.
     fn add(&mut self, family: Family, key: &[u8], value: &[u8]) -> Result<()>;
 
     /// Bytes of the keys and values added so far.
@@ -291,9 +224,7 @@ pub trait BulkLoader: Send {
 
     /// Makes all keys visible, durably. It is not atomic: after a crash, some keys may be loaded and others not, so
     /// the caller must record the load beforehand and repeat it (after clearing the span). Existing keys are replaced.
-    ///
-    /// # Errors
-    /// Fatal ones.
+    /// A failure is fatal.
     fn ingest(self: Box<Self>) -> Result<()>;
 }
 

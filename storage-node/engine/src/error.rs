@@ -51,7 +51,6 @@ pub enum EngineError {
 impl EngineError {
     /// True if the engine must not be written to any more: the process has to end, and the outcome of unacknowledged
     /// writes is unknown. A failed sync is never retried.
-    #[must_use]
     pub const fn is_fatal(&self) -> bool {
         !matches!(
             self,
@@ -60,7 +59,6 @@ impl EngineError {
     }
 
     /// True if stored data is corrupt, as opposed to a failing device.
-    #[must_use]
     pub const fn is_corruption(&self) -> bool {
         matches!(self, Self::Corruption { .. } | Self::MissingFamily { .. })
     }

@@ -33,13 +33,11 @@ impl Family {
         [Self::Data, Self::Lock, Self::Write, Self::RangeTombstone, Self::Meta, Self::Expiry];
 
     /// The family's number on disk and on the wire.
-    #[must_use]
     pub const fn number(self) -> u32 {
         self as u32
     }
 
     /// The family with this number.
-    #[must_use]
     pub const fn from_number(number: u32) -> Option<Self> {
         match number {
             1 => Some(Self::Data),
@@ -53,7 +51,6 @@ impl Family {
     }
 
     /// The name on disk.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Data => "data",
@@ -66,14 +63,12 @@ impl Family {
     }
 
     /// True if the family holds the data of ranges, by their keys.
-    #[must_use]
     pub const fn is_range_data(self) -> bool {
         !matches!(self, Self::Meta | Self::Expiry)
     }
 
     /// True if every key of this family ends in a version of [`VERSION_BYTES`] bytes. The rest of the key is its
     /// *prefix*, on which an engine may build filters.
-    #[must_use]
     pub const fn is_versioned(self) -> bool {
         matches!(self, Self::Data | Self::Write | Self::RangeTombstone)
     }

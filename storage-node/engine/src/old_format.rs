@@ -1,5 +1,5 @@
 //! Recognises an engine of the release before feature levels. It has the same format number as today's, but no family
-//! for expiring versions. Must not know: how it is converted.
+//! for expiring versions.
 
 use rocksdb::{DB, Options};
 use std::path::Path;
@@ -9,7 +9,6 @@ pub const OLD_FAMILIES: [&str; 6] = ["data", "default", "lock", "meta", "range_t
 
 /// True if `path` holds an engine of the release before feature levels. Changes no file. False also if the folder
 /// cannot be read: opening it then names the cause.
-#[must_use]
 pub fn has_old_format(path: &Path) -> bool {
     let mut options = Options::default();
     options.set_max_open_files(64);

@@ -23,8 +23,7 @@ pub struct Index {
 }
 
 impl Index {
-    /// # Errors
-    /// A field is no path.
+    /// Fails if a field of the index is not a valid path.
     pub fn new(definition: IndexDefinition) -> Result<Self, QueryError> {
         let paths = definition.fields.iter().map(|field| FieldPath::parse(field));
         let fields = Fields::new(paths.collect::<Result<_, _>>()?);

@@ -21,7 +21,6 @@ pub struct IndexedEngine {
 
 impl IndexedEngine {
     /// `indexes` were loaded from this engine, which must not be written in another way from now on.
-    #[must_use]
     pub fn new(inner: Arc<dyn Engine>, indexes: Arc<Indexes>) -> Self {
         Self { inner, indexes }
     }

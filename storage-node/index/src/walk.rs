@@ -50,7 +50,6 @@ pub struct WalkProgress {
 
 impl WalkProgress {
     /// The start of the next walk of the same span.
-    #[must_use]
     pub fn next_order(self) -> Self {
         Self { plan: self.plan, order: self.order + 1, ..Self::default() }
     }
@@ -93,9 +92,6 @@ impl<'a> WalkEntries<'a> {
     }
 
     /// Moves to the next entry, or at first to that of the progress. False at the end of the walk.
-    ///
-    /// # Errors
-    /// Engine errors and damage.
     pub fn advance(&mut self) -> Result<bool> {
         let has_enough = self.progress.matched >= self.order.rows;
         if has_enough && self.progress.tie.is_empty() {
@@ -127,16 +123,12 @@ impl<'a> WalkEntries<'a> {
     }
 
     /// The key of the entry; `None` if it is outside the span.
-    ///
-    /// # Errors
-    /// Damage.
     pub fn key(&self) -> Result<Option<Vec<u8>>> {
         let key = self.encoded_key();
         self.is_inside(key).then(|| decode_key(FAMILY, key)).transpose()
     }
 
     /// True if the entry belongs to another value of its key.
-    #[must_use]
     pub fn is_outdated(&self, value: &[u8]) -> bool {
         self.parsed_fields().is_some_and(|fields| {
             let mut present = Vec::with_capacity(fields.len());

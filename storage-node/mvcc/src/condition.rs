@@ -21,7 +21,6 @@ pub enum Condition {
 
 impl Condition {
     /// True if it holds for a key with this value.
-    #[must_use]
     pub fn holds(self, current: Option<&Value>) -> bool {
         match self {
             Self::None => true,
@@ -47,8 +46,8 @@ pub enum ConditionError {
 /// stays valid until its write is applied, or until the returned timestamp: then the value expires on which it depends.
 /// [`Condition::None`] reads nothing. `now` is a timestamp that was fetched after the caller's request arrived, or zero.
 ///
-/// # Errors
-/// `Failed` with the current value; `TimeNeeded`; read errors, including `KeyLocked`.
+/// A condition that does not hold gives `Failed` with the current value. The read may fail with `TimeNeeded` or
+/// `KeyLocked`.
 pub fn check_condition(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -66,10 +65,8 @@ pub fn check_condition(
     Ok(current.and_then(|current| current.expiry))
 }
 
-/// The value of a key at `now`, under its latch.
-///
-/// # Errors
-/// `TimeNeeded` if `now` is zero and the value has a time to live; read errors.
+/// The value of a key at `now`, under its latch. Fails with `TimeNeeded` if `now` is zero and the value has a time to
+/// live.
 pub fn current_value(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -86,9 +83,6 @@ pub fn current_value(
 
 /// The commit timestamp of the version of `key` that `request_id` wrote, if there is one above the timestamp
 /// `above`.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn find_request(
     snapshot: &dyn Snapshot,
     key: &[u8],
@@ -136,7 +130,6 @@ pub struct DeleteRangeProgress {
 /// How much of `span` the range deletion `request_id` has deleted, by its tombstones above the timestamp `above`
 /// that begin in the span. `span` is the span of the request, cut to the range. A deletion that covers several
 /// ranges proceeds in key order, so after a merge it may have deleted only the beginning of the span.
-#[must_use]
 pub fn find_delete_range(
     tombstones: &TombstoneSet,
     span: &Span,

@@ -28,7 +28,6 @@ pub enum IncrementRefusal {
 }
 
 /// The number in a value. Only the form that increments write is one: no spaces, no `+`, no leading zeros.
-#[must_use]
 pub fn parse(value: &[u8]) -> Option<i64> {
     if value.len() > NUMBER_BYTES_MAX {
         return None;
@@ -44,7 +43,6 @@ pub fn add(number: Option<i64>, delta: i64) -> Result<i64, IncrementRefusal> {
 }
 
 /// The version that these increments write, in their order. `None` if there are none.
-#[must_use]
 pub fn put(
     key: &[u8],
     increments: &[Receipt],
@@ -79,9 +77,6 @@ pub struct EarlierAttempt {
 
 /// Searches the versions of `key` for several requests in one pass, each above its own timestamp. The results are in
 /// the order of the requests.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn find_requests(
     snapshot: &dyn Snapshot,
     key: &[u8],

@@ -41,9 +41,6 @@ impl ExpiredVersion {
     }
 
     /// True if the key still has this version, so that it has to be removed.
-    ///
-    /// # Errors
-    /// Engine errors and damage.
     pub fn is_current(&self, snapshot: &dyn Snapshot) -> Result<bool> {
         let mut seek = versioned_key(&self.key, Timestamp::MAX);
         let encoded_len = seek.len() - rangedb_engine::VERSION_BYTES;
@@ -60,9 +57,6 @@ impl ExpiredVersion {
 }
 
 /// The versions that expire at or before `until`, in their order, beginning behind `after`.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn expired(
     snapshot: &dyn Snapshot,
     after: Option<&ExpiredVersion>,

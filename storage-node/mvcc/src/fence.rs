@@ -17,7 +17,6 @@ use std::time::Duration;
 const FORMAT: u8 = 1;
 
 /// The mutation that fences a request.
-#[must_use]
 pub fn fence(range_id: RangeId, request_id: RequestId, now: Timestamp) -> Mutation {
     let mut record = Vec::with_capacity(9);
     record.push(FORMAT);
@@ -26,16 +25,12 @@ pub fn fence(range_id: RangeId, request_id: RequestId, now: Timestamp) -> Mutati
 }
 
 /// The mutation that removes a fence.
-#[must_use]
 pub fn remove_fence(range_id: RangeId, request_id: RequestId) -> Mutation {
     Mutation::remove(Family::Meta, state::fence_key(range_id, request_id))
 }
 
 /// The mutations that copy every fence of the range `from` to the range `to`. They belong in the batch that applies
 /// the split.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn fences_for_split(
     snapshot: &dyn Snapshot,
     from: RangeId,
@@ -46,15 +41,11 @@ pub fn fences_for_split(
 }
 
 /// The range and the request of a fence's key; `None` if `key` (of the meta family) belongs to another record.
-#[must_use]
 pub fn decode_key(key: &[u8]) -> Option<(RangeId, RequestId)> {
     state::split_fence_key(key)
 }
 
 /// Decodes the record of a fence: the timestamp at which it was written.
-///
-/// # Errors
-/// `Damaged` or `NewerFormat`.
 pub fn decode(record: &[u8]) -> Result<Timestamp, MvccError> {
     let mut reader = Reader::with_format(Family::Meta, record, FORMAT)?;
     let at = Timestamp(reader.u64()?);
@@ -99,8 +90,6 @@ pub struct FenceSet {
 }
 
 impl FenceSet {
-    /// # Errors
-    /// Engine errors and damage.
     pub fn load(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<Self> {
         let bounds = state::fence_bounds(range_id);
         let mut iter = snapshot.iterator(Family::Meta, &bounds.lower, &bounds.upper)?;
@@ -117,18 +106,15 @@ impl FenceSet {
         Ok(Self { by_request: Tree::of(fences.clone()), by_age: Tree::of(fences) })
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_request.is_empty()
     }
 
-    #[must_use]
     pub fn len(&self) -> usize {
         self.by_request.summary().copied().unwrap_or(0)
     }
 
     /// The timestamp at which the request was fenced, if it was.
-    #[must_use]
     pub fn get(&self, request_id: RequestId) -> Option<Timestamp> {
         let (found, at) = self.by_request.items_from(|(id, _)| *id < request_id).next()?;
         (*found == request_id).then_some(*at)
@@ -149,9 +135,6 @@ impl FenceSet {
 
     /// Updates the set for an applied change of the meta family. Changes of other records and of other ranges are
     /// ignored.
-    ///
-    /// # Errors
-    /// `Damaged` or `NewerFormat`.
     pub fn apply(&mut self, range_id: RangeId, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         match (decode_key(key), value) {
             (Some((of, request_id)), Some(record)) if of == range_id => {

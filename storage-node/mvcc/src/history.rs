@@ -1,7 +1,6 @@
 //! The history of spans: every committed change between two versions, except those of system keys.
 //!
-//! Owns: which changes there are, their order, and the limits of a page. Must not know: who asks, and how it is certain
-//! that no further version can appear below the end of the history; both belong to the caller.
+//! The caller must ensure that no further version can appear below the end of the history.
 //!
 //! There are two ways to find the changes: a scan of the spans, or the keys that the Raft log says were written. Both
 //! return the same, because what the log names is read from the snapshot.
@@ -38,7 +37,6 @@ pub struct Position {
 }
 
 impl Position {
-    #[must_use]
     pub const fn after(version: Timestamp) -> Self {
         Self { after: version, from_key: None }
     }
@@ -132,10 +130,7 @@ impl HistoryQuery<'_> {
     }
 }
 
-/// Checks that no intent may still become a version in the history.
-///
-/// # Errors
-/// `KeyLocked`; engine errors and damage.
+/// Checks that no intent may still become a version in the history. Fails with `KeyLocked` otherwise.
 pub fn check_settled(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -146,9 +141,6 @@ pub fn check_settled(
 }
 
 /// Finds the changes by a scan of the spans.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn history_by_scan(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -217,9 +209,6 @@ fn advance(iter: &mut dyn Iter, query: &HistoryQuery<'_>) -> Result<bool> {
 
 /// Finds the changes among keys of the write family that were written since the beginning of the history. They may
 /// contain other keys and versions, also such that were never committed.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn history_of_keys(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,

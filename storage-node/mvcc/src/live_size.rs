@@ -1,8 +1,8 @@
 //! The live size of a span: the bytes of its keys that have a value, and of these values.
 //!
-//! Owns: which keys count, and how the size follows from the size of an earlier state and the keys that were written
-//! since. Must not know: where the states and the written keys come from. Invariant: the size depends on the stored
-//! state only, not on a clock. A value whose time to live is over counts until its removal is written.
+//! The size is measured by a scan, or derived from the size of an earlier state and the keys that were written since.
+//! Invariant: the size depends on the stored state only, not on a clock. A value whose time to live is over counts
+//! until its removal is written.
 //!
 //! The spans must have no system keys, which a dead run may hide. Placement refuses a key space that could contain one.
 
@@ -72,9 +72,6 @@ impl LiveSize {
 }
 
 /// Returns the first live entries of a span. A page may be empty although others follow.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn live_page(contents: RangeContents<'_>, span: &Span, entries_max: usize) -> Result<LivePage> {
     let RangeContents { snapshot, tombstones } = contents;
     let mut page = LivePage::default();
@@ -122,9 +119,6 @@ fn live_entry(
 }
 
 /// Measures a span by a scan. Reads the long values.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn live_size(contents: RangeContents<'_>, span: &Span) -> Result<LiveSize> {
     let (mut size, mut rest) = (LiveSize::default(), span.clone());
     loop {
@@ -140,9 +134,6 @@ pub fn live_size(contents: RangeContents<'_>, span: &Span) -> Result<LiveSize> {
 }
 
 /// The bytes of the keys and values that transactions have put into a span and not committed. Reads the long values.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn intent_bytes(snapshot: &dyn Snapshot, span: &Span) -> Result<u64> {
     let mut bytes = 0;
     find_intent(snapshot, &bounds(span), false, |encoded, lock| -> Result<Option<()>> {
@@ -171,9 +162,6 @@ fn value_bytes(snapshot: &dyn Snapshot, entry: &LiveEntry) -> Result<usize> {
 /// The live size of `span` in the state `after`, given its size in the state `before`. `written` has the keys of the
 /// write family that were written in between, and `deleted` the spans that were deleted, in any order; both may have
 /// more. The range had the same bounds in both states.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn updated_live_size(
     mut size: LiveSize,
     (before, after): (RangeContents<'_>, RangeContents<'_>),

@@ -37,13 +37,11 @@ impl ReadContext<'_> {
     pub const LATEST: Self = Self::at(Timestamp::MAX);
 
     /// Reads the newest versions at or below a timestamp.
-    #[must_use]
     pub const fn at(read_ts: Timestamp) -> Self {
         Self { read_ts, bypass: &[], committed: &[], reader: Timestamp::ZERO }
     }
 
     /// True if the read needs the outcome of the intent's transaction first.
-    #[must_use]
     pub fn is_blocked_by(&self, lock: &LockRecord) -> bool {
         lock.blocks_read_at(self.read_ts)
             && self.version_of(lock).is_none()
@@ -61,11 +59,8 @@ impl ReadContext<'_> {
     }
 }
 
-/// The value of `key`. The caller has checked that the range contains the key.
-///
-/// # Errors
-/// `KeyLocked` if the key has an intent that may become a version below the read timestamp; engine errors and
-/// damage.
+/// The value of `key`. The caller has checked that the range contains the key. Fails with `KeyLocked` if the key has an
+/// intent that may become a version below the read timestamp.
 pub fn get(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -83,7 +78,6 @@ pub fn get(
 
 /// [`get`] of the latest version from the version cache of the engine; `None` if that does not decide it. It does not
 /// block. `tombstones` must not change during the call.
-#[must_use]
 pub fn get_cached(
     engine: &dyn Engine,
     tombstones: &TombstoneSet,
@@ -93,7 +87,6 @@ pub fn get_cached(
 }
 
 /// As [`get_cached`], but also for a long value, whose bytes are left out.
-#[must_use]
 pub fn get_cached_version(
     engine: &dyn Engine,
     tombstones: &TombstoneSet,
@@ -150,9 +143,6 @@ pub(crate) fn get_committed(
 }
 
 /// [`get`] of many keys, in the order of the keys. It is fastest if they are sorted.
-///
-/// # Errors
-/// As [`get`]; the first error found.
 pub fn multi_get(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,

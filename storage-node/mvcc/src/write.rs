@@ -21,12 +21,10 @@ pub struct Mutation {
 }
 
 impl Mutation {
-    #[must_use]
     pub fn put(family: Family, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self { family, key: key.into(), value: Some(value.into()) }
     }
 
-    #[must_use]
     pub fn remove(family: Family, key: impl Into<Bytes>) -> Self {
         Self { family, key: key.into(), value: None }
     }
@@ -40,14 +38,12 @@ impl Mutation {
     }
 
     /// Bytes of key and value.
-    #[must_use]
     pub fn byte_size(&self) -> usize {
         self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
 /// Writes a value without a transaction: the start timestamp equals the commit timestamp.
-#[must_use]
 pub fn put(
     key: &[u8],
     value: &[u8],
@@ -79,7 +75,6 @@ pub fn put(
 }
 
 /// When a value expires that is committed at `commit_ts`. Zero milliseconds: never.
-#[must_use]
 pub fn expiry(commit_ts: Timestamp, ttl_ms: u64) -> Option<Timestamp> {
     let expiry_ms = commit_ts.physical_ms().saturating_add(ttl_ms);
     // Rounded up, so that the value is never gone too early.
@@ -98,13 +93,11 @@ pub(crate) fn expiry_and_origin(
 }
 
 /// Deletes a key without a transaction.
-#[must_use]
 pub fn delete(key: &[u8], commit_ts: Timestamp, request_id: RequestId) -> Vec<Mutation> {
     vec![removal(WriteKind::Delete, key, commit_ts, request_id)]
 }
 
 /// Removes a key on behalf of the storage node: its time to live is over, or it is evicted.
-#[must_use]
 pub fn expire(key: &[u8], commit_ts: Timestamp) -> Mutation {
     removal(WriteKind::Expire, key, commit_ts, RequestId::default())
 }
@@ -128,7 +121,6 @@ fn removal(kind: WriteKind, key: &[u8], commit_ts: Timestamp, request_id: Reques
 
 /// Deletes every key of `span`, which must lie inside the range: reads at or above `commit_ts` do not see versions
 /// with a commit timestamp below it.
-#[must_use]
 pub fn delete_range(span: &Span, commit_ts: Timestamp, request_id: RequestId) -> Vec<Mutation> {
     let record = TombstoneRecord { request_id, intent: None, end: &span.end };
     let mut key = encode_key(&span.start);

@@ -20,7 +20,6 @@ pub struct EncryptedLog {
 }
 
 impl EncryptedLog {
-    #[must_use]
     pub const fn new(log: Arc<dyn RaftLog>, keyring: Keyring) -> Self {
         Self { log, keyring, failed_decryptions: AtomicU64::new(0) }
     }

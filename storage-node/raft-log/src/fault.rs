@@ -99,7 +99,6 @@ struct Undo {
 }
 
 impl FaultFileSystem {
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -114,7 +113,6 @@ impl FaultFileSystem {
     }
 
     /// The number of syncs, including those without effect.
-    #[must_use]
     pub fn syncs(&self) -> u64 {
         self.disk.state.lock().syncs
     }
@@ -125,9 +123,6 @@ impl FaultFileSystem {
     }
 
     /// Ends a power failure: undoes unsynced writes. The files can be opened again.
-    ///
-    /// # Errors
-    /// The real files cannot be changed.
     pub fn power_on(&self, unsynced: Unsynced) -> Result<()> {
         let mut files = self.disk.files.lock();
         let mut random = unsynced.random();
@@ -144,9 +139,6 @@ impl FaultFileSystem {
     }
 
     /// A power failure for a process that is about to end: undoes unsynced writes, and blocks all later ones for ever.
-    ///
-    /// # Errors
-    /// The real files cannot be changed.
     pub fn freeze_without(&self, unsynced: Unsynced) -> Result<()> {
         let files = self.disk.files.lock();
         let mut random = unsynced.random();

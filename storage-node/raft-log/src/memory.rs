@@ -13,7 +13,6 @@ pub struct MemoryLog {
 
 impl MemoryLog {
     /// A log in this state, without entries.
-    #[must_use]
     pub fn new(state: LogState) -> Self {
         Self { hard_state: state.hard_state, truncated: state.truncated, entries: Vec::new() }
     }

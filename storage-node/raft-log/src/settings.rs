@@ -47,13 +47,10 @@ pub enum RaftLogSettingsError {
 
 impl RaftLogSettings {
     /// The size of the files that are written in turns, and kept for reuse. Entries for absent followers need more.
-    #[must_use]
     pub const fn recycled_bytes(&self) -> u64 {
         (self.purge_threshold.0 / 2).saturating_mul(3)
     }
 
-    /// # Errors
-    /// The first invalid setting.
     pub fn check(&self) -> Result<(), RaftLogSettingsError> {
         if !(FILE_BYTES_MIN..=FILE_BYTES_MAX).contains(&self.file_bytes.0) {
             return Err(RaftLogSettingsError::FileBytes(self.file_bytes));

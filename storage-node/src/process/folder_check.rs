@@ -73,7 +73,8 @@ pub(super) fn start(
     }
 }
 
-/// Sends this node's presentation to the nodes that support it, and returns their addresses.
+/// Sends `own`, the folder check's description of this process, over the Raft streams to the nodes whose support for
+/// this node is still valid. Returns their addresses, so that the folder check can skip its separate calls to them.
 fn present(connections: &PeerConnections, own: &FolderProcess) -> BTreeSet<String> {
     let PeerConnections { support, clock, addresses, outbox, .. } = connections;
     let mut nodes = support.nodes();

@@ -1,7 +1,7 @@
 //! `rangedb-storage-node` with fault injection: SIGUSR1 delays every sync of the Raft log by [`DELAY`], SIGUSR2
 //! ends the delay, and SIGPWR ends the process and undoes the unsynced writes of the Raft log.
 //!
-//! Owns: the handling of these signals. Must not know: the rest of the node, which is unchanged.
+//! The rest of the node is unchanged.
 
 use anyhow::Result;
 use rangedb_raft_log::fault::{FaultFileSystem, SyncBehaviour, Unsynced};

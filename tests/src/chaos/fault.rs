@@ -47,7 +47,6 @@ impl Fault {
     ];
 
     /// Its name in a printed schedule.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::PauseNode | Self::PausePlacement | Self::PauseGateway => "pause",

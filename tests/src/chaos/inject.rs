@@ -20,8 +20,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Injects all kinds of faults for a time, then waits until the cluster has recovered. It must have been started by
 /// [`ProcessCluster::start_with_faults`]. Ranges are split at `keys`, and those that contain them are changed.
 ///
-/// # Errors
-/// A process that exited by itself or does not restart, a kind of fault that occurred too rarely, or no recovery.
+/// Fails if a process exits by itself or does not restart, if a kind of fault occurs too rarely, or if the cluster does
+/// not recover.
 pub async fn inject(
     cluster: &mut ProcessCluster,
     seed: u64,
@@ -73,10 +73,8 @@ fn print(schedule: &Schedule, length: Duration) {
     }
 }
 
-/// Waits until every gateway commits a transaction that locks a key in every range and writes none.
-///
-/// # Errors
-/// One does not within [`RECOVERY_LIMIT`].
+/// Waits until every gateway commits a transaction that locks a key in every range and writes none. Fails after
+/// [`RECOVERY_LIMIT`].
 pub async fn wait_until_recovered(cluster: &ProcessCluster) -> Result<()> {
     // At the same time, so that the limit is that of one transaction whatever the number of gateways.
     let waits = cluster.gateways.iter().enumerate().map(|(number, gateway)| async move {

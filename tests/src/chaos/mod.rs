@@ -1,10 +1,9 @@
 //! Fault injection for clusters of processes: processes are killed and paused, links cut, disks slowed down, ranges
 //! changed.
 //!
-//! Owns: the kinds of faults, their schedule, and the check that the cluster recovers after the last one. Must not
-//! know: the workload. Invariants: seed, length and topology determine every fault with its time, target and
-//! length; at most a minority of a quorum is down at a time, except for outages of at most a second; no fault
-//! outlives [`inject`].
+//! After the last fault, this module checks that the cluster recovers. Invariants: seed, length and topology determine
+//! every fault with its time, target and length; at most a minority of a quorum is down at a time, except for outages
+//! of at most a second; no fault outlives [`inject`].
 
 mod fault;
 mod inject;

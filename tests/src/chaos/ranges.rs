@@ -19,9 +19,6 @@ const LONGEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Requests a change of the range that contains the key of this index, or of another one if that is refused. Each of
 /// `clients` uses one gateway.
-///
-/// # Errors
-/// The last refusal, if no range could be changed.
 pub async fn change(
     clients: &[Client],
     fault: Fault,

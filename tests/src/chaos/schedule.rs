@@ -70,7 +70,6 @@ pub struct Sizes {
 
 impl Schedule {
     /// Every fault ends within `length`.
-    #[must_use]
     pub fn new(seed: u64, length: Duration, sizes: Sizes) -> Self {
         let groups = (0_u64..).zip(Fault::GROUPS).map(|(group, kinds)| {
             let random = StdRng::seed_from_u64(seed.wrapping_add(group));

@@ -46,7 +46,6 @@ pub struct Profile {
 
 impl Profile {
     /// The profile for tests of faults.
-    #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self {
             writers: 8,
@@ -77,9 +76,6 @@ struct Shared {
 
 impl Workload {
     /// Starts the workload against these gateways; each client prefers another one.
-    ///
-    /// # Errors
-    /// No gateway responds.
     pub async fn start(endpoints: &[String], profile: Profile) -> Result<Self> {
         let shared = Arc::new(Shared {
             profile,
@@ -104,42 +100,32 @@ impl Workload {
     }
 
     /// The number of writes acknowledged so far.
-    #[must_use]
     pub fn acknowledged(&self) -> usize {
         self.shared.acknowledged.count()
     }
 
     /// The numbers of successful reads, and of reads that failed in spite of retries.
-    #[must_use]
     pub fn reads(&self) -> (usize, usize) {
         let read = |counter: &AtomicUsize| counter.load(Ordering::Relaxed);
         (read(&self.shared.reads), read(&self.shared.reads_refused))
     }
 
     /// Waits until every writer has had a write acknowledged that it began after `since`.
-    ///
-    /// # Errors
-    /// Some writer had none in time.
     pub async fn wait_until_resumed(&self, since: Instant, limit: Duration) -> Result<Resumption> {
         self.shared.acknowledged.wait_until_resumed(since, limit).await
     }
 
     /// The latencies of the writes acknowledged between two moments.
-    #[must_use]
     pub fn latencies(&self, from: Instant, to: Instant) -> Vec<Duration> {
         self.shared.acknowledged.latencies(from, to)
     }
 
     /// The longest time without an acknowledgement between two moments.
-    #[must_use]
     pub fn longest_pause(&self, from: Instant, to: Instant) -> Duration {
         self.shared.acknowledged.longest_pause(from, to)
     }
 
-    /// Stops the workload; every open write is resolved first.
-    ///
-    /// # Errors
-    /// A violation that a reader or writer found.
+    /// Stops the workload; every open write is resolved first. Fails if a reader or writer has found a violation.
     pub async fn stop(self) -> Result<FinishedWorkload> {
         self.shared.stop.cancel();
         for task in self.tasks {

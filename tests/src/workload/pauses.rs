@@ -77,14 +77,12 @@ impl AcknowledgedWrites {
 }
 
 /// A percentile of sorted latencies in milliseconds; the percentile is in hundredths of a per cent, so 9900 is p99.
-#[must_use]
 pub fn percentile_ms(sorted: &[Duration], hundredths: usize) -> f64 {
     let index = (sorted.len() * hundredths / 10_000).min(sorted.len().saturating_sub(1));
     sorted.get(index).map_or(0.0, |latency| latency.as_secs_f64() * 1000.0)
 }
 
 /// Formats the worst and the median of some durations.
-#[must_use]
 pub fn format_times(what: &str, times: &[Duration]) -> String {
     let mut sorted = times.to_vec();
     sorted.sort();

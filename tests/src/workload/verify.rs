@@ -39,9 +39,6 @@ impl FinishedWorkload {
     /// Reads all keys and checks: no acknowledged write is lost, no deleted key exists, every value was written,
     /// versions grow with every step of a key, and a write that began after another one was acknowledged has the
     /// higher version.
-    ///
-    /// # Errors
-    /// The first violations, or the cluster does not respond.
     pub async fn verify(&self, client: &Client) -> Result<Summary> {
         let violations = self.violations(client).await?;
         let printed: Vec<_> = violations.iter().take(PRINTED_MAX).cloned().collect();
@@ -61,9 +58,6 @@ impl FinishedWorkload {
     }
 
     /// Returns all violations.
-    ///
-    /// # Errors
-    /// The cluster does not respond.
     pub async fn violations(&self, client: &Client) -> Result<Vec<String>> {
         let mut violations = self.order_violations();
         let query = RangeQuery::prefix(Keys::PREFIX);

@@ -1,5 +1,4 @@
-//! Every dependency has a written reason. Owns: the comparison of the manifests with the page. Must not know:
-//! whether the reason is good.
+//! Every dependency has a written reason. This rule compares the manifests with the page that gives the reasons.
 
 use super::Finding;
 use crate::repository::Text;

@@ -1,5 +1,4 @@
-//! The rules, one per file. Owns: what is forbidden, and the texts of findings. Must not know: where the files come
-//! from.
+//! The rules, one per file.
 
 pub mod borders;
 pub mod dependencies;

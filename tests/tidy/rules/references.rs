@@ -1,5 +1,5 @@
 //! Documents name only what exists: the targets of links with their anchors, paths, tests and `make` targets. So do
-//! other files when they name a page. Owns: recognising these names. Must not know: whether a sentence is true.
+//! other files when they name a page.
 
 use super::Finding;
 use crate::markdown::{Markdown, Part};

@@ -1,6 +1,6 @@
-//! Names that were replaced must not return. Owns: finding them in code, documents and wire definitions. Must not
-//! know: why they were replaced. The list is `retired_names.tsv`: the old name, its replacement, and `part` if the
-//! old name is also forbidden as a part of other names, in any case.
+//! Names that were replaced must not return. This rule searches code, documents and wire definitions for them. The list
+//! is `retired_names.tsv`: the old name, its replacement, and `part` if the old name is also forbidden as a part of
+//! other names, in any case.
 
 use super::Finding;
 use crate::repository::Text;

@@ -1,4 +1,4 @@
-//! Files have at most 600 lines, functions at most 70. Owns: the limits and the exemption.
+//! Files have at most 600 lines, functions at most 70.
 
 use super::Finding;
 use crate::regions;

@@ -1,4 +1,4 @@
-//! Tests wait for conditions, not for time. Owns: finding sleeps in tests. Must not know: the conditions.
+//! Tests wait for conditions, not for time. This rule finds sleeps in tests.
 
 use super::Finding;
 use crate::source::Source;

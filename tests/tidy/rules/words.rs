@@ -1,5 +1,4 @@
-//! Forbidden words: marks of unfinished work, unchecked results, and places outside the project. Owns: the lists.
-//! Must not know: the context of the words.
+//! Forbidden words: marks of unfinished work, unchecked results, and places outside the project.
 
 use super::{Finding, has_word};
 use crate::repository::Text;

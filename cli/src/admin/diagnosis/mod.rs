@@ -1,7 +1,7 @@
 //! `admin doctor`, `admin debug bundle`, and the steps of `admin upgrade check` (docs/operate/diagnosis.md).
 //!
-//! `collector` asks placement and every process, and returns a survey, which `rangedb_diagnosis`
-//! interprets. Must not know: the internals of servers. Invariant: nothing here changes the cluster.
+//! `collector` asks placement and every process, and returns a survey, which `rangedb_diagnosis` interprets. Invariant:
+//! nothing here changes the cluster.
 
 pub mod bundle;
 mod collector;

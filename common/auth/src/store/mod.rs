@@ -69,7 +69,6 @@ pub struct StoreUsers {
 
 impl StoreUsers {
     /// The records of a closed store without users.
-    #[must_use]
     pub fn closed() -> Self {
         Self { requires_login: true, awaits_users: true, ..Self::default() }
     }
@@ -109,7 +108,6 @@ impl StoreUsers {
         users.chain(self.roles.values().map(|grants| 1 + grants.len())).sum()
     }
 
-    #[must_use]
     pub fn has_role(&self, user: &str, role: &str) -> bool {
         self.users.get(user).is_some_and(|user| user.roles.iter().any(|it| it == role))
     }

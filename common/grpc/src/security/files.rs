@@ -1,6 +1,4 @@
-//! The files with certificates, and what is wrong with them.
-//!
-//! Owns: their names, their content, and the errors that say what to do. Must not know: connections.
+//! Reads the files with certificates. Each error says what is wrong with a file, and what to do.
 
 use super::identity::{CertifiedNames, ProcessKinds};
 use super::key_kind::{self, RSA_CHECKING_BITS_MAX, RSA_SIGNING_BITS_MAX, SUPPORTED_KEYS};

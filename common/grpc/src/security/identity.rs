@@ -1,8 +1,7 @@
 //! Names in certificates: URIs such as `rangedb://CLUSTER/gateway` for processes, and `rangedb://CLUSTER/client/USER`
 //! for clients.
 //!
-//! Owns: their syntax. Must not know: who signed a certificate. Invariant: a certificate with names of several clusters
-//! has no valid name.
+//! Invariant: a certificate with names of several clusters has no valid name.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -25,7 +24,6 @@ impl ProcessKind {
     const ALL: [Self; 3] = [Self::Placement, Self::StorageNode, Self::Gateway];
 
     /// The name in certificates.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Placement => "placement",
@@ -51,29 +49,24 @@ impl ProcessKinds {
     pub const ALL: Self =
         Self::of(ProcessKind::Placement).and(ProcessKind::StorageNode).and(ProcessKind::Gateway);
 
-    #[must_use]
     pub const fn of(kind: ProcessKind) -> Self {
         Self(kind as u8)
     }
 
-    #[must_use]
     pub const fn and(self, kind: ProcessKind) -> Self {
         Self(self.0 | kind as u8)
     }
 
     /// True if both sets have a kind in common.
-    #[must_use]
     pub const fn intersects(self, others: Self) -> bool {
         self.0 & others.0 != 0
     }
 
-    #[must_use]
     pub const fn contains(self, kind: ProcessKind) -> bool {
         self.intersects(Self::of(kind))
     }
 
     /// True if no kind of the others is missing here.
-    #[must_use]
     pub const fn includes(self, others: Self) -> bool {
         self.0 & others.0 == others.0
     }

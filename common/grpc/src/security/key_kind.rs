@@ -1,4 +1,4 @@
-//! Valid keys of kinds that the TLS library cannot use. Owns: naming them. Must not know: files.
+//! Names the kind of a key that is valid, but that the TLS library cannot use.
 
 use x509_parser::public_key::PublicKey;
 
@@ -23,7 +23,6 @@ pub(super) const RSA_SIGNING_BITS_MAX: usize = 4096;
 pub(super) const RSA_CHECKING_BITS_MAX: usize = 8192;
 
 /// The kind of a key in DER that the library has refused, if that is the cause.
-#[must_use]
 pub fn unsupported_key_kind(key: &[u8]) -> Option<String> {
     let is_named = |identifier: &[u8]| key.windows(identifier.len()).any(|it| it == identifier);
     let found = UNSUPPORTED.iter().find(|(identifier, _)| is_named(identifier));

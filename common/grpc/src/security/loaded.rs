@@ -1,6 +1,4 @@
-//! TLS settings made from files with certificates.
-//!
-//! Owns: the settings of all kinds of connections. Must not know: when files are read.
+//! The TLS settings of all kinds of connections, made from files with certificates.
 
 use super::CertificateError;
 use super::files::{

@@ -1,8 +1,7 @@
 //! Which certificates of other processes and of clients are accepted.
 //!
-//! Owns: the rules about names and authorities. Must not know: files. Invariants: only certificates of the processes'
-//! own authority prove that the peer is a process; both ends of a connection belong to the same cluster; long
-//! chains are refused before any signature is verified.
+//! Invariants: only certificates of the processes' own authority prove that the peer is a process; both ends of a
+//! connection belong to the same cluster; long chains are refused before any signature is verified.
 
 use super::identity::{CertifiedNames, PeerIdentity, ProcessKinds};
 use std::sync::Arc;
@@ -41,10 +40,7 @@ impl From<Refusal> for Error {
     }
 }
 
-/// Must be called before a chain is verified.
-///
-/// # Errors
-/// The chain is too long.
+/// Refuses a certificate chain that is too long. Must be called before the chain is verified.
 pub(super) fn check_length(intermediates: &[CertificateDer<'_>]) -> Result<(), Error> {
     match intermediates.len() {
         0..=INTERMEDIATES_MAX => Ok(()),
@@ -64,10 +60,8 @@ pub(super) struct Authorities {
 }
 
 impl Authorities {
-    /// Returns whom a certificate identifies.
-    ///
-    /// # Errors
-    /// No authority signed it, it is not valid now, it has no name of this cluster, or the chain is too long.
+    /// Returns whom a certificate identifies. Fails if no authority signed the certificate, if it is not valid now or
+    /// has no name of this cluster, or if the chain is too long.
     pub(super) fn identify(
         &self,
         certificate: &CertificateDer<'_>,

@@ -48,13 +48,11 @@ pub struct Notices<'q> {
 impl<'q> Notices<'q> {
     pub const SAMPLE_ROWS_MAX: u64 = 100;
 
-    #[must_use]
     pub fn new(query: &'q Query, types: FieldTypes, rows_examined: u64) -> Self {
         Self { query, usages: Usages::new(query), types, rows_examined, sample: Sample::default() }
     }
 
     /// True while another row could change the notices.
-    #[must_use]
     pub fn wants_sample(&self) -> bool {
         let is_open = |(_, finding)| !matches!(finding, Finding::Cut | Finding::Mixed);
         !self.sample.is_full() && self.findings().any(is_open)
@@ -68,7 +66,6 @@ impl<'q> Notices<'q> {
     }
 
     /// The notices, without control characters.
-    #[must_use]
     pub fn finish(self) -> Vec<String> {
         let mut notices = Vec::from_iter(self.usages.first_mismatch.map(notice_of_mismatch));
         if self.query.has_cut_constant || self.types.is_cut(None, self.field_count()) {

@@ -87,10 +87,7 @@ impl Parser<'_> {
 }
 
 impl FieldPath {
-    /// Reads the name of a field as a query writes it.
-    ///
-    /// # Errors
-    /// The text is no such name, or it is `_key` or `_version`.
+    /// Reads the name of a field as a query writes it. Refuses `_key` and `_version`.
     pub fn parse(text: &str) -> Result<Self, QueryError> {
         let mut parser = Parser::new(text, &[])?;
         let first = parser.peek();

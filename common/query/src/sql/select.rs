@@ -17,9 +17,6 @@ const CLAUSES: [&str; 6] = ["WHERE", "GROUP", "HAVING", "ORDER", "LIMIT", "OFFSE
 
 impl Query {
     /// Parses a query. `parameters` are the JSON texts of `$1`, `$2` and so on.
-    ///
-    /// # Errors
-    /// The text or a parameter is wrong, is not supported, or exceeds a limit.
     pub fn parse(sql: &str, parameters: &[String]) -> Result<Self, QueryError> {
         let mut parser = Parser::new(sql, parameters)?;
         if parser.accept("DESCRIBE") {

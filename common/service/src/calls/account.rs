@@ -15,7 +15,6 @@ pub struct CallAccount(OnceLock<Arc<AtomicU64>>);
 
 impl CallAccount {
     /// That of the running call, for a task that continues it.
-    #[must_use]
     pub fn current() -> Self {
         ACCOUNT.try_with(Self::clone).unwrap_or_default()
     }

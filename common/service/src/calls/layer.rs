@@ -61,9 +61,6 @@ pub struct LimitedCall {
 
 impl CallLimits {
     /// Reserves the memory with which a call starts. The request's body then reserves what its messages need.
-    ///
-    /// # Errors
-    /// The call is refused.
     pub fn begin(&self, request: &mut Request, protocol: Protocol) -> Result<LimitedCall, Status> {
         let path = request.uri().path();
         let reservation = match self.memory.start_call(path.starts_with(ADMINISTRATION)) {
@@ -111,7 +108,6 @@ impl LimitedCall {
 }
 
 /// Applies the limits to all services.
-#[must_use]
 pub fn limit(services: Routes, limits: CallLimits) -> Routes {
     services.into_axum_router().layer(from_fn_with_state(limits, serve)).into()
 }

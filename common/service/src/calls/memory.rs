@@ -59,14 +59,12 @@ pub struct CallMemoryExhausted {
 
 impl CallMemoryExhausted {
     /// True if waiting cannot help, because `memory_limit` is too small for this call.
-    #[must_use]
     pub const fn is_final(&self) -> bool {
         self.wanted_bytes > self.bytes_max
     }
 }
 
 impl CallReservation {
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.small.bytes() + self.large.bytes() + self.administrators.bytes()
     }
@@ -84,7 +82,6 @@ impl CallReservation {
     }
 
     /// Splits off what exceeds `bytes`.
-    #[must_use]
     pub fn split_surplus(&mut self, bytes: u64) -> Self {
         if self.bytes() <= bytes {
             return Self::default();
@@ -109,7 +106,6 @@ impl CallReservation {
 impl CallMemory {
     /// The budget is a share of the server's own limit. `usage` is that of the whole process, which may run other
     /// servers, too.
-    #[must_use]
     pub fn new(limit: MemoryLimit, usage: MemoryUsage) -> Self {
         let budget = |share| ByteBudget::new(limit.percent(share));
         let [small, large, administrators] =
@@ -120,19 +116,16 @@ impl CallMemory {
     }
 
     /// The largest possible reservation of one call.
-    #[must_use]
     pub fn large_bytes_max(&self) -> u64 {
         self.0.large.bytes_max()
     }
 
     /// The number of small calls that can be open at the same time.
-    #[must_use]
     pub fn calls_max(&self) -> usize {
         usize::try_from(self.0.small.bytes_max() / CALL_BYTES).unwrap_or(usize::MAX)
     }
 
     /// True while a call is open. Every call has memory until its response is sent or dropped.
-    #[must_use]
     pub fn has_open_calls(&self) -> bool {
         self.budgets().iter().any(|(_, budget)| budget.used_bytes() > 0)
     }
@@ -151,7 +144,6 @@ impl CallMemory {
     }
 
     /// True if callers are waiting for memory.
-    #[must_use]
     pub fn is_short(&self) -> bool {
         Arc::strong_count(&self.0.waiting) > 1
     }
@@ -170,10 +162,7 @@ impl CallMemory {
     }
 
     /// Reserves the memory with which every call starts. A call of an administrator gets all that a small call may use,
-    /// so that it never has to wait for others.
-    ///
-    /// # Errors
-    /// The memory is not available now.
+    /// so that it never has to wait for others. Fails if the memory is not available now.
     pub(super) fn start_call(
         &self,
         is_administrative: bool,
@@ -189,9 +178,6 @@ impl CallMemory {
     }
 
     /// Grows a reservation to `bytes` without waiting.
-    ///
-    /// # Errors
-    /// The memory is not available now.
     pub fn try_grow(
         &self,
         reservation: &mut CallReservation,
@@ -220,9 +206,7 @@ impl CallMemory {
     /// released, so that two callers cannot wait for each other. Therefore the caller must not hold data that the
     /// reservation covers.
     ///
-    /// # Errors
-    /// The memory did not become available in time. The error is final if `bytes` exceeds the budget, alone or with
-    /// the other reservations of the running call.
+    /// The error is final if `bytes` exceeds the budget, alone or with the other reservations of the running call.
     pub async fn grow(
         &self,
         reservation: &mut CallReservation,
@@ -237,10 +221,8 @@ impl CallMemory {
         Ok(())
     }
 
-    /// Reserves the difference between `held` and `bytes`; waits until `deadline` if necessary.
-    ///
-    /// # Errors
-    /// As for [`Self::grow`].
+    /// Reserves the difference between `held` and `bytes`; waits until `deadline` if necessary. Fails as [`Self::grow`]
+    /// does.
     pub async fn wait_for(
         &self,
         bytes: u64,

@@ -1,8 +1,7 @@
 //! Limits the memory that a server uses for its calls: for requests from the first byte until they are processed, and
 //! for responses until they are sent.
 //!
-//! Owns: the memory budget of all calls, the reservation of each call, and the cancellation of stalled transfers. Must
-//! not know: what is called.
+//! Each call reserves from one budget that all calls share.
 //!
 //! Invariants:
 //! * Memory for a message above [`CALL_BYTES`] is reserved before the message is received or sent.

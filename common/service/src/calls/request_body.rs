@@ -1,8 +1,7 @@
-//! Receives the body of a request.
+//! Receives the body of a request, and reserves memory for it.
 //!
-//! Owns: the reservation for the request. It is made when the length of a message is known, before the message is read;
-//! for an HTTP body of unknown length, step by step as it arrives.
-//! Must not know: what a message contains.
+//! The reservation is made when the length of a message is known, before the message is read; for an HTTP body of
+//! unknown length, step by step as it arrives.
 
 use super::layer::{CallLimits, Protocol};
 use super::memory::{CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT};
@@ -67,7 +66,6 @@ impl RequestReservation {
 
     /// Takes out the reservation for the messages received so far. The handler of a message stream accounts for them
     /// itself.
-    #[must_use]
     pub fn take(&self) -> CallReservation {
         let mut held = self.0.lock();
         held.used = 0;

@@ -3,7 +3,7 @@
 //! HTTP/2 receives only a small part at a time. The rest stays here, where it can be dropped if the client stops
 //! reading.
 //!
-//! Owns: the reservation for the unsent rest, and when it is dropped. Must not know: what a response contains.
+//! Memory stays reserved for the unsent rest.
 
 use super::memory::CallReservation;
 use super::{CallMemory, SMALL_BYTES_MAX, STALL_CHECK_INTERVAL, metrics};
@@ -36,13 +36,11 @@ pub struct ResponseReservation {
 
 impl ResponseReservation {
     /// For a response of one message.
-    #[must_use]
     pub fn new(reservation: CallReservation) -> Self {
         Self { next: Arc::new(Mutex::new(reservation)), is_stream: false }
     }
 
     /// For a stream of messages. Each message adds its reservation before the stream yields it.
-    #[must_use]
     pub fn of_stream() -> Self {
         Self { is_stream: true, ..Self::default() }
     }
@@ -53,7 +51,6 @@ impl ResponseReservation {
     }
 
     /// Takes out what was added, for a caller that makes another response of the messages.
-    #[must_use]
     pub fn take(&self) -> CallReservation {
         std::mem::take(&mut *self.next.lock())
     }

@@ -1,4 +1,4 @@
-//! Errors of data folders. Owns: their texts. Must not know: how a folder is opened.
+//! Errors of data folders.
 
 use crate::advice::KEEP_FOLDER;
 use crate::encryption::KeyError;

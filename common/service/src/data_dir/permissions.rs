@@ -1,7 +1,5 @@
 //! File permissions of data folders. Only the owner may read them: they contain all data of the database, and the
 //! secret that signs the tokens of transactions.
-//!
-//! Owns: the permissions. Must not know: what a folder contains.
 
 use std::fs::{DirBuilder, Permissions};
 use std::io;

@@ -1,4 +1,4 @@
-//! How the data of a folder is stored. Owns: which settings a folder keeps for life, and which need format 2.
+//! How the data of a folder is stored: which settings a folder keeps for life, and which need format 2.
 
 use super::identity::Identity;
 use super::{DataDirError, IDENTITY_FILE};
@@ -30,9 +30,6 @@ impl Default for StorageFormat {
 impl StorageFormat {
     /// Checks the folder without locking or changing it. A folder that has no identity, or one that cannot be read,
     /// passes: opening it names the cause. Blocks on the disk.
-    ///
-    /// # Errors
-    /// `OtherEngine`, `OtherEncryption` or `NeedsSecondLevel`.
     pub fn check_folder(&self, path: &Path, kind: &str) -> Result<(), DataDirError> {
         let bytes = std::fs::read(path.join(IDENTITY_FILE)).unwrap_or_default();
         match serde_json::from_slice::<Identity>(&bytes) {

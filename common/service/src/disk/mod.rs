@@ -16,7 +16,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const CHECK_INTERVAL_LOW: Duration = Duration::from_millis(50);
 
 /// True if the error means that the disk or the quota is exhausted.
-#[must_use]
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

@@ -22,22 +22,17 @@ pub struct Reserve {
 
 impl Reserve {
     /// Deletes the reserve of the previous process: its space may be needed during the start.
-    #[must_use]
     pub fn released(path: PathBuf) -> Self {
         remove(&path);
         Self { path, held_bytes: Mutex::new(0) }
     }
 
     /// The present size.
-    #[must_use]
     pub fn held_bytes(&self) -> u64 {
         *self.held_bytes.lock()
     }
 
-    /// Grows the file to `bytes`. Blocks on the disk.
-    ///
-    /// # Errors
-    /// There is not enough space, or the file cannot be written. The reserve then keeps its size.
+    /// Grows the file to `bytes`. Blocks on the disk. After an error, the reserve keeps its size.
     pub fn grow_to(&self, bytes: u64) -> io::Result<()> {
         let mut held = self.held_bytes.lock();
         if *held >= bytes {

@@ -1,4 +1,4 @@
-//! Errors of keys. Owns: their texts.
+//! Errors of encryption keys.
 
 use crate::advice::KEEP_FOLDER;
 use std::path::PathBuf;

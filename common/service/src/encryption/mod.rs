@@ -1,8 +1,8 @@
 //! Encryption at rest for the data folder of a server (`docs/operate/encryption.md`).
 //!
-//! Owns: the settings, where master keys come from, the file `KEYS`, and rotation. Must not know: what is encrypted.
-//! Invariants: master keys are read and tried before anything in the folder changes; no message contains a key or the
-//! text of the key command, which may hold credentials.
+//! This module has the settings, reads the master keys, keeps the file `KEYS`, and rotates keys. Invariants: master
+//! keys are read and tried before anything in the folder changes; no message contains a key or the text of the key
+//! command, which may hold credentials.
 
 mod error;
 mod folder_keys;

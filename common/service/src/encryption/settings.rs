@@ -43,7 +43,6 @@ impl Default for EncryptionSettings {
 }
 
 impl EncryptionSettings {
-    #[must_use]
     pub const fn is_on(&self) -> bool {
         self.key_file.is_some() || self.key_command.is_some()
     }

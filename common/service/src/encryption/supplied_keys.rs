@@ -18,9 +18,6 @@ pub struct SuppliedKeys {
 impl SuppliedKeys {
     /// Reads the master keys for a data folder, and tries them if it has data keys. Changes nothing. `None` if
     /// encryption is off. Blocks on the disk, or on the key command.
-    ///
-    /// # Errors
-    /// The settings are invalid, or the master keys cannot be read or do not fit.
     pub fn read(settings: &EncryptionSettings, folder: &Path) -> Result<Option<Self>, KeyError> {
         if !settings.is_on() {
             return Ok(None);
@@ -36,10 +33,8 @@ impl SuppliedKeys {
         Ok(Some(keys))
     }
 
-    /// The data keys of a folder; `None` if it has no file with them. Changes nothing. Blocks on the disk.
-    ///
-    /// # Errors
-    /// No master key fits, or the file is damaged, outdated or from another folder.
+    /// The data keys of a folder; `None` if it has no file with them. Changes nothing. Blocks on the disk. Fails if no
+    /// master key fits, or if the file is damaged, outdated or from another folder.
     pub fn stored_keyring(&self, folder: &Path) -> Result<Option<Keyring>, KeyError> {
         let path = folder.join(KEYS_FILE);
         let unusable = |why: String| KeyError::KeysUnusable { path: path.clone(), why };

@@ -1,5 +1,4 @@
-//! Readiness of the process. Owns: the state and its reason. Must not know: the HTTP endpoints. Invariant: a process
-//! that is stopping never becomes ready again.
+//! Whether the process is ready, and if not, why. Invariant: a process that is stopping never becomes ready again.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -24,14 +23,12 @@ struct State {
 
 impl Health {
     /// Not ready, with the reason "starting".
-    #[must_use]
     pub fn new() -> Self {
         let state = State { reason: Some("starting".to_owned()), stopping: false, followed: None };
         Self { state: Arc::new(Mutex::new(state)), others: Vec::new() }
     }
 
     /// A view that is ready while this state and all the others are.
-    #[must_use]
     pub fn with_others(&self, others: Vec<Self>) -> Self {
         Self { state: Arc::clone(&self.state), others }
     }
@@ -66,14 +63,12 @@ impl Health {
     }
 
     /// True if the process can serve requests.
-    #[must_use]
     pub fn is_ready(&self) -> bool {
         let state = self.state.lock();
         state.reason.is_none() && state.followed.iter().chain(&self.others).all(Self::is_ready)
     }
 
     /// Why the process is not ready; `None` if it is.
-    #[must_use]
     pub fn reason(&self) -> Option<String> {
         let state = self.state.lock();
         let mut others = state.followed.iter().chain(&self.others);

@@ -4,8 +4,7 @@
 //! The browser then takes the server for the page's own, and only `Host` shows the difference. With TLS the certificate
 //! does not fit the page's name. Programs choose their server themselves, and use any name of it.
 //!
-//! Owns: the names, and what tells a browser from a program. Must not know: the routes. Invariant: a page cannot make
-//! its browser pass for a program by the headers that scripts may set.
+//! Invariant: a page cannot make its browser pass for a program by the headers that scripts may set.
 
 use crate::grpc::ConnectionInfo;
 use axum::Router;
@@ -22,8 +21,7 @@ use std::sync::Arc;
 pub struct AllowedHosts(Arc<[String]>);
 
 impl AllowedHosts {
-    /// # Errors
-    /// What is wrong with the first text that is no host name.
+    /// Fails at the first text that is not a host name.
     pub fn new(names: &[String]) -> Result<Self, String> {
         let parse = |text: &String| {
             let name = text.strip_suffix('.').unwrap_or(text);
@@ -40,7 +38,6 @@ impl AllowedHosts {
     }
 
     /// True if no page elsewhere can have this host, which may have a port. Browsers always send one.
-    #[must_use]
     pub fn contains(&self, host: &str) -> bool {
         let name = host.split(':').next().unwrap_or_default().to_ascii_lowercase();
         let is_local = name == "localhost" || name.ends_with(".localhost");
@@ -49,8 +46,7 @@ impl AllowedHosts {
         host.is_empty() || is_local || is_address || self.0.iter().any(|listed| listed == name)
     }
 
-    /// # Errors
-    /// Why the request is refused: a browser has sent it without TLS, and to another host.
+    /// Refuses a request that a browser has sent without TLS to a host that is not allowed.
     pub fn check_browser(&self, request: &Request) -> Result<(), String> {
         let is_encrypted =
             request.extensions().get::<ConnectionInfo>().is_some_and(|it| it.is_encrypted);
@@ -78,7 +74,6 @@ async fn guard(State(hosts): State<AllowedHosts>, request: Request, next: Next) 
 }
 
 /// The authority of the URI; HTTP/1 has it in the header `Host` instead. Empty if there is none.
-#[must_use]
 pub fn host_of(request: &Request) -> &str {
     let header = || request.headers().get("host").map(|it| it.to_str().unwrap_or("?"));
     request.uri().authority().map(|it| it.as_str()).or_else(header).unwrap_or_default()

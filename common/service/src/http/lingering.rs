@@ -3,7 +3,7 @@
 //! A socket that is closed with unread data resets its connection. A client that sends its whole request before it reads
 //! then reports a broken pipe, and never sees why the request was refused.
 //!
-//! Owns: how much is received for nothing after the last response. Must not know: HTTP.
+//! So the server receives and discards a limited amount of data after the last response.
 
 use std::io;
 use std::pin::Pin;

@@ -1,5 +1,4 @@
-//! The endpoint `/log`. Owns: reading and changing the log filter over HTTP, and who may change it. Must not know: the
-//! syntax of filters.
+//! The endpoint `/log`, which shows the log filter and lets permitted callers change it.
 
 use crate::grpc::{ConnectionInfo, PeerIdentity};
 use crate::logging;

@@ -67,7 +67,6 @@ impl Observations {
 }
 
 impl LoadLimit {
-    #[must_use]
     pub const fn new(bounds: LoadBounds, now: Instant) -> Self {
         let interval = Observations::new(now);
         Self { bounds, value: bounds.max, unloaded: bounds.unloaded_max, was_late: false, interval }

@@ -21,7 +21,6 @@ pub struct Reservation {
 }
 
 impl ByteBudget {
-    #[must_use]
     pub fn new(bytes_max: u64) -> Self {
         let pages = usize::try_from(bytes_max / PAGE_BYTES).unwrap_or(Semaphore::MAX_PERMITS);
         let pages = pages.clamp(1, Semaphore::MAX_PERMITS);
@@ -29,30 +28,25 @@ impl ByteBudget {
         Self { pages: Arc::new(Semaphore::new(pages)), bytes_max }
     }
 
-    #[must_use]
     pub const fn bytes_max(&self) -> u64 {
         self.bytes_max
     }
 
-    #[must_use]
     pub fn free_bytes(&self) -> u64 {
         self.pages.available_permits() as u64 * PAGE_BYTES
     }
 
-    #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.bytes_max.saturating_sub(self.free_bytes())
     }
 
     /// Reserves without waiting; `None` if too few bytes are free now.
-    #[must_use]
     pub fn try_reserve(&self, bytes: u64) -> Option<Reservation> {
         let permit = Arc::clone(&self.pages).try_acquire_many_owned(pages(bytes)?).ok()?;
         Some(Reservation { pages: Some(permit) })
     }
 
     /// Like [`Self::try_reserve`], but a request that exceeds the budget reserves all of it.
-    #[must_use]
     pub fn try_reserve_most(&self, bytes: u64) -> Option<Reservation> {
         self.try_reserve(bytes.min(self.bytes_max))
     }
@@ -72,7 +66,6 @@ fn pages(bytes: u64) -> Option<u32> {
 
 impl Reservation {
     /// The reserved bytes.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.pages.as_ref().map_or(0, |pages| pages.num_permits() as u64 * PAGE_BYTES)
     }
@@ -83,7 +76,6 @@ impl Reservation {
     }
 
     /// Splits off what exceeds `bytes`.
-    #[must_use]
     pub fn split_surplus(&mut self, bytes: u64) -> Self {
         let Some(held) = &mut self.pages else { return Self::default() };
         let keep = usize::try_from(bytes.div_ceil(PAGE_BYTES)).unwrap_or(usize::MAX);

@@ -19,10 +19,7 @@ pub struct MemoryLimit(u64);
 pub struct TooSmall(Bytes);
 
 impl MemoryLimit {
-    /// Returns `setting`, or by default the available memory divided by `parts`.
-    ///
-    /// # Errors
-    /// The setting is too small.
+    /// Returns `setting`, or by default the available memory divided by `parts`. Refuses a setting that is too small.
     pub fn resolve(setting: Option<Bytes>, parts: u64) -> Result<Self, TooSmall> {
         match setting {
             Some(bytes) if bytes.get() < LIMIT_MIN => Err(TooSmall(bytes)),
@@ -31,20 +28,17 @@ impl MemoryLimit {
         }
     }
 
-    #[must_use]
     pub const fn bytes(self) -> u64 {
         self.0
     }
 
     /// This percentage of the limit.
-    #[must_use]
     pub const fn percent(self, percentage: u64) -> u64 {
         self.0 / 100 * percentage
     }
 }
 
 /// The memory of the machine, or the limit of the container if that is smaller.
-#[must_use]
 pub fn available() -> u64 {
     let read = |path| fs::read_to_string(rangedb_host::proc_path(path)?).ok();
     let machine = read("/proc/meminfo").and_then(|text| total(&text));

@@ -1,7 +1,6 @@
 //! Which kinds of processes may call which internal services.
 //!
-//! Owns: the rules, and their application to all calls of a server. Must not know: what the calls do. Invariant: a
-//! method without a rule is refused.
+//! Invariant: a method without a rule is refused.
 
 use crate::grpc::{ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds, Security};
 use axum::body::Body;
@@ -18,7 +17,6 @@ const NODE_OR_GATEWAY: ProcessKinds = STORAGE_NODE.and(ProcessKind::Gateway);
 const ALL: ProcessKinds = NODE_OR_GATEWAY.and(ProcessKind::Placement);
 
 /// Refuses calls of processes that have no need for them. Without certificates everybody may call everything.
-#[must_use]
 pub fn restrict_callers(services: Routes, security: &Security) -> Routes {
     if !security.is_enabled() {
         return services;

@@ -1,8 +1,6 @@
 //! Whether a server uses TLS and checks identities (`--certs-dir`), or trusts its network (`--insecure`).
 //!
-//! Owns: the decision at the start, the flags, the metric of expiry, and which process may call what. Must not know:
-//! connections. Invariant: a server without certificates listens on loopback addresses only, unless an administrator
-//! permits more.
+//! Invariant: a server without certificates listens on loopback addresses only, unless an administrator permits more.
 
 mod callers;
 
@@ -45,9 +43,6 @@ pub enum SecurityError {
 }
 
 /// Loads the certificates of a server that listens on these addresses.
-///
-/// # Errors
-/// `SecurityError`, in one line that says what to do.
 pub fn open(
     certs_dir: Option<&Path>,
     insecure: bool,

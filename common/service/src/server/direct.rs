@@ -1,6 +1,5 @@
 //! Calls between the servers of one process, without encoding or sockets.
 //!
-//! Owns: which addresses are in this process, and what is offered there. Must not know: the messages.
 //! Invariants: a call has the metadata that it would have on the network, and the callee checks it in the same way;
 //! nothing is queued here, because each side polls the stream of the other, so their own limits hold unchanged.
 
@@ -36,7 +35,6 @@ pub struct DirectMethod<Q, A>(Option<Handler<Q, A>>);
 
 impl DirectCalls {
     /// Calls to these addresses never use the network, not even while their server is starting.
-    #[must_use]
     pub fn at(addresses: impl IntoIterator<Item = String>) -> Self {
         Self(Arc::new(addresses.into_iter().map(|address| (address, Arc::default())).collect()))
     }
@@ -63,13 +61,11 @@ impl DirectCalls {
     }
 
     /// The handle of this type that a server of the process offers.
-    #[must_use]
     pub fn shared<T: Clone + 'static>(&self) -> Option<T> {
         self.0.values().find_map(|offers| offered(offers))
     }
 
     /// `None` if the address is that of another process.
-    #[must_use]
     pub fn method<Q: 'static, A: 'static>(&self, address: &str) -> Option<DirectMethod<Q, A>> {
         Some(DirectMethod(offered(self.0.get(address)?)))
     }
@@ -88,10 +84,8 @@ impl Drop for DirectOffer {
 }
 
 impl<Q: Send + 'static, A: 'static> DirectMethod<Q, A> {
-    /// Opens a stream. `destination` writes the metadata of the call.
-    ///
-    /// # Errors
-    /// UNAVAILABLE if the server does not run, or its refusal.
+    /// Opens a stream. `destination` writes the metadata of the call. Fails with UNAVAILABLE if the server does not
+    /// run.
     pub async fn call(
         self,
         mut destination: impl Interceptor,

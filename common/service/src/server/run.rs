@@ -75,9 +75,6 @@ pub fn main<S: ProcessSettings, R: Running, E: Error>(
 }
 
 /// Starts a server, and stops it after a signal or a failure. Call it once, outside any runtime.
-///
-/// # Errors
-/// Why the server did not start, or had to stop.
 pub fn run<S: ProcessSettings, R: Running, E>(
     settings: S,
     start: impl AsyncFnOnce(S) -> Result<R, E>,

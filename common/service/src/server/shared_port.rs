@@ -1,8 +1,7 @@
 //! One gRPC port for the placement member and the storage node of a process.
 //!
-//! Owns: which of the two gets a call. Must not know: what the calls do. Invariants: each server applies its own checks
-//! to its calls; a call for a server that has not started yet, or has stopped, fails with UNAVAILABLE; a member attaches
-//! before the node and detaches after it.
+//! Invariants: each server applies its own checks to its calls; a call for a server that has not started yet, or has
+//! stopped, fails with UNAVAILABLE; a member attaches before the node and detaches after it.
 
 use crate::grpc::{PortService, ProcessKind};
 use axum::extract::Request;

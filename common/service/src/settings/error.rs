@@ -1,4 +1,4 @@
-//! Errors of settings. Owns: their texts. Must not know: where the values are used.
+//! Errors of settings.
 
 use crate::text::one_line;
 use figment::error::Kind;

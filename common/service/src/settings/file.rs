@@ -1,4 +1,4 @@
-//! Settings from a file or a pipe. Owns: its format, and the causes of its refusal. Must not know: which keys exist.
+//! Settings from a file or a pipe.
 
 use super::SettingsError;
 use crate::grpc::text_file;

@@ -1,8 +1,5 @@
 //! Settings from defaults, a file, the environment and flags.
 //!
-//! Owns: the precedence of the sources, the refusal of unknown keys, and the units. Must not know: what a setting
-//! means.
-//!
 //! Invariants:
 //! * Later sources override earlier ones key by key: defaults, file, environment, flags.
 //! * Unknown keys in a file or in flags are refused. Unknown environment variables are only logged by
@@ -36,8 +33,7 @@ pub const ENVIRONMENT_PREFIX: &str = "RANGEDB_";
 /// `flag_overrides` contains the values from the command line: a struct or map with the shape of `T`, in which `None`
 /// and empty lists mean "not given".
 ///
-/// # Errors
-/// One line that names the source, the key and the accepted values.
+/// An error is one line that names the source, the key and the accepted values.
 pub fn load<T>(
     config_file: Option<&Path>,
     flag_overrides: impl Serialize,
@@ -71,9 +67,6 @@ pub fn unknown_variables<T: Default + Serialize>(
 }
 
 /// Like `load`, with the given environment.
-///
-/// # Errors
-/// As for `load`.
 pub fn load_from<T>(
     config_file: Option<&Path>,
     environment: impl IntoIterator<Item = (String, String)>,

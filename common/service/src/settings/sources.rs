@@ -1,5 +1,5 @@
-//! Settings from flags and defaults. Owns: turning each into one nested table. Must not know: which keys exist.
-//! Invariant: the table of the flags contains only the keys that were given.
+//! Turns the flags and the defaults into one nested table of settings each. Invariant: the table of the flags contains
+//! only the keys that were given.
 
 use super::SettingsError;
 use crate::text::one_line;

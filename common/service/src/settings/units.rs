@@ -1,4 +1,4 @@
-//! Sizes and times with units. Owns: their text format. Must not know: settings.
+//! The text format of sizes and times with units.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use std::fmt;
@@ -34,13 +34,11 @@ const SIZE_UNITS: [(&str, u64); 9] = [
 
 impl Bytes {
     /// The number of bytes.
-    #[must_use]
     pub const fn get(self) -> u64 {
         self.0
     }
 
     /// The number of bytes as `usize`, saturating.
-    #[must_use]
     pub fn as_usize(self) -> usize {
         usize::try_from(self.0).unwrap_or(usize::MAX)
     }
@@ -120,7 +118,6 @@ pub struct Period(pub Duration);
 
 impl Period {
     /// The duration as a standard library type.
-    #[must_use]
     pub const fn get(self) -> Duration {
         self.0
     }
@@ -188,9 +185,6 @@ impl<'de> Deserialize<'de> for Period {
 
 /// Deserializes a `Vec<String>` from a list, or from one string with commas, which flags and environment variables
 /// contain. Use it with `#[serde(deserialize_with = "settings::comma_list")]`.
-///
-/// # Errors
-/// Those of the deserializer.
 pub fn comma_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]

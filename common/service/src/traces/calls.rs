@@ -26,7 +26,6 @@ pub fn serve_call<F: Future<Output = Response>>(
 }
 
 /// Adds a span to the calls that another process of the cluster has sampled.
-#[must_use]
 pub fn continue_traces(services: Routes) -> Routes {
     let serve = |request: Request, next: Next| async move {
         match CallerTrace::of_call(request.headers()).parent() {

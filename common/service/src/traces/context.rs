@@ -21,19 +21,16 @@ pub struct TraceContext {
 
 impl TraceContext {
     /// The context of the running task; `None` if its work is not sampled.
-    #[must_use]
     pub fn current() -> Option<Self> {
         CURRENT.try_with(|context| *context).ok()
     }
 
     /// The form in messages: 16 bytes of the trace id, then 8 of the span id.
-    #[must_use]
     pub fn encode(self) -> Bytes {
         [&self.trace_id[..], &self.span_id.get().to_be_bytes()].concat().into()
     }
 
     /// `None` for an empty or malformed field.
-    #[must_use]
     pub fn decode(field: &[u8]) -> Option<Self> {
         let (trace_id, span_id) = field.split_first_chunk()?;
         Self::new(*trace_id, u64::from_be_bytes(span_id.try_into().ok()?))
@@ -58,14 +55,12 @@ pub enum CallerTrace {
 }
 
 impl CallerTrace {
-    #[must_use]
     pub fn of_call(headers: &HeaderMap) -> Self {
         let header = headers.get(HEADER).and_then(|value| value.to_str().ok());
         header.and_then(Self::parse).unwrap_or(Self::Undecided)
     }
 
     /// The caller's span.
-    #[must_use]
     pub const fn parent(self) -> Option<TraceContext> {
         match self {
             Self::Sampled(context) => Some(context),

@@ -1,7 +1,6 @@
 //! Distributed traces (`docs/operate/monitoring.md`).
 //!
-//! Owns: which calls are sampled, how their context reaches other tasks and processes, and the export of their spans.
-//! Must not know: what the spans measure.
+//! This module samples calls, passes their context to other tasks and processes, and exports their spans.
 //!
 //! Invariants: only sampled work has a context; work without one allocates nothing, reads no clock and adds nothing to
 //! messages; the export never blocks a request; spans contain no keys and no values.

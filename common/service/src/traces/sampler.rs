@@ -1,4 +1,4 @@
-//! Decides which calls are traced. Must not know: the clock and randomness, which are passed in.
+//! Decides which calls are traced. The time and randomness are passed in.
 
 use super::CallerTrace;
 use parking_lot::Mutex;

@@ -44,7 +44,6 @@ pub struct KeyValue {
 
 impl KeyValue {
     /// What [`crate::Writer`] must know in advance.
-    #[must_use]
     pub fn record_bytes(&self) -> usize {
         prost::Message::encoded_len(self)
     }

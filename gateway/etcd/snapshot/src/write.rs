@@ -82,7 +82,6 @@ impl Writer {
     }
 
     /// The size of the whole file, with its hash.
-    #[must_use]
     pub const fn file_bytes(&self) -> u64 {
         self.pages_planned * self.pages.page_bytes as u64 + HASH_BYTES as u64
     }
@@ -107,7 +106,6 @@ impl Writer {
     ///
     /// # Panics
     /// If the keys did not have the announced sizes.
-    #[must_use]
     pub fn finish(mut self) -> Vec<u8> {
         let keys_root = self.keys.finish(&mut self.pages);
         self.pages.append(&root_elements(&buckets(&self.meta_bucket, keys_root, self.leases_root)));

@@ -1,7 +1,7 @@
 //! A candidate for a lock, or in an election.
 //!
-//! Owns: its key, and the wait until that is the oldest. Invariant: a call that gives up deletes the key only while an
-//! older one exists. So it never takes away what another call with the same lease has won.
+//! A candidate writes a key, and waits until that key is the oldest. Invariant: a call that gives up deletes the key
+//! only while an older one exists. So it never takes away what another call with the same lease has won.
 
 use crate::call::{Access, Call};
 use crate::error::Error;

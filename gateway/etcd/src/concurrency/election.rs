@@ -23,10 +23,7 @@ const NO_LEADER: &str = "election: no leader";
 const NO_LEADER_KEY: &str = "\"leader\" field must be provided";
 
 impl Store {
-    /// Waits until the lease leads, as [`Self::lock`] does.
-    ///
-    /// # Errors
-    /// The lease does not exist or ends meanwhile; those of a Txn.
+    /// Waits until the lease leads, as [`Self::lock`] does. Fails if the lease does not exist or ends meanwhile.
     pub async fn campaign(
         self: &Arc<Self>,
         call: &Call,
@@ -41,8 +38,7 @@ impl Store {
         Ok(CampaignResponse { header: Some(self.header(victory.revision)), leader })
     }
 
-    /// # Errors
-    /// The key of the leader is gone; those of a Txn.
+    /// Fails if the key of the leader is gone.
     pub async fn proclaim(
         &self,
         call: &Call,
@@ -63,9 +59,6 @@ impl Store {
     }
 
     /// Succeeds also if the key of the leader is gone.
-    ///
-    /// # Errors
-    /// Those of a Txn.
     pub async fn resign(
         &self,
         call: &Call,
@@ -76,8 +69,7 @@ impl Store {
         Ok(ResignResponse { header: self.txn(call, delete).await.map_err(relayed)?.header })
     }
 
-    /// # Errors
-    /// There is no candidate; those of a Range.
+    /// Fails if the election has no candidate.
     pub async fn leader(
         &self,
         call: &Call,
@@ -89,7 +81,6 @@ impl Store {
     }
 
     /// The present leader, if there is one, and then each new leader and each value that a leader proclaims.
-    #[must_use]
     pub fn observe(
         self: &Arc<Self>,
         call: &Call,

@@ -10,10 +10,7 @@ use std::sync::Arc;
 
 impl Store {
     /// Waits until the lease holds the lock, beyond the deadline of `call`. If the future is dropped, the lease leaves
-    /// the queue.
-    ///
-    /// # Errors
-    /// The lease does not exist or ends meanwhile; those of a Txn.
+    /// the queue. Fails if the lease does not exist or ends meanwhile.
     pub async fn lock(
         self: &Arc<Self>,
         call: &Call,
@@ -26,8 +23,6 @@ impl Store {
         Ok(LockResponse { header: Some(self.header(victory.revision)), key: candidate.key })
     }
 
-    /// # Errors
-    /// Those of a DeleteRange.
     pub async fn unlock(
         &self,
         call: &Call,

@@ -17,9 +17,6 @@ const NEVER_COMPACTED: i64 = -1;
 
 impl Store {
     /// Reads the whole store, a page at a time.
-    ///
-    /// # Errors
-    /// `Compacted` and `FutureRevision` for the revision.
     pub async fn hash_kv(
         &self,
         call: &Call,

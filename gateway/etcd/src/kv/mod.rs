@@ -33,8 +33,7 @@ use crate::wire::{
 use program::{Operation, Program};
 
 impl Store {
-    /// # Errors
-    /// `Compacted` and `FutureRevision` for the revision; `RESOURCE_EXHAUSTED` if the answer does not fit into memory.
+    /// Fails with `RESOURCE_EXHAUSTED` if the answer does not fit into memory.
     pub async fn range(&self, call: &Call, request: RangeRequest) -> Result<RangeResponse, Error> {
         validate::range(&request)?;
         let span = self.keys.span(&request.key, &request.range_end);
@@ -45,8 +44,7 @@ impl Store {
         Ok(response)
     }
 
-    /// # Errors
-    /// As [`Self::txn`].
+    /// Fails as [`Self::txn`] does.
     pub async fn put(&self, call: &Call, request: PutRequest) -> Result<PutResponse, Error> {
         validate::put(&request, &self.keys)?;
         validate::size(&request, self.limits)?;
@@ -56,8 +54,7 @@ impl Store {
         }
     }
 
-    /// # Errors
-    /// As [`Self::txn`].
+    /// Fails as [`Self::txn`] does.
     pub async fn delete_range(
         &self,
         call: &Call,
@@ -71,7 +68,6 @@ impl Store {
         }
     }
 
-    /// # Errors
     /// After `Timeout` the writes may have been committed; after all other errors they were not.
     pub async fn txn(&self, call: &Call, request: TxnRequest) -> Result<TxnResponse, Error> {
         let prepared = self.computations.run_until(call.deadline, program::parts(&request), || {
@@ -81,10 +77,8 @@ impl Store {
         self.run_program(call, &prepared.await?).await
     }
 
-    /// Refuses reads and watches below a revision from now on. Garbage collection frees the space independently.
-    ///
-    /// # Errors
-    /// `Compacted` unless the revision is above that of the last compaction; `FutureRevision`.
+    /// Refuses reads and watches below a revision from now on. Garbage collection frees the space independently. Fails
+    /// with `Compacted` unless the revision is above that of the last compaction.
     pub async fn compact(
         &self,
         call: &Call,

@@ -1,7 +1,7 @@
 //! When leases end, by the monotonic clock of one gateway.
 //!
-//! Owns: the deadlines. Must not know: how leases are read or revoked. Invariant: a lease whose renewal was seen ends no
-//! sooner than its time to live after that, and so after the client sent the renewal.
+//! Invariant: a lease whose renewal was seen ends no sooner than its time to live after that, and so after the client
+//! sent the renewal.
 
 use super::Lease;
 use crate::keys::LeaseId;

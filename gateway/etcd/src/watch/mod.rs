@@ -24,7 +24,6 @@ use stream::WatchStream;
 
 impl Store {
     /// Serves a stream of watches. They outlast `requests`, and end when the result is dropped.
-    #[must_use]
     pub fn watch(
         self: &Arc<Self>,
         call: &Call,

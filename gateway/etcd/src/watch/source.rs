@@ -1,6 +1,4 @@
-//! The events of one watch.
-//!
-//! Owns: how a change becomes an event. Must not know: streams, other watches.
+//! Turns changes into the events of one watch.
 
 use super::outbox::Delivery;
 use crate::backend::{Change, ChangeKind, ChangeStream, Follow, Record};
@@ -48,10 +46,8 @@ impl Source {
         Self::new(store, revisions, follow, 0, Vec::new())
     }
 
-    /// The next events, with the memory for sending them. Events are lost if this is cancelled.
-    ///
-    /// # Errors
-    /// `VersionTooOld`; `Compacted` if a restore or a rewind has written the keys.
+    /// The next events, with the memory for sending them. Events are lost if this is cancelled. Fails with
+    /// `VersionTooOld`, or with `Compacted` if a restore or a rewind has written the keys.
     pub async fn next(&mut self) -> Result<Delivery, Error> {
         let mut batch = self.batches.next().await.ok_or(Error::Stopped)??;
         let mut events = Vec::with_capacity(batch.changes.len());

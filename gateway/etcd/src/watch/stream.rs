@@ -1,7 +1,8 @@
 //! One stream of watches.
 //!
-//! Owns: its requests, and when a watch ends. Each delivery is awaited by a task, so that a client which does not read
-//! leaves no read of the past half done. A watch has at most one delivery that is not sent.
+//! The stream handles the client's requests, and decides when a watch ends. Each delivery is awaited by a task, so that
+//! a client which does not read leaves no read of the past half done. A watch has at most one delivery that is not
+//! sent.
 
 use super::outbox::{Delivery, Options, Outbox};
 use super::source::Source;

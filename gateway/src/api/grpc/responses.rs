@@ -1,6 +1,4 @@
 //! Responses with values: their metadata and their memory.
-//!
-//! Owns: the names of the metadata. Must not know: how values are read.
 
 use rangedb_service::calls::{CALL_BYTES, CallReservation, ResponseReservation};
 use rangedb_types::Timestamp;

@@ -1,6 +1,4 @@
-//! The header `Accept` (RFC 9110, section 12.5.1).
-//!
-//! Owns: its syntax. Must not know: which types a route has.
+//! Parses the header `Accept` (RFC 9110, section 12.5.1).
 
 use axum::http::{HeaderMap, header};
 

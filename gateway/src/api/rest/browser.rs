@@ -3,10 +3,9 @@
 //! A browser lets any page send requests to any address, also to one that only its user can reach. Unless its origin
 //! is listed (`cors`), a page cannot read the answers; but the request itself would already write.
 //!
-//! Owns: which requests of browsers are refused. Must not know: the routes. Invariants: programs that are not browsers
-//! are never refused because of the headers `Origin` and `Sec-Fetch-Site`, which they do not send; a server that
-//! listens on loopback only accepts no other names than its [`AllowedHosts`] from anybody, and other servers without
-//! logins accept none from browsers.
+//! Invariants: programs that are not browsers are never refused because of the headers `Origin` and `Sec-Fetch-Site`,
+//! which they do not send; a server that listens on loopback only accepts no other names than its [`AllowedHosts`] from
+//! anybody, and other servers without logins accept none from browsers.
 
 use super::cors::ListedOrigin;
 use super::problem::Problem;

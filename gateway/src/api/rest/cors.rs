@@ -1,8 +1,8 @@
 //! Lets the pages of listed origins use this interface (CORS).
 //!
-//! Owns: preflights, and the headers that let a page read a response. Must not know: the routes, who calls. Invariants:
-//! a request from any other origin passes unchanged, so that `browser` refuses it; a listed origin is no identity, and
-//! its calls need a login like all others; cookies and client certificates of the browser are not permitted.
+//! This module answers preflights, and adds the headers that let a page read a response. Invariants: a request from any
+//! other origin passes unchanged, so that `browser` refuses it; a listed origin is no identity, and its calls need a
+//! login like all others; cookies and client certificates of the browser are not permitted.
 
 use axum::Router;
 use axum::extract::{Request, State};

@@ -1,6 +1,6 @@
 //! `/openapi.json`: the description of this interface, derived from the handlers and their types.
 //!
-//! Owns: what all operations have in common. Must not know: what any of them does.
+//! This module adds what all operations have in common.
 
 use super::parameters::{TimeoutHeader, TimeoutMs};
 use super::{HTTP, auth, batch, events, increment, keys, list, sql, transactions, watch};

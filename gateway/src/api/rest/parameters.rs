@@ -1,6 +1,4 @@
 //! The parameters and headers of requests, as `openapi.json` describes them. Handlers name those that they read.
-//!
-//! Owns: their schemas. Must not know: the routes.
 
 use rangedb_auth::NAME_BYTES_MAX;
 use rangedb_json::schema::BOUND_BYTES_MAX;

@@ -4,7 +4,7 @@
 //! many clients then report only that, not the error. So a short rest is received before the response, and a long one
 //! after it: here for HTTP/2, and by the server while it closes the connection for HTTP/1.1.
 //!
-//! Owns: how much is received for nothing. Must not know: why a request was refused.
+//! The amount that is received and discarded is limited.
 
 use axum::body::{Body, HttpBody};
 use axum::extract::{Request, State};

@@ -1,4 +1,4 @@
-//! The tables of a member as column families of one RocksDB. Must not know: the meaning of rows.
+//! The tables of a member as column families of one RocksDB.
 
 use super::{Change, Database, DatabaseError, Row, Table, WRITE_BUFFER_BYTES};
 use rangedb_rocksdb_env::{EncryptedEnv, trim_torn_files};

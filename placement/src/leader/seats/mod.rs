@@ -1,7 +1,7 @@
 //! Removes servers and fills vacant seats of the quorum, while this member leads. See docs/internals/placement.md.
 //!
-//! Owns: the reports of servers, and the execution of the steps of `plan`. Every round starts from the stored record and
-//! the membership, so a change of leader only costs time.
+//! This module keeps the reports of servers, and executes the steps of `plan`. Every round starts from the stored
+//! record and the membership, so a change of leader only costs time.
 
 mod plan;
 

@@ -1,6 +1,6 @@
 //! The open database, which an engine shares with its snapshots and loaders.
 //!
-//! Owns: commits, and the record of damage. Invariant: every durable commit stores the footprint of its data.
+//! This module commits changes, and records damage. Invariant: every durable commit stores the footprint of its data.
 
 use super::open::{STATE, convert};
 use super::space::Footprint;

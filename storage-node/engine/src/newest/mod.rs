@@ -1,9 +1,8 @@
 //! The version cache: for some spans of keys, the newest record of every key of the write family; and the keys of the
 //! lock family. Reads then pay neither for old versions nor for removed locks.
 //!
-//! Owns: the cached spans, their memory, and which snapshots may use them. Must not know: what a record means. It needs
-//! keys whose prefixes (the part before the version) do not begin with one another, and concurrent writes must not
-//! change the same key.
+//! The cache needs keys whose prefixes (the part before the version) do not begin with one another, and concurrent
+//! writes must not change the same key.
 //!
 //! Invariant: a read uses a chunk only if the chunk equals the engine at the moment that the read shows. So the cache
 //! changes no result. Every change of the two families passes through [`VersionCache::track`] and has a number:

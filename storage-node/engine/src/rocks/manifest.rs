@@ -1,8 +1,8 @@
 //! Removes table files from the manifest of a closed database, which RocksDB's C interface cannot do
 //! (`docs/internals/decisions/044-damaged-files-are-removed-at-a-restart.md`).
 //!
-//! Owns: the part of the manifest's format that is needed to append a version edit. Invariant: the manifest is replaced
-//! atomically.
+//! This module implements only as much of the manifest's format as is needed to append a version edit. Invariant: the
+//! manifest is replaced atomically.
 
 use rangedb_rocksdb_env::EncryptedEnv;
 use std::fs::{self, File};

@@ -1,4 +1,4 @@
-//! Reads the statistics of RocksDB. Owns: the names of its properties and tickers.
+//! Reads the statistics of RocksDB from its properties and tickers.
 
 use super::RocksEngine;
 use super::compaction_size::level0_files_max;

@@ -27,10 +27,8 @@ pub(super) struct SyncedSequence {
 }
 
 impl SyncedSequence {
-    /// Reads the stored number of a database that was just recovered up to `recovered`.
-    ///
-    /// # Errors
-    /// `Corruption` if a synced write is missing.
+    /// Reads the stored number of a database that was just recovered up to `recovered`. Fails with `Corruption` if a
+    /// synced write is missing.
     pub(super) fn open(folder: &Path, recovered: u64) -> Result<Self> {
         let path = folder.join(FILE);
         let mut options = OpenOptions::new();
@@ -53,9 +51,6 @@ impl SyncedSequence {
     }
 
     /// Stores that everything up to this sequence number is on disk.
-    ///
-    /// # Errors
-    /// The file cannot be written.
     pub(super) fn raise(&self, synced: u64) -> Result<()> {
         let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
         if synced <= *newest {

@@ -65,9 +65,6 @@ struct Lookup {
 
 impl Indexes {
     /// Plans the reading of the committed versions of a span in a snapshot. Intents have no entries. Blocks on the engine.
-    ///
-    /// # Errors
-    /// Engine errors and damage.
     pub fn plan(&self, snapshot: &dyn Snapshot, span: &Span, query: &Query) -> Result<Plan> {
         self.plan_among(snapshot, span, query, |_| true)
     }

@@ -17,9 +17,6 @@ const SURPLUS_ROWS_MAX: usize = CANDIDATES_MAX[CANDIDATES_MAX.len() - 1];
 
 impl Indexes {
     /// As [`Self::plan`], but the page may also begin or continue a walk.
-    ///
-    /// # Errors
-    /// Engine errors and damage.
     pub fn plan_with_walks(
         &self,
         snapshot: &dyn Snapshot,

@@ -25,7 +25,6 @@ pub struct TombstoneRecord<'a> {
 }
 
 impl<'a> TombstoneRecord<'a> {
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let intent_len = self.intent.map_or(0, <[u8]>::len);
         let mut record = Vec::with_capacity(2 + 16 + 4 + intent_len + self.end.len());
@@ -42,8 +41,6 @@ impl<'a> TombstoneRecord<'a> {
         record
     }
 
-    /// # Errors
-    /// `Damaged` or `NewerFormat`.
     pub fn decode(record: &'a [u8]) -> Result<Self, MvccError> {
         let mut reader = Reader::with_format(Family::RangeTombstone, record, FORMAT)?;
         let flags = reader.u8()?;

@@ -8,7 +8,6 @@ use rangedb_engine::Family;
 const FORMAT: u8 = 1;
 
 /// Encodes a value.
-#[must_use]
 pub fn encode_value(value: &[u8]) -> Bytes {
     let mut record = Vec::with_capacity(1 + value.len());
     record.push(FORMAT);
@@ -17,9 +16,6 @@ pub fn encode_value(value: &[u8]) -> Bytes {
 }
 
 /// Decodes a value. It shares the memory of the record.
-///
-/// # Errors
-/// `Damaged` or `NewerFormat`.
 pub fn decode_value(mut record: Bytes) -> Result<Bytes, MvccError> {
     Reader::with_format(Family::Data, &record, FORMAT)?;
     record.advance(1);

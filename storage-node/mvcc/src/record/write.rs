@@ -43,13 +43,11 @@ pub enum WriteKind {
 
 impl WriteKind {
     /// True if the record is a version of the key, as against one that only concerns its transaction.
-    #[must_use]
     pub const fn is_version(self) -> bool {
         matches!(self, Self::Put | Self::Delete | Self::Expire)
     }
 
     /// True if the key has no value after it.
-    #[must_use]
     pub const fn is_removal(self) -> bool {
         matches!(self, Self::Delete | Self::Expire)
     }
@@ -90,7 +88,6 @@ pub struct WriteRecord<'a> {
 }
 
 impl<'a> WriteRecord<'a> {
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let short = self.short_value.unwrap_or_default();
         let variable = self.intent_spans.len() + self.receipts.len() + short.len();
@@ -144,8 +141,6 @@ impl<'a> WriteRecord<'a> {
         record
     }
 
-    /// # Errors
-    /// `Damaged` or `NewerFormat`.
     pub fn decode(record: &'a [u8]) -> Result<Self> {
         let mut reader = Reader::with_format(Family::Write, record, FORMAT_WITH_ORIGIN)?;
         let kind = match reader.u8()? {
@@ -200,9 +195,6 @@ impl<'a> WriteRecord<'a> {
     }
 
     /// Decodes `intent_spans`.
-    ///
-    /// # Errors
-    /// `Damaged`.
     pub fn decode_spans(&self) -> Result<Vec<Span>> {
         let (mut reader, mut spans) = (Reader::new(Family::Write, self.intent_spans), Vec::new());
         while reader.remaining() > 0 {
@@ -220,7 +212,6 @@ impl<'a> WriteRecord<'a> {
     }
 
     /// True if the request made this version, alone or with others.
-    #[must_use]
     pub fn is_of_request(&self, request_id: RequestId) -> bool {
         self.request_id == request_id
             || self.decode_receipts().any(|receipt| receipt.request_id == request_id)
@@ -228,20 +219,17 @@ impl<'a> WriteRecord<'a> {
 
     /// True if reads at `read_ts` do not see the value because its time to live is over. A read of the latest version
     /// has no timestamp to compare with: its caller checks the expiry of what it returns.
-    #[must_use]
     pub fn is_expired_at(&self, read_ts: Timestamp) -> bool {
         read_ts != Timestamp::MAX && self.expiry.is_some_and(|expiry| expiry <= read_ts)
     }
 
     /// The expiry of an encoded record, without decoding all of it. `None` also for a record that cannot be decoded.
-    #[must_use]
     pub fn expiry_of(record: &[u8]) -> Option<Timestamp> {
         let flags = *record.get(2)?;
         (flags & HAS_EXPIRY != 0).then(|| WriteRecord::decode(record).ok()?.expiry)?
     }
 
     /// The transaction that made it. Writes outside of transactions never share a start timestamp with one.
-    #[must_use]
     pub const fn id(&self) -> TransactionId {
         TransactionId { start_ts: self.start_ts, writes_digest: self.writes_digest }
     }
@@ -256,7 +244,6 @@ impl<'a> WriteRecord<'a> {
 }
 
 /// Encodes the `intent_spans` of a write record.
-#[must_use]
 pub fn encode_spans(spans: &[Span]) -> Vec<u8> {
     let bytes = spans.iter().map(|span| 4 + span.start.len() + 4 + span.end.len()).sum();
     let mut encoded = Vec::with_capacity(bytes);
@@ -268,7 +255,6 @@ pub fn encode_spans(spans: &[Span]) -> Vec<u8> {
 }
 
 /// Encodes the `receipts` of a write record.
-#[must_use]
 pub fn encode_receipts(receipts: &[Receipt]) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(receipts.len() * RECEIPT_BYTES);
     for receipt in receipts {

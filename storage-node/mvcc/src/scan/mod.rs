@@ -76,11 +76,8 @@ pub struct Page {
     pub resume: Option<Bytes>,
 }
 
-/// Reads one page of `span`, which the caller has cut to the range.
-///
-/// # Errors
-/// `KeyLocked` if an intent blocks the read before the first entry (a page that has entries ends before the
-/// intent instead); engine errors and damage.
+/// Reads one page of `span`, which the caller has cut to the range. An intent that blocks the read ends the page, or
+/// gives `KeyLocked` if the page has no entry yet.
 pub fn scan(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,

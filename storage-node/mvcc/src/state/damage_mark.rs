@@ -14,9 +14,6 @@ pub struct DamageMark {
 
 impl DamageMark {
     /// True if this replica is marked, and not just an earlier one of its range.
-    ///
-    /// # Errors
-    /// Engine errors and damage.
     pub fn is_set(
         snapshot: &dyn Snapshot,
         range_id: RangeId,

@@ -31,12 +31,10 @@ pub struct BuildRecord {
 }
 
 impl BuildRecord {
-    #[must_use]
     pub fn key(id: BuildId) -> Vec<u8> {
         [&[INDEX_BUILD][..], &id.0.to_be_bytes()].concat()
     }
 
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let Self { definition, span, entries, removals } = self;
         let mut record = vec![FORMAT];
@@ -51,8 +49,6 @@ impl BuildRecord {
         seal(record)
     }
 
-    /// # Errors
-    /// `Damaged` or `NewerFormat`.
     pub fn decode(record: &[u8]) -> Result<Self> {
         let mut reader = open(record)?;
         let (id, entries, removals) = (reader.u64()?, reader.u64()?, reader.u64()?);
@@ -71,9 +67,6 @@ impl BuildRecord {
     }
 
     /// All records of the node.
-    ///
-    /// # Errors
-    /// Engine errors and damage.
     pub fn load_all(snapshot: &dyn Snapshot) -> Result<Vec<(BuildId, Self)>> {
         let mut iter = snapshot.iterator(Family::Meta, &[INDEX_BUILD], &[INDEX_BUILD + 1])?;
         let (mut records, mut valid) = (Vec::new(), iter.seek_to_first()?);

@@ -21,7 +21,6 @@ impl StoreRecord {
     /// The format that this version of the program writes.
     pub const FORMAT_VERSION: u32 = 1;
 
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut record = vec![FORMAT];
         record.extend_from_slice(&self.format_version.to_be_bytes());
@@ -31,8 +30,6 @@ impl StoreRecord {
         seal(record)
     }
 
-    /// # Errors
-    /// `Damaged` or `NewerFormat`.
     pub fn decode(record: &[u8]) -> Result<Self> {
         let mut reader = open(record)?;
         let format_version = reader.u32()?;
@@ -43,8 +40,6 @@ impl StoreRecord {
         Ok(Self { format_version, cluster_id, node_id, store_id })
     }
 
-    /// # Errors
-    /// Engine errors and damage.
     pub fn load(snapshot: &dyn Snapshot) -> Result<Option<Self>> {
         snapshot.get(Family::Meta, &[STORE])?.map(|record| Self::decode(&record)).transpose()
     }

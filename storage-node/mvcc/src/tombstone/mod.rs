@@ -65,24 +65,17 @@ fn decode_start(key: &[u8]) -> Result<(Vec<u8>, Timestamp)> {
 }
 
 /// The span of a record of the range tombstone family.
-///
-/// # Errors
-/// `Damaged` or `NewerFormat`.
 pub fn tombstone_span(key: &[u8], record: &[u8]) -> Result<Span> {
     Ok(Tombstone::decode(key, record)?.span())
 }
 
 impl TombstoneSet {
-    #[must_use]
     pub const fn empty() -> Self {
         Self { committed: TombstoneIndex::new(), intents: Vec::new(), dead_runs: None }
     }
 
     /// Reads every tombstone that starts in `span`, which must be the range's whole span: no tombstone of a range
     /// starts outside of it.
-    ///
-    /// # Errors
-    /// Engine errors and damage.
     pub fn load(snapshot: &dyn Snapshot, span: &Span) -> Result<Self> {
         let (mut committed, mut intents) = (Vec::new(), Vec::new());
         for_each_tombstone(snapshot, span, |tombstone| {
@@ -95,10 +88,7 @@ impl TombstoneSet {
         Ok(Self { committed: TombstoneIndex::of(committed), intents, dead_runs: None })
     }
 
-    /// Updates the set for a change of the range tombstone family.
-    ///
-    /// # Errors
-    /// `Damaged` or `NewerFormat`; the set is then invalid.
+    /// Updates the set for a change of the range tombstone family. After an error, the set is invalid.
     pub fn apply(&mut self, key: &[u8], record: Option<&[u8]>) -> Result<()> {
         let (start, timestamp) = decode_start(key)?;
         self.committed.remove(&start, timestamp);
@@ -149,13 +139,11 @@ impl TombstoneSet {
     }
 
     /// The deletions of spans whose transactions are not resolved.
-    #[must_use]
     pub fn intents(&self) -> &[LockRecord] {
         &self.intents
     }
 
     /// The intent that deletes a key, if there is one.
-    #[must_use]
     pub fn intent_over(&self, key: &[u8]) -> Option<&LockRecord> {
         self.intents.iter().find(|intent| span_of(intent).contains(key) && !is_system_key(key))
     }
@@ -165,19 +153,16 @@ impl TombstoneSet {
         self.intents.iter().filter(|intent| span_of(intent).overlaps(span))
     }
 
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.committed.is_empty() && self.intents.is_empty()
     }
 
     /// True if any tombstone is newer than `timestamp`.
-    #[must_use]
     pub fn any_after(&self, timestamp: Timestamp) -> bool {
         self.committed.newest_timestamp() > Some(timestamp)
     }
 
     /// The newest timestamp at which any key of `span` was deleted.
-    #[must_use]
     pub fn newest_over(&self, span: &Span) -> Option<Timestamp> {
         let (start, end) = ((false, span.start.as_slice()), ordered_end(span));
         let found = self
@@ -187,13 +172,11 @@ impl TombstoneSet {
     }
 
     /// True if a read at `read_ts` does not see the version `commit_ts` of `key`.
-    #[must_use]
     pub fn hides(&self, key: &[u8], commit_ts: Timestamp, read_ts: Timestamp) -> bool {
         self.newest(key, read_ts).is_some_and(|deleted_at| commit_ts < deleted_at)
     }
 
     /// The newest timestamp, at or below `read_ts`, at which `key` was deleted.
-    #[must_use]
     pub fn newest(&self, key: &[u8], read_ts: Timestamp) -> Option<Timestamp> {
         let tombstone = self.newest_tombstone(key, read_ts)?;
         (!is_system_key(key)).then_some(tombstone.timestamp)
@@ -241,9 +224,6 @@ pub(crate) fn for_each_tombstone(
 
 /// The mutations that cut every tombstone of `span` at the split keys of the range, which are in order. They belong in
 /// the batch that applies the split.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn tombstones_for_split(
     snapshot: &dyn Snapshot,
     span: &Span,

@@ -25,8 +25,7 @@ pub struct AcquiredLock {
 /// Checks whether a pessimistic transaction may place an intent on a key, or change its existing one. A call with a
 /// smaller sequence number than the intent's is late and changes nothing; a call with the same number is a repetition.
 ///
-/// # Errors
-/// `KeyLocked`, `WriteConflict` (if the transaction has a snapshot), `Aborted`, `Committed`, `OutOfSequence`.
+/// Only a transaction that has a snapshot can get `WriteConflict`.
 pub fn acquire(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -82,13 +81,11 @@ fn has_content(
 
 impl AcquiredLock {
     /// The key, unless its intent stays as it is.
-    #[must_use]
     pub fn changed_key(&self) -> Option<&[u8]> {
         self.write_op.as_ref().map(|_| &self.key[..])
     }
 
     /// The mutations that write the pessimistic intent; none if it does not change.
-    #[must_use]
     pub fn into_intent(self, txn: &Transaction, min_commit_ts: Timestamp) -> Vec<Mutation> {
         let Self { key, write_op, own, .. } = self;
         let Some(write_op) = write_op else { return Vec::new() };

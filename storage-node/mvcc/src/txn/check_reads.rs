@@ -31,8 +31,7 @@ impl CheckedReads {
         }
     }
 
-    /// # Errors
-    /// `WriteConflict` if one of the values has expired at `commit_ts`.
+    /// Fails with `WriteConflict` if one of the values that were read has expired at `commit_ts`.
     pub fn check_expiry(&self, commit_ts: Timestamp) -> Result<()> {
         match &self.expires {
             Some((expiry, key)) if *expiry <= commit_ts => {
@@ -47,8 +46,8 @@ impl CheckedReads {
 /// caller guarantees that the range accepts no more writes at or below `commit_ts`. The check stops after about
 /// `limit` keys of a span.
 ///
-/// # Errors
-/// `WriteConflict`, or `KeyLocked` by an intent that may become a version at or below `commit_ts`.
+/// Fails with `WriteConflict` if a read differs, and with `KeyLocked` if an intent may become a version at or below
+/// `commit_ts`.
 pub fn check_reads(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,

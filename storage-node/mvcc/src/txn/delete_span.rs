@@ -25,9 +25,8 @@ pub struct SpanDeletion {
 /// Checks whether a transaction may delete a span, which lies in the range. `above` precedes the first attempt of the
 /// request.
 ///
-/// # Errors
-/// `KeyLocked` by any intent of another transaction in the span; `Aborted`; `Committed` if the request was applied
-/// already, by this transaction or another one.
+/// Fails with `KeyLocked` if another transaction has any intent in the span, and with `Committed` if the request was
+/// applied already, by this transaction or another one.
 pub fn prepare_deletion(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -64,13 +63,11 @@ pub fn prepare_deletion(
 
 impl SpanDeletion {
     /// True if no earlier call has placed the intent.
-    #[must_use]
     pub const fn is_new(&self) -> bool {
         self.own.is_none()
     }
 
     /// The mutations that place the intent, and its minimum commit timestamp. None if it is placed already.
-    #[must_use]
     pub fn into_intent(
         self,
         transaction: &Transaction,

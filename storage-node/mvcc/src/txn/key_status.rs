@@ -87,9 +87,6 @@ pub(super) fn load_key_history(
 }
 
 /// The intent on a key, of any transaction.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn load_intent(snapshot: &dyn Snapshot, key: &[u8]) -> Result<Option<LockRecord>> {
     let lock = snapshot.get(Family::Lock, &encode_key(key))?;
     lock.map(|lock| LockRecord::decode(&lock)).transpose()

@@ -1,10 +1,9 @@
 //! The actions of transactions on keys. Each is a function of a snapshot and its arguments, and returns mutations and
 //! a result.
 //!
-//! Owns: the meaning of intents, commits and rollback records (`docs/internals/transactions.md`). Must not know:
-//! callers, latches, consensus. Invariants: every action is idempotent, and a repetition returns the result of the
-//! first execution; a transaction with a rollback record on a key never gets an intent or a version there; a key has at
-//! most one intent.
+//! The actions define the meaning of intents, commits and rollback records (`docs/internals/transactions.md`).
+//! Invariants: every action is idempotent, and a repetition returns the result of the first execution; a transaction
+//! with a rollback record on a key never gets an intent or a version there; a key has at most one intent.
 //!
 //! The caller holds a latch over all keys of an action from the snapshot until the mutations are applied.
 
@@ -63,7 +62,6 @@ pub struct Transaction {
 
 impl Transaction {
     /// The rule that decides about its writes, if it belongs to a two-way link. Such writes need [`prepare_write`].
-    #[must_use]
     pub fn two_way(&self) -> Option<ConflictRule> {
         self.link?.two_way
     }

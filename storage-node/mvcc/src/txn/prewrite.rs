@@ -40,7 +40,6 @@ pub enum WriteOp {
 
 impl WriteOp {
     /// The value of a put.
-    #[must_use]
     pub const fn value(&self) -> Option<&Bytes> {
         match self {
             Self::Put { value, .. } => Some(value),
@@ -115,10 +114,8 @@ enum Content {
     Existing,
 }
 
-/// Checks whether a transaction may write a key. A write of a two-way link that loses becomes a check.
-///
-/// # Errors
-/// `KeyLocked`, `WriteConflict`, `Aborted`; `Committed` if this transaction has already written the key.
+/// Checks whether a transaction may write a key. A write of a two-way link that loses becomes a check. Fails with
+/// `Committed` if this transaction has already written the key.
 pub fn prepare_write(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -162,7 +159,6 @@ pub fn prepare_write(
 
 /// [`prepare_write`] for a caller that knows the result: the key has no intent and no record of the transaction, and
 /// neither a version nor an expiry above the transaction's snapshot, if there is one.
-#[must_use]
 pub const fn prepare_checked_write(key: Bytes, write_op: WriteOp) -> PreparedWrite {
     PreparedWrite {
         key,
@@ -174,7 +170,6 @@ pub const fn prepare_checked_write(key: Bytes, write_op: WriteOp) -> PreparedWri
 }
 
 /// Prepares to prewrite a pessimistic intent of the transaction with the content that it has.
-#[must_use]
 pub fn prewrite_lock(key: Bytes, own: LockRecord) -> PreparedWrite {
     PreparedWrite {
         key,
@@ -215,25 +210,21 @@ pub(super) fn check_writable(
 
 impl PreparedWrite {
     /// True if the key has no intent of the transaction yet.
-    #[must_use]
     pub const fn is_new(&self) -> bool {
         self.own.is_none()
     }
 
     /// The transaction's prewritten intent, if the key has one. Another call placed it and may already have decided
     /// on a commit timestamp.
-    #[must_use]
     pub fn prewritten(&self) -> Option<&LockRecord> {
         self.own.as_ref().filter(|own| !own.pessimistic)
     }
 
-    #[must_use]
     pub fn key(&self) -> &[u8] {
         &self.key
     }
 
     /// True if the commit leaves the key as it is.
-    #[must_use]
     pub fn is_check(&self) -> bool {
         match &self.content {
             Content::New(write_op) => write_op.kind() == LockKind::Check,
@@ -242,7 +233,6 @@ impl PreparedWrite {
     }
 
     /// When the value that the transaction's snapshot shows expires.
-    #[must_use]
     pub const fn snapshot_expiry(&self) -> Option<Timestamp> {
         self.snapshot_expiry
     }
@@ -253,9 +243,7 @@ impl PreparedWrite {
     }
 
     /// Checks that the value that the transaction's snapshot shows has not expired if the key is written at `version`.
-    ///
-    /// # Errors
-    /// `WriteConflict`.
+    /// An expired value is a `WriteConflict`.
     pub fn check_expiry(&self, version: Timestamp) -> Result<()> {
         match self.snapshot_expiry.filter(|expiry| *expiry <= self.min_commit_ts_at(version)) {
             Some(version) => Err(ActionError::WriteConflict { key: self.key.to_vec(), version }),
@@ -272,7 +260,6 @@ impl PreparedWrite {
     }
 
     /// The `min_commit_ts` that the intent will have if it is written at `version`.
-    #[must_use]
     pub fn min_commit_ts_at(&self, version: Timestamp) -> Timestamp {
         match &self.own {
             Some(own) if own.pessimistic => own.min_commit_ts.max(version),
@@ -282,7 +269,6 @@ impl PreparedWrite {
     }
 
     /// The approximate size of what it writes.
-    #[must_use]
     pub fn byte_size(&self) -> usize {
         let value = match &self.content {
             Content::New(write_op) => write_op.value().map_or(0, Bytes::len),
@@ -293,7 +279,6 @@ impl PreparedWrite {
 
     /// The mutations that prewrite the key; none if it is prewritten already. `secondaries` are stored in the intent of
     /// an async commit's primary.
-    #[must_use]
     pub fn into_intent(
         self,
         txn: &Transaction,
@@ -323,7 +308,6 @@ impl PreparedWrite {
     }
 
     /// The mutations that commit the key at `commit_ts`. They remove the transaction's intent, if there is one.
-    #[must_use]
     pub fn into_version(self, txn: &Transaction, commit_ts: Timestamp) -> Vec<Mutation> {
         match (self.content, self.own) {
             (Content::Existing, own) => {
@@ -406,7 +390,6 @@ pub(super) const fn has_long_value(lock: &LockRecord) -> bool {
 /// Replaces an intent by its write record. An intent that only checks the key becomes a commit-only record, so that a
 /// repeated call does not take the transaction for one that never reached the key. `unresolved`: other keys of the
 /// transaction may still have intents, in these spans; anywhere if there are none.
-#[must_use]
 pub fn commit_intent(
     key: &[u8],
     lock: &LockRecord,

@@ -14,8 +14,7 @@ use rangedb_types::{Span, Timestamp, TransactionId};
 /// Commits a transaction on one key. `unresolved`: the key is the primary, and intents on other keys are resolved
 /// later, in these spans or, if there are none, anywhere; [`mark_resolved`] must follow.
 ///
-/// # Errors
-/// `Committed` if the key was committed before, which callers treat as success; `CommitTooEarly`; `Aborted` if the
+/// Fails with `Committed` if the key was committed before, which callers treat as success, and with `Aborted` if the
 /// intent is gone or was never prewritten.
 pub fn commit(
     snapshot: &dyn Snapshot,
@@ -36,10 +35,8 @@ pub fn commit(
     }
 }
 
-/// Rolls a transaction back on its primary, and writes a rollback record there.
-///
-/// # Errors
-/// `Committed`; `NotPrimary`.
+/// Rolls a transaction back on its primary, and writes a rollback record there. Fails if the transaction has committed,
+/// or if the key is not its primary.
 pub fn roll_back(snapshot: &dyn Snapshot, id: TransactionId, key: &[u8]) -> Result<Vec<Mutation>> {
     match key_status(snapshot, key, id)? {
         KeyStatus::Locked(lock) if lock.primary != key => {
@@ -64,9 +61,6 @@ pub struct IntentPage {
 
 /// Resolves the intents of a transaction in a span, at most `limit` single keys a page. `commit_ts` is `None` if the
 /// transaction was rolled back.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn resolve(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -87,9 +81,6 @@ pub fn resolve(
 
 /// [`resolve`] for single keys. If the transaction was rolled back, keys without an intent get a rollback record, which
 /// keeps a late prewrite out.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn resolve_keys(
     snapshot: &dyn Snapshot,
     id: TransactionId,
@@ -119,9 +110,6 @@ fn resolve_intent(key: &[u8], lock: &LockRecord, commit_ts: Option<Timestamp>) -
 }
 
 /// The intents of one transaction in a span, at most `limit` a page.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn transaction_intents(
     snapshot: &dyn Snapshot,
     id: TransactionId,
@@ -132,9 +120,6 @@ pub fn transaction_intents(
 }
 
 /// The intents of a span whose transactions started at or below `start_ts_max`, at most `limit` a page.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn intents_below(
     snapshot: &dyn Snapshot,
     span: &Span,
@@ -145,9 +130,6 @@ pub fn intents_below(
 }
 
 /// The first intents of a span that pass a filter.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn scan_intents(
     snapshot: &dyn Snapshot,
     span: &Span,
@@ -185,9 +167,6 @@ fn remove_intent(key: &[u8], lock: &LockRecord) -> Vec<Mutation> {
 
 /// Marks the write record of a committed primary as resolved: the transaction has no intents left, so garbage
 /// collection may remove the record.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn mark_resolved(
     snapshot: &dyn Snapshot,
     id: TransactionId,
@@ -201,7 +180,6 @@ pub fn mark_resolved(
 
 /// [`mark_resolved`] from the version cache of the engine, which does not block. `None` unless the cache has the
 /// unresolved version as the newest record of the primary.
-#[must_use]
 pub fn mark_cached(
     engine: &dyn Engine,
     id: TransactionId,

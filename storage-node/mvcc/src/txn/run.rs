@@ -12,9 +12,6 @@ use rangedb_types::{Span, Timestamp};
 
 /// For each key, whether the transaction may write it without further checks: it has no intent, no record since the
 /// transaction began, and no value that expires. False says nothing about a key.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn untouched_keys(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,

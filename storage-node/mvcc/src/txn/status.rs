@@ -35,9 +35,6 @@ pub enum PrimaryStatus {
 
 /// Determines the status of a transaction at its primary. Expired transactions are rolled back, pending ones pushed, as
 /// the query demands.
-///
-/// # Errors
-/// `NotPrimary`; engine errors and damage.
 pub fn check_primary(
     snapshot: &dyn Snapshot,
     query: &PrimaryStatusQuery,
@@ -91,9 +88,6 @@ pub enum SecondaryStatus {
 
 /// Determines the status of a transaction at several keys, in their order (TiKV: `CheckSecondaryLocks`). With
 /// `rollback_if_absent`, keys without a record of the transaction get a rollback record.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn check_secondaries(
     snapshot: &dyn Snapshot,
     id: TransactionId,
@@ -121,9 +115,7 @@ pub fn check_secondaries(
 }
 
 /// Extends the lifetime of a transaction to `lifetime_ms` after its start (TiKV: `TxnHeartBeat`). It never shortens it.
-///
-/// # Errors
-/// `Aborted` or `Committed` if the transaction has ended.
+/// Fails with `Aborted` or `Committed` if the transaction has ended.
 pub fn renew(
     snapshot: &dyn Snapshot,
     id: TransactionId,

@@ -1,4 +1,4 @@
-//! The anomalies, and the isolation level that forbids each. Must not know: how they are found.
+//! The anomalies, and the isolation level that forbids each.
 
 use std::fmt;
 
@@ -61,7 +61,6 @@ pub enum Order {
 impl Anomaly {
     /// The weakest level that forbids the anomaly. Snapshots are taken at Begin and all versions come from one
     /// timestamp oracle, so each level also forbids anomalies that only the time order reveals.
-    #[must_use]
     pub const fn forbidden_from(self) -> Level {
         match self {
             Self::G0
@@ -82,7 +81,6 @@ impl Anomaly {
     }
 
     /// True if a history at this level must not contain the anomaly.
-    #[must_use]
     pub fn is_forbidden_at(self, level: Level) -> bool {
         self.forbidden_from() <= level
     }

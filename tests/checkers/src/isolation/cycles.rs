@@ -1,4 +1,4 @@
-//! Defines which cycles are searched for, and classifies them. Must not know: how cycles are found.
+//! Defines which cycles are searched for, and classifies them.
 
 use super::anomaly::{Anomaly, Order};
 use super::direct::format_version;

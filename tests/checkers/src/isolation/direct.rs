@@ -1,5 +1,4 @@
-//! Finds anomalies in single reads: internal inconsistencies, and reads of values that must not be visible. Must
-//! not know: dependencies.
+//! Finds anomalies in single reads: internal inconsistencies, and reads of values that must not be visible.
 //!
 //! It checks all transactions, including aborted ones: no transaction may read uncommitted values.
 

@@ -1,4 +1,4 @@
-//! Derives the dependencies between transactions from the versions they wrote and read. Must not know: cycles.
+//! Derives the dependencies between transactions from the versions they wrote and read.
 
 use super::graph::{Edge, Kind};
 use super::history::Key;

@@ -1,5 +1,4 @@
-//! A graph of transactions with several kinds of edges, and searches restricted to some kinds. Must not know: the
-//! meaning of the kinds, except which are anti-dependencies.
+//! A graph of transactions with several kinds of edges, and searches restricted to some kinds.
 
 use super::history::Key;
 use super::index::{Number, Version};

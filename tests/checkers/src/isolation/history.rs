@@ -1,4 +1,4 @@
-//! The recorded history of transactions. Owns: its format. Must not know: which histories are correct.
+//! The recorded history of transactions.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -86,7 +86,6 @@ pub struct Transaction {
 
 impl Transaction {
     /// Its commit version, if known.
-    #[must_use]
     pub const fn version(&self) -> Option<u64> {
         match self.outcome {
             Outcome::Committed(version) => Some(version),

@@ -1,5 +1,5 @@
-//! An index of a history: the writer of each value, the committed transactions, and the external reads and writes
-//! of each transaction. Must not know: conclusions.
+//! An index of a history: the writer of each value, the committed transactions, and the external reads and writes of
+//! each transaction.
 //!
 //! A version of a key is identified by the value written, or by the last element of a list. The state before all
 //! writes is `None`.

@@ -1,5 +1,4 @@
-//! Derives the order of list elements from the longest list read of each key, and finds contradicting lists. Must
-//! not know: commit versions.
+//! Derives the order of list elements from the longest list read of each key, and finds contradicting lists.
 
 use super::anomaly::Anomaly;
 use super::direct::format_version;

@@ -6,9 +6,8 @@
 //! Experimental Observations", VLDB 2020). That snapshot isolation allows no cycle without adjacent
 //! anti-dependencies is due to Fekete et al. ("Making Snapshot Isolation Serializable", TODS 2005).
 //!
-//! Owns: histories, their dependencies, cycles, names of anomalies, and the table of levels. Must not know: the
-//! database, its client, or how a history was made. Invariants: the check is pure and sound: every reported anomaly
-//! happened, if the history is true. It is not complete; histories with many reads reveal more.
+//! Invariants: the check is pure and sound: every reported anomaly happened, if the history is true. It is not
+//! complete; histories with many reads reveal more.
 //!
 //! In the database a list is a value that its writer read, extended and wrote back. So an append may be lost, and
 //! two lists may continue differently after the same prefix.
@@ -42,7 +41,6 @@ use index::Index;
 /// # Panics
 /// A value is written to a key twice, or a key is used both as a list and as a register. Such a history cannot be
 /// checked.
-#[must_use]
 pub fn check(transactions: &[Transaction]) -> Report<'_> {
     let index = Index::new(transactions);
     let mut report = Report::new(&index);

@@ -1,5 +1,4 @@
-//! The readable report of anomalies. Owns: counting, and how many are described. Must not know: how anomalies are
-//! found.
+//! The readable report of anomalies. It counts all of them, and describes a limited number.
 
 use super::anomaly::{Anomaly, Level, Order};
 use super::history::{Outcome, Transaction};
@@ -114,20 +113,17 @@ impl<'a> Report<'a> {
     }
 
     /// The number of occurrences of an anomaly.
-    #[must_use]
     pub fn count(&self, anomaly: Anomaly) -> usize {
         let found = self.counts.iter().filter(|((found, _), _)| *found == anomaly);
         found.map(|(_, count)| count).sum()
     }
 
     /// The kinds of anomalies found.
-    #[must_use]
     pub fn anomalies(&self) -> BTreeSet<Anomaly> {
         self.counts.keys().map(|(anomaly, _)| *anomaly).collect()
     }
 
     /// Describes the anomalies that a level forbids; `None` if there are none.
-    #[must_use]
     pub fn violations(&self, level: Level) -> Option<String> {
         let forbidden = |anomaly: Anomaly| anomaly.is_forbidden_at(level);
         let mut text = String::new();

@@ -1,5 +1,5 @@
 //! Finds cycles: strongly connected components (Tarjan, "Depth-First Search and Linear Graph Algorithms", SIAM J.
-//! Comput. 1972), and short cycles inside them. Must not know: the meaning of edges.
+//! Comput. 1972), and short cycles inside them.
 
 use super::graph::{Kinds, State, Subgraph};
 use std::collections::{BTreeMap, VecDeque};

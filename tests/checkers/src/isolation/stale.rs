@@ -1,4 +1,4 @@
-//! Finds stale reads by comparing commit versions, which is valid at every level. Must not know: dependencies.
+//! Finds stale reads by comparing commit versions, which is valid at every level.
 
 use super::anomaly::Anomaly;
 use super::direct::format_version;

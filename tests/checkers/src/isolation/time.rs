@@ -1,4 +1,4 @@
-//! The order of transaction starts and ends, and the edges that follow from it. Must not know: operations.
+//! The order of transaction starts and ends, and the edges that follow from it.
 
 use super::graph::{Edge, Kind};
 use super::index::{Index, Number};

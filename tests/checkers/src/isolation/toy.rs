@@ -1,6 +1,5 @@
-//! A toy database that runs random transactions with interleaved steps, and records the history. Owns: three
-//! textbook executions (serial, snapshot isolation with first-committer-wins, read committed) and two faulty ones.
-//! Must not know: the checker.
+//! A toy database that runs random transactions with interleaved steps, and records the history. It has three textbook
+//! executions (serial, snapshot isolation with first-committer-wins, read committed) and two faulty ones.
 
 use super::history::{Key, Op, Outcome, Transaction};
 use rand::rngs::StdRng;

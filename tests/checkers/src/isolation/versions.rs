@@ -1,4 +1,4 @@
-//! Derives the order of a key's versions, in three ways. Must not know: reads of other keys.
+//! Derives the order of a key's versions, in three ways.
 //!
 //! 1. Lists show the order of their elements.
 //! 2. A write that follows a read of the key comes after the version read.

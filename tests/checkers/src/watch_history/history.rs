@@ -1,4 +1,4 @@
-//! The record of writes and of what watches have received. Owns: its format. Must not know: which histories are correct.
+//! The record of writes and of what watches have received.
 
 use super::Violation;
 use bytes::Bytes;
@@ -47,7 +47,6 @@ pub struct StreamRecord {
 
 impl StreamRecord {
     /// The version after which another stream goes on without a gap.
-    #[must_use]
     pub fn complete_version(&self) -> u64 {
         let versions = self.responses.iter().map(|response| response.version);
         versions.max().unwrap_or_default().max(self.after_version)

@@ -1,7 +1,6 @@
 //! Checks what watches have delivered against the record of all writes, by the guarantees of `docs/develop/watch.md`.
 //!
-//! Owns: the record of writes and watches, and the rules. Must not know: the database, its clients, or how a history was
-//! made. Invariants: the check is pure. It is sound: what it reports has happened, if the record is true.
+//! Invariants: the check is pure. It is sound: what it reports has happened, if the record is true.
 //!
 //! A write of unknown outcome counts as applied once a watch has delivered a part of it; then all of it must be delivered
 //! by every watch that covers it. To recognize them:
@@ -39,13 +38,7 @@ pub struct Summary {
     pub delivered: usize,
 }
 
-/// Checks a history.
-///
-/// # Errors
-/// The first violation.
-///
-/// # Panics
-/// Two puts have the same value.
+/// Checks a history, and reports the first violation. Panics if two puts have the same value.
 pub fn check(history: &History) -> Result<Summary, Violation> {
     let outcomes = Outcomes::of(history)?;
     let truth = Truth::of(history, &outcomes)?;

@@ -21,8 +21,7 @@ pub(super) struct Outcomes<'a> {
 }
 
 impl<'a> Outcomes<'a> {
-    /// # Errors
-    /// A change that no applied write has made.
+    /// Fails if a watch has delivered a change that no applied write has made.
     pub(super) fn of(history: &'a History) -> Result<Self, Violation> {
         let mut puts = HashMap::new();
         for (at, write) in history.writes.iter().enumerate() {

@@ -7,10 +7,7 @@ use rangedb_client::proto::{Change, ChangeKind, WatchResponse};
 use rangedb_types::Span;
 use std::collections::BTreeMap;
 
-/// Returns the number of delivered changes. All of them must be known to `truth`.
-///
-/// # Errors
-/// The first violation.
+/// Returns the number of delivered changes. All of them must be known to `truth`. Fails at the first violation.
 pub(super) fn check(
     truth: &Truth<'_>,
     watch: &WatchRecord,

@@ -39,9 +39,6 @@ pub(super) struct Truth<'a> {
 
 impl<'a> Truth<'a> {
     /// Expiries are no writes of clients: what one watch has delivered, all others must deliver.
-    ///
-    /// # Errors
-    /// `SharedVersion`.
     pub(super) fn of(history: &'a History, outcomes: &'a Outcomes<'a>) -> Result<Self, Violation> {
         let (changes, of_keys) = (BTreeMap::new(), HashMap::new());
         let mut truth = Self { history, changes, of_keys, deletions: BTreeMap::new() };
@@ -149,9 +146,6 @@ impl<'a> Truth<'a> {
     }
 
     /// Keys expire when their time to live is over, and not before.
-    ///
-    /// # Errors
-    /// `ExpiredEarly`, `NotExpired`.
     pub(super) fn check_expiry(&self, expired_by: u64) -> Result<(), Violation> {
         let is_expired = |key: &[u8], before: u64, at: u64| match self.last_before(key, before) {
             Some((written, Event::Put { ttl_ms, .. })) => is_over(written, ttl_ms, at),
