@@ -18,7 +18,6 @@ pub struct RaftTransportService {
 }
 
 /// Creates the service for a gRPC server. Its streams end when `cancel` is cancelled.
-#[must_use]
 pub fn raft_transport_service(
     identity: NodeIdentity,
     receiver: Arc<dyn RaftReceiver>,

@@ -19,12 +19,10 @@ pub struct ApplyBudget {
 }
 
 impl ApplyBudget {
-    #[must_use]
     pub fn new(bytes_max: u64) -> Self {
         Self { used: Arc::default(), bytes_max }
     }
 
-    #[must_use]
     pub fn used_bytes(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
     }

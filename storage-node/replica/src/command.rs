@@ -21,7 +21,6 @@ pub const DEFERRABLE: &[u8] = b"d";
 /// True if the write only adds committed versions of single keys: a plain write, an increment, or a one-phase commit
 /// without locks. Other ranges do not depend on it, so its loss leaves no transaction applied in part. Every other
 /// step of a transaction writes or removes an intent, or has no commit version; so do fences and safe points.
-#[must_use]
 pub fn is_deferrable(write: &WriteCommand) -> bool {
     let families = [Family::Write.number(), Family::Data.number()];
     write.commit_version != 0
@@ -66,7 +65,6 @@ fn encode(level: FeatureLevel, message: &impl prost::Message) -> Vec<u8> {
 }
 
 /// Encodes writes that are proposed together as one entry.
-#[must_use]
 pub fn encode_writes(
     level: FeatureLevel,
     epoch_version: u64,
@@ -75,7 +73,6 @@ pub fn encode_writes(
     encode(level, &RaftCommand { epoch_version, writes, ..RaftCommand::default() })
 }
 
-#[must_use]
 pub fn encode_check(level: FeatureLevel, epoch_version: u64, check_id: u64) -> Vec<u8> {
     let consistency_check = Some(ConsistencyCheck { check_id });
     encode(level, &RaftCommand { epoch_version, consistency_check, ..RaftCommand::default() })
@@ -109,7 +106,6 @@ pub enum BoundaryChange {
 }
 
 /// Encodes a change that was planned for `epoch`.
-#[must_use]
 pub fn encode_boundary(level: FeatureLevel, epoch: Epoch, change: &BoundaryChange) -> Vec<u8> {
     let command = RaftCommand { epoch_version: epoch.version, ..RaftCommand::default() };
     let command = match change {
@@ -148,9 +144,6 @@ pub fn encode_boundary(level: FeatureLevel, epoch: Epoch, change: &BoundaryChang
 }
 
 /// Takes the change of bounds from a command, with the epoch for which it was planned; `None` for other commands.
-///
-/// # Errors
-/// `DamagedEntry`.
 pub fn decode_boundary(
     index: u64,
     command: &mut RaftCommand,
@@ -223,8 +216,7 @@ fn decode_split(index: u64, split: RangeSplit) -> Result<(Epoch, SplitPlan), Dam
 
 /// Decodes a command whose feature level was removed.
 ///
-/// # Errors
-/// `DamagedEntry`, also for a command without any known field: otherwise it would be treated as an empty write.
+/// A command without any known field is a `DamagedEntry`: otherwise it would be treated as an empty write.
 pub fn decode(index: u64, data: Bytes) -> Result<RaftCommand, DamagedEntry> {
     let damaged = |detail: String| DamagedEntry { index, detail };
     let command = RaftCommand::decode(data).map_err(|error| damaged(error.to_string()))?;
@@ -238,7 +230,6 @@ pub fn decode(index: u64, data: Bytes) -> Result<RaftCommand, DamagedEntry> {
     if known { Ok(command) } else { Err(damaged("it contains no known command".to_owned())) }
 }
 
-#[must_use]
 pub fn encode_change_context(level: FeatureLevel, epoch: Epoch, replicas: &[Replica]) -> Vec<u8> {
     let context = ReplicaChangeContext {
         epoch: Some(epoch.into()),
@@ -248,9 +239,6 @@ pub fn encode_change_context(level: FeatureLevel, epoch: Epoch, replicas: &[Repl
 }
 
 /// Decodes the context of a change of replicas whose feature level was removed.
-///
-/// # Errors
-/// `DamagedEntry`.
 pub fn decode_change_context(
     index: u64,
     data: Bytes,

@@ -28,7 +28,6 @@ pub struct Lease {
 }
 
 impl Lease {
-    #[must_use]
     pub fn is_valid(&self, term: u64, now: MonotonicTime) -> bool {
         let counts = |it: &Arc<Support>| it.is_valid(now) || planted!("lease-outlives-support");
         self.fixed_end.is_none_or(|end| now < end || planted!("lease-ignores-fixed-end"))
@@ -37,7 +36,6 @@ impl Lease {
 
     /// True if the lease is valid for as long as all supports that `counts` accepts are, and no change of bounds is in
     /// progress.
-    #[must_use]
     pub fn lasts_with(&self, term: u64, counts: impl Fn(&Arc<Support>) -> bool) -> bool {
         self.fixed_end.is_none() && self.rests_on(term, counts)
     }

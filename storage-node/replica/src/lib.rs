@@ -1,8 +1,8 @@
 //! One replica of one range: raft-rs behind a pure core.
 //!
-//! Owns: the Raft state machine of a replica, its lease, its waiting reads and proposals, its replica changes, and
-//! the application of entries. Must not know: tonic, threads, clocks (the time is an argument), the disk (changes
-//! of the log and of the data are returned as effects).
+//! This crate has the Raft state machine of a replica, its lease, its waiting reads and proposals, its replica changes, and
+//! the application of entries. It uses no network, threads or clocks: the time is an argument, and changes
+//! of the log and of the data are returned as effects.
 //!
 //! The module `core` drives raft-rs. The other modules are independent of it: they contain data structures and pure
 //! functions.

@@ -65,7 +65,6 @@ impl LogSizer {
     ///
     /// `matched` is the smallest index that all followers of this leader have. The log is truncated up to there
     /// even if it is within its budget, except for a small reserve.
-    #[must_use]
     pub fn truncation_target(
         &self,
         first: u64,
@@ -94,7 +93,6 @@ impl LogSizer {
     }
 
     /// The approximate size of the log after an index, without entries from before the start of the process.
-    #[must_use]
     pub fn bytes_after(&self, index: u64) -> u64 {
         let before = match self.samples.partition_point(|(sample, _)| *sample <= index) {
             0 => self.truncated_total,

@@ -19,8 +19,7 @@ pub struct SnapshotData {
 pub trait SnapshotSource: Send {
     /// `None` if a snapshot is temporarily unavailable.
     ///
-    /// # Errors
-    /// The data engine cannot be read. raft-rs panics on this error, which ends the process.
+    /// Fails if the data engine cannot be read. raft-rs panics on this error, which ends the process.
     fn take(&self) -> Result<Option<SnapshotData>, String>;
 }
 
@@ -39,9 +38,6 @@ pub struct LogStorage {
 
 impl LogStorage {
     /// `conf_state` is the configuration as of the applied index.
-    ///
-    /// # Errors
-    /// `Damaged` if the last entry cannot be read.
     pub fn new(
         replica_id: ReplicaId,
         log: Arc<dyn RaftLog>,
@@ -66,12 +62,10 @@ impl LogStorage {
         Ok(storage)
     }
 
-    #[must_use]
     pub fn hard_state(&self) -> &HardState {
         &self.hard_state
     }
 
-    #[must_use]
     pub fn truncated(&self) -> LogPosition {
         self.truncated
     }

@@ -18,8 +18,7 @@ pub enum MergeError {
 
 /// Computes the left range after the right one was merged into it.
 ///
-/// # Errors
-/// The merge is refused and must have no effect.
+/// An error means that the merge is refused and must have no effect.
 pub fn merge(
     left: &RangeDescriptor,
     epoch: Epoch,

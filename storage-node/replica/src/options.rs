@@ -40,32 +40,27 @@ impl Default for ReplicaOptions {
 }
 
 impl ReplicaOptions {
-    #[must_use]
     pub fn election_timeout(&self) -> Duration {
         self.tick * u32::try_from(self.election_ticks).expect("a small number of ticks")
     }
 
     /// The length of the promise that other nodes give for a round of this one.
-    #[must_use]
     pub fn promise_length(&self) -> Duration {
         self.election_timeout().min(LEASE_PROMISE_MAX)
     }
 
     /// The time between two rounds. A lease outlasts two late ones.
-    #[must_use]
     pub fn round_interval(&self) -> Duration {
         self.lease_length() / 4
     }
 
     /// For how long a round supports leases. That is a fifth shorter than the promise, because the clocks of other
     /// nodes may run faster by that much.
-    #[must_use]
     pub fn lease_length(&self) -> Duration {
         let promise = self.promise_length();
         promise - promise / 5
     }
 
-    #[must_use]
     pub fn raft_config(&self, replica_id: ReplicaId, applied: u64) -> raft::Config {
         raft::Config {
             id: replica_id.get(),

@@ -108,7 +108,6 @@ impl ProposalQueue {
     }
 
     /// True if no proposal is waiting.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.arrived.is_empty() && self.entries.is_empty()
     }

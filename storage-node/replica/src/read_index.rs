@@ -51,13 +51,11 @@ impl ReadIndexQueue {
     }
 
     /// True if reads wait for a new round, and the limit of pending rounds is not reached.
-    #[must_use]
     pub fn needs_round(&self) -> bool {
         !self.arrived.is_empty() && self.rounds.len() < ROUNDS_MAX
     }
 
     /// True if no read is waiting.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.waiting == 0
     }

@@ -32,7 +32,6 @@ pub struct SupportEpoch(pub NonZeroU64);
 
 impl SupportEpoch {
     /// `None` for 0, which stands for an absent field.
-    #[must_use]
     pub fn from_wire(number: u64) -> Option<Self> {
         NonZeroU64::new(number).map(Self)
     }
@@ -60,12 +59,10 @@ impl Support {
         Arc::new(Self { epoch, process_id, state: AtomicU64::new(micros(until)) })
     }
 
-    #[must_use]
     pub const fn epoch(&self) -> SupportEpoch {
         self.epoch
     }
 
-    #[must_use]
     pub fn is_valid(&self, now: MonotonicTime) -> bool {
         let state = self.state.load(Ordering::SeqCst);
         state & ENDED == 0 && micros(now) < state
@@ -177,7 +174,6 @@ pub struct SupportTable {
 
 impl SupportTable {
     /// `process_id` is random, so that no round or epoch of an earlier process is taken for one of this process.
-    #[must_use]
     pub fn new(process_id: u64, options: ReplicaOptions, now: MonotonicTime) -> Self {
         let state = State { last_epoch: process_id, ..State::default() };
         Self {
@@ -189,7 +185,6 @@ impl SupportTable {
         }
     }
 
-    #[must_use]
     pub const fn options(&self) -> &ReplicaOptions {
         &self.options
     }
@@ -201,13 +196,11 @@ impl SupportTable {
     }
 
     /// The nodes that have sent a frame, or that a leader waits for.
-    #[must_use]
     pub fn nodes(&self) -> Vec<NodeId> {
         self.state.lock().peers.keys().copied().collect()
     }
 
     /// The header of a frame to another node.
-    #[must_use]
     pub fn header(&self, to: NodeId) -> SupportHeader {
         let state = self.state.lock();
         let grant = state.peers.get(&to).and_then(|peer| {
@@ -291,7 +284,6 @@ impl SupportTable {
     }
 
     /// The support of another node in its newest epoch.
-    #[must_use]
     pub fn support_of(&self, node_id: NodeId) -> Option<Arc<Support>> {
         self.state.lock().peers.get(&node_id)?.support.clone()
     }
@@ -312,7 +304,6 @@ impl SupportTable {
     }
 
     /// The status of a node, which gets this node's rounds from now on.
-    #[must_use]
     pub fn status(&self, node_id: NodeId, now: MonotonicTime) -> NodeStatus {
         let mut state = self.state.lock();
         let peer = state.peers.entry(node_id).or_default();

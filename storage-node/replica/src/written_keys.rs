@@ -24,7 +24,6 @@ pub struct WrittenKeys {
 impl WrittenKeys {
     /// Adds the writes of some entries. False if one of them changes the bounds of the range: then the log does not tell
     /// everything that the range holds. So it does for entries that cannot be decoded here.
-    #[must_use]
     pub fn add(&mut self, entries: &[Entry], above: Timestamp) -> bool {
         entries.iter().all(|entry| self.add_entry(entry, above).is_some())
     }

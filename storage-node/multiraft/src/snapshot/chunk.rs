@@ -47,8 +47,7 @@ impl Sum {
 
 /// Reads a range from an engine snapshot and passes it to `emit` in chunks, until `emit` returns false.
 ///
-/// # Errors
-/// The engine's error text, or that `emit` returned false.
+/// Fails if `emit` stops early.
 pub(super) fn read_range(
     data: &dyn Snapshot,
     range: &RangeDescriptor,
@@ -128,9 +127,6 @@ impl Verifier {
     }
 
     /// Verifies a chunk and passes its entries to `each`.
-    ///
-    /// # Errors
-    /// A description of what is wrong with the chunk, or the error of `each`.
     pub fn check(
         &mut self,
         chunk: &ChunkRef<'_>,

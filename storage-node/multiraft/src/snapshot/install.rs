@@ -36,9 +36,7 @@ pub(super) enum Step {
 /// Installs the snapshot in `staged` and returns its data bytes. `check` is called after every step and may abort the
 /// installation.
 ///
-/// # Errors
-/// A description. Unless it failed before the pending-install record was written, the next start finishes the
-/// installation.
+/// After a failure, the next start finishes the installation if the pending-install record was written.
 pub(super) fn install(
     engine: &dyn Engine,
     staged: &Path,
@@ -215,8 +213,7 @@ pub enum RecoverError {
 /// from before the snapshot, with the position of the snapshot: truncate these logs, then call [`finish_recovery`].
 /// `dir` is the folder of staged snapshots.
 ///
-/// # Errors
-/// The node must not start.
+/// After an error, the node must not start.
 pub fn recover(
     engine: &dyn Engine,
     dir: &Path,
@@ -278,8 +275,7 @@ fn recover_one(
 
 /// Removes the pending-install records, after the logs of all recovered ranges were truncated.
 ///
-/// # Errors
-/// The node must not start.
+/// After an error, the node must not start.
 pub fn finish_recovery(
     engine: &dyn Engine,
     ranges: impl IntoIterator<Item = RangeId>,

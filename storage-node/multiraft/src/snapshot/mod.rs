@@ -1,8 +1,8 @@
 //! Snapshots of ranges: sent in checksummed chunks, staged on disk, and installed so that an installation that a crash
 //! interrupts is finished at the next start.
 //!
-//! Owns: the chunk format, sending, staging, installing. Must not run on a Raft thread, and must not know Raft beyond
-//! carrying its message. The states, the steps and the result of a crash at each step are described in
+//! This module has the chunk format, sending, staging and installing, none of which may run on a Raft
+//! thread. The states, the steps and the result of a crash at each step are described in
 //! docs/internals/snapshots.md.
 
 mod chunk;

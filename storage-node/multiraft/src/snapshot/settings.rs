@@ -48,8 +48,6 @@ pub enum SnapshotSettingsError {
 }
 
 impl SnapshotSettings {
-    /// # Errors
-    /// The first invalid setting.
     pub fn check(&self) -> Result<(), SnapshotSettingsError> {
         if self.bandwidth.0 < BANDWIDTH_MIN {
             return Err(SnapshotSettingsError::Bandwidth(self.bandwidth));

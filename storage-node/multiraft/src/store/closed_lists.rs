@@ -99,7 +99,6 @@ impl Store {
     }
 
     /// A number that grows before a floor rises for a changed list, and whenever a single range gets a timestamp or a snapshot.
-    #[must_use]
     pub fn closed_timestamp_changes(&self) -> u64 {
         // Waits for an update that is counted and not complete.
         let _lists = self.shared.closed_lists.state.lock();
@@ -107,7 +106,6 @@ impl Store {
     }
 
     /// The lowest floor of another node that a replica of this node is listed with.
-    #[must_use]
     pub fn lowest_closed_floor(&self) -> Option<Timestamp> {
         let lists = self.shared.closed_lists.state.lock();
         let floors = lists.remote.iter().filter_map(Weak::upgrade);

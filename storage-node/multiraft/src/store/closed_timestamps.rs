@@ -22,7 +22,6 @@ pub struct ClosedTimestamp {
 pub struct ClosedFloor(AtomicU64);
 
 impl ClosedFloor {
-    #[must_use]
     pub fn get(&self) -> Timestamp {
         Timestamp(self.0.load(Ordering::SeqCst))
     }
@@ -86,7 +85,6 @@ impl ClosedTimestampTracker {
     }
 
     /// The largest timestamp that is closed for a state with this applied index; zero if there is none.
-    #[must_use]
     pub fn at(&self, applied: u64) -> Timestamp {
         let known = self.known.lock();
         let point = known.points.iter().rev().find(|closed| closed.index <= applied);
@@ -98,7 +96,6 @@ impl ClosedTimestampTracker {
     }
 
     /// The floor of the list that has the range, and the index at which it is closed.
-    #[must_use]
     pub fn floor(&self) -> Option<(Arc<ClosedFloor>, u64)> {
         self.known.lock().listing.as_ref().map(|it| (Arc::clone(&it.floor), it.index))
     }

@@ -50,7 +50,6 @@ impl ConsistencyChecks {
     }
 
     /// The log index of a check that this replica has applied.
-    #[must_use]
     pub fn index_of(&self, check_id: u64) -> Option<u64> {
         let begun = self.begun.lock();
         begun.iter().find(|(id, _)| *id == check_id).map(|(_, index)| *index)

@@ -1,6 +1,6 @@
 //! The replicas of this node that wait for a snapshot because their data is damaged: see `docs/internals/damage.md`.
 //!
-//! Owns: the list. Must not know: how damage is found. Invariant: a replica enters the list only before the threads
+//! Invariant: a replica enters the list only before the threads
 //! start, so no split, merge or installation is in progress for it.
 
 use super::halted::{HaltedReplica, REPORTED_MAX};
@@ -34,12 +34,10 @@ impl DamagedReplicas {
         }
     }
 
-    #[must_use]
     pub fn contains(&self, range_id: RangeId) -> bool {
         self.0.lock().contains_key(&range_id)
     }
 
-    #[must_use]
     pub fn range_ids(&self) -> Vec<RangeId> {
         self.0.lock().keys().copied().collect()
     }

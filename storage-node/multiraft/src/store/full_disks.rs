@@ -10,13 +10,11 @@ use std::sync::Arc;
 
 impl Store {
     /// The disk state of this node, set by the process's disk monitor.
-    #[must_use]
     pub fn own_disk(&self) -> &Arc<SharedDiskState> {
         self.shared.peers.own_disk()
     }
 
     /// The last known disk state of a node.
-    #[must_use]
     pub fn disk_of(&self, node_id: NodeId) -> DiskState {
         if node_id == self.shared.node_id {
             self.own_disk().state()
@@ -26,7 +24,6 @@ impl Store {
     }
 
     /// Whether the voters of a range have disk space for new data.
-    #[must_use]
     pub fn quorum_space(&self, range: &RangeDescriptor) -> QuorumSpace {
         if !self.shared.peers.is_any_disk_full() {
             return QuorumSpace::Available;

@@ -35,8 +35,7 @@ pub struct LoadedReplica {
 /// Loads all replicas. Logs without a replica are removed, except for the votes of uninitialised replicas. `installed`
 /// contains the ranges whose snapshot installation was finished during this start.
 ///
-/// # Errors
-/// A description; the node must not start then.
+/// After an error, the node must not start.
 pub fn load_all(
     engine: &dyn Engine,
     log: &dyn RaftLog,

@@ -1,7 +1,6 @@
 //! Liveness and disk states of the other nodes.
 //!
-//! Owns: for each node the time of its last frame and its disk state. Must not know: ranges,
-//! the contents of the messages.
+//! Keeps for each node the time of its last frame and its disk state.
 
 use parking_lot::RwLock;
 use rangedb_service::disk::SharedDiskState;
@@ -77,18 +76,15 @@ impl PeerStates {
     }
 
     /// The disk state of this node.
-    #[must_use]
     pub const fn own_disk(&self) -> &Arc<SharedDiskState> {
         &self.own_disk
     }
 
-    #[must_use]
     pub fn is_any_disk_full(&self) -> bool {
         self.any_full.load(Ordering::Relaxed) || self.own_disk.state() >= DiskState::Full
     }
 
     /// The last known disk state of another node.
-    #[must_use]
     pub fn disk_of(&self, node_id: NodeId) -> DiskState {
         self.peers.read().get(&node_id).map(|peer| peer.disk.state()).unwrap_or_default()
     }
@@ -101,7 +97,6 @@ impl PeerStates {
         last.is_some_and(|last| last != timeout_ms)
     }
 
-    #[must_use]
     pub fn activity(&self) -> Vec<PeerActivity> {
         let activity = |(node_id, peer): (&NodeId, &PeerRecord)| PeerActivity {
             node_id: *node_id,

@@ -1,5 +1,4 @@
-//! Whether the threads of the store make progress, and the transfer of leaderships while one does not. Must not know:
-//! when a thread counts as stalled.
+//! Whether the threads of the store make progress, and the transfer of leaderships while one does not.
 
 use super::Store;
 use super::shared::Shared;
@@ -64,19 +63,16 @@ impl Shared {
 
 impl Store {
     /// The steps that each Raft thread and its apply thread have taken. Both grow several times a second.
-    #[must_use]
     pub fn thread_steps(&self) -> Vec<(u64, u64)> {
         self.threads.steps.iter().map(|(raft, apply)| (raft.get(), apply.get())).collect()
     }
 
     /// The time after which followers replace a silent leader.
-    #[must_use]
     pub fn election_timeout(&self) -> Duration {
         self.shared.settings.replica.election_timeout()
     }
 
     /// The time without progress after which this node is clearly slower than the nodes that could take over.
-    #[must_use]
     pub fn tolerated_stall(&self) -> Duration {
         self.shared.support.tolerated_stall(self.now())
     }
@@ -100,7 +96,6 @@ impl Store {
     }
 
     /// The other nodes that reach placement's leader, and exchange rounds with this node.
-    #[must_use]
     pub fn nodes_reaching_placement(&self) -> Vec<NodeId> {
         let (mut nodes, now) = (self.shared.peers.reaching_placement(), self.now());
         nodes.retain(|node_id| self.shared.support.status(*node_id, now).is_reachable);

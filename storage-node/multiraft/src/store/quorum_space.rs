@@ -1,6 +1,4 @@
 //! Whether a range can accept new data, given the disk states of its voters: see `docs/internals/disk-states.md`.
-//!
-//! Owns: the rule. Must not know: where the disk states come from, how the result is used.
 
 use rangedb_types::{DiskState, NodeId, RangeDescriptor, ReplicaRole};
 
@@ -17,7 +15,6 @@ pub enum QuorumSpace {
 
 impl QuorumSpace {
     /// `own` is this node, the leader of the range.
-    #[must_use]
     pub fn of(range: &RangeDescriptor, own: NodeId, disk: impl Fn(NodeId) -> DiskState) -> Self {
         // In a joint configuration both voter sets must accept every write.
         let sets = [ReplicaRole::IncomingVoter, ReplicaRole::DemotingVoter];
@@ -45,7 +42,6 @@ impl QuorumSpace {
 
 /// True if a range can commit entries without the voter on `own`: the other voters for which `can_write` is true form a
 /// quorum.
-#[must_use]
 pub fn is_quorum_without(
     range: &RangeDescriptor,
     own: NodeId,

@@ -150,7 +150,6 @@ pub struct RaftTaskSender {
 }
 
 impl RaftTaskSender {
-    #[must_use]
     pub fn new(sender: TaskSender<RaftTask>, inbox_bytes: u64) -> Self {
         let inbox = ByteBudget::new(inbox_bytes);
         Self {
@@ -164,7 +163,6 @@ impl RaftTaskSender {
     }
 
     /// Queues a message from another node, and does not wake the thread. False if it does not fit.
-    #[must_use]
     pub(super) fn enqueue_message(&self, inbound: Inbound) -> bool {
         let bytes = inbound.payload_bytes();
         let memory = if bytes <= SMALL_MESSAGE_BYTES {
@@ -179,7 +177,6 @@ impl RaftTaskSender {
     }
 
     /// Sends a task from outside the store. False if too many tasks are waiting or the thread has ended.
-    #[must_use]
     pub fn try_send(&self, task: RaftTask) -> bool {
         self.has_room() && self.send(task)
     }

@@ -1,6 +1,6 @@
 //! The fences, range tombstones and dead runs of a replica in memory, kept up to date entry by entry.
 //!
-//! Owns: which version of these indexes belongs to an engine snapshot. Must not know: what they mean (`rangedb_mvcc`).
+//! This module finds the version of these indexes that belongs to an engine snapshot; `rangedb_mvcc` interprets them.
 //!
 //! The versions form a list from older to newer ones. The apply thread appends a version *before* it writes the entry,
 //! and publishes it afterwards. A reader takes the published version *before* its snapshot, so the version of the
@@ -81,9 +81,6 @@ pub struct IndexCursor(Arc<IndexVersion>);
 
 impl IndexCursor {
     /// The indexes of a snapshot that was taken after the cursor. `span` is that of the whole range.
-    ///
-    /// # Errors
-    /// Engine errors and damage.
     pub fn at(
         &self,
         snapshot: &dyn Snapshot,

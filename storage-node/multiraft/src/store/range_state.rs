@@ -36,9 +36,6 @@ pub fn put(batch: &mut WriteBatch, applier: &Applier, descriptor_changed: bool) 
 }
 
 /// Writes the state of a new range, durably.
-///
-/// # Errors
-/// The engine's error text.
 pub fn create(engine: &dyn Engine, applier: &Applier) -> Result<(), String> {
     let mut batch = WriteBatch::new();
     put(&mut batch, applier, true);
@@ -46,9 +43,6 @@ pub fn create(engine: &dyn Engine, applier: &Applier) -> Result<(), String> {
 }
 
 /// The applied state of one range; `None` if there is none.
-///
-/// # Errors
-/// The engine's error text, or a description of the damage.
 pub fn load(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<Option<Applier>, String> {
     let state = RangeState::load(snapshot, range_id).map_err(|error| error.to_string())?;
     let applied = AppliedState::load(snapshot, range_id).map_err(|error| error.to_string())?;
@@ -65,9 +59,6 @@ pub fn load(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<Option<Applier
 }
 
 /// The feature level that is required to read the data of a range on this node.
-///
-/// # Errors
-/// The engine's error text, or a description of the damage.
 pub fn level(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<FeatureLevel, String> {
     let state = LevelState::load(snapshot, range_id).map_err(|error| error.to_string())?;
     Ok(state.unwrap_or_default().level)
@@ -99,9 +90,6 @@ fn applier(state: RangeState, applied: AppliedState, frozen: Option<FreezeState>
 }
 
 /// The applied state of every range on this node.
-///
-/// # Errors
-/// The engine's error text, or a description of the damage.
 pub fn load_all(snapshot: &dyn Snapshot) -> Result<Vec<Applier>, String> {
     let states = RangeState::load_all(snapshot).map_err(|error| error.to_string())?;
     let load = |(range_id, _)| {
@@ -111,9 +99,6 @@ pub fn load_all(snapshot: &dyn Snapshot) -> Result<Vec<Applier>, String> {
 }
 
 /// The replica in the range's tombstone: the newest one that was removed from this node.
-///
-/// # Errors
-/// The engine's error text, or a description of the damage.
 pub fn tombstone(engine: &dyn Engine, range_id: RangeId) -> Result<Option<ReplicaId>, String> {
     let record = engine
         .get(Family::Meta, &ReplicaTombstone::key(range_id))
@@ -125,9 +110,6 @@ pub fn tombstone(engine: &dyn Engine, range_id: RangeId) -> Result<Option<Replic
 }
 
 /// Removes a replica's data and writes a tombstone, in one durable batch.
-///
-/// # Errors
-/// The engine's error text.
 pub fn destroy(
     engine: &dyn Engine,
     range: &RangeDescriptor,
@@ -147,9 +129,6 @@ pub fn destroy(
 /// Adds the new ranges of a split to `batch`: cuts range tombstones at the split keys, copies the fences, writes the
 /// states. `left` has applied the split. Returns the state and the size of each new range, except of those whose replica
 /// was already removed from this node: their data is deleted.
-///
-/// # Errors
-/// The engine's error text, or a description of the damage.
 pub fn split_off(
     engine: &dyn Engine,
     batch: &mut WriteBatch,
@@ -198,9 +177,6 @@ pub fn split_off(
 /// Merges the right range in `batch`, which already extends the left range to the right one's end key: moves the right
 /// range's fences to the left one, deletes its state and writes a tombstone. `level` is the feature level of the merged
 /// range.
-///
-/// # Errors
-/// The engine's error text, or a description of the damage.
 pub fn apply_merge(
     engine: &dyn Engine,
     batch: &mut WriteBatch,
@@ -248,16 +224,12 @@ fn inherit_history_floor(
 }
 
 /// Checksum and number of entries of a range's contents.
-///
-/// # Errors
-/// The engine's error text, or a description of the damage.
 pub fn checksum(snapshot: &dyn Snapshot, range: &RangeDescriptor) -> Result<(u64, u64), String> {
     let sum = rangedb_mvcc::checksum(snapshot, range).map_err(|error| error.to_string())?;
     Ok((sum.checksum, sum.entries))
 }
 
 /// The state of an uninitialised replica.
-#[must_use]
 pub fn empty(replica_id: ReplicaId, descriptor: RangeDescriptor) -> Applier {
     Applier {
         replica_id,

@@ -52,9 +52,6 @@ impl Store {
     }
 
     /// The Raft state of all initialised replicas.
-    ///
-    /// # Errors
-    /// `Stopping`.
     pub async fn survey(&self) -> Result<HashMap<ReplicaId, RaftSurvey>, StoreError> {
         let mut replicas = HashMap::new();
         for thread in self.raft_threads.iter() {
@@ -66,19 +63,16 @@ impl Store {
     }
 
     /// The nodes that have sent a frame within this time.
-    #[must_use]
     pub fn nodes_active_within(&self, time: Duration) -> Vec<NodeId> {
         let (now, peers) = (self.now(), self.shared.peers.activity());
         peers.iter().filter(|peer| now.since(peer.at) < time).map(|peer| peer.node_id).collect()
     }
 
-    #[must_use]
     pub fn recovery_points(&self) -> &RecoveryPoints {
         &self.shared.recovery_points
     }
 
     /// The largest timestamp that is closed for a range's state with this applied index; zero if there is none.
-    #[must_use]
     pub fn closed_at(&self, range_id: RangeId, applied: u64) -> Timestamp {
         self.replica(range_id).map_or(Timestamp::ZERO, |handle| {
             self.recovery_points().closed_at(range_id, handle.closed_timestamps(), applied)
@@ -86,7 +80,6 @@ impl Store {
     }
 
     /// Updates the recovery points of all replicas from their closed timestamps, and returns them.
-    #[must_use]
     pub fn update_recovery_points(&self) -> PointsSnapshot {
         let points = self.recovery_points();
         let mut all =

@@ -10,9 +10,6 @@ use std::time::Duration;
 
 /// Records durably that every replica has to rejoin its group, and returns their number. Call before the store starts.
 /// `nonce` is a new random number. Uninitialised replicas have acknowledged no entries.
-///
-/// # Errors
-/// `Load`.
 pub fn mark_rejoining(engine: &dyn Engine, nonce: u64) -> Result<usize, StoreError> {
     let mark = || -> Result<usize, MvccError> {
         let (replicas, mut batch) = (RangeState::load_all(&*engine.snapshot())?, WriteBatch::new());
@@ -27,13 +24,11 @@ pub fn mark_rejoining(engine: &dyn Engine, nonce: u64) -> Result<usize, StoreErr
 
 impl Store {
     /// The number of replicas that do not vote, because a power failure may have cost them log entries.
-    #[must_use]
     pub fn rejoining_count(&self) -> u64 {
         self.shared.rejoining.load(Ordering::Relaxed)
     }
 
     /// How long acknowledged writes may stay unsynced; `None`: not at all.
-    #[must_use]
     pub fn sync_interval(&self) -> Option<Duration> {
         self.shared.settings.replica.sync_interval
     }

@@ -1,6 +1,6 @@
 //! Replicas of this node that another node reports as removed or merged away, or that have long had no leader.
 //!
-//! Owns: the list of them, and the rule that proves a removal. Must not know: who confirms it. Invariant: a replica
+//! Invariant: a replica
 //! that holds data is removed only by its own log, or after placement's map shows that it is no longer a member; a
 //! message from another node is never sufficient.
 
@@ -32,13 +32,11 @@ impl RemovalCandidates {
     }
 
     /// Takes all replicas without a leader that were added since the last call.
-    #[must_use]
     pub fn take_leaderless(&self) -> BTreeSet<RangeId> {
         std::mem::take(&mut self.leaderless.lock())
     }
 
     /// Takes all reported candidates added since the last call.
-    #[must_use]
     pub fn take(&self) -> BTreeSet<RangeId> {
         std::mem::take(&mut self.listed.lock())
     }
@@ -53,7 +51,6 @@ impl RemovalCandidates {
 ///
 /// A range keeps its first key for its whole life: if another range with a larger version contains that key, `own` was
 /// merged away.
-#[must_use]
 pub fn proves_removal(
     own: &RangeDescriptor,
     replica_id: ReplicaId,
@@ -68,7 +65,6 @@ pub fn proves_removal(
 
 /// True if `newer` has absorbed `own` and has a replica on the same node, which may still have to apply that merge. Then
 /// the lack of a leader removes nothing: the replica may have the freeze only in its log, and be the last copy of its keys.
-#[must_use]
 pub fn may_await_merge(
     own: &RangeDescriptor,
     replica_id: ReplicaId,

@@ -1,7 +1,7 @@
 //! How much disk space the Raft logs may use for followers that are away, so that these need no snapshot when they
 //! return.
 //!
-//! Owns: the choice of the ranges whose logs are truncated although a follower still needs them. Pure.
+//! Chooses the ranges whose logs are truncated although a follower still needs them. Pure.
 //! Invariant: entries retained for absent followers are the first to be dropped.
 
 use super::settings::StoreSettings;

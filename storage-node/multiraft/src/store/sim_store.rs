@@ -1,6 +1,6 @@
 //! A store without running threads: a simulation executes their steps one at a time, in any order.
 //!
-//! Owns: the order of the steps only. Every step runs the code of the real threads.
+//! Every step runs the code of the real threads.
 
 use super::apply_thread::ApplyThread;
 use super::closed_timestamps::ClosedTimestamp;

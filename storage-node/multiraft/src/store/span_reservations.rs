@@ -35,8 +35,7 @@ pub struct SpanReservation {
 impl SpanReservations {
     /// Reserves a span. `is_free` is called under the lock, so that no other reservation can be made in between.
     ///
-    /// # Errors
-    /// The error of `is_free`, or which range has reserved a part of the span.
+    /// Fails if `is_free` fails, or if another range has reserved a part of the span.
     pub fn reserve(
         self: &Arc<Self>,
         range_id: RangeId,
@@ -56,9 +55,6 @@ impl SpanReservations {
     }
 
     /// Fails if another range has reserved a part of the span.
-    ///
-    /// # Errors
-    /// Which range that is.
     pub fn check(&self, range_id: RangeId, span: &Span) -> Result<(), String> {
         self.reserved.lock().check(range_id, span)
     }

@@ -21,20 +21,17 @@ impl Default for AddressBook {
 }
 
 impl AddressBook {
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// An empty address book. Connections use TLS if `security` has certificates.
-    #[must_use]
     pub fn with_security(security: Security) -> Self {
         let addresses = watch::channel(HashMap::new()).0;
         Self { addresses, security, stream_metadata: MetadataMap::new() }
     }
 
     /// Sets the metadata with which Raft streams are opened.
-    #[must_use]
     pub fn with_stream_metadata(self, stream_metadata: MetadataMap) -> Self {
         Self { stream_metadata, ..self }
     }
@@ -44,9 +41,6 @@ impl AddressBook {
     }
 
     /// How to connect to an address of this book.
-    ///
-    /// # Errors
-    /// The text is not an address.
     pub fn endpoint(&self, address: &str) -> Result<Endpoint, InvalidAddress> {
         Ok(grpc::endpoint(address)?.with_security(&self.security, ProcessKind::StorageNode))
     }
@@ -60,12 +54,10 @@ impl AddressBook {
         })
     }
 
-    #[must_use]
     pub fn get(&self, node_id: NodeId) -> Option<String> {
         self.addresses.borrow().get(&node_id).cloned()
     }
 
-    #[must_use]
     pub fn all(&self) -> HashMap<NodeId, String> {
         self.addresses.borrow().clone()
     }

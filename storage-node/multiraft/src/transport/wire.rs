@@ -25,8 +25,7 @@ pub(crate) fn hello(identity: NodeIdentity, to: NodeId) -> wire::RaftHello {
 
 /// Checks the handshake of a stream and returns its sender.
 ///
-/// # Errors
-/// The sender belongs to another cluster, or the stream was meant for another node.
+/// Fails if the sender belongs to another cluster, or if the stream was meant for another node.
 pub(crate) fn check_hello(
     identity: NodeIdentity,
     hello: Option<&wire::RaftHello>,

@@ -44,7 +44,6 @@ impl Replica {
     }
 
     /// The epoch that a message of this replica names, if it is an answer to the leader.
-    #[must_use]
     pub fn bound_epoch(&self, message: &Message) -> Option<SupportEpoch> {
         let binding = self.elections.binding.as_ref()?;
         let is_answer = matches!(
@@ -78,7 +77,6 @@ impl Replica {
     }
 
     /// True if this replica is bound by a promise that has not run out.
-    #[must_use]
     pub fn is_bound(&self, now: MonotonicTime) -> bool {
         self.elections.binding.as_ref().is_some_and(|binding| binding.promise.is_valid(now))
     }

@@ -177,7 +177,6 @@ impl Replica {
     }
 
     /// When [`Self::take_deferred_entries`] and [`Self::ready`] must be called, even without a further input.
-    #[must_use]
     pub fn deadline(&self) -> Option<MonotonicTime> {
         let apply = self.apply.paused_until.filter(|_| self.has_deferred_entries());
         let deadlines = [self.group_commit.deadline(), self.bulk_appends.deadline(), apply];

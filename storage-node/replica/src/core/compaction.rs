@@ -29,7 +29,6 @@ impl Replica {
     /// The truncation to write, if it is worthwhile. `durable` is an applied index that is on disk in the data
     /// engine. With `force`, everything that is not needed is truncated. With `keep_for_lagging`, entries that
     /// lagging followers still need are kept.
-    #[must_use]
     pub fn compaction(
         &self,
         durable: u64,
@@ -77,7 +76,6 @@ impl Replica {
     }
 
     /// True if a later compaction with the same `durable` may truncate more than one now.
-    #[must_use]
     pub fn may_truncate_later(&self, durable: u64) -> bool {
         self.is_busy()
             || self.apply.applied.index < durable
@@ -97,7 +95,6 @@ impl Replica {
     }
 
     /// The size of the log that is only needed by lagging followers; 0 unless this replica leads.
-    #[must_use]
     pub fn bytes_for_lagging_followers(&self) -> u64 {
         let needed = self.min_matched_in_log().filter(|needed| *needed < self.last_index());
         needed.map_or(0, |needed| self.log_retention.sizer.bytes_after(needed))

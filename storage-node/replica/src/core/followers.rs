@@ -125,7 +125,6 @@ impl Replica {
     ///
     /// The decision is based on acknowledged entries, not on raft-rs' replication state: a follower that has received a
     /// snapshot up to the end of the log stays in the probing state until the next entry, which may never come.
-    #[must_use]
     pub fn caught_up(&self) -> Vec<ReplicaId> {
         self.followers(|_, progress, last| {
             progress.state != ProgressState::Snapshot
@@ -136,7 +135,6 @@ impl Replica {
     }
 
     /// The followers that were out of contact for a long time. Empty unless this replica leads.
-    #[must_use]
     pub fn down(&self, now: MonotonicTime) -> Vec<ReplicaId> {
         self.followers(|id, _, _| {
             let follower = self.follower(ReplicaId(id));
@@ -176,14 +174,12 @@ impl Replica {
     }
 
     /// The number of entries that the slowest follower lacks; 0 unless this replica leads.
-    #[must_use]
     pub fn follower_lag(&self) -> u64 {
         let matched = self.min_matched();
         matched.map_or(0, |matched| self.last_index().saturating_sub(matched))
     }
 
     /// The highest index that all followers have; 0 unless this replica leads a frozen range.
-    #[must_use]
     pub fn min_match_index(&self) -> u64 {
         if self.frozen { self.min_matched().unwrap_or_default() } else { 0 }
     }

@@ -34,13 +34,11 @@ pub(super) struct LeadershipState {
 
 impl Replica {
     /// True once this leader has applied an entry of its own term. From then on it knows all earlier committed entries.
-    #[must_use]
     pub fn leadership_established(&self) -> bool {
         self.is_leader()
             && (self.apply.applied.term == self.term() || planted!("lease-before-own-entry"))
     }
 
-    #[must_use]
     pub fn lease(&self) -> Lease {
         let is_usable = self.leadership_established()
             && !self.frozen

@@ -34,7 +34,6 @@ enum FollowerNeed {
 }
 
 impl Replica {
-    #[must_use]
     pub const fn is_quiescent(&self) -> bool {
         self.quiescence.is_quiescent
     }

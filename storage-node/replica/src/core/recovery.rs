@@ -15,20 +15,17 @@ impl Replica {
         self.sealed = true;
     }
 
-    #[must_use]
     pub const fn is_sealed(&self) -> bool {
         self.sealed
     }
 
     /// The position of the last log entry.
-    #[must_use]
     pub fn last_position(&self) -> LogPosition {
         LogPosition { index: self.last_index(), term: self.node.raft.raft_log.last_term() }
     }
 
     /// True if nothing more is applied unless the commit index grows. Unlike `is_all_applied`, this includes entries
     /// that the next `ready` would hand over.
-    #[must_use]
     pub fn has_applied_commit_index(&self) -> bool {
         self.is_apply_blocked() || self.apply.applied.index >= self.node.raft.raft_log.committed
     }

@@ -45,7 +45,6 @@ impl Replica {
         self.elections.rejoining = Some(Rejoining { nonce, target: None, ticks: 0 });
     }
 
-    #[must_use]
     pub const fn is_rejoining(&self) -> bool {
         self.elections.rejoining.is_some()
     }

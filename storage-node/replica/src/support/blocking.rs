@@ -16,7 +16,6 @@ impl SupportTable {
     }
 
     /// The wait for its disk after which this node is clearly slower than most of the nodes that are in contact.
-    #[must_use]
     pub fn tolerated_stall(&self, now: MonotonicTime) -> Duration {
         let state = self.state.lock();
         let times: Vec<_> = state.peers.values().filter_map(|it| self.blocked(it, now)).collect();
@@ -25,7 +24,6 @@ impl SupportTable {
     }
 
     /// True if a node in contact is not clearly faster than one that was blocked for this time.
-    #[must_use]
     pub fn has_peer_as_slow(&self, time: Duration, now: MonotonicTime) -> bool {
         let state = self.state.lock();
         let mut times = state.peers.values().filter_map(|peer| self.blocked(peer, now));
