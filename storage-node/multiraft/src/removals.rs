@@ -13,15 +13,15 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Time between two rounds. Leaders report a change of replicas to placement within this time.
+/// Time between two rounds of lookups. Leaders report a change of replicas to placement within this time.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum number of rounds for one candidate. It is reported again if there is still a reason.
+/// Maximum number of lookups for one removal candidate. A replica that is really stale is reported again later.
 const ROUNDS_MAX: u32 = 50;
 /// Maximum number of replicas that are looked up in one round.
 const LOOKUPS_MAX: usize = 64;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Checks the candidates until `stop` is cancelled.
+/// Looks up the store's removal candidates in placement's range map, until `stop` is cancelled.
 pub async fn confirm(store: Store, placement: Arc<PlacementClient>, stop: CancellationToken) {
     stop.run_until_cancelled(check_candidates(&store, &placement)).await;
 }
@@ -34,7 +34,8 @@ async fn check_candidates(store: &Store, placement: &PlacementClient) {
         if leaderless.is_empty() {
             leaderless = candidates.take_leaderless();
         }
-        // One in a round: after the loss of a majority, all replicas of the node are without a leader.
+        // Only one leaderless replica is looked up per round. After the loss of a majority all replicas of the node are
+        // leaderless, and would flood placement.
         if let Some(range_id) = leaderless.pop_first() {
             check_candidate(store, placement, range_id, false).await;
             tokio::time::sleep(ROUND_INTERVAL).await;

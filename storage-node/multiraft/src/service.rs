@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-/// The gRPC service `RaftTransport`.
+/// Passes the incoming streams of other nodes to the inboxes for Raft messages and snapshots.
 pub struct RaftTransportService {
     identity: NodeIdentity,
     messages: RaftInbox,

@@ -66,7 +66,7 @@ pub struct Freeze {
 /// What the host has to do after an entry was applied, besides writing the batch.
 #[derive(Debug, PartialEq)]
 pub enum Outcome {
-    /// Nothing.
+    /// Writing the batch is all that the host has to do.
     Done,
     /// The batch contains fences or range tombstones: readers must reload the range's metadata.
     MetadataChanged,
@@ -88,7 +88,7 @@ pub struct SplitOff {
     /// The span of the range before the split.
     pub old_span: Span,
     pub left_bytes: u64,
-    /// In key order.
+    /// The new ranges, in key order.
     pub created: Vec<CreatedRange>,
 }
 
@@ -96,7 +96,7 @@ pub struct SplitOff {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreatedRange {
     pub descriptor: RangeDescriptor,
-    /// Its replica on this node.
+    /// The id of the new range's replica on this node.
     pub replica_id: ReplicaId,
     pub bytes: u64,
 }
@@ -162,7 +162,7 @@ impl Applier {
         if command.epoch_version != self.descriptor.epoch.version {
             return Ok((Outcome::Done, Err(ProposeError::EpochMismatch)));
         }
-        // All mutations are checked before the first one is applied.
+        // All mutations are checked before the first one is added, because a halt must leave the batch unchanged.
         let mut mutations = command.writes.iter().flat_map(|write| &write.mutations);
         if let Some(unknown) = mutations.find(|it| Family::from_number(it.family).is_none()) {
             let detail = format!("column family {} is unknown", unknown.family);
@@ -224,7 +224,7 @@ impl Applier {
                 let epoch = Epoch { version: version + 1, ..self.descriptor.epoch };
                 self.descriptor = Arc::new(RangeDescriptor { epoch, ..(*self.descriptor).clone() });
             }
-            // Merges that can be applied are handled by `applicable_merge` and `apply_merge`.
+            // A valid merge goes through `applicable_merge` and `apply_merge`, so one that arrives here is refused.
             BoundaryChange::Merge(_) => return refused,
         }
         Ok((Outcome::DescriptorChanged, Ok(())))

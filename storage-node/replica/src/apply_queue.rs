@@ -34,8 +34,8 @@ impl ApplyBudget {
 
 /// The entries of one replica that were handed over to the apply threads, and are not applied yet.
 ///
-/// Invariant: a replica without such entries may always hand over one, however large, so that no replica has to
-/// wait for others indefinitely.
+/// Invariant: an empty queue accepts one entry even if the budget is exhausted, so that busy replicas cannot starve the
+/// others.
 #[derive(Debug)]
 pub(super) struct ApplyQueue {
     budget: ApplyBudget,

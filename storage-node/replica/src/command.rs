@@ -18,9 +18,11 @@ pub const BOUNDARY: &[u8] = b"b";
 /// The context of entries whose sync may wait (`docs/internals/durability.md`). Feature level 2.
 pub const DEFERRABLE: &[u8] = b"d";
 
-/// True if the write only adds committed versions of single keys: a plain write, an increment, or a one-phase commit
-/// without locks. Other ranges do not depend on it, so its loss leaves no transaction applied in part. Every other
-/// step of a transaction writes or removes an intent, or has no commit version; so do fences and safe points.
+/// True if a replica may acknowledge the write before syncing its log.
+///
+/// That holds for a write that only adds committed versions of single keys: a plain write, an increment, or a one-phase
+/// commit without locks. Other ranges do not depend on it, so its loss leaves no transaction applied in part. Fences,
+/// safe points and all other steps of a transaction touch an intent or have no commit version.
 pub fn is_deferrable(write: &WriteCommand) -> bool {
     let families = [Family::Write.number(), Family::Data.number()];
     write.commit_version != 0
@@ -39,12 +41,12 @@ pub struct SplitPlan {
 /// A range that a split creates. It ends where the next one begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitPart {
-    /// Its first key.
+    /// The first key of the new range.
     pub key: Vec<u8>,
     pub new_range_id: RangeId,
     /// One id for each replica, in the order of the descriptor.
     pub new_replica_ids: Vec<ReplicaId>,
-    /// The leader's estimate of its size, for reports only.
+    /// The leader's estimate of the new range's size, for reports only.
     pub bytes: u64,
 }
 
@@ -101,7 +103,8 @@ pub enum BoundaryChange {
     Freeze(MergeId),
     Thaw(MergeId),
     Merge(MergePlan),
-    /// Increments the version if it still has this value.
+    /// Increments the range's epoch version if it still has this value. That aborts a merge into this range which was
+    /// prepared for the old version.
     RaiseVersion(u64),
 }
 
@@ -214,7 +217,7 @@ fn decode_split(index: u64, split: RangeSplit) -> Result<(Epoch, SplitPlan), Dam
     Ok((epoch.into(), SplitPlan { left_bytes: split.left_bytes, parts: parts.collect() }))
 }
 
-/// Decodes a command whose feature level was removed.
+/// Decodes a command, without its leading byte for the feature level.
 ///
 /// A command without any known field is a `DamagedEntry`: otherwise it would be treated as an empty write.
 pub fn decode(index: u64, data: Bytes) -> Result<RaftCommand, DamagedEntry> {
@@ -238,7 +241,7 @@ pub fn encode_change_context(level: FeatureLevel, epoch: Epoch, replicas: &[Repl
     encode(level, &context)
 }
 
-/// Decodes the context of a change of replicas whose feature level was removed.
+/// Decodes the context of a change of replicas, without its leading byte for the feature level.
 pub fn decode_change_context(
     index: u64,
     data: Bytes,

@@ -24,7 +24,8 @@ pub enum Halt {
 }
 
 impl Halt {
-    /// The assertion for replicated and stored state. A panic would end every node of the range, at every start.
+    /// Checks an invariant of replicated or stored state, and halts only the replica if it is broken. A panic would end
+    /// every node of the range, at every start.
     pub const fn unless(holds: bool, index: u64, rule: &'static str) -> Result<(), Self> {
         if holds { Ok(()) } else { Err(Self::Invariant { index, rule }) }
     }

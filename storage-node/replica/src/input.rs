@@ -13,15 +13,16 @@ use std::sync::Arc;
 /// An event that a replica handles.
 pub enum Input {
     Message(Message),
-    /// A leader's message with the epoch in which it has arrived, or a follower's answer with the epoch that it names.
+    /// A Raft message with a support epoch. For a leader's message, that is the epoch in which the message arrived; for
+    /// a follower's answer, the epoch to which the follower is bound.
     Supported {
         message: Message,
         node_id: NodeId,
         epoch: SupportEpoch,
     },
-    /// See [`Notice::Commit`].
+    /// The leader has sent a [`Notice::Commit`]: the log is committed up to this entry.
     Committed(LogPosition),
-    /// See [`Notice::Release`].
+    /// The leader of `term` has sent a [`Notice::Release`], which ends this follower's binding.
     Release {
         term: u64,
     },
@@ -69,11 +70,12 @@ impl Input {
     }
 }
 
-/// What a leader sends to a follower besides Raft messages. It has no answer.
+/// What a leader sends to a follower besides Raft messages. Notices are not acknowledged, so the transport may lose one
+/// only if the support epoch ends too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// The log is committed up to this entry. It must only be lost together with the support epoch.
+    /// The log is committed up to this entry.
     Commit(LogPosition),
-    /// The leader of this term has no lease that counts the follower, and will have none. It must not be lost either.
+    /// The leader of this term will never again count the follower towards a lease, so the follower may vote.
     Release { term: u64 },
 }

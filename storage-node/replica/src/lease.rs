@@ -1,8 +1,8 @@
 //! The leader's lease: while it is valid, the leader answers reads without asking its followers. Pure.
 //!
-//! A lease has no end of its own. It names the [`Support`] to which each follower is bound, and is valid while a
-//! majority of those are. So the rounds between nodes renew all leases without touching any: see
-//! `docs/internals/leases.md`.
+//! A lease normally stores no expiry time. It refers to the [`Support`] to which each follower is bound, and is valid
+//! while the leader and the followers with valid support form a majority. So one round between two nodes renews the
+//! leases of all their ranges without visiting any of them: see `docs/internals/leases.md`.
 
 use crate::support::Support;
 use rangedb_types::{MonotonicTime, ReplicaRole, planted};
@@ -11,10 +11,10 @@ use std::sync::Arc;
 /// Why a member of the range votes for no other leader.
 #[derive(Debug)]
 pub(crate) enum Backing {
-    /// It is the leader, which withdraws its lease before it votes.
+    /// The member is the leader itself, which withdraws its lease before it votes.
     Leader,
     Bound(Arc<Support>),
-    /// It may vote.
+    /// The member is not known to be bound, and may vote for another candidate.
     None,
 }
 
@@ -23,7 +23,8 @@ pub(crate) enum Backing {
 pub struct Lease {
     pub(crate) term: u64,
     pub(crate) members: Option<Arc<[(ReplicaRole, Backing)]>>,
-    /// Set while a change of the range's bounds is proposed and not applied.
+    /// A time at which the lease ends regardless of support. Set while a change of the range's bounds is proposed and
+    /// not applied.
     pub(crate) fixed_end: Option<MonotonicTime>,
 }
 
@@ -34,8 +35,8 @@ impl Lease {
             && self.rests_on(term, counts)
     }
 
-    /// True if the lease is valid for as long as all supports that `counts` accepts are, and no change of bounds is in
-    /// progress.
+    /// True if the supports that `counts` accepts are enough to keep the lease of `term` valid: they give it a
+    /// majority, and it has no fixed end.
     pub fn lasts_with(&self, term: u64, counts: impl Fn(&Arc<Support>) -> bool) -> bool {
         self.fixed_end.is_none() && self.rests_on(term, counts)
     }
@@ -51,7 +52,8 @@ impl Lease {
     }
 }
 
-/// Leases with separately built lists of members differ, which only causes a needless update.
+/// Compares the lists of members by pointer, which is cheap. Equal lists that were built separately count as different,
+/// which only makes the host publish the lease once more.
 impl PartialEq for Lease {
     fn eq(&self, other: &Self) -> bool {
         let members = |lease: &Self| lease.members.as_ref().map(|it| Arc::as_ptr(it).cast::<()>());

@@ -1,18 +1,18 @@
 //! One replica of one range: raft-rs behind a pure core.
 //!
-//! This crate has the Raft state machine of a replica, its lease, its waiting reads and proposals, its replica changes, and
-//! the application of entries. It uses no network, threads or clocks: the time is an argument, and changes
-//! of the log and of the data are returned as effects.
+//! This crate has the Raft state machine of a replica, its lease, its waiting reads and proposals, its changes of
+//! members, and the application of entries. It uses no network, threads or clocks: the time is an argument, and changes
+//! of the log and of the data are returned as effects to the caller, which is called the *host*.
 //!
 //! The module `core` drives raft-rs. The other modules are independent of it: they contain data structures and pure
 //! functions.
 //!
 //! Invariants on which the hosts rely:
-//! * nothing steps the Raft core between `ready` and `persisted`;
-//! * a new term or vote is synced before any message of the same Ready is sent;
-//! * a ReadIndex context is never used twice;
-//! * a lease that counts a follower is withdrawn before that follower's release is taken;
-//! * a proposal is answered at most once, and with `Ok` only after it was applied here.
+//! - nothing steps the Raft core between `ready` and `persisted`;
+//! - a new term or vote is synced before any message of the same Ready is sent;
+//! - a ReadIndex context is never used twice;
+//! - a lease that counts a follower is withdrawn before that follower's release is taken;
+//! - a `ProposeReply` is called at most once, and with `Ok` only after its entry was applied here.
 
 pub mod apply;
 mod apply_queue;

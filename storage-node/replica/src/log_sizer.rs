@@ -11,7 +11,7 @@ const SAMPLES_MAX: usize = 2048;
 /// A sample is taken whenever this many bytes or entries were appended.
 const SAMPLE_BYTES: u64 = 64 << 10;
 const SAMPLE_ENTRIES: u64 = 64;
-/// A leader keeps one of so many parts of its budget, even if all followers have the entries.
+/// A leader keeps `1 / RESERVE_PARTS` of its log budget, even if all followers have those entries.
 const RESERVE_PARTS: u64 = 8;
 
 /// The limits of a replica's log.
@@ -30,7 +30,7 @@ pub struct LogSizer {
     samples: VecDeque<(u64, u64)>,
     last_index: u64,
     total: u64,
-    /// The bytes of the last sample that was truncated.
+    /// The running total of bytes at the last sample that a truncation has removed.
     truncated_total: u64,
 }
 
@@ -83,7 +83,7 @@ impl LogSizer {
         (target > first).then_some(target)
     }
 
-    /// The highest sampled index that at least `bytes` follow; 0 if there is none.
+    /// The highest sampled index after which the log has at least `bytes`; 0 if there is none.
     fn index_before_last(&self, bytes: u64) -> u64 {
         let excess = self.total.saturating_sub(bytes);
         match self.samples.partition_point(|(_, total)| *total <= excess) {

@@ -139,7 +139,8 @@ impl Storage for LogStorage {
         }
         let bytes_max = max_size.into().unwrap_or(u64::MAX);
         match self.log.entries(self.replica_id, low, high, bytes_max) {
-            // Only reads for a follower may be asynchronous. The follower gets a snapshot instead of damaged entries.
+            // `can_async` identifies a read for a follower. Reporting damaged entries as compacted makes raft-rs send
+            // that follower a snapshot instead.
             Err(LogError::Damaged { .. }) if context.can_async() => {
                 Err(StorageError::Compacted.into())
             }
@@ -161,7 +162,8 @@ impl Storage for LogStorage {
             return Err(StorageError::Unavailable.into());
         }
         match self.read_term(index) {
-            // Raft needs no term below the commit index: the log may be truncated there at any time.
+            // A damaged entry below the commit index is reported as compacted. raft-rs copes with that, because the log
+            // may be truncated there at any time.
             Err(LogError::Damaged { .. }) if index < self.hard_state.commit => {
                 Err(StorageError::Compacted.into())
             }

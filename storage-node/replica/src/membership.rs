@@ -46,7 +46,7 @@ pub struct ReplicaChange {
     pub replicas: Vec<Replica>,
 }
 
-/// Computes a change of replicas.
+/// Checks the requested changes, and computes Raft's configuration change and the resulting replicas.
 pub fn change_replicas(
     range: &RangeDescriptor,
     changes: &[(ReplicaChangeKind, Replica)],
@@ -84,7 +84,7 @@ pub fn leave_joint(range: &RangeDescriptor) -> Result<ReplicaChange, MembershipE
     Ok(ReplicaChange { conf_change: ConfChangeV2::default(), replicas: replicas.collect() })
 }
 
-/// True if the functions above allow this change of Raft's configuration, and it results in `replicas`.
+/// True if [`change_replicas`] or [`leave_joint`] allows this configuration change, and it results in `replicas`.
 pub(crate) fn is_valid_change(
     range: &RangeDescriptor,
     change: &ConfChangeV2,

@@ -4,8 +4,10 @@ use super::log_sizer::LogBudget;
 use rangedb_types::{ReplicaId, planted};
 use std::time::Duration;
 
-/// The longest promise. A replica that has just started does not know its earlier promises and keeps silent for this
-/// long, so a node with a smaller maximum must never run in the same cluster as one with a larger maximum.
+/// The longest time for which a node promises that its bound followers will not vote.
+///
+/// A restarted replica does not know its earlier promises, and stays out of elections for this long. So releases with
+/// different values must never run in the same cluster.
 pub const LEASE_PROMISE_MAX: Duration = Duration::from_secs(1);
 
 /// The timing and the limits of a replica.
@@ -44,12 +46,12 @@ impl ReplicaOptions {
         self.tick * u32::try_from(self.election_ticks).expect("a small number of ticks")
     }
 
-    /// The length of the promise that other nodes give for a round of this one.
+    /// For how long other nodes promise their support when they receive a round of this node.
     pub fn promise_length(&self) -> Duration {
         self.election_timeout().min(LEASE_PROMISE_MAX)
     }
 
-    /// The time between two rounds. A lease outlasts two late ones.
+    /// The time between two support rounds. It is short enough for a lease to survive two late rounds.
     pub fn round_interval(&self) -> Duration {
         self.lease_length() / 4
     }

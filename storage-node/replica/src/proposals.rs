@@ -12,7 +12,8 @@ use std::collections::VecDeque;
 /// Receives the result of a proposal.
 pub type ProposeReply = Box<dyn FnOnce(Result<(), ProposeError>) + Send>;
 
-/// Called before the [`ProposeReply`] if a write is committed and certain to be applied. It need not be called.
+/// Answers a write early, when it is committed and certain to be applied. This callback may be dropped without a call;
+/// the [`ProposeReply`] follows in either case.
 pub type CommitReply = Box<dyn FnOnce() + Send>;
 
 /// A write that is not in the log yet.
@@ -54,7 +55,7 @@ struct PendingEntry {
 pub struct ProposalQueue {
     /// Writes that arrived since the last entry was proposed.
     arrived: Vec<WriteProposal>,
-    /// In the order of their indexes.
+    /// The proposed entries, in the order of their indexes.
     entries: VecDeque<PendingEntry>,
 }
 
@@ -93,7 +94,7 @@ impl ProposalQueue {
         EntryReplies::default()
     }
 
-    /// No entry that is in the log now is answered at its commit.
+    /// Drops the early replies of all proposed entries, so that their writes are answered only once they are applied.
     pub fn drop_commit_replies(&mut self) {
         if !planted!("answer-behind-applied-split") {
             self.entries.iter_mut().for_each(|entry| entry.replies.on_commit.clear());
@@ -113,7 +114,7 @@ impl ProposalQueue {
     }
 }
 
-/// Answers all with the same error.
+/// Answers all proposers of an entry with the same error.
 pub fn reject(replies: EntryReplies, error: &ProposeError) {
     for reply in replies.on_outcome {
         reply(Err(error.clone()));

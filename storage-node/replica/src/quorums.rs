@@ -1,6 +1,8 @@
-//! The followers that get new entries at once. All leaders of a node whose ranges are on the same nodes use one choice,
-//! so the other nodes get one frame for all these ranges, and sync once. A choice only decides which appends are delayed
-//! (`core/bulk_appends.rs`), so a bad one costs time and nothing else.
+//! The choice of the followers that get new entries without delay (`core/bulk_appends.rs`).
+//!
+//! All leaders of a node whose ranges are on the same nodes share one choice, so each other node gets one frame for all
+//! these ranges, and syncs once. A choice only decides which appends are delayed, so a bad one costs time but never
+//! safety.
 
 use parking_lot::Mutex;
 use rangedb_types::{MonotonicTime, NodeId, RangeDescriptor};
@@ -8,20 +10,21 @@ use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
-/// The nodes that lacked an entry when it was committed.
+/// A choice of fast followers, stored as the nodes outside it: those that lacked an entry when it was committed.
 #[derive(Clone)]
 pub struct Quorum {
     pub outside: Arc<[NodeId]>,
 }
 
-/// Two choices differ even if they have the same nodes.
+/// Compares by identity: two quorums that were chosen separately differ even if they have the same nodes.
 impl PartialEq for Quorum {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.outside, &other.outside)
     }
 }
 
-/// The choices of one period, at most one for each range that was written in it. The caller names a period by its end.
+/// The quorum for each set of members whose ranges were written in the current period. A period is identified by its
+/// end time, and a new period discards all quorums.
 #[derive(Default)]
 pub struct Quorums(Mutex<Choices>);
 
@@ -36,7 +39,8 @@ impl Quorums {
         self.0.lock().of_period(period).get(&hash_members(range)).cloned()
     }
 
-    /// Does nothing unless `used` is still the choice: entries that were sent under an earlier one would bring it back.
+    /// Replaces the quorum by `new` if it is still `used` (compare-and-swap). Otherwise the commits of entries that
+    /// were sent under an earlier quorum would bring that quorum back.
     pub fn replace(
         &self,
         range: &RangeDescriptor,
@@ -62,7 +66,7 @@ impl Choices {
     }
 }
 
-/// Of the nodes and their roles, in any order.
+/// A hash of the nodes and roles of a range's members, independent of their order.
 fn hash_members(range: &RangeDescriptor) -> u64 {
     range.replicas.iter().fold(0, |all, member| {
         let mut hasher = DefaultHasher::new();

@@ -20,7 +20,8 @@ pub enum SplitError {
     Ids { ids: usize, replicas: usize },
 }
 
-/// Checks that a leader may propose a split while `level` is active. Replicas do not check the upper limit.
+/// Checks the number of split keys against the limit of the active feature level. Only the proposing leader checks
+/// `SPLIT_KEYS_MAX`; replicas that apply the split do not.
 pub fn check_key_count(plan: &SplitPlan, level: FeatureLevel) -> Result<(), SplitError> {
     let keys_max = if level >= FeatureLevel::THIRD { SPLIT_KEYS_MAX } else { 1 };
     let keys = plan.parts.len();

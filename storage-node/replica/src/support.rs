@@ -37,18 +37,21 @@ impl SupportEpoch {
     }
 }
 
-/// Tells the streams that a node receives apart.
+/// Identifies one of the streams of frames that a node receives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamId(pub u64);
 
-/// One epoch at one of its two nodes: the promise of the node that gives it, or the shorter time for which the other
-/// one counts on it. All replicas that depend on the epoch share this value.
+/// One support epoch with its end time, shared by all replicas of a node that depend on it.
+///
+/// On the node that gives the promise, the end is that of the promise. On the node that receives it, the end is
+/// earlier, to allow for clock drift.
 #[derive(Debug)]
 pub struct Support {
     epoch: SupportEpoch,
     /// The process of the other node.
     process_id: u64,
-    /// The end in microseconds, and `ENDED`.
+    /// The end time in microseconds. The top bit is `ENDED`, so that ending and extending exclude each other
+    /// atomically.
     state: AtomicU64,
 }
 
@@ -83,7 +86,7 @@ impl Support {
         MonotonicTime(Duration::from_micros(self.state.load(Ordering::SeqCst) & !ENDED))
     }
 
-    /// False if the epoch has ended.
+    /// Moves the end forward to `until`. False if the epoch has already ended.
     fn extend(&self, until: MonotonicTime) -> bool {
         let extend = |state| (state & ENDED == 0).then(|| micros(until).max(state));
         self.state.fetch_update(Ordering::SeqCst, Ordering::SeqCst, extend).is_ok()
@@ -100,19 +103,19 @@ struct Peer {
     /// The stream, the process and the newest round for which `promise` was given.
     requested: (StreamId, u64, u64),
     promise: Option<Arc<Support>>,
-    /// The promises of earlier epochs last until then.
+    /// When the last of this node's promises to the peer from earlier epochs expires.
     earlier_promises_until: MonotonicTime,
-    /// When its last new round arrived, and until when that shows that the node works.
+    /// When the peer's newest round arrived, and until when the peer counts as alive because of it.
     heard: Option<(MonotonicTime, MonotonicTime)>,
     support: Option<Arc<Support>>,
-    /// The newest round that it has returned, and when that arrived.
+    /// The newest round of this node that the peer has acknowledged, and when the acknowledgement arrived.
     granted: Option<(u64, MonotonicTime)>,
-    /// The blocked time in its last frame, and when that arrived.
+    /// For how long the peer's Raft threads were blocked according to its last frame, and when that frame arrived.
     blocked: Option<(Duration, MonotonicTime)>,
 }
 
 impl Peer {
-    /// Gives no further promise in the present epoch.
+    /// Stops extending the present promise, which stays valid until it expires. The next round begins a new epoch.
     fn retire_promise(&mut self) {
         if let Some(promise) = self.promise.take() {
             self.earlier_promises_until = self.earlier_promises_until.max(promise.until());
@@ -129,15 +132,16 @@ impl Peer {
 /// The state of another node, as far as the replicas of this node depend on it. They are woken when it changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// It begins rounds, and returns those of this node.
+    /// The other node sends its own rounds, and acknowledges those of this node.
     pub is_reachable: bool,
-    /// It was unreachable for a little longer than [`ReplicaOptions::peer_down_after`], so its replicas count as down.
+    /// The other node has been unreachable for a little longer than [`ReplicaOptions::peer_down_after`], so its
+    /// replicas count as down.
     pub is_down: bool,
-    /// The epoch of this node's promise to it, while that lasts.
+    /// The epoch of this node's promise to the other node, while that promise lasts.
     pub promised: Option<SupportEpoch>,
-    /// The promise of an earlier epoch still lasts.
+    /// A promise that this node gave the other node in an earlier epoch has not expired yet.
     pub has_earlier_promise: bool,
-    /// The newest epoch of its promise to this node.
+    /// The newest epoch of the other node's promise to this node.
     pub granted: Option<SupportEpoch>,
 }
 
@@ -148,7 +152,7 @@ pub struct ReceivedFrame {
     pub epoch: Option<SupportEpoch>,
     /// The frame begins a round, which the sender should get back at once.
     pub has_new_round: bool,
-    /// If it returns a round for the first time: the time since that began.
+    /// The round-trip time, if the frame is the first to acknowledge a round of this node.
     pub round_trip: Option<Duration>,
 }
 
@@ -168,7 +172,8 @@ pub struct SupportTable {
     options: ReplicaOptions,
     started: MonotonicTime,
     state: Mutex<State>,
-    /// Here because all replicas of a node share this table. No promise depends on them.
+    /// The choices of fast followers. They are unrelated to promises, and are kept here only because all replicas of a
+    /// node share this table.
     pub(crate) quorums: Quorums,
 }
 
@@ -303,7 +308,7 @@ impl SupportTable {
         self.state.lock().peers.get(&node_id)?.last_contact()
     }
 
-    /// The status of a node, which gets this node's rounds from now on.
+    /// The status of another node. An unknown node is added to the table, so that it gets this node's rounds.
     pub fn status(&self, node_id: NodeId, now: MonotonicTime) -> NodeStatus {
         let mut state = self.state.lock();
         let peer = state.peers.entry(node_id).or_default();
@@ -321,10 +326,11 @@ impl SupportTable {
     }
 }
 
-/// Extends the promise to a node with this election timeout, or begins an epoch.
+/// Extends the promise to a peer whose election timeout is `timeout`, or begins a new epoch if none is running.
 fn promise(peer: &mut Peer, last_epoch: &mut u64, timeout: Duration, now: MonotonicTime) {
     peer.heard = Some((now, now + timeout));
-    // A replica that moves its binding to a new epoch keeps the promise of the old one that way.
+    // The new promise lasts at least as long as those of earlier epochs, so that a follower which moves its binding to
+    // the new epoch still keeps its old promise.
     let until = (now + timeout.min(LEASE_PROMISE_MAX)).max(peer.earlier_promises_until);
     if peer.promise.as_ref().is_some_and(|it| !it.end_if_over(now) && it.extend(until)) {
         return;
@@ -334,7 +340,7 @@ fn promise(peer: &mut Peer, last_epoch: &mut u64, timeout: Duration, now: Monoto
     peer.promise = Some(Support::new(SupportEpoch(epoch), peer.requested.1, until));
 }
 
-/// A node may stop counting on a promise at any time.
+/// Stops counting on another node's promise. That is safe at any time, because it can only shorten leases.
 fn end_support(support: Option<Arc<Support>>) {
     if let Some(support) = support {
         support.state.fetch_or(ENDED, Ordering::SeqCst);

@@ -15,15 +15,15 @@ use rangedb_types::{Span, Timestamp};
 pub struct WrittenKeys {
     /// Keys of the write family, each with its version; a key may occur several times.
     pub keys: Vec<Bytes>,
-    /// The first entry that wrote a version above the timestamp that was asked for.
+    /// The index of the first entry that wrote a version newer than the argument `above` of [`Self::add`].
     pub first_above: Option<u64>,
     /// The spans of range tombstones, including intents.
     pub deleted: Vec<Span>,
 }
 
 impl WrittenKeys {
-    /// Adds the writes of some entries. False if one of them changes the bounds of the range: then the log does not tell
-    /// everything that the range holds. So it does for entries that cannot be decoded here.
+    /// Adds the writes of some entries. False if the result is incomplete, because an entry changes the bounds of the
+    /// range or cannot be decoded.
     pub fn add(&mut self, entries: &[Entry], above: Timestamp) -> bool {
         entries.iter().all(|entry| self.add_entry(entry, above).is_some())
     }

@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 const MERGES_MAX: usize = 4;
 /// Maximum time for the replicas of a frozen range to receive its whole log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the replicas are checked.
+/// How often a merge checks whether all replicas of the right range have received the freeze.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How often frozen ranges are checked for aborted merges.
 const THAW_INTERVAL: Duration = Duration::from_millis(500);
@@ -226,7 +226,7 @@ mod tests {
         assert!(!is_merge_impossible(&range(3, "a", "b", 9), &right, MERGE_ID));
     }
 
-    /// Otherwise it would never be thawed: the range that the freeze names no longer exists.
+    /// The range that the freeze names may no longer exist, and the frozen range must be thawed all the same.
     #[test]
     fn a_range_whose_left_neighbour_was_itself_merged_or_split_is_thawed() {
         let right = range(2, "m", "x", 7);

@@ -171,7 +171,8 @@ impl SimCluster {
         Ok(())
     }
 
-    /// A key has one place, which every write replaces. The sync of a put into the data family may be deferred.
+    /// Where a key is stored. There are no versions here: every write replaces the same record. The sync of a put into
+    /// the data family may be deferred.
     fn stored_key(&self, key: &[u8]) -> (Family, Vec<u8>) {
         if self.plan.deferring_nodes > 0 {
             (Family::Data, versioned_key(key, Timestamp(1)))

@@ -79,7 +79,8 @@ fn a_damaged_replica_helps_to_thaw_its_range() {
     cluster.until("the repair", SimCluster::is_repaired);
 }
 
-/// Regression: it requested a snapshot at an entry that the leader could not commit without its acknowledgement.
+/// Regression: the damaged replica requested a snapshot at an entry that the leader could not commit without that
+/// replica's acknowledgement.
 #[test]
 fn a_damaged_replica_repeats_a_lost_acknowledgement() {
     let mut cluster = SimCluster::healthy();
@@ -90,7 +91,7 @@ fn a_damaged_replica_repeats_a_lost_acknowledgement() {
     cluster.propose_evaluated();
     cluster.send_without_answers(leader, follower).expect("no invariant is violated");
     cluster.damage(follower, |range_id| range_id == LEFT).expect("it starts");
-    // It learns of the leader from a heartbeat, and makes its request before the entry is sent again.
+    // The damaged replica learns of the leader from a heartbeat, and requests a snapshot before the entry is resent.
     for _ in 0..6 {
         cluster.advance_time(50).expect("no invariant is violated");
         cluster.send_without_answers(leader, follower).expect("no invariant is violated");

@@ -80,7 +80,7 @@ fn a_replica_halts_at_an_unknown_command_and_continues_with_the_next_release() {
     assert!(halted[0].why.contains(&format!("feature level {NEXT} is needed")), "{halted:?}");
     let stopped_at = cluster.applied(old, LEFT);
 
-    // Its log and its vote still count: one of the other replicas may fail.
+    // The halted replica's log and vote still count, so one of the other replicas may fail.
     let (leader, _) = cluster.leader(LEFT).expect("it has a leader");
     cluster.crash(leader, true);
     let other = 1 - leader;
@@ -106,7 +106,7 @@ fn a_replica_halts_at_an_unknown_command_and_continues_with_the_next_release() {
     });
     assert!(cluster.applied(old, LEFT) > stopped_at);
 
-    // Its data now requires the next release: the previous one must not read it.
+    // The node's data now requires the next release, so the previous release must refuse to read it.
     cluster.crash(old, true);
     cluster.nodes[old].levels = FeatureGate::default();
     let refused = cluster.nodes[old].start().unwrap_err();

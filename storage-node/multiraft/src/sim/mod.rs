@@ -90,12 +90,12 @@ impl SimCluster {
         for id in 1..=plan.nodes {
             let mut settings =
                 StoreSettings { raft_threads: plan.raft_threads, ..Default::default() };
-            // Raft would choose them with randomness that cannot be replayed, so each node has its own fixed value.
+            // raft-rs would randomise election timeouts in a way that cannot be replayed, so each node has a fixed one.
             let ticks = settings.replica.election_ticks + 2 * id as usize;
             settings.replica.election_ticks_range = (ticks, ticks + 1);
             settings.replica.batch_delay = Duration::from_millis(plan.batch_delay_ms);
             if id % 2 == 0 {
-                // Its apply thread is often behind, so that committed entries are deferred in the log.
+                // A tiny apply budget makes this node often defer committed entries in its log.
                 settings.apply_queue_bytes = 600;
             }
             if plan.mixed_ticks && id % 2 == 0 {

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 pub struct Packet {
     pub to: NodeId,
     pub inbound: Inbound,
-    /// Of the frame in which it was sent; set when it leaves its node.
+    /// The header of the frame that carries the message; set when the message leaves its node.
     pub header: Option<FrameHeader>,
 }
 

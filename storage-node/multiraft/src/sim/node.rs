@@ -41,7 +41,7 @@ pub struct Node {
     pub staged: u64,
     /// Incremented at every start and every crash.
     pub incarnation: u64,
-    /// It has deferred syncs and lost power since, and its replicas are not marked as rejoining yet.
+    /// The node has lost power with deferred syncs, and its replicas are not marked as rejoining yet.
     pub may_have_lost_entries: bool,
     settings: StoreSettings,
     /// The feature levels of the node's release and of the cluster.

@@ -198,7 +198,8 @@ impl SimCluster {
     fn read_all(&mut self) -> Result {
         let mut rounds = 0..ROUNDS_MAX;
         for number in 0..KEYS {
-            // Not by lease: there is none in a term after a leadership transfer began.
+            // The reads use ReadIndex, because a leader has no lease for the rest of a term in which it began a
+            // transfer.
             self.drop_reads();
             let before = self.checker.registers.reads;
             while self.checker.registers.reads == before {

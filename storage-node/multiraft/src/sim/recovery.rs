@@ -91,7 +91,7 @@ impl SimCluster {
         survivors
     }
 
-    /// The power fails during the first attempt.
+    /// Replaces a sealed replica by new ranges. The power fails during the first attempt.
     fn replace_survivor(&mut self, survivor: &Survivor, keys: &[Vec<u8>]) {
         let (at, range_id) = (survivor.at, survivor.range.range_id);
         let successors = keys.iter().map(|key| {

@@ -489,7 +489,7 @@ fn a_message_does_not_overtake_the_replica_that_a_split_makes() {
     cluster.until("the new range", |cluster| cluster.handle(behind, new).is_some());
 }
 
-/// Otherwise the installation would write the state of a replica that was already removed.
+/// After a removal, the installation would write the state of a replica that no longer exists.
 #[test]
 fn a_replica_is_not_removed_while_it_installs_a_snapshot() {
     let mut cluster = SimCluster::healthy();
@@ -514,7 +514,7 @@ fn a_replica_is_not_removed_while_it_installs_a_snapshot() {
         support_epoch: None,
         removal_proof: Some(RangeDescriptor { epoch, ..range }),
     });
-    // The leader's next message would repair it.
+    // The node is disconnected, because the leader's next message would repair the replica and hide the bug.
     cluster.cut_off(behind);
     cluster.rounds(2);
     assert!(cluster.handle(behind, RIGHT).is_some());

@@ -14,7 +14,7 @@ use rangedb_replica::command::{BoundaryChange, SplitPart};
 use rangedb_replica::membership::conf_state;
 use rangedb_types::{ClusterLevels, FeatureLevel, RangeId};
 
-/// Inside the left range.
+/// The numbers of the split keys, which all lie inside the left range.
 const KEY_NUMBERS: [u64; 5] = [2, 3, 5, 8, 11];
 
 /// Proposes the split at the third feature level. Returns a follower that has committed it without applying it.

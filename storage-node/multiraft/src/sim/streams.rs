@@ -22,7 +22,7 @@ pub struct Stream {
 
 #[derive(Default)]
 pub struct Streams {
-    /// By sender and receiver.
+    /// The open streams, by sender and receiver.
     pub open: BTreeMap<(NodeId, NodeId), Stream>,
     opened: u64,
     /// Connections that are cut in one direction only, by sender and receiver.
@@ -71,7 +71,7 @@ impl SimCluster {
         }
     }
 
-    /// Delivers a message. One of a broken stream may still arrive, but in no epoch.
+    /// Delivers a message. A message of a broken stream may still arrive, but without a support epoch.
     pub(super) fn deliver(&mut self, packet: Packet) {
         let connection = (packet.inbound.from_node, packet.to);
         let to = self.nodes.iter().find(|node| node.id == packet.to);

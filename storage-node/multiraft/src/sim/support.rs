@@ -11,9 +11,9 @@ use rangedb_replica::Input;
 use rangedb_replica::command::BoundaryChange;
 use rangedb_types::RangeId;
 
-/// Rounds of 50 ms: a promise, …
+/// The length of a promise, in rounds of 50 ms.
 const PROMISE_ROUNDS: u32 = 20;
-/// … and that with a tick to notice its end, and an election.
+/// The rounds that a failover takes: a promise, a tick to notice its end, and an election.
 const FAILOVER_ROUNDS: u32 = 26;
 
 impl SimCluster {
@@ -50,7 +50,7 @@ impl SimCluster {
         self.handle(at, LEFT).expect("the replica exists").status().term
     }
 
-    /// Raft messages and notices.
+    /// The number of Raft messages and notices that were sent.
     fn sent(&self) -> u64 {
         self.checker.messages + self.streams.notices
     }

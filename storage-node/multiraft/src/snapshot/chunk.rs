@@ -110,7 +110,7 @@ fn take<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 /// Verifies the chunks of one range in their order.
 pub(super) struct Verifier {
-    /// In the order in which a snapshot contains them.
+    /// The range's key spans in each column family, in the order in which a snapshot contains them.
     spans: Vec<FamilySpan>,
     at: usize,
     last_key: Vec<u8>,

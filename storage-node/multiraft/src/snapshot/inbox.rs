@@ -81,7 +81,7 @@ impl SnapshotInbox {
         Self { disk, ..self }
     }
 
-    /// Encrypts staged chunks. It must be the keyring of the engine that installs them.
+    /// Encrypts staged chunks with `keyring`, which must be that of the engine that installs them.
     pub fn with_keyring(self, keyring: Option<&Keyring>) -> Self {
         Self { keyring: keyring.cloned(), ..self }
     }
@@ -147,7 +147,7 @@ impl SnapshotInbox {
         drop(chunks);
         let written =
             catch_panic(writer).await.map_err(|_| Status::internal("staging panicked"))?;
-        // If the writer failed, forwarding ended because of that.
+        // If the writer failed first, forwarding ended with `Aborted`, and the writer's error is the one to report.
         match (written, forwarded) {
             (Ok(StagingResult::Complete { folder, mut metadata, slot }), Ok(())) => {
                 metadata.path = folder.into_path();
@@ -319,7 +319,8 @@ fn write_chunks(
     interrupted: &Arc<InterruptedTransfers>,
     keyring: Option<&Keyring>,
 ) -> Result<StagingResult, String> {
-    // `_stream` is dropped last, after an interrupted transfer is kept.
+    // `_stream` must live until an interrupted transfer is stored below. Otherwise the sender could find the transfer
+    // neither arriving nor kept, and start again.
     let IncomingTransfer { metadata, slot, staging, transfer_id, _stream } = transfer;
     let path = metadata.path.clone();
     let mut staging = match staging {

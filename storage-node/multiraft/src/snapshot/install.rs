@@ -51,7 +51,8 @@ pub(super) fn install(
     complete(engine, staged, pending, check)
 }
 
-/// The steps after the pending-install record was written.
+/// Runs the steps that follow the pending-install record: clears the old data, loads the new data, and writes the
+/// range's state. They can be repeated after a crash.
 fn complete(
     engine: &dyn Engine,
     staged: &Path,
@@ -79,8 +80,8 @@ fn clear(engine: &dyn Engine, range: &RangeDescriptor) -> Result<(), String> {
     let old = RangeState::load(engine.snapshot().as_ref(), range.range_id)
         .map_err(|error| error.to_string())?;
     let mut batch = WriteBatch::new();
-    // The bounds may have changed since the old state. The store has checked that no other range overlaps either of
-    // them.
+    // Both the old and the new span are cleared, because the bounds may have changed. The store has checked that no
+    // other range overlaps either span.
     for descriptor in old.iter().map(|state| &state.descriptor).chain([range]) {
         // Data that cannot be read is cleared too.
         if chunk::is_empty(engine, descriptor) == Ok(true) {
@@ -165,7 +166,7 @@ fn load(engine: &dyn Engine, staged: &Path, range: &RangeDescriptor) -> Result<L
         return Err(LoadError::Full);
     }
     read?;
-    // Entries of an installation that is repeated exist already.
+    // A repeated installation writes the same entries of the expiry index again, which is harmless.
     engine.write(&expiring, Durability::Buffered)?;
     loader.ingest()?;
     Ok(loaded)
@@ -177,7 +178,8 @@ fn write_state(
     max_version: Timestamp,
 ) -> Result<(), String> {
     let range_id = pending.descriptor.range_id;
-    // The newest version may have been a deletion that is collected. Histories rely on this bound to notice the gap.
+    // The newest version may have been a deletion that garbage collection has removed, so the loaded data does not show
+    // it. `max_version` must cover it all the same, or a read of the history would not notice the gap.
     let gc = GcState::load(engine.snapshot().as_ref(), range_id).map_err(|it| it.to_string())?;
     let max_version = max_version.max(gc.unwrap_or_default().of_span(&pending.descriptor.span));
     let mut batch = WriteBatch::new();

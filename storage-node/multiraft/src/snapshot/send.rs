@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tonic::transport::Channel;
 
-/// Maximum time for which the unused bandwidth of all outgoing snapshots is saved.
+/// The burst of the bandwidth limit: outgoing snapshots may save up unused bandwidth for at most this long.
 const BURST: Duration = Duration::from_millis(250);
 /// Maximum number of chunks that are read before the connection accepts them.
 const CHUNKS_AHEAD: usize = 4;
@@ -265,7 +265,7 @@ impl Sender {
             stalled = self.wait_for_stall(&progress) => Err(SendFailure::of(stalled)),
         };
         drop(guard);
-        // The reader's error explains more than the receiver's error about an incomplete snapshot.
+        // A failed call also stops the reader, so the call's error takes precedence if both have failed.
         let read = catch_panic(reader)
             .await
             .map_err(|_| SendFailure::of("reading the range panicked".to_owned()))?;
@@ -311,7 +311,7 @@ impl Sender {
         message.epoch = Some(range.epoch.into());
         message.start = range.span.start.clone().into();
         message.end = range.span.end.clone().into();
-        // A short record, which is cached because it was read when the snapshot was taken.
+        // This read need not leave the async runtime: the record is short, and was cached when the snapshot was taken.
         let level = LevelState::load(job.data.as_ref(), range.range_id);
         let level = level.map_err(|error| error.to_string())?.unwrap_or_default().level;
         Ok(part(Part::Header(wire::SnapshotHeader {

@@ -11,20 +11,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The pause after the first failure; it doubles with each further failure …
+/// The pause after the first failed attempt. It doubles with each further failure.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
-/// … up to here.
+/// The longest pause between two attempts.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// … but only up to here if the receiver is busy with other snapshots.
+/// The longest pause if the sender or the receiver was only busy with other snapshots.
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// After this many failures a new attempt is reported as failing until it has lasted longer than the failed ones.
 const FAILURES_TOLERATED: u32 = 3;
-/// Failures that last this long are no race with a split, a merge or a move. Less than the time after which placement
-/// removes a new replica.
+/// Failures are logged as warnings once they have lasted this long, which a race with a split, a merge or a move does
+/// not. This is shorter than the time after which placement gives up on a new replica.
 const PERSISTING_AFTER: Duration = Duration::from_secs(15);
-/// An entry without a new attempt for this long is dropped: the replica was removed, or another one leads.
+/// A replica's record is dropped after this time without an attempt: the replica was removed, or the leader changed.
 const RETENTION: Duration = Duration::from_secs(60);
-/// Maximum number of entries. A replica without an entry is neither delayed nor reported.
+/// Maximum number of replicas whose attempts are recorded. Further ones get the shortest pause, and are not reported.
 const REPLICAS_MAX: usize = 1_024;
 
 /// Why an attempt ended without an installed snapshot.
@@ -39,7 +39,7 @@ pub(super) enum FailureKind {
 struct Attempt {
     range_id: RangeId,
     in_progress: bool,
-    /// Since the last success.
+    /// The number of failed attempts since the last success.
     failures: u32,
     backoff: Backoff,
     /// When the first attempt failed for another reason than a busy node.
@@ -51,7 +51,7 @@ struct Attempt {
     at: Instant,
 }
 
-/// The attempts of all replicas.
+/// The state of this node's attempts to send snapshots, by receiving replica.
 #[derive(Debug, Default)]
 pub struct SendAttempts {
     replicas: Mutex<BTreeMap<ReplicaId, Attempt>>,

@@ -18,7 +18,8 @@ const CHUNKS: &str = "chunks";
 const COMPLETE: &str = "complete";
 const HEAD_BYTES: usize = 12;
 const TOTALS_BYTES: usize = 24;
-/// An envelope is bound to the sequence number of its chunk; that of the totals to this one.
+/// Encryption authenticates each part of a staged file with the sequence number of its chunk. The totals belong to no
+/// chunk, and use this number.
 const TOTALS_SEQUENCE: u64 = u64::MAX;
 /// Size of the file buffers.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -30,7 +31,7 @@ pub(super) struct Staging {
     path: PathBuf,
     chunks: Option<BufWriter<File>>,
     verifier: Verifier,
-    /// Of all bytes that were written to `chunks`.
+    /// The checksum of all bytes that were written to `chunks`.
     written: crc32fast::Hasher,
     keyring: Option<Keyring>,
 }
@@ -77,8 +78,10 @@ impl Staging {
         self.verifier.totals().chunks
     }
 
-    /// Makes the folder durable, if the totals match those of the sender. The file is read back, because damage that
-    /// the installation finds, after it has cleared the range, stops the node.
+    /// Makes the folder durable, if the totals match those of the sender.
+    ///
+    /// The file is read back and checked now, while a damaged snapshot can still be refused. Once the installation has
+    /// cleared the range, damage would stop the node.
     pub fn finish(mut self, totals: Totals) -> Result<CompleteFolder, String> {
         if self.verifier.totals() != totals {
             return Err("the received chunks do not match the sender's totals".to_owned());
@@ -168,7 +171,7 @@ fn seal<'a>(keyring: Option<&Keyring>, sequence: u64, part: &'a [u8]) -> Cow<'a,
     keyring.map_or(Cow::Borrowed(part), |it| Cow::Owned(it.seal(&sequence.to_be_bytes(), part)))
 }
 
-/// Fills `part` with what [`seal`] was given.
+/// Reads the next part of a staged file into `part`, and decrypts it if there is a keyring: the reverse of [`seal`].
 fn read_part(
     file: &mut impl Read,
     keyring: Option<&Keyring>,

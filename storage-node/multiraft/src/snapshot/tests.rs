@@ -248,7 +248,7 @@ fn a_broken_folder_is_dropped_before_and_fatal_after_the_data_was_cleared() {
     crash_at(Step::Cleared);
     let error = recover(target.as_ref(), &staged_dir).expect_err("must not start");
     assert!(error.to_string().contains("damaged"), "{error}");
-    // Unless the replica was removed since.
+    // The damaged snapshot no longer prevents the start once its replica is removed.
     let mut batch = WriteBatch::new();
     ReplicaTombstone { replica_id: TO }.put(&mut batch, RANGE);
     target.write(&batch, Durability::Synced).expect("written");
@@ -351,7 +351,7 @@ struct Pair {
     store: Arc<Store>,
     addresses: Arc<AddressBook>,
     address: String,
-    /// Of node 2.
+    /// The disk state of node 2.
     disk: Arc<SharedDiskState>,
     cancel: CancellationToken,
     server: tokio::task::JoinHandle<()>,

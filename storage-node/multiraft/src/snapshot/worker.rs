@@ -48,7 +48,7 @@ pub struct SnapshotWorker {
     runtime: Handle,
     tasks: TaskTracker,
     cancel: CancellationToken,
-    /// `None` after the worker was stopped.
+    /// The queue of the installing thread; `None` after the worker was stopped.
     jobs: Mutex<Option<crossbeam_channel::Sender<InstallJob>>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -96,7 +96,7 @@ impl SnapshotWorker {
         }
     }
 
-    /// Returns the job if the thread has ended.
+    /// Queues a job for the installing thread. Returns the job as the error if that thread has ended.
     fn job(&self, job: InstallJob) -> Result<(), InstallJob> {
         match self.jobs.lock().as_ref() {
             Some(jobs) => jobs.send(job).map_err(|error| error.0),

@@ -10,12 +10,13 @@ use std::sync::Arc;
 
 /// A task for an apply thread.
 pub enum ApplyTask {
-    /// A replica that was loaded, created, or installed from a snapshot.
+    /// Gives the thread the applied state of a replica that was loaded, created, or installed from a snapshot.
     Register {
         applier: Applier,
         handle: Arc<ReplicaHandle>,
         reset: IndexReset,
-        /// Of the snapshot: no merge takes the state from before it.
+        /// Keeps the replica's keys reserved until this state is registered, so that no merge takes over the state from
+        /// before a snapshot.
         reservation: Option<SpanReservation>,
     },
     Entries {
@@ -24,16 +25,16 @@ pub enum ApplyTask {
     },
     /// Replaces a sealed replica that has applied all committed entries.
     Replace(Replacement, Reply<()>),
-    /// The left range of a merge waits for the state of this range, applied up to its freeze.
+    /// Requests this range's state, applied up to its freeze, for the left range of a merge.
     HandOver {
         range_id: RangeId,
         request: MergeRequest,
     },
-    /// The state of the right range, which the left range waited for.
+    /// Delivers the state of the right range to the left range, which is stalled at its merge entry.
     Merge {
         left: RangeId,
         right: Box<Applier>,
-        /// Of the right range's keys: it accepts no snapshot until the merge has left its tombstone.
+        /// Reserves the right range's keys, so that it accepts no snapshot before the merge has written its tombstone.
         reservation: SpanReservation,
     },
     /// The next entry of the range merges a range whose replica no longer exists on this node.
@@ -45,14 +46,14 @@ pub enum ApplyTask {
         range_id: RangeId,
         right: RangeId,
     },
-    /// The replica is no longer a member, as another node reported and placement confirmed.
+    /// Deletes the data of a replica that is no longer a member of its range, and writes its tombstone.
     Destroy {
         range_id: RangeId,
     },
     Stop,
 }
 
-/// A left range waits to merge a right range.
+/// A left range's request for the state of the right range that it is about to merge.
 #[derive(Clone, Copy, Debug)]
 pub struct MergeRequest {
     /// The log index of the right range's freeze.

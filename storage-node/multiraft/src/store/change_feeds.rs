@@ -97,17 +97,17 @@ impl ChangeFeeds {
         feed
     }
 
-    /// True if it is worth calling [`Self::mark`].
+    /// False if there are no subscribers, so that the caller can skip tracking changed keys.
     pub fn has_subscribers(&self) -> bool {
         self.count.load(Ordering::Acquire) > 0
     }
 
-    /// Call if any key of a range may have changed.
+    /// Notifies the subscribers that any key of a range may have changed.
     pub fn mark(&self, range_id: RangeId, largest_commit: Timestamp) {
         self.mark_keys(range_id, largest_commit, &ChangedKeys::All);
     }
 
-    /// Call after changes of a range became visible.
+    /// Notifies the subscribers that `keys` have changed. Call after the changes became visible.
     pub(super) fn mark_keys(
         &self,
         range_id: RangeId,

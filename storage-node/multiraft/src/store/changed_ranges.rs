@@ -1,8 +1,8 @@
-//! Tells background work which replicas have changed. Idle replicas never change, so the cost of a round of such work
-//! does not depend on their number.
+//! Tracks which replicas have changed, so that background work need not visit the idle ones.
 //!
-//! A change costs its thread one atomic operation, and the first one also an entry in a common list. The reader that
-//! comes next passes that list on to all readers. Each of them holds a range at most once.
+//! A change sets the replica's flag with one atomic operation. If the flag was clear, the range is also added to a
+//! shared list. The next reader that asks for changes clears the flags, and copies that list into the unread set of
+//! every reader.
 
 use super::metrics;
 use super::{IdSet, Store};
@@ -16,7 +16,8 @@ type UnreadRanges = Mutex<IdSet<RangeId>>;
 /// The changes of all replicas of a node.
 #[derive(Default)]
 pub struct ChangedRanges {
-    /// With the mark of the replica, which is set while it is listed. A removed replica has none.
+    /// The changed ranges that are not distributed to the readers yet, each with the flag that keeps its replica from
+    /// being listed twice. A removed replica has no flag.
     listed: Mutex<Vec<(RangeId, Option<Arc<AtomicBool>>)>>,
     readers: Mutex<Vec<Weak<UnreadRanges>>>,
 }
@@ -36,7 +37,8 @@ impl ChangedRanges {
     }
 
     fn distribute(&self) {
-        // Held throughout, so that no reader passes a list that another one has taken and not yet distributed.
+        // This lock is held to the end. Otherwise a second reader could find the list empty, and miss the changes that
+        // the first one has taken but not yet distributed.
         let readers = self.readers.lock();
         let listed = std::mem::take(&mut *self.listed.lock());
         for is_marked in listed.iter().filter_map(|(_, is_marked)| is_marked.as_ref()) {
@@ -79,7 +81,7 @@ impl Store {
     }
 }
 
-/// Lists the range of one replica when the replica changes.
+/// Adds one replica's range to [`ChangedRanges`] when the replica changes.
 pub(super) struct ChangeMarker {
     changed_ranges: Arc<ChangedRanges>,
     range_id: RangeId,

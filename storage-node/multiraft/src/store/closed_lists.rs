@@ -1,7 +1,10 @@
-//! The lists of ranges in which other nodes, and this one, close timestamps together: see
-//! `docs/internals/closed-timestamps.md`.
+//! Receives the timestamps that a node closes for many ranges at once: see `docs/internals/closed-timestamps.md`.
 //!
-//! Invariant: a floor rises only after the changes of its list that precede the new timestamp were made.
+//! A message for each range and second would make idle ranges expensive. So each sending node, this one included, has a
+//! *list* of ranges that it leads, and one timestamp, the *floor*, that is closed in all of them. An update raises the
+//! floor, and names only the ranges that enter or leave the list.
+//!
+//! Invariant: an update changes the list before it raises the floor, so a range that leaves never gets the new floor.
 
 use super::Store;
 use super::closed_timestamps::{ClosedFloor, ClosedTimestamp, Listing};
@@ -13,7 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
-/// A list exists only as the listings that hold its floor.
+/// The floors of the nodes' lists. The members of a list are not stored here: each listed replica has a [`Listing`]
+/// that points to the shared floor.
 #[derive(Default)]
 pub struct ClosedLists {
     state: Mutex<Lists>,
@@ -23,21 +27,21 @@ pub struct ClosedLists {
 
 #[derive(Default)]
 struct Lists {
-    /// For each node, the support epoch in which its present list was begun, and the floor.
+    /// For each sending node, the support epoch in which it began its present list, and the floor of that list.
     present: BTreeMap<NodeId, (u64, Weak<ClosedFloor>)>,
-    /// The floors of other nodes, also those of earlier lists.
+    /// The floors of all lists of other nodes, including earlier lists that some replica still refers to.
     remote: Vec<Weak<ClosedFloor>>,
 }
 
 impl ClosedLists {
-    /// See [`Store::closed_timestamp_changes`].
+    /// Increments the counter that [`Store::closed_timestamp_changes`] returns.
     pub(super) fn count_change(&self) {
         self.changes.fetch_add(1, Ordering::SeqCst);
     }
 }
 
 impl Store {
-    /// Sends an update to the node with these followers. An update for this node is applied at once.
+    /// Sends an update of closed timestamps to the node `to`. An update for this node is applied at once.
     pub fn send_closed_timestamps(&self, to: NodeId, update: ClosedTimestampUpdate) {
         if to == self.shared.node_id {
             self.update_closed_timestamps(to, &update);
@@ -68,7 +72,8 @@ impl Store {
         if listed.chain(&update.unlisted_range_ids).next().is_some() {
             lists.count_change();
         }
-        // A mark for this node's own lists would make it close the range again.
+        // Replicas are marked as changed only for the updates of other nodes. After an update of its own, the mark
+        // would make this node close the range again.
         let replica = |range_id: u64| self.replica(RangeId(range_id));
         let mark = |handle: &super::ReplicaHandle| is_remote.then(|| handle.mark_changed());
         for handle in update.unlisted_range_ids.iter().copied().filter_map(replica) {
@@ -98,14 +103,15 @@ impl Store {
         }
     }
 
-    /// A number that grows before a floor rises for a changed list, and whenever a single range gets a timestamp or a snapshot.
+    /// Counts all changes of closed timestamps other than the rise of a floor: a range enters or leaves a list, gets a
+    /// timestamp of its own, or installs a snapshot. A change of a list is counted before its floor rises.
     pub fn closed_timestamp_changes(&self) -> u64 {
-        // Waits for an update that is counted and not complete.
+        // Taking the lock waits for an update that has incremented the counter and is still changing its list.
         let _lists = self.shared.closed_lists.state.lock();
         self.shared.closed_lists.changes.load(Ordering::SeqCst)
     }
 
-    /// The lowest floor of another node that a replica of this node is listed with.
+    /// The lowest floor among the lists of other nodes that contain a replica of this node.
     pub fn lowest_closed_floor(&self) -> Option<Timestamp> {
         let lists = self.shared.closed_lists.state.lock();
         let floors = lists.remote.iter().filter_map(Weak::upgrade);

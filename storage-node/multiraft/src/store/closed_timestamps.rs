@@ -31,7 +31,8 @@ impl ClosedFloor {
     }
 }
 
-/// The leader of `term` has listed the range: `floor` is closed at `index`, until the range leaves the list.
+/// A range's membership in the list of the node that leads it in `term`. While the range is listed, a replica that has
+/// applied `index` may read at the current value of `floor`.
 pub(super) struct Listing {
     pub floor: Arc<ClosedFloor>,
     pub term: u64,
@@ -46,7 +47,7 @@ pub struct ClosedTimestampTracker {
 
 #[derive(Default)]
 struct Known {
-    /// In ascending order.
+    /// The closed timestamps of this range alone, in ascending order.
     points: VecDeque<ClosedTimestamp>,
     listing: Option<Listing>,
 }
@@ -64,13 +65,13 @@ impl Known {
         while points.len() > 1 && points[1].index <= applied {
             points.pop_front();
         }
-        // The first one may be in use, and the last one is the newest: drop the one between them.
+        // Reads may be using the first point, and the last one is the newest, so the second one is dropped.
         if points.len() > KNOWN_MAX {
             points.remove(1);
         }
     }
 
-    /// Ends the listing if `is_over` says so. What it has closed so far stays closed.
+    /// Ends the listing if `is_over` accepts it. The floor's present value is kept as a closed timestamp of the range.
     fn unlist(&mut self, applied: u64, is_over: impl FnOnce(&mut Listing) -> bool) {
         if let Some(Listing { floor, index, .. }) = self.listing.take_if(is_over) {
             self.add(ClosedTimestamp { timestamp: floor.get(), index }, applied);
@@ -88,7 +89,8 @@ impl ClosedTimestampTracker {
     pub fn at(&self, applied: u64) -> Timestamp {
         let known = self.known.lock();
         let point = known.points.iter().rev().find(|closed| closed.index <= applied);
-        // Read under the lock: the floor goes on rising after the range has left its list.
+        // The floor must be read under the lock: once the range has left the list, the floor rises to timestamps that
+        // are not closed in this range.
         let is_applied =
             |it: &&Listing| it.index <= applied || planted!("closed-list-ignores-index");
         let floor = known.listing.as_ref().filter(is_applied).map(|it| it.floor.get());
@@ -100,7 +102,7 @@ impl ClosedTimestampTracker {
         self.known.lock().listing.as_ref().map(|it| (Arc::clone(&it.floor), it.index))
     }
 
-    /// Replaces the listing, unless that is of a later leader.
+    /// Replaces the range's listing, unless the existing one comes from the leader of a later term.
     pub(super) fn list(&self, listing: Listing, applied: u64) {
         let mut known = self.known.lock();
         known.unlist(applied, |old| old.term <= listing.term);

@@ -10,10 +10,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::oneshot;
 
-/// Makes the readers of a write wait until it is dropped: the write's latches and its timestamp in flight.
+/// A guard that holds a write's latches and its timestamp in flight. Reads that must see the write wait until the guard
+/// is dropped.
 pub type ReadBarrier = Box<dyn Send>;
 
-/// An answer that follows the application returns the barrier, so that a busy apply thread does not release latches.
+/// The result of a proposal. Unless the write was answered at its commit, the barrier comes back with the result, so
+/// that the proposer does the work of releasing the latches instead of the busy apply thread.
 type Answer = (Result<(), ProposeError>, Option<ReadBarrier>);
 
 /// Answers one proposal, at its commit or else with its outcome.
@@ -28,7 +30,8 @@ impl CommitAnswer {
         (Self { sender: Arc::new(Mutex::new(Some(sender))), barrier }, receiver)
     }
 
-    /// The reply raises `largest_commit` to the write's version first, so that no later scan reports an older one.
+    /// Creates the callback that answers the write at its commit. The callback first raises `largest_commit` to the
+    /// write's version, so that no later scan reports an older version.
     pub fn on_commit(&self, largest_commit: Arc<AtomicU64>, version: Timestamp) -> CommitReply {
         let sender = Arc::clone(&self.sender);
         Box::new(move || {

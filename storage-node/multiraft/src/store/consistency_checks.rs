@@ -12,7 +12,7 @@ const RESULTS_MAX: usize = 8;
 /// Maximum number of checksums of a node that wait to be compared.
 pub(super) const UNCOMPARED_MAX: usize = 1024;
 
-/// The contents of one replica at one log index.
+/// The checksum of one replica's contents at one log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChecksumResult {
     pub applied_index: u64,
@@ -25,7 +25,7 @@ pub struct ChecksumResult {
 pub struct ComputedChecksum {
     pub check_id: u64,
     pub replica_id: ReplicaId,
-    /// As of the check.
+    /// The range's descriptor at the log index of the check.
     pub range: Arc<RangeDescriptor>,
     pub result: ChecksumResult,
 }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 pub struct DamagedReplicas(Mutex<BTreeMap<RangeId, ReplicaId>>);
 
 impl DamagedReplicas {
-    /// Adds the loaded replicas that have a mark.
+    /// Adds the loaded replicas that have a [`DamageMark`] in the engine.
     pub(super) fn load(&self, engine: &dyn Engine, loaded: &[LoadedReplica]) -> Result<(), String> {
         let marks = DamageMark::load_all(&*engine.snapshot()).map_err(|error| error.to_string())?;
         let marks: BTreeMap<_, _> = marks.into_iter().collect();
@@ -42,7 +42,7 @@ impl DamagedReplicas {
         self.0.lock().keys().copied().collect()
     }
 
-    /// For placement, which transfers no leadership to halted replicas.
+    /// Describes the damaged replicas as halted ones, so that placement transfers no leadership to them.
     pub(super) fn as_halted(&self) -> Vec<HaltedReplica> {
         let halted = |(&range_id, &replica_id): (&RangeId, &ReplicaId)| {
             let why = "its data is damaged; it continues with a snapshot of the leader".to_owned();

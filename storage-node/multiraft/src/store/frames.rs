@@ -1,4 +1,4 @@
-//! Handles the frames of other nodes, and begins the rounds of this one (`docs/internals/leases.md`).
+//! Handles the frames of other nodes, and begins this node's support rounds (`docs/internals/leases.md`).
 
 use super::metrics;
 use super::progress::StepCounter;
@@ -25,7 +25,8 @@ impl Store {
 }
 
 impl RaftReceiver for Store {
-    /// Wakes each Raft thread after its last message, so that the entries of a frame share a sync.
+    /// Queues the messages of a frame. Each Raft thread is woken only after all its messages are queued, so that their
+    /// entries share one sync.
     fn deliver(&self, mut messages: Vec<Inbound>) {
         messages.retain(|message| !self.must_drop_entries(message));
         for (index, thread) in self.raft_threads.iter().enumerate() {
@@ -58,7 +59,8 @@ impl RaftReceiver for Store {
         epoch: Option<SupportEpoch>,
         update: &ClosedTimestampUpdate,
     ) {
-        // An update of another epoch may follow one that was lost.
+        // Updates are incremental, and only within one support epoch is it certain that none was lost. So an update for
+        // another epoch is ignored.
         if epoch.is_some() && epoch == SupportEpoch::from_wire(update.support_epoch) {
             self.update_closed_timestamps(from, update);
         }
@@ -100,8 +102,8 @@ impl Shared {
         }
     }
 
-    /// The inboxes take notices without a limit: a node with a stalled Raft thread soon begins no rounds, and then gets
-    /// only releases.
+    /// Passes notices to their Raft threads, even if the inboxes are full. The backlog stays bounded: a node with a
+    /// stalled Raft thread soon stops its support rounds, and leaders then send it only releases.
     pub(super) fn receive_notices(&self, mut notices: Vec<RangeNotice>) {
         let threads = self.raft_threads.get().expect("set before the threads start");
         for (index, thread) in threads.iter().enumerate() {
@@ -115,13 +117,14 @@ impl Shared {
     }
 }
 
-/// Begins rounds while all Raft threads work. Otherwise a node with a stalled disk would keep its leaderships.
+/// Begins support rounds only while all Raft threads make progress. Otherwise a node with a stalled disk would keep its
+/// leaderships.
 pub struct Rounds {
     shared: Arc<Shared>,
-    /// For each Raft thread: its count of steps, and when that was first seen.
+    /// For each Raft thread: its step counter, the last value read from it, and when that value was first seen.
     threads: Vec<(StepCounter, u64, MonotonicTime)>,
     checked_at: MonotonicTime,
-    /// The times for which threads were blocked, and then continued.
+    /// The lengths of recent stalls from which a Raft thread has recovered.
     waits: RecentWaits,
 }
 
@@ -132,8 +135,8 @@ impl Rounds {
         Self { shared, threads, checked_at: now, waits: RecentWaits::default() }
     }
 
-    /// False if a thread has taken no step for half a promise, and clearly faster nodes can take over. A shorter stall,
-    /// such as a slow fsync, costs no lease.
+    /// Begins a support round, and returns true, unless a Raft thread has taken no step for half the length of a
+    /// promise and clearly faster nodes can take over. A shorter stall, such as a slow fsync, costs no lease.
     pub fn begin(&mut self) -> bool {
         let (now, support) = (self.shared.clock.now(), &self.shared.support);
         let checked_at = std::mem::replace(&mut self.checked_at, now);
@@ -141,7 +144,7 @@ impl Rounds {
         for (counter, steps, since) in &mut self.threads {
             let present = counter.get();
             if std::mem::replace(steps, present) != present {
-                // A thread that hung says nothing about the time of its next sync.
+                // A stall above `STALL_MAX` is a hang, not a slow sync, and does not predict the time of later syncs.
                 if now.since(*since) <= STALL_MAX {
                     self.waits.record(checked_at.since(*since), now);
                 }

@@ -6,7 +6,7 @@ use rangedb_replica::Halt;
 use rangedb_types::{RangeId, ReplicaId};
 use std::collections::BTreeMap;
 
-/// Maximum reported in one heartbeat to placement: after a faulty upgrade all replicas may have halted.
+/// Maximum number of halted replicas in one heartbeat to placement: after a faulty upgrade all may have halted.
 pub(super) const REPORTED_MAX: usize = 100;
 
 /// A replica that has stopped applying log entries.
@@ -14,7 +14,7 @@ pub(super) const REPORTED_MAX: usize = 100;
 pub struct HaltedReplica {
     pub range_id: RangeId,
     pub replica_id: ReplicaId,
-    /// A text that also says what to do.
+    /// The reason for the halt, as a text for the administrator.
     pub why: String,
 }
 
@@ -31,7 +31,7 @@ impl HaltedReplicas {
         metrics::HALTED.set(i64::try_from(halted.len()).unwrap_or(i64::MAX));
     }
 
-    /// Call when the replica was removed, or a snapshot moved it past the entry.
+    /// Call when the replica was removed, or when a snapshot moved it past the entry at which it had halted.
     pub(super) fn remove(&self, range_id: RangeId) {
         let mut halted = self.0.lock();
         if halted.remove(&range_id).is_some() {

@@ -72,7 +72,7 @@ pub(super) struct PublishedState {
     pub follower_lag: u64,
 }
 
-/// A handle to one replica.
+/// Lets any thread read the published state of one replica, and send proposals and reads to its Raft thread.
 pub struct ReplicaHandle {
     range_id: RangeId,
     replica_id: ReplicaId,
@@ -80,8 +80,10 @@ pub struct ReplicaHandle {
     clock: Arc<dyn MonotonicClock>,
     published: RwLock<PublishedState>,
     applied_index: AtomicU64,
-    /// The apply thread must wake the Raft thread for its notice. It reads this after it has queued the notice, and the
-    /// Raft thread checks its queue after it has set this, so one of them sees the other.
+    /// True if the apply thread must wake the Raft thread after applying entries of this replica.
+    ///
+    /// No wake-up is lost: the apply thread queues its notice and then reads this flag, while the Raft thread sets this
+    /// flag and then checks its queue.
     pub(super) awaits_applied: AtomicBool,
     largest_commit: Arc<AtomicU64>,
     metadata_generation: AtomicU64,
@@ -91,13 +93,13 @@ pub struct ReplicaHandle {
     checks: ConsistencyChecks,
     closed_timestamps: ClosedTimestampTracker,
     change_marker: ChangeMarker,
-    /// Of the node; only read here. `None` in tests.
+    /// The node's Raft log, which the handle only reads. `None` in tests.
     log: Option<Arc<dyn RaftLog>>,
 }
 
-/// The maximum size of the entries that one search of the log reads. Reading more would take longer than a scan.
+/// The maximum size of the log entries that `written_keys` reads. Beyond that, scanning the range is faster.
 const WRITTEN_BYTES_MAX: u64 = 32 << 20;
-/// The size of the entries that are in memory at a time meanwhile.
+/// The size of the log entries that `written_keys` holds in memory at a time.
 const WRITTEN_PAGE_BYTES: u64 = 4 << 20;
 
 impl ReplicaHandle {
@@ -142,7 +144,9 @@ impl ReplicaHandle {
     }
 
     /// The keys that were written by the log entries above `after`, up to and including `last`, which must be applied.
-    /// `None` if the log does not tell, or if it is too long. Blocks on the log.
+    ///
+    /// `None` if those entries are truncated, unreadable or too large, or if one of them changes the range's bounds.
+    /// Blocks while it reads the log.
     pub fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys> {
         let (mut written, mut bytes, mut next) = (WrittenKeys::default(), 0, after + 1);
         while next <= last {
@@ -169,7 +173,8 @@ impl ReplicaHandle {
         Arc::clone(&self.published.read().descriptor)
     }
 
-    /// True while the replica's Raft thread is stalled: others may lead, whatever it has published.
+    /// True while the replica's Raft thread is stalled. The published state may then be outdated, and another replica
+    /// may lead.
     pub fn is_stalled(&self) -> bool {
         self.raft_thread.is_stalled.load(Ordering::Relaxed)
     }
@@ -199,14 +204,15 @@ impl ReplicaHandle {
         published.lease.is_valid(term, self.clock.now())
     }
 
-    /// The lease as of now.
+    /// The lease that the Raft thread has last published, which may have expired.
     pub fn lease(&self) -> Lease {
         self.published.read().lease.clone()
     }
 
-    /// Call when a request finds that this replica does not lead: ranges in use elect their leaders first.
+    /// Wakes a quiescent replica. Call when a request finds that the replica does not lead, so that after a node's
+    /// failure the ranges in use elect their leaders before the idle ones.
     pub fn wake(&self) {
-        // The replica is also woken in its turn, so a full inbox is ignored.
+        // A full inbox is ignored, because the Raft thread gradually wakes all leaderless replicas anyway.
         let _ = self.raft_thread.try_send(RaftTask::Wake(self.range_id));
     }
 
@@ -298,7 +304,7 @@ impl ReplicaHandle {
         self.metadata_generation.load(Ordering::SeqCst)
     }
 
-    /// The way to the fences and range tombstones of an engine snapshot that is taken after this call.
+    /// A cursor that finds the fences and range tombstones of an engine snapshot. Take the snapshot after this call.
     pub fn index_cursor(&self) -> IndexCursor {
         self.indexes.cursor()
     }
@@ -415,7 +421,7 @@ impl ReplicaHandle {
         *self.frozen.read()
     }
 
-    /// Must be called before the freeze becomes visible in the engine.
+    /// Publishes a freeze or a thaw. Must be called before a freeze becomes visible in the engine.
     pub(super) fn set_frozen(&self, frozen: Option<Freeze>) {
         *self.frozen.write() = frozen;
         self.change_marker.mark();

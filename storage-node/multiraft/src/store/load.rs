@@ -1,14 +1,14 @@
-//! Loads the replicas at start and checks their logs against their applied state.
+//! Loads the replicas at start, and checks their logs against their applied state.
 //!
 //! The data engine stores which replicas exist and their applied indexes; the log store holds their entries. An entry
-//! is durable in the log before it is applied, so a log that ends before the applied index is damaged, with two
-//! exceptions that follow from the order of writes. First, the creation of a replica was interrupted: its log is
-//! missing, or has a term and no entries. Second, the installation of a snapshot was interrupted: the log may end
-//! before the snapshot's index. It may also still be the old log and extend beyond the snapshot, with entries that
-//! another leader replaced, unless it was already truncated to the snapshot.
+//! is normally durable in the log before it is applied, so a log that ends before the applied index is damaged. In
+//! three cases a crash explains the mismatch, and the log is reset to the applied index instead:
 //!
-//! A node that syncs on an interval applies entries before they are durable, so the log of a rejoining replica may be
-//! in any state between its last sync and the power failure (docs/internals/durability.md).
+//! 1. The creation of the replica was interrupted. Its log is missing, or has a term and no entries.
+//! 2. The installation of a snapshot was interrupted before the log was truncated. The old log may end before the
+//!    snapshot's index, or extend beyond it with entries that another leader has replaced.
+//! 3. The replica is rejoining. A node that syncs on an interval applies entries before they are durable, so the log
+//!    may be in any state between its last sync and the power failure (docs/internals/durability.md).
 
 use super::range_state;
 use raft::eraftpb::HardState;
@@ -42,7 +42,8 @@ pub fn load_all(
     supported: SupportedLevels,
     installed: &HashMap<RangeId, LogPosition>,
 ) -> Result<Vec<LoadedReplica>, String> {
-    // A process that was killed between a write and its sync leaves entries and votes that only the kernel's cache has.
+    // The log is synced first: a process that was killed between a write and its sync leaves entries and votes that are
+    // only in the page cache, and replicas treat everything that they load as durable.
     log.write(LogWrite::default(), true).map_err(|error| error.to_string())?;
     let appliers = range_state::load_all(engine.snapshot().as_ref())?;
     for applier in &appliers {
@@ -123,7 +124,7 @@ fn cut_torn_entries(
                 next += page.len().max(1) as u64;
                 last_sound = page.pop();
             }
-            // From here on one entry at a time.
+            // The page has a damaged entry. Reading one entry at a time finds out which.
             Err(LogError::Damaged { .. }) if page_bytes > 0 => page_bytes = 0,
             Err(LogError::Damaged { .. }) => break,
             Err(error) => return Err(error.to_string()),
@@ -132,7 +133,7 @@ fn cut_torn_entries(
     let Some(last) = last_sound else { return reset(log, applier, Some(state)) };
     state.last_index = last.index;
     state.hard_state.commit = state.hard_state.commit.min(last.index);
-    // An append replaces all later entries.
+    // Appending the last sound entry again makes the log store discard all entries after it.
     let changes = vec![
         LogChange::Append { replica_id, entries: vec![last] },
         LogChange::SetHardState { replica_id, hard_state: state.hard_state.clone() },
@@ -143,8 +144,8 @@ fn cut_torn_entries(
 
 fn remove_unknown_logs(log: &dyn RaftLog, known: &HashSet<ReplicaId>) -> Result<(), String> {
     let unknown = log.replicas().into_iter().filter(|replica_id| !known.contains(replica_id));
-    // An uninitialised replica may have voted and must not vote again in that term; or it answered a leader, which may
-    // rely on that for its lease.
+    // The log of an uninitialised replica is kept if it has a term or a vote. The replica must not vote twice in that
+    // term, and a leader that it has answered may rely on it for a lease.
     let leftover = unknown.filter(|replica_id| match log.load(*replica_id) {
         Ok(state) => {
             !state.is_some_and(|state| state.last_index == 0 && has_voted_or_answered(&state))
@@ -181,7 +182,8 @@ fn reset(
     Ok(LogState { hard_state, truncated: position, last_index: position.index })
 }
 
-/// Raises the commit index to the applied index: it is written without a sync, so it may be older.
+/// Raises the stored commit index to the applied index, because the commit index is not always synced and may be older.
+/// Fails if the log has lost entries or begins after the applied index.
 fn repair_commit_index(applier: &Applier, mut state: LogState) -> Result<LogState, String> {
     let applied = applier.applied.index;
     if state.last_index < applied {
@@ -218,7 +220,7 @@ fn check_entries(
         && let Err(LogError::Damaged { .. }) =
             log.entries(replica_id, position.index, next, CHECK_PAGE_BYTES)
     {
-        // What the data engine has recovered at its start is durable.
+        // Truncating up to the applied index is safe: what the data engine has recovered at its start is durable.
         let changes = vec![LogChange::Truncate { replica_id, position }];
         log.write(LogWrite { changes }, true).map_err(|error| error.to_string())?;
         state.truncated = position;

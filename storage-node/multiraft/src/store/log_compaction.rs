@@ -1,11 +1,12 @@
 //! Compacts the Raft logs so that they stay within their budget.
 //!
 //! A log is only truncated up to an index that is applied and durable in the data engine: the applied indexes are read
-//! first, then the data engine's write-ahead log is synced, then the logs are truncated. A round visits only ranges that
-//! have applied entries since the last one, that hold old files, or that retain entries for a follower.
+//! first, then the data engine's write-ahead log is synced, then the logs are truncated. A round visits only ranges
+//! that have applied entries since the last one, that hold old files, or that retain entries for a follower.
 //!
-//! The purge of raft-engine asks for a truncation only if a log has 32 old entries, and rewrites fewer, whatever their
-//! size. So that bulk data is written once, large logs are cut before a purge that may rewrite.
+//! All logs share the files of raft-engine, whose *purge* frees the oldest files. If a log has 32 entries in those
+//! files, the purge asks for its truncation. If it has fewer, the purge copies them to a new file, however large they
+//! are. To avoid writing bulk data twice, large logs are truncated before such a purge.
 
 use super::raft_task::{RaftTask, RaftTaskSender};
 use super::shared::Shared;
@@ -19,11 +20,13 @@ use std::time::Duration;
 /// How many times more often the logs are compacted while the disk is nearly full: the entries between two rounds
 /// occupy disk space.
 const ROUNDS_WHEN_TIGHT: u32 = 10;
-/// Writes wait behind the syncs of a round. So on a slow disk the pause is this many times as long as the round …
+/// Writes wait behind the syncs of a compaction round. So on a slow disk the pause after a round is this many times as
+/// long as the round took.
 const PAUSE_FACTOR: u32 = 3;
-/// … up to this time.
+/// The longest pause that a slow disk causes between two compaction rounds.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
-/// How long a purge waits for a Raft thread to cut its logs. That thread may itself wait for the space of old files.
+/// How long a purge waits for a Raft thread to truncate its logs. The wait is limited because that thread may itself be
+/// waiting for the disk space that the purge frees.
 const CUT_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The thread that compacts the logs.
@@ -73,7 +76,8 @@ fn interval(shared: &Shared, took: Duration) -> Duration {
     }
 }
 
-/// `bytes_after_purge` is the size of the files after the last purge. Entries become old only when a file is added.
+/// Runs one round of compaction. `bytes_after_purge` is the size of the log files after the last purge. Large logs are
+/// truncated first only if the files have grown since, because otherwise the purge has nothing new to rewrite.
 fn run_round(
     shared: &Shared,
     raft_threads: &[RaftTaskSender],

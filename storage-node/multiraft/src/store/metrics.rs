@@ -42,14 +42,14 @@ rangedb_types::metrics! {
         "Time from the proposal of a write until it is replicated and applied, or has failed";
 }
 
-/// Committed entries were sent to an apply thread.
+/// Updates the gauges when committed entries are sent to an apply thread.
 pub fn apply_queue_grew(entries: &[CommittedEntry]) {
     let (count, bytes) = size_of(entries);
     APPLY_QUEUE_ENTRIES.add(count);
     APPLY_QUEUE_BYTES.add(bytes);
 }
 
-/// An apply thread received committed entries.
+/// Updates the gauges when an apply thread begins to apply committed entries.
 pub fn apply_queue_shrank(entries: &[CommittedEntry]) {
     let (count, bytes) = size_of(entries);
     APPLY_QUEUE_ENTRIES.sub(count);

@@ -71,7 +71,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, broadcast, oneshot, watch};
 
-/// Errors of the store.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("{0}")]
@@ -123,7 +122,7 @@ impl Store {
         registry.overlapping(span).map(|handle| (*handle.descriptor()).clone()).collect()
     }
 
-    /// Notifications about the ranges that this node leads, from now on.
+    /// Subscribes to the changes of keys in the ranges that this node leads, from now on.
     pub fn subscribe_changes(&self) -> Arc<ChangeFeed> {
         self.shared.change_feeds.subscribe()
     }
@@ -148,8 +147,8 @@ impl Store {
         Arc::clone(&self.shared.removal_candidates)
     }
 
-    /// Passes on the range that contains the first key of a removal candidate according to placement. The replica is
-    /// removed if this range proves that it is no longer a member.
+    /// Passes on placement's answer about a removal candidate: `newer` is the range that now contains the candidate's
+    /// first key. The replica is removed if `newer` proves that it is no longer a member.
     pub fn confirm_removal(&self, range_id: RangeId, newer: RangeDescriptor) {
         let newer = Box::new(newer);
         self.raft_thread(range_id).send(RaftTask::RemovalConfirmed { range_id, newer });

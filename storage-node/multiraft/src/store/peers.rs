@@ -1,6 +1,4 @@
-//! Liveness and disk states of the other nodes.
-//!
-//! Keeps for each node the time of its last frame and its disk state.
+//! What the frames of other nodes show about them: liveness, disk state, and contact with placement.
 
 use parking_lot::RwLock;
 use rangedb_service::disk::SharedDiskState;
@@ -19,7 +17,7 @@ struct PeerRecord {
     reaches_placement: AtomicBool,
 }
 
-/// The last activity of a node.
+/// When the last frame of a node arrived, not counting frames in which it reported a stall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerActivity {
     pub node_id: NodeId,

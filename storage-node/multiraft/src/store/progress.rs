@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A thread without work takes a step after this time, so that it differs from a stalled one.
+/// An idle thread counts a step after this time, so that it is not mistaken for a stalled one.
 pub(super) const IDLE_STEP: Duration = Duration::from_millis(250);
 
 /// Counts the steps of one thread. Clones share the count.
@@ -19,12 +19,12 @@ pub(super) struct StepCounter(Arc<Steps>);
 struct Steps {
     own: AtomicU64,
     is_writing_log: AtomicBool,
-    /// Syncs of others that ended while the thread's own write was queued behind them.
+    /// The number of other threads' log syncs that ended while this thread's own write was queued behind them.
     awaited_syncs: AtomicU64,
 }
 
 impl StepCounter {
-    /// Only the thread itself calls this.
+    /// Counts one step. Only the owning thread calls this, so the increment need not be atomic.
     pub(super) fn step(&self) {
         let own = &self.0.own;
         own.store(own.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
@@ -49,7 +49,8 @@ impl StepCounter {
 }
 
 impl Shared {
-    /// Runs work that may sync the Raft log. Its end is progress for the Raft threads that a slow disk kept waiting.
+    /// Runs `work`, which may sync the Raft log. If it was slow, the Raft threads that waited behind it are credited
+    /// with a step, so that they do not count as stalled.
     pub(super) fn use_log<T>(&self, work: impl FnOnce() -> T) -> T {
         let began = self.clock.now();
         let result = work();

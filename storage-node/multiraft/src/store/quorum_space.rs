@@ -7,7 +7,7 @@ use rangedb_types::{DiskState, NodeId, RangeDescriptor, ReplicaRole};
 pub enum QuorumSpace {
     /// A majority of the voters has space.
     Available,
-    /// A majority has space, but this node's disk is full: another replica must lead.
+    /// A majority has space, but this node's disk is critically full: another replica must lead.
     LeaderFull,
     /// The disks of a majority are full.
     QuorumFull,

@@ -38,7 +38,7 @@ pub struct AppliedNotice {
 pub struct SplitReplica {
     pub applier: Applier,
     pub bytes: u64,
-    /// Keeps other ranges from its keys until it is registered.
+    /// Keeps other ranges from taking the new replica's keys until the replica is registered.
     pub reservation: SpanReservation,
 }
 
@@ -54,7 +54,8 @@ pub enum RaftTask {
         memory: Reservation,
     },
     Notices(Vec<RangeNotice>),
-    /// A request has found that the replica does not lead. If it has lost its leader, it does not wait for its turn.
+    /// Wakes a quiescent replica because a request has arrived for it. If the range has lost its leader, its election
+    /// then starts ahead of those of the idle ranges in the wake queue.
     Wake(RangeId),
     Staged {
         staged: Box<StagedSnapshot>,
@@ -89,7 +90,8 @@ pub enum RaftTask {
         range_id: RangeId,
         replica_id: ReplicaId,
     },
-    /// The log of the left range proves that this log is committed up to `position`.
+    /// Commits the log of a merge's right range up to its freeze at `position`. The merge entry in the left range's log
+    /// proves that the freeze is committed.
     ForceCommit {
         range_id: RangeId,
         position: LogPosition,
@@ -115,7 +117,8 @@ pub enum RaftTask {
         force: Arc<IdSet<ReplicaId>>,
         /// Maximum bytes that the logs may retain for followers that are away.
         keep_bytes: u64,
-        /// Set if a purge waits for this task. Large logs are then cut too, and this gets the bytes that remain of them.
+        /// Set if a purge of the log files waits for this task. Large logs are then truncated too, and the total size
+        /// of those that are still large is sent to this channel.
         before_purge: Option<crossbeam_channel::Sender<u64>>,
     },
     Stop,
@@ -145,7 +148,7 @@ pub struct RaftTaskSender {
     /// The thread has taken no step for longer than an election timeout.
     pub(super) is_stalled: Arc<AtomicBool>,
     pub(super) steps: super::progress::StepCounter,
-    /// Its apply thread has ended, so the engine may lack acknowledged writes.
+    /// The apply thread of this Raft thread has ended, so the engine may lack acknowledged writes.
     pub(super) has_apply_ended: Arc<AtomicBool>,
 }
 

@@ -58,15 +58,15 @@ impl RangeIndexes {
 
 #[derive(Default)]
 struct IndexVersion {
-    /// The log index from which on it is valid.
+    /// The applied index from which on this version is valid.
     applied_index: u64,
-    /// With the bounds of the range. `None` if the indexes are unknown.
+    /// The bounds of the range and its indexes. `None` if readers must load the indexes from their snapshot.
     contents: Option<(Arc<Span>, RangeIndexes)>,
     next: OnceLock<Arc<IndexVersion>>,
 }
 
 impl Drop for IndexVersion {
-    /// A loop, because a long list would overflow the stack.
+    /// Frees the following versions in a loop, because dropping a long list recursively would overflow the stack.
     fn drop(&mut self) {
         let mut next = self.next.take();
         while let Some(mut version) = next.and_then(Arc::into_inner) {
@@ -75,7 +75,8 @@ impl Drop for IndexVersion {
     }
 }
 
-/// A reader's place in the versions. It keeps all later versions in memory, so drop it soon. The default always loads.
+/// A reader's position in the list of index versions. It keeps all later versions in memory, so drop it soon. The
+/// default cursor always loads the indexes from the snapshot.
 #[derive(Default)]
 pub struct IndexCursor(Arc<IndexVersion>);
 
@@ -106,14 +107,14 @@ impl IndexCursor {
     }
 }
 
-/// Names one call of [`IndexVersions::reset`].
+/// Identifies one call of [`IndexVersions::reset`], so that `load` can detect whether another reset has followed.
 pub struct IndexReset(Arc<IndexVersion>);
 
-/// The versions of one replica.
+/// The list of versions of one replica's indexes.
 pub(super) struct IndexVersions {
     /// The end of the list. It is locked before `published`.
     newest: Mutex<Arc<IndexVersion>>,
-    /// Empty, or written to the engine.
+    /// The version at which new readers start. Either its entry is written to the engine, or it has no contents.
     published: Mutex<Arc<IndexVersion>>,
 }
 
@@ -129,7 +130,8 @@ impl IndexVersions {
         IndexCursor(Arc::clone(&self.published.lock()))
     }
 
-    /// Call for each entry before it is written. Its changes are those of `batch` from position `first` on.
+    /// Appends a version if a log entry changes the indexes. Call before the entry is written. The entry's changes are
+    /// those of `batch` from position `first` on.
     pub(super) fn stage(
         &self,
         range_id: RangeId,
@@ -143,21 +145,22 @@ impl IndexVersions {
         let contents = match indexes.after(range_id, batch.iter_from(first)) {
             Ok(None) => return,
             Ok(Some(indexes)) => Some((Arc::clone(span), indexes)),
-            // Readers load the record, and report the error.
+            // A record cannot be decoded. An empty version makes readers load it themselves, and report the error.
             Err(_) => None,
         };
         append(&mut newest, applied_index, contents);
     }
 
-    /// Call when all staged entries are written.
+    /// Makes new readers start at the newest version. Call when all staged entries are written.
     pub(super) fn publish(&self) {
         let newest = self.newest.lock();
         let replaced = std::mem::replace(&mut *self.published.lock(), Arc::clone(&newest));
-        // Freed while readers can take the new version.
+        // The old versions are freed after `published` is unlocked, so that readers do not wait for that.
         drop(replaced);
     }
 
-    /// Call before the data of the replica changes without [`Self::stage`].
+    /// Makes readers load the indexes from their snapshots. Call before the replica's data changes without
+    /// [`Self::stage`], as in a split, a merge or the installation of a snapshot.
     pub(super) fn reset(&self) -> IndexReset {
         let mut newest = self.newest.lock();
         append(&mut newest, 0, None);
@@ -165,7 +168,8 @@ impl IndexVersions {
         IndexReset(Arc::clone(&newest))
     }
 
-    /// Loads the indexes when the change that followed `reset` is written, unless another such change has begun.
+    /// Rebuilds the indexes from the engine, once the change for which `reset` was made is written. Has no effect if
+    /// there was another reset since.
     pub(super) fn load(
         &self,
         reset: &IndexReset,
@@ -173,7 +177,7 @@ impl IndexVersions {
         range: &RangeDescriptor,
         pool: &Arc<DeadRunPool>,
     ) {
-        // After an error the indexes stay unknown: readers load them, and report it.
+        // After an error the indexes stay unknown, so readers load them themselves and report the error.
         let Ok(mut indexes) = RangeIndexes::load(snapshot, range.range_id, &range.span) else {
             return;
         };

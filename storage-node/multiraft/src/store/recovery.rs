@@ -16,11 +16,13 @@ use tokio::sync::oneshot;
 #[derive(Default)]
 pub struct PointsSnapshot {
     pub points: Vec<StoredPoint>,
-    /// What [`StoredPoint::floor`] refers to. Each point also holds at its floor, while `changes` is current.
+    /// The floors that [`StoredPoint::floor`] refers to, numbered from 1. While `changes` is current, the timestamp of
+    /// a point may be raised to the present value of its floor.
     pub floors: Vec<Weak<ClosedFloor>>,
     /// [`Store::closed_timestamp_changes`] before the points were read.
     pub changes: u64,
-    /// A replica has not applied the index of its listing, and gets a newer point without a further change.
+    /// Some replica has not yet applied the index at which it is listed. Its point will advance without an increase of
+    /// `changes`.
     pub is_lagging: bool,
 }
 
@@ -36,7 +38,8 @@ impl PointsSnapshot {
 }
 
 impl Store {
-    /// Seals replicas. Does not wait: the next survey shows the result.
+    /// Takes replicas out of their Raft groups, so that their logs stop changing. Does not wait: the next
+    /// [`Self::survey`] shows the result.
     pub fn seal(&self, replicas: &[(RangeId, ReplicaId)]) {
         for thread in self.raft_threads.iter() {
             thread.send(RaftTask::Recovery(RecoveryTask::Seal(replicas.to_vec())));
@@ -90,7 +93,8 @@ impl Store {
             let timestamp = handle.closed_timestamps().at(index);
             points.add(range_id, ClosedTimestamp { timestamp, index });
             let Some(ClosedTimestamp { timestamp, index }) = points.get(range_id) else { continue };
-            // Read last: a point from after a split does not hold for the keys that were split off.
+            // The bounds are read after the point, because a point from after a split does not hold for the keys that
+            // were split off.
             let Span { start, end } = handle.descriptor().span.clone();
             all.is_lagging |= listing.as_ref().is_some_and(|(_, listed)| *listed > index);
             let floor = listing.filter(|(_, listed)| *listed <= index);

@@ -12,14 +12,14 @@ use rangedb_types::{RangeDescriptor, RangeId, ReplicaId, Timestamp};
 /// Receives the result of a task. It is dropped if the task is not possible now.
 pub type Reply<T> = tokio::sync::oneshot::Sender<T>;
 
-/// A task for a Raft thread.
+/// A step of a recovery, for a Raft thread.
 pub enum RecoveryTask {
     /// Returns the state of the thread's initialised replicas.
     Survey(Reply<Vec<(ReplicaId, RaftSurvey)>>),
     /// Seals replicas, durably. Those of other threads are ignored.
     Seal(Vec<(RangeId, ReplicaId)>),
     Replace(Replacement, Reply<()>),
-    /// A successor of a replaced replica; its state is already on disk.
+    /// Starts a new range that has taken over data of a sealed replica. Its state is already on disk.
     Adopt(Box<Applier>, SpanReservation),
 }
 
@@ -39,16 +39,18 @@ pub struct RaftSurvey {
 pub struct Replacement {
     pub range_id: RangeId,
     pub replica_id: ReplicaId,
-    /// In key order, inside the replica's bounds. Each has one replica, on this node.
+    /// The new ranges, in key order and inside the sealed replica's bounds. Each has one replica, on this node.
     pub successors: Vec<RangeDescriptor>,
-    /// For the successors: a timestamp from after the replica was sealed.
+    /// The history floor that the new ranges get: a timestamp from after the replica was sealed.
     pub history_floor: HistoryFloor,
 }
 
-/// For each range, a closed timestamp that its tracker may lack: from before a restart, from a snapshot, or inherited
-/// in a split. Reads do not use them.
+/// For each range, a closed timestamp to which a recovery can rewind. Reads do not use these.
 ///
-/// Invariant: this node's replica has applied the index, possibly before a restart.
+/// The range's [`ClosedTimestampTracker`] may lack the timestamp, because it can come from before a restart, from a
+/// snapshot, or from the range that was split.
+///
+/// Invariant: this node's replica has applied the index of its point, possibly before a restart.
 #[derive(Default)]
 pub struct RecoveryPoints {
     points: Mutex<IdMap<RangeId, ClosedTimestamp>>,

@@ -13,12 +13,15 @@ use std::sync::Arc;
 /// the registry.
 const BEFORE_MAX: usize = 256;
 
-/// A range keeps its first key for its whole life; its end key is read from its handle. Ranges do not overlap, except
-/// that a replica that is being removed may still be registered beside the one that replaced it.
+/// The handles of this node's initialised replicas.
+///
+/// They are indexed by first key, which a range keeps for its whole life; the end key is read from the handle. Ranges
+/// do not overlap, except that a replica that is being removed may still be registered beside the one that replaced it.
 #[derive(Default)]
 pub struct Registry {
     by_id: IdMap<RangeId, Arc<ReplicaHandle>>,
-    /// The same handles. Every request looks one up, which in a tree costs a cache miss for each level.
+    /// The handles of `by_id`, for iteration in order. Requests use the hash map, because a lookup in a tree costs a
+    /// cache miss for each level.
     in_order: BTreeMap<RangeId, Arc<ReplicaHandle>>,
     by_start: BTreeSet<(Vec<u8>, RangeId)>,
 }

@@ -8,8 +8,10 @@ use rangedb_mvcc::state::{RangeRecord as _, RangeState, RejoiningReplica};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Records durably that every replica has to rejoin its group, and returns their number. Call before the store starts.
-/// `nonce` is a new random number. Uninitialised replicas have acknowledged no entries.
+/// Records durably that every initialised replica has to rejoin its group, and returns their number.
+///
+/// Call before the store starts, with a new random `nonce`. Uninitialised replicas need no record, because they have
+/// acknowledged no entries.
 pub fn mark_rejoining(engine: &dyn Engine, nonce: u64) -> Result<usize, StoreError> {
     let mark = || -> Result<usize, MvccError> {
         let (replicas, mut batch) = (RangeState::load_all(&*engine.snapshot())?, WriteBatch::new());

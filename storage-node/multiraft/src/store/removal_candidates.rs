@@ -9,11 +9,12 @@ use rangedb_types::{RangeDescriptor, RangeId, ReplicaId};
 use std::collections::BTreeSet;
 use tokio::sync::Notify;
 
-/// The candidates: at most one for each replica of the node.
+/// The replicas about which placement should be asked whether they are still members of their ranges.
 #[derive(Default)]
 pub struct RemovalCandidates {
     listed: Mutex<BTreeSet<RangeId>>,
-    /// No node can report their removal if all the replicas that they know have moved too.
+    /// Replicas that have long had no leader. If all the peers that such a replica knows have moved too, no node can
+    /// report its removal.
     leaderless: Mutex<BTreeSet<RangeId>>,
     added: Notify,
 }
@@ -41,7 +42,7 @@ impl RemovalCandidates {
         std::mem::take(&mut self.listed.lock())
     }
 
-    /// Resolves when a candidate may have been added. For one caller.
+    /// Resolves when a candidate may have been added. Only one task may wait at a time.
     pub async fn added(&self) {
         self.added.notified().await;
     }
@@ -63,8 +64,10 @@ pub fn proves_removal(
     }
 }
 
-/// True if `newer` has absorbed `own` and has a replica on the same node, which may still have to apply that merge. Then
-/// the lack of a leader removes nothing: the replica may have the freeze only in its log, and be the last copy of its keys.
+/// True if `newer` has absorbed `own` and has a replica on the same node, which may still have to apply that merge.
+///
+/// The replica of `own` must then not be removed merely because it has no leader: it may not have applied its freeze
+/// yet, and may be the last copy of its keys.
 pub fn may_await_merge(
     own: &RangeDescriptor,
     replica_id: ReplicaId,

@@ -12,9 +12,9 @@ use std::collections::BTreeSet;
 /// deleted yet.
 const FILES_BYTES_MIN: u64 = 256 << 20;
 
-/// Rewriting fewer bytes is no reason to postpone a purge.
+/// A purge is postponed only if it could rewrite more than this many bytes.
 const POSTPONING_BYTES_MIN: u64 = 16 << 20;
-/// While a purge is postponed, the files grow by at most this many times its threshold.
+/// While a purge is postponed, the log files may exceed `log_purge_bytes` by at most this multiple of that setting.
 const POSTPONED_GROWTH_MAX: u64 = 3;
 
 /// True if a purge should wait, because it would rewrite some of the `live_bytes` that a follower or an apply thread
@@ -31,8 +31,8 @@ pub(super) fn postpones_purge(
         && files_bytes.saturating_sub(settings.log_purge_bytes) < growth_max
 }
 
-/// Bytes that may be retained now. After a restart the replicas do not know how much their logs retain, so the total
-/// size of the files is checked too.
+/// How many bytes of log may now be retained for absent followers. After a restart the replicas do not know how much
+/// their logs retain, so the total size of the files is checked too.
 pub(super) fn retained_bytes_max(
     settings: &StoreSettings,
     disk: DiskState,

@@ -42,7 +42,7 @@ pub struct Shared {
     pub levels: FeatureGate,
     /// Notified when a change should be reported to placement.
     pub changed: Arc<Notify>,
-    /// The ranges whose replicas may have changed since the last report.
+    /// The ranges whose replicas have changed, for reports to placement and other background work.
     pub changed_ranges: Arc<ChangedRanges>,
     pub change_feeds: ChangeFeeds,
     /// Limits the committed entries of all replicas that wait for the apply threads.
@@ -59,9 +59,9 @@ pub struct Shared {
     pub support: Arc<SupportTable>,
     pub closed_lists: ClosedLists,
     pub logger: slog::Logger,
-    /// Set before the threads start.
+    /// The queues of all Raft threads. Set before the threads start.
     pub raft_threads: OnceLock<Arc<Vec<RaftTaskSender>>>,
-    /// Set before the threads start.
+    /// The queues of all apply threads. Set before the threads start.
     pub apply_threads: OnceLock<Vec<TaskSender<ApplyTask>>>,
     pub halted: HaltedReplicas,
     pub damaged: DamagedReplicas,

@@ -48,7 +48,8 @@ impl SpanReservations {
         Ok(SpanReservation { id: reserved.add(range_id, span), reservations: Arc::clone(self) })
     }
 
-    /// Reserves the keys of a new range. The range that passes them on must still be registered with them.
+    /// Reserves the keys that a new range inherits in a split or a recovery, without checking for conflicts. The old
+    /// range must still be registered with those keys, so that they are never free in between.
     pub fn reserve_inherited(self: &Arc<Self>, range: &RangeDescriptor) -> SpanReservation {
         let id = self.reserved.lock().add(range.range_id, &range.span);
         SpanReservation { id, reservations: Arc::clone(self) }

@@ -43,7 +43,7 @@ pub struct StoreOptions {
     pub sender: Arc<dyn RaftSender>,
     pub snapshots: Arc<dyn Snapshots>,
     pub clock: Arc<dyn MonotonicClock>,
-    /// With the same options of replicas as `settings`, and the time of `clock`.
+    /// The node's support table. It must have been created with `settings.replica` and the time of `clock`.
     pub support: Arc<SupportTable>,
     pub settings: StoreSettings,
     /// The cluster's feature levels.
@@ -56,7 +56,7 @@ pub struct StoreOptions {
 pub struct Threads {
     handles: Mutex<Vec<JoinHandle<()>>>,
     log_compaction: Mutex<Option<LogCompaction>>,
-    /// Of each Raft thread and its apply thread.
+    /// The step counters of each Raft thread and its apply thread.
     pub(super) steps: Vec<(StepCounter, StepCounter)>,
 }
 

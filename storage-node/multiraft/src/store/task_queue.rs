@@ -11,13 +11,13 @@ pub struct TaskSender<T> {
     wakeup: Arc<Wakeup>,
 }
 
-/// Dropping it drops the waiting tasks.
+/// The thread's end of a task queue. Dropping the receiver drops the waiting tasks.
 pub struct TaskReceiver<T> {
     tasks: Receiver<T>,
     wakeup: Arc<Wakeup>,
 }
 
-/// The receiver was dropped.
+/// A task could not be queued, because its thread has dropped the receiver.
 #[derive(Debug)]
 pub struct ThreadEnded;
 

@@ -21,15 +21,16 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The pause after a failed attempt grows from here …
+/// The pause after the first failed connection attempt. It grows with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// … to here. An election timeout is about as long.
+/// The longest pause between connection attempts: about one election timeout.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// A stream that lasts this long ends an outage. A node may accept a connection and refuse the certificate afterwards.
+/// An outage counts as over once a stream has lasted this long. Connecting is not enough, because a node may accept the
+/// connection and refuse the certificate afterwards.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
-/// A node that is unreachable for longer was not just restarted.
+/// An outage is logged as a warning after this time, which is longer than a restart of the other node takes.
 const OUTAGE_WARNED_AFTER: Duration = Duration::from_secs(10);
 
 /// The state of one other node that the Raft threads use.
@@ -47,7 +48,7 @@ pub(super) struct OwnState {
     pub support: Arc<SupportTable>,
 }
 
-/// The state of the task.
+/// The task that keeps a stream open to one other node, and sends that node's queue.
 pub(super) struct PeerConnection {
     pub identity: NodeIdentity,
     pub to: NodeId,
@@ -101,7 +102,7 @@ impl PeerConnection {
             };
             self.peer.unreachable.store(true, Ordering::Release);
             outage.log_failure(self.to, &address, &reason);
-            // Raft will have sent newer messages by the time the node returns.
+            // The queued messages are dropped, because they will be outdated by the time the node returns.
             let lost = self.peer.queue.clear() as u64;
             metrics::DROPPED.with_label_values(&[dropped::UNREACHABLE]).inc_by(lost);
             if !self.pause(&mut backoff).await {
@@ -123,7 +124,7 @@ impl PeerConnection {
         }
     }
 
-    /// False if the address book is gone.
+    /// Waits before the next connection attempt. False if the address book was dropped.
     async fn pause(&mut self, backoff: &mut Backoff) -> bool {
         tokio::select! {
             () = tokio::time::sleep(backoff.pause()) => true,

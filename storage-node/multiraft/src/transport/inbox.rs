@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tonic::{Status, Streaming};
 
-/// Receives what other nodes send for the folder check. Never blocks.
+/// Receives the presentations of other nodes, by which a copied data folder is detected
+/// (`docs/internals/copied-folders.md`). Must not block.
 pub type PresentationReceiver = Box<dyn Fn(wire::FolderProcess) + Send + Sync>;
 
 /// Decodes the frames of a stream and delivers their messages.
@@ -41,7 +42,8 @@ impl RaftInbox {
         let wire::RaftMessages {
             reaches_placement, support, is_stalled, messages, notices, ..
         } = frame;
-        // The sender runs a release whose leaders take every answer for a promise, which this release does not give.
+        // A frame without a support header is dropped. It comes from an old release whose leaders treat every answer as
+        // a lease promise, which this node would not keep.
         let Some(support) = support else {
             metrics::DROPPED
                 .with_label_values(&[dropped::NO_SUPPORT])

@@ -69,17 +69,17 @@ pub struct Outbound {
     pub message: Option<Message>,
     /// A descriptor that shows that `to_replica` was removed, or its range merged away.
     pub removal_proof: Option<Arc<RangeDescriptor>>,
-    /// In a follower's answer: the epoch to which it is bound.
+    /// In a follower's answer: the support epoch to which the follower is bound.
     pub support_epoch: Option<SupportEpoch>,
 }
 
-/// What a node sends besides the messages of replicas. It is only lost together with its stream, and arrives after the
-/// messages that were queued before it.
+/// What a node sends besides the messages of replicas. An attachment is lost only if its stream breaks, and arrives
+/// after the messages that were queued before it.
 #[derive(Clone, Debug)]
 pub enum Attachment {
     Notice(RangeNotice),
     ClosedTimestamps(ClosedTimestampUpdate),
-    /// For the folder check.
+    /// Identifies the sender's process and data folder, so that other nodes can detect a copied folder.
     Presentation(FolderProcess),
 }
 
@@ -106,12 +106,13 @@ pub struct Inbound {
     pub span: Span,
     pub message: Option<Message>,
     pub removal_proof: Option<RangeDescriptor>,
-    /// For a leader's message the epoch in which it has arrived, for a follower's answer the one that it names.
+    /// For a leader's message, the support epoch in which it arrived. For a follower's answer, the support epoch to
+    /// which the follower is bound.
     pub support_epoch: Option<SupportEpoch>,
 }
 
 impl Inbound {
-    /// Sets the epoch of a leader's message to that of its frame.
+    /// Gives an append or a heartbeat the support epoch of the frame in which it arrived.
     pub fn in_epoch(mut self, epoch: Option<SupportEpoch>) -> Self {
         let kind = self.message.as_ref().map(Message::get_msg_type);
         if matches!(kind, Some(MessageType::MsgAppend | MessageType::MsgHeartbeat)) {
@@ -151,13 +152,13 @@ pub trait RaftReceiver: Send + Sync {
     /// Handles the messages of a frame.
     fn deliver(&self, messages: Vec<Inbound>);
 
-    /// Handles the header of a frame, before its messages. Returns the epoch in which they arrive.
+    /// Handles the header of a frame, before its messages. Returns the support epoch in which the messages arrive.
     fn receive_header(&self, header: &FrameHeader) -> Option<SupportEpoch>;
 
     /// Handles the notices of a frame, after its messages. None is dropped.
     fn receive_notices(&self, notices: Vec<RangeNotice>);
 
-    /// Handles closed timestamps that have arrived in this epoch.
+    /// Handles an update of closed timestamps. `epoch` is the support epoch of the frame that carried it.
     fn receive_closed_timestamps(
         &self,
         from: NodeId,

@@ -60,8 +60,8 @@ impl Outbox {
         &self.own.disk
     }
 
-    /// Pauses or resumes the rounds. While this node is stalled or cannot append to its Raft log, they would keep other
-    /// nodes from taking over the ranges that it leads.
+    /// Pauses or resumes the support rounds. While this node is stalled or cannot append to its Raft log, its rounds
+    /// would keep other nodes from taking over the ranges that it leads.
     pub fn set_heartbeats_paused(&self, paused: bool) {
         self.own.is_stalled.store(paused, Ordering::Relaxed);
     }
@@ -71,7 +71,8 @@ impl Outbox {
         self.own.reaches_placement.store(reaches, Ordering::Relaxed);
     }
 
-    /// Calls `begin_round` several times a second, and sends each round that it begins, until [`Outbox::stop`].
+    /// Starts the task for support rounds, which runs until [`Outbox::stop`]. Several times a second it calls
+    /// `begin_round`, and sends a frame to every peer if that returns true.
     pub fn start_rounds(self: &Arc<Self>, mut begin_round: impl FnMut() -> bool + Send + 'static) {
         let outbox = Arc::clone(self);
         let rounds = async move {
@@ -119,7 +120,7 @@ impl Outbox {
         if let Some((peer, _)) = connections.get(&node_id) {
             return Some(Arc::clone(peer));
         }
-        // Read under the lock, so that a connection exists only while its address does.
+        // The address is checked under the lock, so that no connection is created for a node that is being removed.
         self.addresses.get(node_id)?;
         if self.tasks.cancel.is_cancelled() {
             return None;
@@ -173,7 +174,8 @@ impl RaftSender for Outbox {
             let ours = std::iter::from_fn(|| attachments.next_if(|it| it.0 == to)).map(|it| it.1);
             match self.peer(to) {
                 Some(peer) => peer.queue.attach(ours),
-                // Without an address there is no stream.
+                // A node without an address has no stream, so its attachments may be lost like those of a broken
+                // stream.
                 None => ours.for_each(drop),
             }
         }

@@ -48,7 +48,7 @@ impl PeerQueue {
         Self { bytes_max, waiting: Mutex::default(), filled: Notify::new() }
     }
 
-    /// Returns how many messages were dropped because the queue is full.
+    /// Queues messages, and returns how many of them were dropped because the queue is full.
     pub fn push(&self, messages: impl Iterator<Item = Outbound>) -> usize {
         let mut refused = 0;
         let mut waiting = self.waiting.lock();
@@ -68,8 +68,8 @@ impl PeerQueue {
         refused
     }
 
-    /// Attachments are never refused. Their senders limit them: a node that returns no rounds gets only releases, one for
-    /// each leadership that ends.
+    /// Queues attachments, even if the queue is full. The backlog stays bounded: a node that stops acknowledging
+    /// support rounds is sent only releases, one for each leadership that ends.
     pub fn attach(&self, attachments: impl Iterator<Item = Attachment>) {
         let mut waiting = self.waiting.lock();
         for attachment in attachments.map(Queued::Attachment) {

@@ -20,11 +20,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// Time between two rounds.
+/// Time between two rounds of pings.
 const INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time between two rounds: address changes within it share a round.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// Maximum time for an answer.
+/// Maximum time for the answer to a ping.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of nodes that one node pings: those that follow it in the order of ids.
 const PINGED_MAX: usize = 8;
@@ -104,7 +104,7 @@ fn nodes_to_ping(own: NodeId, known: HashMap<NodeId, String>) -> Vec<(NodeId, St
     others
 }
 
-/// Returns the connection if it works; otherwise the next round opens a new one.
+/// Pings one node. Also returns the connection if it works; otherwise the next round opens a new one.
 async fn ping(
     own: NodeIdentity,
     addresses: &AddressBook,

@@ -212,7 +212,7 @@ async fn messages_that_must_not_be_sent_are_dropped() {
         outbound(message(MessageType::MsgHeartbeat, 3)),
     ]);
     assert_eq!(node.next().await.message.expect("a message").index, 3);
-    // The receiver drops them too, if the sender does not.
+    // The receiver drops forbidden messages too, in case a sender does not.
     let endpoint = grpc::endpoint(&node.address.to_string()).expect("an address");
     let channel = endpoint.connect().await.expect("connects");
     let messages = [MessageType::MsgPropose, MessageType::MsgHeartbeatResponse]

@@ -10,8 +10,8 @@ use rangedb_replica::support::SupportEpoch;
 use rangedb_types::{NodeId, RangeDescriptor, RangeId, ReplicaId, Span};
 use tonic::Status;
 
-/// The entries of a message of this size share the memory of its frame. Smaller ones are copied, because in the cache
-/// of the log they would keep a much larger buffer alive.
+/// From this size on, a decoded message's entries refer to the buffer of its frame. The entries of smaller messages are
+/// copied, because in the log's cache they would keep a much larger buffer alive.
 const SHARED_BYTES_MIN: usize = 48 << 10;
 
 /// The handshake that opens every stream.

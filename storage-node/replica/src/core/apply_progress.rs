@@ -14,7 +14,8 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 /// The maximum size of the unapplied part of a replica's log. If it is exceeded, a leader rejects writes, and a
 /// follower ignores appends.
 pub const UNAPPLIED_BYTES_MAX: u64 = 64 << 20;
-/// A larger entry is answered when it is applied, because its requests account for its memory until their answers.
+/// The largest entry whose writes may be answered at the commit. A larger entry is answered once it is applied, because
+/// its memory is charged to its requests only until they are answered.
 const ANSWERED_AT_COMMIT_BYTES_MAX: usize = 16 << 10;
 
 /// How far this replica has applied its log.
@@ -29,13 +30,14 @@ pub(super) struct ApplyProgress {
     /// the log until the queue has capacity.
     pub committed: u64,
     pub queue: ApplyQueue,
-    /// On a follower: entries are deferred until then, and applied together.
+    /// A follower defers committed entries until this time, in order to apply them in one batch.
     pub paused_until: Option<MonotonicTime>,
-    /// The last message was a heartbeat that did not commit the whole log, so the next one begins no pause.
+    /// The last message was a heartbeat whose commit index was below the end of this log. The leader may be waiting for
+    /// the rest to be applied, so the next append must not set `paused_until`.
     pub awaits_commit: bool,
     /// The next entry cannot be applied here, because the state that it needs is missing. Only a snapshot helps.
     pub needs_snapshot: bool,
-    /// The number of ticks since the last request for that snapshot was made.
+    /// The number of ticks since this replica last made a new request for a snapshot.
     pub snapshot_request_ticks: usize,
     /// The next entry is unknown, is damaged, or would break an invariant. Only a restart or a snapshot helps.
     pub halted: bool,
@@ -68,7 +70,7 @@ impl ApplyProgress {
 }
 
 impl Replica {
-    /// Makes this replica share a budget with others.
+    /// Sets the memory budget for entries that wait to be applied, which the replicas of a node share.
     pub fn with_apply_budget(mut self, budget: ApplyBudget) -> Self {
         self.apply.committed = self.apply.applied.index;
         self.apply.queue = ApplyQueue::new(budget);
@@ -85,8 +87,10 @@ impl Replica {
             || (self.apply.handed_over == self.apply.applied.index && !self.has_deferred_entries())
     }
 
-    /// False if `Input::Applied` may wait for the next input or tick: on a leader with at most one entry to apply, on
-    /// which no read and no change of the range depends.
+    /// True if the host must deliver `Input::Applied` at once, instead of with the next input or tick.
+    ///
+    /// The delay saves a wake-up. It is harmless only on a leader with at most one entry to apply, on which no read and
+    /// no change of the range depends.
     pub fn awaits_applied(&self) -> bool {
         !self.leadership_established()
             || self.apply.committed > self.apply.applied.index + 1
@@ -95,7 +99,8 @@ impl Replica {
             || self.node.raft.has_pending_conf()
     }
 
-    /// True if committed entries stay in the log because the apply budget is exhausted, or for a pause.
+    /// True if committed entries wait in the log, because the apply budget is exhausted or a follower is collecting
+    /// them into a batch.
     pub fn has_deferred_entries(&self) -> bool {
         self.apply.handed_over < self.apply.committed
     }
@@ -148,7 +153,9 @@ impl Replica {
         }
         let with_replies = |entry: Entry| {
             let replies = self.proposals.take_replies(entry.index, entry.term);
-            // Only an earlier entry can make this one fail, and those that are applied were checked in `handle_applied`.
+            // A write may be answered at its commit if it is certain to be applied. Only an earlier freeze or change of
+            // the version can make it fail, so all earlier entries must be applied: `handle_applied` has then dropped
+            // the early replies that such a change invalidates.
             let is_next = entry.index == self.apply.applied.index + 1
                 || planted!("answer-behind-unapplied-entry");
             if is_next && entry.data.len() <= ANSWERED_AT_COMMIT_BYTES_MAX {
@@ -198,7 +205,8 @@ impl Replica {
         }
         let is_changed = !Arc::ptr_eq(&self.descriptor, &descriptor);
         if self.frozen || descriptor.epoch.version != self.descriptor.epoch.version {
-            // The writes behind this change are refused when they are applied.
+            // Writes that follow this change in the log will be refused when they are applied, so they must not be
+            // answered at their commit.
             self.proposals.drop_commit_replies();
         }
         self.descriptor = descriptor;
@@ -236,7 +244,7 @@ impl Replica {
         self.apply.queue.clear();
     }
 
-    /// Stops applying before an entry that this release cannot apply ([`crate::Halt`]). It lasts until a restart,
+    /// Stops applying before an entry that this release cannot apply ([`crate::Halt`]). The halt lasts until a restart,
     /// or until a snapshot beyond that entry is installed.
     pub fn halt(&mut self) {
         self.apply.halted = true;
@@ -264,7 +272,7 @@ impl Replica {
         self.node.raft.election_elapsed = elapsed.min(self.options.election_ticks);
         if self.apply.needs_snapshot {
             self.withdraw_outdated_snapshot_request();
-            // It is refused while there is no leader or a request is pending; the next tick retries it.
+            // raft-rs refuses the request while there is no leader or another one is pending; the next tick retries.
             let ticks = self.apply.snapshot_request_ticks.saturating_add(1);
             self.apply.snapshot_request_ticks = self.node.request_snapshot().map_or(ticks, |()| 0);
             self.repeat_snapshot_request();

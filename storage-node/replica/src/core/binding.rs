@@ -1,8 +1,12 @@
 //! A follower's binding to its leader, and the election that follows when the binding ends: see
 //! `docs/internals/leases.md`.
 //!
-//! Invariant: a binding that was named in an answer lasts until its promise is over, or until the leader of its term has
-//! no lease any more: it has sent a release, has begun a transfer, or has a successor.
+//! Promises are made between nodes, but votes are cast by replicas. A binding connects the two: the follower neither
+//! votes nor campaigns while its node's promise to the leader's node lasts. The follower reports the binding in its
+//! answers, and the leader then counts that follower towards its lease.
+//!
+//! Invariant: a reported binding lasts until its promise expires, or until the leader of its term has no lease any
+//! more, because that leader has sent a release, has begun a transfer, or has a successor.
 
 use super::Replica;
 use crate::options::LEASE_PROMISE_MAX;
@@ -15,7 +19,7 @@ use std::sync::Arc;
 /// The ticks between the campaigns of two followers that have lost their leader.
 const CAMPAIGN_GAP_TICKS: usize = 2;
 
-/// While it exists, the follower neither votes nor campaigns.
+/// A follower's commitment to the leader of one term: the follower neither votes nor campaigns while it is bound.
 pub(super) struct Binding {
     pub term: u64,
     pub leader: ReplicaId,
@@ -43,7 +47,8 @@ impl Replica {
         }
     }
 
-    /// The epoch that a message of this replica names, if it is an answer to the leader.
+    /// The support epoch to attach to an outgoing message, which shows the leader that this follower is bound. `None`
+    /// unless the message answers an append or a heartbeat of that leader.
     pub fn bound_epoch(&self, message: &Message) -> Option<SupportEpoch> {
         let binding = self.elections.binding.as_ref()?;
         let is_answer = matches!(
@@ -54,13 +59,13 @@ impl Replica {
             .then(|| binding.promise.epoch())
     }
 
-    /// Drops a binding of an earlier term, after a message that shows that its leader has no lease.
+    /// Drops a binding of an earlier term. Call only after a message which proves that the old leader has no lease.
     pub(super) fn drop_outdated_binding(&mut self) {
         let term = self.term();
         self.elections.binding.take_if(|binding| binding.term < term);
     }
 
-    /// Handles the release of a term.
+    /// Records that the leader of `term` has released this follower. [`Self::review_binding`] then ends the binding.
     pub(super) fn release(&mut self, term: u64) {
         if term <= self.term() {
             self.elections.released_term = self.elections.released_term.max(term);
@@ -88,7 +93,7 @@ impl Replica {
             .is_some_and(|it| it.term <= self.elections.released_term || !it.promise.is_valid(now))
     }
 
-    /// Ends a binding that is released or whose promise is over.
+    /// Ends the binding if the leader has released it or its promise has expired, and sets the election timer.
     pub(super) fn review_binding(&mut self, now: MonotonicTime) {
         let released_term = self.elections.released_term;
         let is_over = |it: &mut Binding| it.term <= released_term || it.promise.end_if_over(now);
@@ -101,19 +106,22 @@ impl Replica {
         let may_return = binding.term > released_term
             && (self.options.election_timeout() > LEASE_PROMISE_MAX
                 || self.support.is_promised_again(binding.node_id, &binding.promise, now));
-        // A frozen range has usually lost its leader to the merge, which is about to remove this replica too.
+        // The replica waits a whole election timeout if its leader may still be alive, or if the range is frozen: a
+        // frozen range has usually lost its leader to the merge, which is about to remove this replica too.
         if may_return || self.frozen {
             self.node.raft.election_elapsed = 0;
         } else {
-            // raft-rs ignores candidates for an election timeout, unless it knows no leader.
+            // The leader is cleared because raft-rs would otherwise ignore candidates for an election timeout.
             self.node.raft.leader_id = raft::INVALID_ID;
             self.node.raft.election_elapsed =
                 self.elapsed_ticks_for_turn(|it| it.replica_id != binding.leader);
         }
     }
 
-    /// The value of the election timer with which this replica campaigns in its turn. The voters that `may_lead` take
-    /// turns in an order that differs between ranges, and the first one campaigns with its next tick.
+    /// The value to give the election timer so that the voters campaign one after another, and do not split the vote.
+    ///
+    /// The voters that `may_lead` accepts are ordered differently in each range. The first one campaigns at its next
+    /// tick, and each further one `CAMPAIGN_GAP_TICKS` later.
     fn elapsed_ticks_for_turn(&self, may_lead: impl Fn(&Member) -> bool) -> usize {
         let voters = self.descriptor.replicas.iter().filter(|it| it.role != ReplicaRole::Learner);
         let ids = voters.filter(|it| may_lead(it)).map(|it| it.replica_id);
@@ -123,8 +131,8 @@ impl Replica {
         self.node.raft.randomized_election_timeout().saturating_sub(CAMPAIGN_GAP_TICKS * turn + 1)
     }
 
-    /// Call for a pre-vote request. A candidate that lacks entries of this replica may not be elected, so this replica
-    /// campaigns without waiting for its election timeout. All voters get the request at once, so they take turns.
+    /// Brings this replica's campaign forward after the pre-vote request of a candidate with an older log, which may be
+    /// unable to win. All voters get that request at the same time, so their campaigns are staggered.
     pub(super) fn outrun_stale_candidate(
         &mut self,
         candidate: ReplicaId,
@@ -145,7 +153,8 @@ impl Replica {
         self.node.raft.election_elapsed = self.node.raft.election_elapsed.max(elapsed);
     }
 
-    /// Ends the leader's count on this follower, which cannot withdraw a binding: its node begins a new epoch.
+    /// Makes the leader stop counting this follower towards its lease. A follower cannot withdraw a binding, so its
+    /// node begins a new support epoch, and the promise of the old epoch expires.
     pub(super) fn renounce_binding(&mut self) {
         if let Some(binding) = &self.elections.binding {
             self.support.renew_epoch(binding.node_id);

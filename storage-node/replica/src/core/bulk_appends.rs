@@ -1,10 +1,13 @@
-//! Followers that a commit does not wait for receive their entries in bulk, and followers apply entries in bulk.
+//! Saves work on followers: those that a commit does not wait for receive their entries in bulk, and all of them apply
+//! entries in bulk.
 //!
-//! The followers whose answers committed the last entry get the next one at once. The appends to the others are
-//! combined for up to [`crate::ReplicaOptions::batch_delay`], which saves them most messages and syncs. If a follower of
-//! the quorum becomes slower by more than that, another one commits the entry and replaces it. Ranges on the same nodes
-//! share their quorum. It lasts for at most a tick. Then entries go to all followers at once, until the fastest ones have
-//! formed the next one.
+//! The *quorum* here is the set of followers that were fast enough to commit the last entry. They get the next entry at
+//! once. Appends to the other followers are held and combined for up to [`crate::ReplicaOptions::batch_delay`], which
+//! saves those followers most messages and syncs. If a member of the quorum falls behind by more than that delay,
+//! another follower commits the entry and takes its place.
+//!
+//! Ranges on the same nodes share one quorum, which expires within a tick. Entries then go to all followers at once,
+//! until the fastest ones have formed the next quorum.
 //!
 //! Invariants: the messages to one follower stay in order. Appends are only delayed, combined or dropped, which a
 //! network may do as well.
@@ -20,13 +23,13 @@ use std::time::Duration;
 /// The appends of one leadership that are not sent yet.
 #[derive(Default)]
 pub(super) struct BulkAppends {
-    /// The choice under which the last small append was sent.
+    /// The quorum that was in use when the last small append was sent.
     quorum: Option<Quorum>,
-    /// The followers on the nodes outside it.
+    /// The replica ids of the followers outside `quorum`, whose appends may be held.
     outside_quorum: Vec<u64>,
-    /// The quorum is chosen by entries above this index.
+    /// The log index at which `quorum` was adopted. Only the commit of a later entry may choose another quorum.
     chosen_after: u64,
-    /// At most one for each follower.
+    /// The appends that are held back: at most one for each follower.
     held: Vec<HeldAppend>,
 }
 
@@ -50,7 +53,8 @@ impl BulkAppends {
 }
 
 impl Replica {
-    /// Call when the answer of a follower has advanced the commit index.
+    /// Chooses a new quorum if there is none, or if one of its members missed the commit. Call when the answer of a
+    /// follower has advanced the commit index.
     pub(super) fn record_quorum(&self, now: MonotonicTime) {
         let (raft, appends) = (&self.node.raft, &self.bulk_appends);
         let committed = raft.raft_log.committed;
@@ -59,7 +63,8 @@ impl Replica {
         }
         let behind = self.other_members().filter(|member| {
             let progress = raft.prs().get(member.replica_id.get());
-            // A follower that catches up in this range may be the fastest one for the others.
+            // A follower that is merely catching up does not count as slow: the quorum is shared, and that follower's
+            // node may be the fastest one in other ranges.
             progress.is_some_and(|it| it.matched < committed)
                 && (self.has_streamed(member, committed)
                     || !self.support.status(member.node_id, now).is_reachable)
@@ -73,7 +78,7 @@ impl Replica {
         }
     }
 
-    /// Takes the node's quorum for the entries above `index`, unless one of its followers lags in this range.
+    /// Uses the node's shared quorum for the entries above `index`, unless one of its members lags in this range.
     fn adopt_quorum(&mut self, index: u64, now: MonotonicTime) {
         let keeps_up = |member: &Member| self.has_streamed(member, self.last_index());
         let period = end_of_period(now, self.options.tick);
@@ -161,11 +166,14 @@ impl Replica {
             && progress.is_some_and(|progress| progress.state == ProgressState::Replicate)
     }
 
-    /// Decides by a message whether committed entries stay in the log for up to a tick. They do during a stream of small
-    /// appends: most intents are resolved within that time, and the engine then does not store them. A leader that needs
-    /// them applied, for a read or a change of the range, sends a heartbeat.
+    /// Decides from an incoming message whether this follower pauses applying, for up to a tick.
+    ///
+    /// A stream of small appends starts a pause: most intents are resolved within that time, and the engine then never
+    /// stores them. Any other message ends the pause, so a leader that needs entries applied, for a read or a change of
+    /// the range, sends a heartbeat.
     pub(super) fn plan_bulk_apply(&mut self, message: &Message, now: MonotonicTime) {
-        // The commit index of a heartbeat ends at what this follower has acknowledged. The next append brings the rest.
+        // The leader caps the commit index in a heartbeat at what this follower has acknowledged. The full commit index
+        // then arrives with the next append, which therefore must not start a pause.
         let may_lack_commit = message.get_msg_type() == MessageType::MsgHeartbeat
             && message.commit < self.last_index();
         let is_awaited = std::mem::replace(&mut self.apply.awaits_commit, may_lack_commit);

@@ -7,7 +7,7 @@ use rangedb_raft_log::{LogChange, LogPosition};
 use rangedb_types::ReplicaId;
 use std::collections::HashMap;
 
-/// A smaller log is cheap to rewrite.
+/// A log of at least this size is truncated before a purge. A smaller log is cheap for the purge to rewrite.
 const LARGE_LOG_BYTES: u64 = 128 << 10;
 
 /// What determines how much of the log is kept.
@@ -63,19 +63,21 @@ impl Replica {
         Some(LogChange::Truncate { replica_id: self.replica_id, position })
     }
 
-    /// The truncation that saves a purge from rewriting a large log. A leader keeps what any follower lacks.
+    /// The truncation to write before the log store purges its old files, so that the purge need not copy a large log.
+    /// A leader keeps the entries that any follower lacks.
     pub fn compaction_before_purge(&self, durable: u64) -> Option<LogChange> {
         self.large_log_bytes()?;
         self.compaction(durable.min(self.min_matched().unwrap_or(u64::MAX)), true, true)
     }
 
-    /// The size of the log, if it is large.
+    /// The size of the log, if it is at least `LARGE_LOG_BYTES`.
     pub fn large_log_bytes(&self) -> Option<u64> {
         let bytes = self.log_retention.sizer.bytes_after(self.node.store().truncated().index);
         (bytes >= LARGE_LOG_BYTES).then_some(bytes)
     }
 
-    /// True if a later compaction with the same `durable` may truncate more than one now.
+    /// True if log compaction should visit this replica again even if `durable` does not grow, for example because a
+    /// follower or a snapshot still needs old entries.
     pub fn may_truncate_later(&self, durable: u64) -> bool {
         self.is_busy()
             || self.apply.applied.index < durable

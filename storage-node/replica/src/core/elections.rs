@@ -9,7 +9,8 @@ use raft::{CAMPAIGN_TRANSFER, StateRole};
 use rangedb_raft_log::LogPosition;
 use rangedb_types::{MonotonicTime, ReplicaRole, invariant};
 
-/// An election timeout grows by this many syncs: the candidate's, a voter's, and one that the voter has in progress.
+/// With slow disks, the election timeout is extended by the time of this many syncs: the candidate's, a voter's, and
+/// one that the voter already has in progress.
 const SYNCS_PER_ELECTION: u32 = 3;
 
 /// State that restricts the votes and campaigns of this replica.
@@ -19,18 +20,19 @@ const SYNCS_PER_ELECTION: u32 = 3;
 pub(super) struct ElectionState {
     /// When the replica was started in this process.
     pub started: MonotonicTime,
-    /// The replica has not made any promise before this process started: a split created it, or it was
-    /// uninitialised and started without a log. Then its votes are not subject to the start-up silence.
+    /// The replica cannot have been bound before this process started: a split created it, or it was uninitialised and
+    /// started without a log. It may therefore vote without waiting for earlier promises to expire.
     pub has_no_earlier_promises: bool,
     /// No log of the replica was found when it was started. So it has never answered a message, because its term
     /// would have been written to the log before.
     pub started_without_log: bool,
     pub binding: Option<Binding>,
-    /// The replica binds itself to no leader of this term or an earlier one.
+    /// The newest term whose leader has released this replica. A delayed message of that term, or of an earlier one,
+    /// must not bind the replica again.
     pub released_term: u64,
     /// When the last message of a leader arrived, or the last stale check was started.
     pub last_leader_contact: MonotonicTime,
-    /// The end of the entries that this replica had acknowledged, while its log lacks some of them.
+    /// The last position that this replica had acknowledged. Set only while its log lacks acknowledged entries.
     pub lost_entries: Option<LogPosition>,
     /// Set while a power failure may have cost the replica entries that it had acknowledged without a sync.
     pub rejoining: Option<Rejoining>,
@@ -80,12 +82,13 @@ impl Replica {
             || self.is_rejoining()
     }
 
-    /// The term, and the replica that has this one's vote in it.
+    /// The current term, and the id of the replica that this one has voted for in that term.
     pub(super) fn vote(&self) -> (u64, u64) {
         (self.term(), self.node.raft.vote)
     }
 
-    /// Call after raft-rs has handled a message, with the vote from before.
+    /// Asserts that raft-rs has not cast a forbidden vote while handling a message. `before` is the earlier result of
+    /// [`Self::vote`].
     pub(super) fn assert_may_vote(&self, before: (u64, u64), now: MonotonicTime) {
         let has_voted = self.vote() != before && self.node.raft.vote != raft::INVALID_ID;
         invariant!(
@@ -99,15 +102,16 @@ impl Replica {
             message.get_msg_type(),
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
         );
-        // This includes requests of the current term, which this replica may have learned before the request arrived.
+        // A bound follower also ignores requests of its current term, because it may have learned that term from
+        // another message before the request arrived.
         is_vote_request
             && message.term >= self.term()
             && message.context != CAMPAIGN_TRANSFER
             && self.elections.binding.is_some()
     }
 
-    /// By how many ticks the election timer advances at this tick: by one, unless a majority has slow disks
-    /// (`docs/internals/slow-disks.md`).
+    /// By how many ticks the election timer advances at this tick: by one, unless this node or a majority has slow
+    /// disks (`docs/internals/slow-disks.md`).
     pub(super) fn take_timer_ticks(&mut self, now: MonotonicTime) -> u32 {
         let voters = self.descriptor.replicas.iter().filter(|it| it.role != ReplicaRole::Learner);
         let needed = voters.clone().count() / 2;
@@ -119,8 +123,8 @@ impl Replica {
             let timeout = self.options.election_timeout();
             let slow_timeout = timeout + blocked * SYNCS_PER_ELECTION;
             let tick = self.options.tick.mul_f64(slow_timeout.div_duration_f64(timeout));
-            // A thread that syncs all the time ticks once per sync. Only a campaign makes up for that: followers keep
-            // the gaps between their turns.
+            // A Raft thread that is always syncing ticks only once per sync. Candidates make up for the missed ticks.
+            // Followers do not, because their staggered campaigns would then coincide.
             let is_campaigning =
                 matches!(self.node.raft.state, StateRole::PreCandidate | StateRole::Candidate);
             let ticks_max = if is_campaigning { SYNCS_PER_ELECTION } else { 1 };
@@ -133,7 +137,7 @@ impl Replica {
         ticks
     }
 
-    /// True if the next tick has to be skipped, because it would start an election.
+    /// True if the next tick of raft-rs must be skipped, because it could start an election in breach of a promise.
     pub(super) fn must_not_campaign(&self, now: MonotonicTime) -> bool {
         let raft = &self.node.raft;
         let would_campaign = raft.election_elapsed + 1 >= raft.randomized_election_timeout();

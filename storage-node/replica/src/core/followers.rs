@@ -17,9 +17,10 @@ const CAUGHT_UP_LAG_MAX: u64 = 1000;
 pub(super) struct Follower {
     member: Member,
     last_message: Option<MonotonicTime>,
-    /// The support to which the follower has said that it is bound.
+    /// The support epoch of the follower's node to which the follower has reported that it is bound.
     binding: Option<Arc<Support>>,
-    /// The index of the last commit notice in the epoch of that binding.
+    /// The index in the last commit notice sent to the follower. A new binding resets it, because notices may have been
+    /// lost with the old support epoch.
     notified_commit: u64,
 }
 
@@ -32,7 +33,7 @@ impl Replica {
         self.leadership.followers.iter_mut().find(|it| it.member.replica_id == id)
     }
 
-    /// Makes the followers those of the descriptor, and releases the members that have left.
+    /// Updates the list of followers from the descriptor, and releases the members that have left the range.
     pub(super) fn update_followers(&mut self) {
         let Some(term) = self.leadership.term else { return };
         let mut before = std::mem::take(&mut self.leadership.followers);
@@ -85,13 +86,16 @@ impl Replica {
         }
     }
 
-    /// True if the follower is bound to the newest epoch of its node.
+    /// True if the follower is bound to the newest support epoch of its node.
     pub(super) fn is_follower_bound(&self, id: ReplicaId) -> bool {
         self.follower(id).and_then(|it| it.binding.as_ref()).is_some_and(|it| !it.has_ended())
     }
 
-    /// A tick for a follower on a reachable node. If it is bound, its node's rounds count as its answers. `is_first`:
-    /// the leader was just woken, and raft-rs would send its first heartbeat only after some ticks.
+    /// The leader's tick for one follower on a reachable node. A bound follower sends nothing, so it is marked as
+    /// active for the quorum check of raft-rs.
+    ///
+    /// `is_first` is set at the first tick after the leader was woken. An unbound or paused follower then gets a
+    /// heartbeat at once, which raft-rs would send only some ticks later.
     pub(super) fn keep_in_contact(&mut self, id: ReplicaId, is_first: bool) {
         let is_bound = self.is_follower_bound(id);
         let raft = &mut self.node.raft;
@@ -108,7 +112,7 @@ impl Replica {
         }
     }
 
-    /// Sends a commit notice, unless the follower has got it.
+    /// Queues a commit notice for a follower, unless one for this index was sent already.
     pub(super) fn notify_commit(&mut self, member: Member, committed: LogPosition) {
         let Some(follower) = self.follower_mut(member.replica_id) else { return };
         if std::mem::replace(&mut follower.notified_commit, committed.index) < committed.index {
@@ -116,7 +120,8 @@ impl Replica {
         }
     }
 
-    /// The notices to send, after the lease was published and after the messages of the last `ready`.
+    /// Takes the queued notices. The host must first publish the lease and send the messages of the last `ready`,
+    /// because a follower may vote as soon as it receives a release.
     pub fn take_notices(&mut self) -> Vec<(Member, Notice)> {
         std::mem::take(&mut self.notices)
     }
@@ -140,7 +145,8 @@ impl Replica {
             let follower = self.follower(ReplicaId(id));
             match follower.and_then(|it| self.last_contact(it)) {
                 Some(contact) => now.since(contact) > self.options.peer_down_after,
-                // A node that was down before this replica started does not wake it again.
+                // The follower was never in contact. If its node is already down, that counts at once, because no
+                // further change of the node's status will wake this leader.
                 None => {
                     now.since(self.elections.started) > self.options.peer_down_after
                         || follower
@@ -150,7 +156,8 @@ impl Replica {
         })
     }
 
-    /// A bound follower sends nothing, and is in contact for as long as its node is in that epoch.
+    /// When the follower was last known to be alive. An idle bound follower sends nothing, so contact with its node
+    /// counts too, for as long as the support epoch of the binding lasts.
     fn last_contact(&self, follower: &Follower) -> Option<MonotonicTime> {
         let bound_until = follower.binding.as_ref().map(|support| support.until());
         follower

@@ -1,27 +1,29 @@
-//! Group commit on the leader: writes wait for the previous entry, so that they share the next one.
+//! Group commit on the leader: writes wait for the previous log entry, so that they can share the next one.
 //!
-//! An entry costs messages and a sync on several nodes, however few writes it has. So writes are not proposed while the
-//! previous entry is uncommitted. If several writers are active, they wait as long again as that entry took: in this
-//! time the writers that it has answered send their next writes. A single writer never waits.
+//! An entry costs messages and a sync on several nodes, however few writes it has. So:
 //!
-//! A background write, which resolves intents, also waits for the next write of a client, for twice the time of a commit.
-//! That write would otherwise queue behind its entry. It waits only while such writes usually arrive: a client that needs
-//! the same keys sends none until the intents are resolved.
+//! 1. New writes wait while the previous entry is uncommitted.
+//! 2. If several writers are active, new writes then wait once more for as long as that commit took. In this time the
+//!    writers that were just answered send their next writes. A single writer never waits.
+//! 3. A background write, which resolves intents, waits up to twice the time of a commit for a client's next write,
+//!    which would otherwise queue behind the background entry. This wait stops when it does not pay off: a client that
+//!    needs the same keys sends nothing until the intents are resolved.
 //!
-//! Invariant: no write waits longer than [`crate::ReplicaOptions::batch_delay`], or once the entry is full.
+//! Invariant: no write waits longer than [`crate::ReplicaOptions::batch_delay`], and none waits once the entry is full.
 
 use rangedb_types::MonotonicTime;
 use std::time::Duration;
 
-/// With this many proposals in and behind an entry, more are expected. A single client may make two at a time: the end
-/// of one transaction overlaps the beginning of the next. Background writes are not counted.
+/// Writers count as concurrent if the last entry and the writes that wait behind it have this many proposals,
+/// background writes aside. Two are not enough: a single client overlaps the end of one transaction with the beginning
+/// of the next.
 const CONCURRENT_PROPOSALS_MIN: usize = 3;
-/// Beyond either size, a larger entry saves little. Removals and the records of background writes are not counted:
-/// most belong to the commit of an intent, which was counted.
+/// An entry is full at this many puts or at `FULL_BYTES`; a larger entry saves little. Deletions and the puts of
+/// background writes are not counted, because most of them commit an intent that was counted already.
 const FULL_PUTS: usize = 128;
 pub(super) const FULL_BYTES: usize = 256 << 10;
-/// Background writes wait while the credit is positive. It rises by one when a client's write meets one of them, and
-/// falls by the penalty when they have waited in vain.
+/// Background writes wait for a client's write only while the credit is positive. The credit rises by one, up to this
+/// limit, when a client's write arrives behind a background write, and falls by `PENALTY` after a useless wait.
 const CREDIT_MAX: i8 = 16;
 const PENALTY: i8 = 8;
 
@@ -38,16 +40,16 @@ struct Uncommitted {
 #[derive(Default)]
 pub(super) struct GroupCommit {
     uncommitted: Option<Uncommitted>,
-    /// Writes wait until then.
+    /// No entry is proposed before this time, unless it is full.
     closed_until: MonotonicTime,
     proposals: usize,
     puts: usize,
     bytes: usize,
-    /// Until when the background writes wait for that of a client; `None` if there are none.
+    /// Until when the queued background writes wait for a client's write; `None` if none is queued.
     background_until: Option<MonotonicTime>,
     background_wait: Duration,
     credit: i8,
-    /// Several writers were active at the last commit. An entry of only background writes does not end that.
+    /// Several writers were active at the last commit. An entry with only background writes does not clear this flag.
     is_concurrent: bool,
 }
 

@@ -30,7 +30,7 @@ impl Replica {
             return;
         }
         let term = self.term();
-        // The target may win an election in spite of the followers' bindings.
+        // The lease is suspended, because the target may win an election in spite of the followers' bindings.
         self.leadership.suspended_term = term;
         let transfer = &mut self.leadership.transfer;
         if transfer.term != term {

@@ -20,10 +20,10 @@ use rangedb_types::{MonotonicTime, ReplicaRole, planted};
 pub(super) struct LeadershipState {
     /// The term in which this replica was leading at the last `ready`.
     pub term: Option<u64>,
-    /// As the bindings give it, whether or not it may be used: see [`Replica::lease`].
+    /// The lease that follows from the followers' bindings. [`Replica::lease`] decides whether reads may use it.
     pub lease: Lease,
-    /// The last term in which another replica may be elected in spite of the bindings: a leadership transfer was
-    /// started, or the leader gave up its own vote.
+    /// The last term in which the lease was suspended, because another replica may be elected in spite of the bindings:
+    /// a leadership transfer was started, or the leader proposed to give up its own vote.
     pub suspended_term: u64,
     pub transfer: LeaderTransfer,
     /// The index of this leader's unapplied entry that changes the range's bounds. The lease has a fixed end until
@@ -47,8 +47,8 @@ impl Replica {
         if is_usable { self.leadership.lease.clone() } else { Lease::default() }
     }
 
-    /// Replicas that a change of bounds creates may be elected a second after it was proposed, even if this one never
-    /// applies it.
+    /// Gives the lease a fixed end while a change of bounds is pending. The new ranges of a split may elect leaders a
+    /// second after the proposal, even if this replica never applies the split and still serves their keys.
     pub(super) fn limit_lease_by_bounds(&mut self, now: MonotonicTime) {
         let LeadershipState { lease, pending_boundary_change, .. } = &mut self.leadership;
         let end = || lease.fixed_end.unwrap_or(now + self.options.lease_length());
@@ -76,7 +76,7 @@ impl Replica {
         }
     }
 
-    /// Handles the rounds that a quorum has confirmed.
+    /// Handles the ReadIndex rounds that a quorum has confirmed.
     pub(super) fn confirm_rounds(&mut self, ready: &mut Ready) {
         for state in ready.take_read_states() {
             if let Ok(context) = state.request_ctx.try_into() {
@@ -89,8 +89,9 @@ impl Replica {
     /// Detects that this replica has gained or lost leadership. When a term ends, all waiting proposals and reads fail.
     pub(super) fn update_leadership(&mut self) {
         let term = self.is_leader().then_some(self.term());
-        // No release follows these, so they could bind a follower for ever. The leadership may have begun since the last
-        // call, too.
+        // Unsent appends and heartbeats of an ended leadership are dropped: no release would follow them, so they could
+        // bind a follower for ever. This runs at every call, because a leadership may have both begun and ended since
+        // the last one.
         self.node.raft.msgs.retain(|it| {
             let binds =
                 matches!(it.get_msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat);
@@ -132,7 +133,7 @@ impl Replica {
         }
     }
 
-    /// raft-rs does not make a removed or demoted leader step down.
+    /// Makes a leader step down if it was removed or demoted to a learner, which raft-rs does not do by itself.
     pub(super) fn step_down_unless_voter(&mut self) {
         let is_voter = self
             .descriptor

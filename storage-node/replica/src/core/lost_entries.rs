@@ -44,8 +44,8 @@ impl Replica {
         })
     }
 
-    /// Ends the restrictions once this log contains everything that the leader of this term had committed when it
-    /// sent the append that was just handled.
+    /// Lets a replica that lost entries take part in elections again, once it has caught up with the leader's commit
+    /// index. `term` and `committed` come from the append that was just handled.
     pub(super) fn check_recovery(&mut self, term: u64, committed: u64) {
         if term == self.term() && committed <= self.node.raft.raft_log.committed {
             self.elections.lost_entries = None;

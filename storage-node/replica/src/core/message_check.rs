@@ -96,7 +96,7 @@ impl Replica {
                 }
                 (1..=NUMBER_MAX).contains(&data.index)
             }
-            // No log is empty, and RangeDB does not use priorities.
+            // A genuine candidate never has an empty log, and RangeDB does not use the election priorities of raft-rs.
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 message.index > 0
                     && message.log_term > 0
@@ -108,7 +108,8 @@ impl Replica {
                 let hint = if message.request_snapshot == 0 { message.reject_hint } else { 0 };
                 message.index.max(hint).max(message.request_snapshot) <= last
             }
-            // It makes this replica a candidate that is exempt from lease promises.
+            // Only the current leader may send this message, because it starts a campaign that overrides lease
+            // promises.
             MessageType::MsgTimeoutNow => {
                 let is_from_leader = self.leader_id().is_some_and(|id| id.get() == message.from);
                 if !is_from_leader || message.term != self.term() {
@@ -122,8 +123,8 @@ impl Replica {
     }
 
     fn check_append(&self, message: &Message) -> Result<(), InvalidMessage> {
-        // From the commit index on, every later leader has entries with at least the term of the last applied entry.
-        // (raft-rs would search its log backwards for the term.)
+        // At or above this replica's commit index, a genuine leader has no entry with a term below that of the last
+        // applied entry. raft-rs would search its log backwards for such a term.
         let committed = self.node.raft.raft_log.committed;
         let too_old = message.index >= committed && message.log_term < self.apply.applied.term;
         if message.log_term == 0 || too_old {

@@ -1,11 +1,14 @@
 //! The core of a replica: events in, effects out.
 //!
-//! The host passes events to `step`, then calls `ready` until it returns nothing: it sends `send_now` immediately,
-//! passes `apply` to the apply threads, writes the log changes of all replicas together, and then calls
-//! `persisted`, whose messages may be sent. It does so again at `deadline`. If `settle` finds no work, it may skip `ready`.
+//! The core does not send or write anything itself. Its *host*, a Raft thread or a simulation, repeats these steps:
 //!
-//! [`Replica`] is implemented in several modules, one for each concern. Each module also defines the state that
-//! belongs to its concern, with the invariant of that state.
+//! 1. Pass events to `step`. If `settle` then finds no work, the other steps may be skipped until `deadline`.
+//! 2. Call `ready`. Send `send_now` immediately, and pass `apply` to the apply threads.
+//! 3. Write the log changes, together with those of other replicas.
+//! 4. Call `persisted`, and pass on its messages and entries. Continue at 2 until `ready` returns nothing.
+//!
+//! [`Replica`] is implemented in several modules, one for each concern. Each module also defines the state that belongs
+//! to its concern, with the invariant of that state.
 
 mod apply_progress;
 mod binding;
@@ -59,9 +62,9 @@ pub struct Replica {
     pub replica_id: ReplicaId,
     node: RawNode<LogStorage>,
     options: ReplicaOptions,
-    /// Its active feature level is the level of all proposed commands.
+    /// Provides the active feature level, with which all proposed commands are encoded.
     feature_gate: FeatureGate,
-    /// As of the last applied entry.
+    /// The range's bounds and members as of the last applied entry.
     descriptor: Arc<RangeDescriptor>,
     /// The range is frozen for a merge: nothing is served, and there is no lease.
     frozen: bool,
@@ -77,7 +80,7 @@ pub struct Replica {
     apply: ApplyProgress,
     log_retention: LogRetention,
     quiescence: QuiescenceState,
-    /// Of the node.
+    /// The promises between this node and others, shared by all replicas of the node.
     support: Arc<SupportTable>,
     notices: Vec<(Member, Notice)>,
 }
@@ -258,7 +261,8 @@ impl Replica {
             && voters.next().is_none()
     }
 
-    /// `support`: see [`Input::Supported`].
+    /// Checks a Raft message, passes it to raft-rs, and updates the bindings. `support` is the sender's node and the
+    /// support epoch of [`Input::Supported`].
     fn step_message(
         &mut self,
         mut message: Message,

@@ -56,7 +56,8 @@ impl Replica {
         self.group_commit.record_proposed(self.last_index(), now, self.options.batch_delay);
     }
 
-    /// Proposes writes as one entry. A leader that syncs every write lets no follower defer its sync.
+    /// Proposes writes as one entry. The entry is marked as deferrable only if this leader defers its own syncs, so a
+    /// leader that syncs every write makes its followers do so too.
     fn propose_batch(&mut self, writes: Vec<WriteCommand>, replies: EntryReplies) {
         debug_assert!(!self.frozen, "a frozen range proposes no write");
         debug_assert!(writes.len() == replies.on_outcome.len(), "every write has one reply");
@@ -197,7 +198,8 @@ impl Replica {
         let is_own_voter =
             |it: &Member| it.replica_id == self.replica_id && it.role != ReplicaRole::Learner;
         if !change.replicas.iter().any(is_own_voter) {
-            // If only one voter remains, it leads as soon as it has applied this change.
+            // A leader that gives up its vote suspends its lease: if only one voter remains, that voter becomes leader
+            // as soon as it has applied this change.
             self.leadership.suspended_term = self.node.raft.term;
         }
         let context = encode_change_context(self.feature_gate.active(), epoch, &change.replicas);

@@ -12,7 +12,8 @@ use raft::ProgressState;
 use raft::eraftpb::MessageType;
 use rangedb_types::{MonotonicTime, Replica as Member};
 
-/// The first ticks of a leader that was woken do not reach raft-rs, so that a write causes no heartbeats.
+/// After a leader is woken, this many ticks are withheld from raft-rs, so that a single write to an idle range causes
+/// no heartbeats.
 const TICKS_WITHOUT_HEARTBEATS: u32 = 2;
 
 #[derive(Default)]
@@ -25,11 +26,11 @@ pub(super) struct QuiescenceState {
 /// What a leader without pending work has to do for one follower.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FollowerNeed {
-    /// Nothing helps until its node is reachable again.
+    /// The follower's node is unreachable, so the leader can do nothing until it returns.
     Unreachable,
-    /// It lacks entries or a binding.
+    /// The follower lacks entries or is not bound, so the leader must keep sending heartbeats.
     Heartbeats,
-    /// It waits without ticks once it knows the commit index.
+    /// The follower is bound and has the whole log. It only needs to learn the commit index.
     CommitNotice,
 }
 
@@ -43,16 +44,16 @@ impl Replica {
         self.quiescence.is_quiescent = true;
     }
 
-    /// Lets the replica find out whether it has work.
+    /// Ends quiescence: the replica ticks again until it finds that it has no work.
     pub fn wake(&mut self, now: MonotonicTime) {
         if std::mem::take(&mut self.quiescence.is_quiescent) {
-            // The leader was not expected to send messages meanwhile.
+            // A leader sends nothing to a quiescent follower, so that time must not count towards a stale check.
             self.elections.last_leader_contact = now;
         }
     }
 
     pub(super) fn wake_for(&mut self, input: &Input, now: MonotonicTime) {
-        // The last answers to a leader's heartbeats bring no work.
+        // A leader stays quiescent for late answers to its own heartbeats, because they need no action.
         let is_late_answer = input.message().is_some_and(|message| {
             message.get_msg_type() == MessageType::MsgHeartbeatResponse
                 && message.term == self.term()
@@ -63,7 +64,8 @@ impl Replica {
         }
     }
 
-    /// A bound follower needs no ticks: its leader's node sends what it lacks, or its promise runs out.
+    /// Makes a bound follower without work quiescent. It needs no election timer: it is woken by the leader's next
+    /// message, or when the promise to the leader's node expires.
     pub(super) fn quiesce_idle_follower(&mut self) {
         if self.follows_by_binding() {
             self.quiescence.is_quiescent = !self.frozen
@@ -90,7 +92,8 @@ impl Replica {
         }
         let timer_advances = self.take_timer_ticks(now) > 0;
         if self.quiescence.active_ticks > TICKS_WITHOUT_HEARTBEATS {
-            // Heartbeats keep their pace while the check of the quorum waits for slow disks.
+            // With slow disks the election timer, which triggers the quorum check, must skip some ticks. It is set back
+            // instead of skipping the whole tick, so that heartbeats keep their pace.
             let elapsed = &mut self.node.raft.election_elapsed;
             *elapsed = elapsed.saturating_sub(usize::from(!timer_advances));
             self.node.tick();
@@ -117,7 +120,8 @@ impl Replica {
         }
     }
 
-    /// Without a reachable majority, the leader goes on ticking, and raft-rs makes it step down.
+    /// True if the followers allow the leader to become quiescent: none needs heartbeats, and a majority is reachable.
+    /// Without a majority the leader goes on ticking, so that raft-rs makes it step down.
     fn may_leave_alone(&self, needs: &[(Member, FollowerNeed)]) -> bool {
         let own = self.descriptor.replica(self.replica_id).map(|member| (member.role, true));
         let others = needs.iter().map(|(it, need)| (it.role, *need != FollowerNeed::Unreachable));

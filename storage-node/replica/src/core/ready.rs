@@ -62,10 +62,10 @@ pub(super) struct InFlight {
 }
 
 impl Replica {
-    /// Call after an input, a tick or `persisted`. True if neither [`Self::take_deferred_entries`] nor [`Self::ready`]
-    /// has anything to do before [`Self::deadline`]; an idle follower is quiescent again then.
+    /// True if the host may skip [`Self::take_deferred_entries`] and [`Self::ready`] until [`Self::deadline`]. An idle
+    /// follower then becomes quiescent. Call after an input, a tick or `persisted`.
     ///
-    /// Each step at the beginning of `ready` has its condition here.
+    /// Keep this in step with `ready`: each action at the beginning of that function needs a condition here.
     pub fn settle(&mut self, now: MonotonicTime) -> bool {
         let leadership = &self.leadership;
         let has_work = self.is_busy()
@@ -110,7 +110,8 @@ impl Replica {
             // A new term or vote must be on disk before any message is sent. raft-rs does not ensure this in all cases.
             deferred.append(&mut effects.send_now);
         } else {
-            // The answer to a leader's round does not depend on the log, so it does not wait for the disk.
+            // Heartbeat responses do not depend on the log. They are sent at once, so that ReadIndex rounds do not wait
+            // for the disk.
             let answers = deferred
                 .extract_if(.., |it| it.get_msg_type() == MessageType::MsgHeartbeatResponse);
             effects.send_now.extend(answers);
@@ -164,7 +165,8 @@ impl Replica {
         );
     }
 
-    /// A rejoining replica syncs everything, because it votes again as soon as its entries count as persisted.
+    /// True if these entries may be acknowledged before they are synced. A rejoining replica syncs everything, because
+    /// it votes again as soon as its entries count as persisted.
     fn may_defer_sync(&self, entries: &[Entry]) -> bool {
         self.options.sync_interval.is_some()
             && !self.is_rejoining()

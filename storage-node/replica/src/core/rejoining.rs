@@ -18,14 +18,15 @@ use raft::eraftpb::{Message, MessageType};
 use rangedb_raft_log::LogPosition;
 use rangedb_types::{MonotonicTime, ReplicaRole};
 
-/// The number of ticks between two requests.
+/// The number of ticks between two requests to rejoin.
 const REQUEST_TICKS: u32 = 3;
 
 /// The state of a rejoining replica.
 pub(super) struct Rejoining {
-    /// Tells answers from those that were sent before the last power failure.
+    /// A random number that the leader echoes, so that answers from before the last power failure are ignored.
     nonce: u64,
-    /// The end of the leader's log in the first answer of the newest term.
+    /// The position up to which the replica must sync before it votes again: the end of the leader's log, from the
+    /// first answer in the newest term.
     target: Option<LogPosition>,
     ticks: u32,
 }
@@ -40,7 +41,8 @@ pub(super) fn is_about_rejoining(message: &Message) -> bool {
 }
 
 impl Replica {
-    /// Call before the first input. `nonce` is random, and the same only until the next power failure.
+    /// Keeps the replica out of elections until it has caught up with a leader. Call before the first input. `nonce` is
+    /// a random number that must change with every power failure.
     pub fn start_rejoining(&mut self, nonce: u64) {
         self.elections.rejoining = Some(Rejoining { nonce, target: None, ticks: 0 });
     }
@@ -49,8 +51,8 @@ impl Replica {
         self.elections.rejoining.is_some()
     }
 
-    /// Ends the rejoining, or repeats the request. It is repeated even after an answer, because an acknowledgement from
-    /// before the failure may reach the leader late.
+    /// Ends the rejoining if the replica has caught up, and otherwise repeats the request. The request is repeated even
+    /// after an answer, because an acknowledgement from before the power failure may reach the leader late.
     pub(super) fn tick_rejoining(&mut self, now: MonotonicTime) {
         let Some(rejoining) = &mut self.elections.rejoining else { return };
         let is_due = rejoining.ticks.is_multiple_of(REQUEST_TICKS);
@@ -63,7 +65,8 @@ impl Replica {
         }
     }
 
-    /// The index alone does not show it: the failure may have brought back entries that the leader had replaced.
+    /// True if the synced log contains the leader's log up to `target`. Terms are compared too, because the power
+    /// failure may have brought back entries that the leader had replaced.
     fn has_synced_up_to(&self, target: LogPosition) -> bool {
         let log = &self.node.raft.raft_log;
         target.term == self.term()
@@ -71,14 +74,15 @@ impl Replica {
             && log.persisted >= target.index
     }
 
-    /// Asks the leader, or all voters if none is in contact: a quiescent leader sends nothing.
+    /// Sends the request to rejoin to the leader, or to all voters if no leader is in contact. Waiting for a leader's
+    /// message would not do, because a quiescent leader sends none.
     fn request_rejoining(&mut self, nonce: u64, now: MonotonicTime) {
         let silence = now.since(self.elections.last_leader_contact);
         let leader = self.leader_id().filter(|_| silence < self.options.election_timeout());
         let descriptor = std::sync::Arc::clone(&self.descriptor);
         let voters = descriptor.replicas.iter().filter(|it| it.role != ReplicaRole::Learner);
         let others = voters.map(|it| it.replica_id).filter(|id| *id != self.replica_id);
-        // The leader may be newer than this replica's descriptor.
+        // The leader is addressed by its id, because this replica's descriptor may be too old to list it.
         let receivers = leader.map_or_else(|| others.collect(), |leader| vec![leader]);
         for to in receivers {
             self.send_log_end(MessageType::MsgHeartbeatResponse, to.get(), nonce);
@@ -94,7 +98,8 @@ impl Replica {
         self.node.raft.msgs.push(message);
     }
 
-    /// Handles a request or an answer. Differing terms are settled by the leader's heartbeats.
+    /// Handles a request to rejoin, or its answer. A message of another term is ignored; the leader's heartbeats bring
+    /// the terms into line.
     pub(super) fn step_rejoining(&mut self, message: &Message) {
         if message.term != self.term() || message.from == self.replica_id.get() {
             return;
@@ -110,8 +115,8 @@ impl Replica {
         }
     }
 
-    /// Withdraws the acknowledgements that the follower's log does not back: raft-rs would never send those entries
-    /// again.
+    /// Answers a request to rejoin with the end of this leader's log. If the follower has lost entries that it had
+    /// acknowledged, its progress is reset first: raft-rs would never send those entries again.
     fn answer_rejoining(&mut self, request: &Message) {
         if !self.is_leader() {
             return;
@@ -130,8 +135,9 @@ impl Replica {
         self.send_log_end(MessageType::MsgHeartbeat, follower, request.reject_hint);
     }
 
-    /// The commit index of a heartbeat rests on earlier acknowledgements, and this log may have other entries up to
-    /// there by now. That of an append rests on a comparison of the logs.
+    /// Makes a rejoining replica ignore the commit index in a heartbeat. That index relies on earlier acknowledgements,
+    /// and the log may have other entries since the power failure. The commit index in an append is safe, because an
+    /// append compares the logs.
     pub(super) fn distrust_commit_index(&self, message: &mut Message) {
         if self.is_rejoining() && message.get_msg_type() == MessageType::MsgHeartbeat {
             message.commit = self.node.raft.raft_log.committed;

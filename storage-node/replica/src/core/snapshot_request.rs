@@ -7,11 +7,12 @@ use super::Replica;
 use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 
-/// The number of ticks between two repetitions of a request.
+/// The number of ticks between two repetitions of a request for a snapshot.
 const REPEAT_TICKS: usize = 3;
 
 impl Replica {
-    /// raft-rs repeats a request only as its answer to a heartbeat, and a quiescent leader sends none.
+    /// Sends a pending request for a snapshot again. raft-rs does so only in answer to a heartbeat, and a quiescent
+    /// leader sends none.
     pub(super) fn repeat_snapshot_request(&mut self) {
         let (last, ticks) = (self.last_position(), self.apply.snapshot_request_ticks);
         let raft = &mut self.node.raft;
@@ -36,16 +37,19 @@ impl Replica {
         }
     }
 
-    /// Call for an append. A leader that works on a request sends no appends, so a late one means that the leader has no
-    /// snapshot to give. The entries are accepted, and the next tick makes a new request.
+    /// Call when an append arrives: withdraws a request for a snapshot that is an election timeout old. A leader sends
+    /// no appends while it serves a request, so this leader has no snapshot to give. The entries are then accepted, and
+    /// the next tick makes a new request.
     pub(super) fn withdraw_unserved_snapshot_request(&mut self) {
         if self.apply.snapshot_request_ticks >= self.options.election_ticks {
             self.node.raft.pending_request_snapshot = raft::INVALID_INDEX;
         }
     }
 
-    /// At the first feature level a frozen range gives no snapshots, and none ever covers an entry that is not committed.
-    /// The leader may need the followers that request one to commit the thaw or the entry, so it sends them entries first.
+    /// Makes the leader send entries to the followers whose requests for a snapshot it may be unable to serve.
+    ///
+    /// No snapshot covers an uncommitted entry, and at feature level 1 a frozen range gives none at all. The range
+    /// could deadlock: the leader may need those followers' acknowledgements to commit that entry or the thaw.
     pub(super) fn decline_impossible_snapshot_requests(&mut self) {
         if !self.is_leader() {
             return;
@@ -68,7 +72,7 @@ impl Replica {
         }
     }
 
-    /// True for a snapshot that was taken before the pending request, and ends before the log does.
+    /// True for a snapshot below the index of the pending request. Installing it would discard acknowledged entries.
     pub(super) fn is_older_than_requested(&self, message: &Message) -> bool {
         message.get_msg_type() == MessageType::MsgSnapshot
             && message.get_snapshot().get_metadata().index < self.node.raft.pending_request_snapshot

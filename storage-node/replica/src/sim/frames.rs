@@ -38,7 +38,7 @@ impl Cluster {
         }
     }
 
-    /// For a leader's message the epoch in which it arrives, for a follower's answer the one that it names.
+    /// The support epoch in which a leader's message arrives, or to which an answering follower is bound.
     fn epoch_of(&self, message: &Message) -> Option<SupportEpoch> {
         if matches!(message.get_msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat) {
             let receiver = self.nodes.get(&message.to)?.support.as_ref()?;

@@ -70,7 +70,7 @@ fn the_commit_index_is_written_with_the_next_entries() {
     }
 }
 
-/// Otherwise a sole voter with learners could announce a term that is lost in a crash.
+/// If messages left before the sync, a sole voter with learners could announce a term that is lost in a crash.
 #[test]
 fn no_message_is_sent_before_a_new_term_or_vote_is_synced() {
     let members = [member(1, ReplicaRole::Voter), member(2, ReplicaRole::Learner)];
@@ -173,7 +173,7 @@ fn reads_before_the_terms_first_commit_are_refused_as_not_ready() {
     assert_eq!(*answer.lock(), Some(Ok(())));
 }
 
-/// Its followers would bind themselves to a term whose release is never sent.
+/// An append of such a leader would bind its followers to a term whose release is never sent.
 #[test]
 fn a_leader_that_steps_down_before_its_first_ready_sends_no_append() {
     let mut cluster = Cluster::voters(3);

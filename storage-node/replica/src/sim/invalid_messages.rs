@@ -72,7 +72,7 @@ fn random_message(random: &mut SeededRandom, cluster: &mut Cluster) -> Message {
     message
 }
 
-/// Many of these messages make raft-rs panic.
+/// Without the checks of the core, many of the random messages would make raft-rs panic.
 #[test]
 fn no_message_makes_a_replica_panic() {
     for seed in 1..=SEEDS {
@@ -130,7 +130,7 @@ fn messages_with_implausible_terms_are_dropped() {
     assert_eq!((cluster.leader(), cluster.replica(leader).term()), (Some(leader), term));
 }
 
-/// The receiver would become a candidate that is exempt from lease promises.
+/// A `MsgTimeoutNow` from any other replica would start a campaign that overrides lease promises.
 #[test]
 fn only_the_leader_can_transfer_its_leadership() {
     let mut cluster = Cluster::voters(3);

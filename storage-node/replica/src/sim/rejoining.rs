@@ -48,7 +48,7 @@ impl Cluster {
     }
 }
 
-/// A cluster with a leader. Returns it and the followers.
+/// A cluster with a leader, and the ids of that leader and its followers.
 fn led_cluster() -> (Cluster, [u64; 3]) {
     let mut cluster = Cluster::deferring(&[1, 2, 3], FeatureLevel::SECOND);
     let leader = cluster.elect();

@@ -6,16 +6,17 @@ use rangedb_types::slow_disk::{is_clearly_slower, time_of_fastest, tolerated_sta
 use rangedb_types::{MonotonicTime, NodeId};
 use std::time::Duration;
 
-/// A range with three replicas needs two other nodes to work without this one.
+/// At least this many other nodes must be faster before this node gives up its leaderships: a range with three replicas
+/// needs two other nodes to work without this one.
 const SUCCESSORS_MIN: usize = 2;
 
 impl SupportTable {
-    /// Sets the time that the frames of this node report.
+    /// Sets for how long this node's Raft threads were recently blocked. Every outgoing frame reports that time.
     pub fn set_blocked_time(&self, time: Duration) {
         self.state.lock().blocked = time;
     }
 
-    /// The wait for its disk after which this node is clearly slower than most of the nodes that are in contact.
+    /// How long this node may wait for its disk before it counts as clearly slower than most nodes in contact.
     pub fn tolerated_stall(&self, now: MonotonicTime) -> Duration {
         let state = self.state.lock();
         let times: Vec<_> = state.peers.values().filter_map(|it| self.blocked(it, now)).collect();
@@ -23,14 +24,14 @@ impl SupportTable {
         tolerated_stall(times, count)
     }
 
-    /// True if a node in contact is not clearly faster than one that was blocked for this time.
+    /// True if some node in contact is about as slow as a node that was blocked for `time`, or slower.
     pub fn has_peer_as_slow(&self, time: Duration, now: MonotonicTime) -> bool {
         let state = self.state.lock();
         let mut times = state.peers.values().filter_map(|peer| self.blocked(peer, now));
         times.any(|other| !is_clearly_slower(time, other))
     }
 
-    /// The blocked time of this node, or that of the fastest `count` of the `others` if that is longer.
+    /// The longest blocked time in the fastest possible majority: this node and the fastest `count` of the `others`.
     pub(crate) fn blocked_time_with(
         &self,
         others: impl Iterator<Item = NodeId> + Clone,
@@ -39,14 +40,14 @@ impl SupportTable {
     ) -> Duration {
         let state = self.state.lock();
         let times = others.filter_map(|node_id| self.blocked(state.peers.get(&node_id)?, now));
-        // The usual case allocates nothing.
+        // Usually no other node is blocked, and the allocation below can be avoided.
         if times.clone().all(|time| time.is_zero()) {
             return state.blocked;
         }
         time_of_fastest(times.collect(), count).unwrap_or_default().max(state.blocked)
     }
 
-    /// `None` if the node is not in contact.
+    /// The blocked time that a peer last reported; `None` if that report is an election timeout old.
     fn blocked(&self, peer: &Peer, now: MonotonicTime) -> Option<Duration> {
         let (time, at) = peer.blocked?;
         (now.since(at) < self.options.election_timeout()).then_some(time)

@@ -15,7 +15,7 @@ pub struct LogMatching {
 #[derive(Clone, Copy)]
 struct KnownEntry {
     contents: u64,
-    /// The term of the entry before it.
+    /// The term of the preceding entry.
     before: Option<u64>,
 }
 

@@ -21,7 +21,7 @@ pub struct Violation {
 }
 
 impl Violation {
-    /// For `map_err`.
+    /// A function for `map_err` that turns a description into a violation of this invariant.
     pub fn of(invariant: &'static str) -> impl Fn(String) -> Self {
         move |text| Self { invariant, text }
     }

@@ -32,7 +32,7 @@ impl SameState {
             return Ok(());
         }
         if DamageMark::is_set(data, range_id, applier.replica_id).expect("it is in memory") {
-            // It is checked as soon as the mark is gone, also at the same position.
+            // A damaged replica is checked again as soon as its mark is gone, even at the same applied position.
             self.last.remove(&(node_id, range_id));
             return Ok(());
         }

@@ -72,7 +72,7 @@ async fn an_interrupted_transfer_that_is_not_resumed_is_dropped() {
     })
     .await
     .expect("its folder is deleted");
-    // Its slot is free again.
+    // The slot of the abandoned transfer is free again.
     pair.addresses.set(HashMap::from([(NodeId(2), pair.address.clone())]));
     assert!(pair.send().await);
     pair.stop().await;

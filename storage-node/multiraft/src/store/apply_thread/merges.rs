@@ -1,5 +1,31 @@
-//! Merges on an apply thread: the left range stalls at the merge entry until the right range, which may belong to
-//! another apply thread, has applied its freeze and is handed over. See docs/internals/ranges.md.
+//! Applies merges. See docs/internals/ranges.md for the whole protocol.
+//!
+//! A merge is one entry in the log of the left range, and moves no user data: the left replica takes over the keys of
+//! the right replica on the same node. But the two ranges have separate logs and may belong to different apply threads,
+//! so the right replica may still be behind when the left one reaches the merge. The left range therefore *stalls*: its
+//! entries are set aside, while its thread goes on with other ranges.
+//!
+//! With a freeze at index 40 of the right log, and the merge at index 90 of the left log:
+//!
+//! | step | thread of the left range | thread of the right range |
+//! |---|---|---|
+//! | 1 | stalls at 90; sends `HandOver`, and `ForceCommit` for 40 | has applied 38 |
+//! | 2 | sets 91 and 92 aside | applies 39 and 40 |
+//! | 3 | | reserves the keys, gives up its `Applier`, and sends it in `Merge` |
+//! | 4 | writes the merge, then applies 91 and 92 | |
+//!
+//! Invariants:
+//!
+//! 1. The right range is handed over only after it has written its entries up to the freeze, so every node merges the
+//!    same data.
+//! 2. The right range's keys are reserved from the handover until the merge is written, so no snapshot replaces them.
+//! 3. One synced batch extends the left range, deletes the right range's state, and writes its tombstone.
+//!
+//! The merge can fail to happen on this node in three ways:
+//!
+//! - The right replica is removed, damaged, or stuck at a merge of its own: the left replica requests a snapshot.
+//! - The right replica is halted: the left replica halts too.
+//! - The left replica is removed, replaced or halted meanwhile: the right replica is handed back to its thread.
 
 use super::ApplyThread;
 use crate::store::apply_task::{ApplyTask, MergeRequest};
@@ -19,7 +45,7 @@ use std::sync::Arc;
 pub(super) struct StalledMerges {
     /// Stalled left ranges and their entries, the merge entry first. Bounded by the apply lag of their leaders.
     stalled: IdMap<RangeId, VecDeque<CommittedEntry>>,
-    /// Requests for right ranges that have not applied their freeze yet.
+    /// The handovers that left ranges are waiting for, by the id of the right range.
     requests: IdMap<RangeId, MergeRequest>,
     /// Left ranges whose merge can never be applied: only a snapshot moves them on.
     impossible: IdSet<RangeId>,
@@ -86,9 +112,11 @@ impl ApplyThread {
             .ok()
     }
 
-    /// Rejects the request for a right range that can never be handed over. Either its replica was removed from this
-    /// node because the range was merged away, or it is damaged or stalls at a merge of its own before its freeze, and
-    /// may have no leader left to send a snapshot. The left range then needs a snapshot.
+    /// Rejects the pending request for a right range if that range can never be handed over.
+    ///
+    /// If the right replica is halted, the left one halts too. If the right replica was removed, is damaged, or is
+    /// stuck at an impossible merge of its own, the left one requests a snapshot. Waiting for a repair of the right
+    /// replica would not do: its range is merged away, and may have no leader left to send a snapshot.
     pub(super) fn reject_impossible_request(&mut self, right: RangeId) -> Result<(), String> {
         let Some(request) = self.merges.requests.get(&right).copied() else { return Ok(()) };
         if self.ranges.get(&right).is_some_and(|range| range.halted) {
@@ -110,7 +138,8 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// The merge that a range stalls at can never be applied. The same holds for a range that waits for this one.
+    /// Records that the merge at which `left` stalls can never be applied here. If another range waits to merge `left`
+    /// in turn, that request is rejected too.
     pub(super) fn merge_impossible(&mut self, left: RangeId) -> Result<(), String> {
         if self.merges.is_stalled(left) {
             self.merges.impossible.insert(left);
@@ -119,7 +148,8 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// Drops the merge that a left range waited for, after a snapshot moved the range past it or its replica ended.
+    /// Discards the stalled entries of a left range, and answers their proposers with an unknown outcome. Call when a
+    /// snapshot has moved the replica past the merge, or when the replica is removed or halts.
     pub(super) fn drop_pending_merge(&mut self, left: RangeId) {
         self.merges.impossible.remove(&left);
         for committed in self.merges.stalled.remove(&left).into_iter().flatten() {
@@ -133,7 +163,8 @@ impl ApplyThread {
         let Some(handle) = self.shared.registry.read().get(range_id).cloned() else { return };
         let reset = handle.indexes.reset();
         self.shared.apply(range_id, ApplyTask::Register { applier, handle, reset, reservation });
-        // Its apply thread has ignored a removal that was ordered meanwhile.
+        // While the right range was handed over, its apply thread ignored any `Destroy` task for it. So placement is
+        // asked again whether the replica should be removed.
         self.shared.removal_candidates.add(range_id);
     }
 
@@ -155,7 +186,7 @@ impl ApplyThread {
         fault_point!(thread "between the handover of a range and its merge");
         let right_range = &right.descriptor;
         if let Err(halt) = range.applier.apply_merge(&merge.entry, right) {
-            // The halt answers the proposers of stalled entries.
+            // The entries are put back, so that `halt` answers their proposers.
             self.merges.stall(left, std::iter::once(merge).chain(entries));
             self.hand_back(right.clone(), reservation);
             return self.halt(left, &halt);

@@ -55,7 +55,7 @@ struct BatchEffects {
     metadata: bool,
     /// The bounds changed.
     bounds_changed: bool,
-    /// For the subscribers of changes.
+    /// The keys that the batch has written, for the subscribers of change feeds.
     keys: ChangedKeys,
 }
 
@@ -118,7 +118,8 @@ impl ApplyThread {
     pub fn run(mut self) -> Result<(), String> {
         loop {
             self.steps.step();
-            // A merge may wait for a snapshot that was discarded meanwhile.
+            // A handover may have been blocked by the reservation of a snapshot. No task announces that such a snapshot
+            // was discarded, so the handovers are retried in every pass.
             self.hand_over_frozen_ranges()?;
             let mut wait = if self.runs.is_empty() { IDLE_STEP } else { Duration::ZERO };
             while self.batch.byte_size() < BATCH_BYTES_TARGET
@@ -135,7 +136,8 @@ impl ApplyThread {
         }
     }
 
-    /// Handles a task, unless it is set aside with the runs. Only entries overtake those. False after `Stop`.
+    /// Handles a task, or sets it aside if its entries contain or follow a sorted run. Only entries of other ranges may
+    /// overtake the waiting runs: before any other task, all runs are applied. Returns false after `Stop`.
     fn accept(&mut self, task: ApplyTask) -> Result<bool, String> {
         let Some(task) = self.runs.set_aside(task) else { return Ok(true) };
         while !matches!(task, ApplyTask::Entries { .. })
@@ -146,7 +148,7 @@ impl ApplyThread {
         self.handle(task)
     }
 
-    /// False after `Stop`.
+    /// Executes one task. Returns false after `Stop`.
     pub(super) fn handle(&mut self, task: ApplyTask) -> Result<bool, String> {
         self.steps.step();
         match task {
@@ -159,7 +161,8 @@ impl ApplyThread {
                     applier.largest_commit,
                     &applier.descriptor,
                 );
-                // An installed snapshot may contain fences and range tombstones.
+                // An installed snapshot may contain other fences and range tombstones, so cached ones are invalidated.
+                // Two increments leave the generation even, which means that no write is in progress.
                 handle.bump_metadata_generation();
                 handle.bump_metadata_generation();
                 let range_id = applier.descriptor.range_id;
@@ -242,8 +245,9 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// Writes a batch of one large entry, which the engine may ingest. Its keys lie in one range, which only this thread
-    /// writes. Together with other entries, the batch would span existing keys.
+    /// Writes a batch that holds a single large entry, and allows the engine to ingest it as a table file. That is safe
+    /// because its keys lie in one range, which only this thread writes. The entry needs a batch of its own: together
+    /// with other entries, the batch would span existing keys.
     fn write_run(&mut self) -> Result<(), String> {
         if !self.batch.is_empty() && self.shared.levels.is_active(FeatureLevel::FOURTH) {
             self.batch.claim_span();
@@ -251,7 +255,8 @@ impl ApplyThread {
         self.write()
     }
 
-    /// Tries an entry on a copy of the range's state, because a split must not overwrite another range of this node.
+    /// Fails if the entry is a split that would overwrite a range which already exists on this node. The entry is tried
+    /// on a copy of the range's state.
     fn check_split(&self, range_id: RangeId, entry: &Entry) -> Result<(), Halt> {
         let Some(range) = self.ranges.get(&range_id) else { return Ok(()) };
         let supported = self.shared.levels.supported();
@@ -285,7 +290,8 @@ impl ApplyThread {
         if self.shared.change_feeds.has_subscribers() && range.handle.is_leader() {
             keys.add_entry(self.batch.iter_from(first));
         } else {
-            // A subscriber may arrive, or the replica may lead, before the batch is written.
+            // The keys are not tracked, so all of them count as changed: a subscriber may arrive, or the replica may
+            // become leader, before the batch is written.
             *keys = ChangedKeys::All;
         }
         Ok(Some(applied))
@@ -316,7 +322,7 @@ impl ApplyThread {
             }
             Outcome::DescriptorChanged => {
                 effects.bounds_changed = true;
-                // Before the freeze becomes visible and the proposal is answered.
+                // Readers must see the freeze on the handle before it reaches the engine and its proposer is answered.
                 range.handle.set_frozen(range.applier.frozen);
                 self.write()?;
             }
@@ -430,7 +436,8 @@ impl ApplyThread {
                 removed: range.removed,
             });
         }
-        // After the applied indexes are published: log compaction reads the index of a range that it finds here.
+        // This must follow the publication of the applied indexes, because log compaction reads the index of each range
+        // that it finds in this set.
         self.shared.applied_ranges.lock().extend(notices.iter().map(|notice| notice.range_id));
         for (replies, result) in self.answers.drain(..) {
             for reply in replies {
@@ -441,7 +448,8 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// Wakes the Raft thread only if a replica awaits its notice.
+    /// Queues the notices for the Raft thread. To save a wake-up, that thread is woken only if a replica needs its
+    /// notice at once.
     fn notify_applied(&self, notices: Vec<AppliedNotice>) {
         let handles: Vec<_> = notices.iter().map(|it| &self.ranges[&it.range_id].handle).collect();
         self.raft_thread.enqueue(RaftTask::Applied(notices));
@@ -493,7 +501,8 @@ impl ApplyThread {
 }
 
 impl Drop for ApplyThread {
-    /// Withdraws all leaderships from readers before the barriers of unapplied writes are dropped.
+    /// Makes the handles of this thread's ranges deny their leadership. Dropping the queued entries releases the
+    /// latches of writes that were acknowledged but not applied, and a read would miss those writes.
     fn drop(&mut self) {
         self.raft_thread.has_apply_ended.store(true, Ordering::Release);
     }

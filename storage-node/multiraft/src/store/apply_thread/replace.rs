@@ -66,7 +66,8 @@ impl ApplyThread {
         self.reject_impossible_request(range_id)
     }
 
-    /// Applies the entries behind the commit index, because they may have been acknowledged.
+    /// Applies the log entries above the commit index, because the lost leader may have committed them and answered
+    /// clients.
     fn apply_log_tail(&self, applier: &mut Applier) -> Result<(), String> {
         let (log, replica_id) = (&self.shared.log, applier.replica_id);
         let state = log.load(replica_id).map_err(|error| error.to_string())?;
@@ -90,9 +91,11 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// False if the tail ends before this entry: it changes the range's version, removes the replica, or cannot be
-    /// applied. No write behind a change of the version is lost: the append that carried a write for the new version
-    /// would have shown that the change is committed.
+    /// Applies one entry above the commit index. Returns false, and ends the tail, if the entry changes the range's
+    /// version, removes the replica, or cannot be applied.
+    ///
+    /// Stopping at a change of the version loses no write. If this log had a write for the new version, the append that
+    /// carried it would also have shown that the change is committed.
     fn apply_tail_entry(
         &self,
         applier: &mut Applier,
@@ -174,7 +177,7 @@ impl ApplyThread {
     }
 }
 
-/// The parts of a span that none of the ranges has. These lie inside it, in key order.
+/// The parts of `span` that none of the `ranges` covers. The ranges must lie inside the span, in key order.
 fn uncovered(span: &Span, ranges: &[RangeDescriptor]) -> Vec<Span> {
     let (mut parts, mut start) = (Vec::new(), span.start.clone());
     for range in ranges {

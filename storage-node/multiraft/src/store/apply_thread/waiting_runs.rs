@@ -16,7 +16,7 @@ pub(super) fn may_be_run(committed: &CommittedEntry) -> bool {
     committed.entry.data.len() >= RUN_BYTES_MIN
 }
 
-/// The ranges with a run to apply, each with all its waiting entries. These still count in the `ApplyBudget`.
+/// The ranges with a run to apply, each with all its waiting entries. The entries still count in the `ApplyBudget`.
 #[derive(Default)]
 pub(super) struct WaitingRuns(VecDeque<(RangeId, Vec<CommittedEntry>)>);
 
@@ -25,7 +25,7 @@ impl WaitingRuns {
         self.0.is_empty()
     }
 
-    /// Keeps entries that contain a run or follow one. Returns any other task.
+    /// Keeps a task whose entries contain a run, or whose range already has a waiting run. Returns any other task.
     pub(super) fn set_aside(&mut self, task: ApplyTask) -> Option<ApplyTask> {
         let ApplyTask::Entries { range_id, entries } = task else { return Some(task) };
         match self.0.iter_mut().find(|(id, _)| *id == range_id) {
@@ -36,7 +36,7 @@ impl WaitingRuns {
         None
     }
 
-    /// One run with the small entries around it. The ranges take turns.
+    /// Takes the next run, with the small entries before and after it. The ranges are served round-robin.
     pub(super) fn take_one(&mut self) -> Option<ApplyTask> {
         let (range_id, mut entries) = self.0.pop_front()?;
         let second_run = (0..entries.len()).filter(|at| may_be_run(&entries[*at])).nth(1);

@@ -12,9 +12,10 @@ use rangedb_replica::support::NodeStatus;
 use rangedb_types::{MonotonicTime, NodeId, RangeId};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Queued replicas are woken until this many are active …
+/// Each tick wakes queued replicas until this many replicas are active.
 const ACTIVE_TARGET: usize = 2048;
-/// … and at least this many in a tick, because replicas without a majority stay active.
+/// Each tick may wake this many queued replicas even above `ACTIVE_TARGET`. Replicas without a majority stay active,
+/// and would otherwise block the queue.
 const WAKE_MIN: usize = 256;
 
 /// The active replicas of a Raft thread, and the queue of quiescent ones to wake.
@@ -89,8 +90,8 @@ impl RaftThread {
         metrics::ACTIVE.set(gauge(self.active_replicas.active.len()));
     }
 
-    /// If the status of a node has changed, queues the followers that are not bound any more, and the leaders that have
-    /// a follower there.
+    /// If the status of a node has changed, queues the quiescent replicas that must react: followers that are no longer
+    /// bound, and leaders that have a follower on that node.
     fn queue_affected(&mut self, now: MonotonicTime) {
         let (mut is_changed, mut changed_for_leaders) = (false, Vec::new());
         for node_id in self.shared.support.nodes() {

@@ -68,7 +68,8 @@ impl RaftThread {
         self.schedule(range_id, now);
     }
 
-    /// A notice needs no check of its sender: a term has one leader, and an entry is committed only if the log has it.
+    /// Passes releases and commit notices to their replicas. The sender need not be checked: a release names a term,
+    /// which has only one leader, and a commit notice has no effect unless the log has exactly that entry.
     pub(super) fn handle_notices(&mut self, notices: Vec<RangeNotice>, now: MonotonicTime) {
         for RangeNotice { range_id, term, commit_index } in notices {
             let input = match commit_index {
@@ -95,14 +96,16 @@ impl RaftThread {
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => {
                 self.add_merged_away_candidates(range_id, span, epoch);
                 if exists {
-                    // An answer would make the leader send a snapshot that is refused.
+                    // While the replica overlaps another range, it does not answer its leader. The leader would respond
+                    // with a snapshot, which this node would have to refuse.
                     return self.check_overlap(range_id, span, Overlap::None).is_ok();
                 }
                 Overlap::None
             }
             _ if exists => return true,
-            // The split has not come within an election timeout. The keys may belong to a range that was merged away,
-            // whose removal placement confirms only after the new range has elected a leader.
+            // The candidate asks again, so no split has created the replica within an election timeout. The replica may
+            // now overlap older ranges in order to vote: the keys may belong to a range that was merged away, whose
+            // removal placement confirms only after the new range has elected a leader.
             _ if self.pending_votes.is_repeated(inbound) => Overlap::OlderThan(epoch),
             _ if PendingVotes::is_vote_request(inbound) => Overlap::None,
             _ => return false,
@@ -122,7 +125,7 @@ impl RaftThread {
             removal_proof: Some(proof),
             support_epoch: None,
         });
-        // Ensures that the next pass sends it, even if this node has no replica of the range.
+        // Ensures that the next pass sends the proof without delay, even if this node has no replica of the range.
         self.check_ready.insert(inbound.range_id);
     }
 

@@ -1,10 +1,34 @@
 //! Creates and removes the replicas of a Raft thread.
 //!
-//! A replica is created by bootstrap, by loading at start, by a split, or by a message of a leader or a candidate. One
-//! that is created by a message is uninitialised until its first snapshot. A replica is removed when it is no longer a
-//! member, which it learns from its own log, or from placement's map (`removal_candidates`).
-//! Its id is never reused: a tombstone remains. Epoch *and* bounds are checked before a replica is created, so that a
-//! delayed message cannot create overlapping ranges. Only an uninitialised replica that has to vote may overlap others.
+//! Placement does not tell a node that it gets a new replica: the node learns of it from a Raft message. Messages can
+//! be arbitrarily late, and the node may have missed splits, merges and its own removal. All replicas share one data
+//! engine, so a replica that is created or deleted by mistake can destroy the keys of another range.
+//!
+//! ```text
+//! message of a leader or a candidate      bootstrap, start, split, recovery
+//!         | create_uninitialised                  | adopt
+//!         v                                       v
+//!   uninitialised --- snapshot or split ---> initialised
+//!   (term and vote)                          (bounds, members, data)
+//!         | another node reports                  | its own log or placement's map
+//!         | the removal                           | shows the removal
+//!         |                                       v
+//!         |                                  the apply thread deletes the data
+//!         |                                  and writes a tombstone
+//!         v                                       |
+//!   finish_removal deletes the log <--------------+
+//! ```
+//!
+//! Invariants:
+//!
+//! 1. No replica is created over the keys of another range of this node, or over keys that are reserved for one
+//!    (`span_reservations`). The exception is an uninitialised replica that is needed for its vote: see [`Overlap`].
+//! 2. A removed replica that held data never returns. Its tombstone refuses that replica id and all smaller ones of the
+//!    range.
+//! 3. A message of another node is never enough to delete data. It only makes the replica a candidate, which is checked
+//!    against placement's map (`removal_candidates`).
+//! 4. A replica's state is durable before its log is initialised, and its tombstone before its log is removed. The next
+//!    start can therefore finish whichever of the two a crash has interrupted (`load`).
 
 use super::RaftThread;
 use super::replica_driver::ReplicaDriver;
@@ -33,7 +57,8 @@ const UNINITIALISED_MAX: usize = 4096;
 #[derive(Clone, Copy)]
 pub(super) enum Overlap {
     None,
-    /// Those with a smaller version. The new replica stays uninitialised until they are split or removed.
+    /// Ranges whose version is below that of this epoch. The new replica only votes, and stays uninitialised until
+    /// those ranges are split or removed.
     OlderThan(Epoch),
 }
 
@@ -87,7 +112,8 @@ impl RaftThread {
         Ok(state)
     }
 
-    /// Adds a replica whose state is on disk.
+    /// Starts driving a replica. An initialised one, whose state must already be on disk, is also added to the registry
+    /// and to its apply thread.
     pub fn adopt(
         &mut self,
         applier: Applier,
@@ -111,7 +137,8 @@ impl RaftThread {
         if self.is_sealed_on_disk(range_id, applier.replica_id)? {
             core.seal(now);
         }
-        // The process ended after the replica had applied its own removal, and before its data was deleted.
+        // A replica that is missing from its own descriptor has applied its removal, and the process ended before its
+        // data was deleted. The removal is resumed below.
         let is_removed =
             applier.descriptor.replica(applier.replica_id).is_none() && !core.is_sealed();
         self.replicas.insert(range_id, ReplicaDriver::new(core, Arc::clone(&handle)));
@@ -173,7 +200,8 @@ impl RaftThread {
         .map_err(|error| format!("replica {replica_id} cannot start: {error}"))
     }
 
-    /// Fails if the replica was removed from this node, or if its span overlaps another range or the snapshot of one.
+    /// Fails if the replica was removed from this node, if a split has just created it, or if its span overlaps another
+    /// range or keys that are reserved for one.
     fn check_may_exist(
         &self,
         range_id: RangeId,
@@ -192,7 +220,8 @@ impl RaftThread {
         span: &Span,
         overlap: Overlap,
     ) -> Result<(), String> {
-        // The bounds first: a split or a merge publishes them after it has written the state or the tombstone.
+        // The order of these checks matters. A split or a merge writes the state or the tombstone first, and then
+        // publishes its bounds. So if the bounds are already new, the reads below find those records.
         self.check_overlap(range_id, span, overlap)?;
         let removed = range_state::tombstone(self.shared.engine.as_ref(), range_id)?;
         if removed.is_some_and(|removed| removed >= replica_id) {
@@ -202,7 +231,7 @@ impl RaftThread {
         if !self.replicas.get(&range_id).is_some_and(initialised)
             && range_state::load(self.shared.engine.snapshot().as_ref(), range_id)?.is_some()
         {
-            // The replica is on its way from the apply thread, and nothing may replace it.
+            // The state is on disk, but the apply thread's `Adopt` task has not arrived yet. Nothing may replace it.
             return Err("a split has just created its replica".to_owned());
         }
         Ok(())
@@ -254,7 +283,8 @@ impl RaftThread {
         Ok(())
     }
 
-    /// Removes the log, after the data is deleted and the tombstone is durable.
+    /// The last step of a removal: unregisters the replica and deletes its log. If the replica had data, its tombstone
+    /// must already be durable.
     pub(super) fn finish_removal(
         &mut self,
         range_id: RangeId,
@@ -311,7 +341,7 @@ impl RaftThread {
             replicas: Vec::new(),
         };
         let applier = range_state::empty(replica_id, descriptor);
-        // After a restart only the term and vote of an uninitialised replica are left.
+        // The replica may have existed before a restart. Its log then has a term and a vote, which it must keep.
         let stored = self.shared.log.load(replica_id).map_err(|error| error.to_string());
         let adopted = stored.and_then(|state| {
             let unheard = state.is_none();
@@ -350,7 +380,7 @@ impl RaftThread {
         let core = &driver.core;
         if core.is_initialised()
             && !core.is_busy()
-            // It may hold the only copy of keys that are not recovered yet.
+            // A sealed replica may hold the only copy of keys that are not recovered yet.
             && !core.is_sealed()
             && proves_removal(core.descriptor(), core.replica_id, newer)
         {

@@ -18,14 +18,15 @@ impl RaftThread {
             core.is_initialised() && (core.is_halted() || !core.is_all_applied())
         };
         if self.replicas.get(&range_id).is_some_and(may_merge) {
-            // The range may still have to apply the merges itself, which needs those replicas; a halted range may do so
-            // after an upgrade.
+            // This node's replica of the newer range may still have to apply the merges, and needs the older replicas
+            // for that. A halted replica may do so after an upgrade.
             return;
         }
         self.add_older_candidates(range_id, span, epoch);
     }
 
-    /// As [`Self::add_merged_away_candidates`], even if the range itself may still need the replicas.
+    /// Makes removal candidates of all older ranges that start inside `span`. Unlike
+    /// [`Self::add_merged_away_candidates`], it does so even if `range_id` has merges left to apply.
     pub(super) fn add_older_candidates(&self, range_id: RangeId, span: &Span, epoch: Epoch) {
         let stale: Vec<_> = self
             .shared

@@ -34,10 +34,10 @@ use std::time::Duration;
 /// Maximum number of tasks handled before the ready replicas are processed.
 const DRAIN_MAX: usize = 16_384;
 
-/// If writers are concurrent, a pass with new entries and fewer tasks than this yields the processor before it writes
-/// the log …
+/// With concurrent writers, a pass that has new entries but fewer tasks than this yields the processor before it writes
+/// the log, so that more entries share the fsync.
 const GATHER_TASKS: usize = 256;
-/// … up to this many times in a pass.
+/// How many times one pass may yield the processor to gather more entries.
 const GATHER_YIELDS: u32 = 3;
 
 /// One Raft thread.
@@ -51,22 +51,25 @@ pub struct RaftThread {
     pub(super) check_ready: IdSet<RangeId>,
     /// When replicas that hold back writes, appends or committed entries must be checked.
     deadlines: IdMap<RangeId, MonotonicTime>,
-    /// Ranges whose logs may get shorter without further entries, with an applied index that is durable.
+    /// Ranges that log compaction must visit again even if they apply nothing new, each with its durable applied index.
     pub(super) retaining: IdMap<RangeId, u64>,
-    /// Contains the ranges of all uninitialised replicas, and others that had one.
+    /// The ranges of all uninitialised replicas. Replicas that were initialised or removed since are dropped from the
+    /// set only when it reaches its limit.
     uninitialised: IdSet<RangeId>,
     pending_votes: PendingVotes,
     active_replicas: ActiveReplicas,
     outbound: Vec<Outbound>,
-    /// Committed entries. Empty between tasks, so that no other task for the apply thread overtakes them.
+    /// Committed entries that `flush` passes to the apply thread. Empty between tasks, so that no other task for the
+    /// apply thread overtakes them.
     to_apply: Vec<ApplyTask>,
-    /// Sent at the end of a pass, so that no message of a leader follows its release.
+    /// Notices for other nodes. They are sent at the end of a pass, so that a leader's release follows all its
+    /// messages.
     attachments: Vec<(NodeId, Attachment)>,
-    /// The last pass with new entries had them from several tasks.
+    /// Writers are concurrent: the last pass that had new entries got them from more than one task.
     is_concurrent: bool,
     /// When the log must be synced, because a sync was deferred.
     sync_due: Option<MonotonicTime>,
-    /// Ranges with the record of a rejoining replica.
+    /// The ranges that have a `RejoiningReplica` record in the engine, which is deleted once they have rejoined.
     rejoining: IdSet<RangeId>,
     pub(super) steps: StepCounter,
 }
@@ -155,8 +158,8 @@ impl RaftThread {
         Ok(true)
     }
 
-    /// Logs that a tick is `late` by more than the length of a lease: other nodes may have elected leaders
-    /// meanwhile, and the log must show the cause. Disks that are slow everywhere cost no lease.
+    /// Logs that a tick is `late` by more than the length of a lease, to explain the elections that may follow. Nothing
+    /// is logged if another node is about as slow, because disks that are slow everywhere cost no lease.
     fn report_pause(&self, late: Duration) {
         if late < self.shared.settings.replica.lease_length()
             || self.shared.support.has_peer_as_slow(late, self.shared.clock.now())
@@ -236,8 +239,8 @@ impl RaftThread {
         }
     }
 
-    /// Call after a replica has changed. The next pass visits it only if it has work: most ticks, applied entries and
-    /// answers after the commit leave none.
+    /// Decides when a replica is visited next; call after it has changed. The next pass visits the replica only if it
+    /// has work, which most ticks, applied entries and late acknowledgements do not cause.
     fn schedule(&mut self, range_id: RangeId, now: MonotonicTime) {
         let Some(driver) = self.replicas.get_mut(&range_id) else { return };
         if !driver.settle(&self.shared, now) {
@@ -323,7 +326,8 @@ impl RaftThread {
             }
         }
         self.flush();
-        // A snapshot that is being installed asks for a sync, but has nothing to write yet.
+        // The sync is skipped if there is nothing to sync. A replica that begins to install a snapshot asks for one
+        // without having log changes yet.
         let sync = sync && (self.sync_due.take().is_some() || !log.is_empty());
         self.write_log(log, sync)?;
         for range_id in written {

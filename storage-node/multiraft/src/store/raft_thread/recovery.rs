@@ -43,8 +43,9 @@ impl RaftThread {
             if !core.is_initialised() || is_installing {
                 continue;
             }
-            // The commit index is not synced, and no leader may be left to send it again after a restart. The log of a
-            // rejoining replica may have entries at that index which the committed ones had replaced.
+            // The recovery point restores the commit index, which is not synced, and which no leader may be left to
+            // send again after a restart. That is unsafe for a rejoining replica: the power failure may have brought
+            // back uncommitted entries at that index.
             if let Some(point) = self.shared.recovery_points.get(*range_id)
                 && point.index > core.applied().index
                 && !core.is_rejoining()

@@ -8,7 +8,7 @@ use rangedb_types::RangeId;
 use std::sync::atomic::Ordering;
 
 impl RaftThread {
-    /// Makes a loaded replica a rejoining one.
+    /// Keeps a loaded replica out of elections until it has caught up with a leader.
     pub fn start_rejoining(&mut self, range_id: RangeId, nonce: u64) {
         let Some(driver) = self.replicas.get_mut(&range_id) else { return };
         driver.core.start_rejoining(nonce);

@@ -24,12 +24,13 @@ use std::sync::atomic::Ordering;
 const DEFERRED_MAX: usize = 1024;
 /// Maximum number of peers whose nodes are recorded before the descriptor contains them.
 const PEERS_MAX: usize = 64;
-/// A replica without a leader asks the other replicas so many times for each time that it asks placement.
+/// A replica without a leader sends stale checks to the other replicas. After this many, it also asks placement whether
+/// it was removed.
 const STALE_CHECKS_PER_LOOKUP: u8 = 6;
 
 /// Assumed size of a range that is not measured yet.
 const SIZE_UNKNOWN_BYTES: u64 = 64 << 20;
-/// Minimum cost of a snapshot, however small the range is.
+/// The cost of a snapshot, in bytes of log, that is assumed for even the smallest range.
 const SNAPSHOT_BYTES_MIN: u64 = 16 << 20;
 
 /// A snapshot that has arrived and is not being installed yet.
@@ -37,7 +38,7 @@ struct PendingSnapshot {
     snapshot: StagedSnapshot,
     reservation: SpanReservation,
     done: DeliveryDone,
-    /// Its message was stepped: the next `ready` shows whether Raft accepts the snapshot.
+    /// The snapshot's message was passed to raft-rs: the next `ready` shows whether Raft accepts the snapshot.
     stepped: bool,
 }
 
@@ -66,7 +67,7 @@ pub struct ReplicaDriver {
     /// The snapshot that is being installed: its reserved span, its closed timestamp, and its callback.
     installing: Option<(SpanReservation, Timestamp, DeliveryDone)>,
     peer_nodes: IdMap<u64, NodeId>,
-    /// The value last stored in the handle. Each store is a memory barrier.
+    /// A copy of the handle's `awaits_applied`, to skip atomic stores that change nothing: each is a memory barrier.
     awaits_applied: Option<bool>,
     /// The state last published to the handle.
     published: RaftStatus,
@@ -115,8 +116,8 @@ impl ReplicaDriver {
         is_settled
     }
 
-    /// Log size from which on a snapshot is less work for a follower, counting that a snapshot is written twice.
-    /// Retaining more log is of no use.
+    /// The size of missing log above which a snapshot is less work for a follower, so that retaining more log is of no
+    /// use. It is twice the range's size, because a snapshot is written twice.
     pub fn snapshot_bytes(&self) -> u64 {
         let size = self.handle.size_bytes().unwrap_or(SIZE_UNKNOWN_BYTES);
         size.saturating_mul(2).max(SNAPSHOT_BYTES_MIN)
@@ -141,7 +142,7 @@ impl ReplicaDriver {
                 | Input::Read(_)
                 | Input::ConsistencyCheck { .. }
                 | Input::ChangeBoundary { .. }) => Self::reject(input),
-                // No leader repeats these.
+                // Notices are kept even above the limit, because the leader does not send them again.
                 input @ (Input::Committed(_) | Input::Release { .. }) => {
                     self.deferred.push_back(input)
                 }
@@ -213,7 +214,8 @@ impl ReplicaDriver {
         });
     }
 
-    /// Addresses the notices of the core. Call after the state was published.
+    /// Moves the core's notices to `attach`, each with the node of its receiver. Call after the state was published, so
+    /// that readers have lost the lease before a release is sent.
     pub fn take_notices(&mut self, attach: &mut Vec<(NodeId, Attachment)>) {
         let range_id = self.handle.range_id().get();
         for (member, notice) in self.core.take_notices() {
@@ -226,7 +228,7 @@ impl ReplicaDriver {
         }
     }
 
-    /// A message without content, which is a stale check.
+    /// An addressed message without content. The caller adds a Raft message, or sends it empty as a stale check.
     fn envelope(&mut self, to_node: NodeId, to_replica: ReplicaId) -> Outbound {
         let range = self.core.descriptor();
         // Messages must carry the bounds that belong to the epoch they carry.
@@ -276,7 +278,8 @@ impl ReplicaDriver {
         let now = &self.published;
         debug_assert!(now.term >= before.term, "the published term never falls");
         if before.term != now.term {
-            // An earlier leader that has failed never takes the range from its list.
+            // The range leaves the closed-timestamp list of its earlier leader, which cannot remove it if it has
+            // failed.
             self.handle.closed_timestamps().unlist(core.applied().index, |it| it.term < now.term);
         }
         if before.is_leader != now.is_leader || (now.is_leader && before.term != now.term) {
@@ -301,7 +304,7 @@ impl ReplicaDriver {
             published.min_match_index = now.min_match_index;
         });
         if before.leadership != now.leadership && now.leadership.is_some() {
-            // What was applied before this replica led was not notified by it.
+            // Only leaders notify change feeds, so subscribers may have missed what this replica applied as a follower.
             shared.change_feeds.mark(self.handle.range_id(), self.handle.largest_commit());
         }
         let reported = |it: &RaftStatus| (it.leader, it.is_leader, it.leadership);
@@ -336,7 +339,8 @@ impl ReplicaDriver {
         }
     }
 
-    /// Checks what readers see before a message leaves that lets another replica lead.
+    /// Asserts that the handle no longer shows a lease or a leadership when a message is sent that lets another replica
+    /// become leader.
     fn assert_withdrawn(&self, message: &Message) {
         match message.get_msg_type() {
             MessageType::MsgTimeoutNow => invariant!(
@@ -448,7 +452,7 @@ impl ReplicaDriver {
         self.installing.take()
     }
 
-    /// True from the moment at which a snapshot's message was stepped.
+    /// True from when a snapshot's message is passed to raft-rs until the snapshot is installed or discarded.
     pub fn is_installing(&self) -> bool {
         self.core.is_busy() || self.pending.as_ref().is_some_and(|pending| pending.stepped)
     }

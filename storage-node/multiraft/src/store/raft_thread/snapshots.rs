@@ -30,12 +30,14 @@ impl SnapshotSource for EngineSource {
             return Ok(None);
         };
         if applier.frozen.is_some() && !self.levels.is_active(FeatureLevel::SECOND) {
-            // A node of the first level could merge the range while it installs the snapshot.
+            // At feature level 1 a frozen range gives no snapshot: the receiver may run a release that could merge the
+            // range in the middle of the installation.
             return Ok(None);
         }
         let is_damaged = DamageMark::is_set(data.as_ref(), self.range_id, applier.replica_id);
         if is_damaged.map_err(|error| error.to_string())? {
-            // The leader was just found to differ from its followers, and its node is about to restart.
+            // Damaged data must not spread. This leader was just found to differ from its followers, and its node is
+            // about to restart.
             return Ok(None);
         }
         let (position, descriptor) = (applier.applied, applier.descriptor);
@@ -43,8 +45,8 @@ impl SnapshotSource for EngineSource {
     }
 }
 
-/// Checks that the Raft message, which raft-rs reads the members from, and the descriptor, which everything else reads
-/// them from, contain the same members, and that the sender is one of them.
+/// Checks that a snapshot's Raft message and its descriptor list the same members, and that the sender is one of them.
+/// raft-rs takes the members from the message, while the store takes them from the descriptor.
 fn check_members(staged: &StagedSnapshot) -> Result<(), String> {
     let range = &staged.descriptor;
     let ids: HashSet<_> = range.replicas.iter().map(|member| member.replica_id).collect();
@@ -72,7 +74,7 @@ impl RaftThread {
         let range_id = staged.descriptor.range_id;
         let (span, epoch) = (&staged.descriptor.span, staged.descriptor.epoch);
         if self.replicas.get(&range_id).is_some_and(|driver| driver.core.is_halted()) {
-            // The snapshot moves the replica past all merges that it had to apply.
+            // The snapshot moves the halted replica past its pending merges, so their right replicas are not needed.
             self.add_older_candidates(range_id, span, epoch);
         } else {
             self.add_merged_away_candidates(range_id, span, epoch);
@@ -105,7 +107,7 @@ impl RaftThread {
         if known.is_some_and(|driver| driver.core.replica_id != replica_id) {
             return Err("the snapshot is for another replica".to_owned());
         }
-        // Checked with the bounds of the snapshot: they are newer than those of the replica.
+        // Overlaps are checked with the snapshot's bounds, which are newer than those of the replica.
         let is_free = || self.check_without_reservations(range_id, replica_id, span, Overlap::None);
         let reservation = self.shared.span_reservations.reserve(range_id, span, is_free)?;
         if known.is_none()
@@ -122,7 +124,8 @@ impl RaftThread {
         range_id: RangeId,
         result: Result<u64, String>,
     ) -> Result<(), String> {
-        // A part of the snapshot may be in the data engine: the next start finishes the installation.
+        // A failure ends the process, because a part of the snapshot may be in the data engine. The next start finishes
+        // the installation.
         let data_bytes = result
             .map_err(|error| format!("range {range_id}: cannot install a snapshot: {error}"))?;
         let Some(driver) = self.replicas.get_mut(&range_id) else { return Ok(()) };
@@ -137,7 +140,8 @@ impl RaftThread {
         driver.handle.set_size(data_bytes);
         let handle = Arc::clone(&driver.handle);
         self.write_log(LogWrite { changes }, true)?;
-        // From here on, a log that ends before the applied index is damaged.
+        // The log now begins at the snapshot, so the pending-install record is no longer needed to repair it at a
+        // start.
         self.shared.snapshots.finish(range_id);
         self.shared.damaged.remove(range_id);
         handle.publish_applied(applier.applied.index, applier.largest_commit, &applier.descriptor);

@@ -19,7 +19,7 @@ const PENDING_VOTES_MAX: usize = 8 * SPLIT_KEYS_MAX;
 /// Vote requests for replicas that a split will create once it is applied on this node.
 #[derive(Default)]
 pub struct PendingVotes {
-    /// By range and sender.
+    /// The newest request for each range and candidate.
     waiting: BTreeMap<(RangeId, ReplicaId), Inbound>,
 }
 
