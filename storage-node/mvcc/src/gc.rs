@@ -45,9 +45,6 @@ pub struct GarbagePage {
 
 impl GarbagePage {
     /// The version of the newest change that the removals take from the history of a span; zero if there is none.
-    ///
-    /// # Errors
-    /// Damage.
     pub fn newest_discarded(&self, span: &Span) -> Result<Timestamp> {
         let (bounds, mut newest) = (bounds(span), Timestamp::ZERO);
         for (at, Mutation { family, key, .. }) in self.removals.iter().enumerate() {
@@ -98,9 +95,6 @@ struct KeyProgress {
 }
 
 /// Finds one page of garbage in `span`. `tombstones` are those of the whole range.
-///
-/// # Errors
-/// Engine errors and damage.
 pub fn find_garbage(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -234,7 +228,6 @@ fn finish_key(progress: &mut Option<KeyProgress>, page: &mut GarbagePage) {
 }
 
 /// The removals of the range tombstones of a range that are obsolete once a complete pass at `safe_point` is applied.
-#[must_use]
 pub fn obsolete_tombstones(tombstones: &TombstoneSet, safe_point: Timestamp) -> Vec<Mutation> {
     let obsolete = tombstones.since(Timestamp::ZERO).take_while(|it| it.timestamp <= safe_point);
     let keys = obsolete.map(|tombstone| versioned_key(&tombstone.span.start, tombstone.timestamp));
@@ -242,7 +235,6 @@ pub fn obsolete_tombstones(tombstones: &TombstoneSet, safe_point: Timestamp) -> 
 }
 
 /// The part of `span` that starts at the resume key of a page.
-#[must_use]
 pub fn remaining_span(span: &Span, key: Vec<u8>) -> Span {
     debug_assert!(span.contains(&key) && !encode_key(&key).is_empty());
     Span { start: key, end: span.end.clone() }

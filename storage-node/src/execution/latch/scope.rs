@@ -14,7 +14,6 @@ pub enum Scope {
 }
 
 impl Scope {
-    #[must_use]
     pub fn covers(&self, key: &Bytes) -> bool {
         match self {
             Self::Key(own) => own == key,
@@ -24,7 +23,6 @@ impl Scope {
     }
 
     /// The highest safe point of its keys.
-    #[must_use]
     pub fn safe_point(&self, safe_points: &GcState) -> Timestamp {
         match self {
             Self::Span(span) => safe_points.of_span(span),
@@ -33,7 +31,6 @@ impl Scope {
     }
 
     /// The keys it names; empty for a span.
-    #[must_use]
     pub fn listed(&self) -> &[Bytes] {
         match self {
             Self::Key(key) => std::slice::from_ref(key),
@@ -43,7 +40,6 @@ impl Scope {
     }
 
     /// The scope of some keys, in any order.
-    #[must_use]
     pub fn keys(mut keys: Vec<Bytes>) -> Self {
         keys.sort_unstable();
         keys.dedup();

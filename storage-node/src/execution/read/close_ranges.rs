@@ -18,9 +18,6 @@ use tokio::time::Instant;
 impl Reader {
     /// Each range comes with the version behind which its changes are asked for; `None` if this node does not lead it.
     /// Returns the applied index of those that have no change up to `version`, and zero for the others.
-    ///
-    /// # Errors
-    /// Any error of a read.
     pub async fn close_ranges(
         &self,
         ranges: Vec<Option<(Target, Timestamp)>>,

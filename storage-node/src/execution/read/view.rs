@@ -23,7 +23,6 @@ pub struct RangeSnapshot {
 impl RangeSnapshot {
     /// A snapshot of a store that holds one range without metadata and that no replica changes.
     #[cfg(feature = "fault-injection")]
-    #[must_use]
     pub fn without_metadata(snapshot: Arc<dyn Snapshot>) -> Self {
         Self { snapshot, metadata: Arc::default() }
     }
@@ -72,9 +71,6 @@ impl RangeSnapshot {
 
     /// Refuses a read of versions that may have been removed from these keys or spans. The snapshot is older than this
     /// check, so it is complete at and above their safe points.
-    ///
-    /// # Errors
-    /// `TooOld`.
     pub fn check_version(
         &self,
         read_version: Timestamp,

@@ -1,6 +1,4 @@
-//! The intents of a range, in the memory of its leader.
-//!
-//! Owns: the copy of the range's lock family, and when that copy is complete. Must not know: steps, the engine.
+//! The intents of a range in the memory of its leader: a copy of the range's lock family.
 //!
 //! Only steps of transactions change intents, and each reports its changes after they are applied and before it
 //! releases its latch. So a complete table is exact for every key whose latch the caller holds. It belongs to one
@@ -84,7 +82,6 @@ pub struct IntentLoad {
 }
 
 impl IntentTable {
-    #[must_use]
     pub fn new(node_bytes: Arc<AtomicUsize>) -> Self {
         Self {
             table: Mutex::default(),
@@ -95,7 +92,6 @@ impl IntentTable {
     }
 
     /// True if no key of the scope has an intent. Intents of spans are not in the table.
-    #[must_use]
     pub fn is_free(&self, leadership: Leadership, scope: &Scope) -> bool {
         let table = self.table.lock();
         let is_free = |key: &Bytes| !table.entries.contains_key(&encode_key(key)[..]);
@@ -108,7 +104,6 @@ impl IntentTable {
     }
 
     /// The intents of the keys, if each has one and the table is complete.
-    #[must_use]
     pub fn get_all(&self, leadership: Leadership, keys: &[Bytes]) -> Option<Vec<LockRecord>> {
         let table = self.table.lock();
         if !table.is_complete(leadership) {
@@ -118,7 +113,6 @@ impl IntentTable {
     }
 
     /// Until when `id` may wait for a recent, prewritten intent of an older transaction on one of the keys.
-    #[must_use]
     pub fn awaited_until(
         &self,
         leadership: Leadership,
@@ -191,7 +185,6 @@ impl IntentTable {
     }
 
     /// Begins a load if the table is not complete and one is due. The caller takes its snapshot afterwards.
-    #[must_use]
     pub fn begin_load(&self, leadership: Leadership) -> Option<IntentLoad> {
         let mut table = self.table.lock();
         if !table.enter(leadership)

@@ -57,7 +57,6 @@ pub struct LockWaitGuard {
 impl LockWaitQueues {
     /// Adds a transaction at the end of a key's queue, or returns the position it already has; `None` if too many
     /// transactions wait.
-    #[must_use]
     pub fn enqueue(&self, key: &Bytes, transaction: Timestamp) -> Option<LockWaitGuard> {
         let mut queues = self.queues.lock();
         let mut known = queues.keys.get(key).into_iter().flatten();
@@ -83,7 +82,6 @@ impl LockWaitQueues {
     }
 
     /// True if no transaction waits for the key.
-    #[must_use]
     pub fn has_no_waiters(&self, key: &[u8]) -> bool {
         !self.queues.lock().keys.contains_key(key)
     }
@@ -113,13 +111,11 @@ impl LockWaitQueues {
 }
 
 impl LockWaitGuard {
-    #[must_use]
     pub const fn key(&self) -> &Bytes {
         &self.key
     }
 
     /// The transaction at the head of the queue, if it is another one.
-    #[must_use]
     pub fn head(&self) -> Option<Timestamp> {
         let queues = self.queues.lock();
         let head = queues.keys.get(&self.key).and_then(VecDeque::front)?;
@@ -136,7 +132,6 @@ impl LockWaitGuard {
     }
 
     /// The deadlock that this transaction has to end.
-    #[must_use]
     pub fn deadlock(&self) -> Option<Vec<Timestamp>> {
         self.waiter.deadlock.lock().clone()
     }

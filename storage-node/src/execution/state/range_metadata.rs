@@ -1,7 +1,5 @@
 //! Caches the records of a range that almost every request needs, so that they are not read from the engine each time.
 //!
-//! Owns: the caches, and the rule that decides which snapshot a cached value belongs to. Must not know: requests.
-//!
 //! A replica increments a generation before and after it applies a change, so it is odd during the change. A value
 //! that was loaded from a snapshot is cached only if the generation was the same even number before and after the
 //! snapshot was taken. The same rule decides whether a cached value belongs to another snapshot.
@@ -28,7 +26,6 @@ pub struct RangeMetadataCache {
 
 impl RangeMetadataCache {
     /// The metadata at this generation, if it is cached.
-    #[must_use]
     pub fn get(&self, generation: u64) -> Option<Arc<RangeMetadata>> {
         let cached = self.cached.lock();
         let (cached_generation, metadata) = cached.as_ref()?;

@@ -1,7 +1,7 @@
 //! The transactions that may have write records in a range, in the memory of its leader.
 //!
-//! Owns: the proof that a transaction has neither a version nor a rollback record in the range, so that its first
-//! write needs no search for them. Must not know: steps, the engine.
+//! Proves that a transaction has neither a version nor a rollback record in the range, so that its first write needs no
+//! search for such records.
 //!
 //! Invariant: the id of every transaction with a write record is at or below the floor, or in the set. A step adds its
 //! id before it proposes a record. The floor begins at a timestamp that was fetched under the leadership and the
@@ -43,7 +43,6 @@ impl RecentTransactions {
     }
 
     /// True if the transaction has no write record in the range.
-    #[must_use]
     pub fn is_new(&self, leadership: Leadership, id: Timestamp) -> bool {
         let mut recent = self.recent.lock();
         recent.enter(leadership)

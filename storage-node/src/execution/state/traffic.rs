@@ -113,7 +113,6 @@ impl Traffic {
         *self.samples.lock() = VecDeque::new();
     }
 
-    #[must_use]
     pub fn totals(&self) -> TrafficTotals {
         TrafficTotals {
             reads: self.reads.load(Ordering::Relaxed),
@@ -124,7 +123,6 @@ impl Traffic {
 
     /// The key that divides the requests most evenly. At least a quarter of them lie wholly on either side, so at most
     /// half would cross it. `None` if there is no such key, or if there are too few samples.
-    #[must_use]
     pub fn split_key(&self, span: &Span) -> Option<Vec<u8>> {
         let samples: Vec<Sample> = {
             let samples = self.samples.lock();

@@ -1,8 +1,8 @@
 //! The prewrites of batches that wait for older transactions in a range.
 //!
-//! Owns: their order, and which of them is woken. Must not know: intents, latches. A prewrite waits in the queues of all
-//! its keys, also of the free ones. Otherwise a younger batch could place an intent there meanwhile, to which the older
-//! one would have to yield. The order only saves retries: no result depends on it, and every wait has a time limit.
+//! A prewrite waits in the queues of all its keys, also of the free ones. Otherwise a younger batch could place an
+//! intent there meanwhile, to which the older one would have to yield. The order only saves retries: no result depends
+//! on it, and every wait has a time limit.
 
 use crate::execution::latch::Scope;
 use bytes::Bytes;
@@ -34,14 +34,12 @@ pub struct WaitingPrewrite {
 
 impl WaitingPrewrites {
     /// True if a transaction that is older than `id` waits for one of the keys.
-    #[must_use]
     pub fn has_older(&self, id: Timestamp, keys: &[Bytes]) -> bool {
         let places = self.places.lock();
         keys.iter().any(|key| oldest(&places, key).is_some_and(|(oldest, _)| oldest < id))
     }
 
     /// Joins the queues of the keys; `None` if they are full.
-    #[must_use]
     pub fn enqueue(&self, id: Timestamp, keys: &[Bytes]) -> Option<WaitingPrewrite> {
         let mut places = self.places.lock();
         if places.len() + keys.len() > PLACES_MAX {

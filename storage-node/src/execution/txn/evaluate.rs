@@ -1,7 +1,6 @@
 //! Evaluates the steps of transactions on a snapshot, and decides what they propose.
 //!
-//! Owns: the mapping from a step to the functions of `rangedb_mvcc::txn`. Must not know: latches, timestamps and
-//! consensus, which the executor provides.
+//! Maps each step to the functions of `rangedb_mvcc::txn`. The executor provides latches, timestamps and consensus.
 
 use super::step::{ReadSet, StepResult, TransactionStep};
 use crate::execution::error::RequestError;

@@ -76,15 +76,11 @@ fn drop_after(time: Duration, edge: WaitForEdgeGuard) {
 }
 
 impl TransactionExecutor {
-    #[must_use]
     pub fn new(reader: Arc<Reader>, edges: Arc<dyn WaitForEdges>) -> Arc<Self> {
         Arc::new(Self { reader, edges, status_checks: StatusChecks::default() })
     }
 
     /// Executes a step whose keys all belong to the target. A proposal is completed even if the caller is dropped.
-    ///
-    /// # Errors
-    /// Any `RequestError`.
     pub async fn execute(
         &self,
         target: Target,

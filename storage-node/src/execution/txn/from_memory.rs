@@ -1,9 +1,8 @@
 //! Evaluates the most frequent steps without reading the engine.
 //!
-//! Owns: when the leader's memory (`IntentTable`, `RecentTransactions`, the version cache) is enough for a step, and
-//! keeping the second up to date. Must not know: latches and timestamps, which the executor provides. Invariant: an
-//! evaluation from memory equals that on a snapshot, and leads to a proposal. Refusals and repetitions are left to the
-//! snapshot.
+//! Decides when the leader's memory (`IntentTable`, `RecentTransactions`, the version cache) is enough for a step, and
+//! keeps `RecentTransactions` up to date. Invariant: an evaluation from memory equals that on a snapshot, and leads to
+//! a proposal. Refusals and repetitions are left to the snapshot.
 
 use super::evaluate::Evaluation;
 use super::step::{StepResult, TransactionStep};

@@ -1,7 +1,6 @@
 //! Executes a step without latches and consensus, for models that choose the order of steps themselves.
 //!
-//! Owns: the order of evaluation and decision. Must not know: more than [`super::TransactionExecutor`] about what a
-//! step does. Invariant: the caller applies the mutations before the next call.
+//! The caller must apply the mutations of one step before it executes the next.
 
 use super::evaluate::{Evaluation, StepDecision};
 use super::step::{StepResult, TransactionStep};
@@ -14,8 +13,7 @@ use rangedb_types::Timestamp;
 /// longer leads; then the caller's proposal of the mutations must fail, too. `oracle` returns a new timestamp at each
 /// call.
 ///
-/// # Errors
-/// As [`super::TransactionExecutor::execute`], except that it never waits.
+/// Fails like [`super::TransactionExecutor::execute`], but never waits.
 pub fn execute(
     view: &RangeSnapshot,
     mut step: TransactionStep,

@@ -4,8 +4,6 @@
 //! commit of that transaction need the same latch. So at most one check of a kind runs for each transaction. Readers
 //! that arrive meanwhile share the next one, which pushes above all of their timestamps. Latches are granted in order
 //! of arrival, so a renewal waits for one check, however many readers there are.
-//!
-//! Owns: which readers share which check. Must not know: what a check does.
 
 use super::step::StepResult;
 use crate::execution::error::RequestError;
@@ -63,9 +61,6 @@ impl StatusChecks {
     /// Joins the next check of the same kind and returns its answer. `check` queries the primary and pushes the
     /// transaction above the timestamp it is given. One participant calls it; if it fails or times out, the next one
     /// does.
-    ///
-    /// # Errors
-    /// Those of `check`; `Overloaded`; `NotReady` at the deadline.
     pub(super) async fn join<F>(
         &self,
         query: &PrimaryStatusQuery,

@@ -20,7 +20,6 @@ pub struct ReadSet {
 }
 
 impl ReadSet {
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.spans.is_empty()
     }
@@ -182,7 +181,6 @@ pub enum StepResult {
 
 impl TransactionStep {
     /// True if the step places new values. Steps that resolve intents do not.
-    #[must_use]
     pub fn adds_data(&self) -> bool {
         match self {
             Self::Prewrite { writes, .. }
@@ -283,7 +281,6 @@ impl TransactionStep {
     }
 
     /// The smallest span that contains all keys of the step.
-    #[must_use]
     pub fn span(&self) -> Span {
         let written = match self {
             Self::Resolve { span, .. }
@@ -332,7 +329,6 @@ impl TransactionStep {
     }
 
     /// The bytes of keys and values that the step writes.
-    #[must_use]
     pub fn written_bytes(&self) -> usize {
         match self {
             Self::Prewrite { writes, .. }
@@ -349,7 +345,6 @@ impl TransactionStep {
 /// What the mark of a primary's version latches. It changes nothing that reads and writes of the key depend on, so it only
 /// has to exclude other marks of that version, after which garbage collection may remove the record, and its reduction to
 /// a commit-only record.
-#[must_use]
 pub fn mark_latch(primary: &[u8], version: Timestamp) -> Bytes {
     [primary, &[0], &version.0.to_be_bytes()].concat().into()
 }

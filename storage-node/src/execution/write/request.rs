@@ -34,7 +34,6 @@ pub enum WriteOperation {
 
 impl WriteOperation {
     /// What the write latches.
-    #[must_use]
     pub fn scope(&self) -> Scope {
         match self {
             Self::Put { key, .. } | Self::Delete { key, .. } => Scope::Key(key.clone()),
@@ -43,7 +42,6 @@ impl WriteOperation {
     }
 
     /// The first key, and the bytes that the write adds.
-    #[must_use]
     pub fn first_key_and_size(&self) -> (Bytes, usize) {
         match self {
             Self::Put { key, value: Some(value), .. } => (key.clone(), key.len() + value.len()),
@@ -92,7 +90,6 @@ pub struct WriteIdentity {
 
 impl WriteIdentity {
     /// The identity of a first attempt.
-    #[must_use]
     pub const fn first(request_id: RequestId, seen_version: Timestamp) -> Self {
         Self { request_id, seen_version, retry: false, search_kept_only: false, is_aligned: false }
     }
@@ -126,10 +123,8 @@ impl WriteIdentity {
         }
     }
 
-    /// Called after a search has found no earlier attempt.
-    ///
-    /// # Errors
-    /// `OutcomeUnknown` if one may have been collected.
+    /// Called after a search has found no earlier attempt. Fails with `OutcomeUnknown` if garbage collection may have
+    /// removed the versions of such an attempt.
     pub fn check_searched(&self, safe_point: Timestamp) -> Result<(), RequestError> {
         if self.seen_version < safe_point && !self.search_kept_only {
             let why = "the versions that it may have written are no longer kept";

@@ -1,10 +1,11 @@
 //! Increments. Those of one key that wait for its latch form a round, which has one latch, one read, one timestamp and
 //! one proposal, in the order of any other write.
 //!
-//! Owns: which increments share a round, and what each of them returns. Must not know: the wire, Raft. Invariants: a
-//! round takes no further increment once it holds its latch, so its version is above every version that was returned
-//! before one of them began; an increment that is refused changes nothing for the others; a retry is refused only after
-//! its request is fenced off.
+//! Invariants:
+//! - A round takes no further increment once it holds its latch, so its version is above every version that was
+//!   returned before one of its increments began.
+//! - An increment that is refused changes nothing for the others.
+//! - A retry is refused only after its request is fenced off.
 
 mod queue;
 mod request;
