@@ -1,9 +1,26 @@
 //! Garbage collection: finds the versions that no read at or above the safe point can see.
 //!
-//! Of the versions of a key at or below the safe point, only the newest is visible, and only if it is a value that
-//! no range tombstone hides. A deletion is removed after everything that it hides, never before. A version of an
-//! unresolved primary is replaced by a commit-only record, which proves the commit until all other keys of the
-//! transaction are resolved. A range tombstone is removed once a complete pass over its span has removed what it hides.
+//! Every write adds a version, so old ones must be removed while the range serves requests. Of the versions of a key at
+//! or below the safe point, a read can see only the newest, and only if that is a value which no range tombstone hides.
+//! The rest is garbage. With a safe point of 50:
+//!
+//! ```text
+//! key  version  record    result
+//! a    60       put       kept: above the safe point
+//! a    45       rollback  removed: a transaction this old can no longer prewrite
+//! a    40       put       kept: reads from 50 to 59 see this value
+//! a    20       put       removed
+//! b    30       delete    removed, but only after version 10
+//! b    10       put       removed
+//! ```
+//!
+//! This module only computes mutations. A *pass* calls [`find_garbage`] for one page after another, applies the
+//! removals of each, and ends with [`obsolete_tombstones`]. A pass may stop after any mutation, so the order matters:
+//!
+//! 1. A deletion is removed after all versions that it hides. Otherwise `b` would get the value of version 10 back.
+//! 2. Likewise, a range tombstone is removed only after a complete pass has removed the versions that it hides.
+//! 3. An unresolved primary keeps a write record, because intents on other keys need it as the proof of their commit.
+//!    If its version is garbage, a commit-only record without the value takes its place.
 
 use crate::expiry::entry_key;
 use crate::key::{bounds, decode_key, encode_key, split_version, versioned_key};
@@ -12,19 +29,19 @@ use crate::{Mutation, Result, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{Span, Timestamp, TransactionId, planted};
 
-/// The limits of one page.
+/// Limits the work of one call of [`find_garbage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GcLimits {
-    /// The maximum number of versions to read.
+    /// A page that has read this many records ends before the next key.
     pub versions_max: usize,
-    /// The maximum number of versions to remove.
+    /// A page ends once it has this many removals, even among the versions of one key.
     pub removals_max: usize,
 }
 
 /// One page of a pass over a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GarbagePage {
-    /// Must be applied in this order, in one batch or in several.
+    /// The mutations that remove the garbage. They must be applied in this order, in one batch or in several.
     pub removals: Vec<Mutation>,
     /// The positions in `removals` of write records that are no versions, such as rollbacks. In ascending order.
     pub non_versions: Vec<usize>,
@@ -32,12 +49,13 @@ pub struct GarbagePage {
     pub bytes: u64,
     /// Where the next page starts, once the removals are applied; `None` at the end of the span.
     pub resume: Option<Vec<u8>>,
-    /// Versions or range tombstones above the safe point will make other versions garbage later.
+    /// True if records or range tombstones above the safe point will leave garbage for a later pass.
     pub more_later: bool,
-    /// The number of records that were read, and of those among them for which `more_later` is set.
+    /// `visited` counts the write records that were read, and `pending` those among them that set `more_later`.
     pub visited: usize,
     pub pending: usize,
-    /// The oldest version above the safe point. Until that reaches it, only range tombstones make further garbage.
+    /// The oldest version above the safe point. Until the safe point reaches that version, only range tombstones can
+    /// make further garbage.
     pub oldest_recent: Option<Timestamp>,
     /// Primaries of transactions that may have intents on other keys; at most [`UNRESOLVED_MAX`] of them.
     pub unresolved: Vec<UnresolvedPrimary>,
@@ -53,7 +71,8 @@ impl GarbagePage {
                     (&bounds.lower[..]..&bounds.upper[..]).contains(&&key[..])
                         && self.non_versions.binary_search(&at).is_err()
                 }
-                // The key does not tell where the tombstone ends.
+                // A tombstone's key holds only its start, so any that starts before the span's end may overlap the
+                // span.
                 Family::RangeTombstone => key[..] < bounds.upper[..],
                 _ => false,
             };
@@ -80,7 +99,7 @@ pub struct UnresolvedPrimary {
     pub key: Vec<u8>,
     pub id: TransactionId,
     pub version: Timestamp,
-    /// The spans that contain those intents; empty if they are unknown.
+    /// The spans that contain the transaction's other intents; empty if the spans are unknown.
     pub spans: Vec<Span>,
 }
 
@@ -89,7 +108,8 @@ struct KeyProgress {
     encoded: Vec<u8>,
     /// The newest version at or below the safe point was visited: all older ones are garbage.
     found_visible: bool,
-    /// The removal of that version, if it is a deletion, and its size. It is applied after the older versions.
+    /// If the newest version at or below the safe point is a deletion: its removal and its size. The removal is held
+    /// back until those of all older versions are in the page.
     deletion: Option<(Mutation, u64)>,
     versions: usize,
 }
@@ -144,7 +164,8 @@ pub fn find_garbage(
                 *deletion_bytes = bytes;
             }
             if page.removals.len() >= limits.removals_max {
-                // A key with very many versions: its deletion is left to the page that reaches the oldest one.
+                // The page is full in the middle of a key, so the next page visits that key again. A deletion stays
+                // until a page reaches the key's oldest version.
                 page.resume = Some(decode_key(Family::Write, &key.encoded)?);
                 return Ok(page);
             }
@@ -155,7 +176,7 @@ pub fn find_garbage(
     Ok(page)
 }
 
-/// Decides whether one version at or below the safe point is garbage.
+/// Adds the removals for one write record at or below the safe point, if the record is garbage.
 fn visit(
     snapshot: &dyn Snapshot,
     progress: &mut KeyProgress,
@@ -199,7 +220,8 @@ fn visit(
                 page.bytes += value.map_or(0, |value| (data_key.len() + value.len()) as u64);
                 page.removals.push(Mutation::remove(Family::Data, data_key));
             }
-            // With a long time to live, the entries of replaced versions would outgrow the data.
+            // The expiry entry goes with its version. With a long time to live, the entries of replaced versions would
+            // otherwise outgrow the data.
             if let Some(expiry) = record.expiry.filter(|expiry| *expiry > safe_point) {
                 page.removals
                     .push(Mutation::remove(Family::Expiry, entry_key(expiry, &removal.key)));
@@ -219,7 +241,7 @@ fn remove_or_reduce(removal: Mutation, record: &WriteRecord<'_>) -> Mutation {
     Mutation { value: Some(reduced.encode().into()), ..removal }
 }
 
-/// All older versions of the key are removed, so its deletion can be removed as well.
+/// Adds the held-back removal of a key's deletion, now that the page removes all older versions of the key.
 fn finish_key(progress: &mut Option<KeyProgress>, page: &mut GarbagePage) {
     if let Some((deletion, bytes)) = progress.take().and_then(|progress| progress.deletion) {
         page.removals.push(deletion);

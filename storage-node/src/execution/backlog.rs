@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
-/// A few large entries fill so much of the apply queue of a node that keeps up.
+/// Even on a node that keeps up, a few large entries fill this much of the apply queue. Only the excess is backlog.
 const APPLY_QUEUE_USUAL_PERCENT: u64 = 25;
 
 rangedb_types::metrics! {
@@ -17,7 +17,7 @@ rangedb_types::metrics! {
         "How far applying, flushes or compactions are behind. Bulk work slows down above 0, and is slowest at 1";
 }
 
-/// The last sample, from 0 to 100. Clones share it.
+/// The node's write backlog at the last sample, from 0 to 100 percent. Clones share the value.
 #[derive(Clone, Debug, Default)]
 pub struct WriteBacklog(Arc<AtomicU32>);
 

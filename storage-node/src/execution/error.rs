@@ -36,7 +36,7 @@ pub enum RequestError {
         "the disks are full, or the memory of the engine `memory`, and accept no new data; delete data and run `rangedb-cli admin reclaim`, or add space or nodes"
     )]
     StorageFull,
-    /// Nothing was done.
+    /// Nothing was done: the key space is at its byte limit.
     #[error(
         "the key space of this key has reached its byte limit and evicts nothing; delete keys, or raise the limit with `rangedb-cli admin keyspaces set`"
     )]
@@ -64,7 +64,7 @@ pub enum RequestError {
     ConditionFailed { current: Option<(Bytes, Timestamp)> },
     #[error(transparent)]
     IncrementRefused(IncrementRefusal),
-    /// The same for one of the keys of a transaction.
+    /// As `IncrementRefused`, for one of the keys of a transaction.
     #[error("`{}` cannot be incremented: {refusal}", excerpt(.key))]
     #[strum(serialize = "increment_refused")]
     KeyNotIncremented { key: Bytes, refusal: IncrementRefusal },
@@ -72,11 +72,11 @@ pub enum RequestError {
     OutcomeUnknown(&'static str),
     #[error("stored data is damaged: {0}")]
     Corrupt(String),
-    /// Nothing was done. Other replicas can execute the request.
+    /// Nothing was done: a file of this node is damaged. Other replicas can execute the request.
     #[error("a file of the storage node is damaged ({0}); see `rangedb-cli admin cluster status`")]
     #[strum(serialize = "corrupt")]
     DamagedFile(String),
-    /// Nothing was done.
+    /// Nothing was done: an intent blocks the request.
     #[error("another transaction, {}, has an intent on the key", .lock.start_ts)]
     KeyLocked { key: Bytes, lock: Box<LockRecord> },
     #[error("the key was written at {version}, after the transaction's snapshot")]
@@ -96,10 +96,10 @@ pub enum RequestError {
     /// No intent was placed. The transaction must commit in several rounds.
     #[error("the transaction has too many keys for one round")]
     TooManyKeys,
-    /// No intent was placed.
+    /// No intent was placed: the same transaction has records from a Commit with other writes.
     #[error("another Commit of this transaction has different writes")]
     WritesMismatch,
-    /// The size of the first value alone, in bytes.
+    /// The first value alone exceeds the caller's limit. Holds the size of that value in bytes.
     #[error("the answer has {0} bytes, more than the caller accepts")]
     AnswerTooLarge(u64),
 }

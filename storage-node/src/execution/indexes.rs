@@ -13,13 +13,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How often the builds are compared with the indexes and the replicas.
+/// The time between two *reviews*, in which the builder compares what it has built with the defined indexes and this
+/// node's replicas.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a review that finds no work is at least this many times as long as the review.
 const IDLE_FACTOR: u32 = 100;
-/// The pause after a step is half as long as the step, up to this.
+/// After each step the builder pauses for half of the step's duration, but at most this long.
 const STEP_PAUSE_MAX: Duration = Duration::from_millis(50);
-/// A further pause grows with the square of the node's write backlog, up to this.
+/// The builder's extra pause after a step at a write backlog of 100 percent. The pause grows with the square of the
+/// backlog.
 const BACKLOG_PAUSE_MAX: Duration = Duration::from_secs(1);
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(2);
 const ERROR_PAUSE: Duration = Duration::from_secs(10);
@@ -58,7 +60,7 @@ impl IndexUpkeep {
         let changes = self.store.replica_changes();
         loop {
             if let Err(error) = self.round(&changes).await {
-                // The damage monitor reports what the engine has found.
+                // Corruption is not logged here, because the damage monitor reports it.
                 if !matches!(&error, MvccError::Engine(error) if error.is_corruption()) {
                     tracing::warn!(%error, "could not build a secondary index; queries scan meanwhile");
                 }
@@ -67,7 +69,7 @@ impl IndexUpkeep {
         }
     }
 
-    /// One review, and steps until the next one is due.
+    /// Reviews which indexes need building, and then runs build steps until the next review is due.
     async fn round(&self, changes: &ReplicaChanges) -> Result<(), MvccError> {
         let (_, inputs) = (changes.take(), self.review_inputs());
         let (began, mut has_worked) = (Instant::now(), false);
@@ -88,7 +90,7 @@ impl IndexUpkeep {
         }
         if !has_worked {
             sleep((review * IDLE_FACTOR).clamp(REVIEW_INTERVAL, IDLE_PAUSE_MAX)).await;
-            // A reclaim may remove a build without changing a replica, so the next review comes at last in any case.
+            // Waits for a change, but only for a limited time: a reclaim may remove a build without changing a replica.
             let pause = walk_pause(Duration::ZERO, self.store.replicas_count());
             while began.elapsed() < pause
                 && self.review_inputs() == inputs
@@ -122,7 +124,7 @@ impl IndexUpkeep {
         Ok(())
     }
 
-    /// Leaders come first, because they answer most queries.
+    /// The spans of this node's replicas. Leaders come first, because they answer most queries.
     fn replica_spans(&self) -> Vec<Span> {
         let mut replicas = self.store.replicas();
         replicas.sort_by_cached_key(|replica| !replica.is_leader());

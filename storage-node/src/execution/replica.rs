@@ -41,7 +41,7 @@ pub trait LocalReplica: Send + Sync {
 
     fn lease_holds(&self, term: u64) -> bool;
 
-    /// After it succeeds, the engine holds everything acknowledged before the call.
+    /// Runs a ReadIndex round. On success, the engine holds everything that was acknowledged before the call.
     fn read_index(&self) -> BoxFuture<'_, Result<(), ReadError>>;
 
     /// Resolves when the outcome of the write is settled at this leader. Dropping the future does not withdraw the
@@ -52,7 +52,8 @@ pub trait LocalReplica: Send + Sync {
         write: WriteCommand,
     ) -> BoxFuture<'static, Result<(), ProposeError>>;
 
-    /// May resolve before the write is applied. The replica keeps `barrier` until the outcome is settled.
+    /// As `propose`, but may resolve when the write is committed and not yet applied. The replica keeps `barrier` until
+    /// the outcome is settled.
     fn propose_until_committed(
         &self,
         leadership: Leadership,
@@ -70,10 +71,11 @@ pub trait LocalReplica: Send + Sync {
     /// Incremented before and after each change of fences or range tombstones is applied: odd during the change.
     fn metadata_generation(&self) -> u64;
 
-    /// Take it before the snapshot whose fences and range tombstones are needed.
+    /// A cursor that yields the fences and range tombstones of a snapshot. Take the cursor before the snapshot.
     fn index_cursor(&self) -> IndexCursor;
 
-    /// The keys that some applied log entries have written; `None` if the log does not tell. Blocks on the log.
+    /// The keys written by the applied log entries above `after`, up to `last`; `None` if the log cannot provide them.
+    /// Blocks on the log.
     fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys>;
 }
 
@@ -181,7 +183,8 @@ impl LocalReplica for ReplicaHandle {
 /// The pace of work that visits all replicas of the node.
 const REPLICAS_PER_SECOND: u64 = 2_000;
 
-/// The pause between two visits of all replicas: `shortest`, or as long as keeps the pace.
+/// The pause between two visits of all replicas: at least `shortest`, and long enough to stay within
+/// `REPLICAS_PER_SECOND`.
 pub fn walk_pause(shortest: Duration, replicas: usize) -> Duration {
     shortest.max(Duration::from_millis(replicas as u64 * 1_000 / REPLICAS_PER_SECOND))
 }

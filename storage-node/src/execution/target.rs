@@ -1,4 +1,5 @@
-//! The check that every data request passes first.
+//! The first check of every data request: this node leads the range, and the range has the bounds that the sender
+//! expects.
 
 use super::error::RequestError;
 use super::latch::Scope;
@@ -16,14 +17,16 @@ use std::sync::Arc;
 pub struct Target {
     parts: Arc<Parts>,
     pub leadership: Leadership,
-    /// What the request may add to key spaces. It is here because a proposal keeps its target until it is settled.
+    /// The bytes that the request has reserved in key spaces. They are kept here because a proposal keeps its target
+    /// until the outcome is settled.
     pub keyspaces: Option<Arc<KeyspaceAdmission>>,
 }
 
 struct Parts {
     replica: Arc<dyn LocalReplica>,
     state: Arc<ExecutionState>,
-    /// As it was when the request arrived. Its bounds are those of the leadership; its replicas may have changed since.
+    /// The descriptor when the request arrived. Its bounds are those of the leadership; its replicas may have changed
+    /// since.
     descriptor: Arc<RangeDescriptor>,
     replicas: Arc<dyn LocalReplicas>,
 }
@@ -39,7 +42,7 @@ pub fn resolve_target(
 ) -> Result<Target, RequestError> {
     let replica = replicas.replica(range_id).ok_or(RequestError::RangeNotFound(range_id))?;
     let descriptor = replica.descriptor();
-    // It cannot learn of its successor, and any other answer would keep the gateway here.
+    // A stalled replica cannot learn of a new leader. Any other answer would make the gateway retry on this node.
     if replica.is_stalled() {
         return Err(RequestError::NotLeader { leader: None, range: descriptor });
     }

@@ -8,7 +8,8 @@ use rangedb_types::Timestamp;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A timestamp that does not arrive within less time than this does not show that placement is unavailable.
+/// A request with less time left than this gets `NotReady` if no timestamp arrives: so short a wait does not show that
+/// placement is unavailable.
 const TIMESTAMP_TIME_MIN: Duration = Duration::from_millis(10);
 
 /// The timestamp oracle, as request execution sees it.
@@ -18,7 +19,7 @@ pub trait TimestampSource: Send + Sync {
         self.request(false, deadline)
     }
 
-    /// As [`Self::get`], and aligned if that is demanded: see [`TimestampClient::request`].
+    /// As [`Self::get`], but returns an aligned timestamp if `is_aligned`: see [`TimestampClient::request`].
     fn request(
         &self,
         is_aligned: bool,

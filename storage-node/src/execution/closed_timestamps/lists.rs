@@ -1,5 +1,8 @@
-//! The ranges that this node has listed at the nodes of their replicas, and the updates that keep those lists right.
-//! Pure.
+//! Computes the updates by which other nodes learn this node's closed timestamps. Does no I/O.
+//!
+//! Each receiver keeps a *list* of ranges that this node leads, with a log index for each, and one *floor*: a timestamp
+//! that is closed in all listed ranges. An update raises the floor and names only the changes to the list, so idle
+//! ranges cost nothing.
 //!
 //! Invariant: when an update raises the floor of a node, that node's list has no range that was unlisted here, and no
 //! outdated index.
@@ -57,7 +60,7 @@ impl Lists {
         }
     }
 
-    /// Lists a range, which must not be listed.
+    /// Adds a range to the lists of the nodes with its replicas. The range must not be listed already.
     pub fn list(&mut self, closed: Closed) {
         debug_assert!(
             !self.listed.contains_key(&closed.range.range_id),
@@ -67,14 +70,16 @@ impl Lists {
         self.listed.insert(closed.range.range_id, closed);
     }
 
-    /// Call before [`Self::set_nodes`] in a round, so that a whole list does not contain the range.
+    /// Removes a range from all lists. Call this before [`Self::set_nodes`] in a round, so that a node which gets the
+    /// whole list does not get the range.
     pub fn unlist(&mut self, range_id: RangeId) {
         if let Some(closed) = self.listed.remove(&range_id) {
             self.change(&closed.range, |update| update.unlisted_range_ids.push(range_id.get()));
         }
     }
 
-    /// Closes the timestamp of the next updates in a range that is not listed.
+    /// Makes the next updates close their timestamp in a range without listing it, so later updates do not cover the
+    /// range.
     pub fn close_once(&mut self, closed: &Closed) {
         self.change(&closed.range, |update| update.unlisted_ranges.push(closed.to_wire()));
     }

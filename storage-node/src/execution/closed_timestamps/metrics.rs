@@ -14,7 +14,8 @@ rangedb_types::metrics! {
 /// Updates the metrics about the replicas of this node that do not lead.
 pub(super) struct FollowerAges {
     changes: ReplicaChanges,
-    /// The followers that no floor covers. The others need no visit.
+    /// The followers whose closed timestamp does not follow the floor of their leader's node. Only these are visited
+    /// one by one; the lowest floor stands for all others.
     uncovered: BTreeSet<RangeId>,
 }
 

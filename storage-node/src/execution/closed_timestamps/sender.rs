@@ -21,7 +21,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for fetching a timestamp, and for confirming all leaderships without a lease.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// Leaderships that are confirmed by a quorum at the same time.
+/// Maximum number of concurrent ReadIndex rounds for ranges without a lease.
 const CONFIRMATIONS_MAX: usize = 32;
 
 /// Closes timestamps of the ranges that this node leads.
@@ -33,7 +33,8 @@ pub struct ClosedTimestampSender {
     changes: ReplicaChanges,
     /// The ranges that the next round visits even without a change.
     unsettled: HashSet<RangeId>,
-    /// The supports that were valid in the last round. The leases of all listed ranges rest on them.
+    /// The lease promises of other nodes that were valid in the last round. The leases of all listed ranges rest on
+    /// these promises.
     supports: BTreeMap<NodeId, Arc<Support>>,
     lists: Lists,
 }
@@ -99,8 +100,10 @@ impl ClosedTimestampSender {
         }
     }
 
-    /// The order matters. A listed range that is not returned had its lease when the supports were read, and no write at
-    /// or below `version` is missing at its index.
+    /// Raises the node's write floor to `version`, and returns the ranges that this round must close one by one.
+    ///
+    /// The order matters: first the supports, then the floor, then the changes. So a listed range that is not returned
+    /// had its lease when the supports were read, and no write at or below `version` is missing at its index.
     fn take_ranges_to_visit(&mut self, version: Timestamp) -> HashSet<RangeId> {
         let (table, mut visited) = (self.store.support(), std::mem::take(&mut self.unsettled));
         let supports = table.nodes().into_iter().filter_map(|it| Some((it, table.support_of(it)?)));
@@ -121,7 +124,7 @@ impl ClosedTimestampSender {
     /// Closes the timestamp in one range, and lists the range if it has a lease.
     fn visit(&mut self, range_id: RangeId, version: Timestamp) -> Option<Unconfirmed> {
         let handle = self.store.replica(range_id)?;
-        // A replica that begins to lead counts as changed.
+        // A follower can be skipped: if it is elected, it is reported as changed and visited again.
         let leadership = handle.leadership()?;
         let term = leadership.term;
         if let Some(state) =
@@ -135,7 +138,7 @@ impl ClosedTimestampSender {
                 return None;
             }
         }
-        // Read after the timestamp was closed, so every write at or below it is applied at this index.
+        // The index is read after the timestamp was closed, so it includes every write at or below `version`.
         let closed = Closed { index: handle.applied_index(), range: handle.descriptor(), term };
         // The leadership is read again, because a change of bounds may have been applied meanwhile.
         if handle.lease().lasts_with(term, |it| self.counts(it))

@@ -27,7 +27,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 type DeadlockSender = mpsc::Sender<Result<DeadlockFound, Status>>;
 
-/// Finds deadlocks.
+/// Keeps the cluster's wait-for graph, and reports each deadlock to the nodes on which its victim waits.
 pub struct Detector {
     replicas: Arc<dyn LocalReplicas>,
     state: Mutex<State>,
@@ -47,13 +47,12 @@ impl Detector {
         Arc::new(Self { replicas, state: Mutex::default(), tasks })
     }
 
-    /// Whether this node leads the first range.
     fn leads_first_range(&self) -> bool {
         first_range(&*self.replicas).is_some_and(|range| range.leadership().is_some())
     }
 
-    /// Receives the reports of one node.
-    /// `FAILED_PRECONDITION` if this node does not lead the first range.
+    /// Receives the wait-for edges of one node, and returns the stream of deadlocks whose victims wait there. Fails
+    /// with `FAILED_PRECONDITION` if this node does not lead the first range.
     pub fn serve(
         self: &Arc<Self>,
         reports: Streaming<WaitForReport>,
@@ -102,7 +101,8 @@ impl Detector {
         }
     }
 
-    /// A stream begins with all edges of its node, so those of an older stream are removed.
+    /// Makes a stream the current one of its node, and returns its number. The node's known edges are dropped, because
+    /// a new stream begins by reporting all edges again.
     fn register_stream(&self, node: NodeId, deadlocks: DeadlockSender) -> u64 {
         let mut state = self.state.lock();
         state.graph.remove_node(node);

@@ -63,7 +63,7 @@ impl WaitForGraph {
         Deadlock { victim, nodes, cycle }
     }
 
-    /// Removes an edge that this node has reported.
+    /// Removes an edge, unless a node other than `node` has reported it last.
     pub fn remove(&mut self, node: NodeId, waiter: Timestamp, holder: Timestamp) {
         if let Some(holders) = self.holders_of.get_mut(&waiter) {
             if holders.get(&holder) == Some(&node) {

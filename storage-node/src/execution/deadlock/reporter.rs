@@ -20,9 +20,10 @@ use tonic::Streaming;
 
 /// Timeout for finding the detector and connecting to it.
 const FIND_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout if the local replica names the leader. Its answer may be outdated, and placement is asked next.
+/// The shorter timeout for connecting to a detector that the local replica of the first range has named. That replica
+/// may be outdated, so the next attempt asks placement.
 const LOCAL_TIMEOUT: Duration = Duration::from_millis(200);
-/// Pause before the next attempt.
+/// Pause before reconnecting to the detector.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// A stream without edges ends after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -94,8 +95,8 @@ impl WaitForReporter {
         }
     }
 
-    /// Runs one stream, which begins with all edges. `source` names the leader for this attempt, and is set for the
-    /// next one.
+    /// Reports edges on one stream, beginning with all of them, until the stream fails or is idle. `source` says where
+    /// to look up the detector. If connecting fails, the next attempt uses the other source.
     async fn run_stream(
         &self,
         client: &DetectorClient,

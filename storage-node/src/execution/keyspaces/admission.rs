@@ -13,7 +13,7 @@ pub struct NewData<'a> {
 }
 
 impl NewData<'_> {
-    /// Counts a put, and sets its time to live if it has none.
+    /// Counts a put against the limit of its key space. A put without a time to live gets the key space's default.
     pub fn put(&mut self, key: &[u8], value: &[u8], ttl_ms: &mut u64) {
         let Some(keyspace) = self.find(key, ttl_ms).filter(|it| it.rule.bytes_max > 0) else {
             return;
@@ -25,7 +25,7 @@ impl NewData<'_> {
         }
     }
 
-    /// As [`Self::put`], for a value that is stored already.
+    /// As [`Self::put`], for a renewal: the present value is written again, so no bytes count against the limit.
     pub fn renew(&mut self, key: &[u8], ttl_ms: &mut u64) {
         self.renewed = self.find(key, ttl_ms);
     }
@@ -39,7 +39,7 @@ impl NewData<'_> {
     }
 }
 
-/// The decision about a request in key spaces. It must be kept until the request is applied or has failed.
+/// The bytes that a request has reserved in key spaces. Keep this value until the request is applied or has failed.
 pub struct KeyspaceAdmission {
     /// `None` for a retry into a full key space.
     reservations: Option<Vec<KeyspaceReservation>>,
@@ -48,7 +48,8 @@ pub struct KeyspaceAdmission {
 }
 
 impl KeyspaceAdmission {
-    /// Called when no earlier attempt of a write was found. `renewed_bytes` is the size of a value that is stored again.
+    /// Completes the admission once no earlier attempt of the write was found: a retry into a full key space is refused
+    /// here. `renewed_bytes` is the size of a value that is stored again.
     pub fn confirm(&self, renewed_bytes: u64) -> Result<(), RequestError> {
         if self.reservations.is_none() {
             return Err(RequestError::KeyspaceFull);

@@ -20,14 +20,15 @@ pub type RangeSizes = HashMap<LedRange, Option<u64>>;
 /// The writes to one led range, in bytes.
 #[derive(Default)]
 struct RangeAccount {
-    /// The size in the last measurement. `None` before the first one, and after the leadership has ended.
+    /// The key space's bytes in this range at the last measurement. `None` before the first measurement, and after the
+    /// leadership has ended.
     measured: Option<u64>,
     in_flight: u64,
     /// Writes that have ended and may be missing in `measured`.
     ended: u64,
     /// The part of `ended` that the running measurement includes.
     included: u64,
-    /// Writes that ended in this round of placement, and in the one before.
+    /// Bytes of the writes that ended in placement's current round of allowances, and in the round before.
     recent: [u64; 2],
 }
 
@@ -43,12 +44,12 @@ pub(super) struct Allowance {
 }
 
 impl Allowance {
-    /// What is left after the measured writes; negative if they have exceeded the allowance.
+    /// The allowance that is left after the measured writes; negative if they have exceeded it.
     pub(super) const fn unused_bytes(&self) -> i64 {
         self.growth_max.saturating_sub(self.growth)
     }
 
-    /// What is left after all admitted writes.
+    /// The allowance that is left after all admitted writes, measured or not.
     pub(super) const fn available_bytes(&self) -> i64 {
         self.unused_bytes().saturating_sub_unsigned(self.pending)
     }
@@ -66,7 +67,7 @@ impl Allowance {
         self.pending += bytes;
     }
 
-    /// The write was applied or has failed. The next measurement shows which.
+    /// Records that a write was applied or has failed. Its bytes stay pending until a measurement shows which.
     pub(super) fn end_write(&mut self, range: LedRange, bytes: u64) {
         let account = self.ranges.get_mut(&range).expect("a range with writes in flight is kept");
         account.in_flight -= bytes;
@@ -78,13 +79,15 @@ impl Allowance {
         self.ranges.values_mut().for_each(|range| range.recent = [0, range.recent[0]]);
     }
 
-    /// Called before the snapshot is taken. True if a range was written that the last measurement did not include.
+    /// Call this before the measurement takes its snapshot. True if a range was written that the last measurement did
+    /// not include.
     pub(super) fn begin_measurement(&mut self) -> bool {
         self.ranges.values_mut().for_each(|range| range.included = range.ended);
         self.ranges.values().any(|range| range.measured.is_none() && range.ended > 0)
     }
 
-    /// Replaces pending writes by the growth that they have caused. Without two sizes to compare, they count in full.
+    /// Replaces pending writes by the measured growth of their ranges. If a range lacks the old or the new size, its
+    /// writes count as growth in full.
     pub(super) fn end_measurement(&mut self, sizes: &RangeSizes) {
         for range in sizes.keys() {
             self.ranges.entry(*range).or_default();

@@ -18,7 +18,7 @@ struct RulesFile {
     keyspaces: Vec<KeyspaceRule>,
 }
 
-/// The rules on disk.
+/// The file with the rules of key spaces, and the rules that were last stored in it.
 pub struct KnownRules {
     files: FolderFiles,
     stored: Vec<KeyspaceRule>,

@@ -12,7 +12,7 @@ use std::hash::{DefaultHasher, Hasher as _};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// The resolution of the times. They last for eight years of one process.
+/// The resolution of the recorded times. With this unit, 32 bits last for eight years of uptime.
 const UNIT_MS: u64 = 64;
 /// The slots of all tables of a node together, 32 MiB of memory.
 pub const SLOTS_TOTAL_MAX: usize = 8 << 20;
@@ -20,7 +20,7 @@ pub const SLOTS_TOTAL_MAX: usize = 8 << 20;
 const SLOTS_MIN: usize = 1 << 10;
 /// A table has this many slots for each key, until it has reached its limit.
 const SLOTS_PER_KEY: u64 = 2;
-/// A table is replaced by a smaller one only if that has at most this part of its slots.
+/// A table shrinks when it has at least this many times the slots that it needs.
 const SHRINK_FACTOR: usize = 4;
 
 /// The last use of the keys of one key space. Empty until [`Self::fit`] is called: then nothing is recorded.
@@ -30,7 +30,8 @@ pub struct Recency {
     origin_ms: OnceLock<u64>,
     /// The present time in units since the origin, plus one.
     now: AtomicU32,
-    /// Times like `now`; zero: not used. The length is zero or a power of two.
+    /// The last use of the keys that hash to each slot, in the units of `now`; zero: never. The length is zero or a
+    /// power of two.
     slots: RwLock<Arc<[AtomicU32]>>,
 }
 
@@ -47,7 +48,7 @@ impl Recency {
         let slots = self.slots.read();
         let Some(slot) = slot_of(&slots, key) else { return };
         let now = self.now.load(Ordering::Relaxed);
-        // Stored only if it changes: readers on other cores share the cache line.
+        // An unchanged time is not stored again, because readers on other cores share the cache line.
         if slot.load(Ordering::Relaxed) != now {
             slot.store(now, Ordering::Relaxed);
         }
@@ -68,7 +69,7 @@ impl Recency {
         let wanted = wanted.clamp(SLOTS_MIN, largest).next_power_of_two();
         let old = Arc::clone(&self.slots.read());
         if wanted > old.len() || wanted <= old.len() / SHRINK_FACTOR || old.len() > largest {
-            // Uses that are recorded meanwhile may be lost.
+            // Uses that are recorded while the table is copied may be lost.
             let new = resized(&old, wanted);
             *self.slots.write() = new;
         }
@@ -86,15 +87,16 @@ fn slot_of<'a>(slots: &'a [AtomicU32], key: &[u8]) -> Option<&'a AtomicU32> {
     let mask = slots.len().checked_sub(1)?;
     let mut hasher = DefaultHasher::new();
     hasher.write(key);
-    // Only the low bits count.
+    // The length is a power of two, so the low bits of the hash select the slot.
     slots.get(hasher.finish() as usize & mask)
 }
 
-/// A table of another length. Every key keeps its time, or gets that of another key if it is later.
+/// Copies a table into one of `len` slots. Keys that come to share a slot get the latest of their times.
 fn resized(old: &[AtomicU32], len: usize) -> Arc<[AtomicU32]> {
     let new: Arc<[AtomicU32]> = (0..len).map(|_| AtomicU32::new(0)).collect();
     if !old.is_empty() {
-        // Both lengths are powers of two, so that a slot number of one table is a part of that of the other.
+        // Both lengths are powers of two, so a key's slot in the smaller table is the low bits of its slot in the
+        // larger one.
         for at in 0..old.len().max(len) {
             let time = old[at & (old.len() - 1)].load(Ordering::Relaxed);
             new[at & (len - 1)].fetch_max(time, Ordering::Relaxed);

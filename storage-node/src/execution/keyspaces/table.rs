@@ -16,7 +16,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// How long a write that had to wait is reported to placement. Gateways repeat it much sooner.
+/// How long a write that was refused for lack of allowance is reported to placement as waiting. Gateways retry such a
+/// write much sooner.
 const WANTED_FOR: Duration = Duration::from_secs(1);
 /// How long a cache waits for its first allowance. Then it evicts as much as it writes.
 const FIRST_ALLOWANCE_WAIT: Duration = Duration::from_secs(3);
@@ -41,14 +42,14 @@ pub enum Eviction {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyspaceRule {
     pub prefix: Vec<u8>,
-    /// The limit of keys and present values in the whole cluster. Zero: there is none.
+    /// The limit on the bytes of keys and present values in the whole cluster. Zero: no limit.
     pub bytes_max: u64,
     pub eviction: Eviction,
     /// The time to live of puts without one. Zero: they do not expire.
     pub ttl_default_ms: u64,
 }
 
-/// How much of a key space the ranges hold that this node leads.
+/// The size of a key space in the ranges that this node leads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyspaceUsage {
     /// Bytes of keys and present values.
@@ -64,15 +65,16 @@ pub struct KeyspaceUsage {
     pub coverage: u64,
 }
 
-/// What decides whether new data is admitted. It outlives changes of the rules, as writes in flight do.
+/// The state that decides whether a key space admits new data. It outlives a change of the rules, because writes in
+/// flight still refer to it.
 #[derive(Default)]
 struct LimitState {
     allowance: Allowance,
-    /// What placement last sent for the present rules.
+    /// The allowance that placement last granted under the present rules.
     granted: Option<KeyspaceAllowance>,
-    /// `None` until it is measured.
+    /// `None` until the key space is measured.
     usage: Option<KeyspaceUsage>,
-    /// The largest write that waits, and when one last had to.
+    /// The size of the largest write that waits for allowance, and when a write was last told to wait.
     wanted: Option<(u64, Instant)>,
     /// A cache exceeds its allowance, and has no keys that may be evicted.
     cannot_evict: bool,
@@ -85,7 +87,7 @@ impl LimitState {
     }
 }
 
-/// Admitted bytes of a write in flight. It must be kept until the write is applied or has failed.
+/// The bytes that were admitted for a write in flight. Keep this value until the write is applied or has failed.
 pub struct KeyspaceReservation {
     state: Arc<Mutex<LimitState>>,
     range: LedRange,
@@ -98,12 +100,12 @@ impl Drop for KeyspaceReservation {
     }
 }
 
-/// One key space.
+/// The rules of one key space, with this node's allowance and measurements for it.
 pub struct Keyspace {
     pub rule: KeyspaceRule,
     /// All keys with the prefix.
     pub span: Span,
-    /// The last reads of its keys. Only used for the eviction `Lru`.
+    /// When each key was last read. Only used for the eviction `Lru`.
     pub recency: Arc<Recency>,
     state: Arc<Mutex<LimitState>>,
     known_since: Instant,
@@ -116,7 +118,7 @@ impl Keyspace {
         Self { span, rule, recency: Arc::default(), state: Arc::default(), known_since }
     }
 
-    /// The same key space with other rules, for which the allowance is not valid.
+    /// The same key space under a new rule. The unused allowance is dropped, because it was granted for the old rule.
     fn with_rule(&self, rule: KeyspaceRule) -> Self {
         let mut state = self.state.lock();
         let mut allowance = std::mem::take(&mut state.allowance);
@@ -143,7 +145,8 @@ impl Keyspace {
         self.rule.bytes_max > 0 && self.rule.eviction != Eviction::None
     }
 
-    /// Called before the snapshot is taken. True if a range was written that the last measurement did not include.
+    /// Call this before the measurement takes its snapshot. True if a range was written that the last measurement did
+    /// not include.
     pub fn begin_measurement(&self) -> bool {
         self.state.lock().allowance.begin_measurement()
     }
@@ -173,7 +176,8 @@ impl Keyspace {
         self.state.lock().cannot_evict = cannot_evict;
     }
 
-    /// Call regularly for a cache. `is_full`: it has nearly no disk space left.
+    /// Sets and refills the write rate limit of a cache, so call it regularly. `is_full`: the cache has nearly no disk
+    /// space left.
     pub fn limit_write_rate(&self, bytes_per_second: Option<u64>, is_full: bool) {
         self.state.lock().pacer.refill(bytes_per_second, is_full, Instant::now());
     }
@@ -221,7 +225,8 @@ pub struct KeyspaceTable {
     has_rules: AtomicBool,
     /// Ordered by prefix.
     keyspaces: RwLock<Vec<Arc<Keyspace>>>,
-    /// The last round of placement that was adopted, and the last one that a measurement has followed.
+    /// `round` is the last round of allowances that has arrived from placement. `measured_round` is the last one after
+    /// which this node has measured its key spaces.
     round: AtomicU64,
     measured_round: AtomicU64,
     /// Notified when the next measurement should not wait for its interval.
@@ -262,13 +267,13 @@ impl KeyspaceTable {
         self.measured_round.load(Ordering::Acquire)
     }
 
-    /// Returns true if it has changed.
+    /// Returns true if the measured round has changed.
     pub fn set_measured_round(&self, round: u64) -> bool {
         self.measured_round.swap(round, Ordering::AcqRel) != round
     }
 
-    /// Called when the stream to placement has ended, which then gives the allowances to other nodes. Caches keep
-    /// theirs: they can evict a surplus later.
+    /// Gives up the unused allowances when the stream to placement has ended, because placement then grants those bytes
+    /// to other nodes. Caches keep their allowances: they can evict a surplus later.
     pub fn drop_allowances(&self) {
         for keyspace in self.all().iter().filter(|keyspace| !keyspace.is_cache()) {
             let allowance = &mut keyspace.state.lock().allowance;
@@ -295,7 +300,8 @@ impl KeyspaceTable {
         if left.saturating_add_unsigned(overdraft / 2) < 0 {
             self.measurement_due.notify_one();
         }
-        // In a cache the size of the write does not count: it may be larger than the whole overdraft.
+        // A cache admits a write of any size until its overdraft is used up, because a single write may be larger than
+        // the whole overdraft.
         if left >= 0 || (evicts && available.saturating_add_unsigned(overdraft) >= 0) {
             state.allowance.begin_write(range, bytes);
             state.pacer.record_write(bytes);

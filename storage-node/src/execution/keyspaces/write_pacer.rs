@@ -4,7 +4,8 @@ use rangedb_types::Pacer;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// If a cache stays full for this long, slower writes do not help. It then exceeds its bound instead.
+/// If a cache stays full for this long, slower writes do not help. The rate limit is then lifted, and the cache may
+/// exceed its bound on disk space.
 const FULL_TIME_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -32,7 +33,8 @@ impl WritePacer {
         self.bytes.as_ref().is_some_and(Pacer::is_empty)
     }
 
-    /// A write may be larger than the bucket. Later ones then wait longer.
+    /// Takes a write's bytes from the token bucket. A write may be larger than the bucket; later writes then wait
+    /// longer.
     pub(super) fn record_write(&mut self, bytes: u64) {
         if let Some(pacer) = &mut self.bytes {
             pacer.take(bytes);

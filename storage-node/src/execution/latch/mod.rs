@@ -68,7 +68,7 @@ impl Latches {
     /// Resolves when the writers of these keys have released their latches.
     pub async fn released(&self, keys: ReadKeys<'_>, writers: Writers) {
         let Some(last) = writers.last else { return };
-        // Writes mostly end in their order, so few rounds are needed.
+        // Waits for the newest writer first. Writes mostly end in order of arrival, so the loop seldom repeats.
         let next_release = || {
             let mut table = self.table.lock();
             table.last_writer(keys, last).map(|ticket| table.release_of(ticket))
@@ -78,7 +78,8 @@ impl Latches {
         }
     }
 
-    /// True if the keys of `writers` cannot have been written since that moment.
+    /// True if no write can have changed the keys since `writers` was listed: they had no writer then, and the range
+    /// has granted no latch since.
     pub fn had_no_writers_since(&self, writers: Writers) -> bool {
         writers.is_empty() && self.table.lock().grants() == writers.grants
     }
@@ -96,11 +97,11 @@ impl Latches {
     }
 }
 
-/// The holders of latches on some keys at one moment, without read latches.
+/// The writes that held latches on some keys at one moment. A read of those keys waits for these writes.
 #[derive(Clone, Copy)]
 pub struct Writers {
     last: Option<Ticket>,
-    /// How many latches of the range had been granted.
+    /// How many latches the range had granted when the writers were listed.
     grants: u64,
 }
 
@@ -123,12 +124,13 @@ pub struct Latch {
 }
 
 impl Latch {
-    /// True if no earlier latch excludes it.
+    /// True if the latch was granted at once, or [`Self::wait`] has succeeded.
     pub fn is_held(&self) -> bool {
         self.granted.is_none()
     }
 
-    /// Reads without a timestamp wait only for the holders of latches, and would miss a write that has none.
+    /// Asserts that a write holds its latch. Reads without a timestamp wait only for the holders of latches, and would
+    /// miss any other write.
     pub fn assert_held(&self) {
         invariant!(self.is_held(), "a write holds its latch before it requests its version");
     }
@@ -147,7 +149,7 @@ impl Latch {
 impl Drop for Latch {
     fn drop(&mut self) {
         let freed = self.table.lock().release(self.ticket, self.parts.as_slice());
-        // Sent outside the lock: a woken task may drop its latch on this thread.
+        // Waiters are woken outside the table's lock, because a woken task may drop its latch on this thread.
         for waiter in freed {
             // The waiter may have been dropped meanwhile; it releases its latch itself.
             let _ = waiter.send(());

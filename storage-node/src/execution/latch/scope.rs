@@ -8,7 +8,7 @@ use rangedb_types::{Span, Timestamp};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
     Key(Bytes),
-    /// Sorted, without duplicates. Granted together.
+    /// Several keys that are latched together; sorted, without duplicates.
     Keys(Vec<Bytes>),
     Span(Span),
 }
@@ -22,7 +22,7 @@ impl Scope {
         }
     }
 
-    /// The highest safe point of its keys.
+    /// The highest safe point of the keys in this scope.
     pub fn safe_point(&self, safe_points: &GcState) -> Timestamp {
         match self {
             Self::Span(span) => safe_points.of_span(span),
@@ -30,7 +30,7 @@ impl Scope {
         }
     }
 
-    /// The keys it names; empty for a span.
+    /// The single keys of this scope; empty for a span.
     pub fn listed(&self) -> &[Bytes] {
         match self {
             Self::Key(key) => std::slice::from_ref(key),
@@ -69,11 +69,12 @@ impl ReadKeys<'_> {
 /// Which other latches a latch excludes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Every overlapping latch.
+    /// Excludes every overlapping latch.
     Exclusive,
-    /// All but other shared latches. For writes that do not read the present value.
+    /// Excludes all but other shared latches. For writes that do not read the present value.
     Shared,
-    /// All but other read latches. For commits whose reads must not change until the commit is applied.
+    /// Excludes all but other read latches. For the keys that a commit has read, which must not change until the commit
+    /// is applied.
     Read,
 }
 

@@ -1,4 +1,4 @@
-//! The queue of latches, without any waiting.
+//! The data structure that decides which latches are held. The waiting itself happens in the parent module.
 //!
 //! Every latch has a ticket in order of arrival and counts its blockers: the earlier latches that exclude it. It is
 //! held when that count is zero. Releasing a held latch and leaving the queue are therefore the same operation: every
@@ -13,14 +13,14 @@ use rangedb_types::Span;
 use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::oneshot;
 
-/// The order of arrival.
+/// Identifies a latch. Tickets grow in the order of arrival.
 pub(super) type Ticket = u64;
 
 /// Resolves when a latch is released.
 pub(super) type Release = Shared<oneshot::Receiver<()>>;
 
 struct WaitingLatch {
-    /// Earlier latches that exclude it.
+    /// The number of conflicts with earlier latches. The latch is granted when this reaches zero.
     blockers: usize,
     wake: oneshot::Sender<()>,
 }
@@ -118,7 +118,7 @@ impl LatchTable {
         self.grants
     }
 
-    /// The last latch up to a ticket under which some of these keys may be written now.
+    /// The newest latch, with a ticket of at most `up_to`, whose request may be writing one of the keys now.
     pub(super) fn last_writer(&self, keys: ReadKeys<'_>, up_to: Ticket) -> Option<Ticket> {
         let is_held = |ticket: &Ticket| !self.waiting.contains_key(ticket);
         let of_queue = |queue: &KeyQueue| match queue.first.mode {
@@ -129,7 +129,8 @@ impl LatchTable {
                 let mut parts = all.take_while(|part| part.ticket == queue.first.ticket);
                 parts.find(|part| part.mode != Mode::Read).map(|part| part.ticket).filter(is_held)
             }
-            // Any number of these may be held, so waiting latches are not told apart.
+            // Any number of shared latches may be held. To avoid a search, the newest latch counts as a writer even if
+            // it still waits.
             Mode::Shared => {
                 let count = queue.later.partition_point(|queued| queued.ticket <= up_to);
                 Some(count.checked_sub(1).map_or(queue.first, |at| queue.later[at]).ticket)
@@ -159,7 +160,8 @@ impl LatchTable {
         self.awaited.entry(ticket).or_insert_with(channel).1.clone()
     }
 
-    /// Adds a latch. Returns a receiver if it has to wait, and `None` if too many others wait already.
+    /// Adds a latch, and returns its ticket, with a receiver if the latch has to wait. `None` if it would have to wait
+    /// and `waiting_max` others wait already.
     pub(super) fn enqueue(&mut self, parts: &[Part], waiting_max: usize) -> Option<Enqueued> {
         let blockers = parts.iter().map(|part| self.count_overlapping(part)).sum();
         if blockers > 0 && self.waiting.len() >= waiting_max {
@@ -186,7 +188,8 @@ impl LatchTable {
         Some((ticket, Some(granted)))
     }
 
-    /// Removes a latch. Returns the wakers of those that are held from now on, and of the reads that wait for it.
+    /// Removes a latch. Returns the senders that wake the newly granted latches, and the reads that wait for this
+    /// release.
     pub(super) fn release(&mut self, ticket: Ticket, parts: &[Part]) -> Vec<oneshot::Sender<()>> {
         for (at, Part { scope, mode }) in parts.iter().enumerate() {
             let queued = QueuedLatch { ticket, mode: *mode };
@@ -215,7 +218,8 @@ impl LatchTable {
         freed
     }
 
-    /// Counts a latch once for every key that it shares with `scope`, as `later_overlapping` does.
+    /// Counts the blockers of a new part. A latch counts once for every key that it shares with `scope`, which must
+    /// match `later_overlapping`.
     fn count_overlapping(&self, Part { scope, mode }: &Part) -> usize {
         let mode = *mode;
         let spans = |overlaps: &dyn Fn(&Span) -> bool| {

@@ -10,7 +10,7 @@ use rangedb_types::Timestamp;
 use smallvec::{SmallVec, smallvec};
 use tokio::time::Instant;
 
-/// A write of one key.
+/// A latched write of one key, which gets its timestamp with a [`Group`].
 pub struct GroupMember<W> {
     /// Identifies the write to the caller.
     pub slot: usize,
@@ -21,13 +21,14 @@ pub struct GroupMember<W> {
 /// Writes in the order of their arrival, and timestamps that were fetched under all their latches.
 pub struct Group<W> {
     members: Vec<GroupMember<W>>,
-    /// For each member, the index of its version.
+    /// For each member, the index of its timestamp in `versions`.
     indexes: SmallVec<[usize; 4]>,
     versions: Result<Vec<Timestamp>, RequestError>,
 }
 
 impl<W: Evaluated> Group<W> {
-    /// Fetches a timestamp for each aligned write, and for the others as many as one key has writes.
+    /// Fetches as few timestamps as possible. Each aligned write gets its own. Of the other writes, the first of every
+    /// key share one timestamp, the second of every key another, and so on.
     pub async fn fetch(
         members: Vec<GroupMember<W>>,
         oracle: &dyn TimestampSource,
@@ -53,7 +54,8 @@ impl<W: Evaluated> Group<W> {
         Self { members, indexes, versions: versions.await }
     }
 
-    /// Passes each write through guards and gate. One that gets `None` continues with [`Latched::timestamp`].
+    /// Passes each write through the write guards and the timestamp gate. `None` means that a read has overtaken the
+    /// timestamp, so the write must fetch another with [`Latched::timestamp`].
     pub fn admit(
         self,
     ) -> impl Iterator<Item = (GroupMember<W>, Result<Option<Timestamped>, RequestError>)> {

@@ -1,4 +1,4 @@
-//! From a latch to a timestamp that has passed the write guards and the timestamp gate.
+//! Gets a latched write a timestamp that has passed the write guards and the timestamp gate.
 
 use super::metrics;
 use crate::execution::error::RequestError;
@@ -10,8 +10,8 @@ use rangedb_host::fault_point;
 use rangedb_types::Timestamp;
 use tokio::time::Instant;
 
-/// Attempts to get a timestamp above all served reads. Each one is newer than the one before, so even a second attempt
-/// is rare.
+/// How often a write tries to get a timestamp above all served reads. Each attempt fetches a fresh timestamp, so even a
+/// second attempt is rare.
 const TIMESTAMP_ATTEMPTS_MAX: usize = 16;
 
 /// A write that was evaluated under its latch, and needs a timestamp.
@@ -19,7 +19,7 @@ pub trait Evaluated: Sync {
     /// Refuses the write if a guard protects a key that it changes.
     fn check_guards(&self, guards: &WriteGuards) -> Result<(), RequestError>;
 
-    /// True if its timestamp must be aligned. Such a timestamp is never shared.
+    /// True if the write needs an aligned timestamp, which is never shared with another write.
     fn is_aligned(&self) -> bool {
         false
     }
@@ -28,15 +28,15 @@ pub trait Evaluated: Sync {
 /// A latch that is held, and the leadership under which its write is evaluated and proposed.
 pub struct Latched {
     _latch: Latch,
-    /// Also holds what the write has reserved in key spaces.
+    /// The target also keeps the write's reservations in key spaces alive.
     target: Target,
 }
 
-/// The timestamp of a latched write. It is in flight until this is dropped.
+/// The timestamp of a latched write. Until this value is dropped, reads at or above the timestamp wait.
 pub struct Timestamped(InFlightWrite);
 
 impl Latched {
-    /// For a latch that was granted at once.
+    /// Wraps a latch that is already held.
     pub fn new(target: &Target, latch: Latch) -> Self {
         latch.assert_held();
         Self { _latch: latch, target: target.clone() }
@@ -60,7 +60,8 @@ impl Latched {
         &self.target
     }
 
-    /// Fetches a timestamp above all served reads. The latch outlasts a refusal, so that a fence can follow.
+    /// Fetches a timestamp above all served reads. After a refusal the latch is still held, so the caller can fence off
+    /// the request.
     pub async fn timestamp(
         &self,
         oracle: &dyn TimestampSource,
@@ -77,8 +78,8 @@ impl Latched {
         Err(RequestError::NotReady("newer reads were served before every timestamp of the write"))
     }
 
-    /// Passes guards and gate with a timestamp that was fetched under this latch. `None` if a read was served at or
-    /// above it: the write needs a newer one.
+    /// Checks the write guards and enters the timestamp gate. `version` must have been fetched under this latch. `None`
+    /// if a read was served at or above `version`: the write needs a newer timestamp.
     pub(super) fn admit(
         &self,
         write: &impl Evaluated,

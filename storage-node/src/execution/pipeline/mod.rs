@@ -1,5 +1,8 @@
-//! The one way from a latch to a proposal, for puts, deletions, increments, fences and steps of transactions. Each of
-//! them supplies only its evaluation. The value of a stage can be made only with that of the stage before:
+//! The write path: the stages from a latch to a proposal.
+//!
+//! Puts, deletions, increments, fences and steps of transactions all take this path, and supply only their evaluation.
+//! Each stage is a type that can only be built from an earlier one. The numbers of invariants refer to
+//! `docs/internals/architecture.md`.
 //!
 //! 1. [`Latched`]: the latch is held under one leadership. The store refuses the proposal under any other, so all
 //!    stages belong to one term. The write is evaluated at this stage, because its keys cannot change.

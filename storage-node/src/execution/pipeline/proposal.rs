@@ -16,7 +16,7 @@ use smallvec::{SmallVec, smallvec};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// The keys and values of one write. The rest of a Raft entry is left for their encoding.
+/// Maximum bytes of keys and values in one write. The rest of a Raft entry is left for their encoding.
 const WRITE_BYTES_MAX: usize = RAFT_ENTRY_BYTES_MAX - (1 << 10);
 /// Writes are combined up to this size, far below that of a Raft entry.
 const COMBINED_BYTES_MAX: usize = 256 << 10;
@@ -36,19 +36,20 @@ pub struct Proposal {
 
 /// What a proposal keeps until its outcome is settled.
 struct Held {
-    /// Never empty.
+    /// The timestamp and the latch of each write in the proposal. Never empty.
     writes: SmallVec<[(Option<Timestamped>, Latched); 1]>,
     intent_changes: Vec<IntentChange>,
 }
 
-/// Resolves with the version of a proposal that was sent. If it is dropped earlier, a task settles the outcome.
+/// A proposal that was sent; resolves with its version. If this future is dropped early, a background task keeps the
+/// latches and timestamps until the outcome is settled.
 pub struct Proposed {
     version: Timestamp,
     unsettled: Option<(BoxFuture<'static, Result<(), ProposeError>>, Held)>,
 }
 
 impl Proposal {
-    /// Of a write at its timestamp. `Invalid` if it does not fit in a Raft entry.
+    /// The proposal of one write at its timestamp. Fails with `Invalid` if the write does not fit in a Raft entry.
     pub fn new(
         latched: Latched,
         timestamped: Timestamped,
@@ -58,8 +59,9 @@ impl Proposal {
         Self::of_write(latched, Some(timestamped), mutations, version)
     }
 
-    /// Of mutations that make no new change of a key, such as fences and resolutions of intents. Neither guards nor
-    /// the gate apply. `version` is the largest commit timestamp among them, or zero.
+    /// The proposal of mutations that make no new change of a key, such as fences and resolutions of intents. Neither
+    /// write guards nor the timestamp gate apply. `version` is the largest commit timestamp among the mutations, or
+    /// zero.
     pub fn without_timestamp(
         latched: Latched,
         mutations: Vec<Mutation>,
@@ -87,7 +89,7 @@ impl Proposal {
         Ok(Self { mutations, version, bytes, is_background: false, held })
     }
 
-    /// No client waits for it, so it may wait for the entry of the range's next write.
+    /// Marks a proposal that no client waits for. It may be delayed to share the log entry of the range's next write.
     pub fn in_background(self) -> Self {
         Self { is_background: true, ..self }
     }
@@ -123,8 +125,11 @@ impl Proposal {
         Proposed { version, unsettled: Some((outcome, held)) }
     }
 
-    /// As [`Self::send`], but it may resolve before the writes are applied, if all their readers wait for their latches or
-    /// timestamps. The replica keeps those until then (`docs/internals/decisions/078-answer-at-the-commit.md`).
+    /// As [`Self::send`], but may resolve as soon as the log entry is committed, before it is applied.
+    ///
+    /// The early answer is given only for new versions with a timestamp, because all reads wait for their latches or
+    /// timestamps, which the replica keeps until the entry is applied
+    /// (`docs/internals/decisions/078-answer-at-the-commit.md`).
     pub fn send_until_committed(
         self,
     ) -> impl Future<Output = Result<Timestamp, RequestError>> + Send {
@@ -177,7 +182,7 @@ impl Future for Proposed {
 
 impl Drop for Proposed {
     fn drop(&mut self) {
-        // Without a runtime the node has stopped serving.
+        // Without a runtime the node has stopped serving, so the latches need not be kept.
         if let Some((outcome, held)) = self.unsettled.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {

@@ -1,7 +1,8 @@
 //! Answers gets from the version cache of the engine, on the thread that received them, and tells the engine which keys
 //! clients read.
 //!
-//! Invariant: a cached get passes the same checks as one on a read thread. Everything that has to wait is left to those.
+//! Invariant: a cached get passes the same checks as one on a read thread. A get that would have to wait is left to the
+//! read threads.
 
 use super::latest::KEYS_PER_JOB_MAX;
 use super::metrics;
@@ -32,9 +33,11 @@ impl Reader {
         answers
     }
 
-    /// The latest value of a key whose latch the caller holds alone, if the cache shows that the key has no intent, and
-    /// that its newest record is this value, which does not expire. The result may only be used for a proposal,
-    /// and lacks the bytes of a long value.
+    /// Looks up the latest value of a key in the version cache. The caller holds the key's latch exclusively.
+    ///
+    /// `None` unless the cache shows that the key has no intent, and that its newest record is this value, which does
+    /// not expire. The leadership is not confirmed, so the result may only be used for a proposal. The bytes of a long
+    /// value are left out.
     pub fn get_latched(&self, target: &Target, key: &[u8]) -> Option<Option<Value>> {
         let generation = target.replica().metadata_generation();
         let metadata = target.state().metadata.get(generation)?;
@@ -43,12 +46,14 @@ impl Reader {
         (!expires && target.replica().metadata_generation() == generation).then_some(value)
     }
 
-    /// Reports that a write has read its key. Blocks on the engine.
+    /// Tells the engine that a write has read its key, so that the key may enter the version cache. Blocks on the
+    /// engine.
     pub fn report_check(&self, target: &Target, key: &[u8]) {
         report_read(&*self.engine, target, key, 1);
     }
 
-    /// The values at a version at which the range is closed, if they are also the latest ones.
+    /// Answers a get at a closed version from the cache. The cache has only the latest values, so this returns `None`
+    /// unless all of them were written at or below that version.
     pub(crate) fn get_cached_at(
         &self,
         target: &Target,
@@ -68,7 +73,7 @@ impl Reader {
         Some(values)
     }
 
-    /// The latest values; `None` if a read thread is needed.
+    /// The latest values of the keys, from the version cache; `None` if a read thread is needed.
     fn get_cached(
         &self,
         target: &Target,
@@ -83,7 +88,7 @@ impl Reader {
         let latches = &target.state().latches;
         let writers = Some(latches.writers(ReadKeys::Listed(keys)))
             .filter(|it| it.is_empty() || planted!("cached-get-skips-writers"))?;
-        // Only the metadata of even generations is cached.
+        // While the metadata changes, its generation is odd, and the lookup below finds nothing.
         let generation = replica.metadata_generation();
         let metadata = target.state().metadata.get(generation)?;
         let (mut values, mut room) = (Vec::with_capacity(keys.len()), bytes_max);
@@ -109,16 +114,17 @@ fn count_cached(gets: u64) {
     metrics::CONFIRMED.with_label_values(&["lease"]).inc_by(gets);
 }
 
-/// Reports a read of so many keys from `start` on. Blocks on the engine.
+/// Tells the engine that `keys` keys were read from `start` on, so that they may enter the version cache. Blocks on the
+/// engine.
 pub(super) fn report_read(engine: &dyn Engine, target: &Target, start: &[u8], keys: usize) {
     let rest = bounds(&Span { start: start.to_vec(), end: target.span().end.clone() });
-    // The read itself has succeeded, and the engine has recorded any damage.
+    // A failure to fill the cache does not fail the read. The engine has recorded any damage.
     if let Err(error) = engine.cache_versions(&rest.lower, &rest.upper, keys) {
         tracing::debug!(%error, "could not load keys into the version cache");
     }
 }
 
-/// Reports the entries of a page. Reverse scans do not use the cache.
+/// As [`report_read`], for a page of a scan. Reverse scans are left out, because they do not use the version cache.
 pub(super) fn report_page(
     engine: &dyn Engine,
     target: &Target,

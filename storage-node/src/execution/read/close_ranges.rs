@@ -16,8 +16,9 @@ use rangedb_types::{Timestamp, planted};
 use tokio::time::Instant;
 
 impl Reader {
-    /// Each range comes with the version behind which its changes are asked for; `None` if this node does not lead it.
-    /// Returns the applied index of those that have no change up to `version`, and zero for the others.
+    /// Closes `version` in each range. Returns the range's applied index if it provably has no change above the
+    /// timestamp that comes with it, and otherwise zero. An entry of `ranges` is `None` if this node does not lead that
+    /// range.
     pub async fn close_ranges(
         &self,
         ranges: Vec<Option<(Target, Timestamp)>>,
@@ -56,7 +57,7 @@ fn unchanged_index(
     (is_confirmed && settled.newest <= after).then_some(settled.applied_index)
 }
 
-/// Fails with `KeyLocked` if the range has an intent.
+/// Reads the applied index and the newest version of a range. Fails with `KeyLocked` if the range has an intent.
 fn load_settled(engine: &dyn Engine, target: &Target) -> Result<SettledState, RequestError> {
     let view = RangeSnapshot::open(engine, target)?;
     let (snapshot, range_id) = (&*view.snapshot, target.range_id());
@@ -64,7 +65,7 @@ fn load_settled(engine: &dyn Engine, target: &Target) -> Result<SettledState, Re
         check_no_intents(snapshot, &view.metadata.tombstones, target.span(), ReadContext::LATEST)?;
     }
     let applied = AppliedState::load(snapshot, range_id)?.unwrap_or_default();
-    // A history that begins below the floor is refused.
+    // A history from below the history floor must be refused, so it must not be reported as empty here.
     let floor = HistoryFloor::load(snapshot, range_id)?.map_or(Timestamp::ZERO, |floor| floor.0);
     Ok(SettledState { applied_index: applied.index, newest: applied.max_version.max(floor) })
 }

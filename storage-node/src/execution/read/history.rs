@@ -1,7 +1,7 @@
 //! Reads the history of spans: the changes between two versions.
 //!
-//! A history is a read at its last version: the range is closed there, writes in flight are awaited, and intents that
-//! may still become versions refuse it. So it is complete, and no change is added later.
+//! A history is a read at its last version: the range is closed there, writes in flight are awaited, and the read fails
+//! at an intent that may still become a version. So a history is complete, and no change is added to it later.
 
 use super::intent_wait::waiting_for_intents;
 use super::reader::{ReadAt, Reader};
@@ -15,10 +15,11 @@ use rangedb_mvcc::state::{AppliedState, HistoryFloor, RangeRecord as _};
 use rangedb_types::{RangeId, Span, planted};
 use tokio::time::Instant;
 
-/// The records that one scan visits at most. The caller asks for the other keys again.
+/// Maximum number of records that the scan for one page visits. The caller requests the remaining keys with the next
+/// page.
 const RECORDS_MAX: usize = 256 << 10;
 
-/// What a history contains. The last version is that of the read.
+/// Selects the changes of a history. The history ends at the version of the read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryOptions {
     /// Disjoint, in key order.
@@ -29,7 +30,8 @@ pub struct HistoryOptions {
     pub log: Option<LogCursor>,
 }
 
-/// A log index after which all versions above a position were written, for one range with certain bounds.
+/// Where to search the Raft log for changes: all versions above the reader's position were written after `index`. Only
+/// valid for this range with these bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogCursor {
     pub range_id: RangeId,
@@ -63,7 +65,7 @@ impl Reader {
     }
 }
 
-/// Blocks on the engine and on the log.
+/// Reads one page of changes from a snapshot that is complete up to `at.version`. Blocks on the engine and on the log.
 fn read_history(
     view: &RangeSnapshot,
     source: &ReadSource,
@@ -103,20 +105,20 @@ fn read_history(
         time_left: &|| deadline.saturating_duration_since(Instant::now()),
     };
     let (page, next) = find_changes(view, source, &query, log, applied)?;
-    // A change at or below the safe point may have outlived the value that it replaced.
+    // Garbage collection may have removed the previous value of a change at or below the safe point.
     if let Some(oldest) = page.changes.first().filter(|_| may_have_gaps && previous_values) {
         view.check_version(oldest.version.prev(), &[], &spans)?;
     }
     Ok((page, next))
 }
 
-/// Refuses a position behind which a change may have been removed.
+/// Fails with `TooOld` if garbage collection may have removed a change after `position`.
 fn check_changes_kept(
     view: &RangeSnapshot,
     spans: &[Span],
     position: &Position,
 ) -> Result<(), RequestError> {
-    // The rest of an incomplete version is needed, too.
+    // A position in the middle of a version still needs the remaining changes of that version.
     let after = if position.from_key.is_some() { position.after.prev() } else { position.after };
     let state = &view.metadata.safe_points;
     if after < state.newest_discarded(spans) {

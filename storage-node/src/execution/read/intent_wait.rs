@@ -10,15 +10,16 @@ use rangedb_host::fault_point;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// For all intents that one request meets.
+/// How long one request waits in total, however many intents it meets.
 const WAIT_MAX: Duration = Duration::from_millis(20);
-/// How often one request reads again.
+/// How often one request repeats its read after an intent was removed.
 const REPEATS_MAX: usize = 4;
-/// An older intent belongs to a long, large or abandoned transaction, and is reported at once. Only intents from before
-/// its version block a read, so a read of many pages stops waiting this long after it began.
+/// An intent older than this belongs to a long, large or abandoned transaction, and is reported at once. A read is only
+/// blocked by intents from before the read's version, so a read of many pages stops waiting this long after it began.
 const INTENT_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// Runs `read`, and again if an intent that has blocked it is removed soon. Only a `leader` learns of removals.
+/// Runs `read`, and repeats it if the intent that blocked it is removed soon. Without a `leader` there is no wait,
+/// because only the leader's intent table reports removals.
 pub(super) async fn waiting_for_intents<T, Read: Future<Output = Result<T, RequestError>>>(
     leader: Option<&Target>,
     deadline: Instant,
@@ -31,7 +32,7 @@ pub(super) async fn waiting_for_intents<T, Read: Future<Output = Result<T, Reque
             return result;
         };
         let until = *until.get_or_insert_with(|| Instant::now() + WAIT_MAX);
-        // The gateway must still have time to ask the primary.
+        // Near the deadline the read does not wait, so that the gateway still has time for a status check.
         if repeats == REPEATS_MAX || lock.span.is_some() || until + WAIT_MAX > deadline {
             return result;
         }

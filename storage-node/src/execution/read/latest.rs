@@ -73,7 +73,8 @@ impl Reader {
     /// writers of their keys and no lease, and a ReadIndex round has confirmed the leadership since.
     fn read_gets(self: &Arc<Self>, gets: Vec<Get>, is_confirmed: bool, answer: impl AnswerGets) {
         let now = Instant::now();
-        // One key stands for all: each is the first as often as it is read.
+        // Only the job's first key is reported to the version cache, with the weight of all keys. The sample is fair:
+        // the more often a key is read, the more often it comes first.
         let sample =
             gets.first().and_then(|get| Some((get.target.clone(), get.keys.first()?.clone())));
         let count: usize = gets.iter().map(|get| get.keys.len()).sum();
@@ -81,7 +82,8 @@ impl Reader {
             gets.iter().map(|get| get.target.state().latches.writers(ReadKeys::Listed(&get.keys)));
         let writers: Vec<Writers> = writers.collect();
         let (views, at) = self.views(&gets, is_confirmed);
-        // Writes of different keys may be applied in another order than their versions.
+        // Writes of different keys may be applied out of version order, so a get of several keys needs a snapshot
+        // without concurrent writers.
         let is_ordered = gets.iter().zip(&writers).zip(&at).map(|((get, writers), at)| {
             let latches = &get.target.state().latches;
             if get.independent || get.keys.len() == 1 {
@@ -158,13 +160,13 @@ impl Reader {
         (views.collect(), at)
     }
 
-    /// Answers a get in a task of its own, when the writes that it must show have ended. It may wait for intents.
+    /// Answers a get in a task of its own, after `writers` have ended. The get may also wait for intents.
     fn get_after_writers(self: &Arc<Self>, get: Get, writers: Writers, answer: &impl AnswerGets) {
         let (reader, answer) = (Arc::clone(self), answer.clone());
         let read = async move {
             let read = || reader.read_after_writers(&get, writers);
             match waiting_for_intents(Some(&get.target), get.deadline, read).await {
-                // The safe point has passed the version between two reads.
+                // The safe point has passed the version that was chosen for the get, so a fresh timestamp is needed.
                 Err(RequestError::TooOld { .. }) => reader.get_at_present(vec![get], &answer),
                 result if has_expiring(&result) => reader.get_at_present(vec![get], &answer),
                 result => answer(vec![(get.tag, result)]),
@@ -181,7 +183,8 @@ impl Reader {
         let is_single = get.independent || keys.len() == 1;
         let latest = self.read_confirmed(target, deadline, move |view| {
             let is_ordered = is_single || range.state().latches.had_no_writers_since(later);
-            // Fails for intents, whose transactions may be acknowledged at a version above the applied one.
+            // The values are read even if they cannot be used, in order to fail at an intent: its transaction may
+            // already be acknowledged at a version above the applied one.
             let found = values(view, &keys, ReadContext::LATEST, bytes_max)?;
             if is_ordered {
                 return Ok(Ok(found));
@@ -200,8 +203,8 @@ impl Reader {
         self.get_at_closed(&ReadSource::Leader(target.clone()), keys, bytes_max, at, deadline).await
     }
 
-    /// Reads values that may have expired. Only the oracle knows the time: a local clock that is late could show a
-    /// value again that is gone already.
+    /// Repeats gets at a fresh timestamp, which decides whether their values have expired. The time must come from the
+    /// oracle: a local clock that is late could bring back an expired value.
     fn get_at_present(self: &Arc<Self>, gets: Vec<Get>, answer: &impl AnswerGets) {
         for get in gets {
             let (reader, answer, tag) = (Arc::clone(self), answer.clone(), get.tag);

@@ -14,7 +14,7 @@ rangedb_types::metrics! {
         "Pages of queries that wait for a thread";
     pub static QUERY_WAIT: Histogram("rangedb_node_query_pool_wait_seconds", buckets()),
         "Time pages of queries wait for a thread";
-    /// By how the rows were found: `scan` or `index`.
+    /// Examined rows by how they were found: `scan` or `index`.
     pub static QUERY_ROWS: IntCounterVec("rangedb_node_query_rows_examined_total", &["by"]) for ["scan", "index"],
         "Rows on which queries have evaluated their filter, by how they were found";
     /// Reads by how their leadership was confirmed: `lease` or `read_index`.

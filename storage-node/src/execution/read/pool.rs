@@ -50,9 +50,12 @@ impl QueueLength {
     }
 }
 
-/// Dropping it ends the threads without waiting for them, because a start that is cancelled drops it on the async runtime.
+/// A bounded queue of jobs, and the threads that run them.
+///
+/// Dropping the pool ends the threads without joining them, because a cancelled start of the node drops it on the async
+/// runtime, which must not block.
 pub struct ReadPool {
-    /// `None` once stopped.
+    /// `None` once the pool is stopped.
     queue: Mutex<Option<Sender<Queued>>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     length: QueueLength,
@@ -100,14 +103,14 @@ impl ReadPool {
         has_work.then(|| self.jobs_begun.load(Ordering::Relaxed))
     }
 
-    /// Queues a job.
+    /// Queues a job. Fails if the queue is full or the pool is stopped.
     pub fn submit(&self, job: impl FnOnce() + Send + 'static) -> Result<(), RequestError> {
         let (trace, waiting) = (TraceContext::current(), TraceSpan::step("read_queue"));
         let queued = Queued { job: Box::new(job), since: Instant::now(), trace, waiting };
-        // Held only for a `try_send`, which never blocks.
+        // The lock is held only for a `try_send`, which never blocks.
         let queue = self.queue.lock();
         let queue = queue.as_ref().ok_or(RequestError::NotReady("the node is stopping"))?;
-        // The pool holds a receiver, so the queue can only be full.
+        // The pool holds a receiver, so sending fails only if the queue is full.
         queue.try_send(queued).map_err(|_| RequestError::NodeOverloaded("too many reads wait"))?;
         self.metrics.length.set(i64::try_from(queue.len()).unwrap_or(i64::MAX));
         Ok(())
@@ -120,7 +123,7 @@ impl ReadPool {
     ) -> Result<T, RequestError> {
         let (sender, receiver) = oneshot::channel();
         self.submit(move || {
-            // A caller that has timed out may be repeating its read, behind this one.
+            // The job of a caller that has timed out is skipped: it would only delay that caller's retry.
             if !sender.is_closed() {
                 let _ = sender.send(job());
             }

@@ -46,24 +46,25 @@ pub struct Get {
 /// The state that a read sees.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadAt {
-    /// Zero: the latest.
+    /// The version to read; zero: the latest.
     pub version: Timestamp,
     /// Transactions whose intents the read ignores.
     pub bypass: Vec<TransactionId>,
-    /// See [`ReadContext::committed`].
+    /// Committed transactions whose intents the read treats as versions: see [`ReadContext::committed`].
     pub committed: Vec<(TransactionId, Timestamp)>,
     /// The start timestamp of the pessimistic transaction that reads; zero if there is none.
     pub reader: Timestamp,
-    /// The sender of a get knows that the oracle has reached the version.
+    /// True if the sender of a get knows that the oracle has reached `version`, so the node need not check that.
     pub is_past: bool,
-    /// See [`Get::independent`].
+    /// True if each key of a get is a read of its own: see [`Get::independent`].
     pub independent: bool,
     /// A scan of a backup job, which does not count as load of the range.
     pub background: bool,
 }
 
 impl ReadAt {
-    /// The leader on which the read waits for intents. One that names a transaction has waited in an earlier attempt.
+    /// The leader on which the read may wait for intents. `None` on a follower, and for a read with `bypass` or
+    /// `committed` transactions, which has already waited in an earlier attempt.
     pub(super) fn waits_on<'a>(&self, source: &'a ReadSource) -> Option<&'a Target> {
         source.leader().filter(|_| self.bypass.is_empty() && self.committed.is_empty())
     }
@@ -187,15 +188,16 @@ impl Reader {
         let keys = ReadKeys::Span(&scan.span);
         let writers = target.state().latches.writers(keys);
         self.await_writers(target, keys, writers, scan.deadline).await?;
-        // All acknowledged writes have versions at or below this one. Later pages are read at the same version and must
-        // show the same state, so this page must wait for writes in flight, too.
+        // No acknowledged write is above `version`. Later pages are read at the same version and must show the same
+        // state, so the first page must wait for writes in flight, too.
         let mut version = self.latest_version(target);
         for attempt in 0..LATEST_ATTEMPTS_MAX {
             match self.scan_latest(target, scan, version, attempt == 0).await? {
                 Ok(page) if page.resume.is_none() || page.count == scan.options.limit => {
                     return Ok((page, version));
                 }
-                // Values of later pages may have expired since this version.
+                // More pages follow, whose values may have expired since `version`. So the scan starts again at a fresh
+                // timestamp, unless the oracle is unreachable.
                 Ok(page) => tokio::select! {
                     biased;
                     () = self.timestamps.disconnected() => return Ok((page, version)),
@@ -230,9 +232,11 @@ impl Reader {
         .await
     }
 
-    /// Scans the latest state. Returns the largest applied version instead if it is newer than `version`. A transaction
-    /// may be applied long after its commit timestamp was fetched, so the largest version must be read from the
-    /// snapshot. Returns `None` instead if values of the page may have expired since `version`.
+    /// Tries to scan the latest state at `version`. An inner error says at which version to try again:
+    ///
+    /// - `Some`: the largest applied version or the safe point, if that is newer. It is read from the snapshot, because
+    ///   a transaction may be applied long after its commit timestamp was fetched.
+    /// - `None`: a fresh timestamp, because values of the page may have expired since `version`.
     ///
     /// Only the first attempt looks for intents and newer versions. The version that it returns is not below any that
     /// was acknowledged before the scan began, whatever is applied later.
@@ -249,7 +253,7 @@ impl Reader {
         self.close_and_await(target, version, *deadline).await?;
         self.read_confirmed(target, *deadline, move |view| {
             let snapshot = &*view.snapshot;
-            // Later pages are read at the version of this one.
+            // Later pages are read at the same version, which must therefore be readable in the whole span.
             let mut oldest = view.metadata.safe_points.of_span(&span);
             if is_first {
                 // The transaction of an intent may already be acknowledged at a version above this one, so the caller
@@ -276,8 +280,8 @@ impl Reader {
         if seen > commit && seen.since(commit) > COMMIT_AGE_MAX { seen } else { commit }
     }
 
-    /// Waits until every write of some keys has ended whose version was allocated before their `writers` were listed.
-    /// A write holds its latch from before it requests its version until it is applied.
+    /// Waits for every write of `keys` whose version was allocated before `writers` was listed. Waiting for the latches
+    /// is enough, because a write holds its latch from before it requests its version until it is applied.
     pub(super) async fn await_writers(
         &self,
         target: &Target,
@@ -294,7 +298,8 @@ impl Reader {
             released = timeout_at(deadline, target.state().latches.released(keys, writers)) => {
                 released.map_err(|_| RequestError::NotReady("writes of the keys did not end in time"))
             }
-            // Writes that still wait for a version will get one that is allocated later.
+            // Without the oracle, some writers may be stuck waiting for a version. Their versions will be allocated
+            // after this read began, so the read waits only for writes that have one.
             () = self.timestamps.disconnected() => {
                 self.await_writes(target, self.timestamps.latest_seen(), deadline).await
             }
@@ -314,7 +319,8 @@ impl Reader {
         self.close_and_await(target, version, deadline).await
     }
 
-    /// Closing a timestamp in the future would block all writes until the oracle reaches it.
+    /// Refuses a version that the oracle has not reached. Closing such a version would block all writes of the range
+    /// until the oracle catches up.
     pub(super) async fn check_not_in_future(
         &self,
         version: Timestamp,
@@ -408,7 +414,7 @@ impl Reader {
     }
 }
 
-/// Confirms the leadership by a ReadIndex round. Everything that was committed before it is applied afterwards.
+/// Confirms the leadership by a ReadIndex round. On success, everything that was committed before the call is applied.
 pub(super) async fn confirm_by_quorum(
     target: &Target,
     deadline: Instant,

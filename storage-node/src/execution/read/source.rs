@@ -33,7 +33,8 @@ pub enum ReadSource {
         replica: Arc<dyn LocalReplica>,
         /// The version of the bounds that the sender knows.
         bounds_version: u64,
-        /// The index that must be applied; zero if the version must be closed instead.
+        /// The log index that the replica must apply before it reads. Zero: the replica's closed timestamp must cover
+        /// the read version instead.
         index: u64,
     },
 }
@@ -114,7 +115,7 @@ impl Reader {
         };
         self.run_job(deadline, move |engine| {
             let replica = own.replica();
-            // Read before the snapshot is taken, so the snapshot contains at least this index.
+            // The applied index is read first, so the snapshot contains at least this index.
             let before = replica.applied_index();
             let Some((view, range, applied)) = RangeSnapshot::of_replica(engine, replica)? else {
                 return Err(RequestError::RangeNotFound(replica.range_id()));
@@ -145,7 +146,7 @@ impl Reader {
     ) -> Result<u64, RequestError> {
         self.await_writes(target, version, deadline).await?;
         let index = target.replica().applied_index();
-        // The round is needed even with a lease: it sends the commit index to the followers.
+        // The ReadIndex round is needed even with a lease, because it sends the commit index to the followers.
         confirm_by_quorum(target, deadline).await?;
         // A change of bounds that was committed before the round is applied by now.
         if target.is_current() { Ok(index) } else { Err(target.outdated()) }

@@ -11,7 +11,7 @@ use rangedb_types::limits::MESSAGE_BYTES_MAX;
 /// The values, in the order of the keys.
 pub type GetResult = Result<Vec<Option<Value>>, RequestError>;
 
-/// Keys that are read together for one request, so that their values fit in memory.
+/// Maximum number of keys in one read of the engine, which bounds the memory for their values.
 const KEYS_PER_READ: usize = 16;
 /// Maximum bytes of values in one answer. The rest of a message is for its framing and for other answers.
 const ANSWER_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (4 << 20);
@@ -55,7 +55,8 @@ pub(super) fn values(
     first_within_limit(answer, bytes_max)
 }
 
-/// An answer holds at least one value of any size, but the caller may accept fewer bytes.
+/// Fails with `AnswerTooLarge` if the first value alone exceeds `bytes_max`. Only the first value of an answer is added
+/// regardless of its size.
 fn first_within_limit(answer: Vec<Option<Value>>, bytes_max: usize) -> GetResult {
     match answer.first() {
         Some(Some(first)) if first.bytes.len() > bytes_max => {

@@ -13,7 +13,7 @@ use rangedb_mvcc::state::{AppliedState, DamageMark, GcState, RangeRecord as _, R
 use rangedb_types::{RangeDescriptor, Span, Timestamp};
 use std::sync::Arc;
 
-/// One range at one moment.
+/// The data and the metadata of one range at one moment.
 #[derive(Clone)]
 pub struct RangeSnapshot {
     pub snapshot: Arc<dyn Snapshot>,
@@ -27,7 +27,8 @@ impl RangeSnapshot {
         Self { snapshot, metadata: Arc::default() }
     }
 
-    /// Takes a snapshot after a ReadIndex round, or for a proposal, which consensus checks. Blocks on the engine.
+    /// Takes a snapshot without checking the lease. Use it after a ReadIndex round, or for a proposal, which consensus
+    /// confirms. Blocks on the engine.
     pub fn open(engine: &dyn Engine, target: &Target) -> Result<Self, RequestError> {
         let replica = target.replica();
         let (before, cursor) = (replica.metadata_generation(), replica.index_cursor());
@@ -69,8 +70,8 @@ impl RangeSnapshot {
         Ok(Some((Self { snapshot, metadata }, state.descriptor, applied.index)))
     }
 
-    /// Refuses a read of versions that may have been removed from these keys or spans. The snapshot is older than this
-    /// check, so it is complete at and above their safe points.
+    /// Fails with `TooOld` if `read_version` is below a safe point of these keys or spans. The safe points belong to
+    /// the snapshot, so a later garbage collection cannot affect a read that passes.
     pub fn check_version(
         &self,
         read_version: Timestamp,
@@ -82,8 +83,8 @@ impl RangeSnapshot {
         if read_version >= oldest { Ok(()) } else { Err(RequestError::TooOld { oldest }) }
     }
 
-    /// Adds the metadata to a snapshot of a leader. The cursor and `generation`, that of the metadata, were read before
-    /// the snapshot was taken.
+    /// Adds the range's metadata to a snapshot of a leader. The caller must have read `cursor` and the metadata's
+    /// `generation` before it took the snapshot.
     pub fn from_snapshot(
         snapshot: Arc<dyn Snapshot>,
         target: &Target,

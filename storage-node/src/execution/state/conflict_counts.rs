@@ -16,16 +16,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const MINUTE: Duration = Duration::from_secs(60);
-/// A minute is dropped this long after its start.
+/// The counts of a minute are dropped this long after the minute began.
 const KEPT_FOR: Duration = Duration::from_secs(5 * 60);
-/// The keys of one minute.
+/// Maximum number of keys in the summary of one minute.
 const KEYS_MAX: usize = 128;
-/// More than a gateway lists, because the conflicts of a key lie on several nodes after its leader has moved.
+/// Maximum number of keys that a node reports. This is more than a gateway lists, because the conflicts of a key lie on
+/// several nodes after its leader has moved.
 const REPORTED_KEYS_MAX: usize = 32;
 
 #[derive(Default)]
 pub struct ConflictCounts {
-    /// The oldest first.
+    /// One summary for each recent minute with conflicts, the oldest first.
     minutes: Mutex<VecDeque<Minute>>,
 }
 
@@ -76,7 +77,7 @@ impl Minute {
         if let Some(count) = self.counts.get_mut(key) {
             *count += 1;
         } else if self.counts.len() < KEYS_MAX {
-            // Copied, because a slice would keep the whole request in memory.
+            // The key is copied, because a slice would keep the whole request in memory.
             self.counts.insert(Bytes::copy_from_slice(key), 1);
         } else {
             self.counts.retain(|_, count| {

@@ -25,32 +25,32 @@ use tokio::time::Instant;
 
 /// Maximum size of the table of one range. Beyond it the table is dropped, and requests read the engine.
 const BYTES_MAX: usize = 4 << 20;
-/// The same for all tables of a node. The table that exceeds it is dropped.
+/// Maximum size of all intent tables of a node. The table whose growth exceeds this limit is dropped.
 const NODE_BYTES_MAX: usize = 16 << 20;
 /// The size of an entry without its key and record.
 const ENTRY_BYTES: usize = 128;
-/// The pause after a load that did not lead to a lasting table.
+/// The least time between two loads, so that a range whose intents do not fit is not scanned for every request.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A key of the lock family and its new record; `None` if the intent is removed.
 pub type IntentChange = (Bytes, Option<Bytes>);
 
-/// The table of one replica.
+/// The intents of one range, while this replica leads it.
 pub struct IntentTable {
     table: Mutex<Table>,
-    /// The size of all tables of the node, and the part of it that was last counted for this one.
+    /// `node_bytes` is the size of all intent tables of the node, and `counted_bytes` this table's part of that sum.
     node_bytes: Arc<AtomicUsize>,
     counted_bytes: AtomicUsize,
-    /// Wakes the reads that wait for a removal.
+    /// Wakes the reads that wait for the removal of an intent.
     changed: Notify,
 }
 
 #[derive(Default)]
 struct Table {
-    /// The term and the version of the bounds.
+    /// The leadership for which the entries hold: its term, and the version of the range's bounds.
     owner: (u64, u64),
     phase: Phase,
-    /// By encoded key.
+    /// The intents by encoded key.
     entries: HashMap<Bytes, Entry>,
     bytes: usize,
     /// The beginning of the last load, which also identifies it.
@@ -70,11 +70,11 @@ enum Phase {
 struct Entry {
     /// `None` only during a load: the intent was removed.
     record: Option<Bytes>,
-    /// `None` for an intent that was loaded.
+    /// When the intent was applied; `None` if it was loaded from a snapshot, so that its age is unknown.
     placed_at: Option<Instant>,
 }
 
-/// Identifies a load.
+/// Identifies one load of the table, so that the result of an outdated load is ignored.
 #[derive(Clone, Copy)]
 pub struct IntentLoad {
     leadership: Leadership,
@@ -91,7 +91,8 @@ impl IntentTable {
         }
     }
 
-    /// True if no key of the scope has an intent. Intents of spans are not in the table.
+    /// True if the table proves that no key of the scope has an intent. Intents that delete spans are not in the table,
+    /// so the caller must check those.
     pub fn is_free(&self, leadership: Leadership, scope: &Scope) -> bool {
         let table = self.table.lock();
         let is_free = |key: &Bytes| !table.entries.contains_key(&encode_key(key)[..]);
@@ -112,7 +113,8 @@ impl IntentTable {
         keys.iter().map(|key| table.entries.get(&encode_key(key)[..])?.intent()).collect()
     }
 
-    /// Until when `id` may wait for a recent, prewritten intent of an older transaction on one of the keys.
+    /// If an older transaction than `id` has recently prewritten one of the keys: until when `id` may wait for that
+    /// intent.
     pub fn awaited_until(
         &self,
         leadership: Leadership,
@@ -184,7 +186,8 @@ impl IntentTable {
         }
     }
 
-    /// Begins a load if the table is not complete and one is due. The caller takes its snapshot afterwards.
+    /// Begins to load an incomplete table, at most once in `LOAD_INTERVAL`. The caller must take its snapshot
+    /// afterwards.
     pub fn begin_load(&self, leadership: Leadership) -> Option<IntentLoad> {
         let mut table = self.table.lock();
         if !table.enter(leadership)
@@ -261,7 +264,7 @@ const fn owner(leadership: Leadership) -> (u64, u64) {
 }
 
 impl Table {
-    /// Begins with an unknown table if the leadership is new; false if it is over.
+    /// Resets the table if `leadership` is newer than its owner. False if `leadership` is outdated.
     fn enter(&mut self, leadership: Leadership) -> bool {
         let owner = owner(leadership);
         if owner > self.owner {
@@ -278,7 +281,8 @@ impl Table {
         (self.phase, self.entries, self.bytes) = (Phase::Unknown, HashMap::default(), 0);
     }
 
-    /// An intent that replaces another one is of the same transaction, and keeps its age.
+    /// Sets or removes the intent of a key. An intent is only replaced by one of the same transaction, so the entry
+    /// keeps its age.
     fn set(&mut self, key: Bytes, record: Option<Bytes>, now: Option<Instant>) {
         let before = self.entries.remove(&key);
         self.bytes -= before.as_ref().map_or(0, |entry| entry.byte_size(&key));

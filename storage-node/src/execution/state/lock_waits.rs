@@ -21,7 +21,7 @@ use tokio::time::timeout;
 /// Maximum number of transactions that wait in one range.
 pub const WAITING_MAX: usize = 10_000;
 
-/// The queues of one range.
+/// The queues of pessimistic transactions that wait for the keys of one range.
 #[derive(Clone, Default)]
 pub struct LockWaitQueues {
     queues: Arc<Mutex<Queues>>,
@@ -30,7 +30,7 @@ pub struct LockWaitQueues {
 #[derive(Default)]
 struct Queues {
     keys: HashMap<Bytes, VecDeque<Arc<Waiter>>>,
-    /// The intent that was last found on each of these keys.
+    /// For each key with a queue, the intent that was last found on the key.
     holders: HashMap<Bytes, Box<LockRecord>>,
     count: usize,
 }
@@ -40,8 +40,8 @@ struct Waiter {
     /// Notified when the head of the queue changes, the key is released, or the transaction is aborted.
     notified: Notify,
     deadlock: Mutex<Option<Vec<Timestamp>>>,
-    /// Calls of the transaction that hold this position. A finished call keeps it for a while, so that the next one can
-    /// take it over.
+    /// The number of the transaction's calls that hold this position. A finished call keeps the position for a while,
+    /// so that the next call can take it over.
     calls: AtomicUsize,
     /// Notified when a further call takes this position.
     taken_over: Notify,
@@ -115,7 +115,7 @@ impl LockWaitGuard {
         &self.key
     }
 
-    /// The transaction at the head of the queue, if it is another one.
+    /// The transaction at the head of the queue; `None` if this guard is the head.
     pub fn head(&self) -> Option<Timestamp> {
         let queues = self.queues.lock();
         let head = queues.keys.get(&self.key).and_then(VecDeque::front)?;
@@ -131,7 +131,7 @@ impl LockWaitGuard {
         self.queues.lock().holders.get(&self.key).cloned()
     }
 
-    /// The deadlock that this transaction has to end.
+    /// The cycle of the deadlock, if this transaction was chosen as its victim.
     pub fn deadlock(&self) -> Option<Vec<Timestamp>> {
         self.waiter.deadlock.lock().clone()
     }
@@ -164,7 +164,7 @@ impl Drop for LockWaitGuard {
             queues.keys.remove(&self.key);
             queues.holders.remove(&self.key);
         } else if was_head {
-            // From now on they wait for another transaction.
+            // The new head may try to lock the key, and the other waiters must point their wait-for edges at it.
             queue.iter().for_each(|waiter| waiter.notified.notify_one());
         }
         queues.count -= 1;

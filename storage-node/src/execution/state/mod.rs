@@ -50,13 +50,13 @@ pub struct ExecutionState {
     pub waiting_prewrites: WaitingPrewrites,
     pub wait_queue: WaitQueue,
     pub traffic: Traffic,
-    /// The safe points that were proposed here, whatever the bounds were. Later proposals never carry smaller ones.
+    /// The safe points that this replica has proposed, under any bounds. Later proposals never carry smaller ones.
     pub proposed_safe_points: Mutex<GcState>,
     /// The last state in which the range was found without intents.
     pub settled: Mutex<Option<SettledState>>,
-    /// Those of the node.
+    /// The node's write guards, which all replicas share.
     pub write_guards: Arc<WriteGuards>,
-    /// Those of the node.
+    /// The node's conflict counts, which all replicas share.
     pub conflicts: Arc<ConflictCounts>,
     /// Set by requests, cleared by [`ExecutionStates::trim`].
     is_used: AtomicBool,
@@ -102,13 +102,11 @@ impl ExecutionState {
 #[derive(Default)]
 pub struct ExecutionStates {
     states: RwLock<HashMap<RangeId, Arc<ExecutionState>, FixedState>>,
-    /// The ranges that were used since the last call but one of `trim`.
+    /// The ranges that were used since the second-to-last call of `trim`.
     used: Mutex<HashSet<RangeId, FixedState>>,
     /// The size of all intent tables.
     intent_bytes: Arc<AtomicUsize>,
-    /// The rules of key spaces.
     pub keyspaces: Arc<KeyspaceTable>,
-    /// The secondary indexes.
     pub indexes: Arc<Indexes>,
     pub write_floor: Arc<WriteFloor>,
     pub write_guards: Arc<WriteGuards>,
@@ -116,7 +114,7 @@ pub struct ExecutionStates {
 }
 
 impl ExecutionStates {
-    /// Those of a node that starts: it does not know its write guards.
+    /// The states of a node that has just started, and refuses writes until placement has sent the write guards.
     pub fn starting(indexes: Arc<Indexes>, guarded_jobs: Arc<GuardedJobs>) -> Self {
         Self {
             indexes,
@@ -158,13 +156,13 @@ impl ExecutionStates {
 
     /// Records that a request uses the state of a range.
     pub fn mark_used(&self, range_id: RangeId, state: &ExecutionState) {
-        // Written only if it changes: requests on other cores share the cache line.
+        // The flag is written only if it changes, because requests on other cores share its cache line.
         if !state.is_used.load(Ordering::Relaxed) && !state.is_used.swap(true, Ordering::Relaxed) {
             self.used.lock().insert(range_id);
         }
     }
 
-    /// The ranges that were used since the last call but one of [`Self::trim`].
+    /// The ranges that were used since the second-to-last call of [`Self::trim`].
     pub fn recently_used(&self) -> Vec<RangeId> {
         self.used.lock().iter().copied().collect()
     }
@@ -173,7 +171,8 @@ impl ExecutionStates {
     /// the ranges that were recently used, and those whose replicas have `changed`.
     pub fn trim(&self, changed: Vec<RangeId>, has_replica: impl Fn(RangeId) -> bool) {
         for range_id in changed {
-            // A step that has waited for long changes the state without a new request.
+            // A changed replica counts as used, because a step that has waited for long can change the state without a
+            // new request.
             self.get(range_id).inspect(|state| self.mark_used(range_id, state));
         }
         for range_id in self.recently_used() {
@@ -184,7 +183,7 @@ impl ExecutionStates {
             let Some(state) = self.get(range_id) else { continue };
             state.intents.trim();
             state.recent_transactions.trim();
-            // Under the lock, so that a request that sets the mark again lists the range afterwards.
+            // The flag is cleared under the lock, so a request that sets it again adds the range after this removal.
             let mut used = self.used.lock();
             if !state.is_used.swap(false, Ordering::Relaxed) {
                 used.remove(&range_id);

@@ -14,7 +14,7 @@ use std::sync::Arc;
 pub struct RangeMetadata {
     pub fences: FenceSet,
     pub tombstones: TombstoneSet,
-    /// Versions below them may have been removed.
+    /// Garbage collection may have removed versions below these safe points.
     pub safe_points: GcState,
 }
 

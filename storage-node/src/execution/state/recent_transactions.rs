@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 /// Maximum number of ids of one range.
 const IDS_MAX: usize = 8192;
 
-/// The transactions of one replica.
+/// The ids of the transactions that have recently written to one range.
 #[derive(Default)]
 pub struct RecentTransactions {
     recent: Mutex<Recent>,
@@ -23,9 +23,9 @@ pub struct RecentTransactions {
 
 #[derive(Default)]
 struct Recent {
-    /// The term and the version of the bounds.
+    /// The leadership for which the floor and the ids hold: its term, and the version of the range's bounds.
     owner: (u64, u64),
-    /// False until a timestamp was fetched under this owner.
+    /// False until a timestamp was fetched under this leadership. Until then no transaction is known to be new.
     has_floor: bool,
     floor: Timestamp,
     ids: BTreeSet<Timestamp>,
@@ -42,7 +42,7 @@ impl RecentTransactions {
         }
     }
 
-    /// True if the transaction has no write record in the range.
+    /// True if the transaction certainly has no write record in the range.
     pub fn is_new(&self, leadership: Leadership, id: Timestamp) -> bool {
         let mut recent = self.recent.lock();
         recent.enter(leadership)
@@ -75,7 +75,7 @@ impl RecentTransactions {
 }
 
 impl Recent {
-    /// Begins without a floor if the leadership is new; false if it is over.
+    /// Drops the floor and the ids if `leadership` is newer than their owner. False if `leadership` is outdated.
     fn enter(&mut self, leadership: Leadership) -> bool {
         let owner = (leadership.term, leadership.epoch.version);
         if owner > self.owner {

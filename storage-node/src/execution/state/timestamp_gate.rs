@@ -27,10 +27,11 @@ use tokio::sync::oneshot;
 
 /// Maximum number of reads of one range that wait for writes in flight.
 pub const WAITING_READS_MAX: usize = 4096;
-/// How long [`TimestampGate::reads_overtake_writes`] holds, in the time of the oracle. It outlasts the write's next fetch.
+/// How long [`TimestampGate::reads_overtake_writes`] stays true, in the oracle's time: long enough for the overtaken
+/// write to fetch another timestamp.
 const OVERTAKEN_TIME: Duration = Duration::from_secs(5);
 
-/// The state of one range, which belongs to one term at a time.
+/// The served reads and the writes in flight of one range, in its current term.
 pub struct TimestampGate {
     range_id: RangeId,
     floor: Arc<WriteFloor>,
@@ -49,13 +50,13 @@ struct State {
     /// The timestamps of writes in flight, and how many writes share each.
     in_flight: BTreeMap<Timestamp, usize>,
     waiting_reads: Vec<(Timestamp, oneshot::Sender<()>)>,
-    /// The range was reported to the [`WriteFloor`].
+    /// True if the range was reported to the [`WriteFloor`] as written, so further writes need not report it.
     is_reported: bool,
 }
 
-/// Attempts with a smaller `seen_version` are looked up.
+/// A write whose `seen_version` is below this floor must search for another attempt of the same request.
 struct LookupFloor {
-    /// `epoch.version` of the bounds under which it was set.
+    /// The range's `epoch.version` when the floor was set.
     bounds_version: u64,
     at: Timestamp,
 }
@@ -166,15 +167,15 @@ impl TimestampGate {
         invariant!(is_closed || state.term > term, "a history is read at a closed version");
     }
 
-    /// True if no write is in flight. The next one then reports the range to the [`WriteFloor`] again.
+    /// True if no write is in flight. In that case the next write reports the range to the [`WriteFloor`] again.
     pub fn settle(&self) -> bool {
         let mut state = self.state.lock();
         state.is_reported = !state.in_flight.is_empty();
         !state.is_reported
     }
 
-    /// True if an attempt with this `seen_version` must be looked up before it is applied. Call it under the latch of
-    /// the write.
+    /// True if a write with this `seen_version` must first search for an applied attempt of the same request. The
+    /// caller holds the write's latch.
     pub fn needs_lookup(&self, leadership: Leadership, seen_version: Timestamp) -> bool {
         let state = self.state.lock();
         let floor = state.lookup_floor.as_ref().filter(|floor| {
@@ -197,7 +198,7 @@ impl TimestampGate {
                     floor.at = floor.at.max(version);
                 }
             }
-            // The proposal of this write will be refused.
+            // The write was made for older bounds, so its proposal will be refused.
             Some(floor) if floor.bounds_version > bounds_version => {}
             floor => *floor = Some(LookupFloor { bounds_version, at: version }),
         }

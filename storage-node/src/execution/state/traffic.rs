@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const SAMPLE_EVERY: u64 = 16;
 /// Maximum number of samples; the oldest is dropped.
 const SAMPLES_MAX: usize = 256;
-/// With fewer samples no split key is chosen.
+/// The least number of samples from which a split key is chosen.
 const SAMPLES_MIN: usize = 32;
 
 /// The smallest and the largest key of a request, in one allocation.
@@ -60,7 +60,7 @@ pub struct Traffic {
 }
 
 impl Traffic {
-    /// Counts a read of a key, or of a span that begins at the key: a limit may end such a read anywhere.
+    /// Counts a read of a key. A scan counts for its first key only, because a limit may end it anywhere.
     pub fn record_read(&self, key: &[u8]) {
         self.count(&self.reads, || Sample::new(key, key));
     }

@@ -15,16 +15,16 @@ use tokio::sync::Notify;
 /// Maximum number of places in all queues of a range. Further prewrites do not wait.
 const PLACES_MAX: usize = 16_384;
 
-/// By key and transaction.
+/// The waiting prewrites by key and transaction id, so the oldest transaction of a key comes first.
 type Places = BTreeMap<(Bytes, Timestamp), Arc<Notify>>;
 
-/// The queues of one replica.
+/// The prewrites that wait in one range, in a queue for each key.
 #[derive(Default)]
 pub struct WaitingPrewrites {
     places: Arc<Mutex<Places>>,
 }
 
-/// The places of one prewrite, until this is dropped.
+/// Keeps one prewrite in the queues of its keys until this value is dropped.
 pub struct WaitingPrewrite {
     places: Arc<Mutex<Places>>,
     id: Timestamp,

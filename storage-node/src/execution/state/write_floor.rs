@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Default)]
 pub struct WriteFloor {
     floor: AtomicU64,
-    /// A gate reports its range once, until it is found without writes in flight.
+    /// The ranges in which writes have begun. A timestamp gate reports its range once, and again only after it was
+    /// found without writes in flight.
     written: Mutex<Vec<RangeId>>,
 }
 
@@ -25,7 +26,8 @@ impl WriteFloor {
         self.written.lock().push(range_id);
     }
 
-    /// A write reads it after it has reported its range.
+    /// The current floor. A write must report its range first, so that either the write sees a raised floor, or
+    /// [`Self::raise`] sees the report.
     pub fn get(&self) -> Timestamp {
         Timestamp(self.floor.load(Ordering::SeqCst))
     }

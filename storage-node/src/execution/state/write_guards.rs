@@ -27,21 +27,21 @@ const JOB_NOT_KNOWN: RequestError = RequestError::NotReady(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteGuard {
     pub span: Span,
-    /// Only deletions of spans are refused.
+    /// True for a span that is replicated both ways. Only deletions of spans are refused there.
     pub is_two_way: bool,
     /// The link whose transactions pass the guard.
     pub link_id: Option<u64>,
-    /// Of the link or the export.
+    /// The name of the link or the export, for error messages.
     pub name: String,
 }
 
 /// The guards of a node. The default has none.
 pub struct WriteGuards {
-    /// `None`: they are not known.
+    /// `None` until placement has sent the guards.
     guards: RwLock<Option<Vec<WriteGuard>>>,
-    /// True if they are known and there are none, so that writes usually take no lock.
+    /// True if `guards` is known to be empty, so that writes usually take no lock.
     is_empty: AtomicBool,
-    /// The keys that only one job may write, by its id.
+    /// By job id, the spans that only this restore or rewind may write.
     job_spans: RwLock<BTreeMap<u64, Vec<Span>>>,
     guarded_jobs: Arc<GuardedJobs>,
 }
@@ -67,7 +67,7 @@ impl WriteGuards {
         }
     }
 
-    /// There are no guards, unless some were sent before.
+    /// Ends the wait for the guards. If placement has sent none so far, there are none.
     pub fn mark_known(&self) {
         let mut guards = self.guards.write();
         self.is_empty.store(guards.get_or_insert_default().is_empty(), Ordering::SeqCst);
@@ -83,7 +83,7 @@ impl WriteGuards {
         *self.job_spans.write() = spans;
     }
 
-    /// True if every write passes.
+    /// True if no guard can refuse a write.
     pub fn is_empty(&self) -> bool {
         self.is_empty.load(Ordering::SeqCst)
             && (self.guarded_jobs.is_empty() || planted!("guard-forgets-jobs"))

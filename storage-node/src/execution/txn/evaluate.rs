@@ -21,29 +21,33 @@ use rangedb_types::{Span, Timestamp, TransactionId};
 const PREWRITE_PAGE: usize = 256;
 /// Intents of one page of `Resolve`.
 const RESOLVE_PAGE: usize = 512;
-/// The gateway chooses the lifetime before a call waits for its locks, and renews it afterwards. Without this minimum, a
-/// lock could have expired when it is placed, and the next waiter would roll it back before that renewal.
+/// The least time that a new pessimistic lock has left to live.
+///
+/// The gateway chooses the lifetime before a call waits for its locks, and renews it afterwards. Without this minimum,
+/// a lock could have expired when it is placed, and the next waiter would roll it back before that renewal.
 const NEW_LOCK_LIFETIME_MS_MIN: u64 = 2_000;
 
-/// From this number on, the keys of a step are checked together.
+/// A step with at least this many writes checks its keys for conflicts in bulk, instead of one by one.
 const CHECKED_TOGETHER_MIN: usize = 32;
 
 /// Keys that one page of `CheckReads` scans.
 const CHECK_PAGE: usize = 50_000;
 
-/// Keys that a one-phase commit scans. It holds the latches of its reads meanwhile.
+/// Maximum number of keys that a one-phase commit scans to check its reads. The limit is low because the commit holds
+/// their latches meanwhile.
 const ONE_PHASE_READS_MAX: usize = 10_000;
 
 const STATUS_UNKNOWN: RequestError = RequestError::OutcomeUnknown(
     "the transaction is too old: the records of its outcome may have been removed",
 );
 
-/// What follows from an evaluation.
+/// Whether an evaluated step is answered directly or needs a proposal.
 pub(super) enum StepDecision {
     /// Nothing is proposed. The answer is only correct if the evaluated state was confirmed to be the latest: a leader
     /// that was replaced without noticing it sees old intents and misses new ones.
     Answer(Result<StepResult, RequestError>),
-    /// The result, once the mutations are applied. Applying them confirms the evaluated state.
+    /// The mutations are proposed, and `result` is the answer once they are applied. Applying them confirms the
+    /// evaluated state.
     Propose { mutations: Vec<Mutation>, version: Timestamp, result: StepResult },
 }
 
@@ -59,7 +63,7 @@ pub(super) enum Evaluation {
     Writes {
         writes: Vec<PreparedWrite>,
         reads: CheckedReads,
-        /// If they are one page of a span: where the next page begins.
+        /// If the writes are one page of a span: where the next page begins.
         resume: Option<Bytes>,
     },
     Locks(Vec<AcquiredLock>),
@@ -94,7 +98,8 @@ impl Evaluation {
 }
 
 impl TransactionStep {
-    /// Decides what follows from an evaluation. `version` is the timestamp of the writes, if the evaluation needs one.
+    /// Turns an evaluation into an answer or a proposal. `version` is the timestamp of the writes, if the evaluation
+    /// needs one.
     pub(super) fn decide(
         &self,
         evaluation: Result<Evaluation, RequestError>,
@@ -213,7 +218,8 @@ impl TransactionStep {
             }
             Self::CheckStatus { query, without_intent } => {
                 let (status, mutations) = check_primary(snapshot, query)?;
-                // A rollback record may be younger than the collection of the committed primary.
+                // Below the safe point even a rollback record proves nothing: it may have been written after garbage
+                // collection removed the committed primary.
                 let unknown = matches!(status, PrimaryStatus::Absent | PrimaryStatus::RolledBack)
                     || !mutations.is_empty();
                 if *without_intent && unknown && query.id.start_ts <= self.safe_point(view) {
@@ -252,8 +258,8 @@ impl TransactionStep {
                     return Err(RequestError::TooManyKeys);
                 };
                 if writes.iter().all(|write| write.key() != transaction.primary) {
-                    // The transaction is already decided. `commit` returns its outcome as an error, or the transaction
-                    // was aborted.
+                    // The primary has no intent, so the transaction is already decided. `commit` is called only for its
+                    // error, which reports the outcome. Without one, the transaction was aborted.
                     let _ended = commit(
                         snapshot,
                         transaction.id,
@@ -327,7 +333,7 @@ impl TransactionStep {
         resume: Option<Bytes>,
         version: Timestamp,
     ) -> (Vec<Mutation>, StepResult) {
-        // A link makes no checks of its own.
+        // A link sends no checks, so each check here is a write that has lost under the link's conflict rule.
         let lost = self.link().map(|_| writes.iter().filter(|write| write.is_check()).count());
         match self {
             Self::Prewrite { transaction, secondaries, .. } => {
@@ -467,8 +473,8 @@ fn check_reads_unchanged(
     if checked.resume.is_some() { Err(RequestError::TooManyKeys) } else { Ok(checked) }
 }
 
-/// Refuses keys that the transaction has already prewritten: it may be committed at another timestamp. The primary
-/// decides.
+/// Refuses a one-phase commit of keys that the transaction has already prewritten. The transaction may be committed at
+/// another timestamp, which only a status check of its primary can tell.
 fn check_not_prewritten(writes: &[PreparedWrite]) -> Result<(), RequestError> {
     match writes.iter().find_map(|write| Some((write.key(), write.prewritten()?))) {
         Some((key, lock)) => {

@@ -1,6 +1,29 @@
-//! Executes the steps of transactions on the leader.
+//! Executes the steps of transactions on the leader of a range.
 //!
-//! It chooses the latches of a step and the state on which it is evaluated, and waits for locks.
+//! A step reads the records of its keys, decides, and writes through Raft. Meanwhile other requests want the same keys,
+//! and this replica may have lost its leadership without knowing it. So a step that may write takes this way:
+//!
+//! 1. **Latch** all its keys at once.
+//! 2. **Evaluate** the step, from the leader's memory if possible, and otherwise on a local snapshot.
+//! 3. **Fetch a timestamp**, if the step needs one for new intents or versions.
+//! 4. **Propose** the mutations, or **answer** directly if there are none, as for a refused or repeated step.
+//!
+//! Invariants (`docs/internals/transactions.md` has those of the whole protocol):
+//!
+//! - The latch is held from the evaluation until the proposal is settled, so the step's checks still hold when its
+//!   mutations are applied.
+//! - An answer without a proposal comes from a state that the lease or a ReadIndex round has confirmed. A replaced
+//!   leader could otherwise find a transaction's intent and report "prewritten", although the new leader has rolled the
+//!   transaction back. A proposal needs no such confirmation, because a replaced leader cannot commit it.
+//! - A step holds no latch while it waits for an intent, because removing that intent needs the same latch.
+//!
+//! A foreign intent usually fails a step with `KeyLocked`, and the gateway checks the status of the intent's
+//! transaction. Two kinds of steps wait on the node first:
+//!
+//! - `Acquire` queues for the key in order of arrival. Such waits can form cycles, so they are reported to the deadlock
+//!   detector. A wait may span several calls, which hand the queue position on to each other.
+//! - A one-phase commit, or a prewrite with `waits_for_older`, waits briefly and only for older transactions, so these
+//!   waits form no cycle.
 
 use super::evaluate::{Evaluation, StepDecision};
 use super::from_memory::record_proposal;
@@ -28,8 +51,8 @@ use tokio::time::{Instant, timeout_at};
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a finished call keeps its queue position and its wait-for edge for the next call of the same transaction.
 const HANDOVER_TIME: Duration = Duration::from_millis(300);
-/// The same behind the head of a queue, where a position delays no other transaction yet. It outlasts the gateway's
-/// check of the holder's status, also in another region.
+/// Replaces `HANDOVER_TIME` behind the head of a queue, where a position delays no other transaction yet. It is long
+/// enough for the gateway to check the status of the lock's holder, even in another region.
 const QUEUED_HANDOVER_TIME: Duration = Duration::from_secs(1);
 
 const TOO_MANY_WAITING: RequestError =
@@ -48,7 +71,7 @@ pub trait WaitForEdges: Send + Sync {
     fn remove(&self, waiter: Timestamp, holder: Timestamp);
 }
 
-/// The wait of one transaction for another, until this is dropped.
+/// Keeps an edge in the wait-for graph until this guard is dropped.
 struct WaitForEdgeGuard {
     edges: Arc<dyn WaitForEdges>,
     waiter: Timestamp,
@@ -98,7 +121,7 @@ impl TransactionExecutor {
         if step.has_increments() && !target.is_level_active(FeatureLevel::FOURTH) {
             return Err(RequestError::IncrementRefused(IncrementRefusal::LevelInactive));
         }
-        // Rare paths are boxed: the future of every step is moved with the size of its largest one.
+        // Rare paths are boxed, because every step would otherwise move a future as large as the largest path.
         if let TransactionStep::Resolutions(steps) = step {
             return Box::pin(execute_resolutions(&self.reader, target, steps, deadline)).await;
         }
@@ -121,7 +144,7 @@ impl TransactionExecutor {
             }
         })?;
         if let Some(scope) = scope {
-            // The step may have removed intents.
+            // The step may have removed intents for which other steps wait.
             state.notify_released(&scope);
         }
         Ok(result)
@@ -136,15 +159,15 @@ impl TransactionExecutor {
         deadline: Instant,
     ) -> Result<StepResult, RequestError> {
         let check = |push_above| async move {
-            // Fetched before the latch is granted, because the transaction itself may wait for that latch. A
-            // transaction that has expired by this timestamp is still expired when it is rolled back.
+            // The time is fetched before the primary is latched, so that the fetch does not delay the transaction's own
+            // steps. A transaction that has expired by `now` is still expired when it is rolled back.
             let now = self.reader.timestamps.get(deadline).await?;
             let state = Arc::clone(target.state());
             let query = PrimaryStatusQuery { now, push_above, ..query.clone() };
             let step = TransactionStep::CheckStatus { query, without_intent };
             let scope = step.scope();
             let result = self.execute_once(target, step, deadline).await?;
-            // The check may have removed the intent.
+            // The check may have rolled back the primary's intent, for which other steps may wait.
             scope.iter().for_each(|scope| state.notify_released(scope));
             Ok(result)
         };
@@ -188,7 +211,8 @@ impl TransactionExecutor {
                 }
             };
             let Some(current) = position.take().filter(|position| *position.key() == key) else {
-                // The key may be released before this transaction is in its queue, so it tries once more from there.
+                // The key may have been released before the transaction joins its queue, so the step is tried again
+                // before it waits.
                 position = Some(queues.enqueue(&key, id).ok_or(TOO_MANY_WAITING)?);
                 continue;
             };
@@ -223,13 +247,13 @@ impl TransactionExecutor {
     ) -> Result<bool, RequestError> {
         let key = key.clone();
         let load = move |view: &RangeSnapshot| load_intent(&*view.snapshot, &key);
-        // Unconfirmed is enough: the result only decides where the call waits.
+        // The leadership need not be confirmed, because the result only decides whether the call queues first.
         let intent = self.reader.read_local(target, deadline, load).await?.value?;
         Ok(intent.is_some_and(|lock| lock.start_ts == id))
     }
 
-    /// Waits until the transaction is at the head of the queue. At the deadline it reports the key's holder, as the head
-    /// does.
+    /// Waits until the transaction is at the head of the queue. At the deadline it fails with the key's last known
+    /// intent, so that the gateway can check the status of the holder.
     async fn wait_for_head(
         &self,
         position: &LockWaitGuard,
@@ -259,8 +283,8 @@ impl TransactionExecutor {
         deadline: Instant,
     ) -> Result<StepResult, RequestError> {
         if let TransactionStep::Resolve { commit_ts: Some(_), .. } = &step {
-            // All intents were placed before the transaction was committed. Usually none is left, and no latch is
-            // needed.
+            // A committed transaction places no more intents. If none is left in the span, as is usual, the step can
+            // answer without a latch.
             let evaluation = self.evaluate_confirmed(&target, step.clone(), deadline);
             if let Evaluation::Ready { mutations, result, .. } = Box::pin(evaluation).await?
                 && mutations.is_empty()
@@ -317,7 +341,8 @@ impl TransactionExecutor {
         let (mut must_confirm, mut is_closed) = (false, false);
         loop {
             let LocalRead { value: evaluation, is_confirmed } = match from_memory.take() {
-                // It leads to a proposal unless a guard refuses it, so there is nothing to confirm.
+                // An evaluation from memory needs no confirmation: it leads to a proposal unless a write guard refuses
+                // it.
                 Some(evaluation) => LocalRead { value: Ok(evaluation), is_confirmed: true },
                 None => Box::pin(self.evaluate(target, step, must_confirm, deadline)).await?,
             };
@@ -342,7 +367,7 @@ impl TransactionExecutor {
         }
     }
 
-    /// Decides what follows from an evaluation, at a timestamp if it needs one.
+    /// Turns an evaluation into an answer or a proposal, after fetching a timestamp if the step needs one.
     async fn decide(
         &self,
         latched: &Latched,
@@ -357,7 +382,8 @@ impl TransactionExecutor {
                 other => return Ok((step.decide(other, Timestamp::ZERO), None)),
             };
         let timestamped = match latched.timestamp(oracle, &(step, &evaluation), deadline).await {
-            // The latest state may show that the step is only repeated.
+            // A guard's refusal needs a confirmed state like any answer: the latest state may show that the step was
+            // already applied, and guards let repetitions pass.
             Err(error) if error.is_guarded() => {
                 return Ok((StepDecision::Answer(Err(error)), None));
             }
@@ -367,7 +393,8 @@ impl TransactionExecutor {
         Ok((step.decide(Ok(evaluation), timestamped.version()), Some(timestamped)))
     }
 
-    /// Evaluates the step under its latch, on the local state unless it must be confirmed.
+    /// Evaluates a latched step on a snapshot. Without a lease, a ReadIndex round confirms the leadership only if
+    /// `must_confirm` is set.
     async fn evaluate(
         &self,
         target: &Target,
@@ -386,7 +413,7 @@ impl TransactionExecutor {
         Ok(LocalRead { value, is_confirmed: true })
     }
 
-    /// Evaluates the step on a confirmed state.
+    /// Evaluates the step on a snapshot that the lease or a ReadIndex round has confirmed as the latest.
     async fn evaluate_confirmed(
         &self,
         target: &Target,
@@ -397,7 +424,7 @@ impl TransactionExecutor {
     }
 }
 
-/// Proposes the mutations of a step. `version` counts if it has no timestamp of its own.
+/// Proposes the mutations of a step, and waits for the outcome. `version` is only used if `timestamped` is `None`.
 async fn propose(
     step: &TransactionStep,
     latched: Latched,
@@ -422,7 +449,7 @@ async fn propose(
     }
 }
 
-/// Latches the keys of a step for itself alone, when it has waited for the intents that it may wait for.
+/// Latches the written keys of a step exclusively, after any wait for older transactions (see [`wait_for_older`]).
 async fn acquire_latch(
     target: &mut Target,
     step: &TransactionStep,
@@ -438,20 +465,21 @@ async fn acquire_latch(
         };
         let latched = Latched::wait(target, latch?, deadline).await?;
         let Some((id, until)) = wait_for_older(target, step, scope.listed(), deadline) else {
-            // The next prewrites of these keys are woken, and queue behind this latch.
+            // Dropping `waiting` wakes the next prewrites of these keys, which then queue behind this latch.
             return Ok(latched);
         };
         waiting = waiting.or_else(|| target.state().waiting_prewrites.enqueue(id, scope.listed()));
         let Some(waiting) = &waiting else { return Ok(latched) };
-        // The intent is resolved under the same latch.
+        // The latch is released during the wait, because resolving the awaited intent needs it.
         drop(latched);
         let _elapsed = timeout_at(until, waiting.woken()).await;
     }
 }
 
-/// The id of a commit that has to wait for an intent or for a waiting commit, and when it checks again at the latest.
-/// A transaction waits only for older ones, so these waits form no cycle. Near the deadline the step does not wait, so
-/// that its refusal names the intent.
+/// Decides whether a step waits for an older transaction that has an intent on its keys or is queued for them. If so,
+/// returns the id of the step's own transaction, and when to check again at the latest.
+///
+/// Near the deadline the step does not wait, so that it fails with the intent instead of timing out.
 fn wait_for_older(
     target: &Target,
     step: &TransactionStep,

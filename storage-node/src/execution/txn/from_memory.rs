@@ -20,9 +20,9 @@ use rangedb_mvcc::txn::{
 use rangedb_types::{Span, Timestamp, TransactionId};
 use tokio::time::Instant;
 
-/// A range with more intents is not loaded.
+/// Maximum number of intents that are loaded into the intent table. Steps in a range with more read the engine.
 const LOADED_INTENTS_MAX: usize = 4096;
-/// More keys are not looked up in the version cache, because that would delay other tasks of the thread.
+/// Maximum number of keys that a step looks up in the version cache. More would delay other tasks of the async thread.
 const CACHED_KEYS_MAX: usize = 256;
 
 impl TransactionStep {
@@ -33,7 +33,8 @@ impl TransactionStep {
             && !self.has_increments()
     }
 
-    /// Evaluates the step, whose latch over `scope` is held; `None` if that takes a snapshot.
+    /// Evaluates the step without reading the engine; `None` if a snapshot is needed. The caller holds the latch over
+    /// `scope`.
     pub(super) fn evaluate_from_memory(
         &self,
         reader: &Reader,
@@ -43,14 +44,15 @@ impl TransactionStep {
         let recent = &target.state().recent_transactions;
         match self {
             _ if self.has_increments() => None,
-            // The original versions of keys are only in the engine.
+            // A two-way link decides conflicts by the origins of the stored versions, which are only in the engine.
             Self::OnePhaseCommit { transaction, .. } | Self::Prewrite { transaction, .. }
                 if transaction.two_way().is_some() =>
             {
                 None
             }
             Self::OnePhaseCommit { transaction, writes, .. } if self.is_blind_commit() => {
-                // Two attempts of one commit may share the latch. Only one of them adds the id.
+                // Two attempts of one commit may share the latch. `add` returns true for only one of them, and the
+                // other is evaluated on a snapshot.
                 let is_first = is_unobstructed(target, transaction, scope)
                     && recent.add(target.leadership, transaction.id.start_ts);
                 is_first.then(|| new_writes(writes))
@@ -81,7 +83,7 @@ impl TransactionStep {
                 Some(Evaluation::Ready { mutations, version: *commit_ts, result: StepResult::Done })
             }
             Self::MarkResolved { primaries } => {
-                // A resolver sends a step for each primary.
+                // One primary is the usual case, because a gateway's resolver sends a separate step for each.
                 let [(primary, id, commit_ts)] = &primaries[..] else { return None };
                 let mutations = vec![mark_cached(&*reader.engine, *id, primary, *commit_ts)?];
                 let result = StepResult::Marked;
@@ -98,7 +100,8 @@ fn is_unobstructed(target: &Target, transaction: &Transaction, scope: &Scope) ->
     metadata.is_some_and(|it| transaction.id.start_ts > scope.safe_point(&it.safe_points))
 }
 
-/// True if the newest record of every key is a value from before the transaction, which began above their safe point.
+/// True if the version cache rules out a write conflict: the newest record of every key is a value from before the
+/// transaction, and the transaction began above the keys' safe point.
 fn are_unchanged(
     reader: &Reader,
     target: &Target,
@@ -140,10 +143,12 @@ fn commit_intents(
     Some(mutations)
 }
 
-/// Records the transaction of mutations that are about to be proposed.
+/// Adds the transaction to `RecentTransactions` if these mutations give it a write record. Call this before they are
+/// proposed.
 pub(super) fn record_proposal(target: &Target, mutations: &[Mutation]) {
     let mut records = mutations.iter().filter(|mutation| mutation.family == Family::Write);
-    // The write records of a step have one start timestamp, unless they replace records, whose ids are known.
+    // The first record is enough: all new write records of a step belong to one transaction, and the ids of replaced
+    // records are already covered.
     if let Some(record) = records.find_map(|mutation| mutation.value.as_ref()) {
         let record = WriteRecord::decode(record).expect("the step has encoded it");
         target.state().recent_transactions.add(target.leadership, record.start_ts);
@@ -151,8 +156,8 @@ pub(super) fn record_proposal(target: &Target, mutations: &[Mutation]) {
 }
 
 impl Reader {
-    /// Loads the intents of the range into memory, if they are not there and a load is due. A failure is left to the
-    /// read of the caller's own request to report.
+    /// Loads the range's intent table, if it is incomplete and a load is due. Errors are ignored here; the caller's own
+    /// read of the engine reports them.
     pub async fn load_intents(&self, target: &Target, deadline: Instant) {
         let Some(load) = target.state().intents.begin_load(target.leadership) else { return };
         let loaded = target.clone();

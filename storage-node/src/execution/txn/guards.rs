@@ -1,7 +1,7 @@
 //! Applies the write guards of a node to the steps of transactions.
 //!
-//! Guards refuse steps that place pessimistic locks, prewrite changes or commit in one phase. They pass what is only
-//! repeated, checks of optimistic transactions, and all steps that end a prewritten transaction.
+//! Guards refuse steps that place pessimistic locks, prewrite changes or commit in one phase. They let through
+//! repetitions of applied steps, checks of optimistic transactions, and all steps that end a prewritten transaction.
 
 use super::evaluate::Evaluation;
 use super::step::TransactionStep;

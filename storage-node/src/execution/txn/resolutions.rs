@@ -1,7 +1,7 @@
 //! Executes the steps that the resolver of a gateway has collected, with one proposal.
 //!
-//! A step is skipped if it would wait for a latch, or proposes nothing. The gateway sends it again by itself. So no step
-//! delays the others, and every result is confirmed by a proposal.
+//! A step is skipped if it would wait for a latch, or proposes nothing. The gateway then sends that step again
+//! separately. So no step delays the others, and every result is confirmed by a proposal.
 
 use super::evaluate::Evaluation;
 use super::from_memory::record_proposal;
@@ -51,7 +51,8 @@ pub(super) async fn execute_resolutions(
     Ok(StepResult::Skipped((0..is_skipped.len()).filter(|at| is_skipped[*at]).collect()))
 }
 
-/// The steps whose keys are free. Those that cannot be evaluated from memory share one snapshot.
+/// Latches and evaluates the steps whose latches are free at once, and leaves out the others. Steps that cannot be
+/// evaluated from memory share one snapshot.
 async fn latch_and_evaluate(
     reader: &Reader,
     target: &Target,

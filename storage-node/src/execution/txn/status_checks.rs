@@ -16,7 +16,7 @@ use std::sync::Arc;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
 
-/// What distinguishes checks that cannot share one answer. The timestamp to push above does not.
+/// Checks with equal keys can share one answer. `push_above` is left out, because a shared check uses the largest.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct CheckKey {
     id: TransactionId,
@@ -33,13 +33,13 @@ struct SharedCheck {
     answer: OnceCell<StepResult>,
 }
 
-/// The checks with one key.
+/// The running and the waiting status check for one `CheckKey`.
 #[derive(Default)]
 struct Pending {
     participants: usize,
     /// Locked while a check runs.
     running: Arc<tokio::sync::Mutex<()>>,
-    /// The check that has not started.
+    /// The check that has not started yet, which new participants join.
     next: Option<Arc<SharedCheck>>,
 }
 
@@ -49,7 +49,7 @@ pub(super) struct StatusChecks {
     pending: Mutex<HashMap<CheckKey, Pending>>,
 }
 
-/// The participation in a check, until this is dropped.
+/// Counts a reader as a participant of a shared check until this value is dropped.
 struct Participant<'a> {
     checks: &'a StatusChecks,
     key: CheckKey,

@@ -9,7 +9,7 @@ use rangedb_mvcc::txn::{
 };
 use rangedb_types::{Span, Timestamp, TransactionId};
 
-/// A one-phase commit of more keys takes one latch on their span.
+/// A one-phase commit of more keys than this latches their whole span instead of each key.
 const LATCHED_KEYS_MAX: usize = 256;
 
 /// Keys and spans that a serializable transaction has read, all of them in this range.
@@ -38,9 +38,11 @@ pub enum TransactionStep {
     Prewrite {
         transaction: Transaction,
         writes: Vec<(Bytes, WriteOp)>,
-        /// Of the primary, if it is among the writes: all other keys of the transaction.
+        /// For an async commit: all other keys of the transaction. They are stored in the primary's intent, if the
+        /// primary is among the writes.
         secondaries: Option<Vec<Vec<u8>>>,
-        /// The earliest expiry of a value in the snapshot that the coordinator knows.
+        /// The transaction must commit below this timestamp: the earliest expiry of a value in its snapshot, as far as
+        /// the coordinator knows.
         commit_before: Option<Timestamp>,
         /// The step waits for recent intents of older transactions, instead of being refused.
         waits_for_older: bool,
@@ -56,12 +58,12 @@ pub enum TransactionStep {
         id: TransactionId,
         commit_ts: Timestamp,
         keys: Vec<Bytes>,
-        /// The first key is the primary: keys of other ranges are resolved after it, and `MarkResolved` follows. They lie
-        /// in these spans; anywhere if there are none.
+        /// Set if the first key is the primary, and keys of other ranges are resolved later, followed by
+        /// `MarkResolved`. Those keys lie in these spans, or anywhere if the list is empty.
         unresolved: Option<Vec<Span>>,
     },
     MarkResolved {
-        /// Each with its transaction and its version.
+        /// Each primary key with its transaction and its commit timestamp.
         primaries: Vec<(Bytes, TransactionId, Timestamp)>,
     },
     /// Independent steps of decided transactions: `Commit`, `ResolveKeys` and `MarkResolved`. Not empty.
@@ -71,9 +73,10 @@ pub enum TransactionStep {
         keys: Vec<Bytes>,
     },
     CheckStatus {
-        /// The executor sets `now`.
+        /// The executor replaces `query.now` by a fresh timestamp.
         query: PrimaryStatusQuery,
-        /// The caller has encountered no intent: if the primary has no record, it may have been removed.
+        /// True if the caller has met no intent of the transaction. Garbage collection may then have removed the
+        /// primary's record, so a missing record does not prove a rollback.
         without_intent: bool,
     },
     CheckSecondaries {
@@ -131,7 +134,7 @@ pub enum TransactionStep {
         snapshot_ts: Timestamp,
         commit_ts: Timestamp,
         keys: Vec<Bytes>,
-        /// The caller has cut them to the range. Exactly one if there are no keys.
+        /// The spans that were read, clipped to the range by the caller. Exactly one if there are no keys.
         spans: Vec<Span>,
     },
     /// Waits for the writes at or below `version`, and is refused if an intent may still change a key of the span.
@@ -148,7 +151,7 @@ pub enum StepResult {
     Prewritten(Timestamp),
     /// Nothing was prewritten: a value in the snapshot expires at this timestamp, which the coordinator did not know.
     Expiring(Timestamp),
-    /// Of one page: the largest minimum commit timestamp, and where the next page begins.
+    /// One page of a span is prewritten. Holds the largest minimum commit timestamp, and where the next page begins.
     SpanPrewritten {
         min_commit_ts: Timestamp,
         resume: Option<Bytes>,
@@ -159,16 +162,16 @@ pub enum StepResult {
         version: Timestamp,
     },
     Committed(Timestamp),
-    /// `Prewritten` or `Committed` for a link, and the number of its writes that lost.
+    /// Replaces `Prewritten` and `Committed` for a link. `lost` counts the writes that lost under its conflict rule.
     Replicated {
         version: Timestamp,
         lost: usize,
     },
     PrimaryStatus(PrimaryStatus),
     SecondaryStatuses(Vec<SecondaryStatus>),
-    /// Where the next page begins.
+    /// One page of intents is resolved. Holds the start of the next page, if there is one.
     Resolved(Option<Bytes>),
-    /// Where the next page begins.
+    /// One page of reads is unchanged. Holds the start of the next page, if there is one.
     Checked(Option<Bytes>),
     /// The number of removed values.
     Removed(usize),
@@ -212,7 +215,7 @@ impl TransactionStep {
         }
     }
 
-    /// The keys that must not be written until the step is applied.
+    /// The reads of a one-phase commit, which no other request may write until the step is applied.
     fn reads(&self) -> Option<&ReadSet> {
         match self {
             Self::OnePhaseCommit { reads, .. } | Self::CommitSpan { reads, .. } => {
@@ -222,15 +225,17 @@ impl TransactionStep {
         }
     }
 
-    /// The parts of the latch, if one part is not enough.
+    /// The latch of a commit that also checks reads: an exclusive part for its writes, and read parts. `None` for other
+    /// steps.
     pub(super) fn latch_parts(&self) -> Option<Vec<Part>> {
         let reads = self.reads()?;
         let writes = Part { scope: self.scope()?, mode: Mode::Exclusive };
         Some(std::iter::once(writes).chain(reads.latch_parts()).collect())
     }
 
-    /// The timestamp of the read that waits for the answer, if the transaction can still commit below it. The range
-    /// must then be closed at this timestamp, so that later writes of the transaction commit above it.
+    /// For a status check: the timestamp of the read that waits for the answer, if the transaction can still commit
+    /// below that timestamp. The range must then be closed there, so that the transaction's later prewrites commit
+    /// above the read.
     pub(super) fn undecided_read(&self, result: &StepResult) -> Option<Timestamp> {
         match (self, result) {
             (Self::CheckStatus { query, .. }, StepResult::PrimaryStatus(PrimaryStatus::Absent)) => {
@@ -270,7 +275,7 @@ impl TransactionStep {
             Self::MarkResolved { primaries } => {
                 Scope::keys(primaries.iter().map(|(key, _, at)| mark_latch(key, *at)).collect())
             }
-            // Each of them has its own latch.
+            // Each of the inner steps takes its own latch.
             Self::Resolutions(_) => return None,
             Self::Resolve { span, .. } | Self::DeleteSpan { span, .. } => Scope::Span(span.clone()),
             Self::RemoveValues { values } => {
@@ -312,7 +317,7 @@ impl TransactionStep {
         reads.spans.iter().cloned().chain(keys).fold(written, Span::hull)
     }
 
-    /// The transaction, if the step places prewritten intents.
+    /// The transaction, if the step prewrites new changes or commits them in one phase.
     pub(super) const fn prewriting_transaction(&self) -> Option<&Transaction> {
         match self {
             Self::Prewrite { transaction, .. }
@@ -342,9 +347,11 @@ impl TransactionStep {
     }
 }
 
-/// What the mark of a primary's version latches. It changes nothing that reads and writes of the key depend on, so it only
-/// has to exclude other marks of that version, after which garbage collection may remove the record, and its reduction to
-/// a commit-only record.
+/// The artificial key that `MarkResolved` latches for one version of a primary.
+///
+/// The mark changes nothing that reads and writes of the primary depend on, so the real key stays free. The latch only
+/// excludes other marks of that version, after which garbage collection may remove the record, and garbage collection's
+/// reduction of the record to a commit-only one.
 pub fn mark_latch(primary: &[u8], version: Timestamp) -> Bytes {
     [primary, &[0], &version.0.to_be_bytes()].concat().into()
 }

@@ -263,9 +263,9 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
     let (push_above, now) = (None, Timestamp::ZERO);
     let query = PrimaryStatusQuery { id, primary, now, push_above, rollback_if_absent: false };
     let actions = [
-        // It would find no pessimistic intents and report that all are prewritten.
+        // The replaced leader would find no pessimistic intents, and report that all are prewritten.
         TransactionStep::PrewriteSpan { transaction: transaction.clone(), span: span.clone() },
-        // It would find an intent that may have been rolled back by the new leader.
+        // The replaced leader would find an intent that the new leader may have rolled back.
         TransactionStep::Prewrite {
             transaction: transaction.clone(),
             writes: puts(&["c"], "1"),
@@ -285,7 +285,7 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
         TransactionStep::CheckStatus { query, without_intent: false },
         TransactionStep::MarkResolved { primaries: vec![(bytes("x"), id, commit_ts)] },
         TransactionStep::Renew { id, primary: bytes("x"), lifetime_ms: 1 },
-        // It would report an intent that may have been removed.
+        // The replaced leader would report an intent that may have been removed.
         one_phase_commit(other, &["c"], ReadSet::default()),
     ];
     for action in actions {
@@ -395,8 +395,8 @@ async fn a_transaction_cannot_commit_other_writes_as_well() {
     assert_eq!(node.execute(commit(2, &["c", "d"])).await, Err(RequestError::WritesMismatch));
 }
 
-/// Once, each reader's check held the latch of the primary for a round of consensus, and renewals waited behind all of
-/// them until the transaction had expired.
+/// If each reader's check held the primary's latch for a round of consensus, renewals would wait behind all those
+/// checks until the transaction had expired.
 #[tokio::test]
 async fn a_renewal_does_not_wait_for_every_reader_that_pushes() {
     const READERS: usize = 300;

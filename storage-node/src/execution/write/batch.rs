@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// Steps before the proposal end at the deadline with an error of their own. Only what is still open this much later is
-/// answered as unknown.
+/// How long after its deadline an unanswered write is reported as "outcome unknown". The delay lets a write that was
+/// never proposed fail first, with a definite error.
 pub(super) const DEADLINE_GRACE: Duration = Duration::from_millis(20);
 /// How many of the latest proposals of a batch are searched for one that a write can join.
 const OPEN_PROPOSALS_MAX: usize = 16;
@@ -27,7 +27,7 @@ pub enum WriteRequest {
     CommitStatus(CommitStatusQuery),
 }
 
-/// The version of a write, or the commit status of a write.
+/// The version at which a write was committed. `None` answers a commit status query: the write was not committed.
 pub type WriteResult = Result<Option<Timestamp>, RequestError>;
 
 /// The state of one request.
@@ -167,7 +167,7 @@ impl<Id: Copy> Batch<Id> {
         }
     }
 
-    /// Keeps the first result of a request.
+    /// Queues the answer to a request, unless the request was already answered, for example at its deadline.
     fn answer(&mut self, slot: usize, result: WriteResult) {
         let slot = &mut self.slots[slot];
         if !std::mem::replace(&mut slot.answered, true) {
@@ -208,8 +208,8 @@ impl<Id: Copy> Batch<Id> {
         }
     }
 
-    /// Answers the requests whose deadline has passed, and returns the next deadline. Steps before the proposal end by
-    /// themselves at the deadline, so the remaining writes may be in a log.
+    /// Answers overdue requests with "outcome unknown", and returns the next deadline. A write that was not proposed
+    /// has failed by itself at its deadline, so the remaining ones may be in a Raft log.
     fn expire(&mut self) -> Option<Instant> {
         let now = Instant::now();
         for slot in 0..self.slots.len() {

@@ -82,7 +82,8 @@ pub struct WriteIdentity {
     pub seen_version: Timestamp,
     /// True if an earlier attempt may have been applied.
     pub retry: bool,
-    /// True if the write is applied although an earlier attempt may have been collected.
+    /// If true, only the versions that are still kept are searched for an earlier attempt: the write goes ahead even if
+    /// garbage collection may have removed one.
     pub search_kept_only: bool,
     /// A conditional write of the etcd API, whose aligned timestamp becomes its revision.
     pub is_aligned: bool,
@@ -103,12 +104,13 @@ impl WriteIdentity {
             || target.state().timestamp_gate.needs_lookup(target.leadership, self.seen_version)
     }
 
-    /// True if every attempt is refused from `now` on, because its fence may have expired.
+    /// True if the request is so old at `now` that a fence for it may have expired. All its attempts are then refused.
     pub(super) fn is_too_old(&self, now: Timestamp) -> bool {
         now.since(self.seen_version) > Duration::from_millis(REQUEST_ID_LIFETIME_MS)
     }
 
-    /// Refuses an attempt that is too old at `version`, or that its retries would not find there.
+    /// Refuses to write at `version` if the request is too old by then, or if `version` is not above `seen_version`:
+    /// retries search only above `seen_version`, and would miss the write.
     pub(super) fn check_version(&self, version: Timestamp) -> Result<(), RequestError> {
         if version <= self.seen_version {
             let message = "the seen version is in the future; use one that was returned";

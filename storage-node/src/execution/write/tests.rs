@@ -312,7 +312,7 @@ async fn a_replaced_leader_answers_no_write_without_a_proposal() {
         let answer = node.status("k", identity).await;
         assert!(matches!(answer, Err(RequestError::NotLeader { .. })), "{answer:?}");
     }
-    // The next leader may have applied it, and it is too old for a fence.
+    // The next leader may have applied the write, which is too old for a fence.
     node.oracle.jump_to(Timestamp::new(BEGINNING.physical_ms() + 11 * 60_000, 0));
     let answer = node.status("k", old).await;
     assert!(matches!(answer, Err(RequestError::NotLeader { .. })), "{answer:?}");

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 /// Maximum number of fences of one range. Each expires after ten minutes.
 const FENCES_MAX: usize = 100_000;
-/// Expired fences that are removed with each new fence.
+/// Maximum number of expired fences that the proposal of a new fence removes.
 const FENCES_REMOVED_MAX: usize = 64;
 
 /// Executes writes. The module documentation explains the order of its operations.
@@ -119,7 +119,7 @@ impl Writer {
         }
         self.reader.load_intents(target, *deadline).await;
         let (operation, identity) = (operation.clone(), *identity);
-        // No get precedes a creation of the etcd API, so its check loads the version cache.
+        // The etcd API creates a key without a get before it, so this check must fill the version cache instead.
         let cache = identity.is_aligned.then(|| (Arc::clone(&self.reader), target.clone()));
         let evaluate = move |view: &RangeSnapshot| {
             if let Some((reader, target)) = &cache {
@@ -128,8 +128,8 @@ impl Writer {
             evaluate_preconditions(view, &operation, &identity, lookup, now)
         };
         if is_blind {
-            // A result that leads to a proposal is checked by consensus. All others are answers, which need a confirmed
-            // leader.
+            // A decision to propose may come from an unconfirmed state, because consensus confirms it. Any other result
+            // is returned to the client, and needs a confirmed leader.
             let local = self.reader.read_local(target, *deadline, evaluate.clone()).await?;
             match local.value {
                 Ok(decision @ (WriteDecision::Propose | WriteDecision::ProposeRest(_))) => {
@@ -142,8 +142,8 @@ impl Writer {
         self.reader.read_confirmed(target, *deadline, evaluate).await
     }
 
-    /// Refuses a write. A retry whose condition does not hold, or whose key is read-only, is fenced off first, because
-    /// an earlier attempt may still arrive when that has changed.
+    /// Refuses a write. A retry whose condition does not hold, or whose key is read-only, is fenced off first: a
+    /// delayed earlier attempt could otherwise succeed once the value or the guard has changed.
     async fn refuse(
         &self,
         write: Write,
@@ -151,7 +151,8 @@ impl Writer {
         error: RequestError,
     ) -> Result<Timestamp, RequestError> {
         if error == RequestError::Fenced {
-            // The fence may be that of a refusal by a guard whose answer was lost. The caller then gets the same refusal.
+            // A write guard may have caused the fence, in a refusal whose answer was lost. The retry then gets that
+            // refusal again.
             let refusal = write.check_guards(&write.target.state().write_guards).err();
             return Err(refusal.filter(RequestError::is_guarded).unwrap_or(error));
         }
@@ -196,7 +197,8 @@ impl Writer {
         write.into_proposal(latched, timestamped)?.send_until_committed().await
     }
 
-    /// Whether a request was committed. If it was not, it never will be.
+    /// Returns the version at which a request was committed. Before it returns `None`, it makes sure that no attempt of
+    /// the request can be applied later.
     pub(super) async fn commit_status(
         &self,
         mut query: CommitStatusQuery,
@@ -213,7 +215,8 @@ impl Writer {
         latched: Latched,
     ) -> Result<Option<Timestamp>, RequestError> {
         let CommitStatusQuery { target, key, identity, deadline } = query;
-        // Fetched before the check: fences that have expired by this timestamp are not needed by later attempts.
+        // The time is fetched before the fences are read. A fence that has expired by `now` can be removed, because
+        // later attempts of its request are refused as too old.
         let now = self.reader.timestamps.get(deadline).await?;
         let evaluate = move |view: &RangeSnapshot| evaluate_status(view, &key, identity, now);
         // Most answers need no proposal, so they need a confirmed leader.
@@ -223,7 +226,7 @@ impl Writer {
             CommitStatus::Undecided { expired } => expired,
         };
         if identity.is_too_old(now) {
-            // Every later attempt is refused by its age.
+            // No fence is needed: every later attempt is refused as too old.
             return Ok(None);
         }
         let mut mutations = vec![fence::fence(target.range_id(), identity.request_id, now)];
@@ -239,7 +242,8 @@ pub(super) fn is_fenced(metadata: &RangeMetadata, request_id: RequestId) -> bool
     metadata.fences.get(request_id).is_some()
 }
 
-/// True for a write of the etcd API whose store may have been removed after its gateway checked it.
+/// True for a write of the etcd API whose etcd store may have been removed since the gateway checked that the store
+/// exists.
 fn may_outlive_store(
     metadata: &RangeMetadata,
     operation: &WriteOperation,
@@ -254,15 +258,15 @@ fn may_outlive_store(
         || metadata.tombstones.hides(&key, identity.seen_version, Timestamp::MAX)
 }
 
-/// The result of the preconditions.
+/// How a write continues after its preconditions were checked.
 enum WriteDecision {
     /// The write must be proposed.
     Propose,
-    /// The write must be proposed, with a version below this timestamp: then a value expires on which it depends.
+    /// The write depends on a value that expires at this timestamp, so it must get a lower version.
     ProposeBefore(Timestamp),
     /// The present value, which is written again, and when it expires.
     Renew { value: Bytes, expiry: Option<Timestamp> },
-    /// The value may have expired, and the present time was not given.
+    /// The value may have expired, so the check must be repeated with a fresh timestamp.
     TimeNeeded,
     /// An earlier attempt deleted the beginning of the span, when that was a separate range. This is the rest.
     ProposeRest(Span),
@@ -270,7 +274,7 @@ enum WriteDecision {
     AlreadyApplied(Timestamp),
 }
 
-/// Blocks on the engine.
+/// Checks a write against earlier attempts (if `lookup`), fences, intents and its condition. Blocks on the engine.
 fn evaluate_preconditions(
     view: &RangeSnapshot,
     operation: &WriteOperation,
@@ -280,7 +284,7 @@ fn evaluate_preconditions(
 ) -> Result<WriteDecision, RequestError> {
     let RangeSnapshot { snapshot, metadata, .. } = view;
     if may_outlive_store(metadata, operation, identity) {
-        // `Writer::refuse` searches for the earlier attempts of a retry.
+        // An applied earlier attempt is not missed: `Writer::refuse` searches for it before it refuses a retry.
         return Err(RequestError::ConditionFailed { current: None });
     }
     let mut decision = WriteDecision::Propose;
@@ -298,8 +302,8 @@ fn evaluate_preconditions(
     }
     check_intents(&**snapshot, &metadata.tombstones, operation)?;
     if operation.reads_value() {
-        // Checked even if the request is fenced off: it may be fenced because of this condition, if the first answer
-        // was lost.
+        // The condition is checked before the fence. If a failed condition has fenced off the request and its answer
+        // was lost, the retry should get the same refusal.
         let (key, _) = operation.first_key_and_size();
         match check_value(&**snapshot, &metadata.tombstones, &key, operation, now) {
             Ok(found) => decision = found,
@@ -354,7 +358,8 @@ fn find_earlier(
     })
 }
 
-/// A write outside of transactions waits for every intent on its keys.
+/// Fails with `KeyLocked` if a key of the write has an intent. Intents of every kind block a write outside of
+/// transactions.
 fn check_intents(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -393,7 +398,7 @@ enum CommitStatus {
     Undecided { expired: Vec<RequestId> },
 }
 
-/// Blocks on the engine.
+/// Finds out whether a request is committed, fenced off or still undecided. Blocks on the engine.
 fn evaluate_status(
     view: &RangeSnapshot,
     key: &[u8],

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 /// The time in which all waiting pages should have had their turn. It is far below the time limit of an attempt.
 const TURNS_TIME: Duration = Duration::from_millis(400);
 const PAGE_TIME_MAX: Duration = Duration::from_millis(100);
-/// The pages that may wait for each thread.
+/// Maximum number of waiting pages for each query thread.
 const QUEUED_PER_THREAD_MAX: usize = 256;
 
 impl Reader {
@@ -67,7 +67,8 @@ impl Reader {
             if left.is_zero() {
                 return Err(DEADLINE_PASSED);
             }
-            // The first pages of a burst found no queue, and the last ones leave none.
+            // The time is divided by the longer of the queues at arrival and now, because the first pages of a burst
+            // found no queue, and the last ones leave none.
             let sharing = queued.max(length.per_thread()) as u32 + 1;
             let time = (TURNS_TIME / sharing).min(PAGE_TIME_MAX);
             page::execute(&view, &request, time.min(left / 2))

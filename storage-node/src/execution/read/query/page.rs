@@ -1,7 +1,10 @@
 //! Plans and executes one page of a query.
 //!
-//! Invariant: a page ends at a key from which any plan can go on. For an unfinished walk, that is the key at which it
-//! began.
+//! A plan is a scan, a lookup of candidate keys, or a *walk*, which reads an index or the keys in the query's order
+//! until enough rows have matched (`docs/internals/indexes.md`).
+//!
+//! Invariant: a page ends at a key from which any plan can go on. For an unfinished walk, that is the key at which the
+//! walk began.
 
 use super::super::metrics;
 use super::super::reader::ReadAt;
@@ -21,23 +24,23 @@ use tokio::time::Instant;
 /// The name under which a lookup of listed keys or a walk of the keys is reported, like an index.
 pub const KEY_INDEX: &str = "_key";
 
-/// A page whose span has more intents of committed transactions uses no index.
+/// If its span has more intents of committed transactions than this, a page scans instead of using an index.
 const UNINDEXED_KEYS_MAX: usize = 1_024;
 
-/// What a page executes.
+/// The query that a page executes, and the limits of the page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryOptions {
     pub sql: String,
     pub parameters: Vec<String>,
     pub no_index: bool,
-    /// False: see [`Query::round_unsigned`].
+    /// If false, integers from 2^127 on are read as doubles: see [`Query::round_unsigned`].
     pub exact_unsigned: bool,
     pub bytes_max: usize,
-    /// For a query in key order; 0: no limit.
+    /// Maximum number of rows in the page of a query in key order; 0: no limit.
     pub rows_max: u64,
-    /// See [`Query::continue_after`]; empty: none.
+    /// The cursor after which the rows begin ([`Query::continue_after`]); empty: none.
     pub cursor: String,
-    /// `None`: the rows must be read in key order.
+    /// How far earlier pages have walked. `None` forbids walks: the rows must be read in key order.
     pub walk: Option<WalkProgress>,
 }
 
@@ -52,21 +55,21 @@ pub struct QueryRead {
 
 #[derive(Debug)]
 pub struct QueryPage {
-    /// See [`Collector::finish`].
+    /// The encoded partial result, which the gateway merges with other pages: see [`Collector::finish`].
     pub partial: Vec<u8>,
-    /// See [`Collector::field_types`].
+    /// The encoded types of the fields in this page: see [`Collector::field_types`].
     pub field_types: Vec<u8>,
-    /// `None` at the end of the span.
+    /// The key at which the next page begins; `None` at the end of the span.
     pub resume: Option<Vec<u8>>,
     pub examined: u64,
-    /// Not 0 if the page was too small: the bytes that the next one should have at least.
+    /// If a row did not fit: the least `bytes_max` that the next page should have. Otherwise 0.
     pub bytes_wanted: usize,
     pub plan: Plan,
     /// If the plan is a walk: the progress for the next page.
     pub walk: Option<WalkProgress>,
 }
 
-/// Executes a page in about this time. Blocks on the engine.
+/// Executes one page, which ends after about `time`. Blocks on the engine.
 pub(super) fn execute(
     view: &RangeSnapshot,
     request: &QueryRead,
@@ -77,7 +80,7 @@ pub(super) fn execute(
     let began = Instant::now();
     let plan = plan(view, request, &query)?;
     let collector = Collector::new(&query, options.bytes_max, options.rows_max);
-    // The next page plans again, which must not take most of the time.
+    // Every page is planned anew, so reading gets at least twice the time that planning took.
     let time = time.max(began.elapsed() * 2);
     let bytes = options.sql.len() + options.parameters.iter().map(String::len).sum::<usize>();
     let mut rows = Rows::new(view, at.context(), collector, query.reads_values(), bytes, time);
@@ -99,7 +102,7 @@ pub(super) fn execute(
         walk,
     };
     if page.partial.len() > options.bytes_max {
-        // The gateway has no memory reserved for the first row.
+        // Even the first row exceeds the memory that the gateway has reserved, so only the needed size is returned.
         page.bytes_wanted = std::mem::take(&mut page.partial).len();
         (page.resume, page.walk, page.examined) = (Some(span.start.clone()), at_start, 0);
     }
@@ -151,8 +154,10 @@ fn plan(view: &RangeSnapshot, request: &QueryRead, query: &Query) -> Result<Plan
     if is_listed { Ok(plan) } else { add_committed_intents(view, request, plan) }
 }
 
-/// The intents that a read sees have no entries in indexes. A few become candidates of a lookup, or are reported by a
-/// walk, so that the gateway resolves them. Many make the page scan.
+/// Adapts a plan to the intents of committed transactions, which the read must see but no index contains.
+///
+/// A lookup adds their keys to its candidates. A walk fails at such an intent, so that the gateway resolves it. If
+/// there are too many, the page scans.
 fn add_committed_intents(
     view: &RangeSnapshot,
     request: &QueryRead,

@@ -15,9 +15,10 @@ use rangedb_types::{Span, Timestamp};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The rows that one page examines.
+/// Maximum number of rows that one page examines.
 const EXAMINED_MAX: u64 = 100_000;
-/// The clock is read after rows of so many bytes, each with `ROW_BYTES` and the size of the query more.
+/// A page checks the clock after this many bytes of work. A row counts as its value, plus `ROW_BYTES`, plus the size of
+/// the query.
 const CLOCK_BYTES: usize = 32 << 10;
 const ROW_BYTES: usize = 256;
 /// A scan reads this many rows first, because many queries have a small limit, and then more at a time.
@@ -29,7 +30,7 @@ pub(super) fn invalid(error: impl ToString) -> RequestError {
     RequestError::Invalid(error.to_string())
 }
 
-/// The bound of the keys that are left for the next page, if there may be any.
+/// Where the next page continues; `None` if no keys are left.
 type Resume = Result<Option<Vec<u8>>, RequestError>;
 
 pub(super) struct Rows<'a> {
@@ -37,7 +38,8 @@ pub(super) struct Rows<'a> {
     context: ReadContext<'a>,
     pub collector: Collector<'a>,
     reads_values: bool,
-    /// The text and the parameters, which functions may read for each row.
+    /// The size of the query's text and parameters. It counts as work for each row, because functions may read them
+    /// every time.
     query_bytes: usize,
     ends_at: Instant,
     unclocked_bytes: usize,
@@ -68,7 +70,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// No keys are left once `wanted` rows have matched.
+    /// Scans `rest` until the page ends. Returns `None` at the end of the span, or once `wanted` rows have matched.
     pub fn scan(&mut self, mut rest: Span, reverse: bool, wanted: u64) -> Resume {
         let mut options = ScanOptions {
             limit: wanted.min(FIRST_CHUNK_ROWS as u64) as usize,
@@ -79,7 +81,7 @@ impl<'a> Rows<'a> {
         };
         loop {
             let chunk = match page(self.view, &rest, self.context, &options) {
-                // The next page reports the intent, and this one keeps its rows.
+                // The page ends before the intent, to keep the rows found so far. The next page reports the intent.
                 Err(RequestError::KeyLocked { .. }) if self.examined > 0 => {
                     return Ok(Some(if reverse { rest.end } else { rest.start }));
                 }
@@ -108,10 +110,10 @@ impl<'a> Rows<'a> {
         }
     }
 
-    /// `keys` are sorted, and include those whose intents the read sees.
+    /// Examines the rows of candidate keys. `keys` must be sorted, and include the keys whose intents the read sees.
     pub fn look_up(&mut self, span: &Span, keys: &[Bytes]) -> Resume {
         self.check_intents(span, &self.context)?;
-        // One at a time, because any of them may have a large value.
+        // The keys are read one at a time, because any of them may have a large value.
         for key in keys {
             let ends = match self.get(key)? {
                 Some(value) => self.examine(key, &value.bytes, value.version)?,
@@ -124,10 +126,10 @@ impl<'a> Rows<'a> {
         Ok(None)
     }
 
-    /// Advances the progress. True at the end of the walk.
+    /// Continues a walk for one page, and updates `progress`. True at the end of the walk.
     pub fn walk(&mut self, walk: &Walk, progress: &mut WalkProgress) -> Result<bool, RequestError> {
         let has_ended = if let Some(index) = &walk.index {
-            // A committed intent has no place in the order either.
+            // Even the intent of a committed transaction blocks the walk, because it has no place in the index's order.
             self.check_intents(&walk.span, &ReadContext { committed: &[], ..self.context })?;
             let view = self.view;
             self.walk_index(WalkEntries::new(&*view.snapshot, walk, index, progress))?
@@ -181,7 +183,8 @@ impl<'a> Rows<'a> {
         Ok(true)
     }
 
-    /// An intent has no entries in an index, and may become a row that matches.
+    /// Fails at an intent that may become a matching row. An index would miss that row, because intents have no
+    /// entries.
     fn check_intents(&self, span: &Span, context: &ReadContext<'_>) -> Result<(), RequestError> {
         let (snapshot, tombstones) = (&*self.view.snapshot, &self.view.metadata.tombstones);
         Ok(check_settled(snapshot, tombstones, std::slice::from_ref(span), context)?)
@@ -191,12 +194,12 @@ impl<'a> Rows<'a> {
         Ok(get(&*self.view.snapshot, &self.view.metadata.tombstones, key, self.context)?)
     }
 
-    /// The bound of the keys that are left by a page that ends at this row.
+    /// Where the next page continues if this one ends at `key`. A row that did not fit is left to the next page.
     fn bound_at(&self, key: &[u8], reverse: bool) -> Vec<u8> {
         if self.is_full == reverse { next_key(key) } else { key.to_vec() }
     }
 
-    /// True if the page ends at this row.
+    /// Passes a row to the collector. True if the page ends at this row.
     fn examine(
         &mut self,
         key: &[u8],

@@ -1,4 +1,4 @@
-//! The places of losers, in one line for each key.
+//! The places of *losers*, transactions that have lost a conflict and wait to run again, in one line for each key.
 //!
 //! Lines are ordered by the ids of the lost attempts. That order is the same in all ranges, so a loser can wait in several
 //! ranges at once without a cycle. A turn that has begun is ahead of all places; it waits for nothing any more.
@@ -22,7 +22,7 @@ pub(super) const LOSERS_MAX: usize = 4096;
 #[derive(Default)]
 pub(super) struct Losers {
     places: BTreeMap<Timestamp, Place>,
-    /// By key. No line is empty.
+    /// The line of losers for each key. No line is empty.
     lines: BTreeMap<Bytes, BTreeSet<(Stage, Timestamp)>>,
 }
 
@@ -35,16 +35,17 @@ enum Stage {
 struct Place {
     keys: Vec<Bytes>,
     stage: Stage,
-    /// How many turns in a row, just before this one, have ended without a version.
+    /// How many turns in a row, just before this one, have timed out without a write.
     unused_before: u32,
-    /// A key was prewritten during the turn. The commit of an earlier intent says nothing about the loser's new attempt.
+    /// True if one of the keys was prewritten during the turn. Only then does the resolution of an intent end the turn,
+    /// because an earlier intent cannot be from the loser's new attempt.
     has_new_intent: bool,
     signals: Arc<Signals>,
 }
 
 #[derive(Default)]
 pub(super) struct Signals {
-    /// The place may have become first.
+    /// Notified when the loser may have become first in one of its lines, or has left the queue.
     pub woken: Notify,
     pub ended: CancellationToken,
 }
@@ -73,7 +74,7 @@ impl Losers {
             && !planted!("losers-do-not-wait")
     }
 
-    /// Returns how long the turn may last.
+    /// Moves a loser to the front of all its lines, and returns how long its turn may last.
     ///
     /// Losers may give up, pause, or write other keys next. So each unused turn shortens the following ones, and a line of
     /// *n* such losers ends after about ln *n* whole turns.

@@ -33,10 +33,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 /// How often a loser checks for events without a notification: an expired reservation, and a lost leadership.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The queue of one replica.
+/// The losers and reservations of one range.
 #[derive(Default)]
 pub struct WaitQueue {
-    /// All that a write reads while the queue is empty. Changed under the lock of `places`.
+    /// False while the queue is empty, so that writes need not lock `places`. Only changed under that lock.
     is_used: AtomicBool,
     /// `None` while the queue is empty, because most ranges never have a conflict.
     places: Mutex<Option<Box<Places>>>,

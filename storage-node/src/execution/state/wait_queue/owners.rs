@@ -1,4 +1,5 @@
-//! The places of owners: spans that only some transactions may write, for a bounded time.
+//! Reservations: spans that only some transactions may write, for a bounded time. An *owner* holds a reservation or
+//! waits for one.
 //!
 //! Owners whose spans overlap follow each other in the order of arrival. The writes that an owner refuses are repeated by
 //! their gateways, and share one place directly behind that owner. Later owners wait for that place too, so the writers
@@ -9,7 +10,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Shorter than the default timeout of a call, so that writers outlast an owner that has died.
+/// How long a reservation lasts at most. This is less than the default timeout of a call, so refused writers outlast an
+/// owner that has crashed.
 pub(super) const LIFETIME: Duration = Duration::from_secs(4);
 /// Refused writes keep their place for twice the time of the reservation, within these bounds. That exceeds the backoff
 /// which their gateways have reached meanwhile.
@@ -22,7 +24,7 @@ pub(super) const OWNERS_MAX: usize = 64;
 #[derive(Clone, Debug)]
 pub struct ReservedSpans {
     pub id: Timestamp,
-    /// Disjoint and in key order.
+    /// The reserved spans, disjoint and in key order.
     pub spans: Vec<Span>,
     /// The transactions that may write in the spans.
     pub admitted: Vec<Timestamp>,
@@ -42,7 +44,7 @@ impl ReservedSpans {
 
 #[derive(Default)]
 pub(super) struct Owners {
-    /// In the order of arrival.
+    /// The owners in their order of arrival.
     places: Vec<Owner>,
     /// The reservations that have left lately, and when. A late step must not begin one of them again.
     left: VecDeque<(Timestamp, Instant)>,
@@ -61,14 +63,15 @@ impl Owner {
         self.held.is_some_and(|(_, ends)| now < ends)
     }
 
-    /// When the place ends, with the turn of the refused writes.
+    /// When the owner leaves the queue: at the end of its reservation, plus a turn for any writes that it has refused.
+    /// `None` while the owner waits.
     fn leaves_at(&self) -> Option<Instant> {
         let (began, ends) = self.held?;
         let turn = (2 * (ends - began)).clamp(WRITERS_TURN_MIN, WRITERS_TURN_MAX);
         Some(if self.refused.is_some() { ends + turn } else { ends })
     }
 
-    /// When a later owner has to check again, if this place keeps it waiting.
+    /// If this owner or its refused writes block the reservation `later`: when `later` has to check again.
     fn blocks(&self, later: &ReservedSpans, now: Instant) -> Option<Instant> {
         if self.refused.as_ref().is_some_and(|span| later.overlaps(span)) {
             return self.leaves_at();
@@ -118,7 +121,8 @@ impl Owners {
         Some(reserved)
     }
 
-    /// Gives a write its place behind every owner that `excludes` it. False if there is none.
+    /// True if a held reservation `excludes` a write. Each such owner records the write's span, so that the write gets
+    /// a turn before later owners.
     pub fn refuse(
         &mut self,
         excludes: impl Fn(&ReservedSpans) -> bool,

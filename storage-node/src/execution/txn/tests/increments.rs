@@ -21,7 +21,7 @@ fn batch(id: Timestamp, count: usize) -> TransactionStep {
 #[tokio::test]
 async fn concurrent_and_repeated_batches_count_once_each() {
     let node = TestNode::start();
-    // Its keys are checked together. Afterwards batches of puts would share their latches.
+    // A batch this large checks its keys in bulk. After this first write, batches of puts would share their latches.
     node.execute(batch(node.oracle.now(), 40)).await.unwrap();
     let ids: Vec<_> = (0..20).map(|_| node.oracle.now()).collect();
     let results = join_all(ids.iter().chain(&ids).map(|id| node.execute(batch(*id, 2)))).await;

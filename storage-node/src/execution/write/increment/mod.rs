@@ -1,5 +1,5 @@
-//! Increments. Those of one key that wait for its latch form a round, which has one latch, one read, one timestamp and
-//! one proposal, in the order of any other write.
+//! Increments of counters. All increments that wait for the latch of one key form a *round*, which passes the write
+//! path like a single write: one latch, one read, one timestamp and one proposal.
 //!
 //! Invariants:
 //! - A round takes no further increment once it holds its latch, so its version is above every version that was

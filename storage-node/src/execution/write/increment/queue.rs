@@ -20,12 +20,14 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
 
-/// Increments of one round. Each adds a receipt to the record that every read of the key loads.
+/// Maximum number of increments in one round. Each stores its result in the version's record, which every read of the
+/// key loads.
 const MEMBERS_MAX: usize = 256;
 /// How long a round waits for its latch: the longest timeout of a request. Its members leave at their own deadlines.
 const LATCH_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// The increments of a round that waits. One that has left is `None`; the list is empty once the round has begun.
+/// The increments of a round that waits for its latch. An entry is `None` if its increment has timed out. The list is
+/// empty once the round has begun.
 type Members = Arc<Mutex<Vec<Option<Member>>>>;
 
 /// What the increments of a round have in common.
@@ -47,9 +49,10 @@ struct Place {
 /// Executes the increments of a node.
 pub struct Incrementer {
     writer: Arc<Writer>,
-    /// Owns the rounds.
+    /// Tracks the task of each round.
     tasks: TaskTracker,
-    /// The last round of each key, until it holds its latch. Locked before any `Members`.
+    /// The newest round of each key, which increments can join until it holds its latch. Lock this map before any
+    /// `Members`.
     open: Mutex<HashMap<RoundKey, Members>>,
 }
 
@@ -121,7 +124,8 @@ impl Incrementer {
         mut target: Target,
         latch: Latch,
     ) {
-        // Each member holds its own reservation, and may leave.
+        // The round must not keep its first member's reservation in a key space: each member holds its own, and may
+        // leave early.
         target.keyspaces = None;
         let granted = Latched::wait(&mut target, latch, Instant::now() + LATCH_WAIT_MAX).await;
         let members = self.close(&key, &members);
@@ -155,7 +159,7 @@ impl Incrementer {
         if self.writer.commit_status(query, latch).await?.is_none() {
             return Err(refusal);
         }
-        // The earlier attempt was applied after the round. The next one finds its result.
+        // An earlier attempt was applied after the refusal. Another round finds the result of that attempt.
         self.join(increment)?.wait(deadline).await
     }
 }

@@ -22,9 +22,9 @@ pub struct Increment {
 /// An increment that was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Incremented {
-    /// The value directly after it.
+    /// The value of the key directly after this increment.
     pub value: i64,
-    /// The version of its round.
+    /// The version of the key, which all increments of one round share.
     pub version: Timestamp,
 }
 

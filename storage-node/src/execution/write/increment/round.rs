@@ -36,13 +36,13 @@ pub(super) struct Round<'a> {
     writer: &'a Writer,
     latched: Latched,
     key: Bytes,
-    /// Those without an answer, in the order of their arrival.
+    /// The increments that are not answered yet, in the order of their arrival.
     members: Vec<Member>,
 }
 
-/// What a round reads.
+/// What a round reads from the engine under its latch.
 struct Stored {
-    /// The results of the requests that were looked up.
+    /// For each request that was looked up, the earlier attempt that was applied, if any.
     earlier: Vec<Option<EarlierAttempt>>,
     /// The latest value, also if it has expired.
     value: Result<Option<Value>, RequestError>,
@@ -63,7 +63,7 @@ impl Evaluated for Round<'_> {
 }
 
 impl<'a> Round<'a> {
-    /// Answers every member. It returns when the outcome is settled at this leader.
+    /// Executes a round and answers every member. Returns when the outcome is settled at this leader.
     pub(super) async fn run(
         writer: &'a Writer,
         key: Bytes,
@@ -76,7 +76,8 @@ impl<'a> Round<'a> {
                 Ok(Some(prepared)) => return round.propose(prepared).await,
                 Ok(None) => {}
                 Err(error) => {
-                    // A member that has run out of time does not fail those with more.
+                    // After a timeout only the members whose deadline has passed fail, and the others try again. An
+                    // earlier error fails all members.
                     let now = Instant::now();
                     let fails = |it: &Increment| now < deadline || it.deadline <= now;
                     round.answer_some(|it| fails(it).then(|| Err(error.clone())));
@@ -85,7 +86,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Answers and removes the members for which `result` returns one.
+    /// Answers and removes the members for which `result` returns `Some`.
     fn answer_some(&mut self, mut result: impl FnMut(&Increment) -> Option<IncrementResult>) {
         for member in std::mem::take(&mut self.members) {
             match result(&member.increment) {
@@ -149,7 +150,7 @@ impl<'a> Round<'a> {
             member.answer(match (result, &outcome) {
                 (Ok(value), Ok(())) => Ok(Incremented { value, version }),
                 (Ok(_), Err(error)) => Err(error.clone()),
-                // The sum that overflowed may contain increments that were never applied.
+                // The refusal may rest on earlier increments of the round that were never applied.
                 (Err(RequestError::IncrementRefused(_)), Err(_)) => {
                     Err(RequestError::NotReady("the increments before this one have failed"))
                 }
@@ -159,7 +160,7 @@ impl<'a> Round<'a> {
     }
 }
 
-/// Blocks on the engine.
+/// Reads the latest value of the key, and searches for earlier attempts of `requests`. Blocks on the engine.
 fn read_stored(
     view: &RangeSnapshot,
     key: &Bytes,
@@ -197,7 +198,8 @@ fn add(
         return Ok(value);
     }
     identity.check_version(version)?;
-    // Before the fence, which may be there because of this refusal if its first answer was lost.
+    // The sum is checked before the fence. If a refusal has fenced off the request and its answer was lost, the retry
+    // should get the same refusal.
     let sum = if is_active { sums.with(*delta) } else { Err(IncrementRefusal::LevelInactive) };
     let value = sum.map_err(RequestError::IncrementRefused)?;
     if is_fenced(metadata, request_id) {

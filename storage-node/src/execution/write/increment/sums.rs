@@ -5,10 +5,10 @@ use rangedb_mvcc::record::Receipt;
 use rangedb_mvcc::{Mutation, Value, counter};
 use rangedb_types::{RequestId, Timestamp};
 
-/// A key during a round.
+/// The running value of a counter during a round, and the result of each increment so far.
 pub(super) struct Sums {
     version: Timestamp,
-    /// `None` if the value is no number.
+    /// The running value; `None` if the stored value is not a number.
     number: Option<i64>,
     exists: bool,
     expiry: Option<Timestamp>,
