@@ -13,9 +13,9 @@ rangedb_types::metrics! {
         "Finished calls and Pipeline operations.";
     static DURATIONS: HistogramVec("rangedb_gateway_request_seconds", &["method"], duration_buckets()),
         "From receipt to answer; a Range counts until its last page.";
-    /// An alert uses `overloaded`, so that series exists before its first event.
     pub static RESOLVER_STEPS: IntCounter("rangedb_gateway_resolver_steps_total"),
         "Steps of decided transactions that were passed to the resolver of a range.";
+    /// An alert uses the reason `overloaded`, so that series exists before its first event.
     pub static RETRIES: IntCounterVec("rangedb_gateway_retries_total", &["reason"]) for ["overloaded"],
         "Repeated attempts.";
     static REFUSALS: IntCounterVec("rangedb_gateway_refused_total", &["priority"]),
@@ -129,7 +129,8 @@ pub struct CallSeries {
     durations: Histogram,
 }
 
-/// A call in progress. It is recorded when this is dropped; as cancelled, unless it has got a code.
+/// Times a call, and records it when dropped. The call counts as cancelled unless [`Self::record`] has set a status
+/// code.
 pub struct SeriesTimer<'a> {
     series: &'a CallSeries,
     began: Instant,
@@ -137,7 +138,8 @@ pub struct SeriesTimer<'a> {
 }
 
 impl CallSeries {
-    /// Registers the series of a call. Those that only some gateways serve have no [`Method`].
+    /// Registers the series with this `method` label. Takes a name, because calls that only some gateways serve have no
+    /// [`Method`].
     pub fn of(method: &'static str) -> Self {
         Self {
             method,

@@ -12,9 +12,9 @@ use tokio::time::Instant;
 /// The rate at a backlog of 100 %. It doubles with every [`DOUBLING_PERCENT`] less.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 const DOUBLING_PERCENT: u32 = 12;
-/// Makes up for timers that fire late.
+/// Unused rate accumulates for this long, so that a timer that fires late costs no throughput.
 const BURST: Duration = Duration::from_millis(10);
-/// A node with a backlog reports it several times a second.
+/// A backlog report is ignored after this time. A working node with a backlog reports several times a second.
 const REPORT_LIFETIME: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
@@ -37,7 +37,8 @@ impl BulkPacer {
         *reported = now;
     }
 
-    /// Admits a write of any size if the earlier ones are paid for. The error is the time until then.
+    /// Admits a write of any size, unless earlier writes have exceeded the rate. In that case the error is the time to
+    /// wait.
     pub fn try_admit(&mut self, bytes: u64, now: Instant) -> Result<(), Duration> {
         if let Some((pacer, reported)) = &mut self.limit
             && now < *reported + REPORT_LIFETIME

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// A caller gets a place if it holds fewer than this many times the free ones.
+/// A caller gets another place only while `held < HELD_PER_FREE_MAX * free`.
 const HELD_PER_FREE_MAX: usize = 3;
 
 /// A number of places for open calls. Cheap to clone.
@@ -15,7 +15,7 @@ pub struct CallPlaces(Arc<Mutex<PlacesState>>);
 
 struct PlacesState {
     free: usize,
-    /// By caller; no entry is zero.
+    /// The number of places that each caller holds. A caller without a place has no entry.
     held: HashMap<u64, usize>,
 }
 
@@ -30,7 +30,7 @@ impl CallPlaces {
         Self(Arc::new(Mutex::new(PlacesState { free: count, held: HashMap::new() })))
     }
 
-    /// `None` if the caller has its share already.
+    /// Takes a place for one call. Returns `None` if the caller already holds its share of the places.
     pub fn take(&self, caller: u64) -> Option<CallPlace> {
         let mut state = self.0.lock();
         let held = state.held.get(&caller).copied().unwrap_or(0);

@@ -16,9 +16,8 @@ const LONG_CALL_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 const STEPS_TIMEOUT_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// Maximum timeout of one Pipeline operation, which occupies a slot of its stream.
 pub const OPERATION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
-/// The deadline is earlier than the caller's by a tenth of the timeout, and at most by this. So the typed error
-/// reaches the caller before it, or the transport, which reads the same header, cancels the call, even on a busy
-/// machine.
+/// The gateway's deadline precedes the caller's by a tenth of the timeout, but by no more than this. The margin lets a
+/// typed error reach the caller before the client or the transport cancels the call, even on a busy machine.
 const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(100);
 
 /// The deadline of a call that arrives now.

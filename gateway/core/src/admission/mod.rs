@@ -15,11 +15,12 @@ pub use open_calls::{AdmittedCall, CallGate, CountedCall, OpenCalls, QueuedCall}
 pub use priority::{Origin, Priority};
 pub use window::{InFlight, Window};
 
-/// So many concurrent calls are never refused for their number or their delay, unless their connection is behind.
+/// Load shedding always admits this many concurrent calls, however slow they are. The exception is a client connection
+/// with a backlog of unread calls: see [`CallGate::admit_behind`].
 pub(crate) const CALLS_MIN: usize = 256;
 /// A request costs one unit for each operation, and one for this many bytes.
 const UNIT_BYTES: usize = 4 << 10;
-/// Writes cost this many times more.
+/// A write costs this many times the units of a read of the same size.
 const WRITE_FACTOR: usize = 3;
 
 /// The cost of a request, in the units of rate limits.

@@ -1,12 +1,12 @@
-//! The origin of requests: who called, and with which priority.
+//! The origin of requests: the caller, and the priority of its call.
 //!
-//! The origin belongs to the task of the call, like the span of a trace, because all functions in between would only
-//! pass it on. Work that continues in another task must be wrapped again.
+//! The origin is task-local, like the span of a trace, because the functions between the interface and the connection
+//! would only pass it on. Work that moves to another task must be wrapped in [`Origin::scope`] again.
 
 use std::future::Future;
 use tonic::codegen::http::HeaderMap;
 
-/// The header of a call, over gRPC and HTTP alike.
+/// The header by which a client chooses the priority of a call, over gRPC and HTTP alike.
 const PRIORITY_HEADER: &str = "rangedb-priority";
 const BATCH: &str = "batch";
 

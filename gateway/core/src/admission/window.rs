@@ -5,16 +5,17 @@ use rangedb_proto::internal::v1::DataResponses;
 use rangedb_service::load_limit::{CREDIT_BYTES_MAX, REQUEST_OVERHEAD_BYTES};
 use std::time::Duration;
 
-/// So many requests need no credit, so that large ones overlap, and one that hangs does not stop the stream.
+/// This many requests may be in flight regardless of the credit, so that large requests overlap, and one that hangs
+/// does not block the stream.
 const REQUESTS_MIN: usize = 16;
-/// From this pressure on, batch requests have no credit.
+/// When a node reports at least this memory pressure, requests of batch priority get no credit.
 const PRESSURE_HIGH_PERCENT: u32 = 50;
 /// Requests wait for a place in the window for about this time at most.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 /// Each caller may have this many requests waiting, however many callers there are.
 const WAITING_MIN: usize = 32;
 
-/// Requests that use credit.
+/// The number and size of the unanswered requests that count against a node's credit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InFlight {
     pub requests: usize,
@@ -37,7 +38,7 @@ impl InFlight {
     }
 }
 
-/// What the node has last reported.
+/// The flow control window of one stream: the credit in bytes and the memory pressure that the node has last reported.
 #[derive(Debug)]
 pub struct Window {
     credit: usize,
@@ -72,14 +73,17 @@ impl Window {
         all.is_within(self.credit)
     }
 
-    /// True if it may also be a batch request.
+    /// True if the separate credit for batch priority allows one more request. Such a request also needs
+    /// [`Self::has_place`].
     pub const fn has_batch_place(&self, batch: InFlight) -> bool {
         let is_under_pressure = self.pressure_percent >= PRESSURE_HIGH_PERCENT;
         batch.is_within(if is_under_pressure { 0 } else { self.batch_credit })
     }
 
-    /// True if a request would wait too long. `waiting` requests of its caller are before it, the first of them since
-    /// `wait`. Half a window, which the waiting callers share, takes about half the accepted delay.
+    /// True if a new request should be refused because it would wait too long. Its caller already has `waiting`
+    /// requests in the queue, the oldest of which has waited for `wait`.
+    ///
+    /// The waiting callers share a queue of half a window, which takes about half of the accepted delay to drain.
     pub fn refuses(
         &self,
         waiting: usize,

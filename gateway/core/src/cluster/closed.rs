@@ -13,29 +13,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// Between these versions a prefix was being copied, and its keys were no consistent state.
+/// The versions between which a link was copying a prefix. The keys show no consistent state at those versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyTime {
     pub began: Timestamp,
     pub ended: Timestamp,
 }
 
-/// One report of placement.
+/// The restricted prefixes of one report from placement.
 struct Listed {
-    /// With the texts for callers.
+    /// The spans whose keys are being replaced, each with the error message for callers.
     replaced: Vec<(Span, String)>,
     stores: Vec<(Span, Arc<EtcdStore>)>,
 }
 
-/// See the module.
+/// The prefixes that callers may not use, or may not write, at present.
 #[derive(Default)]
 pub struct ClosedPrefixes {
     /// `None` before the first report.
     listed: watch::Sender<Option<Listed>>,
-    /// True if the last report closes no prefix to all calls, and none to native writes: then they take no lock.
+    /// Fast paths that spare calls the lock of `listed`. `all_open`: no prefix is being replaced. `all_writable`: there
+    /// is no etcd store either.
     all_open: AtomicBool,
     all_writable: AtomicBool,
-    /// The copies of links that have ended.
+    /// The spans that links have finished copying, with the versions of each copy.
     copies: RwLock<Vec<(Span, CopyTime)>>,
 }
 
@@ -55,19 +56,20 @@ impl ClosedPrefixes {
         });
     }
 
-    /// Must precede the [`Self::replace`] that opens their prefixes.
+    /// Replaces the list of finished copies. Call this before the [`Self::replace`] that reopens the copied prefixes,
+    /// or a read at a version during a copy could be admitted.
     pub fn replace_copies(&self, copies: Vec<(Span, CopyTime)>) {
         *self.copies.write() = copies;
     }
 
-    /// The last of the copies that are wanted.
+    /// The most recently finished copy for which `is_wanted` is true.
     pub fn last_copy(&self, is_wanted: impl Fn(&Span, CopyTime) -> bool) -> Option<CopyTime> {
         let copies = self.copies.read();
         let wanted = copies.iter().filter(|(span, copy)| is_wanted(span, *copy));
         wanted.map(|(_, copy)| *copy).max_by_key(|copy| copy.ended)
     }
 
-    /// False before the first report.
+    /// True once placement has reported the closed prefixes.
     pub fn is_known(&self) -> bool {
         self.listed.borrow().is_some()
     }
@@ -82,7 +84,7 @@ impl ClosedPrefixes {
     pub async fn wait_for_store(&self, prefix: &[u8], exists: bool, deadline: Instant) {
         let mut listed = self.listed.subscribe();
         let known = listed.wait_for(|it| store_of(it.as_ref(), prefix).is_some() == exists);
-        // The change is made in any case.
+        // A timeout is ignored: the store has been created or removed even if this gateway has not heard of it yet.
         let _is_late = timeout_at(deadline, known).await.is_err();
     }
 

@@ -14,9 +14,9 @@ pub trait PlacementFeed: Send {
 
 /// How a connection of a feed ended.
 pub enum FeedEnd {
-    /// It did not work, so the next pause is longer.
+    /// The connection did not work, so the pause before the next attempt grows.
     Failed,
-    /// It has worked, so the next pause is the shortest.
+    /// The connection worked before it broke, so the backoff is reset.
     Interrupted,
     /// The feed must not be connected again.
     Final,
@@ -40,7 +40,7 @@ pub trait StreamFeed: Send {
     /// Handles one message.
     fn receive(&mut self, message: Self::Message);
 
-    /// The leader refused to open the stream.
+    /// Called when placement's leader refuses to open the stream.
     fn refused(&mut self, _status: &Status) {}
 }
 

@@ -8,7 +8,7 @@ use rangedb_proto::v1::RequestContext;
 use rangedb_types::Timestamp;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Zero while it is not known.
+/// The first version of this cluster's history; zero until placement has reported it.
 #[derive(Default)]
 pub struct HistoryStart(AtomicU64);
 
@@ -21,8 +21,10 @@ impl HistoryStart {
         self.0.fetch_max(version.0, Ordering::AcqRel);
     }
 
-    /// Checks the context of a write. Its first attempt may have been applied by another cluster, and restored here
-    /// without its request id. A search of the kept versions only makes no claim about older ones.
+    /// Fails with `OutcomeUnknown` if a retried write was first sent before this cluster's history starts. Another
+    /// cluster may have applied that attempt, and a restore does not bring the request id along.
+    ///
+    /// A retry with `search_kept_only` passes, because it does not ask about versions that are no longer kept.
     pub fn check_retry(&self, context: Option<&RequestContext>) -> Result<(), Failure> {
         let Some(context) = context.filter(|it| it.retry && !it.search_kept_only) else {
             return Ok(());
@@ -32,7 +34,8 @@ impl HistoryStart {
             .map_err(|_| Failure::OutcomeUnknown { request_id: context.request_id.clone(), seen })
     }
 
-    /// Checks a version that a client has sent. No oracle returns small numbers: 1 is how clients ask for everything.
+    /// Fails with `VersionTooOld` if a client's version precedes this cluster's history. A version without a physical
+    /// time passes: no oracle returns one, and clients send 1 to ask for everything.
     pub fn check(&self, version: Timestamp) -> Result<(), Failure> {
         let oldest = self.get();
         let is_foreign = version.physical_ms() > 0 && version < oldest;

@@ -40,7 +40,7 @@ use topology::{AddressFeed, RangeFeed};
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(50);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The time limit of one call for the listing, with the search for a leader.
+/// Time limit of one call for the listing of jobs, including the search for placement's leader.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What placement has last reported to this gateway.
@@ -115,14 +115,14 @@ impl Cluster {
     }
 
     fn publish(&self, listing: ListJobsResponse) {
-        // First, because a subscriber may open the keys of a finished restore.
+        // Raise the history start before publishing the listing, on which a subscriber may reopen restored keys.
         self.history_start.raise(Timestamp(listing.history_start));
         *self.last_contact.write() = Some(Instant::now());
         self.listing.send_replace(Some(Arc::new(listing)));
     }
 }
 
-/// Gets the listing by long polling.
+/// Gets the listing of jobs, links and etcd stores from placement by long polling.
 struct ListingFeed(Arc<Cluster>);
 
 impl PlacementFeed for ListingFeed {

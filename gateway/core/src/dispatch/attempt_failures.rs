@@ -13,7 +13,7 @@ const FINAL_PHASE_MAX: Duration = Duration::from_millis(100);
 /// The failures of an operation's attempts.
 #[derive(Debug)]
 pub struct AttemptFailures {
-    /// The beginning of the final phase.
+    /// An attempt that begins at or after this time may fail merely because the deadline is near.
     pub final_phase: Instant,
     /// The failure to report.
     pub reported: Option<Failure>,

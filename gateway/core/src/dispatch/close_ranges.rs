@@ -16,14 +16,17 @@ use rangedb_types::{NodeId, Timestamp};
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 
-/// More ranges of a node take further requests, so that each is a small message and a short job of a read thread.
+/// Maximum number of ranges in one request, so that each request is a small message and a short job for a read thread
+/// of the node.
 const RANGES_MAX: usize = 512;
-/// Requests in flight.
+/// Maximum number of requests in flight for one call of `close_ranges`.
 const CONCURRENT_MAX: usize = 16;
 
 impl Dispatcher {
-    /// Each range comes with the version behind which its changes are asked for. Returns, in the same order, a log index
-    /// for those that have no change up to `version` and will get none, and zero for the others.
+    /// Asks the leaders which ranges have no change above their given timestamp and up to `version`.
+    ///
+    /// Returns one number for each range, in order: a log index if the range has no such change and will never get one,
+    /// and otherwise zero.
     pub async fn close_ranges(
         &self,
         ranges: &[(&Route, Timestamp)],
@@ -51,7 +54,8 @@ impl Dispatcher {
         log_indexes
     }
 
-    /// The log indexes of the answer; none after a failure.
+    /// Sends one request to a node, and returns the log index of each range in it. Returns an empty list after a
+    /// failure.
     async fn ask_to_close(&self, node: NodeId, close: NodeCloseRanges) -> Vec<u64> {
         let (now, Origin { priority, caller }) = (Instant::now(), Origin::current());
         let request = DataRequest {

@@ -1,6 +1,22 @@
-//! The state of one operation over its attempts: whether and when it is retried, and how it finally fails.
+//! The retry policy of one operation: whether and when a failed attempt is repeated, and which failure is reported.
 //!
-//! Invariant: once an attempt may have been applied, a write ends with an answer or with `OutcomeUnknown`.
+//! Most failed attempts are harmless: a leader has moved, a range was split, or a node is busy. But a write whose answer
+//! is missing may have been applied, and a client that is told "failed" might apply it twice. [`Execution`] therefore
+//! carries what is known from one attempt to the next. It does no I/O; the dispatcher sends, sleeps and looks up routes.
+//!
+//! Invariants:
+//! 1. Once an attempt may have been applied, a write ends with a node's definite answer or with `OutcomeUnknown`.
+//! 2. No retry is scheduled at or after the deadline. A write that certainly was not applied stops a little earlier,
+//!    so that a last, hurried attempt does not turn a definite failure into an unknown outcome.
+//!
+//! Example: a put to a range with replicas on the nodes A, B and C.
+//!
+//! | attempt | result | what follows | failure if no time is left |
+//! |---|---|---|---|
+//! | 1, to A | not the leader, names B | a redirect without a pause | `RangeUnavailable` |
+//! | 2, to B | the connection breaks | a pause; later attempts are marked as retries | `OutcomeUnknown` |
+//! | 3, to C | knows no leader | a pause | still `OutcomeUnknown` |
+//! | 4, to A | leads now, and finds the request id | success, with the version of attempt 2 | |
 
 use super::attempt_failures::AttemptFailures;
 use super::operation::Operation;
@@ -23,13 +39,15 @@ const OVERLOADS_MAX: u32 = 4;
 const REFRESH_EVERY: u32 = 4;
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
-/// For this time an operation that finds no leader pauses a quarter as long, because an election is about to end.
+/// For this long after an operation first finds no leader, its pauses shrink to as little as a quarter, because an
+/// election is probably about to end.
 const ELECTION_TIME: Duration = Duration::from_secs(2);
 const ELECTION_PAUSE_MIN: Duration = Duration::from_millis(20);
-/// A write that may have been applied is retried for this time, however many calls wait, so that an election leaves no
-/// outcome unknown. So is a prewrite, because each one that is given up leaves a rollback that waits for the same range.
+/// A write that may have been applied is retried for this long even if too many calls wait for leaders, so that an
+/// election leaves no outcome unknown. So is a prewrite: giving it up would only leave a rollback that waits for the
+/// same range.
 const OUTCOME_WAIT_MIN: Duration = Duration::from_secs(3);
-/// Between two lookups of a route that may be right.
+/// Minimum time between an operation's lookups of a route that is only suspected to be stale.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 /// Why an attempt has to be repeated. The text says why a range is unavailable, and the name is the label of a metric.
@@ -46,7 +64,7 @@ pub enum RetryReason {
     NotReady,
     #[error("its node is overloaded")]
     Overloaded,
-    /// The request was not sent.
+    /// The gateway refused the request without sending it, because its queue for the node is too long.
     #[error("its node is overloaded")]
     Refused,
     #[error("its node received no timestamp from placement")]
@@ -108,12 +126,11 @@ pub struct Execution {
     /// Retries until the deadline while nodes are overloaded. For streams, which apply back-pressure to their client
     /// instead.
     retry_overload: bool,
-    /// See [`crate::nodes::Submission::caller`].
+    /// The caller in whose turn a connection sends the requests.
     pub caller: CallerId,
-    /// The priority of the call.
     pub priority: Priority,
-    /// The limit of the answer, which the node is told; 0: none. Invariant: this much memory is reserved, in
-    /// `reservation` or by the caller that has set the limit.
+    /// The maximum size of the answer, which is sent to the node; 0: unlimited. Invariant: this much memory is
+    /// reserved, in `reservation` or by the caller that has set the limit.
     pub answer_bytes_max: u64,
     pub reservation: CallReservation,
     failed: Option<Box<FailedAttempts>>,
@@ -131,9 +148,9 @@ struct FailedAttempts {
     /// When an attempt first found no leader.
     leaderless_since: Option<Instant>,
     refreshed_at: Option<Instant>,
-    /// In their final phase, a write that surely was not applied is not retried: if the answer to another attempt
-    /// arrived too late, the outcome would be unknown. Nodes reserve the same time for returning their answer, so there
-    /// is no further attempt after one that used all of its time.
+    /// The failure to report, and the start of the final phase before the deadline. A write that certainly was not
+    /// applied is not retried in that phase, because a late answer would make its outcome unknown. Nodes reserve the
+    /// same time for returning an answer, so no attempt follows one that used all of its time.
     failures: AttemptFailures,
 }
 
@@ -169,7 +186,7 @@ impl Retry {
 }
 
 impl Execution {
-    /// For an operation that began at `began`, possibly with an attempt made by the caller.
+    /// The state of an operation that began at `began`. The caller and the priority are those of the current task.
     pub fn new(began: Instant, deadline: Instant, retry_overload: bool) -> Self {
         let Origin { priority, caller } = Origin::current();
         Self {
@@ -184,7 +201,7 @@ impl Execution {
         }
     }
 
-    /// The same for a call whose task is not the running one.
+    /// Replaces the caller and the priority, for an operation that runs outside the task of its call.
     pub fn of(self, origin: Origin) -> Self {
         Self { caller: CallerId::Call(origin.caller), priority: origin.priority, ..self }
     }
@@ -263,8 +280,8 @@ impl Execution {
             && operation.priority(self.priority) != Priority::System
     }
 
-    /// How many attempts may fail for this reason; `None`: any number. After a refusal by this gateway, only callers
-    /// that have done other work already try again.
+    /// Maximum number of retries after an overload; `None`: only the deadline limits them. A request that this gateway
+    /// itself has refused is retried only with `retry_overload`.
     const fn overloads_max(&self, reason: RetryReason) -> Option<u32> {
         match (reason, self.retry_overload) {
             (RetryReason::Refused, false) => Some(0),
@@ -279,7 +296,7 @@ impl Execution {
         failed.failures.add(failed.attempt_began, Failure::key_locked(intent));
     }
 
-    /// Continues after a conflict with an intent, which was being resolved from `began` to `now`.
+    /// Records the result of resolving an intent, which took from `began` to `now`. An error ends the operation.
     pub fn after_conflict(
         &mut self,
         operation: &Operation,
@@ -292,14 +309,14 @@ impl Execution {
             return Ok(());
         };
         self.failed().failures.add(began, failure);
-        // An earlier attempt may still be applied.
+        // `failure` is not returned directly: if an earlier attempt may be applied, the outcome is unknown.
         Err(self.final_failure(operation))
     }
 
     /// The final failure after a node refused the operation definitively.
     pub fn failure_after_refusal(&self, operation: &Operation, failure: Failure) -> Failure {
         match failure {
-            // This does not determine whether an earlier attempt was applied.
+            // These refusals say nothing about whether an earlier attempt was applied.
             Failure::Corrupt { .. }
             | Failure::StorageFull { .. }
             | Failure::KeyspaceFull { .. }
@@ -308,7 +325,8 @@ impl Execution {
             {
                 self.final_failure(operation)
             }
-            // Before it refuses a retry with an identity, the node fences it.
+            // These refusals are definite only for a write with a request id, whose earlier attempts the node fences
+            // first.
             Failure::ReadOnly { .. }
             | Failure::PrefixClosed { .. }
             | Failure::IncrementRefused { .. }
@@ -552,11 +570,11 @@ mod tests {
         assert_eq!(execution.failure_after_refusal(&put(false), damaged()).code(), Code::DataLoss);
         assert_eq!(execution.failure_after_refusal(&put(true), damaged()).code(), Code::Unknown);
         assert_eq!(execution.failure_after_refusal(&get(), damaged()).code(), Code::DataLoss);
-        // Neither does a disk that is full now.
+        // A disk that is full now does not tell whether an earlier attempt was applied.
         let full = || Failure::StorageFull { message: "full".to_owned() };
         assert_eq!(execution.failure_after_refusal(&put(false), full()), full());
         assert_eq!(execution.failure_after_refusal(&put(true), full()).code(), Code::Unknown);
-        // Nor a range that no longer keeps what the earlier attempt may have written.
+        // The outcome also stays unknown if the range no longer keeps what the earlier attempt may have written.
         let too_old = execution.failure_after_refusal(&put(true), Failure::TransactionTooOld);
         assert_eq!(too_old.code(), Code::Unknown);
     }

@@ -69,7 +69,7 @@ impl Dispatcher {
         false
     }
 
-    /// Updates the route with what one replica knows.
+    /// Sends a small read to one replica, and updates the route's leader from the answer.
     async fn probe(&self, route: &Arc<Route>, node: NodeId) {
         // A key that is hardly ever written, so the read waits for no write.
         let operation = Operation::get(vec![next_key(&route.descriptor.span.start).into()]);

@@ -19,9 +19,9 @@ use std::sync::Arc;
 /// Larger values are omitted from errors: gRPC sends errors in headers, which clients limit to 8 to 16 KiB in total.
 const ERROR_VALUE_BYTES_MAX: usize = rangedb_proto::error::DETAIL_BYTES_MAX;
 
-/// How the refusal of a version begins that the oracle has not reached.
+/// The start of a node's error message for a read version that the oracle has not reached yet.
 const FUTURE_VERSION: &str = "the read version is in the future";
-/// How a node of feature level 3 refuses a step with an increment.
+/// The end of the error message with which a node of feature level 3 refuses a step that has an increment.
 const UNKNOWN_WRITE: &str = "a write has no operation";
 
 /// The result of one attempt.
@@ -159,7 +159,7 @@ fn interpret_error(
         Some(Kind::Invalid(_)) => Failure::Invalid { field: "request", message },
         Some(Kind::Fenced(_)) => Failure::Fenced { message },
         Some(Kind::StorageFull(_)) => Failure::StorageFull { message },
-        // Another replica is about to lead.
+        // Only this replica is damaged, and another one is about to take over as leader, so retry.
         Some(Kind::Corrupt(corrupt)) if corrupt.is_local && route.descriptor.replicas.len() > 1 => {
             return not_ready(message);
         }
@@ -171,7 +171,7 @@ fn interpret_error(
     AttemptResult::Failed(failure)
 }
 
-/// `current` is what the key has instead of what the condition requires.
+/// The failure of a conditional write. `current` is the key's actual value, which is included if it fits into an error.
 fn condition_failed(current: Option<NodeValue>) -> Failure {
     let current =
         current.filter(|current| current.found).map(|NodeValue { value, version, .. }| {
@@ -233,7 +233,7 @@ fn update_ranges(
 ) -> bool {
     for range in &mismatch.ranges {
         match RangeDescriptor::try_from(range) {
-            // The refusal of a request without keys lists all ranges of the node.
+            // Skip unrelated ranges: a node lists all of its ranges when it refuses a request without keys.
             Ok(descriptor) if !descriptor.span.overlaps(&route.descriptor.span) => {}
             Ok(descriptor) => {
                 // The replica that answered led the old range, so it probably leads the new ones, too.
@@ -248,7 +248,7 @@ fn update_ranges(
             || now.descriptor.range_id != route.descriptor.range_id
     });
     if !renewed {
-        // The replica's descriptor is older than the cached one.
+        // The replica's descriptor is no newer than the cached one, so try another replica.
         route.leader_failed(node);
     }
     renewed

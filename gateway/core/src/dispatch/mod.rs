@@ -3,8 +3,9 @@
 //! Invariants: no attempt exceeds its own time limit; a write is retried only with the same request id, and is marked
 //! as a retry once an earlier attempt may have been applied.
 //!
-//! A first attempt is `submission`, `Nodes::submit` and `interpret`, for a call as for a Pipeline. All that has to
-//! wait for something else than the node's answer is in `resume`, whose state is allocated only when it is needed.
+//! The fast path is the same for calls and Pipelines: `submission` builds the request, `Nodes::submit` queues it, and
+//! `interpret` classifies the answer. Every other wait (for memory, a route, a retry or an intent) is in `resume`,
+//! whose future is allocated only when it is needed.
 
 mod attempt_failures;
 mod close_ranges;
@@ -50,10 +51,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// If memory is short, the value of a single key may use this much of the memory that every call has.
+/// The answer limit of a single-key read while memory is short. It fits into the memory that every call has already
+/// reserved.
 const OWN_ANSWER_BYTES: u64 = CALL_BYTES / 2;
 
-/// The rows of a page of a query take at most so many times its bytes, and never more than was reserved for it.
+/// The decoded rows of a query page are assumed to take this many times its encoded size. The page keeps that much of
+/// its memory reservation, which never grows for the rows.
 const QUERY_PAGE_GROWTH: usize = 20;
 
 /// Executes operations. One instance serves the whole gateway.
@@ -64,7 +67,7 @@ pub struct Dispatcher {
     pub timestamps: Arc<TimestampClient>,
     /// Memory for requests and answers of calls.
     pub memory: CallMemory,
-    /// The queries, scans and counts that have a [`crate::reads::RangeWindow`].
+    /// The number of queries, scans and counts that have a [`crate::reads::RangeWindow`].
     pub open_queries: AtomicUsize,
     pub open_calls: OpenCalls,
     /// Time limit of one attempt.
@@ -72,7 +75,7 @@ pub struct Dispatcher {
     pub new_intent_resolver: NewIntentResolver,
     pub levels: FeatureGate,
     pub resolvers: Resolvers,
-    /// Owns the work that continues after a call has been answered, such as resolving intents.
+    /// Tracks the work that continues after a call has been answered, such as resolving intents.
     pub tasks: TaskTracker,
     /// Cancels the tasks that may be interrupted.
     pub cancel: CancellationToken,
@@ -152,7 +155,7 @@ impl Dispatcher {
         self.timestamps.get(deadline).await.map_err(timestamp_failure)
     }
 
-    /// A new timestamp that is aligned.
+    /// Fetches a new timestamp for an aligned commit: a multiple of 4096, as the etcd API needs.
     pub async fn aligned_timestamp(&self, deadline: Instant) -> Result<Timestamp, Failure> {
         self.timestamps.request(true, deadline).await.map_err(timestamp_failure)
     }
@@ -187,7 +190,8 @@ impl Dispatcher {
         }
     }
 
-    /// Continues an operation after an attempt that has brought no answer; `None`: it has had no attempt yet.
+    /// The slow path of [`Self::execute`]: makes attempts until the operation ends. `failed` is the result of the first
+    /// attempt, or `None` if there was none yet.
     #[inline(never)]
     pub fn resume<'a>(
         &'a self,
@@ -212,7 +216,8 @@ impl Dispatcher {
                 return Ok(OperationAnswer::new(answer, route, execution));
             }
         }
-        // Copied only after a conflict with an intent, because a read may then have to bypass a transaction.
+        // The operation is cloned only after it meets an intent, because a read may then be changed to bypass the
+        // transaction.
         let mut operation = Cow::Borrowed(operation);
         let mut resolver = None;
         loop {
@@ -247,7 +252,8 @@ impl Dispatcher {
         }
     }
 
-    /// Sets the limit of the first answer, unless the caller has. False if the memory is not available now.
+    /// Reserves memory for the first answer and sets its size limit, unless the caller has set one. Returns false if
+    /// the memory is not available now.
     fn try_reserve_first_answer(&self, operation: &Operation, execution: &mut Execution) -> bool {
         let bytes = operation.answer_bytes();
         if bytes == 0 || execution.answer_bytes_max > 0 {
@@ -256,14 +262,15 @@ impl Dispatcher {
         if operation.single_key().is_none() {
             return self.try_reserve_answer(execution, bytes);
         }
-        // Waiting reads must not use up the memory with which other calls start: so a read of one key may begin with
-        // less, and is repeated if its value is larger.
+        // Waiting reads must not use up the memory that other calls need to start. So without spare memory, a read of
+        // one key begins with a small limit, and is repeated if the value is larger.
         let is_spare = self.memory.try_grow_spare(&mut execution.reservation, bytes);
         execution.answer_bytes_max = if is_spare { bytes } else { OWN_ANSWER_BYTES };
         true
     }
 
-    /// Raises the limit of the answer. False if the memory is not available now.
+    /// Reserves `bytes` for the answer, and raises its size limit to match. Returns false if the memory is not
+    /// available now.
     fn try_reserve_answer(&self, execution: &mut Execution, bytes: u64) -> bool {
         let is_reserved = self.memory.try_grow(&mut execution.reservation, bytes).is_ok();
         if is_reserved {
@@ -272,8 +279,8 @@ impl Dispatcher {
         is_reserved
     }
 
-    /// Raises the limit of the answer. Fails with `Overloaded` if there is not enough memory before the deadline, and
-    /// with `TooLarge` if there never is.
+    /// As [`Self::try_reserve_answer`], but waits for the memory. Fails with `Overloaded` at the deadline, and with
+    /// `TooLarge` if the gateway can never provide that much.
     async fn reserve_answer(&self, execution: &mut Execution, bytes: u64) -> Result<(), Failure> {
         self.memory.grow(&mut execution.reservation, bytes, execution.deadline).await?;
         execution.answer_bytes_max = execution.reservation.bytes();
@@ -335,8 +342,8 @@ impl Dispatcher {
         }
         let Some(node) = route.target() else { return no_route(route.descriptor.range_id) };
         let mut span = attempt_span(route, node);
-        // The connection completes every waiter. If it was dropped because the process is ending, the request may have been
-        // sent.
+        // A connection completes every waiter, unless the process is shutting down. The request may have been sent in
+        // that case, so it counts as lost.
         let outcome = self.send(operation, (route.as_ref(), node), execution, &span, None).await;
         let outcome = outcome.unwrap_or(RequestOutcome::Lost);
         let result = interpret(&self.routes, route, node, operation, outcome);

@@ -15,11 +15,11 @@ use wire::{NodeDelete, NodeIncrement, WriteIdentity};
 
 /// Size of a request without its keys and values.
 const ENVELOPE_BYTES: usize = 96;
-/// Larger slices are not copied.
+/// [`detached`] copies slices up to this size, and keeps sharing larger ones.
 const COPIED_BYTES_MAX: usize = 64 << 10;
 
-/// An operation whose keys lie in one range. A request leaves out the fields that come from the identity or the
-/// options beside it.
+/// An operation whose keys lie in one range. In a variant with a `WriteIdentity` or [`ReadOptions`], the matching
+/// fields of the wire message stay unset until [`Self::to_wire`] fills them in.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Operation {
     Get {
@@ -33,7 +33,7 @@ pub enum Operation {
     Scan(wire::NodeScan, ReadOptions),
     CommitStatus(wire::NodeCommitStatus),
     TransactionStep(TransactionStep),
-    /// One page of the changes between two versions. The read version is the last one.
+    /// One page of the changes between two versions. The read version is the upper bound.
     History(wire::NodeHistory, ReadOptions),
     Query(Box<QueryPage>),
     /// Closes a timestamp in the range at this position, for reads from followers.
@@ -50,17 +50,19 @@ pub struct ReadOptions {
     pub version: Timestamp,
     /// Transactions whose intents are ignored, because they commit above the version or never.
     pub bypass: Vec<TransactionId>,
-    /// Transactions whose intents count as versions, with their commit timestamps, which are not above the version.
+    /// Committed transactions whose intents the read treats as versions. Each commit timestamp is at or below
+    /// `version`.
     pub committed: Vec<(TransactionId, Timestamp)>,
     /// Start timestamp of the pessimistic transaction that reads, which sees its own writes. Zero: none.
     pub reader: Timestamp,
     /// Which replicas may answer.
     pub policy: ReadPolicy,
-    /// The caller has named no version: if this one is no longer kept, the read can be repeated at a newer one.
+    /// The client did not ask for an exact version, so the read may be repeated at a newer one if `version` is no
+    /// longer kept.
     pub accepts_newer: bool,
     /// The version follows from the gateway's estimate of the oracle's time, which the oracle may not have reached yet.
     pub is_estimated: bool,
-    /// The oracle is known to have reached the version, which saves the node of a get a timestamp.
+    /// The oracle is known to have reached `version`, so the node need not fetch a timestamp to verify that for a get.
     pub is_past: bool,
     /// Each key of a get is a read of its own, so the values need not show one version.
     pub independent: bool,
@@ -118,7 +120,7 @@ pub enum KeyBound {
 /// One page of a query.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QueryPage {
-    /// Without the fields that come from `at`.
+    /// The request for the node, without the fields that [`Operation::to_wire`] fills in from `at`.
     pub wire: wire::NodeQuery,
     pub at: ReadOptions,
 }
@@ -129,7 +131,7 @@ impl Operation {
         Self::Get { keys, at: ReadOptions::default() }
     }
 
-    /// The position that determines the range.
+    /// The key or bound by which the operation is routed to a range.
     pub fn position(&self) -> KeyPosition {
         let first = match self {
             Self::CloseTimestamp { position, .. } => return position.clone(),
@@ -146,7 +148,7 @@ impl Operation {
         KeyPosition::At(first.cloned().unwrap_or_default())
     }
 
-    /// The key of an operation on a single key, which finds its route without a copy.
+    /// The key of a single-key operation. Routing by it avoids the clone that [`Self::position`] makes.
     pub fn single_key(&self) -> Option<&Bytes> {
         match self {
             Self::Get { keys, .. } if keys.len() == 1 => keys.first(),
@@ -185,8 +187,10 @@ impl Operation {
         }
     }
 
-    /// The priority of the requests, in an execution with this priority. Others wait for the locks of a transaction.
-    /// Therefore steps that take locks are no batch requests, and those that release them do not wait at all.
+    /// The priority of the operation's requests, given the priority of its call.
+    ///
+    /// Other transactions wait while a transaction holds locks. So steps that take locks never have batch priority, and
+    /// steps that release locks have system priority, which never waits.
     pub const fn priority(&self, of_execution: Priority) -> Priority {
         match self {
             Self::TransactionStep(TransactionStep { kind, .. }) => match (kind, of_execution) {
@@ -233,7 +237,7 @@ impl Operation {
             Self::Get { .. } => SMALL_BYTES_MAX,
             Self::Scan(scan, _) => scan.bytes_max,
             Self::Query(page) => page.wire.bytes_max,
-            // The caller has its own limit for the changes that it holds.
+            // A history may be large too, but its caller limits the memory of the changes itself.
             _ => 0,
         }
     }
@@ -297,7 +301,7 @@ impl Operation {
         }
     }
 
-    /// Detaches the operation from the message in which it was received.
+    /// Copies small keys and values, so that a waiting operation does not keep the client's whole message in memory.
     pub fn detach(&mut self) {
         let parts = match self {
             Self::Get { keys, .. } => keys.iter_mut().collect(),
@@ -315,7 +319,7 @@ pub fn detached(bytes: &Bytes) -> Bytes {
     if bytes.len() > COPIED_BYTES_MAX { bytes.clone() } else { Bytes::copy_from_slice(bytes) }
 }
 
-/// The identity of the first attempt of a write. `seen` is a timestamp from before it.
+/// The identity of the first attempt of a write. `seen` must be a timestamp from before that attempt.
 pub const fn first_attempt(request_id: Bytes, seen: Timestamp) -> WriteIdentity {
     WriteIdentity { request_id, seen_version: seen.0, retry: false, search_kept_only: false }
 }

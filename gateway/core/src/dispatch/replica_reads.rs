@@ -81,8 +81,8 @@ impl Dispatcher {
         }
     }
 
-    /// Sends the read to one replica. A failure leads to a fallback, and only has the memory that the answer needs, if
-    /// that was its reason.
+    /// Sends the read to one replica. The error is `Some` with the required bytes if the answer exceeds its size limit,
+    /// and `None` after any other failure.
     async fn ask_replica(
         &self,
         operation: &Operation,

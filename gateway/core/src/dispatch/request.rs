@@ -69,7 +69,8 @@ pub(super) fn attempt_span(route: &Route, node: NodeId) -> TraceSpan {
     span
 }
 
-/// The failure of an operation that exceeds its range; its caller divides it at the range's end.
+/// Returns `SeveralRanges` if a step or a `DeleteRange` extends beyond the route's range. The caller must then divide
+/// the operation at the end of the range.
 pub(super) fn out_of_range(operation: &Operation, route: &Route) -> Option<Failure> {
     let range_end = &route.descriptor.span.end;
     let inside = match operation {

@@ -1,8 +1,11 @@
-//! The resolver of a range sends the waiting steps of all decided transactions as one step, and the next ones when that
-//! is answered (`docs/internals/transactions.md`).
+//! Batches the steps that resolve the intents of decided transactions (`docs/internals/transactions.md`).
 //!
-//! It orders nothing: a caller adds a step only after those on which it depends were executed. It handles no failure
-//! either: the caller sends the step again by itself, which is safe because steps are idempotent.
+//! Each range has a resolver, which sends all waiting steps in one request. Steps that arrive meanwhile form the next
+//! request.
+//!
+//! A resolver does not order steps: a caller adds a step only after the steps that it depends on were executed. Nor
+//! does a resolver handle failures: the caller sends a failed step again by itself, which is safe because steps are
+//! idempotent.
 
 use super::{Dispatcher, Execution, KeyBound, Operation, TransactionStep};
 use crate::metrics;
@@ -19,11 +22,12 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use wire::transaction_step::{Kind, Resolutions};
 
-/// A queue whose steps reach either size is sent at once.
+/// A queue that reaches this many steps or bytes is sent at once, without waiting for the answer to the previous
+/// request.
 const WAITING_MAX: usize = 256;
 const WAITING_BYTES_MAX: usize = 64 << 10;
-/// Only garbage collection waits for the mark of a primary. So marks wait this long for a step whose proposal they can
-/// share.
+/// How long `MarkResolved` steps wait to share a Raft proposal with another step. The delay is harmless, because only
+/// garbage collection depends on these marks.
 const MARK_DELAY: Duration = Duration::from_millis(250);
 
 /// The resolvers of one gateway.
@@ -44,12 +48,13 @@ pub(crate) struct Resolution {
 #[derive(Default)]
 struct Queue {
     steps: Vec<Resolution>,
-    /// One for each step. It is dropped unless the step was executed.
+    /// One waiter for each step. A waiter is signalled if its step was executed, and dropped otherwise.
     waiters: Vec<oneshot::Sender<()>>,
     bytes: usize,
-    /// That of the first step.
+    /// The deadline of the first queued step, which applies to the whole request.
     deadline: Option<Instant>,
-    /// Present while the queue has only marks, and waits for another step. Dropping it ends the wait.
+    /// Present while the resolver delays a queue that has only `MarkResolved` steps. Dropping the sender ends the
+    /// delay.
     hold: Option<oneshot::Sender<()>>,
 }
 
@@ -64,7 +69,8 @@ impl Resolvers {
         Self { mark_delay: MARK_DELAY, ..Self::default() }
     }
 
-    /// If only marks wait for a range, returns a receiver that resolves when another step joins them.
+    /// If a range's queue has only `MarkResolved` steps, returns a receiver that completes when another kind of step is
+    /// added.
     fn hold_marks(&self, range_id: RangeId) -> Option<oneshot::Receiver<()>> {
         let mut queues = self.queues.lock();
         let queue = queues.get_mut(&range_id).filter(|queue| !queue.steps.is_empty())?;
@@ -93,7 +99,7 @@ impl From<Resolution> for TransactionStep {
 impl Dispatcher {
     /// Passes a step to the resolver of its range. True if it was executed; otherwise the caller has to send it.
     pub(crate) async fn try_resolve(self: &Arc<Self>, step: Resolution, deadline: Instant) -> bool {
-        // A trace would show the steps of other calls.
+        // A traced call sends its steps itself, or its trace would show the steps of other calls.
         let is_traced = TraceContext::current().is_some();
         if is_traced || !self.levels.is_active(FeatureLevel::THIRD) {
             return false;
@@ -136,7 +142,7 @@ impl Dispatcher {
 
     async fn run_resolver(self: Arc<Self>, range_id: RangeId) {
         loop {
-            // The transactions that were answered by the same message add their steps first.
+            // Yield, so that all transactions woken by the same message of a node add their steps to this request.
             tokio::task::yield_now().await;
             if let Some(ended) = self.resolvers.hold_marks(range_id) {
                 let _elapsed = timeout(self.resolvers.mark_delay, ended).await;

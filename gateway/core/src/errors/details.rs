@@ -104,7 +104,7 @@ impl Failure {
             Self::RangeUnavailable { range_id, .. } => {
                 Kind::RangeUnavailable(v1::RangeUnavailable { range_id: range_id.get() })
             }
-            // Clients retry it at another gateway.
+            // Clients retry this kind of error at another gateway.
             Self::PlacementUnavailable { .. } | Self::OtherCluster => {
                 Kind::PlacementUnavailable(v1::PlacementUnavailable {})
             }

@@ -26,7 +26,7 @@ pub enum Failure {
     /// `key` is one of the keys for which the permission is missing.
     #[error("you may not {action} the key `{}`; an administrator can grant it with a role", rangedb_types::text::excerpt(.key))]
     PermissionDenied { action: &'static str, key: Bytes },
-    /// Names no key, because the caller has named none.
+    /// The caller may not read the keys of an export. The error reveals no key, because the request named none.
     #[error("you may not read the keys of this export; an administrator can grant it with a role")]
     ExportDenied,
     #[error("your rate limit is used up; nothing was done, try again after a pause")]
@@ -34,7 +34,7 @@ pub enum Failure {
     /// The gateway was started without this feature, or the feature level of the cluster lacks it.
     #[error("{message}")]
     NotAvailable { feature: &'static str, message: String },
-    /// An administrative change was refused by its own rules.
+    /// A refusal with its own status code and message, usually of an administrative change.
     #[error("{message}")]
     ChangeRefused { code: tonic::Code, message: String },
     /// `current` is the key's value and version, if it exists. The value is empty if it is too large for an error.
@@ -51,7 +51,7 @@ pub enum Failure {
     OtherCluster,
     #[error("too many requests are waiting; nothing was written, try again after a pause")]
     Overloaded,
-    /// Nothing was written.
+    /// A storage node is out of space. Nothing was written.
     #[error("{message}")]
     StorageFull { message: String },
     #[error(
@@ -88,10 +88,12 @@ pub enum Failure {
     /// An operation on one range must be divided: its keys lie in several ranges, or are too many for one request.
     #[error("the ranges of the keys kept changing; try again")]
     SeveralRanges,
-    /// The other transaction is still running at the deadline of this call.
+    /// An intent of the pending transaction `id` blocks the key. The call has yielded to that transaction, or waited
+    /// until its deadline.
     #[error("another transaction, {id}, holds the key `{}`; nothing was written, try again", rangedb_types::text::excerpt(.key))]
     KeyLocked { key: Bytes, id: Timestamp },
-    /// The `WriteConflict` or `KeyLocked` of a Commit that is rolled back, and has waited for its turn to run again.
+    /// Wraps the `WriteConflict` or `KeyLocked` of a Commit that has already waited in the wait queues of its keys. The
+    /// client should run the transaction again without a pause.
     #[error("{0}")]
     Queued(Box<Self>),
     #[error("corrupt data was found: {message}")]
@@ -107,7 +109,7 @@ pub enum Failure {
         "the watch ended because its client reads more slowly than keys change; begin another one after the version of the last response"
     )]
     WatchTooSlow,
-    /// Nothing was written.
+    /// The key space has reached its byte limit. Nothing was written.
     #[error("{message}")]
     KeyspaceFull { message: String },
     /// Replication between clusters restricts writes of the keys. Nothing was written.

@@ -27,7 +27,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// Time limit of the call to placement and of each range, however late the deadline of the whole call is.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
-/// The same for the compaction. A node that takes longer frees its space after the call.
+/// Time limit of the compaction on each node. A node that takes longer frees its space after the call has returned.
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Reclaims the space of a prefix; an empty prefix means all keys.

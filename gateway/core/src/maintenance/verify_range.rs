@@ -39,7 +39,7 @@ pub async fn verify_range(
     Ok(VerifyRangeResponse { consistent: consistent && !replicas.is_empty(), replicas })
 }
 
-/// A check that has been started.
+/// A consistency check that the leader has started, and whose checksums remain to be collected.
 struct ConsistencyCheck<'a> {
     dispatcher: &'a Dispatcher,
     range: RangeId,
@@ -116,7 +116,7 @@ async fn start_once(
 }
 
 impl ConsistencyCheck<'_> {
-    /// The result of one replica.
+    /// Fetches the checksum of one replica. A failure is reported in the `error` field of the result.
     async fn checksum(&self, replica: Replica) -> ReplicaChecksum {
         let row = ReplicaChecksum {
             node_id: replica.node_id.get(),

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 const KEY_OVERHEAD_BYTES: usize = 64;
 /// A waiting batch notices a higher rate within this time.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// A smaller call is an ordinary write of an application.
+/// A client's batch below this size counts as an ordinary write, and is not paced.
 const CALL_BYTES_MIN: usize = 128 << 10;
 const CALL_WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -28,8 +28,8 @@ pub struct BulkWrite {
 }
 
 impl BulkWrite {
-    /// Takes sorted keys, each with the size of its write. Counting ends at a key without a cached route, which the
-    /// batch itself then fetches for the next one.
+    /// Sums the bytes for each node from sorted keys and the sizes of their writes. Counting stops at the first key
+    /// without a cached route. Writing the batch fetches that route, so the next batch finds it.
     pub fn new<'a>(routes: &Routes, writes: impl Iterator<Item = (&'a Bytes, usize)>) -> Self {
         let (mut batch, mut writes) = (Self::default(), writes.peekable());
         while let Some((first, size)) = writes.next() {
@@ -56,7 +56,8 @@ impl BulkWrite {
         let end = now + wait_max;
         for (node_id, bytes) in self.by_node {
             let Some(node) = nodes.get(node_id) else { continue };
-            // All connections of a node get the same reports.
+            // All connections to a node receive the same backlog reports, so the pacer of the first one serves for the
+            // node.
             let Some(connection) = node.connections.first() else { continue };
             while let Err(wait) = connection.try_admit_bulk(bytes, now)
                 && now < end
@@ -68,7 +69,8 @@ impl BulkWrite {
         }
     }
 
-    /// As [`Self::pace`], for the batch of a client. Half of its time is left for the write.
+    /// As [`Self::pace`], for the batch of a client. Waits for at most half of the time until the deadline, to leave
+    /// the rest for the write.
     pub async fn pace_call(self, nodes: &Nodes, deadline: Instant) {
         if self.bytes >= CALL_BYTES_MIN {
             let time_left = deadline.saturating_duration_since(Instant::now());

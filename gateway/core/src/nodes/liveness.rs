@@ -5,17 +5,18 @@
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A node that owes answers sends a sign of life every 200 ms.
+/// A node that owes answers counts as silent after this time without a message. A working node sends a sign of life
+/// every 200 ms.
 const SILENT_AFTER: Duration = Duration::from_millis(700);
 
-/// The state of one stream.
+/// Tracks how long the node at the other end of one stream has owed an answer.
 #[derive(Default)]
 pub(super) struct Liveness {
-    /// A message has arrived. The time in which a stream opens does not count as silence.
+    /// True once the first message has arrived. The time that a stream takes to open does not count as silence.
     is_open: bool,
     /// Since when the node owes an answer and has sent nothing.
     awaited_since: Option<Instant>,
-    /// A request has ended without an answer since then.
+    /// True if a sent request was given up since the node's last message.
     has_unanswered: bool,
 }
 
@@ -34,12 +35,12 @@ impl Liveness {
         self.has_unanswered = true;
     }
 
-    /// True if other replicas should be asked.
+    /// True if the node has been silent for long enough that other replicas should be asked.
     pub(super) fn is_silent(&self, now: Instant) -> bool {
         self.is_open && self.has_waited(SILENT_AFTER, now)
     }
 
-    /// True if the stream should be replaced.
+    /// True if the stream should be replaced: a request went unanswered, and the node has been silent for `timeout`.
     pub(super) fn is_stalled(&self, timeout: Duration, now: Instant) -> bool {
         self.has_unanswered && self.has_waited(timeout, now)
     }

@@ -88,7 +88,7 @@ impl Nodes {
         now: Instant,
     ) {
         if let Some(listed) = self.get(node) {
-            // The connections take turns.
+            // Requests are spread over the node's connections round robin.
             let connection = match listed.connections.as_slice() {
                 [only] => only,
                 many => &many[listed.next.fetch_add(1, Ordering::Relaxed) % many.len()],

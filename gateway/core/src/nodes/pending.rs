@@ -13,7 +13,8 @@ use rangedb_types::{RangeId, invariant};
 use std::collections::HashMap;
 use tokio::time::Instant;
 
-/// Reads whose answers may be larger take turns in a connection.
+/// A read with a higher answer limit goes into a separate queue of its connection, so that few large answers delay the
+/// small ones.
 pub const SMALL_ANSWER_BYTES_MAX: u64 = 256 << 10;
 
 /// A request to be sent over a connection.
@@ -26,8 +27,9 @@ pub struct Submission {
 }
 
 impl Submission {
-    /// False if the request may wait for locks or for the threads of queries, or must not wait in the gateway. It then
-    /// takes no place from others.
+    /// True if the request counts against the node's credit. Requests of system priority are exempt because they must
+    /// not wait. Lock requests and queries are exempt because they may wait long on the node, and would occupy the
+    /// window meanwhile.
     fn uses_credit(&self) -> bool {
         self.priority != Priority::System
             && !matches!(self.step(), Some(Kind::Acquire(_)))
@@ -52,14 +54,15 @@ impl Submission {
     }
 }
 
-/// False for requests whose caller has another way to the answer: reads from followers, and closing many ranges.
+/// True if only the range's leader can serve the request. Reads from followers and `CloseRanges` have a fallback, so
+/// they need not wait for a silent node.
 pub const fn needs_leader(request: &DataRequest) -> bool {
     request.replica.is_none() && !matches!(request.operation, Some(Operation::CloseRanges(_)))
 }
 
 /// A request that is queued or in flight.
 pub struct PendingRequest {
-    /// The range whose leader the request needs.
+    /// The range whose leader must answer; `None` if [`needs_leader`] is false for the request.
     pub range_id: Option<RangeId>,
     priority: Priority,
     uses_credit: bool,
@@ -84,7 +87,8 @@ impl PendingRequest {
         (self.waiter, outcome)
     }
 
-    /// The same if the request expires now. `is_held_back`: the queue waits for a place in the window.
+    /// The waiter and its outcome if the request expires now. `is_held_back`: the queue is waiting for a place in the
+    /// window.
     pub fn end_expired(self, is_held_back: bool) -> (RequestWaiter, RequestOutcome) {
         match (self.request, is_held_back) {
             (None, _) => (self.waiter, RequestOutcome::TimedOut),
@@ -105,7 +109,7 @@ pub struct Load {
     pub in_flight: InFlight,
     /// The part of `in_flight` with [`Priority::Batch`].
     pub in_flight_batch: InFlight,
-    /// See [`Submission::large_answer_bytes`]; only of requests that were sent.
+    /// The sum of [`Submission::large_answer_bytes`] over the requests of `in_flight`.
     pub large_answer_bytes: u64,
 }
 

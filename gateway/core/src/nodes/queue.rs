@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 /// Requests that one caller may send per turn.
 const TURN_REQUESTS: usize = 32;
 
-/// Whose turn a request uses.
+/// The unit of fairness in a [`FairQueue`]: requests with the same id share one turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CallerId {
     /// All calls of one caller. See [`crate::admission::Origin::caller`].
@@ -31,18 +31,17 @@ impl CallerId {
 pub struct FairQueue {
     /// The caller that has its turn. Usually it is the only one, and then the queue neither hashes nor allocates.
     current: CallerId,
-    /// Its requests. Invariant: empty only if no other caller waits.
+    /// The requests of the `current` caller. Invariant: empty only if no other caller waits.
     requests: VecDeque<u64>,
     /// Requests sent in the current turn.
     sent_in_turn: usize,
-    /// The other callers. Invariant: none of their queues is empty.
+    /// The requests of all callers except `current`. Invariant: none of these queues is empty.
     callers: HashMap<CallerId, VecDeque<u64>>,
-    /// Each of them once, in the order of their turns.
+    /// Each key of `callers` once, in the order of their turns.
     turns: VecDeque<CallerId>,
 }
 
 impl FairQueue {
-    /// Adds a request.
     pub fn push(&mut self, caller: CallerId, tag: u64) {
         if self.requests.is_empty() {
             self.current = caller;
@@ -100,7 +99,7 @@ impl FairQueue {
         }
     }
 
-    /// Removes all other requests.
+    /// Keeps only the requests for which `is_wanted` is true.
     pub fn retain(&mut self, mut is_wanted: impl FnMut(u64) -> bool) {
         self.requests.retain(|tag| is_wanted(*tag));
         self.callers.retain(|_, requests| {

@@ -27,7 +27,7 @@ pub enum RequestOutcome {
 
 /// Receives the outcome of one request.
 pub enum RequestWaiter {
-    /// A task that waits for it.
+    /// A task that awaits the outcome.
     Task(oneshot::Sender<RequestOutcome>),
     Stream(Box<dyn StreamWaiter>),
 }
@@ -50,7 +50,7 @@ impl RequestWaiter {
     }
 }
 
-/// Receives the outcome of a request that has no task.
+/// Receives the outcome of a Pipeline operation's request, which has no task of its own.
 pub trait StreamWaiter: Send {
     /// Called exactly once; must not block. A stream that has to be woken is added to `wakes`, so that it is woken
     /// once for all answers of a message.

@@ -20,8 +20,8 @@ use tokio::time::Instant;
 
 /// Keys in one request. With large values, a node may still cut the answer short.
 const GROUP_KEYS_MAX: usize = 256;
-/// Requests of one call that are sent at a time. A connection refuses those of a caller beyond half of its smallest window,
-/// and those behind one that has waited for long, so a call with more could be refused on an idle cluster.
+/// Maximum number of requests that one call has in flight. A connection refuses a caller's requests when they queue
+/// beyond half of its window, or for too long. With a higher limit, a single call could be refused on an idle cluster.
 const CONCURRENT_GROUPS_MAX: usize = 128;
 /// Size of a value's fields besides its bytes.
 const VALUE_OVERHEAD_BYTES: usize = 16;
@@ -80,7 +80,8 @@ pub async fn batch_get(
     while !found.missing.is_empty() {
         let needed = found.bytes as u64 + round_bytes;
         if needed > lent_bytes && dispatcher.memory.try_grow(&mut reservation, needed).is_err() {
-            // The values are read again later: calls that kept them while they wait could deadlock.
+            // Drop the values and read them again later: calls that hold memory while they wait for more could
+            // deadlock.
             found = Progress::nothing(keys.len());
             let deadline = deadline.min(Instant::now() + RESERVATION_TIMEOUT);
             dispatcher.memory.grow(&mut reservation, needed, deadline).await?;

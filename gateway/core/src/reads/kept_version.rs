@@ -1,4 +1,5 @@
-//! Repeats a read at a newer version if its own is no longer kept, and was only a lower bound.
+//! Repeats a read at a newer version if its version is no longer kept, and the client did not ask for that exact
+//! version.
 //!
 //! The maximum age of a stale read may reach below a safe point: in a cache, after a reclaim, or beyond `gc_retention`.
 //! Invariant: versions only increase, so the read stays as fresh as it was asked for.
@@ -13,10 +14,11 @@ const CLOSED_AGE_MS: u64 = 3_500;
 /// The number of versions that are tried after the first one.
 const REPETITIONS_MAX: u32 = 8;
 
-/// Chooses the versions of one read.
+/// Chooses ever newer versions for a read that fails with `VersionTooOld`.
 pub struct NewerVersions {
     repetitions: u32,
-    /// The read has several pages, and the safe point of a cache would pass the oldest version between them.
+    /// True for a read of several pages. Such a read skips the oldest kept version, which the safe point of a cache
+    /// would pass between two pages.
     is_long: bool,
 }
 
@@ -25,8 +27,8 @@ impl NewerVersions {
         Self { repetitions: 0, is_long }
     }
 
-    /// The version with which a read goes on after a failure. Older ones come first, because they need no leader: the
-    /// oldest that is kept, then the newest that is closed, then the present.
+    /// The version to try after `VersionTooOld`; any other failure is returned. Older versions are tried first, because
+    /// they need no leader: the oldest that is kept, then one that all replicas have closed, then the present.
     pub async fn after(
         &mut self,
         dispatcher: &Dispatcher,
@@ -48,7 +50,8 @@ impl NewerVersions {
     }
 }
 
-/// Runs a read of keys. Returns its result and its version; zero: the latest.
+/// Runs a read, and repeats it at newer versions if necessary and `at.accepts_newer` allows it. Returns the result and
+/// the version that was read; zero: the latest.
 pub async fn read_at_kept_version<T, F>(
     dispatcher: &Dispatcher,
     mut at: ReadOptions,

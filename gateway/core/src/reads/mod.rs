@@ -19,7 +19,7 @@ use rangedb_types::Timestamp;
 pub fn ttl_ms(expiry_version: u64, now: impl FnOnce() -> Timestamp) -> u64 {
     match expiry_version {
         0 => 0,
-        // The reader has seen the value, so that some time is left.
+        // Report at least 1 ms: the read has found the value alive, and 0 would mean that it never expires.
         expiry => Timestamp(expiry).since(now()).as_millis().try_into().unwrap_or(u64::MAX).max(1),
     }
 }

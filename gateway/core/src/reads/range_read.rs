@@ -29,13 +29,15 @@ const PAGE_GROWTH: u64 = 4;
 /// and two more reads of the range.
 const ENTRY_BYTES: u64 = 1280;
 const SMALL_LIMIT_MAX: u64 = 200;
-/// A stale read with a limit asks so many further ranges whether they keep its version. It rarely reaches more.
+/// Maximum number of further ranges in which a stale read with a limit checks that its version is still kept. Such a
+/// read rarely reaches more ranges.
 const LIMITED_CHECKS_MAX: usize = 16;
 /// Large ranges that one read counts at the same time. Each occupies a read thread of a node.
 const LARGE_COUNTS_MAX: usize = 4;
-/// After a range with at most so many keys, a count widens its window.
+/// After a range with at most this many keys, a count reads more ranges concurrently.
 const SMALL_COUNT_MAX: u64 = 1000;
-/// A page that begins so shortly before the deadline fails for lack of time, whatever it reports.
+/// If a node still answered this shortly before the deadline, an unavailable range or placement is reported as a
+/// timeout of the read.
 const LAST_MOMENT: Duration = Duration::from_secs(1);
 
 /// The keys to read.
@@ -71,17 +73,18 @@ impl PageDeadline {
     }
 }
 
-/// A page with its memory. It has the version of the whole read, and entries in the order of the read, or their number
-/// if the read counts.
+/// A page and its reserved memory. The page has the version of the whole read, and either entries in the order of the
+/// read or only their count.
 type RangePage = (NodeScanResult, CallReservation);
 
-/// A read in progress.
+/// Reads a span page by page, at one version.
 pub struct RangeReader {
     dispatcher: Arc<Dispatcher>,
     /// The span still to read: its start advances, or its end in a reverse read.
     remaining: RangeQuery,
     page_deadline: PageDeadline,
-    /// Its version is zero until the first page has one.
+    /// The options of every page. For a read of the latest state, the version is zero until the first page has fixed
+    /// it.
     at: ReadOptions,
     finished: bool,
     sent_any: bool,
@@ -89,13 +92,13 @@ pub struct RangeReader {
     /// When a node last answered.
     answered_at: Option<Instant>,
     next_page_bytes: u64,
-    /// Later pages are read outside of the task of the call.
+    /// The caller and its priority, saved because later pages are read outside the task of the call.
     origin: Origin,
-    /// The next page is not the first one of its range.
+    /// True if the next page continues a range that an earlier page has begun.
     is_resuming: bool,
-    /// No further ranges than these are read ahead.
+    /// Maximum number of ranges that the read still needs, which limits the read-ahead.
     ranges_max: usize,
-    /// `None` unless the read is passing small ranges.
+    /// The pages of later ranges that were requested early. `None` unless the read is passing through small ranges.
     ahead: Option<Box<ReadAhead>>,
 }
 
@@ -151,7 +154,8 @@ impl RangeReader {
                 Ok(page) if self.at.accepts_newer && self.at.policy == ReadPolicy::StaleRead => {
                     match Box::pin(self.fork().check_kept()).await {
                         Err(failure @ Failure::VersionTooOld { .. }) => failure,
-                        // The read may end before a range that does not answer.
+                        // Other failures of the check are ignored: the read may end before it reaches the range that
+                        // failed.
                         _ => return Ok(page),
                     }
                 }
@@ -185,8 +189,9 @@ impl RangeReader {
         Failure::ChangeRefused { code: tonic::Code::DeadlineExceeded, message }
     }
 
-    /// Reads one key of each remaining range, because the version cannot change after the first page is sent. Takes at
-    /// most half of the time of that page.
+    /// Checks that the remaining ranges still keep the read's version, by reading one key of each. The check precedes
+    /// the delivery of the first page, after which the version cannot change, and takes at most half of that page's
+    /// time.
     async fn check_kept(mut self) -> Result<(), Failure> {
         let now = Instant::now();
         let deadline = now + self.page_deadline.deadline().saturating_duration_since(now) / 2;
@@ -224,11 +229,12 @@ impl RangeReader {
         Ok(None)
     }
 
-    /// Counts the remaining span, several ranges at a time. After a failure, the pages before it stay counted.
+    /// Counts the keys of the remaining span, several ranges at a time. A failure keeps the count of the preceding
+    /// pages.
     async fn count_ranges(&mut self) -> Result<(), Failure> {
         self.remaining.reverse = false;
         if self.at.reader.is_zero() {
-            // The answers have no entries, so they need no place among the large ones.
+            // A count returns no entries, so keep the page limit small and stay out of the queue for large answers.
             self.remaining.page_bytes = self.next_page_bytes;
         }
         self.choose_version(self.page_deadline.deadline()).await?;
@@ -240,7 +246,8 @@ impl RangeReader {
                 && let Some(start) = next.take()
             {
                 let mut part = Self { counted: 0, ..self.fork() };
-                // Only a version that is known can be shared. Without a route, the read itself reports the failure.
+                // Ranges can be counted concurrently only once the version is fixed. If the route lookup fails, this
+                // part takes the rest of the span, and its read reports any failure.
                 if !self.at.version.is_zero() {
                     let position = KeyPosition::At(start.clone());
                     let end = self.dispatcher.range_end(&position, self.page_deadline.deadline());
@@ -327,8 +334,8 @@ impl RangeReader {
         self.dispatcher.execute(scan, execution).await
     }
 
-    /// Fetches the version of a read that has none, unless the cached route has the remaining span in one range, which
-    /// then chooses it. If there is no route, the read itself reports the failure.
+    /// Fetches a version from the oracle for a read that has none yet. That is skipped if the remaining span lies in
+    /// one range, whose leader then chooses the version. A failed route lookup is left for the read itself to report.
     async fn choose_version(&mut self, deadline: Instant) -> Result<(), Failure> {
         if !self.at.version.is_zero() {
             return Ok(());
@@ -343,7 +350,7 @@ impl RangeReader {
         Ok(())
     }
 
-    /// Advances past the page.
+    /// Removes the keys that a page has covered from the remaining span, and its entries from the limit.
     fn advance(&mut self, page: &mut NodeScanResult, range: &RangeDescriptor) {
         if let Some(limit) = &mut self.remaining.limit {
             *limit = limit.saturating_sub(page.entries.len() as u64);
@@ -368,7 +375,8 @@ impl RangeReader {
         self.adjust_window(page, is_whole_range);
     }
 
-    /// Reads further ahead after a small range. Large ranges need several pages anyway, so early ones gain little.
+    /// Widens the read-ahead after a small range, and stops it after a large one. A large range needs several pages
+    /// anyway, so requesting the first one early gains little.
     fn adjust_window(&mut self, page: &NodeScanResult, is_whole_range: bool) {
         if self.finished || self.remaining.count_only || self.at.version.is_zero() {
             self.ahead = None;

@@ -7,11 +7,13 @@ use rangedb_types::Span;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The ranges in all windows of a gateway, unless there are more windows than that.
+/// The number of concurrent range reads that all windows of a gateway share. Each window gets at least one, even beyond
+/// this total.
 const ALL_RANGES_MAX: usize = 128;
 const GROWTH: usize = 4;
 
-/// Begins with one range, because many reads end there. The more windows a gateway has, the narrower each is.
+/// The number of ranges that one read may request concurrently. A window starts at one range, because many reads end
+/// there. The more windows a gateway has, the narrower each is.
 pub struct RangeWindow {
     dispatcher: Arc<Dispatcher>,
     wanted: usize,
@@ -25,7 +27,7 @@ impl RangeWindow {
         Self { dispatcher, wanted: 1 }
     }
 
-    /// The number of ranges, including the first unfinished one.
+    /// How many ranges may be read concurrently now, including the first unfinished one.
     pub fn width(&self) -> usize {
         let windows = self.dispatcher.open_queries.load(Ordering::Relaxed).max(1);
         self.wanted.min(ALL_RANGES_MAX / windows).max(1)

@@ -35,7 +35,8 @@ pub(super) const EARLY_PAGE_BYTES: u64 = SMALL_BYTES_MAX;
 /// The outcome of an early read.
 pub(super) enum EarlyRead {
     Answered(Box<OperationAnswer>),
-    /// Counts as the first attempt of the scan's own read, whose time it may have used up.
+    /// The early read timed out. It counts as the scan's first attempt for the page, because it may have used up the
+    /// page's time.
     TimedOut(Retry),
     Missing,
 }
@@ -44,9 +45,10 @@ pub(super) struct ReadAhead {
     dispatcher: Arc<Dispatcher>,
     origin: Origin,
     window: RangeWindow,
-    /// The entries of the last small range, by which the ranges up to the limit are estimated.
+    /// The number of entries in the last small range. Used to estimate how many more ranges the scan needs to reach its
+    /// limit.
     range_entries: u64,
-    /// In the order of the scan, with the bounds at which they begin.
+    /// The early reads in the order of the scan, each with the bound at which it begins.
     reads: VecDeque<(Bytes, AbortOnDropHandle<EarlyRead>)>,
 }
 
@@ -56,20 +58,20 @@ impl ReadAhead {
         Self { dispatcher, origin, window, range_entries: 0, reads: VecDeque::new() }
     }
 
-    /// Widens the window after a small range with so many entries.
+    /// Widens the window after the scan has passed a small range, which returned `entries` entries.
     pub(super) fn widen(&mut self, entries: usize) {
         self.range_entries = entries as u64;
         self.window.grow();
     }
 
-    /// Starts no further reads. Returns whether any are left.
+    /// Stops starting early reads. Returns true if some were started and not taken yet.
     pub(super) fn narrow(&mut self) -> bool {
         self.window.resize(1);
         !self.reads.is_empty()
     }
 
-    /// Waits for the early read that replaces `operation`, after it has started those that follow. The scan needs at
-    /// most `ranges_max` ranges.
+    /// Starts early reads of the following ranges, and then waits for the early read that replaces `operation`, if
+    /// there is one. The scan needs at most `ranges_max` ranges.
     pub(super) async fn take(
         &mut self,
         operation: &Operation,
@@ -98,7 +100,8 @@ impl ReadAhead {
             && let Answer::Scan(page) = &mut answered.answer
             && let Ok(limit @ 1..) = usize::try_from(scan.limit)
         {
-            // The page was requested with a higher limit. If it is cut, the scan ends with it.
+            // The page was requested when more of the limit was left. A truncated page reaches the limit, and so ends
+            // the scan.
             page.entries.truncate(limit);
         }
         read
@@ -158,7 +161,8 @@ async fn read_early(
         attempt = dispatcher.attempt(&scan, &execution).await;
     }
     let mut reservation = execution.reservation;
-    // A read from a follower reserves more for a large value, which must not wait here.
+    // A read from a follower may have reserved more memory for a large value. Such a page is dropped, so that it does
+    // not hold that memory while it waits for the scan.
     let is_small = reservation.bytes() <= EARLY_PAGE_BYTES;
     match attempt {
         (AttemptResult::Done(Answer::Scan(mut page)), Some(route)) if is_small => {

@@ -18,7 +18,7 @@ const EVICTION_STEPS_MAX: usize = 64;
 #[derive(Debug)]
 pub struct RouteCache {
     routes: BTreeMap<Vec<u8>, Arc<Route>>,
-    /// The same routes, except for the remainders of splits.
+    /// An index of `routes` by range id, without the provisional routes from [`remainder_of_split`].
     by_id: HashMap<RangeId, Arc<Route>>,
     routes_max: usize,
     /// Start key after which the next eviction begins.
@@ -59,7 +59,7 @@ impl RouteCache {
         route.descriptor.span.contains(key).then_some(route)
     }
 
-    /// The routes that start up to a bound, the last one first.
+    /// The routes whose start keys are within the bound `upper`, in descending key order.
     fn backwards(&self, upper: Bound<&[u8]>) -> impl Iterator<Item = &Arc<Route>> + use<'_> {
         self.routes.range::<[u8], _>((Bound::Unbounded, upper)).rev().map(|(_, route)| route)
     }
@@ -170,8 +170,8 @@ const fn before(end: &[u8]) -> Bound<&[u8]> {
     if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) }
 }
 
-/// After a split, the old range keeps its first keys. Until the new range of the other keys is known, requests for
-/// them still go to the old replicas, which took part in the split and know it.
+/// A provisional route for the keys that a split has cut off the end of a range. Until their new range is known,
+/// requests for these keys go to the old replicas, which took part in the split and can name the new range.
 fn remainder_of_split(old: &Route, new: &RangeDescriptor) -> Option<Route> {
     let (known, end) = (&old.descriptor, &new.span.end);
     let was_cut = known.range_id == new.range_id && !end.is_empty() && known.span.contains(end);

@@ -26,9 +26,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Ranges per lookup.
+/// Maximum number of routes that one lookup at placement returns.
 const LOOKUP_ROUTES_MAX: u32 = 256;
-/// Lookups per search: enough to cross a large gap before a bound, but finite.
+/// Maximum number of lookups in the search for one route, which may have to page through a large gap in the cache.
 const LOOKUPS_MAX: usize = 4096;
 /// Time limit of a lookup. Callers wait only until their own deadline.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -152,7 +152,7 @@ impl Routes {
         Ok(cached())
     }
 
-    /// Looks up a route again that proved wrong. Keeps it if the lookup fails.
+    /// Fetches a route from placement again because it seems stale. The cached route stays if the lookup fails.
     pub async fn refresh(self: &Arc<Self>, position: &KeyPosition, deadline: Instant) {
         let from = match position {
             KeyPosition::At(key) => key.clone(),
@@ -183,8 +183,8 @@ impl Routes {
     }
 
     fn share_lookup(self: &Arc<Self>, from: Bytes, again: bool) -> Lookup {
-        // All callers that miss in the same gap share one lookup. If its answer does not contain their key, they look
-        // up again.
+        // All callers that miss in the same gap share one lookup. It starts at the first caller's key, so its answer
+        // may lack the keys of the other callers.
         let known_end = self.cache.read().gap_start(&KeyPosition::At(from.clone()));
         let lookup_key = (known_end, again);
         let mut lookups = self.lookups.lock();
@@ -242,7 +242,7 @@ impl Routes {
         metrics::ROUTES_CACHED.set(i64::try_from(cache.len()).unwrap_or(i64::MAX));
     }
 
-    /// Inserts the routes that placement has sent. A full cache takes only those of keys that it has.
+    /// Inserts the routes that placement has sent. A full cache accepts only routes that overlap a cached one.
     pub(crate) fn apply_changes(&self, mut routes: Vec<Route>) {
         let mut cache = self.cache.write();
         // All changes are compared before any is inserted: after a split into three, the first new range would

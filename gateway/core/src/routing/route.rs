@@ -16,7 +16,8 @@ pub struct Route {
     next_candidate: AtomicUsize,
     /// The follower that answers the next replica read.
     next_follower: AtomicUsize,
-    /// Set by lookups, cleared by evictions.
+    /// The reference bit of the CLOCK algorithm: set when the route is used, and cleared when an eviction passes over
+    /// it.
     used: AtomicBool,
 }
 
@@ -78,7 +79,6 @@ impl Route {
         followers
     }
 
-    /// Updates the leader.
     pub fn set_leader(&self, node: NodeId) {
         self.leader.store(node.get(), Ordering::Relaxed);
     }
@@ -103,7 +103,7 @@ impl Route {
         }
     }
 
-    /// Clears the mark, and returns whether it was set.
+    /// Clears the reference bit, and returns whether the route was used since the last call.
     pub fn take_used(&self) -> bool {
         self.used.swap(false, Ordering::Relaxed)
     }

@@ -1,6 +1,8 @@
-//! Resolves the intents and primaries of abandoned transactions, which no request encounters.
+//! Resolves the intents and primaries of abandoned transactions, which no request encounters. Storage nodes find them
+//! during garbage collection, and each gateway polls the nodes for them.
 //!
-//! Invariant: a transaction that may still be running is not touched; after a failure, the node finds the intent again.
+//! Invariants: a transaction that may still be running is not touched; an intent that could not be resolved is found
+//! again by its node.
 
 use super::intent_conflict;
 use super::range_batches::for_each_range;
@@ -96,8 +98,8 @@ fn record_result(
     *failures < FAILURES_MAX
 }
 
-/// Resolves the intents of a committed transaction in the spans that its primary names, and then marks that as resolved.
-/// A primary of feature level 1 names none, so all ranges are visited.
+/// Resolves the intents of a committed transaction in the spans that its primary names, and then marks the primary as
+/// resolved. A primary of feature level 1 names no spans, so all ranges are visited.
 async fn resolve_transaction(
     dispatcher: &Dispatcher,
     primary: &UnresolvedPrimary,

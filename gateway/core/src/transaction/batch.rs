@@ -1,4 +1,4 @@
-//! Batches: writes that depend on nothing, committed at one version.
+//! Batches: blind writes, which depend on no read, committed atomically at one version.
 
 use super::commit::commit_batch;
 use super::contender::Contender;
@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 /// Maximum number of ids that are fetched together.
 const IDS_MAX: usize = 256;
-/// Ids are used this long after they arrive: the lifetime of intents counts from the id, and safe points must stay below it.
+/// A prefetched id is discarded after this time. An id must be recent, because the lifetime of intents counts from it,
+/// and a range refuses an id at or below its safe point.
 const ID_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// What the batches of one gateway share.
@@ -35,7 +36,8 @@ struct BatchIds(Mutex<Stock>);
 
 #[derive(Default)]
 struct Stock {
-    /// Each with the time at which it arrived. They are used in their order, because a batch waits only for older ones.
+    /// The unused ids, each with the time at which it arrived. The oldest is used first, because a small batch waits
+    /// for batches with older ids but yields to those with younger ids.
     ids: BTreeMap<Timestamp, Instant>,
     /// The number of ids that were used since the last fetch began.
     used: usize,
@@ -51,7 +53,8 @@ impl Stock {
 }
 
 impl BatchIds {
-    /// No call waits for another: each that finds no id fetches one, and the first also fetches for twice the recent demand.
+    /// Takes a prefetched id, or fetches one. No call waits for the fetch of another call: the first call that finds
+    /// the stock empty fetches twice the recent demand, and concurrent calls fetch one id each.
     async fn take<F>(&self, fetch: impl Fn() -> F) -> Result<Timestamp, Failure>
     where
         F: Future<Output = Result<Timestamp, Failure>>,
@@ -69,7 +72,8 @@ impl BatchIds {
         Ok(stock.take(now).expect("an id has just arrived"))
     }
 
-    /// Batches with older ids would yield to the batch with this one, instead of waiting for it.
+    /// Discards the prefetched ids up to `id`. A later batch with such an id would yield to the batch `id` instead of
+    /// waiting for it.
     fn drop_older_than(&self, id: Timestamp) {
         self.0.lock().ids.retain(|kept, _| *kept > id);
     }
@@ -87,7 +91,7 @@ pub async fn write_all(
 ) -> Result<Timestamp, Failure> {
     let writes = Arc::new(writes);
     let mut restarts = Restarts::new(deadline);
-    // A trace would show the fetches of other calls' ids.
+    // A traced call fetches its own id, or its trace would show the fetches of ids for other calls.
     let mut uses_stock = TraceContext::current().is_none();
     loop {
         let is_from_stock = std::mem::take(&mut uses_stock);

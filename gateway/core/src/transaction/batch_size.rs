@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-/// The intended write rate.
+/// The target write rate of a large transaction. A batch gets the size that reaches this rate at the measured time per
+/// batch.
 const BYTES_PER_SECOND: f64 = 3.0 * (1 << 20) as f64;
 /// Minimum and maximum size of a batch.
 const BATCH_BYTES: (f64, f64) = (8.0 * 1024.0, 256.0 * 1024.0);
@@ -14,7 +15,8 @@ const BATCH_BYTES: (f64, f64) = (8.0 * 1024.0, 256.0 * 1024.0);
 const KEY_BYTES: usize = 128;
 /// Weight of the newest batch in the moving average.
 const NEWEST_SHARE: f64 = 0.125;
-/// A longer time does not measure the batch: it waited for another transaction, or for an election.
+/// Measured times are capped at this many seconds. A slower batch has probably waited for another transaction or for an
+/// election.
 const BATCH_TIME_MAX: f64 = BATCH_BYTES.1 / BYTES_PER_SECOND;
 
 /// Limits of one batch.

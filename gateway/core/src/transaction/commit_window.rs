@@ -4,17 +4,18 @@ use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_types::Timestamp;
 
-/// What the prewrites of a transaction have reported so far.
+/// The bounds of the commit timestamp that the prewrites of a transaction have reported so far.
 #[derive(Default)]
 pub(super) struct CommitWindow {
-    /// The largest minimum commit timestamp of its intents.
+    /// The earliest possible commit timestamp: the largest `min_commit_ts` of the transaction's intents.
     pub start: Timestamp,
-    /// The earliest expiry of a value in its snapshot, and the first key of the batch with that value.
+    /// The earliest expiry of a value that the transaction overwrites, and the first key of the batch that reported the
+    /// expiry.
     expiry: Option<(Timestamp, Bytes)>,
 }
 
 impl CommitWindow {
-    /// Exclusive; `None` if no value expires.
+    /// The timestamp below which the transaction must commit; `None` if no value expires.
     pub(super) fn end(&self) -> Option<Timestamp> {
         self.expiry.as_ref().map(|(expiry, _)| *expiry)
     }

@@ -10,7 +10,7 @@ use rangedb_types::key::{next_key, prefix_end};
 /// Maximum number of spans, and length of their bounds. A longer bound is cut, which widens the span.
 const SPANS_MAX: usize = 16;
 const BOUND_BYTES_MAX: usize = 64;
-/// Many keys are divided into this many runs, which are then condensed.
+/// Sorted keys are first divided into at most this many groups with one span each, which bounds the cost of condensing.
 const RUNS_MAX: usize = 64;
 
 /// Spans that contain all added keys, and possibly others between them.
@@ -87,8 +87,8 @@ fn contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
     start <= key && (end.is_empty() || key < end)
 }
 
-/// The span whose end has the longest common prefix with the start of the next span: probably few keys lie between
-/// them.
+/// The index of the span that is best merged with the next one. The bounds of their gap have the longest common prefix,
+/// so the gap probably contains few keys.
 fn closest_pair(spans: &[(Bytes, Bytes)]) -> usize {
     let common = |pair: &[(Bytes, Bytes)]| {
         pair[0].1.iter().zip(pair[1].0.iter()).take_while(|(a, b)| a == b).count()

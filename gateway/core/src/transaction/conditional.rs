@@ -1,8 +1,8 @@
 //! Conditional operations: evaluates conditions on several keys, and executes one of two lists of operations,
 //! atomically.
 //!
-//! It is an optimistic transaction: all keys are read at one version, and the commit also checks that the keys it only
-//! read have not changed since. So everything takes effect at the commit timestamp.
+//! Such a call is an optimistic transaction: all keys are read at one version, and the commit also checks that the keys
+//! it only read have not changed since. So everything takes effect at the commit timestamp.
 
 use super::contender::Contender;
 use super::reservation::{MayWrite, ReservationPlan, begin_attempt};
@@ -20,7 +20,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The values in an answer: enough for each key that can be read to be both a condition and a get.
+/// Maximum total size of the values in an answer. It allows each value that was read to appear twice, for a condition
+/// and for a get.
 const ANSWER_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 
 /// What must hold for a key.
@@ -43,16 +44,16 @@ impl Predicate {
     }
 }
 
-/// One of the two lists of operations.
+/// The operations that a conditional call executes if its conditions hold, or those that it executes otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Branch {
-    /// In the order of the results.
+    /// The keys to read, in the order of the results.
     pub gets: Vec<Bytes>,
     /// Sorted by key, without duplicates.
     pub writes: Vec<Write>,
 }
 
-/// A conditional call.
+/// A compare-and-swap over several keys: executes `then` if all conditions hold, and `otherwise` if not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conditional {
     pub conditions: Vec<(Bytes, Predicate)>,
@@ -101,7 +102,8 @@ impl Conditional {
         }
     }
 
-    /// Sets `contender` if the attempt gets as far as its commit.
+    /// Makes one attempt: reads, chooses the branch, and commits its writes. Sets `contender` before the commit, so
+    /// that the caller can queue after a conflict.
     async fn try_once(
         &self,
         dispatcher: &Arc<Dispatcher>,
@@ -167,7 +169,8 @@ impl Conditional {
     }
 }
 
-/// A key is read once, but its value is in the answer as often as the call names it.
+/// Reserves memory for an answer of `bytes`. The reservation of the read may not suffice: a key is read once, but its
+/// value is in the answer as often as the call names the key.
 async fn reserve_answer(
     dispatcher: &Dispatcher,
     reservation: &mut CallReservation,

@@ -26,16 +26,18 @@ use tokio::time::{Instant, timeout_at};
 
 /// A loser waits for at most half of the time that its call has left, and at most this long.
 const WAIT_MAX: Duration = Duration::from_secs(3);
-/// A turn lasts at most twice as long as the lost attempt did, within these bounds.
+/// Bounds of the time limit of a turn, which is otherwise twice the duration of the lost attempt.
 const TURN_MIN: Duration = Duration::from_millis(10);
 const TURN_MAX: Duration = Duration::from_secs(1);
-/// No loser queues behind an intent whose transaction began this much earlier than it did. Such an intent may stay for
-/// long, and the losers would take turns in vain.
+/// A loser does not queue behind a transaction that began at least this much earlier. The intent of such a transaction
+/// may stay for long, and the losers would take turns in vain.
 const HOLDER_AGE_MAX: Duration = Duration::from_secs(1);
-/// With less time left, a Commit has not yielded but waited until its deadline. Its client may still repeat it.
+/// A Commit that fails with `KeyLocked` this close to its deadline has run out of time rather than yielded. It does not
+/// queue, because its client may still repeat the Commit.
 const TIME_LEFT_MIN: Duration = Duration::from_millis(250);
 
-/// What has to be kept of an attempt to commit, in case it loses.
+/// The id and the keys of an attempt to commit, saved so that the transaction can queue if the attempt loses a
+/// conflict.
 pub struct Contender {
     id: Timestamp,
     /// The written keys, in key order; none if they are too many.
@@ -46,9 +48,9 @@ pub struct Contender {
 pub struct Loser {
     dispatcher: Arc<Dispatcher>,
     id: Timestamp,
-    /// In key order, and not empty.
+    /// The keys to queue on: the written keys and the conflicting key. Sorted, and not empty.
     keys: Vec<Bytes>,
-    /// `keys` lacks the written keys.
+    /// True if the transaction writes too many keys to queue on them all, so that `keys` has only the conflicting key.
     is_large: bool,
 }
 
@@ -58,7 +60,8 @@ impl Contender {
         Self { id, keys: listed.iter().map(|write| write.key.clone()).collect() }
     }
 
-    /// `None` if waiting for a turn does not help against this failure.
+    /// Turns the failed attempt into a loser that can queue. Returns `None` if waiting for a turn does not help against
+    /// this failure.
     pub fn lose(self, dispatcher: &Arc<Dispatcher>, failure: &Failure) -> Option<Loser> {
         let conflicting = match failure {
             Failure::WriteConflict { key, .. } => key,
@@ -79,7 +82,8 @@ impl Loser {
     /// Waits until the transaction may run again. `duration` is that of the lost attempt, and `deadline` that of the
     /// call. False if the loser could not queue, and has to pause instead.
     pub async fn wait_for_turn(self, duration: Duration, deadline: Instant) -> bool {
-        // A turn on one key helps a large transaction little. It needs the time to reach its reservation.
+        // A large transaction waits only briefly. A turn on one key helps it little, and it needs time for the further
+        // attempts after which it may reserve its spans.
         let (now, share) = (Instant::now(), if self.is_large { 16 } else { 2 });
         let wait = (deadline.saturating_duration_since(now) / share).min(WAIT_MAX);
         if wait < TURN_MIN {
@@ -87,13 +91,14 @@ impl Loser {
         }
         let (is_queued, result) = oneshot::channel();
         let turn = (2 * duration).clamp(TURN_MIN, TURN_MAX);
-        // The turn outlasts the call, and the places must be given up if the call is cancelled.
+        // A background task takes the turn, because the turn outlasts the call, and the queues must be left even if the
+        // call is cancelled.
         Arc::clone(&self.dispatcher).spawn_background(self.take_turn(now + wait, turn, is_queued));
         result.await.unwrap_or(false)
     }
 
-    /// Waits for the turn of a client's Commit, and returns its result: the conflict, unless another Commit of the
-    /// transaction has succeeded. `primary` is its smallest key.
+    /// Delays the conflict of a client's Commit until the transaction has its turn. Returns the commit timestamp
+    /// instead if another Commit of the transaction has succeeded. `primary` is the smallest written key.
     pub async fn delay_conflict(
         self,
         conflict: Failure,
@@ -157,7 +162,7 @@ impl Loser {
     }
 }
 
-/// Rounded up.
+/// The time in milliseconds, rounded up.
 fn millis(time: Duration) -> u32 {
     u32::try_from(time.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)
 }

@@ -20,13 +20,14 @@ use rangedb_types::{Timestamp, TransactionId};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
-/// So many intents of one transaction are resolved singly, because a page latches the rest of its span.
+/// An operation resolves this many intents of one transaction singly before it resolves them in bulk. A page of intents
+/// is costly, because it latches the rest of its span.
 const SINGLE_INTENTS_MAX: u32 = 4;
 
 /// The decided transactions that one operation has met.
 #[derive(Default)]
 pub(super) struct DecidedIntents {
-    /// How often each has blocked the operation. An attempt adds at most one.
+    /// How often each transaction has blocked the operation. An attempt adds at most one to a count.
     meetings: BTreeMap<TransactionId, u32>,
 }
 
@@ -46,7 +47,8 @@ impl DecidedIntents {
         }
         let id = transaction_of(intent);
         let meetings = *self.meetings.entry(id).and_modify(|count| *count += 1).or_insert(1);
-        // The coordinator of an expired intent may be gone, and then every read of the key would ask the primary.
+        // An expired intent is resolved even if the read could pass it. Its coordinator may be gone, and every later
+        // read of the key would need a status check.
         let is_expired = Timestamp(intent.expires_at) < dispatcher.timestamps.latest_seen();
         if meetings == 1 && add_outcome(operation, id, version) && !is_expired {
             return Ok(());
@@ -63,7 +65,7 @@ impl DecidedIntents {
     }
 }
 
-/// The single keys of an operation that has several, in key order.
+/// The individual keys that a get or a step lists, sorted and without duplicates. Empty for other operations.
 fn listed_keys(operation: &Operation) -> Vec<Bytes> {
     let (written, read): (&[Write], &[Bytes]) = match operation {
         Operation::Get { keys, .. } => (&[], keys),
@@ -101,7 +103,7 @@ fn span_end(operation: &Operation, key: &Bytes) -> Bytes {
 
 /// Adds the outcome of a transaction to a read. False if the operation needs the intents resolved.
 fn add_outcome(operation: &mut Operation, id: TransactionId, version: Option<Timestamp>) -> bool {
-    // A history finds its changes by their write records.
+    // A history finds changes by their write records, which exist only once committed intents are resolved.
     let needs_versions = matches!(operation, Operation::History(..));
     let Some(at) = operation.read_options_mut() else { return false };
     debug_assert!(!at.version.is_zero(), "a read that has met an intent has a version");
@@ -116,7 +118,8 @@ fn add_outcome(operation: &mut Operation, id: TransactionId, version: Option<Tim
     true
 }
 
-/// Resolves an intent, and those of its transaction that follow it in its range and before `end`, in at most so many pages.
+/// Resolves the intents of a transaction from `intent` up to `end` or the end of the range, with at most `pages`
+/// requests.
 async fn resolve_pages(
     dispatcher: &Dispatcher,
     intent: &Intent,

@@ -44,7 +44,8 @@ pub async fn delete_range(
             Err(
                 failure @ (Failure::SeveralRanges | Failure::KeyLocked { .. } | Failure::Aborted),
             ) => {
-                // A turn on one key is of no use for a span, so the deletion only pauses until it reserves.
+                // A turn in the wait queue of one key is of no use for a span. The deletion pauses instead, and
+                // reserves the span after several lost attempts.
                 restarts
                     .after(failure, None)
                     .await
@@ -70,7 +71,8 @@ pub async fn delete_range(
     }
 }
 
-/// The failure to report after the last attempt: an earlier one may have been applied.
+/// The failure to report after the last attempt: `OutcomeUnknown` if an earlier attempt may have been applied and was
+/// not fenced.
 fn final_failure(identity: WriteIdentity, failure: Failure) -> Failure {
     if identity.retry && !matches!(failure, Failure::Fenced { .. }) {
         return Failure::outcome_unknown(identity);
@@ -85,7 +87,7 @@ async fn delete_in_several(
     losses: usize,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    // The caller may write all that it deletes.
+    // The reservation needs no permission check: a caller that may delete the span may write all of it.
     let plan = ReservationPlan::after(losses, || vec![span.clone()], &|_, _| true);
     let (id, _reserved) = begin_attempt(dispatcher, plan, deadline).await?;
     delete_span(dispatcher, id, span, identity, deadline).await

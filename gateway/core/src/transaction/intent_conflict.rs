@@ -26,8 +26,8 @@ use tokio::time::Instant;
 
 const PAUSE_FIRST: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
-/// The deletion of a span ends its attempt when so many younger transactions have overtaken it in one range. Waiting for
-/// them may never end, and only a lost attempt leads to a reservation.
+/// The deletion of a span gives up its attempt after this many younger transactions have blocked it in one range. New
+/// transactions may keep arriving, and only lost attempts let the deletion reserve the span.
 const OVERTAKEN_MAX: usize = 4;
 
 /// The intents that one operation encounters until its deadline.
@@ -35,9 +35,9 @@ struct IntentConflicts {
     deadline: Instant,
     backoff: Backoff,
     decided: DecidedIntents,
-    /// See [`OVERTAKEN_MAX`].
+    /// The younger transactions that have blocked the deletion of a span: see [`OVERTAKEN_MAX`].
     overtaken_by: BTreeSet<Timestamp>,
-    /// When the first intent for which a small commit has waited was placed.
+    /// The timestamp of the first intent that a small commit has waited for. [`AWAITED_AGE_MAX`] counts from here.
     awaited_since: Option<Timestamp>,
 }
 
@@ -98,7 +98,8 @@ impl IntentConflicts {
         self.decided.pass(dispatcher, operation, intent, version, self.deadline).await
     }
 
-    /// Applies the rule at the top of this file to a pending transaction.
+    /// True if the operation must give up instead of waiting for the intent's pending transaction. The module comment
+    /// explains how this prevents deadlocks.
     fn must_yield(
         &mut self,
         dispatcher: &Dispatcher,
@@ -203,7 +204,8 @@ pub(super) async fn resolve_if_decided(
     Ok(true)
 }
 
-/// For a step whose transaction may hold intents meanwhile: its start timestamp, and whether it waits for older ones.
+/// The start timestamp of a step's transaction, and whether that transaction waits for older ones. `None` for all
+/// operations but the steps of a commit that may already hold intents.
 fn committer(operation: &Operation) -> Option<(Timestamp, bool)> {
     let Operation::TransactionStep(step) = operation else { return None };
     let (id, waits_for_older) = match &step.kind {

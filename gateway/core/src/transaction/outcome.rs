@@ -1,6 +1,5 @@
-//! Determines the final outcome of a transaction.
-//!
-//! One that is still pending is ended.
+//! Determines the final outcome of a transaction. A transaction that is still pending is rolled back, so that the
+//! answer stays true.
 
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
 use super::steps::roll_back_key;
@@ -67,8 +66,7 @@ pub async fn resolve_failed_commit(
     }
 }
 
-/// Ensures that a transaction never commits.
-/// Fails with `AlreadyCommitted` if it is too late.
+/// Ensures that a transaction never commits. Fails with `AlreadyCommitted` if the transaction has committed.
 pub async fn roll_back(
     dispatcher: &Dispatcher,
     id: TransactionId,

@@ -1,6 +1,6 @@
 //! Pessimistic transactions: every call locks its keys with pessimistic intents, which the commit prewrites.
 //!
-//! Their state is in their tokens.
+//! The gateway keeps no state between calls. The primary and the spans of the locks are in the client's token.
 
 use super::Keyed as _;
 use super::commit::{CLEAN_UP_TIMEOUT, INTENT_LIFETIME};
@@ -63,7 +63,7 @@ pub async fn acquire(
             writes: part.iter().map(|at| writes[*at].to_wire()).collect(),
         })
     };
-    // The primary's intent is written first, so that transactions that encounter another intent find it.
+    // The primary's intent is written first, so that a status check caused by any other intent finds the primary.
     let (before, after) = if first { (vec![0], 1) } else { (Vec::new(), 0) };
     let mut values = vec![NodeValue::default(); writes.len()];
     let mut version = Timestamp::ZERO;
@@ -71,7 +71,8 @@ pub async fn acquire(
         let done = for_each_batch(dispatcher, &writes, wanted, deadline, &step).await;
         if let Some(failure) = done.failure {
             if let Failure::Deadlock { .. } = failure {
-                // The token includes the locks of this call, which no other token contains.
+                // Roll back here: only the updated token covers the locks of this call, and the client never receives
+                // it.
                 roll_back_in_background(dispatcher, &token);
             }
             return Err(failure);
@@ -84,8 +85,8 @@ pub async fn acquire(
         }
     }
     if began.elapsed() >= PESSIMISTIC_LIFETIME / 2 {
-        // While the call waited for some keys, its locks on others may have expired. They are valid as long as the
-        // primary is.
+        // While the call waited for some keys, its locks on others may have expired. All locks are valid as long as the
+        // primary's is, so renew the primary.
         let waited = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
         let now = Timestamp::new(now.physical_ms().saturating_add(waited), 0);
         renew(dispatcher, &token, now, deadline).await?;
@@ -177,8 +178,8 @@ pub async fn commit_pessimistic(
     match &done {
         Ok(_) if is_whole => {}
         Ok(version) => commit.resolve_in_background(Some(*version)),
-        // What it read has changed, it yields to another transaction, or its keys are read-only: its locks would only make
-        // others wait.
+        // A read has changed, the transaction yields to another one, or its keys cannot be written. Release its locks,
+        // which would only make other transactions wait.
         Err(
             Failure::WriteConflict { .. }
             | Failure::KeyLocked { .. }
@@ -220,8 +221,7 @@ fn roll_back_in_background(dispatcher: &Arc<Dispatcher>, token: &Token) {
     });
 }
 
-/// Rolls a transaction back, and removes its locks.
-/// Fails with `AlreadyCommitted` if it is too late.
+/// Rolls a transaction back, and removes its locks. Fails with `AlreadyCommitted` if the transaction has committed.
 pub async fn roll_back_pessimistic(
     dispatcher: &Arc<Dispatcher>,
     token: &Token,

@@ -15,11 +15,12 @@ use tokio::time::Instant;
 
 /// Limits of a batch of a small transaction. Each batch is one round of consensus.
 const SMALL_BATCH: BatchLimits = BatchLimits { bytes: 1 << 20, keys: 256 };
-/// A call starts further batches while less than this is in flight. So an async commit sends all prewrites at once.
+/// A call starts further batches while it has fewer bytes and keys than this in flight. The limits are high enough for
+/// an async commit to send all prewrites at once.
 const IN_FLIGHT: BatchLimits = BatchLimits { bytes: 8 << 20, keys: 2048 };
-/// Each batch counts as at least so many keys, which limits the batches in flight to 256.
+/// Each batch counts as at least this many keys, which limits the batches in flight to 256.
 const BATCH_KEYS_MIN: usize = 8;
-/// Keys to divide before other tasks may run.
+/// Dividing keys into batches yields to other tasks after this many keys.
 const KEYS_PER_YIELD: usize = 512;
 /// How often keys, or parts of a span, are divided again because ranges changed.
 const REGROUPINGS_MAX: usize = 64;
@@ -111,7 +112,7 @@ impl<'a> Batcher<'a> {
             wanted = rest;
             keys += part.len();
             if keys >= KEYS_PER_YIELD {
-                // Other tasks share this thread.
+                // Yield, so that dividing a large transaction does not starve the other tasks of this thread.
                 tokio::task::yield_now().await;
                 keys = 0;
             }
@@ -120,7 +121,7 @@ impl<'a> Batcher<'a> {
     }
 }
 
-/// The length of the first batch.
+/// How many of the sorted `items` fit into the first batch, which lies in the range of the first key.
 pub(super) async fn first_batch<T: Keyed>(
     dispatcher: &Dispatcher,
     items: &[T],
@@ -141,7 +142,7 @@ pub(super) async fn small_batches<T: Keyed>(
     Batcher::new(dispatcher, deadline).all_batches(items, &all).await
 }
 
-/// True for large writes, which are sent in small batches, one at a time.
+/// True if the wanted writes are so large or so many that they should be paced: sent in short batches, one at a time.
 pub(super) fn is_large<T: Keyed>(items: &[T], wanted: &[usize]) -> bool {
     if !T::IS_WRITTEN {
         return false;
@@ -162,7 +163,8 @@ pub(super) async fn for_each_batch<T: Keyed>(
     for_each_batch_paced(dispatcher, items, wanted, true, deadline, step).await
 }
 
-/// As [`for_each_batch`]. Without `is_paced`, large writes are sent like small ones.
+/// As [`for_each_batch`], but pacing is optional. Without `is_paced`, even the batches of large writes are sent
+/// concurrently.
 pub(super) async fn for_each_batch_paced<T: Keyed>(
     dispatcher: &Dispatcher,
     items: &[T],
@@ -210,7 +212,8 @@ impl<T: Keyed> BatchRunner<'_, T> {
         Err(Failure::SeveralRanges)
     }
 
-    /// Returns the items of the batches whose ranges have changed.
+    /// Executes batches concurrently, within [`IN_FLIGHT`]. Returns the indexes of the items that must be divided again
+    /// because their ranges have changed.
     async fn run_all(
         &self,
         parts: Vec<Vec<usize>>,

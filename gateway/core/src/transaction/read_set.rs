@@ -27,7 +27,7 @@ impl ReadSet {
         self.keys.is_empty() && self.spans.is_empty()
     }
 
-    /// Sorted, and without duplicates.
+    /// Sorts the keys and the spans, and removes duplicates.
     pub fn sorted(mut self) -> Self {
         self.keys.sort_unstable();
         self.keys.dedup();
@@ -48,7 +48,8 @@ impl ReadSet {
         self
     }
 
-    /// Without the keys that are also written: their writes check them. `writes` are sorted by key.
+    /// Removes the keys that are also written, because the conflict check of a write covers the read of its key.
+    /// `writes` must be sorted by key.
     pub(super) fn without_written(mut self, writes: &mut [Write]) -> Self {
         self.keys.retain(|key| {
             let written = writes.binary_search_by(|write| write.key.cmp(key));
@@ -105,7 +106,8 @@ pub(super) struct ReadCheck<'a> {
     pub(super) id: TransactionId,
     pub(super) snapshot: Timestamp,
     pub(super) version: Timestamp,
-    /// As for the prewrites of the transaction.
+    /// True if the check waits for older transactions and yields to younger ones. Must match the transaction's
+    /// prewrites.
     pub(super) waits_for_older: bool,
     pub(super) deadline: Instant,
 }

@@ -1,4 +1,5 @@
-//! Begins a transaction of the gateway again after a conflict, until the deadline of its call.
+//! Retries a transaction that the gateway runs itself, such as a batch, after conflicts and until the deadline of its
+//! call.
 
 use super::contender::Loser;
 use crate::admission::CountedCall;
@@ -22,13 +23,13 @@ pub struct Restarts {
     deadline: Instant,
     /// The transaction whose intent has ended the last attempt.
     last_holder: Option<Timestamp>,
-    /// The conflicts so far. Several in a row with one transaction count once: a reservation would not end that
-    /// transaction, and would only make other writers wait for it too.
+    /// The number of lost attempts, which decides when to reserve. Consecutive losses to the same transaction count
+    /// once: a reservation would not end that transaction, and would only make other writers wait for it too.
     pub losses: usize,
 }
 
 impl Restarts {
-    /// The first attempt begins now.
+    /// Creates the state for a call whose first attempt begins now.
     pub fn new(deadline: Instant) -> Self {
         Self::with_pauses_up_to(PAUSE_MAX, deadline)
     }
@@ -45,7 +46,8 @@ impl Restarts {
         }
     }
 
-    /// Waits for the turn of the loser, or else pauses. Fails if the next attempt may not begin before the deadline.
+    /// Records a conflict, and waits before the next attempt: for the loser's turn if it can queue, and otherwise for a
+    /// backoff. Fails if the backoff would reach the deadline.
     pub async fn after(&mut self, conflict: Failure, loser: Option<Loser>) -> Result<(), Failure> {
         let resume = Instant::now() + self.pause_for(conflict)?;
         let is_queued = match loser {
@@ -62,7 +64,8 @@ impl Restarts {
         Ok(())
     }
 
-    /// As [`Self::after`] without a loser, for a caller that has something to do before it pauses.
+    /// Records a conflict, and returns the pause before the next attempt, which the caller takes itself. Fails if the
+    /// pause would reach the deadline.
     pub fn pause_for(&mut self, conflict: Failure) -> Result<Duration, Failure> {
         let holder = if let Failure::KeyLocked { id, .. } = conflict { Some(id) } else { None };
         self.losses += usize::from(holder.is_none() || holder != self.last_holder);
@@ -71,7 +74,7 @@ impl Restarts {
         if Instant::now() + pause >= self.deadline { Err(failure) } else { Ok(pause) }
     }
 
-    /// The next attempt begins without a pause.
+    /// Records that the next attempt begins now.
     pub fn at_once(&mut self) {
         self.attempt_began = Instant::now();
     }

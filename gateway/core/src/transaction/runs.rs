@@ -16,8 +16,10 @@ use rangedb_proto::internal::v1::transaction_step::{self, Kind};
 use rangedb_types::{Random as _, Timestamp, TransactionId};
 use tokio::time::Instant;
 
-/// Limits of a run; a single value may be larger. Other writes of its span wait for it. The bytes are those of a whole
-/// file of a backup, and enough for storage nodes to ingest a run as a table file.
+/// Limits of a run, which blocks other writes of its span; a single value may be larger.
+///
+/// The byte limit holds a whole file of a backup, and is large enough for storage nodes to ingest a run as a table
+/// file.
 pub const RUN_KEYS_MAX: usize = 16_384;
 pub const RUN_BYTES_MAX: usize = 5 << 20;
 const CONCURRENT_RUNS_MAX: usize = 8;
@@ -26,9 +28,9 @@ const REGROUPINGS_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RunOptions {
-    /// The runs pass the write guard of this job.
+    /// The job that writes the runs. The write guard of this job lets them pass.
     pub job_id: Option<u64>,
-    /// They commit at aligned timestamps.
+    /// True if the runs commit at aligned timestamps, as the keys of an etcd store need.
     pub is_aligned: bool,
 }
 
@@ -86,7 +88,8 @@ fn run_length(writes: &[Write], end: &[u8]) -> usize {
     writes.iter().take(RUN_KEYS_MAX).take_while(fits).count().max(1)
 }
 
-/// Returns the run with its result.
+/// Commits a run in one phase. Returns the run along with the result, so that the caller can divide it again after a
+/// split.
 async fn commit_run<'a>(
     dispatcher: &Dispatcher,
     id: TransactionId,
@@ -99,7 +102,7 @@ async fn commit_run<'a>(
         id: Some(id.into()),
         snapshot_version: id.start_ts.0,
         primary: first.clone(),
-        // A run leaves no intents.
+        // The lifetime does not matter, because a run leaves no intents.
         lifetime_ms: 1,
         sequence: 1,
         aligned: options.is_aligned,

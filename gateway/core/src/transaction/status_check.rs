@@ -1,4 +1,7 @@
-//! Checks the status of a transaction at its primary, and at its other keys if they decide.
+//! Finds out whether a transaction is committed, rolled back or pending.
+//!
+//! The primary usually holds the answer. If the primary still has the intent of an async commit, the other keys decide:
+//! the transaction is committed if all of them are prewritten, and the check then commits the primary.
 
 use super::condensed_spans::CondensedSpans;
 use super::range_batches::for_each_batch;
@@ -32,8 +35,8 @@ pub(super) struct StatusCheck<'a> {
 /// When a pending transaction is rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RollbackPolicy {
-    /// If its lifetime has ended at `now`. If the primary is missing, its prewrite may still be in flight, so the
-    /// transaction is rolled back only with `intent_expired`.
+    /// Roll back if the transaction's lifetime has ended at `now`. The prewrite of a missing primary may still be in
+    /// flight, so that case also needs `intent_expired`: the intent that the caller met has expired.
     IfExpired { now: Timestamp, intent_expired: bool },
     /// Always: the coordinator itself asks, or the caller needs a final outcome.
     Always,
@@ -89,23 +92,23 @@ impl StatusCheck<'_> {
         if primary.secondaries.is_some() {
             return self.check_secondaries(primary).await;
         }
-        // If its lifetime had ended, the node would have rolled it back.
+        // `IfExpired` needs no check here: the node would have rolled back a primary whose lifetime had ended.
         if self.rollback == RollbackPolicy::Always {
             return self.roll_back().await;
         }
         Ok(TransactionOutcome::Pending { min_commit_ts: Timestamp(primary.min_commit_version) })
     }
 
-    /// Some intents have not been written yet. If a read is waiting, their ranges write them only above its
-    /// version.
+    /// The outcome of a transaction with intents that are not written yet. If a read is waiting, the ranges of those
+    /// intents have promised to write them only above the read's version.
     const fn pending(&self) -> TransactionOutcome {
         let min_commit_ts =
             if self.push_above.is_zero() { Timestamp::ZERO } else { self.push_above.next() };
         TransactionOutcome::Pending { min_commit_ts }
     }
 
-    /// An async commit is committed if all of its intents exist. To roll it back, one of the missing intents must be
-    /// prevented first.
+    /// Determines the outcome of an async commit, which is committed if all of its intents exist. It can be rolled back
+    /// only after a rollback record has made one of the missing intents impossible.
     async fn check_secondaries(&self, primary: &Intent) -> Result<TransactionOutcome, Failure> {
         let roll_back = self.rollback.rolls_back(primary);
         let mut keys = primary.secondaries.clone().unwrap_or_default().keys;
@@ -139,7 +142,7 @@ impl StatusCheck<'_> {
         }
         match committed_at {
             Some(version) => self.commit_and_resolve(&keys, version, roll_back).await,
-            // A missing intent was prevented, so the commit can never be complete.
+            // A rollback record keeps one of the intents from being written, so the commit can never be complete.
             None if rolled_back => self.roll_back().await,
             None if pending && !planted!("reader-commits-too-early") => Ok(self.pending()),
             None => self.commit_and_resolve(&keys, version, roll_back).await,

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use wire::transaction_step::{self, Kind};
 
-/// Executes a step.
+/// Executes a step on the leader of its range, with retries, also while the node is overloaded.
 pub(super) async fn execute_step(
     dispatcher: &Dispatcher,
     step: TransactionStep,
@@ -45,8 +45,8 @@ pub(super) async fn primary_status(
     result.state.and_then(|state| state.state).ok_or_else(Failure::unexpected_answer)
 }
 
-/// Commits a primary. Returns its commit timestamp, which may be from an earlier call. Its other keys still
-/// have intents, which lie in `spans`, and [`mark_resolved`] must follow.
+/// Commits a primary. Returns the commit timestamp, which may be from an earlier call. The transaction's other intents
+/// lie in `spans`; once they are resolved, [`mark_resolved`] must follow.
 pub(super) async fn commit_primary(
     dispatcher: &Dispatcher,
     id: TransactionId,
@@ -63,8 +63,8 @@ pub(super) async fn commit_primary(
     }
 }
 
-/// [`commit_primary`] for an async commit, together with some `secondaries` of its range, which are sorted
-/// and follow it. Returns how many of those were committed: all or none.
+/// As [`commit_primary`], for an async commit. The same step commits `secondaries`, which are sorted and follow the
+/// primary in its range. Returns how many secondaries were committed: all or none.
 pub(super) async fn commit_primary_with(
     dispatcher: &Arc<Dispatcher>,
     id: TransactionId,
@@ -108,8 +108,7 @@ fn commit(
     Resolution { first: primary.clone(), last: last.clone(), kind }
 }
 
-/// Rolls back one key permanently.
-/// Fails with `AlreadyCommitted` if it is too late.
+/// Rolls back one key permanently. Fails with `AlreadyCommitted` if the transaction has committed.
 pub(super) async fn roll_back_key(
     dispatcher: &Dispatcher,
     id: TransactionId,
@@ -205,7 +204,7 @@ pub(super) async fn mark_resolved(
     execute_step(dispatcher, mark(id, primary, version).into(), deadline).await.map(|_| ())
 }
 
-/// [`mark_resolved`], through the resolver of the range.
+/// As [`mark_resolved`], but lets the range's resolver batch the step with those of other transactions.
 pub(super) async fn mark_in_background(
     dispatcher: &Arc<Dispatcher>,
     id: TransactionId,

@@ -34,14 +34,14 @@ pub struct Token {
     /// The start timestamp; an optimistic transaction reads at it.
     pub id: Timestamp,
     pub isolation: Isolation,
-    /// Begin named no level: the transaction is serializable only if its Commit contains reads.
+    /// Begin named no isolation level: the transaction is serializable only if its Commit contains reads.
     pub default_isolation: bool,
     pub timeout: Duration,
     /// The identity that may use the token; empty if the gateway requires none.
     pub owner: String,
     /// Present in pessimistic transactions.
     pub pessimistic: Option<PessimisticState>,
-    /// Only an optimistic transaction may have one.
+    /// The spans that were reserved for this attempt. Only an optimistic transaction may have a reservation.
     pub reservation: Option<SpanReservation>,
 }
 
@@ -50,7 +50,7 @@ pub struct Token {
 pub struct PessimisticState {
     /// The primary key; empty until a key is locked.
     pub primary: Bytes,
-    /// The version it reads at; zero until its first read.
+    /// The version at which the transaction reads; zero until its first read.
     pub snapshot: Timestamp,
     /// Number of calls that locked keys.
     pub calls: u32,
@@ -58,7 +58,7 @@ pub struct PessimisticState {
     pub keys: u32,
     /// Size of the locked keys and their new values; repeated ones count again.
     pub write_bytes: u64,
-    /// The spans that contain its intents.
+    /// Spans that contain all intents of the transaction.
     pub spans: CondensedSpans,
 }
 
@@ -78,7 +78,7 @@ impl Token {
         now.since(self.id) > self.timeout
     }
 
-    /// The version of its reads; zero: the latest, or no snapshot yet.
+    /// The version at which the transaction reads; zero: the latest, or no snapshot yet.
     pub fn read_version(&self) -> Timestamp {
         match (self.isolation, &self.pessimistic) {
             (Isolation::ReadCommitted, _) => Timestamp::ZERO,
@@ -103,7 +103,7 @@ impl TokenSigner {
         Ok(signed(&self.key(deadline).await?, token))
     }
 
-    /// Fails with `Invalid` if the token does not belong to this cluster and `owner`.
+    /// Verifies and decodes a token. Fails with `Invalid` if the token does not belong to this cluster and `owner`.
     pub async fn read(
         &self,
         token: &[u8],
@@ -118,7 +118,7 @@ impl TokenSigner {
         })
     }
 
-    /// Fetched once, because the key never changes.
+    /// The cluster's signing key. It never changes, so it is cached after the first fetch from placement.
     async fn key(&self, deadline: Instant) -> Result<hmac::Key, Failure> {
         if let Some(key) = self.key.read().as_ref() {
             return Ok(key.clone());
@@ -135,7 +135,7 @@ impl TokenSigner {
     }
 }
 
-/// Verifies a token with a secret, and returns the token of the state that it holds. For fuzzing and property tests.
+/// Verifies and decodes a token, and then encodes and signs it again. For fuzzing and property tests.
 pub fn sign_token_again(secret: &[u8], token: &[u8]) -> Option<Bytes> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
     verified(&key, token).map(|token| signed(&key, &token))

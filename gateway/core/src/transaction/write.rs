@@ -24,7 +24,8 @@ pub enum WriteOp {
 pub struct Write {
     pub key: Bytes,
     pub write_op: WriteOp,
-    /// Of a put, or an increment that creates the key: how long after the commit the value expires. Zero: it does not.
+    /// How long after the commit the value expires; zero: never. Applies to a put, and to an increment that creates the
+    /// key.
     pub ttl_ms: u64,
 }
 
@@ -33,7 +34,7 @@ impl Write {
         (&self.key, self.byte_size())
     }
 
-    /// The start and the end of the span that contains only its key.
+    /// The start and the end of the span that contains only the written key.
     pub(super) fn span(&self) -> (Bytes, Bytes) {
         (self.key.clone(), next_key(&self.key).into())
     }
@@ -42,7 +43,8 @@ impl Write {
         matches!(self.write_op, WriteOp::Increment { .. })
     }
 
-    /// Lets the write stand in for the check of a read of its key, as all but increments do anyway.
+    /// Makes the write conflict with newer versions of its key, so that a read of the key needs no separate check. Only
+    /// increments do not conflict by default.
     pub(super) fn cover_read(&mut self) {
         if let WriteOp::Increment { is_checked, .. } = &mut self.write_op {
             *is_checked = true;

@@ -1,7 +1,7 @@
-//! Follows the changes of some adjacent ranges, for all watches that need it.
+//! A feed reads the changes of some adjacent ranges once, and distributes them to all watches of those ranges.
 //!
-//! A feed reads only after a storage node has notified it of keys that its watches need, or a watch waits for a
-//! version. Otherwise it moves on every few seconds, by reads that any replica may answer.
+//! A feed reads from the leaders only after a storage node has reported a change of watched keys, or when a watch waits
+//! for a version. Otherwise it advances its version every few seconds, by reads that any replica may answer.
 
 use super::history::{HistoryFilter, HistoryReader};
 use super::hub::Hub;
@@ -20,17 +20,19 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The pause after a read during which further changes were notified, so that frequent changes are read together.
 const ROUND_PAUSE: Duration = Duration::from_millis(1);
-/// The same for each range of a feed, because every round closes its version in all of them.
+/// The pause between rounds is at least this long for each range of the feed, because every round closes its version in
+/// all ranges.
 const PAUSE_PER_RANGE: Duration = Duration::from_micros(5);
-/// How often a feed without changes moves on, and how far behind the present. Followers have closed such a version.
-/// The sum must be less than ten seconds, the shortest `gc_retention`.
+/// How often a feed without changes advances its version, and how far that version trails the present, so that
+/// followers have closed it. The sum must be less than ten seconds, the shortest `gc_retention`.
 const IDLE_INTERVAL: Duration = Duration::from_secs(4);
 const IDLE_AGE_MS: u64 = 4_000;
 /// A feed without watches ends after this time.
 const UNUSED_TIME: Duration = Duration::from_secs(10);
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// If a read takes this long, a feed ends that has a range which one of its watches does not need, as after a split.
+/// A read that takes this long counts as stalled. A stalled feed ends if it has a range that one of its watches does
+/// not need, as after a split, so that this range cannot delay that watch.
 const STALL_TIME: Duration = Duration::from_secs(1);
 /// Maximum size of the changes that one range returns at a time.
 const PAGE_BYTES: u64 = 4 << 20;
@@ -54,19 +56,19 @@ struct Subscription {
     reply: oneshot::Sender<Subscribed>,
 }
 
-/// A connection to a feed, and the version behind which its changes begin.
+/// A watch's connection to a feed, and the version above which the feed delivers changes to it.
 pub(super) type Subscribed = (Arc<Subscriber>, Timestamp);
 
 /// Why there is no subscription.
 pub(super) enum SubscribeError {
-    /// The feed has ended: take another one.
+    /// The feed has ended, so the watch must subscribe to a new one.
     Ended,
     /// The range of the feed cannot be read at present.
     TimedOut,
 }
 
 impl FeedHandle {
-    /// Asks for all changes up to a version.
+    /// Asks the feed to read all changes up to `version`.
     pub(super) fn want(&self, version: Timestamp) {
         if self.wanted.fetch_max(version.0, Ordering::AcqRel) < version.0 {
             self.notify.notify_one();
@@ -97,9 +99,9 @@ pub(super) struct Feed {
     hub: Arc<Hub>,
     reader: HistoryReader,
     subscribers: Subscribers,
-    /// The spans about which the feed is notified. They contain those of all its watches.
+    /// The spans whose changes storage nodes report to this feed. They cover the spans of all its watches.
     notified: Vec<Span>,
-    /// When the feed last moved on, and since when it has no watches.
+    /// When the feed last advanced its version, and since when it has had no watches.
     moved_at: Instant,
     unused_since: Instant,
 }
@@ -153,7 +155,7 @@ impl Feed {
             let mut arrived = Vec::new();
             tokio::select! {
                 biased;
-                // All that wait, because each pass of this loop visits every watch.
+                // Take all waiting subscriptions at once, because each pass of this loop visits every watch.
                 1.. = self.subscriptions.recv_many(&mut arrived, SUBSCRIPTIONS_MAX) => {
                     self.set_notified(widen(&self.notified, arrived.iter().map(|it| &it.span)));
                     arrived.into_iter().for_each(|it| self.subscribe(it));
@@ -167,20 +169,22 @@ impl Feed {
                 break;
             }
         }
-        // Each watch goes on from its own version, with the feed of its present ranges.
+        // The feed ends. Each remaining watch resumes from its own version, with the feed of its present ranges.
         self.hub.remove(&self.handle, || true);
         self.hub.notifier.remove(self.handle.id, &self.notified);
         self.subscribers.end();
     }
 
-    /// Reads on towards the wanted version, if there is one, and pauses. False if the feed must end.
+    /// Reads one round of changes, towards `wanted` or else as an idle feed, and pauses if more work is due. Returns
+    /// false if the feed must end.
     async fn run_round(&mut self, wanted: Option<Timestamp>, backoff: &mut Backoff) -> bool {
         let (hub, handle, began) =
             (Arc::clone(&self.hub), Arc::clone(&self.handle), Instant::now());
         let inner = self.subscribers.inner_bounds();
         let inner = inner.map(|(start, end)| [start, end].map(Bytes::copy_from_slice));
         let is_too_wide = || is_too_wide(&hub, &handle.span, inner.as_ref());
-        // A feed that is not stalled outlasts a split, so that its watches need not read the past.
+        // A split alone does not end the feed, because its watches would have to catch up from the history. A stall
+        // after the split does.
         let stalled = async {
             tokio::time::sleep(STALL_TIME).await;
             while !is_too_wide().await {
@@ -235,7 +239,8 @@ impl Feed {
 
     fn subscribe(&mut self, subscription: Subscription) {
         let Subscription { span, previous_values, wake, reply } = subscription;
-        // Some ranges may have been read further than others, without the keys of this watch.
+        // The subscription begins at the furthest version that any range was read to, because those reads did not ask
+        // for the keys of this watch.
         let reached = self.reader.read_until();
         let subscriber = Subscriber::new(reached, previous_values, wake);
         // The send fails if the watch has timed out meanwhile.
@@ -257,7 +262,7 @@ impl Feed {
         Ok(())
     }
 
-    /// Moves on to a version that followers can answer for.
+    /// Advances an idle feed to a version that is old enough for followers to serve.
     async fn advance_idle(&mut self) -> Result<(), Failure> {
         self.moved_at = Instant::now();
         let Some(now) = self.hub.dispatcher.timestamps.estimate() else { return Ok(()) };

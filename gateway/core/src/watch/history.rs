@@ -1,4 +1,10 @@
-//! Reads the history of a span that may lie in several ranges.
+//! Reads the changes of a span that may lie in several ranges, in the order of their versions.
+//!
+//! The span is divided into parts, usually one for each range, which are read page by page and advance independently. A
+//! change is buffered until every part has reached its version. For example, if two parts have reached the versions 7
+//! and 9, the changes up to 7 are returned, and a change at 8 waits for the first part.
+//!
+//! A node finds changes cheaply in its Raft log if the request has a [`LogCursor`]. Otherwise the node scans the span.
 //!
 //! Invariant: the changes that are returned are complete up to the returned version.
 
@@ -21,18 +27,21 @@ use tokio::time::Instant;
 
 /// Ranges that are asked at the same time.
 const CONCURRENT_MAX: usize = 16;
-/// So many parts are read directly. Of more, their nodes are first asked which have changed, at the cost of a round trip.
+/// Up to this many parts are read directly. With more parts, one extra round trip first asks the nodes which ranges
+/// have changed.
 const FEW_PARTS: usize = 3;
 /// The time limit of one request. The caller tries again.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// If the span has many parts, each returns less at a time, but not less than this.
+/// The parts share the page size of the reader, but each may return at least this many bytes.
 const PART_BYTES_MIN: u64 = 64 << 10;
 
-/// An index of a range's log. All changes above a position were written after it.
+/// The index from which a node searches a range's Raft log instead of scanning the keys. All changes that the part has
+/// not read yet were written after this index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct LogCursor {
     range_id: RangeId,
-    /// The version of the bounds. A split or merge brings changes that the log does not tell.
+    /// The range's `epoch.version`. A split or merge invalidates the cursor, because it brings changes that are not in
+    /// this log.
     bounds_version: u64,
     index: u64,
 }
@@ -42,18 +51,18 @@ impl LogCursor {
         Self { range_id: range.range_id, bounds_version: range.epoch.version, index }
     }
 
-    /// True if both belong to the same log and the same bounds.
+    /// True if both cursors belong to the same range with the same bounds, so that their indexes are comparable.
     fn continues(&self, other: &Self) -> bool {
         (self.range_id, self.bounds_version) == (other.range_id, other.bounds_version)
     }
 }
 
-/// Where a history begins.
+/// Where the next page of a part's history begins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct HistoryPosition {
-    /// Changes above this version follow.
+    /// The changes above this version are still to be read.
     after: Timestamp,
-    /// Changes at this version from this key on follow, too.
+    /// Set if a page ended within the version `after`: its changes from this key on are still to be read, too.
     from_key: Option<Bytes>,
 }
 
@@ -62,12 +71,13 @@ struct HistoryPosition {
 struct Part {
     span: Span,
     position: HistoryPosition,
-    /// All changes up to here were returned or are in `changes`.
+    /// All changes of the part up to this version were returned or are in `changes`.
     reached: Timestamp,
     log: Option<LogCursor>,
-    /// Becomes `log` when the part has reached the timestamp, which was allocated after the index was applied.
+    /// A cursor that can serve as `log` once the part has reached the timestamp. The timestamp was allocated after the
+    /// cursor's index was applied, so no newer change precedes the index.
     next_log: Option<(LogCursor, Timestamp)>,
-    /// Changes that other parts have not reached yet.
+    /// Changes that are held back until all other parts have reached their versions.
     changes: VecDeque<NodeChange>,
 }
 
@@ -75,26 +85,27 @@ struct Part {
 pub struct HistoryReader {
     dispatcher: Arc<Dispatcher>,
     span: Span,
-    /// In key order.
+    /// The parts that together cover `span`, in key order.
     parts: Vec<Part>,
     /// Maximum size of the changes that all ranges return at a time, unless there are very many.
     page_bytes: u64,
-    /// Look for a log index before a scan, so that no further scan is needed.
+    /// True if the reader keeps following new changes. It then fetches a log index before it scans a part, so that
+    /// later reads can use the log.
     follows: bool,
     has_read: bool,
 }
 
-/// What a read needs besides its last version.
+/// Which changes a read of the history returns, and which replicas may answer it.
 #[derive(Clone, Copy)]
 pub struct HistoryFilter<'a> {
-    /// Disjoint, in key order.
+    /// The spans whose changes are wanted: disjoint, and in key order.
     pub spans: &'a [Span],
     pub previous_values: bool,
     pub policy: ReadPolicy,
 }
 
 impl HistoryReader {
-    /// Begins above `after`. `follows`: the reader will be used again and again, for ever newer versions.
+    /// A reader of the changes above `after`. `follows`: the reader will be used repeatedly, for ever newer versions.
     pub fn new(
         dispatcher: Arc<Dispatcher>,
         span: Span,
@@ -119,8 +130,8 @@ impl HistoryReader {
         self.parts.iter().map(|part| part.reached).min().unwrap_or_default()
     }
 
-    /// The version behind which nothing was read yet. Changes up to there may be missing if they concern keys that were
-    /// not asked for.
+    /// The highest version up to which any part was read. Keys that are added to the filter now have complete changes
+    /// only above this version.
     pub(super) fn read_until(&self) -> Timestamp {
         self.parts.iter().map(|part| part.position.after).max().unwrap_or_default()
     }
@@ -130,14 +141,15 @@ impl HistoryReader {
         self.parts.len()
     }
 
-    /// Reads on towards `until`. Returns the changes up to [`Self::reached`], which may be less: then call it again.
-    /// After a failure, what was read is kept.
+    /// Reads the next pages towards `until`, and returns the changes up to [`Self::reached`]. Call it again while that
+    /// version is below `until`. After a failure, the pages that were read stay buffered.
     pub async fn advance(
         &mut self,
         mut until: Timestamp,
         filter: HistoryFilter<'_>,
     ) -> Result<Vec<NodeChange>, Failure> {
-        // The first page of the past comes from one range, so that it is there in time however many ranges there are.
+        // A reader that catches up takes its first page from one range only, so that the page arrives in time however
+        // many ranges there are.
         if std::mem::replace(&mut self.has_read, true) || self.follows {
             self.skip_unchanged(until).await;
         }
@@ -153,11 +165,13 @@ impl HistoryReader {
         }
         let due: Vec<bool> = self.parts.iter().map(|part| part.is_due(slowest, until)).collect();
         if !floors.is_empty() {
-            // Everything at or below the floors was applied before this timestamp was allocated.
+            // Read up to a new timestamp. It is above every change up to the fetched log indexes (`floors`), so the
+            // next read can search the logs from there.
             until = until.max(self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?);
         }
         let due_count = due.iter().filter(|is_due| **is_due).count().max(1) as u64;
-        // Parts that wait with a page count, too: a new reader finds one range after the other.
+        // The page size is also shared with parts that still buffer a page, because a new reader discovers its ranges
+        // one at a time.
         let waiting = self.parts.iter().filter(|part| !part.changes.is_empty()).count() as u64;
         let bytes_max = (self.page_bytes / due_count.max(waiting)).max(PART_BYTES_MIN);
         let (parts, reader) = (std::mem::take(&mut self.parts), &*self);
@@ -213,9 +227,8 @@ impl HistoryReader {
         }
     }
 
-    /// For a reader that stays behind the present: finds log indexes for the parts that had to be scanned. It asks only
-    /// the leaders of those.
-    /// After a failure, the parts are scanned again.
+    /// Fetches log cursors from the leaders of the parts that have none, so that later reads need not scan those parts.
+    /// For a reader that stays behind the present. After a failure, the parts are simply scanned again.
     pub async fn find_log_cursors(&mut self) -> Result<(), Failure> {
         let floors = self.log_floors(|part| part.log.is_none() && part.next_log.is_none()).await?;
         let now = self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?;
@@ -229,7 +242,7 @@ impl HistoryReader {
         Ok(())
     }
 
-    /// The changes that every part has reached.
+    /// Removes and returns the buffered changes up to the version that every part has reached, in order.
     fn take_complete(&mut self) -> Vec<NodeChange> {
         let reached = self.reached();
         let mut changes = Vec::new();
@@ -241,7 +254,7 @@ impl HistoryReader {
         changes
     }
 
-    /// The floors of some parts, by their positions.
+    /// Fetches [`Self::log_floor`] for each wanted part. The result is keyed by the index in `parts`.
     async fn log_floors(
         &self,
         is_wanted: impl Fn(&Part) -> bool,
@@ -252,7 +265,8 @@ impl HistoryReader {
         stream::iter(wanted).map(floor).buffer_unordered(CONCURRENT_MAX).try_collect().await
     }
 
-    /// Asks the leader for its applied index.
+    /// Asks the leader of a part's range for its applied index. Changes above any timestamp that is fetched afterwards
+    /// lie after this index.
     async fn log_floor(&self, part: &Part) -> Result<LogCursor, Failure> {
         let position = KeyPosition::At(Bytes::copy_from_slice(&part.span.start));
         let close = Operation::CloseTimestamp { position, version: part.reached };
@@ -303,8 +317,8 @@ impl HistoryReader {
     }
 }
 
-/// A version is complete only if the parts, in key order, cover the span exactly. Their bounds come from storage nodes,
-/// so a violation fails the read instead of ending the process.
+/// Checks that the parts, in key order, cover the span exactly; otherwise changes could be missed. The bounds come from
+/// storage nodes, so a violation fails the read instead of panicking.
 fn check_coverage<'a>(
     span: &'a Span,
     mut parts: impl Iterator<Item = &'a Span>,
@@ -329,7 +343,7 @@ impl Part {
         self.reached < until && (self.changes.is_empty() || self.reached <= slowest)
     }
 
-    /// Other keys at the same position, of which nothing more is known.
+    /// A part for another span at the same position, without a log cursor or buffered changes.
     fn with_span(&self, span: Span) -> Self {
         Self {
             span,
@@ -341,7 +355,8 @@ impl Part {
         }
     }
 
-    /// Appends the pieces between `starts`, which are in key order. A part that holds something of its range stays whole.
+    /// Divides the part at the sorted range bounds `starts`, and appends the pieces to `parts`. A part with a log
+    /// cursor or buffered changes is appended whole.
     fn divide_at(mut self, starts: &[&[u8]], parts: &mut Vec<Self>) {
         if self.log.is_none() && self.changes.is_empty() {
             let first = starts.partition_point(|start| **start <= *self.span.start);
@@ -361,14 +376,15 @@ impl Part {
         filter.iter().filter_map(|span| span.intersect(&self.span)).collect()
     }
 
-    /// Passes over versions without a change that a watch needs.
+    /// Advances the part to `until` without reading, when no wanted change lies in between.
     fn skip_to(&mut self, until: Timestamp, log: Option<LogCursor>) {
         self.position = HistoryPosition { after: until, from_key: None };
         self.reached = until;
         self.log = log;
     }
 
-    /// Adds a page that `range` has returned. Returns this part, reduced to the range, and what lies outside.
+    /// Adds a page that `range` has returned. Returns this part, cut to the keys that the node has searched, and new
+    /// parts for its other keys.
     fn advance(
         mut self,
         page: NodeHistoryResult,
@@ -406,7 +422,7 @@ impl Part {
                 self.reached = until;
                 self.position = HistoryPosition { after: until, from_key: None };
                 let returned = LogCursor::new(range, page.log_index);
-                // What was written up to the floor is older than `until`.
+                // The log entries up to `floor` are older than `until`, so the next read can skip them.
                 let floor = floor.filter(|floor| floor.continues(&returned));
                 let index = returned.index.max(floor.map_or(0, |floor| floor.index));
                 self.log = (index > 0).then_some(LogCursor { index, ..returned });

@@ -19,10 +19,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
-/// Watches that catch up at the same time. Each reads a page before the next one has its turn.
+/// Maximum number of watches that read past changes at the same time. Watches take turns page by page.
 const CATCH_UPS_MAX: usize = 8;
 
-/// All feeds.
+/// The registry of a gateway's feeds, with the memory and the notifier that they share.
 pub struct Hub {
     pub(super) dispatcher: Arc<Dispatcher>,
     pub(super) memory: QueueMemory,
@@ -34,7 +34,8 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// `queue_bytes_max`: the size of the changes that may wait for all watches together.
+    /// Creates the hub and starts its notifier. `queue_bytes_max` limits the size of the changes that are queued for
+    /// all watches together.
     pub fn start(dispatcher: Arc<Dispatcher>, queue_bytes_max: u64, tasks: Tasks) -> Arc<Self> {
         let notifier = Notifier::new(Arc::clone(&dispatcher.nodes));
         tasks.run(Arc::clone(&notifier).run(tasks.clone()));
@@ -63,7 +64,8 @@ impl Hub {
             match feed.subscribe(span.clone(), previous_values, Arc::clone(wake), deadline).await {
                 Ok(subscribed) => return Ok((feed, subscribed)),
                 Err(SubscribeError::Ended) => {
-                    // A feed that ends normally has removed itself already.
+                    // A feed that ends normally has removed itself already. Remove any other ended feed, or this loop
+                    // would find it again.
                     self.remove(&feed, || true);
                 }
                 Err(SubscribeError::TimedOut) => {
@@ -74,7 +76,7 @@ impl Hub {
         }
     }
 
-    /// The keys of all ranges that overlap a span.
+    /// Widens a span to the bounds of the ranges that it overlaps.
     async fn ranges_of(&self, span: &Span, deadline: Instant) -> Result<Span, Failure> {
         let find = async |position| {
             let found = self.dispatcher.routes.find(&position, deadline).await;
@@ -113,7 +115,8 @@ impl Hub {
         Ok(handle)
     }
 
-    /// Removes a feed if `may_end` is true while no watch can subscribe to the feed.
+    /// Unregisters a feed if `may_end` returns true, and returns that result. `may_end` runs under the lock of the
+    /// registry, so no watch can look the feed up meanwhile.
     pub(super) fn remove(&self, feed: &FeedHandle, may_end: impl FnOnce() -> bool) -> bool {
         let mut feeds = self.feeds.lock();
         if !may_end() {

@@ -11,12 +11,12 @@ use rangedb_types::Span;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 
-/// The spans that one message adds.
+/// Maximum number of spans that one message registers at a node.
 const MESSAGE_SPANS_MAX: usize = 256;
 
 struct Piece {
     span: Span,
-    /// Never empty.
+    /// The ids of the feeds that need the span. Never empty.
     feeds: BTreeSet<u64>,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct NotifiedSpans {
     pieces: HashMap<u64, Piece>,
     by_start: BTreeMap<Vec<u8>, u64>,
     last_id: u64,
-    /// The changes that [`Self::take_changes`] has not returned yet.
+    /// The ids of the pieces that were added and removed since the last [`Self::take_changes`].
     added: BTreeSet<u64>,
     removed: Vec<u64>,
 }
@@ -36,7 +36,7 @@ impl NotifiedSpans {
         self.pieces.get(&id).into_iter().flat_map(|piece| piece.feeds.iter().copied())
     }
 
-    /// Makes a feed need the keys of a span, or no longer need them.
+    /// Registers a feed for the keys of a span, or unregisters it if `is_needed` is false.
     pub(super) fn set(&mut self, feed: u64, span: &Span, is_needed: bool) {
         let mut cut: Vec<Piece> = Vec::new();
         let mut push = |span: Span, mut feeds: BTreeSet<u64>, is_inside: bool| {
@@ -64,7 +64,7 @@ impl NotifiedSpans {
         cut.into_iter().for_each(|piece| self.insert(piece));
     }
 
-    /// The messages that bring a node from the state of the last call to the present one.
+    /// The messages that tell a node which pieces were removed and added since the last call.
     pub(super) fn take_changes(&mut self) -> Vec<NotifyChangesRequest> {
         let (added, removed) = (std::mem::take(&mut self.added), std::mem::take(&mut self.removed));
         let removal =
@@ -72,7 +72,7 @@ impl NotifiedSpans {
         removal.into_iter().chain(self.messages(added)).collect()
     }
 
-    /// The messages for a node that knows no span.
+    /// The messages that register all pieces, for a new stream to a node.
     pub(super) fn all(&self) -> Vec<NotifyChangesRequest> {
         self.messages(self.by_start.values().copied())
     }

@@ -1,7 +1,7 @@
 //! Streams on which storage nodes tell that spans have changed.
 //!
 //! Invariant: after a change of a registered span its feed is notified, whatever happens to streams and leaders. A node
-//! reports the state of a span when the span reaches it, so nothing is missed while a stream is away.
+//! reports the state of a span whenever the span is registered, so nothing is missed while a stream is down.
 
 use super::feed::FeedHandle;
 use super::notified_spans::NotifiedSpans;
@@ -22,15 +22,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// How often the list of nodes is compared with the streams.
+/// How often streams are opened to newly listed nodes, and closed for removed ones.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE_FIRST: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Changes of the spans that wait for one node. If there are more, the stream begins again.
+/// Maximum number of span updates that are queued for one node. On overflow the stream is reopened, and registers all
+/// spans again.
 const REQUESTS_QUEUED_MAX: usize = 4096;
 
-/// The registered feeds, and the streams.
+/// Keeps the spans of all feeds registered at every storage node, and wakes a feed when a node reports a change.
 pub(super) struct Notifier {
     nodes: Arc<Nodes>,
     state: Mutex<State>,
@@ -42,7 +43,7 @@ pub(super) struct Notifier {
 struct State {
     feeds: BTreeMap<u64, Arc<FeedHandle>>,
     spans: NotifiedSpans,
-    /// The open streams.
+    /// The sending side of the open stream to each node.
     streams: HashMap<NodeId, mpsc::Sender<NotifyChangesRequest>>,
 }
 
@@ -65,7 +66,7 @@ impl Notifier {
         self.is_used.notify_one();
     }
 
-    /// Replaces the spans about which a feed is notified. Those of each list do not overlap.
+    /// Replaces the spans about which a feed is notified. The spans within `old`, and within `new`, must not overlap.
     pub(super) fn replace_spans(&self, id: u64, old: &[Span], new: &[Span]) {
         let mut state = self.state.lock();
         old.iter().filter(|span| !new.contains(span)).for_each(|it| state.spans.set(id, it, false));

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 #[derive(Clone, Default)]
 pub struct WatchProgress {
     requested: Arc<AtomicU64>,
-    /// Wakes the watch; its feed uses it, too.
+    /// Wakes the watch after a request for progress, or when its feed delivers changes.
     pub(super) wake: Arc<Notify>,
 }
 

@@ -15,11 +15,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The size of the changes that may wait for one watch.
+/// Maximum size of the changes that are queued for one watch.
 const QUEUE_BYTES_MAX: usize = 8 << 20;
-/// The same while all watches together hold too much.
+/// The lower limit of a watch's queue while all queues together exceed their memory budget.
 const QUEUE_BYTES_SHORT: usize = 64 << 10;
-/// While all watches hold too much, changes are dropped that were not taken for this time.
+/// While the memory budget is exceeded, a large queue that its watch has not read for this long is dropped.
 const UNREAD_TIME: Duration = Duration::from_secs(3);
 /// The size that a change has besides its keys and values.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
@@ -40,7 +40,8 @@ impl QueueMemory {
         self.used.load(Ordering::Relaxed) > self.bytes_max
     }
 
-    /// The number of copies that may be made of `changes` changes. A copy shares the key and the value.
+    /// How many copies a feed may make when it distributes `changes` changes to its watches' spans. A copy shares the
+    /// key and the value with the original.
     fn copies_max(&self, changes: usize) -> usize {
         let free_bytes = self.bytes_max.saturating_sub(self.used.load(Ordering::Relaxed));
         let free = usize::try_from(free_bytes).unwrap_or(usize::MAX) / size_of::<NodeChange>();
@@ -76,16 +77,16 @@ fn to_i64(bytes: usize) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// A watch takes this much progress even without a change. It resumes from there if its feed ends, which must be above
-/// the safe point.
+/// A watch is woken even without changes once its feed is this far ahead. If the feed ends, the watch resumes from the
+/// version that it last took, which must still be above the safe point.
 const UNTAKEN_PROGRESS_MAX: Duration = Duration::from_secs(1);
 
 /// Why a watch gets no more changes from a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Interruption {
-    /// It took its changes too slowly, and some were not added.
+    /// The watch took its changes too slowly, so its queue was dropped.
     Lagging,
-    /// The feed is gone, or had no room for its changes: the watch subscribes again.
+    /// The feed has ended, or had no room for the watch's changes. The watch must subscribe again.
     Ended,
 }
 
@@ -96,7 +97,7 @@ struct Queue {
     reached: Timestamp,
     /// `reached` when the watch last took its changes.
     taken: Timestamp,
-    /// The watch sleeps until this version is reached.
+    /// The watch is woken when `reached` gets to this version; `Timestamp::MAX` if it waits for none.
     waits_for: Timestamp,
     interruption: Option<Interruption>,
     taken_at: Instant,
@@ -153,7 +154,8 @@ impl Subscriber {
         }
     }
 
-    /// Adds changes, which are complete up to `reached`. Both at once, so that a watch that was woken finds both.
+    /// Queues changes that are complete up to `reached`. The changes and the version are set under one lock, so that
+    /// the watch never sees one without the other. A full queue is interrupted with `overflow`.
     fn add(&self, batch: Option<&Arc<Batch>>, reached: Timestamp, overflow: Interruption) {
         let mut queue = self.queue.lock();
         if queue.interruption.is_some() {
@@ -183,7 +185,7 @@ impl Subscriber {
         }
     }
 
-    /// Frees the memory of a watch whose client does not read, if others need it.
+    /// Drops the queue of a watch whose client does not read, if the memory for queues is short.
     fn relieve(&self, memory: &QueueMemory) {
         let mut queue = self.queue.lock();
         let is_unread = queue.bytes > QUEUE_BYTES_SHORT && queue.taken_at.elapsed() > UNREAD_TIME;
@@ -213,10 +215,12 @@ pub(super) struct Subscribers {
     /// False while `ends` and `filter` are outdated. They are computed when needed, because that visits all groups, and
     /// thousands of watches may begin at once.
     is_indexed: bool,
-    /// For each group, the greatest end of it and of those before it; `None`: unbounded.
+    /// For each group, the greatest span end up to and including that group; `None`: unbounded. Tells the search for
+    /// overlapping groups where to stop.
     ends: Vec<Option<Vec<u8>>>,
     filter: Vec<Span>,
-    /// The feed delivers what an unavailable range has held back. A watch whose queue overflows then is not too slow.
+    /// True while the feed delivers changes that an unavailable range has held back. A watch whose queue overflows in
+    /// this burst subscribes again, instead of failing as too slow.
     pub has_backlog: bool,
     memory: QueueMemory,
 }
@@ -313,7 +317,8 @@ impl Subscribers {
     pub(super) fn publish(&mut self, changes: Vec<NodeChange>, reached: Timestamp) {
         self.index();
         let overflow = if self.has_backlog { Interruption::Ended } else { Interruption::Lagging };
-        // `None`: dropped, because overlapping spans need too many copies. Its watches read the history instead.
+        // The changes of each group. `None`: they were dropped because overlapping spans need too many copies, and the
+        // group's watches read the history instead.
         let mut parts = vec![Some(Vec::new()); self.groups.len()];
         let (mut copies, copies_max) = (0, self.memory.copies_max(changes.len()));
         for change in changes {

@@ -1,7 +1,8 @@
 //! The watch of one client.
 //!
-//! A watch first reads what happened since the version from which its client goes on, and then takes the changes of its
-//! feed.
+//! A watch subscribes to a feed, which delivers the changes above some version. If the client starts at an older
+//! version, the watch first catches up by reading the history in between. The same happens when a feed ends and the
+//! watch subscribes to another one.
 
 use super::feed::FeedHandle;
 use super::history::{HistoryFilter, HistoryReader};
@@ -28,29 +29,30 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 const RESPONSE_BYTES: usize = 1 << 20;
 /// Maximum size of the changes that one range returns at a time while the watch catches up.
 const PAGE_BYTES: u64 = 1 << 20;
-/// Without changes, the client hears at least this often how far it has got, if the feed has moved on.
+/// Without changes, the client gets an empty response with the current version at this interval, provided that the
+/// version has advanced.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// How long a watch that goes on waits for its feed before it tries again.
+/// Time limit of one attempt of a running watch to subscribe to a feed again.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time that a watch has for reading a page of the past before another one has its turn. A range that does not answer
-/// must not hold up the watches of other ranges.
+/// A watch that catches up gives its turn to another watch if a page takes longer than this. A range that does not
+/// answer must not hold up the watches of other ranges.
 const TURN_MAX: Duration = Duration::from_secs(1);
 /// How long a watch waits for memory. Clients that do not read are cancelled meanwhile.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a client wants to hear.
+/// The changes that a client has asked for.
 #[derive(Clone, Debug)]
 pub struct WatchOptions {
     pub span: Span,
-    /// Changes above this version; zero: from now on.
+    /// The watch delivers the changes above this version; zero: from now on.
     pub after: Timestamp,
     /// The id of the cluster that returned `after`, if the client knows it.
     pub cluster_id: Option<String>,
     pub previous_values: bool,
-    /// Empty: all.
+    /// The kinds of changes to deliver; empty: all kinds.
     pub kinds: Vec<ChangeKind>,
     pub keys_only: bool,
 }
@@ -59,7 +61,7 @@ pub struct WatchOptions {
 pub struct Watcher {
     hub: Arc<Hub>,
     options: WatchOptions,
-    /// The client gets everything up to here with `responses`.
+    /// All changes up to this version were sent to the client, or are in `responses`.
     version: Timestamp,
     responses: VecDeque<WatchResponse>,
     /// The version of the last response.
@@ -70,9 +72,10 @@ pub struct Watcher {
     catch_up: Option<(HistoryReader, Timestamp)>,
     /// The memory of `responses`, without the keys and values that other watches share.
     memory: CallReservation,
-    /// Changes were taken from the feed since the watch has connected to it.
+    /// True once the watch has caught up and taken changes from its present subscription. Only then does a queue
+    /// overflow mean that the client is too slow.
     is_live: bool,
-    /// The metric of open watches includes this one.
+    /// True if the gauge of open watches includes this watch, and must be decremented when it is dropped.
     is_counted: bool,
     progress: WatchProgress,
 }
@@ -113,7 +116,8 @@ impl Watcher {
         watcher.catch_up_to(reached);
         watcher.read_past(deadline).await?;
         watcher.read_other_ranges(version, deadline).await?;
-        // The client knows from the first response on from where it has to go on.
+        // The first response has only the start version, so that the client can resume even if the stream breaks before
+        // any change.
         let first = WatchResponse { changes: Vec::new(), version: version.0 };
         watcher.responses.push_front(first);
         metrics::WATCHES.inc();
@@ -126,7 +130,7 @@ impl Watcher {
         self.progress.clone()
     }
 
-    /// Connects to the feed again. What it has passed already is read from the history.
+    /// Subscribes to a feed again. The changes that the feed has already passed are read from the history.
     async fn subscribe(&mut self, deadline: Instant) -> Result<(), Failure> {
         let Self { hub, options, progress: WatchProgress { wake, .. }, .. } = self;
         let (feed, (subscriber, reached)) =
@@ -143,7 +147,7 @@ impl Watcher {
         });
     }
 
-    /// Reads the first page of the past, so that a version that is too old is refused at once.
+    /// Reads the first page of the history, so that a version that is too old is refused at once.
     async fn read_past(&mut self, deadline: Instant) -> Result<(), Failure> {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         while self.catch_up.is_some() {
@@ -167,8 +171,8 @@ impl Watcher {
         Ok(())
     }
 
-    /// Reads on until every range has accepted the first version, because the first page comes from one of them. A range
-    /// that takes too long refuses it after the first response.
+    /// Keeps reading until every range has confirmed that it still keeps the start version, because the first page
+    /// checks only one range. If a range is too slow, its `VersionTooOld` arrives after the first response instead.
     async fn read_other_ranges(
         &mut self,
         first: Timestamp,
@@ -184,7 +188,7 @@ impl Watcher {
                 Ok(Err(failure)) if is_temporary(&failure) => break,
                 Ok(Err(failure)) => return Err(failure),
                 Err(_) => {
-                    // A reader that was cancelled has lost its position.
+                    // The timeout has cancelled the reader in mid-read, which loses its position, so create a new one.
                     self.catch_up_to(until);
                     break;
                 }
@@ -202,7 +206,8 @@ impl Watcher {
                 self.sent = self.sent.max(response.version);
                 self.sent_at = Instant::now();
                 metrics::WATCH_CHANGES.inc_by(response.changes.len() as u64);
-                // The response takes its part along. So a watch that must wait for more memory holds none.
+                // Each response takes its share of the reservation, and the last one takes the rest. So a watch holds
+                // no memory when it next waits for some.
                 let rest = self.memory.bytes().saturating_sub(response.encoded_len() as u64);
                 let memory =
                     self.memory.split_surplus(if self.responses.is_empty() { 0 } else { rest });
@@ -224,10 +229,10 @@ impl Watcher {
         }
     }
 
-    /// Reads a page of the past.
+    /// Reads one page of the history while the watch catches up, and queues the responses for it.
     async fn read_page(&mut self) -> Result<(), Failure> {
         let Some((reader, until)) = &mut self.catch_up else { return Ok(()) };
-        // The semaphore is never closed.
+        // The result of `acquire` needs no check, because the semaphore is never closed.
         let hub = Arc::clone(&self.hub);
         let mut turn = Some(hub.catch_ups.acquire().await);
         let filter = HistoryFilter {
@@ -250,14 +255,14 @@ impl Watcher {
         if reached >= until {
             self.catch_up = None;
         }
-        // Within the turn, so that no more pages are read while memory is short.
+        // Reserve before giving up the turn, so that other watches read no more pages while memory is short.
         self.reserve(self.responses.iter().map(WatchResponse::encoded_len).sum()).await
     }
 
     /// Waits for the memory of `responses`.
     async fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
         let memory = &self.hub.dispatcher.memory;
-        // A single version may be larger than the budget.
+        // Cap the reservation, because the changes of a single version may exceed the whole budget.
         let bytes = (bytes as u64).min(memory.large_bytes_max() / 4);
         if bytes <= CALL_BYTES {
             return Ok(());
@@ -274,8 +279,8 @@ impl Watcher {
                 metrics::WATCHES_TOO_SLOW.inc();
                 return Err(Failure::WatchTooSlow);
             }
-            // The feed has ended, or more has happened than its queue holds while the watch did something else. The
-            // history has what is missing.
+            // The feed has ended, or the queue overflowed while the watch was catching up. Subscribe again, and read
+            // the missing changes from the history.
             Err(_) => return self.subscribe(Instant::now() + SUBSCRIBE_TIMEOUT).await,
         };
         self.is_live = true;
@@ -283,7 +288,7 @@ impl Watcher {
             let count: usize = batches.iter().map(|batch| batch.changes.len()).sum();
             self.reserve(count * size_of::<Change>()).await?;
             let changes = batches.iter().flat_map(|batch| &batch.changes);
-            // Older ones were read from the history.
+            // Skip the changes that were already delivered, or that precede the start of the watch.
             let changes = changes.filter(|it| it.version > self.version.0).cloned().collect();
             self.deliver(changes, reached);
             if !self.responses.is_empty() {
@@ -341,7 +346,8 @@ impl Drop for Watcher {
     }
 }
 
-/// Refuses a version that may be of another cluster: the changes after it do not lead to the keys of this one.
+/// Refuses a start version that may come from another cluster. The client's state at that version, with this cluster's
+/// later changes, would not match the keys here.
 fn check_origin(hub: &Hub, options: &WatchOptions, now: Timestamp) -> Result<(), Failure> {
     match options.cluster_id.as_ref().zip(hub.dispatcher.routes.cluster_id()) {
         Some((named, own)) if *named == own.to_string() || options.after.is_zero() => Ok(()),
@@ -380,7 +386,7 @@ fn to_public(change: NodeChange, options: &WatchOptions) -> Change {
     let previous = change.previous.filter(|previous| previous.found && options.previous_values);
     Change {
         kind,
-        // An expiry is rounded up by one millisecond.
+        // The stored expiry is rounded up by one millisecond, which is subtracted to get the original time to live.
         ttl_ms: ttl_ms(change.expiry_version, || Timestamp(change.version)).saturating_sub(1),
         key: change.key,
         value: if options.keys_only { bytes::Bytes::new() } else { change.value },
@@ -390,13 +396,15 @@ fn to_public(change: NodeChange, options: &WatchOptions) -> Change {
     }
 }
 
-/// Divides changes into responses. Each ends with a complete version, unless a single one does not fit.
+/// Divides changes into responses. A response ends between two versions, unless the changes of a single version exceed
+/// its size. A response that ends within a version has the version 0.
 fn responses(changes: Vec<Change>, reached: Timestamp) -> Vec<WatchResponse> {
     let (mut responses, mut current, mut bytes) = (Vec::new(), Vec::<Change>::new(), 0);
     for change in changes {
         let size = change.encoded_len();
         if bytes + size > RESPONSE_BYTES && !current.is_empty() {
-            // The changes of the last version wait for the rest of it, if others precede them.
+            // If the limit falls within a version, move that whole version to the next response, unless it is the only
+            // version in this one.
             let last = current.last().map_or(0, |last| last.version);
             let is_divided = last == change.version;
             let complete = if is_divided {

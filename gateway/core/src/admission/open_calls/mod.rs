@@ -1,14 +1,17 @@
-//! Limits the calls in progress while three quarters of them are late, or none is answered.
+//! Sheds load by limiting the number of concurrent calls. The limit tightens when three quarters of the calls are slow,
+//! and during a stall, in which no call is answered at all.
 //!
-//! The credit of nodes does not cover this: no node sees a queue in the gateway, and a call with several steps must be
-//! refused before its first one. The range of a call is not known yet at that point. So a call that later has to wait
-//! for a leader, or for its turn after a conflict, stops counting as running, and leaves room for those of other ranges.
+//! The flow control of storage nodes (credit) is not enough: no node sees a queue in the gateway, and a call with
+//! several steps must be refused before its first one. The range of a call is not known yet at that point. So a call
+//! that later has to wait for a leader, or for its turn after a conflict, stops counting as running, which leaves room
+//! for calls to other ranges.
 //!
-//! Invariants: while calls are answered, a caller with less than an equal share of the limit is not refused; only a call
-//! that is counted can leave room, and only once.
+//! Invariants: while calls are answered, a caller with less than an equal share of the limit is not refused; a counted
+//! call is in exactly one state (running, queued or leaderless), so its room is never freed twice.
 //!
-//! Six seconds into a stall, for example, the limits are 256 + 6 × 32 running calls of each kind, and 1,024 calls that
-//! wait for leaders: 1,920 in all. The surplus of the first half second has ended when its attempts timed out.
+//! Example: six seconds into a stall, 256 + 6 × 32 reads may run, as many writes, and 1,024 calls may wait for leaders:
+//! 1,920 in all. The excess calls that were admitted before the stall was detected stop running when their attempts
+//! time out.
 
 use super::{CALLS_MIN, CallPlace, CallPlaces, Origin, Priority};
 use crate::errors::Failure;
@@ -29,19 +32,21 @@ const BOUNDS: LoadBounds = LoadBounds {
     target: Duration::from_millis(100),
     unloaded_max: Duration::from_millis(400),
 };
-/// So many served calls count with their lower quartile. While too many transactions wait for each other, a few meet no
-/// other one, and would hide the delay.
+/// Latencies are collected in groups of this size, and the limit follows the lower quartile of each group. The minimum
+/// would hide an overload: even when most transactions wait for each other, a few meet no conflict and are fast.
 const GROUP_CALLS: u32 = 32;
 /// A [`Silence`] of this length is a stall. It exceeds the latency of a distant quorum.
 const STALL_AFTER: Duration = Duration::from_millis(500);
-/// A stall admits one call beyond [`CALLS_MIN`] in this time, because the running ones may all wait for one lock or node.
+/// During a stall, one call beyond [`CALLS_MIN`] is admitted per interval as a probe. The running calls may all wait
+/// for one lock or node while the rest of the cluster works.
 const PROBE_INTERVAL: Duration = Duration::from_millis(32);
 /// The gateway counts as overloaded for this time after the limit has refused a call.
 const OVERLOADED_FOR: Duration = Duration::from_secs(1);
-/// The limit for the calls of a connection that is behind. It is not zero, so that a gateway that cannot even refuse
-/// calls as fast as they arrive still serves some.
+/// The limit of running calls that applies to a client connection with a backlog of unread calls. The limit is not
+/// zero, so that a gateway that cannot even refuse calls as fast as they arrive still serves some.
 const BEHIND_CALLS_MAX: usize = 64;
-/// So many reads and writes may wait for leaders. Ranges share these places as callers share [`CallPlaces`].
+/// Maximum number of reads and writes that wait for a leader. [`CallPlaces`] divides the places among ranges, so that
+/// one unavailable range cannot take them all.
 const LEADERLESS_CALLS_MAX: usize = 1_024;
 
 tokio::task_local! {
@@ -56,11 +61,11 @@ pub struct OpenCalls {
     overload: Arc<LastRefusal>,
 }
 
-/// Admits the calls of one kind.
+/// Admits or refuses the calls of one kind: reads or writes.
 #[derive(Clone)]
 pub struct CallGate(Arc<Mutex<CallCounts>>);
 
-/// Counts as open until it is dropped.
+/// A guard that keeps a call counted as open until the guard is dropped.
 pub struct AdmittedCall<'a> {
     gate: &'a CallGate,
     id: u64,
@@ -69,30 +74,31 @@ pub struct AdmittedCall<'a> {
     code: Code,
 }
 
-/// The admitted call for which a task works, if there is one. It belongs to the task like an [`Origin`].
+/// A handle to the admitted call that the current task serves, if any. Task-local, like an [`Origin`].
 #[derive(Clone, Default)]
 pub struct CountedCall(Option<(CallGate, u64)>);
 
-/// Counts as waiting for its turn until it is dropped.
+/// A guard for a call that waits for its turn after a conflict. Dropping the guard counts the call as running again.
 pub struct QueuedCall(CountedCall);
 
 struct CallCounts {
     limit: LoadLimit,
     last_id: u64,
-    /// By id. Each open call is in one of these three.
+    /// The ids of the running calls. Each open call is in exactly one of `running`, `queued` and `leaderless`.
     running: HashSet<u64, FixedState>,
     queued: HashSet<u64>,
     leaderless: HashMap<u64, CallPlace>,
     leaderless_places: CallPlaces,
-    /// No entry is zero.
+    /// The number of open calls of each caller. A caller without open calls has no entry.
     by_caller: BTreeMap<u64, usize>,
-    /// The latencies of fewer than [`GROUP_CALLS`] calls.
+    /// Latencies that were not reported to `limit` yet. They are reported once there are [`GROUP_CALLS`].
     group: Vec<Duration>,
     silence: Option<Silence>,
     overload: Arc<LastRefusal>,
 }
 
-/// The time from when [`CALLS_MIN`] calls run until one is answered, or none runs.
+/// A period without answers. It begins when [`CALLS_MIN`] calls are running, and ends when one is answered or none is
+/// left.
 struct Silence {
     began: Instant,
     probes: u32,
@@ -102,7 +108,8 @@ struct Silence {
 #[derive(Default)]
 struct LastRefusal {
     at: Mutex<Option<Instant>>,
-    /// Saves connections the lock and the clock without overload. Written under the lock.
+    /// False if there is certainly no recent refusal, so that the usual check needs neither the lock nor the clock.
+    /// Written only while `at` is locked.
     may_be_recent: AtomicBool,
 }
 
@@ -155,7 +162,8 @@ impl CallGate {
         })))
     }
 
-    /// Admits or refuses a call. Batch calls are not counted, because they wait for all others.
+    /// Admits a call, or refuses it with `Overloaded`. Returns `None` for an admitted call of batch priority, which is
+    /// not counted because it waits behind all other calls.
     pub fn admit(&self, origin: Origin) -> Result<Option<AdmittedCall<'_>>, Failure> {
         let (Origin { priority, caller }, began) = (origin, Instant::now());
         let counts = &mut *self.0.lock();
@@ -177,8 +185,9 @@ impl CallGate {
         Ok(Some(AdmittedCall { gate: self, id, caller, began, code: Code::Cancelled }))
     }
 
-    /// As [`Self::admit`], for a call that has waited unread in its connection. No latency shows that wait, and
-    /// refusals end it soonest. They do not prolong the overload, which would then sustain itself.
+    /// As [`Self::admit`], with a lower limit for a call that has waited unread in its client connection. The measured
+    /// latencies do not include that wait, and refusing calls clears the backlog fastest. These extra refusals do not
+    /// mark the gateway as overloaded, or the overload would sustain itself.
     pub fn admit_behind(&self, origin: Origin) -> Result<Option<AdmittedCall<'_>>, Failure> {
         let is_full = self.0.lock().has_reached(BEHIND_CALLS_MAX, origin);
         if is_full { Err(Failure::Overloaded) } else { self.admit(origin) }
@@ -193,8 +202,8 @@ impl CallCounts {
         self.running.len() >= limit && (origin.priority == Priority::Batch || has_share())
     }
 
-    /// False if a stall has no room for a further call. The limit cannot tell: it is wide open after a healthy time, and
-    /// only answers lower it.
+    /// Returns false if a call must be refused because of a stall. The adaptive limit cannot handle stalls: it is high
+    /// after a healthy period, and only answers lower it.
     fn try_pass_stall(&mut self, priority: Priority, now: Instant) -> bool {
         if self.running.is_empty() {
             self.silence = None;
@@ -235,7 +244,8 @@ impl CountedCall {
         CURRENT.scope(self, work)
     }
 
-    /// The call waits for its turn after a conflict, and causes no load meanwhile.
+    /// Stops counting the call as running while it waits for its turn after a conflict, because it causes no load
+    /// meanwhile.
     pub fn enter_queue(self) -> QueuedCall {
         if let Some((gate, id)) = &self.0 {
             let mut counts = gate.0.lock();
@@ -270,7 +280,8 @@ impl Drop for QueuedCall {
 }
 
 impl AdmittedCall<'_> {
-    /// Only a call that is served is measured: some errors are immediate, and others take long without any load.
+    /// Ends the call with its status code. Only the latency of a successful call affects the limit: some errors are
+    /// immediate, and others take long without any load.
     pub fn end(mut self, code: Code) {
         self.code = code;
     }
@@ -292,7 +303,7 @@ impl Drop for AdmittedCall<'_> {
             Some(open) if *open > 1 => *open -= 1,
             _ => drop(counts.by_caller.remove(&self.caller)),
         }
-        // A failed condition and a conflict are answers of a node, too.
+        // A failed condition or a conflict also proves that a node answers, and so ends a stall.
         if matches!(self.code, Code::Ok | Code::FailedPrecondition | Code::Aborted) {
             counts.silence = None;
         }

@@ -5,10 +5,11 @@
 //! size are sent in order, except that abandoned ones are dropped; nothing is sent before the node has accepted the
 //! stream, so a node that refuses it has received no request. No lock is held while a waiter is completed.
 //!
-//! While the node is overloaded, requests wait here for a place in its [`Window`]. Those of Pipeline streams wait as
-//! long as they may, because their streams then read no further operations. All others are refused if they would wait
-//! too long. Reads with large answers take turns in queues of their own, so that small answers wait behind few of them.
-//! The queues have no limit of their own: the memory of a request is reserved before it gets here.
+//! While the node is overloaded, requests wait here for a place in its [`Window`]. Requests of Pipeline streams wait
+//! until they expire, because the stream then stops reading operations, which slows its client down. Requests of calls
+//! are refused if they would wait too long. Reads with large answers take turns in queues of their own, so that small
+//! answers wait behind few of them. The queues have no limit of their own: the memory of a request is reserved before
+//! it gets here.
 //!
 //! While the node is silent ([`Liveness`]), requests that another node can answer end at once. The others wait until
 //! their range is known to have another leader.
@@ -47,9 +48,10 @@ const MESSAGE_REQUESTS_MAX: usize = 512;
 const MESSAGE_BYTES_SOFT_MAX: usize = 512 << 10;
 /// Largest message accepted from a node. A node limits each answer to a few MiB, but a message may contain several.
 const ANSWER_BYTES_MAX: usize = 1 << 30;
-/// While large answers of this size are due, no further one is requested.
+/// No further read with a large answer is sent while the limits of the outstanding large answers add up to this size.
 const LARGE_ANSWERS_BYTES: u64 = VALUE_BYTES_MAX as u64;
-/// Prewrites wait longer than other requests, because a refusal wastes those to other ranges.
+/// Prewrites may queue longer than other requests, because refusing one wastes the transaction's prewrites in other
+/// ranges.
 const PREWRITE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often expired requests are removed.
 const SWEEP_PERIOD: Duration = Duration::from_millis(20);
@@ -91,14 +93,14 @@ struct State {
     /// The circuit breaker: false from a failure until the stream is open again.
     accepts: bool,
     up: bool,
-    /// The number of the current stream; the output of an older one ends.
+    /// The generation of the current stream. The request stream of an older generation ends when it is next polled.
     stream: u64,
     table: PendingTable,
-    /// By priority: the requests with small answers, and those with large ones.
+    /// Two queues for each priority: one for requests with small answers, and one for requests with large answers.
     queues: [[FairQueue; 2]; Priority::ALL.len()],
     window: Window,
     bulk: BulkPacer,
-    /// Requests wait for a place in the window.
+    /// True while queued requests wait for a place in the window.
     is_held_back: bool,
     /// What this connection has added to the gauges of [`Connection::update_gauges`].
     gauges: [usize; 4],
@@ -135,7 +137,7 @@ impl Connection {
         self.state.lock().up
     }
 
-    /// See [`BulkPacer::try_admit`].
+    /// Applies the node's rate limit for bulk writes: see [`BulkPacer::try_admit`].
     pub(super) fn try_admit_bulk(&self, bytes: u64, now: Instant) -> Result<(), Duration> {
         self.state.lock().bulk.try_admit(bytes, now)
     }
@@ -172,7 +174,7 @@ impl Connection {
         complete_all(refused, now);
     }
 
-    /// If the node is silent, the ranges whose requests wait for it.
+    /// The ranges with pending requests if the node has stopped answering; otherwise none.
     pub fn ranges_in_silence(&self, now: Instant) -> BTreeSet<RangeId> {
         let state = self.state.lock();
         if state.liveness.is_silent(now) { state.table.ranges().collect() } else { BTreeSet::new() }
@@ -328,7 +330,8 @@ impl Connection {
         }
     }
 
-    /// Returns true if the node seems to have stalled.
+    /// Ends the expired requests and, if the node is silent, the requests that do not need the leader. Returns true if
+    /// the node seems to have stalled.
     fn end_expired(&self, now: Instant) -> bool {
         let mut state = self.state.lock();
         remove_ended(&mut state);
@@ -394,8 +397,8 @@ impl Connection {
     }
 }
 
-/// True if the request would wait too long, for a place in the window or for the connection to take what is before it.
-/// Reads with large answers may wait: the memory for their answers limits their number.
+/// True if the request should be refused because it would queue for too long, behind a full window or a busy transport.
+/// Reads with large answers are never refused here: the memory for their answers already limits their number.
 fn would_wait_too_long(state: &mut State, submission: &Submission, now: Instant) -> bool {
     let Submission { caller, priority, expires, .. } = *submission;
     if caller.is_stream() || priority == Priority::System || submission.large_answer_bytes() > 0 {
@@ -407,7 +410,7 @@ fn would_wait_too_long(state: &mut State, submission: &Submission, now: Instant)
     if waiting == 0 || (priority == Priority::Normal && requests < CALLS_MIN) {
         return false;
     }
-    // The first one may have expired in the queue.
+    // If the caller's oldest request has already expired in the queue, the wait counts as unbounded.
     let since = first.and_then(|tag| state.table.get_mut(tag).map(|pending| pending.since));
     let wait = since.map_or(Duration::MAX, |since| now.saturating_duration_since(since));
     let time_left = expires.saturating_duration_since(now);
@@ -417,7 +420,7 @@ fn would_wait_too_long(state: &mut State, submission: &Submission, now: Instant)
     state.window.refuses(waiting, callers, wait, time_left)
 }
 
-/// Removes the tags of ended requests from the queues, if they are many.
+/// Removes the tags of ended requests from each queue that is more than twice as long as the table of pending requests.
 fn remove_ended(state: &mut State) {
     let State { queues, table, .. } = state;
     let tags_max = 2 * table.len();

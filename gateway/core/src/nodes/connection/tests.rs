@@ -40,7 +40,7 @@ fn submit_with(
     (answers.len(), answers)
 }
 
-/// Grants credit for so many small requests, and a quarter of it to batch requests.
+/// Grants credit for this many small requests, and a quarter of it to batch requests.
 fn grant(connection: &Connection, requests: usize) {
     let credit_bytes = (requests * REQUEST_OVERHEAD_BYTES) as u64;
     let batch_credit_bytes = credit_bytes / 4;
@@ -140,7 +140,7 @@ fn an_overloaded_node_gets_fewer_requests_and_calls_are_refused_early() {
     assert_eq!(pipelined, 200, "streams wait");
     let (urgent, _urgent) = submit_with(&connection, CALL, (Priority::System, 0), 3);
     assert_eq!((urgent, connection.take_sent().len()), (3, 3));
-    // The window has places again after it is a part emptier.
+    // Ending some requests frees places in the window.
     sent.iter().take(150).for_each(|it| connection.end(it.tag, RequestOutcome::TimedOut));
     assert_eq!(connection.take_sent().len(), 50);
     assert_eq!(connection.state.lock().table.load().in_flight.requests, 300);

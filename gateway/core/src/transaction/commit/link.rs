@@ -1,4 +1,5 @@
-//! What the commit of a link's chunk has beyond that of other transactions.
+//! Commits a chunk of a replication link. Unlike other writes, those of a chunk carry their version in the source
+//! cluster (their origin), and in a two-way link they may lose against newer local writes.
 
 use super::{Committer, INTENT_LIFETIME, SpanDeletion};
 use crate::dispatch::{Dispatcher, first_attempt};
@@ -41,8 +42,10 @@ impl LinkCommit {
     }
 }
 
-/// Commits writes, and the deletion of disjoint spans, as the transaction `id`. Writes without an origin conflict with
-/// versions above `id`. Makes a single attempt. Returns the version, and the number of writes that lost.
+/// Commits writes, and the deletion of disjoint spans, as the transaction `id`.
+///
+/// Writes without an origin conflict with versions above `id`. Makes a single attempt. Returns the version, and the
+/// number of writes that lost against writes of this cluster.
 pub(in crate::transaction) async fn commit_for_link(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
@@ -51,7 +54,7 @@ pub(in crate::transaction) async fn commit_for_link(
     deadline: Instant,
 ) -> Result<(Timestamp, u64), Failure> {
     let link = Arc::new(link);
-    // The position keeps a deletion from being repeated, so the request id only has to be unique.
+    // The link's position already keeps a deletion from being applied twice, so the request id only has to be unique.
     let request_id = (u128::from(link.wire.id) << 64) | u128::from(id.0);
     let identity = first_attempt(Bytes::copy_from_slice(&request_id.to_be_bytes()), id);
     let committer = Committer {

@@ -1,14 +1,24 @@
-//! Commits an optimistic transaction in the cheapest of three ways (`docs/internals/transactions.md`).
+//! Commits an optimistic transaction with the cheapest of three protocols (`docs/internals/transactions.md`).
 //!
-//! 1. **One phase**, if all keys lie in one range. Its leader checks them and writes their versions, without intents.
-//! 2. **Async commit**, if the writes are few and no reads have to be checked. All ranges prewrite their intents at once,
-//!    and the primary's intent lists the other keys. The transaction is committed when the last intent is durable.
-//! 3. **Two phases** otherwise. The ranges prewrite, the gateway fetches the commit timestamp and checks the reads at it,
-//!    and the transaction is committed when the primary has its version.
+//! The writes must appear atomically, although each range has its own Raft log and the gateway may crash at any time.
+//! So each protocol has one commit point, which any gateway can verify starting from the primary, the smallest key.
 //!
-//! The client is answered at that point, and `resolution` removes the intents afterwards.
+//! 1. **One phase**, if all keys lie in one range and fit into one request. The leader checks them and writes their
+//!    versions in one Raft entry, without intents.
+//! 2. **Async commit**, if the writes are few and no reads have to be checked. All ranges prewrite their intents at
+//!    once, and the primary's intent lists the other keys. The transaction is committed when the last intent is
+//!    durable, at the greatest `min_commit_ts` of its intents.
+//! 3. **Two phases** otherwise. The ranges prewrite, and the gateway fetches the commit timestamp and checks the reads
+//!    at it. The transaction is committed when the primary has its version.
 //!
-//! Invariant: if the step that would commit the transaction has an unknown outcome, so has the call.
+//! The client is answered at the commit point, and `resolution` turns the remaining intents into versions afterwards.
+//!
+//! Invariants: if the step that would commit the transaction has an unknown outcome, so has the call; the primary of a
+//! committed transaction gets its version no later than any other key.
+//!
+//! Example: `a` and `z` lie in two ranges, which prewrite them with a `min_commit_ts` of 12 and 15. An async commit is
+//! now committed at 15. If the gateway crashes, a reader that meets either intent finds both, and computes 15 too.
+//! A two-phase commit is still pending at this point. After the same crash, it is rolled back once its intents expire.
 
 mod link;
 mod resolution;
@@ -40,13 +50,14 @@ use tokio_util::task::AbortOnDropHandle;
 const ASYNC_KEYS_MAX: usize = 256;
 /// Lifetime of intents that are not renewed, in the oracle's time.
 pub(super) const INTENT_LIFETIME: Duration = Duration::from_secs(3);
-/// Time limit for resolving intents in the background. Transactions that encounter the remaining ones resolve them.
+/// Time limit for resolving intents in the background. Intents that remain are resolved by the operations that
+/// encounter them.
 pub(super) const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Up to about this size, a value is written again when its intent is resolved.
 const INLINE_BYTES_MAX: usize = 1 << 10;
 
-/// Commits writes that depend on nothing, as the transaction `id`. Makes a single attempt. `writes` must be sorted by
-/// key, without duplicates, and not empty.
+/// Commits blind writes, which depend on no read, as the transaction `id`. Makes a single attempt. `writes` must be
+/// sorted by key, without duplicates, and not empty.
 pub(super) async fn commit_batch(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
@@ -57,8 +68,9 @@ pub(super) async fn commit_batch(
 }
 
 /// Commits writes that depend on reads at version `id`, which is also the transaction's id. Makes a single attempt.
-/// `writes` are as for a batch.
-/// After `WriteConflict`, `KeyLocked` or `Aborted` the caller may read and try again.
+///
+/// `writes` must be sorted by key, without duplicates, and not empty. After `WriteConflict`, `KeyLocked` or `Aborted`
+/// the caller may read and try again.
 pub async fn commit_at_snapshot(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
@@ -70,11 +82,11 @@ pub async fn commit_at_snapshot(
     committer.run().await
 }
 
-/// As [`commit_at_snapshot`], but serializable over `reads`, and at an aligned timestamp that no other commit has. Needs
-/// feature level 2.
+/// As [`commit_at_snapshot`], but serializable over `reads`, and at an aligned timestamp that no other commit has.
+/// Needs feature level 2.
 ///
-/// Whichever way it commits, the timestamp was fetched for it alone: by the leader for a one-phase commit, by one of the
-/// leaders for the prewrites of an async commit, which no reader pushes, and here for a two-phase commit.
+/// In all three protocols, the timestamp is fetched for this transaction alone: by the leader for a one-phase commit,
+/// by one of the leaders for the prewrites of an async commit, which no reader pushes, and here for a two-phase commit.
 pub async fn commit_aligned(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
@@ -85,7 +97,7 @@ pub async fn commit_aligned(
     let reads = reads.without_written(&mut writes);
     let committer = Committer {
         snapshot: id,
-        // The reads may have taken long.
+        // The lifetime counts from `id`, so add the time that the reads have taken.
         lifetime: dispatcher.timestamps.latest_seen().since(id) + INTENT_LIFETIME,
         reads: (!reads.is_empty()).then(|| Arc::new(reads)),
         is_aligned: true,
@@ -121,14 +133,14 @@ pub async fn delete_span(
 
 /// The deletion of spans as a part of a transaction.
 struct SpanDeletion {
-    /// Disjoint: each with its start and its exclusive end.
+    /// Disjoint spans, each as its start and its exclusive end.
     spans: Vec<(Bytes, Bytes)>,
     identity: WriteIdentity,
 }
 
 /// The arguments of a Commit.
 pub struct CommitInput {
-    /// Sorted by key, without duplicates, not empty.
+    /// The writes, sorted by key, without duplicates, and not empty.
     pub writes: Vec<Write>,
     /// Digest of the writes: see [`TransactionId`].
     pub digest: u64,
@@ -153,7 +165,7 @@ pub async fn commit(
     committer.final_result(done, is_first).await
 }
 
-/// Commits in two phases regardless of the size. For the model, which has too few keys for that.
+/// Commits in two phases regardless of the size. The model checker has too few keys to reach that protocol by size.
 #[cfg(test)]
 pub(super) async fn commit_two_phase(
     dispatcher: &Arc<Dispatcher>,
@@ -177,11 +189,11 @@ struct Committer {
     snapshot: Timestamp,
     /// Lifetime of the intents, counted from `id`.
     lifetime: Duration,
-    /// To be checked at the commit timestamp.
+    /// The reads of a serializable transaction, which must be unchanged at the commit timestamp.
     reads: Option<Arc<ReadSet>>,
     writes: Arc<Vec<Write>>,
     deletion: Option<Arc<SpanDeletion>>,
-    /// The commit timestamp is aligned.
+    /// True if the commit timestamp must be a multiple of 4096, as the etcd API needs.
     is_aligned: bool,
     /// Present for a chunk of a link. Its writes are not paced, because the link has to keep up with its source.
     link: Option<Arc<LinkCommit>>,
@@ -189,7 +201,7 @@ struct Committer {
 }
 
 impl Committer {
-    /// For writes that depend on nothing.
+    /// A committer for blind writes: without a snapshot, newer versions of the keys are no conflict.
     fn blind(
         dispatcher: &Arc<Dispatcher>,
         id: Timestamp,
@@ -230,7 +242,8 @@ impl Committer {
         }
     }
 
-    /// The result of the call, after an attempt that ended with `done`.
+    /// The result for the client. Unless this is the first Commit of the transaction, another Commit may have
+    /// succeeded, so a failure is reported only after the outcome was decided at the primary.
     async fn final_result(
         &self,
         done: Result<Timestamp, Failure>,
@@ -271,7 +284,8 @@ impl Committer {
         self.writes.len() <= ASYNC_KEYS_MAX && !is_large(&self.writes, &self.all_writes())
     }
 
-    /// True for a commit that is cheap to repeat. `intent_conflict` has the rule.
+    /// True if the commit is cheap to repeat, and so waits for older transactions and yields to younger ones. Other
+    /// commits do the reverse: see `intent_conflict`.
     fn waits_for_older(&self) -> bool {
         self.is_small() && self.deletion.is_none() && self.link.is_none()
     }
@@ -298,7 +312,8 @@ impl Committer {
         }
     }
 
-    /// `decides_version`: the timestamp that the leader fetches for the step may become the commit timestamp.
+    /// The description of the transaction that its writing steps carry. `decides_version`: the timestamp that the
+    /// leader fetches for the step may become the commit timestamp.
     fn transaction(&self, decides_version: bool) -> transaction_step::Transaction {
         transaction_step::Transaction {
             id: Some(self.id.into()),
@@ -376,7 +391,8 @@ impl Committer {
             }
             Err(failure) => {
                 self.resolve_in_background(match &failure {
-                    // With an expiry, the conflict may name a key that has an intent.
+                    // `Overwritten` needs a key without an intent. A conflict caused by an expiry may name a key that
+                    // has one.
                     Failure::WriteConflict { key, .. } if window.end().is_none() => {
                         CommitState::Overwritten(key.clone())
                     }
@@ -392,10 +408,11 @@ impl Committer {
         }
     }
 
-    /// Writes intents, and narrows the window of the commit timestamp.
+    /// Writes the intents of the writes at `indexes`, and narrows the window of the commit timestamp.
     ///
-    /// A range does not accept keys whose values expire before the coordinator knows that. So their intents are written
-    /// last, each below the earliest expiry, and an async commit cannot become complete at or above it.
+    /// The transaction must commit before any value that it overwrites expires. A range that finds an expiry earlier
+    /// than `commit_before` reports it and writes nothing. Those keys are sent again with the earliest expiry as their
+    /// bound, so an async commit cannot become complete at or above that expiry.
     async fn prewrite(
         &self,
         mut indexes: Vec<usize>,
@@ -403,7 +420,7 @@ impl Committer {
         window: &mut CommitWindow,
     ) -> Result<(), Failure> {
         let waits_for_older = self.waits_for_older();
-        // A further round follows only if the end of the window has moved down.
+        // A further round is needed only if a range has reported an earlier expiry.
         while !indexes.is_empty() {
             let commit_before = window.end().map_or(0, |end| end.0);
             let step = |part: &[usize]| {
@@ -449,7 +466,7 @@ impl Committer {
     async fn two_phase(&self) -> Result<Timestamp, Failure> {
         let result = {
             let renewed = self.clone();
-            // The renewal ends with this call.
+            // Dropping the handle at the end of this block stops the renewal of the primary's intent.
             let _renewal =
                 AbortOnDropHandle::new(tokio::spawn(async move { renewed.renew().await }));
             self.prewrite_and_commit().await
@@ -461,10 +478,11 @@ impl Committer {
     }
 
     async fn prewrite_and_commit(&self) -> Result<Timestamp, Failure> {
-        // The primary's intent is written first, so that transactions that encounter another intent find it.
+        // The primary's intent is written first, so that a status check caused by any other intent finds the primary.
         let first = first_batch(&self.dispatcher, &self.writes, self.deadline).await?;
         let (first, rest) = ((0..first).collect(), (first..self.writes.len()).collect());
-        // An unknown outcome of these steps does not matter: only the commit of the primary decides.
+        // A prewrite or read check with an unknown outcome is a definite failure: only the commit of the primary
+        // decides.
         let undecided = |failure| match failure {
             Failure::OutcomeUnknown { .. } => Failure::RangeUnavailable {
                 range_id: rangedb_types::RangeId(0),
@@ -504,7 +522,7 @@ impl Committer {
                 commit_primary(&self.dispatcher, self.id, primary, version, &spans, self.deadline)
                     .await;
             match committed {
-                // A reader has raised the minimum commit timestamp meanwhile.
+                // A reader has raised the minimum commit timestamp meanwhile, so try again with a new timestamp.
                 Err(Failure::CommitTooEarly { .. }) => {}
                 done => return done,
             }

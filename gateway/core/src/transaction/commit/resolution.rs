@@ -1,5 +1,7 @@
-//! Resolves the intents of a commit after the client has its answer: the primary, then the other keys, then the
-//! primary's mark. Each stage begins when the one before was answered.
+//! Resolves the intents of a commit after the client has its answer.
+//!
+//! A committed transaction takes three stages: commit the primary, resolve the other keys, and mark the primary as
+//! resolved. Each stage waits for the previous one, so the primary holds the outcome for as long as any intent is left.
 
 use super::{ASYNC_KEYS_MAX, CLEAN_UP_TIMEOUT, Committer, INLINE_BYTES_MAX};
 use crate::dispatch::Resolution;
@@ -14,7 +16,8 @@ use rangedb_host::fault_point;
 use rangedb_types::{Timestamp, planted};
 use tokio::time::Instant;
 
-/// A write whose intent is to be resolved. A long value is not written again, so only its key counts.
+/// A write whose intent is to be resolved. Resolving does not write a long value again, so only its key counts towards
+/// the size of a batch.
 struct ResolvedWrite<'a>(&'a Write);
 
 impl Keyed for ResolvedWrite<'_> {
@@ -82,8 +85,8 @@ impl Committer {
         }
     }
 
-    /// Resolves the other keys of a committed primary, and then marks it as resolved. Until then garbage collection
-    /// keeps its version. The writes before the index `from` are resolved already.
+    /// Resolves the other keys of a committed transaction, and then marks the primary as resolved, which allows garbage
+    /// collection to remove the primary's version. The writes before the index `from` are resolved already.
     async fn resolve_committed(&self, from: usize, version: Timestamp) -> Result<(), Failure> {
         self.resolve_secondaries(from, Some(version)).await?;
         mark_in_background(&self.dispatcher, self.id, self.primary(), version, self.deadline).await
@@ -135,7 +138,7 @@ impl Committer {
 /// The state of the transaction, as far as it is known when the client gets its answer.
 #[derive(Debug)]
 pub(super) enum CommitState {
-    /// All intents are written, and the primary lists them.
+    /// An async commit has written all of its intents, and so is committed at this timestamp.
     AllPrewritten(Timestamp),
     PrimaryCommitted(Timestamp),
     /// This key of an async commit has a version above the snapshot, and no intent. No Commit of the transaction can ever

@@ -11,19 +11,20 @@ use rangedb_types::{Span, Timestamp};
 #[derive(Clone, Debug)]
 pub struct Chunk {
     pub link_id: u64,
-    /// `None`: the link has no position yet.
+    /// The position that the link must have for the chunk to commit; `None`: the link has no position yet.
     pub expected: Option<Bytes>,
-    /// `None` removes the position.
+    /// The position of the link after the chunk; `None` removes the position.
     pub position: Option<Bytes>,
     pub content: ChunkContent,
-    /// `None`: every write wins.
+    /// The conflict rule of a two-way link. `None` for a one-way link, whose writes always win.
     pub two_way: Option<TwoWay>,
 }
 
 /// What a chunk changes besides the position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChunkContent {
-    /// In any order. Of several writes of a key, the one with the greatest origin counts, and then the last.
+    /// Puts and deletes, in any order. Of several writes of one key, the one with the greatest origin is applied, and
+    /// among equal origins the last one.
     Writes(Vec<LinkWrite>),
     /// The parts of one `DeleteRange`.
     DeleteSpans(Vec<Span>),
@@ -35,7 +36,7 @@ pub struct LinkWrite {
     pub key: Bytes,
     /// `None` deletes the key.
     pub value: Option<Bytes>,
-    /// Its version there. Not zero.
+    /// The version of the write in the source cluster. Never zero.
     pub origin: Timestamp,
     /// When the value expires. If that has passed, the key is deleted.
     pub expiry: Option<Timestamp>,
@@ -44,9 +45,11 @@ pub struct LinkWrite {
 /// How the writes of a two-way link compare with those of this cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TwoWay {
-    /// The other cluster has the greater id.
+    /// True if the link's write wins against a local write with the same version, because the other cluster has the
+    /// greater id.
     pub wins_ties: bool,
-    /// Versions of this cluster at or below it always lose: they are older than the link, or never sent to the other one.
+    /// Local versions at or below this timestamp always lose: they are older than the link, or are never sent to the
+    /// other cluster.
     pub sent_after: Timestamp,
 }
 
@@ -94,7 +97,8 @@ impl Chunk {
         spans.iter().map(|span| (span.start.clone().into(), span.end.clone().into())).collect()
     }
 
-    /// The sorted writes of a transaction that begins at `now`, with the position among them.
+    /// The sorted writes of the chunk's transaction, including the write of the link's position. A value that has
+    /// expired at `now` becomes a delete.
     pub(super) fn writes_at(&self, now: Timestamp) -> (Vec<Write>, LinkCommit) {
         let write = |key: Bytes, value: Option<Bytes>| Write {
             key,

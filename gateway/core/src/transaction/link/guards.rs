@@ -17,13 +17,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long nodes may take to confirm, or to reach a new leader of placement.
+/// How long nodes may take to confirm the write guards, including the time to reach a new leader of placement.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE_FIRST: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// Waits until the connected nodes follow the guards as they are stored now. Returns the nodes that have not confirmed
-/// them, connected or not.
+/// Waits until all connected nodes enforce the write guards that placement stores now. Returns the nodes, connected or
+/// not, that have not confirmed the guards.
 pub async fn await_guards(
     placement: &PlacementClient,
     deadline: Instant,
@@ -47,7 +47,7 @@ pub async fn final_version(
         return Err(Failure::ChangeRefused { code: tonic::Code::Unavailable, message });
     }
     await_earlier_writes(dispatcher, span, deadline).await?;
-    // The transactions of the last intents may have committed above the first timestamp.
+    // Fetch a new timestamp, because the awaited transactions may have committed above the one at which the wait began.
     dispatcher.timestamp(deadline).await
 }
 
@@ -65,7 +65,7 @@ pub async fn await_earlier_writes(
     let spans = [(Bytes::from(span.start.clone()), Bytes::from(span.end.clone()))];
     let checked = Box::pin(for_each_range(dispatcher, &spans, deadline, &step)).await;
     checked.map_err(|failure| match failure {
-        // The step writes nothing.
+        // `CheckIntents` writes nothing, so a missing answer only means that the range is unavailable.
         Failure::OutcomeUnknown { .. } => Failure::RangeUnavailable {
             range_id: RangeId(0),
             why: "its open transactions could not be checked".to_owned(),
@@ -74,14 +74,15 @@ pub async fn await_earlier_writes(
     })
 }
 
-/// `needs_all`: also waits for nodes that are not connected.
+/// Polls placement until the nodes have confirmed the write guards, or the time is up. Returns the nodes that have not
+/// confirmed. With `needs_all`, it also waits for disconnected nodes.
 async fn unconfirmed_nodes(
     placement: &PlacementClient,
     needs_all: bool,
     deadline: Instant,
 ) -> Result<Vec<NodeId>, Failure> {
     let now = Instant::now();
-    // The last call needs time, too.
+    // Leave a quarter of the time for the last call to placement.
     let until = now + CONFIRMATION_TIMEOUT.min(deadline.saturating_duration_since(now) * 3 / 4);
     let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
     loop {

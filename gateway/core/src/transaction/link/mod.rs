@@ -29,7 +29,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The result of [`commit_chunk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommittedChunk {
-    /// At this version the cluster shows the chunk.
+    /// A version at which reads see the changes of the chunk.
     pub version: Timestamp,
     /// The writes that lost against writes of this cluster. Not all are counted if an answer was lost.
     pub lost: u64,
@@ -45,7 +45,7 @@ pub async fn read_position(
     Ok(position_at(dispatcher, link_id, now, deadline).await?.map(|(position, _)| position))
 }
 
-/// The position at a version, and the version at which it was written.
+/// The position of a link as of `version`, and the version at which that position was written.
 pub async fn position_at(
     dispatcher: &Dispatcher,
     link_id: u64,
@@ -68,7 +68,8 @@ pub async fn commit_chunk(
     deadline: Instant,
 ) -> Result<CommittedChunk, Failure> {
     chunk.normalize();
-    // Otherwise a later write of this cluster could have a smaller version: it would win here, and lose there.
+    // A two-way chunk must commit above all of its origins. Otherwise a later local write could have a version below an
+    // origin: that write would win in this cluster, and lose in the other one.
     let origin = if chunk.two_way.is_some() { chunk.greatest_origin() } else { Timestamp::ZERO };
     let mut id = await_oracle(dispatcher, origin, deadline).await?;
     let mut restarts = Restarts::with_pauses_up_to(PAUSE_MAX, deadline);
@@ -82,7 +83,8 @@ pub async fn commit_chunk(
                 | Failure::TransactionOutcomeUnknown { .. }),
             ) => {
                 let pause = restarts.pause_for(failure)?;
-                // Before the pause: a transaction yields only to older ones, and those end meanwhile.
+                // Fetch the next id before the pause. A chunk yields only to older transactions, which can end during
+                // the pause.
                 id = dispatcher.timestamp(deadline).await?;
                 sleep(pause).await;
             }
@@ -136,7 +138,7 @@ pub async fn await_oracle(
             return Ok(now);
         }
         let ahead = version.since(now) + Duration::from_millis(1);
-        // The oracle's time may jump, when its clock is corrected.
+        // Poll instead of sleeping once, because the oracle's time may jump when its clock is corrected.
         let pause = ahead.min(PAUSE_MAX);
         if Instant::now() + 2 * pause >= deadline {
             let message = format!(

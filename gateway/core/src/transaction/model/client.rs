@@ -71,7 +71,7 @@ pub(super) enum Script {
 }
 
 impl Script {
-    /// The keys that it writes, sorted.
+    /// The keys that the script writes, sorted.
     pub(super) fn writes(&self) -> Vec<&'static str> {
         let mut names = match self {
             Self::Update { writes, .. }
@@ -86,7 +86,7 @@ impl Script {
         names
     }
 
-    /// The value that it writes to every key.
+    /// The value that the script writes to every key.
     pub(super) fn value(&self, number: usize) -> String {
         match self {
             // Commits of the same transaction with the same writes are identical.
@@ -95,12 +95,12 @@ impl Script {
         }
     }
 
-    /// True if it locks keys before its commit.
+    /// True if the script locks keys before its commit.
     pub(super) const fn is_pessimistic(&self) -> bool {
         matches!(self, Self::Pessimistic { .. })
     }
 
-    /// True if its client calls two gateways.
+    /// True if the script's client calls two gateways.
     pub(super) fn calls_two(&self) -> bool {
         match self {
             Self::Update { end, .. } => *end != Ending::Commit,
@@ -109,7 +109,7 @@ impl Script {
         }
     }
 
-    /// True if its transaction may be committed or rolled back by another call, too.
+    /// True if the script's transaction may be committed or rolled back by another call, too.
     pub(super) fn is_shared(&self) -> bool {
         match self {
             Self::Update { end, .. } | Self::Pessimistic { end, .. } => *end != Ending::Commit,
@@ -154,8 +154,8 @@ pub(super) type Log = Arc<Mutex<Vec<(usize, Event)>>>;
 pub(super) struct Client {
     pub(super) number: usize,
     pub(super) dispatcher: Arc<Dispatcher>,
-    /// Belongs to another gateway, which has no information about the actions of the first one. The same as
-    /// `dispatcher` for clients that call only one.
+    /// The dispatcher of a second gateway, which knows nothing of the first gateway's actions. The same as `dispatcher`
+    /// for clients that call only one gateway.
     pub(super) other_dispatcher: Arc<Dispatcher>,
     pub(super) log: Log,
     pub(super) shared: Timestamp,

@@ -18,7 +18,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A run with more steps does not terminate.
+/// A run with more steps than this counts as not terminating.
 const STEPS_MAX: usize = 600;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 

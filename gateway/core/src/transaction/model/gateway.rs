@@ -26,9 +26,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Leads all ranges at first.
+/// The node that leads all ranges at first.
 pub(super) const FIRST: NodeId = NodeId(1);
-/// Follows, in scenarios in which leaders change.
+/// The node with the followers, in scenarios in which leaders change.
 pub(super) const SECOND: NodeId = NodeId(2);
 /// Longer than any run.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,16 +41,16 @@ pub(super) struct NodeConnection {
 
 pub(super) struct Gateway {
     pub(super) connections: Vec<NodeConnection>,
-    /// The route caches of its dispatchers.
+    /// The route caches of the gateway's dispatchers.
     routes: Vec<Arc<Routes>>,
     pub(super) timestamps: Arc<TimestampClient>,
     pub(super) tasks: TaskTracker,
     pub(super) end: CancellationToken,
     pub(super) client: Option<JoinHandle<()>>,
-    /// True: the timestamp must be aligned.
+    /// The unanswered requests to the oracle, each with whether its timestamp must be aligned.
     pub(super) timestamp_requests: Vec<(oneshot::Sender<Timestamp>, bool)>,
     pub(super) crashed: bool,
-    /// One of its messages has been executed.
+    /// True once a message of this gateway has been executed.
     pub(super) begun: bool,
     /// A read of the latest state encountered an intent.
     pub(super) reads_latest: bool,
@@ -137,14 +137,14 @@ impl Gateway {
         self.connections[pending.connection].connection.end(pending.tag, outcome);
     }
 
-    /// The nodes to which it would send requests for each key.
+    /// The nodes to which the gateway would send requests for each key.
     pub(super) fn known_leaders(&self) -> Vec<Option<NodeId>> {
         let at =
             |routes: &Arc<Routes>, key: &[u8]| routes.cached_at(key).and_then(|it| it.target());
         self.routes.iter().flat_map(|routes| [at(routes, b"a"), at(routes, b"b")]).collect()
     }
 
-    /// Adds an event to the hash of its history.
+    /// Adds an event to the hash of the gateway's history.
     pub(super) fn record(&mut self, event: impl std::hash::Hash) {
         let mut hasher = DefaultHasher::new();
         event.hash(&mut hasher);
@@ -215,7 +215,7 @@ pub(super) fn range(id: u64, followed: bool) -> RangeDescriptor {
     }
 }
 
-/// Sufficient for all runs. It is shared by all gateways, so that the system's memory is queried only once.
+/// A memory budget that suffices for all runs. All gateways share it, so that the system's memory is queried only once.
 fn memory() -> CallMemory {
     static MEMORY: OnceLock<CallMemory> = OnceLock::new();
     let memory = MEMORY.get_or_init(|| {

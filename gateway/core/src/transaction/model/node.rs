@@ -238,7 +238,7 @@ pub(super) fn may_propose(request: &DataRequest) -> bool {
     !matches!(step.kind, Some(Kind::CheckReads(_)) | None)
 }
 
-/// Of the steps of a resolver, the first one.
+/// The kind of a transaction step. For the batched steps of a resolver, the kind of the first one.
 fn kind_of(operation: &mut Operation) -> Option<&mut Kind> {
     match operation {
         Operation::TransactionStep(step) => match step.kind.as_mut()? {

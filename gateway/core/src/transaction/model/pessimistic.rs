@@ -17,7 +17,7 @@ use tokio::time::Instant;
 pub(super) enum PessimisticCall {
     /// Locks keys, reads them, and sets the values to write.
     Acquire(Keys),
-    /// Reads keys at its snapshot without locking them.
+    /// Reads keys at the transaction's snapshot without locking them.
     Read(Keys),
     Renew,
 }

@@ -31,7 +31,7 @@ pub(super) struct Scenario {
     pub(super) name: &'static str,
     pub(super) ranges: Ranges,
     pub(super) clients: Vec<Script>,
-    /// So many clients, from the first on, call the same gateway. With more than one, no gateway may crash.
+    /// The number of clients, from the first on, that call the same gateway. With more than one, no gateway may crash.
     pub(super) at_first_gateway: usize,
     /// How long a client waits for an answer.
     pub(super) client_timeout: Duration,

@@ -42,7 +42,7 @@ const ALIGNED_SKEW_B: Script = update(AB, B, CommitMode::Aligned);
 const ALIGNED_A: Script = update(A, A, CommitMode::Aligned);
 const ALIGNED_B: Script = update(B, B, CommitMode::Aligned);
 const BATCH: Script = Script::WriteAll(AB);
-/// Its second key is committed together with the primary.
+/// A batch whose second key is committed together with the primary.
 const BATCH_OF_THREE: Script = Script::WriteAll(&["a", "aa", "b"]);
 const WRITE_B: Script = Script::WriteAll(B);
 const READ: Script = Script::Read(AB);
@@ -52,7 +52,7 @@ const SHARED_TWO_PHASE: Script = Script::CommitShared { writes: AB, how: CommitM
 const SHARED_OTHER: Script = Script::CommitShared { writes: B, how: CommitMode::Snapshot };
 const ROLL_BACK: Script = Script::RollBackShared("a");
 const OUTCOME: Script = Script::OutcomeOfShared("a");
-/// Its reads may be checked after another Commit of the same transaction has succeeded.
+/// A transaction whose reads may be checked after another of its Commits has succeeded.
 const SKEW_TWICE: Script = Script::Update {
     reads: AB,
     writes: A,
@@ -259,7 +259,7 @@ fn guarantees_hold_in_an_exact_search() {
     }
 }
 
-/// Each with clients that expose it.
+/// The bugs that the model must detect, each with a scenario that exposes it.
 const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 18] = [
     (InjectedBug::NoRollbackRecords, Ranges::One, NO_FAULTS, &[SHARED, ROLL_BACK]),
     (InjectedBug::OnePhaseIgnoresRollback, Ranges::One, NO_FAULTS, &[SHARED, OUTCOME]),

@@ -1,5 +1,5 @@
-//! Reserves the spans of a transaction that has lost several attempts, so that the next one meets no other writer
-//! (`docs/internals/contention.md`). The commit checks as much as without it, so a failure here only costs time.
+//! Reserves the spans of a transaction that has lost several attempts, so that its next attempt meets no other writer
+//! (`docs/internals/contention.md`). The commit still makes all of its checks, so a failed reservation only costs time.
 //!
 //! Ranges are reserved in key order, so reservations never wait for each other in a cycle.
 
@@ -25,18 +25,19 @@ use tokio::time::{Instant, sleep};
 
 /// How long a reservation waits for its turn in a range.
 const TURN_WAIT_MS: u32 = 1500;
-/// It waits for the transactions that have intents in its spans until they have the greater of these ages, and at least
-/// for the shorter time. Older ones may stay for long, and all other writers of the spans would wait too.
+/// A reservation waits for the transactions with intents in its spans until the youngest is `INTENTS_WAIT_MAX` old, but
+/// for at least `INTENTS_WAIT_MIN`. Older transactions may run for long, and all other writers of the spans would wait
+/// too.
 const INTENTS_WAIT_MAX: Duration = Duration::from_millis(1500);
 const INTENTS_WAIT_MIN: Duration = Duration::from_millis(100);
-/// The pauses between the checks for those intents.
+/// The pauses between the checks for intents in the reserved spans.
 const PAUSE_FIRST: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(50);
-/// Maximum number of those transactions that are admitted.
+/// Maximum number of transactions that may keep writing in the reserved spans because they already have intents there.
 const ADMITTED_MAX: usize = 1024;
 /// Ranges beyond this number are not reserved.
 const RANGES_MAX: usize = 256;
-/// Nodes have ended the reservation by then.
+/// Time limit for releasing a reservation. After this time the reservation has expired on the nodes anyway.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// What is needed to release a reservation.
@@ -59,7 +60,7 @@ impl SpanReservation {
     }
 }
 
-/// Releases its reservation, if it has one, in the background when it is dropped.
+/// Dropping this guard releases its reservation, if any, in the background.
 #[derive(Default)]
 #[must_use]
 pub struct ReservationGuard(Option<(Arc<Dispatcher>, SpanReservation)>);
@@ -69,7 +70,7 @@ impl ReservationGuard {
         Self(reservation.map(|it| (Arc::clone(dispatcher), it)))
     }
 
-    /// Leaves the release to a later call.
+    /// Takes the reservation out of the guard without releasing it, so that it lasts until a later call of the client.
     pub fn keep(mut self) -> Option<SpanReservation> {
         self.0.take().map(|(_, reservation)| reservation)
     }
@@ -85,7 +86,8 @@ impl Drop for ReservationGuard {
     }
 }
 
-/// Fetches the id of an attempt, which is also its snapshot. With a plan, up to half of the time is used to reserve.
+/// Fetches the id of an attempt, which is also its snapshot. With a plan, first tries to reserve the plan's spans, for
+/// up to half of the time until the deadline.
 pub async fn begin_attempt(
     dispatcher: &Arc<Dispatcher>,
     plan: Option<ReservationPlan>,
@@ -121,7 +123,8 @@ async fn begin_reserved(
     let mut pending = in_all_ranges(dispatcher, &step, deadline).await?;
     step.wait_ms = 0;
 
-    // A transaction with intents in the spans may need further ones before it can end.
+    // Wait for the transactions that have intents in the spans. They are admitted meanwhile, because they may have to
+    // write further intents before they can end.
     let now = Instant::now();
     let age = pending.last().map_or(Duration::ZERO, |newest| id.since(Timestamp(*newest)));
     let wait = INTENTS_WAIT_MAX.saturating_sub(age).max(INTENTS_WAIT_MIN);
@@ -141,7 +144,8 @@ async fn begin_reserved(
     Some((attempt, guard))
 }
 
-/// Returns the transactions that have intents in the spans; `None` if a range is not reserved.
+/// Sends a `Reserve` step to the ranges of its spans, in key order. Returns the transactions that have intents in the
+/// spans, or `None` if a range could not be reserved.
 async fn in_all_ranges(
     dispatcher: &Dispatcher,
     step: &Reserve,

@@ -4,10 +4,10 @@ use crate::transaction::read_set::ReadSet;
 use bytes::Bytes;
 use rangedb_types::limits::QUEUED_KEYS_MAX;
 
-/// A transaction reserves when it has lost this many attempts.
+/// A transaction reserves its spans after it has lost this many attempts.
 const LOSSES_MIN: usize = 3;
-/// The same for a transaction of a few single keys. Unless it is slow, it soon wins one of its turns in the wait queue,
-/// which cost the others less than a reservation.
+/// A transaction of a few single keys reserves only after this many lost attempts. Unless it is slow, it soon wins a
+/// turn in the wait queue, which costs other writers less than a reservation.
 const SMALL_LOSSES_MIN: usize = 6;
 /// Limits of the spans of a reservation, and of the size of their bounds.
 const SPANS_MAX: usize = 128;
@@ -19,12 +19,13 @@ pub type MayWrite<'a> = &'a (dyn Fn(&[u8], &[u8]) -> bool + Sync);
 /// What an attempt reserves.
 #[derive(Debug)]
 pub struct ReservationPlan {
-    /// Disjoint, in key order, and not empty.
+    /// The spans to reserve: disjoint, in key order, and at least one.
     pub(super) spans: Vec<(Bytes, Bytes)>,
 }
 
 impl ReservationPlan {
-    /// The plan after so many lost attempts. `spans` returns what the transaction reads and writes, in any order.
+    /// The plan after `losses` lost attempts; `None` if the next attempt should not reserve. `spans` returns what the
+    /// transaction reads and writes, in any order.
     pub fn after(
         losses: usize,
         spans: impl FnOnce() -> Vec<(Bytes, Bytes)>,
@@ -47,8 +48,9 @@ impl ReservationPlan {
     }
 }
 
-/// At most `count` spans. The gaps whose bounds have the longest common prefix are closed first, because they probably
-/// contain few keys. A gap that the caller may not write stays open, and the last spans are dropped if too many do.
+/// Joins neighbouring spans until at most `count` are left. The gaps whose bounds have the longest common prefix are
+/// closed first, because they probably contain few keys. A gap that the caller may not write stays open; if too many
+/// spans remain, the last ones are dropped.
 fn joined(
     mut spans: Vec<(Bytes, Bytes)>,
     count: usize,
