@@ -415,7 +415,7 @@ impl PessimisticTransaction {
             id: self.id,
             isolation: self.isolation,
             writes: state.writes.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
-            // The locks contain them.
+            // The locks already store the time to live of each write.
             ttls: Vec::new(),
             checks: Vec::new(),
             keys_read: state.keys_read.iter().cloned().collect(),
