@@ -115,7 +115,8 @@ impl ReadAhead {
         usize::try_from(limit.div_ceil(self.range_entries)).unwrap_or(usize::MAX)
     }
 
-    /// Where the scan leaves the range at `bound`, if its route is cached. The scan's own reads fill the cache.
+    /// The bound at which the scan leaves the range that it enters at `bound`. `None` if the scan ends in that range,
+    /// or if the range's route is not cached: only the scan's regular reads look routes up.
     fn next_bound(&self, scan: &NodeScan, bound: &Bytes) -> Option<Bytes> {
         let bound = bound.clone();
         let position =

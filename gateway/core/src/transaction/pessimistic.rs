@@ -143,8 +143,8 @@ fn not_pessimistic() -> Failure {
     Failure::invalid("token", message)
 }
 
-/// Commits a pessimistic transaction. `reads` are those of a serializable one. `is_first`: there was no earlier
-/// Commit.
+/// Commits a pessimistic transaction. `reads` is the read set to check, if the transaction is serializable. `is_first`
+/// means that the client has sent no earlier Commit for this transaction.
 /// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
 pub async fn commit_pessimistic(
     dispatcher: &Arc<Dispatcher>,

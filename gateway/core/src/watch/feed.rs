@@ -175,8 +175,8 @@ impl Feed {
         self.subscribers.end();
     }
 
-    /// Reads one round of changes, towards `wanted` or else as an idle feed, and pauses if more work is due. Returns
-    /// false if the feed must end.
+    /// Reads one round of changes towards the version `wanted`, or without one, to a version that followers can serve.
+    /// Pauses afterwards if another round is due at once. Returns false if the feed must end.
     async fn run_round(&mut self, wanted: Option<Timestamp>, backoff: &mut Backoff) -> bool {
         let (hub, handle, began) =
             (Arc::clone(&self.hub), Arc::clone(&self.handle), Instant::now());

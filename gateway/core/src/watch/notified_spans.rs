@@ -72,7 +72,7 @@ impl NotifiedSpans {
         removal.into_iter().chain(self.messages(added)).collect()
     }
 
-    /// The messages that register all pieces, for a new stream to a node.
+    /// The messages that subscribe a new stream to a node to the changes of all spans that this gateway watches.
     pub(super) fn all(&self) -> Vec<NotifyChangesRequest> {
         self.messages(self.by_start.values().copied())
     }

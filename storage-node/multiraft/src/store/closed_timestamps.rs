@@ -31,8 +31,8 @@ impl ClosedFloor {
     }
 }
 
-/// A range's membership in the list of the node that leads it in `term`. While the range is listed, a replica that has
-/// applied `index` may read at the current value of `floor`.
+/// A node closes one timestamp, `floor`, for a whole list of ranges that it leads. This is the entry of a range that it
+/// leads in `term`. While the range is listed, a replica that has applied `index` may read at the current `floor`.
 pub(super) struct Listing {
     pub floor: Arc<ClosedFloor>,
     pub term: u64,

@@ -75,7 +75,7 @@ impl Recency {
         }
     }
 
-    /// Frees the table.
+    /// Forgets when the keys of the key space were last read, and frees that memory.
     pub fn clear(&self) {
         if !self.slots.read().is_empty() {
             *self.slots.write() = Arc::default();

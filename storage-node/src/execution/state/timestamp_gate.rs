@@ -73,7 +73,7 @@ pub enum TimestampGateError {
 }
 
 impl State {
-    /// Begins `term` with an empty state if it is new; false if it is over.
+    /// Resets the gate's state if `term` is a newer Raft term. Returns false if a later term has already begun.
     fn enter_term(&mut self, term: u64) -> bool {
         if term > self.term {
             // Dropping the senders ends the waiting reads with an error.

@@ -17,7 +17,7 @@ use rangedb_mvcc::txn::{
 use rangedb_mvcc::{Mutation, ReadContext, Value, check_no_intents, expire};
 use rangedb_types::{Span, Timestamp, TransactionId};
 
-/// Intents of one page of `PrewriteSpan`, and the maximum for `CommitSpan`.
+/// Maximum number of intents that one `PrewriteSpan` or `CommitSpan` step handles.
 const PREWRITE_PAGE: usize = 256;
 /// Intents of one page of `Resolve`.
 const RESOLVE_PAGE: usize = 512;

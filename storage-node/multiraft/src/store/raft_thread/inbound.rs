@@ -68,8 +68,9 @@ impl RaftThread {
         self.schedule(range_id, now);
     }
 
-    /// Passes releases and commit notices to their replicas. The sender need not be checked: a release names a term,
-    /// which has only one leader, and a commit notice has no effect unless the log has exactly that entry.
+    /// Passes notices of leaders to their followers: a release lets the follower vote again, and a commit notice names
+    /// a committed entry. The sender need not be checked: a release names a term, which has only one leader, and a
+    /// commit notice has no effect unless the log has exactly that entry.
     pub(super) fn handle_notices(&mut self, notices: Vec<RangeNotice>, now: MonotonicTime) {
         for RangeNotice { range_id, term, commit_index } in notices {
             let input = match commit_index {

@@ -267,7 +267,8 @@ impl RaftThread {
                 self.shared.changed.notify_waiters();
             }
             if notice.removed {
-                // `Destroyed` follows; until then the replica must not send messages.
+                // The replica was removed from its range. It must send no messages while it waits for the apply
+                // thread's `RaftTask::Destroyed`.
                 continue;
             }
             driver.step(

@@ -84,7 +84,8 @@ impl Incrementer {
         }
     }
 
-    /// Joins the round that waits for the key, or begins one.
+    /// Adds an increment to the round (a group of increments that are written together) that waits for the key's latch.
+    /// Begins a new round if none waits, or if the waiting one is full.
     fn join(self: &Arc<Self>, increment: Increment) -> Result<Place, RequestError> {
         let target = &increment.target;
         let key = RoundKey {
