@@ -26,6 +26,7 @@ self_cell!(
 pub(super) struct RocksBulkLoader {
     database: Arc<Database>,
     tuning: Tuning,
+    file_options: fn(&Tuning, Family) -> Options,
     dir: PathBuf,
     files: u64,
     bytes: u64,
@@ -47,11 +48,16 @@ impl RocksBulkLoader {
         Self {
             database,
             tuning,
+            file_options: Tuning::family,
             dir: dir.to_owned(),
             files: 0,
             bytes: 0,
             families: Default::default(),
         }
+    }
+
+    pub(super) fn for_runs(database: Arc<Database>, tuning: Tuning, dir: &Path) -> Self {
+        Self { file_options: Tuning::run_file, ..Self::new(database, tuning, dir) }
     }
 
     pub(super) fn finish_files(&mut self) -> Result<()> {
@@ -70,12 +76,12 @@ impl RocksBulkLoader {
     fn start_file(&mut self, family: Family) -> Result<()> {
         self.files += 1;
         let path = self.dir.join(format!("{}-{:06}.sst", family.name(), self.files));
-        let writer =
-            Writer::try_new(self.tuning.family(family), |options| -> Result<RawWriter<'_>> {
-                let writer = SstFileWriter::create(options);
-                writer.open(&path).map_err(convert_external)?;
-                Ok(writer)
-            })?;
+        let options = (self.file_options)(&self.tuning, family);
+        let writer = Writer::try_new(options, |options| -> Result<RawWriter<'_>> {
+            let writer = SstFileWriter::create(options);
+            writer.open(&path).map_err(convert_external)?;
+            Ok(writer)
+        })?;
         let load = &mut self.families[family.index()];
         load.writer = Some(writer);
         load.paths.push(path);

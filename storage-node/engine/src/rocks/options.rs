@@ -179,6 +179,15 @@ impl Tuning {
         options
     }
 
+    /// The options of the file of a run, for which other writes wait. LZ4 is several times faster than Zstandard, which
+    /// RocksDB applies in the background when it rewrites the file to clear its sequence number.
+    pub(super) fn run_file(&self, family: Family) -> Options {
+        let mut options = self.family(family);
+        options.set_bottommost_compression_type(DBCompressionType::Lz4);
+        options.set_bottommost_zstd_max_train_bytes(0, false);
+        options
+    }
+
     /// The other families are small, and are read for every request or in the background.
     const fn is_cold(&self, family: Family) -> bool {
         self.settings.is_cold && matches!(family, Family::Data | Family::Write)

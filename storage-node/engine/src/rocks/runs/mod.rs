@@ -148,7 +148,7 @@ impl RocksEngine {
     fn build_files(&self, runs: &[Run<'_>], folder: &Path) -> Result<RocksBulkLoader> {
         std::fs::create_dir_all(folder).map_err(|error| from_io(folder, &error))?;
         let mut files =
-            RocksBulkLoader::new(Arc::clone(&self.database), self.tuning.clone(), folder);
+            RocksBulkLoader::for_runs(Arc::clone(&self.database), self.tuning.clone(), folder);
         for run in runs {
             run.entries.iter().try_for_each(|(key, value)| files.add(run.family, key, value))?;
         }
