@@ -134,7 +134,8 @@ impl Applier {
         Halt::unless(is_next, entry.index, "entries are applied in order, none twice")
     }
 
-    /// Every replica raises the level at the same entry, even if the entry has no other effect.
+    /// Raises the stored feature level that reading the range's data needs. Every replica does so at the same log
+    /// entry, even if the entry has no other effect.
     fn raise_level(&mut self, level: FeatureLevel, batch: &mut WriteBatch) {
         if level > self.level {
             self.level = level;

@@ -11,11 +11,12 @@ use rangedb_proto::internal::v1::{
 use rangedb_raft_log::LogPosition;
 use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, Replica, ReplicaId};
 
-/// The context of entries that change the bounds of the range. Earlier entries are written to the engine before such an
-/// entry is applied.
+/// Marks, in `Entry::context`, a log entry that changes the bounds of the range. Earlier entries are written to the
+/// engine before such an entry is applied.
 pub const BOUNDARY: &[u8] = b"b";
 
-/// The context of entries whose sync may wait (`docs/internals/durability.md`). Feature level 2.
+/// Marks, in `Entry::context`, a log entry that may be acknowledged before it is synced
+/// (`docs/internals/durability.md`). Needs feature level 2.
 pub const DEFERRABLE: &[u8] = b"d";
 
 /// True if a replica may acknowledge the write before syncing its log.

@@ -8,7 +8,7 @@ use crate::support::Support;
 use rangedb_types::{MonotonicTime, ReplicaRole, planted};
 use std::sync::Arc;
 
-/// Why a member of the range votes for no other leader.
+/// What, if anything, keeps a member of the range from voting for another leader, so that it counts towards the lease.
 #[derive(Debug)]
 pub(crate) enum Backing {
     /// The member is the leader itself, which withdraws its lease before it votes.
@@ -35,8 +35,8 @@ impl Lease {
             && self.rests_on(term, counts)
     }
 
-    /// True if the supports that `counts` accepts are enough to keep the lease of `term` valid: they give it a
-    /// majority, and it has no fixed end.
+    /// True if the lease of `term` has no fixed end, and has a majority even when only those followers count for whose
+    /// node's [`Support`] `counts` returns true.
     pub fn lasts_with(&self, term: u64, counts: impl Fn(&Arc<Support>) -> bool) -> bool {
         self.fixed_end.is_none() && self.rests_on(term, counts)
     }

@@ -6,9 +6,9 @@
 
 use std::collections::VecDeque;
 
-/// The maximum number of samples. Older parts of the log have fewer samples.
+/// The maximum number of samples from which the log's size is estimated. Older parts of the log have fewer samples.
 const SAMPLES_MAX: usize = 2048;
-/// A sample is taken whenever this many bytes or entries were appended.
+/// The log's size is sampled each time this many bytes, or `SAMPLE_ENTRIES` entries, have been appended.
 const SAMPLE_BYTES: u64 = 64 << 10;
 const SAMPLE_ENTRIES: u64 = 64;
 /// A leader keeps `1 / RESERVE_PARTS` of its log budget, even if all followers have those entries.
@@ -30,7 +30,7 @@ pub struct LogSizer {
     samples: VecDeque<(u64, u64)>,
     last_index: u64,
     total: u64,
-    /// The running total of bytes at the last sample that a truncation has removed.
+    /// The part of `total`, the bytes appended so far, that has been truncated from the log, rounded down to a sample.
     truncated_total: u64,
 }
 

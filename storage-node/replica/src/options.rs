@@ -46,7 +46,7 @@ impl ReplicaOptions {
         self.tick * u32::try_from(self.election_ticks).expect("a small number of ticks")
     }
 
-    /// For how long other nodes promise their support when they receive a round of this node.
+    /// The length of the lease promise that another node gives each time it receives a support round of this node.
     pub fn promise_length(&self) -> Duration {
         self.election_timeout().min(LEASE_PROMISE_MAX)
     }
@@ -56,8 +56,8 @@ impl ReplicaOptions {
         self.lease_length() / 4
     }
 
-    /// For how long a round supports leases. That is a fifth shorter than the promise, because the clocks of other
-    /// nodes may run faster by that much.
+    /// For how long after its beginning an acknowledged support round keeps this node's leases valid. That is a fifth
+    /// shorter than the other node's promise, because that node's clock may run faster by that much.
     pub fn lease_length(&self) -> Duration {
         let promise = self.promise_length();
         promise - promise / 5

@@ -39,8 +39,8 @@ impl Quorums {
         self.0.lock().of_period(period).get(&hash_members(range)).cloned()
     }
 
-    /// Replaces the quorum by `new` if it is still `used` (compare-and-swap). Otherwise the commits of entries that
-    /// were sent under an earlier quorum would bring that quorum back.
+    /// Replaces the choice of fast followers by `new` only if it is still `used` (compare-and-swap). Without that
+    /// check, late commits of entries that were sent under an earlier choice would bring that choice back.
     pub fn replace(
         &self,
         range: &RangeDescriptor,

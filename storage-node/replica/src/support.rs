@@ -48,7 +48,7 @@ pub struct StreamId(pub u64);
 #[derive(Debug)]
 pub struct Support {
     epoch: SupportEpoch,
-    /// The process of the other node.
+    /// The random id of the other node's process, which changes when that node restarts.
     process_id: u64,
     /// The end time in microseconds. The top bit is `ENDED`, so that ending and extending exclude each other
     /// atomically.
@@ -100,7 +100,7 @@ fn micros(time: MonotonicTime) -> u64 {
 /// What a node knows about one other node.
 #[derive(Default)]
 struct Peer {
-    /// The stream, the process and the newest round for which `promise` was given.
+    /// The peer's newest request for a promise: the stream on which it arrived, the peer's process id, and the round.
     requested: (StreamId, u64, u64),
     promise: Option<Arc<Support>>,
     /// When the last of this node's promises to the peer from earlier epochs expires.
@@ -145,12 +145,13 @@ pub struct NodeStatus {
     pub granted: Option<SupportEpoch>,
 }
 
-/// What a frame has meant for the support between two nodes.
+/// The result of [`SupportTable::receive`] for the header of one incoming frame.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReceivedFrame {
-    /// The epoch in which the messages of the frame arrive.
+    /// The epoch of this node's promise to the sender. Followers bind themselves to it when they accept an append or a
+    /// heartbeat from this frame.
     pub epoch: Option<SupportEpoch>,
-    /// The frame begins a round, which the sender should get back at once.
+    /// The frame carries a new support round of its sender, which this node should acknowledge at once.
     pub has_new_round: bool,
     /// The round-trip time, if the frame is the first to acknowledge a round of this node.
     pub round_trip: Option<Duration>,
@@ -158,7 +159,7 @@ pub struct ReceivedFrame {
 
 #[derive(Default)]
 struct State {
-    /// The time at which the newest round began, in microseconds; 0 before the first one.
+    /// Identifies this node's newest support round by the time at which it began, in microseconds; 0 before the first.
     round: u64,
     last_epoch: u64,
     /// The longest time in the last seconds for which a Raft thread of this node was blocked.
@@ -194,13 +195,14 @@ impl SupportTable {
         &self.options
     }
 
-    /// Begins a round. The caller sends a frame to each of [`Self::nodes`].
+    /// Begins a support round, which asks the other nodes to extend their promises. The caller must then send a frame
+    /// to each of [`Self::nodes`].
     pub fn begin_round(&self, now: MonotonicTime) {
         let mut state = self.state.lock();
         state.round = state.round.max(micros(now));
     }
 
-    /// The nodes that have sent a frame, or that a leader waits for.
+    /// The nodes that get this node's support rounds: those that have sent a frame, or whose status was asked for.
     pub fn nodes(&self) -> Vec<NodeId> {
         self.state.lock().peers.keys().copied().collect()
     }
@@ -276,7 +278,8 @@ impl SupportTable {
         })
     }
 
-    /// Begins a new epoch for a node, so that all bindings to it end with the present promise.
+    /// Stops extending this node's promise to `node_id`, so that all followers' bindings to that promise end when it
+    /// expires. That node's next round begins a new epoch.
     pub(crate) fn renew_epoch(&self, node_id: NodeId) {
         if let Some(peer) = self.state.lock().peers.get_mut(&node_id) {
             peer.retire_promise();
@@ -288,12 +291,13 @@ impl SupportTable {
         self.state.lock().peers.get(&node_id)?.promise.clone()
     }
 
-    /// The support of another node in its newest epoch.
+    /// The newest promise that `node_id` has given this node. It may have expired.
     pub fn support_of(&self, node_id: NodeId) -> Option<Arc<Support>> {
         self.state.lock().peers.get(&node_id)?.support.clone()
     }
 
-    /// True if the process to which `earlier` was promised has a promise in a later epoch.
+    /// True if the node that had the promise `earlier` is in contact again without having restarted: this node has a
+    /// valid promise to the same process.
     pub(crate) fn is_promised_again(
         &self,
         node_id: NodeId,

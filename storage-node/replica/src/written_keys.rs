@@ -17,7 +17,7 @@ pub struct WrittenKeys {
     pub keys: Vec<Bytes>,
     /// The index of the first entry that wrote a version newer than the argument `above` of [`Self::add`].
     pub first_above: Option<u64>,
-    /// The spans of range tombstones, including intents.
+    /// The spans that the entries delete by range tombstones, whether committed or still intents.
     pub deleted: Vec<Span>,
 }
 

@@ -100,8 +100,8 @@ impl Merger {
         let merge_id = MergeId { left_range_id: command.left, left_version };
         let is_critical = |it: &Replica| self.store.disk_of(it.node_id) >= DiskState::Critical;
         if right.frozen().is_none() && right_range.replicas.iter().any(is_critical) {
-            // A replica with a full disk may drop the entries that all replicas must have, and the range would be
-            // frozen in vain.
+            // The merge waits until every replica of the right range has the freeze in its log. A node with a full disk
+            // may drop that entry, so the range would stop serving for a merge that then times out.
             return Err("the disk of a replica is full".to_owned());
         }
         let freeze = freeze(&right, &right_range, merge_id).await?;

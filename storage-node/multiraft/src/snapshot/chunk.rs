@@ -10,7 +10,7 @@ pub(super) const FORMAT: u32 = 1;
 /// Target size of a chunk; a larger entry has a chunk of its own.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// The totals at the end of a snapshot.
+/// The counts and the checksum that follow a snapshot's last chunk. The receiver compares them with what has arrived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Totals {
     pub chunks: u64,

@@ -48,7 +48,7 @@ struct IncomingTransfer {
 }
 
 impl SnapshotInbox {
-    /// `dir` is the folder of staged snapshots, the same one as for `recover`.
+    /// Creates an inbox that stages snapshots in `dir`. Pass the same folder to `recover` at the next start.
     pub fn new(
         identity: NodeIdentity,
         dir: PathBuf,
@@ -134,8 +134,8 @@ impl SnapshotInbox {
         let (chunks, receiver) = mpsc::channel(CHUNKS_AHEAD);
         let (reserve, interrupted) = (self.settings.disk_reserve.0, Arc::clone(&self.interrupted));
         let keyring = self.keyring.clone();
-        // The writer ends at the latest when `chunks` is dropped. It keeps an interrupted transfer itself, because this
-        // future may be dropped when the connection breaks.
+        // A blocking task writes the chunks to disk, and ends at the latest when `chunks` is dropped. That task also
+        // saves an interrupted transfer for resumption, because this future may be dropped when the connection breaks.
         let writer = blocking(move || {
             write_chunks(transfer, receiver, reserve, &interrupted, keyring.as_ref())
         });
@@ -147,7 +147,8 @@ impl SnapshotInbox {
         drop(chunks);
         let written =
             catch_panic(writer).await.map_err(|_| Status::internal("staging panicked"))?;
-        // If the writer failed first, forwarding ended with `Aborted`, and the writer's error is the one to report.
+        // A failure to write the chunks also makes `forward` fail, with `Aborted`. The write error is then the cause,
+        // and is the one to report.
         match (written, forwarded) {
             (Ok(StagingResult::Complete { folder, mut metadata, slot }), Ok(())) => {
                 metadata.path = folder.into_path();
@@ -295,7 +296,8 @@ enum StagingResult {
         metadata: Box<StagedSnapshot>,
         slot: OwnedSemaphorePermit,
     },
-    /// The stream ended too early. If its connection broke, the transfer is kept.
+    /// The stream ended before the snapshot was complete. If the connection broke, the staged chunks are kept so that
+    /// the sender can resume.
     Incomplete,
 }
 
@@ -319,8 +321,8 @@ fn write_chunks(
     interrupted: &Arc<InterruptedTransfers>,
     keyring: Option<&Keyring>,
 ) -> Result<StagingResult, String> {
-    // `_stream` must live until an interrupted transfer is stored below. Otherwise the sender could find the transfer
-    // neither arriving nor kept, and start again.
+    // `_stream` marks the transfer as being received, and must live until an interrupted transfer is saved below. A
+    // sender that asked for its progress in between would find no chunks, and start from the beginning.
     let IncomingTransfer { metadata, slot, staging, transfer_id, _stream } = transfer;
     let path = metadata.path.clone();
     let mut staging = match staging {

@@ -22,7 +22,8 @@ pub(super) struct InterruptedTransfer {
 }
 
 impl InterruptedTransfer {
-    /// True if a stream with this header that starts with this chunk continues the transfer.
+    /// True if a new stream resumes this transfer: its header describes the same snapshot, and `first_chunk` is the
+    /// first chunk that is not staged yet.
     pub fn is_continued_by(&self, header: &StagedSnapshot, first_chunk: u64) -> bool {
         let known = &self.metadata;
         self.staging.chunks_count() == first_chunk

@@ -133,7 +133,7 @@ impl Sender {
         false
     }
 
-    /// Records a failure for a snapshot that found no slot in the queue.
+    /// Records that a snapshot was not sent because too many others are waiting, and pauses before Raft may try again.
     pub async fn postpone(&self, range_id: RangeId, to_node: NodeId, to_replica: ReplicaId) {
         self.attempts.begin(range_id, to_replica, Instant::now());
         let reason = "too many snapshots wait to be sent";
@@ -188,7 +188,8 @@ impl Sender {
             tracing::info!(%range_id, %to_node, reason, "the stream of a snapshot broke");
             let all_sent = *all_sent;
             sent = match self.received_chunks(&job, transfer_id).await {
-                // The receiver may have the whole snapshot and be installing it.
+                // All chunks were sent and none is kept for resumption, so the receiver may already be installing the
+                // snapshot. The transfer is not restarted.
                 Ok(0) if all_sent => break,
                 Ok(chunks) => {
                     metrics::RESUMED.inc();

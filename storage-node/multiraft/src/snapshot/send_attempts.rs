@@ -17,7 +17,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The longest pause if the sender or the receiver was only busy with other snapshots.
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// After this many failures a new attempt is reported as failing until it has lasted longer than the failed ones.
+/// After this many failures to send a snapshot to a replica, a running attempt is reported to placement as failing too,
+/// until it has lasted longer than the failed ones.
 const FAILURES_TOLERATED: u32 = 3;
 /// Failures are logged as warnings once they have lasted this long, which a race with a split, a merge or a move does
 /// not. This is shorter than the time after which placement gives up on a new replica.

@@ -108,7 +108,7 @@ impl SnapshotWorker {
 impl Snapshots for SnapshotWorker {
     fn send(&self, job: SendJob, done: SendDone) {
         let sender = Arc::clone(&self.sender);
-        // Replies to the leader even if the task is dropped before it ends.
+        // The guard calls `done` even if the sending task is cancelled, so the leader always learns the result.
         let done = SendReply(Some(done));
         let Some(slot) = sender.try_reserve_slot() else {
             let range_id = job.descriptor.range_id;
@@ -152,7 +152,7 @@ impl Snapshots for SnapshotWorker {
     }
 }
 
-/// Replies to the leader exactly once.
+/// Reports the result of sending a snapshot to the leader exactly once. Dropping the guard reports a failure.
 struct SendReply(Option<SendDone>);
 
 impl SendReply {

@@ -15,15 +15,16 @@ pub enum ApplyTask {
         applier: Applier,
         handle: Arc<ReplicaHandle>,
         reset: IndexReset,
-        /// Keeps the replica's keys reserved until this state is registered, so that no merge takes over the state from
-        /// before a snapshot.
+        /// Keeps the replica's keys reserved until the apply thread has the new state. Otherwise a merge could take
+        /// over the outdated state from before the installation of a snapshot.
         reservation: Option<SpanReservation>,
     },
     Entries {
         range_id: RangeId,
         entries: Vec<CommittedEntry>,
     },
-    /// Replaces a sealed replica that has applied all committed entries.
+    /// A step of a recovery: hands the data of a sealed replica (one that was taken out of its Raft group) over to new
+    /// ranges. The replica must have applied all committed entries.
     Replace(Replacement, Reply<()>),
     /// Requests this range's state, applied up to its freeze, for the left range of a merge.
     HandOver {

@@ -51,7 +51,7 @@ impl RangeChange {
 pub(super) enum ChangedKeys {
     #[default]
     None,
-    /// The smallest and the largest key of the write family.
+    /// The smallest and the largest changed key, encoded as in the engine's write column family.
     Between(Vec<u8>, Vec<u8>),
     All,
 }

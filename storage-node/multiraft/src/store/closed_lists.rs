@@ -21,7 +21,7 @@ use std::sync::{Arc, Weak};
 #[derive(Default)]
 pub struct ClosedLists {
     state: Mutex<Lists>,
-    /// Counts the updates that have changed more than a floor, and the installed snapshots.
+    /// The counter behind [`Store::closed_timestamp_changes`].
     changes: AtomicU64,
 }
 
@@ -72,8 +72,8 @@ impl Store {
         if listed.chain(&update.unlisted_range_ids).next().is_some() {
             lists.count_change();
         }
-        // Replicas are marked as changed only for the updates of other nodes. After an update of its own, the mark
-        // would make this node close the range again.
+        // Only an update from another node marks the replicas as changed. This node closes timestamps anew for its
+        // changed ranges, so marking them after its own update would cause yet another update.
         let replica = |range_id: u64| self.replica(RangeId(range_id));
         let mark = |handle: &super::ReplicaHandle| is_remote.then(|| handle.mark_changed());
         for handle in update.unlisted_range_ids.iter().copied().filter_map(replica) {
@@ -103,15 +103,19 @@ impl Store {
         }
     }
 
-    /// Counts all changes of closed timestamps other than the rise of a floor: a range enters or leaves a list, gets a
-    /// timestamp of its own, or installs a snapshot. A change of a list is counted before its floor rises.
+    /// A counter that stays the same while closed timestamps advance only by floors, each of which a node closes for a
+    /// whole list of ranges.
+    ///
+    /// The counter grows when a range enters or leaves a list, gets a closed timestamp of its own, or installs a
+    /// snapshot. A change of a list is counted before its floor rises.
     pub fn closed_timestamp_changes(&self) -> u64 {
         // Taking the lock waits for an update that has incremented the counter and is still changing its list.
         let _lists = self.shared.closed_lists.state.lock();
         self.shared.closed_lists.changes.load(Ordering::SeqCst)
     }
 
-    /// The lowest floor among the lists of other nodes that contain a replica of this node.
+    /// The oldest of the timestamps that other nodes have closed for whole lists of ranges. Only lists that contain a
+    /// range with a replica on this node count.
     pub fn lowest_closed_floor(&self) -> Option<Timestamp> {
         let lists = self.shared.closed_lists.state.lock();
         let floors = lists.remote.iter().filter_map(Weak::upgrade);

@@ -65,13 +65,15 @@ impl Known {
         while points.len() > 1 && points[1].index <= applied {
             points.pop_front();
         }
-        // Reads may be using the first point, and the last one is the newest, so the second one is dropped.
+        // Too many closed timestamps wait for their index to be applied. The second one is dropped, because reads may
+        // be using the first, and the last is the newest.
         if points.len() > KNOWN_MAX {
             points.remove(1);
         }
     }
 
-    /// Ends the listing if `is_over` accepts it. The floor's present value is kept as a closed timestamp of the range.
+    /// Takes the range out of its leader's closed-timestamp list if `is_over` returns true. The timestamp that the list
+    /// has closed so far stays closed for the range.
     fn unlist(&mut self, applied: u64, is_over: impl FnOnce(&mut Listing) -> bool) {
         if let Some(Listing { floor, index, .. }) = self.listing.take_if(is_over) {
             self.add(ClosedTimestamp { timestamp: floor.get(), index }, applied);
@@ -97,7 +99,8 @@ impl ClosedTimestampTracker {
         floor.max(point.map(|closed| closed.timestamp)).unwrap_or(Timestamp::ZERO)
     }
 
-    /// The floor of the list that has the range, and the index at which it is closed.
+    /// The closed timestamp that the range shares with the other ranges in its leader's list, and the index that a
+    /// replica must have applied to read there. `None` if the range is in no list.
     pub fn floor(&self) -> Option<(Arc<ClosedFloor>, u64)> {
         self.known.lock().listing.as_ref().map(|it| (Arc::clone(&it.floor), it.index))
     }

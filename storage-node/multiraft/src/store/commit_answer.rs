@@ -18,7 +18,7 @@ pub type ReadBarrier = Box<dyn Send>;
 /// that the proposer does the work of releasing the latches instead of the busy apply thread.
 type Answer = (Result<(), ProposeError>, Option<ReadBarrier>);
 
-/// Answers one proposal, at its commit or else with its outcome.
+/// Answers one write exactly once: early, when its entry is committed, or else when it is applied or has failed.
 pub(super) struct CommitAnswer {
     sender: Arc<Mutex<Option<oneshot::Sender<Answer>>>>,
     barrier: ReadBarrier,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 impl Store {
-    /// The promises between this node and others.
+    /// The lease promises that this node has given to other nodes, and received from them.
     pub fn support(&self) -> &SupportTable {
         &self.shared.support
     }
@@ -59,8 +59,8 @@ impl RaftReceiver for Store {
         epoch: Option<SupportEpoch>,
         update: &ClosedTimestampUpdate,
     ) {
-        // Updates are incremental, and only within one support epoch is it certain that none was lost. So an update for
-        // another epoch is ignored.
+        // Each update of closed timestamps builds on the previous one, and frames are known to be complete only within
+        // one support epoch. So an update is ignored unless it arrives in the epoch for which it was made.
         if epoch.is_some() && epoch == SupportEpoch::from_wire(update.support_epoch) {
             self.update_closed_timestamps(from, update);
         }
@@ -102,8 +102,9 @@ impl Shared {
         }
     }
 
-    /// Passes notices to their Raft threads, even if the inboxes are full. The backlog stays bounded: a node with a
-    /// stalled Raft thread soon stops its support rounds, and leaders then send it only releases.
+    /// Passes the commit notices and releases of leaders to the Raft threads of their followers, even if the inboxes
+    /// are full. The backlog stays bounded: a node with a stalled Raft thread soon stops its support rounds, and
+    /// leaders then send it only releases.
     pub(super) fn receive_notices(&self, mut notices: Vec<RangeNotice>) {
         let threads = self.raft_threads.get().expect("set before the threads start");
         for (index, thread) in threads.iter().enumerate() {
@@ -135,8 +136,10 @@ impl Rounds {
         Self { shared, threads, checked_at: now, waits: RecentWaits::default() }
     }
 
-    /// Begins a support round, and returns true, unless a Raft thread has taken no step for half the length of a
-    /// promise and clearly faster nodes can take over. A shorter stall, such as a slow fsync, costs no lease.
+    /// Begins a support round, which renews the leases of this node's leaders, and returns true.
+    ///
+    /// Returns false instead if a Raft thread has been stalled for over half the length of a lease promise, and clearly
+    /// faster nodes can take over. A shorter stall, such as a slow fsync, costs no lease.
     pub fn begin(&mut self) -> bool {
         let (now, support) = (self.shared.clock.now(), &self.shared.support);
         let checked_at = std::mem::replace(&mut self.checked_at, now);

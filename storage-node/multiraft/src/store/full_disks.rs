@@ -48,8 +48,8 @@ impl Store {
         }
     }
 
-    /// True for entries that this node has no disk space for and that the range can commit without this node; the
-    /// leader sends them again.
+    /// True if an incoming append must be dropped: this node's disk has no space left, and the other voters can commit
+    /// the entries without it. The leader sends them again later.
     pub(super) fn must_drop_entries(&self, inbound: &Inbound) -> bool {
         let appends = inbound.message.as_ref().is_some_and(|message| {
             message.get_msg_type() == MessageType::MsgAppend && !message.entries.is_empty()

@@ -319,7 +319,7 @@ impl ReplicaHandle {
         self.size.get()
     }
 
-    /// Adds the size of the range's files. Ignored if the size is already known.
+    /// Completes the range's size estimate with the measured size of its files. Ignored if the size is already known.
     pub fn record_measured_size(&self, bytes: u64) {
         self.size.add_measured(bytes);
         self.change_marker.mark();
@@ -440,8 +440,8 @@ impl ReplicaHandle {
         self.change_marker.mark();
     }
 
-    /// Lists the range as changed again, now that the registry contains the replica: a caller that took the range from
-    /// the list earlier did not find the replica.
+    /// Marks the replica as changed once it is in the registry. Background work that saw an earlier mark could not look
+    /// the replica up yet, and has skipped it.
     pub(super) fn mark_registered(&self) {
         self.change_marker.mark();
     }

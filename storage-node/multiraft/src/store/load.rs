@@ -28,7 +28,8 @@ const CHECK_PAGE_BYTES: u64 = 4 << 20;
 pub struct LoadedReplica {
     pub applier: Applier,
     pub state: LogState,
-    /// Set if the replica has to rejoin its group.
+    /// Set if a power failure may have cost the replica log entries, so that it must catch up before it votes. The
+    /// leader echoes this random number in its answer to the replica's request to rejoin.
     pub rejoining_nonce: Option<u64>,
 }
 
@@ -68,7 +69,8 @@ pub fn load_all(
             }
             (_, None) if applier.applied == INITIAL_POSITION => reset(log, &applier, None)?,
             (_, None) => return Err(ends_early(&applier, 0)),
-            // A message arrived before the split that creates the replica: its log has a term and no entries.
+            // A Raft message created this replica before its split was applied, and the process ended before the log
+            // was initialised. The log has a term and no entries.
             (_, Some(state)) if applier.applied == INITIAL_POSITION && state.last_index == 0 => {
                 reset(log, &applier, Some(state))?
             }

@@ -24,7 +24,7 @@ pub struct PeerActivity {
     pub at: MonotonicTime,
 }
 
-/// All nodes that ever sent a frame: nodes that identified themselves with this cluster's id.
+/// The last reported state of every node of this cluster that has sent a frame, and this node's own disk state.
 #[derive(Default)]
 pub struct PeerStates {
     peers: RwLock<BTreeMap<NodeId, PeerRecord>>,

@@ -96,7 +96,7 @@ impl Store {
         self.shared.apply_budget.used_bytes() * 100 / self.shared.settings.apply_queue_bytes.max(1)
     }
 
-    /// The other nodes that reach placement's leader, and exchange rounds with this node.
+    /// The other nodes that report contact with placement's leader, and are in two-way contact with this node.
     pub fn nodes_reaching_placement(&self) -> Vec<NodeId> {
         let (mut nodes, now) = (self.shared.peers.reaching_placement(), self.now());
         nodes.retain(|node_id| self.shared.support.status(*node_id, now).is_reachable);

@@ -5,16 +5,16 @@ use rangedb_types::{DiskState, NodeId, RangeDescriptor, ReplicaRole};
 /// Whether the voters of a range have disk space for new data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumSpace {
-    /// A majority of the voters has space.
+    /// The range accepts new data: at most half of its voters have full disks.
     Available,
-    /// A majority has space, but this node's disk is critically full: another replica must lead.
+    /// Enough voters have space, but this node's disk is critically full: another replica must lead.
     LeaderFull,
     /// The disks of a majority are full.
     QuorumFull,
 }
 
 impl QuorumSpace {
-    /// `own` is this node, the leader of the range.
+    /// Decides from the disk states of its voters whether `range` can accept new data. `own` is the leader's node.
     pub fn of(range: &RangeDescriptor, own: NodeId, disk: impl Fn(NodeId) -> DiskState) -> Self {
         // In a joint configuration both voter sets must accept every write.
         let sets = [ReplicaRole::IncomingVoter, ReplicaRole::DemotingVoter];

@@ -63,7 +63,7 @@ pub enum RaftTask {
     },
     Installed {
         range_id: RangeId,
-        /// The installed data bytes.
+        /// The bytes of keys and values that the snapshot contained, or why its installation failed.
         result: Result<u64, String>,
     },
     SnapshotSent {

@@ -58,7 +58,7 @@ impl RangeIndexes {
 
 #[derive(Default)]
 struct IndexVersion {
-    /// The applied index from which on this version is valid.
+    /// The log index of the entry that produced this version of the range's in-memory indexes.
     applied_index: u64,
     /// The bounds of the range and its indexes. `None` if readers must load the indexes from their snapshot.
     contents: Option<(Arc<Span>, RangeIndexes)>,
@@ -81,7 +81,8 @@ impl Drop for IndexVersion {
 pub struct IndexCursor(Arc<IndexVersion>);
 
 impl IndexCursor {
-    /// The indexes of a snapshot that was taken after the cursor. `span` is that of the whole range.
+    /// The fences, range tombstones and dead runs that match `snapshot`, from memory if possible. The snapshot must
+    /// have been taken after this cursor, and `span` must be the span of the whole range.
     pub fn at(
         &self,
         snapshot: &dyn Snapshot,
@@ -114,7 +115,8 @@ pub struct IndexReset(Arc<IndexVersion>);
 pub(super) struct IndexVersions {
     /// The end of the list. It is locked before `published`.
     newest: Mutex<Arc<IndexVersion>>,
-    /// The version at which new readers start. Either its entry is written to the engine, or it has no contents.
+    /// The version of the indexes at which new cursors start. It is never ahead of the engine: either the log entry
+    /// that produced it is written, or it is empty and makes readers load the indexes themselves.
     published: Mutex<Arc<IndexVersion>>,
 }
 
@@ -145,7 +147,8 @@ impl IndexVersions {
         let contents = match indexes.after(range_id, batch.iter_from(first)) {
             Ok(None) => return,
             Ok(Some(indexes)) => Some((Arc::clone(span), indexes)),
-            // A record cannot be decoded. An empty version makes readers load it themselves, and report the error.
+            // The entry writes a record that cannot be decoded. Without cached indexes, readers load that record from
+            // the engine, and report the error.
             Err(_) => None,
         };
         append(&mut newest, applied_index, contents);

@@ -209,7 +209,8 @@ pub fn apply_merge(
     Ok(())
 }
 
-/// Raises the history floor of a range that gets keys of another one.
+/// Raises the [`HistoryFloor`] of the range `to` to that of `from`, whose keys it takes over, so that the history of
+/// those keys still cannot be read from before their last recovery.
 fn inherit_history_floor(
     snapshot: &dyn Snapshot,
     batch: &mut WriteBatch,

@@ -12,17 +12,17 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// The recovery points of all replicas.
+/// The recovery points of all replicas: for each, a closed timestamp to which a recovery can rewind.
 #[derive(Default)]
 pub struct PointsSnapshot {
     pub points: Vec<StoredPoint>,
-    /// The floors that [`StoredPoint::floor`] refers to, numbered from 1. While `changes` is current, the timestamp of
-    /// a point may be raised to the present value of its floor.
+    /// The closed timestamps that whole lists of ranges share; [`StoredPoint::floor`] refers to them, counting from 1.
+    /// While [`Store::closed_timestamp_changes`] equals `changes`, a point's timestamp may be raised to its floor's.
     pub floors: Vec<Weak<ClosedFloor>>,
     /// [`Store::closed_timestamp_changes`] before the points were read.
     pub changes: u64,
-    /// Some replica has not yet applied the index at which it is listed. Its point will advance without an increase of
-    /// `changes`.
+    /// Some replica cannot use the closed timestamp of its leader's list yet, because it has not applied the required
+    /// index. Its recovery point will advance later although `changes` stays the same.
     pub is_lagging: bool,
 }
 
@@ -93,8 +93,8 @@ impl Store {
             let timestamp = handle.closed_timestamps().at(index);
             points.add(range_id, ClosedTimestamp { timestamp, index });
             let Some(ClosedTimestamp { timestamp, index }) = points.get(range_id) else { continue };
-            // The bounds are read after the point, because a point from after a split does not hold for the keys that
-            // were split off.
+            // The bounds must be read after the recovery point. In the other order, a split in between would pair the
+            // old bounds with a timestamp that is not closed for the keys that were split off.
             let Span { start, end } = handle.descriptor().span.clone();
             all.is_lagging |= listing.as_ref().is_some_and(|(_, listed)| *listed > index);
             let floor = listing.filter(|(_, listed)| *listed <= index);
@@ -111,7 +111,8 @@ impl Store {
         all
     }
 
-    /// Adds a point from before a restart, also to the ranges that were split off after it was stored.
+    /// Restores a recovery point that was stored before a restart. Ranges that were split off from its range in the
+    /// meantime get its timestamp too.
     pub fn restore_recovery_point(&self, point: &StoredPoint) {
         let (range_id, timestamp) = (RangeId(point.range_id), Timestamp(point.version));
         let span = Span { start: point.start.to_vec(), end: point.end.to_vec() };

@@ -16,7 +16,8 @@ pub type Reply<T> = tokio::sync::oneshot::Sender<T>;
 pub enum RecoveryTask {
     /// Returns the state of the thread's initialised replicas.
     Survey(Reply<Vec<(ReplicaId, RaftSurvey)>>),
-    /// Seals replicas, durably. Those of other threads are ignored.
+    /// Takes replicas out of their Raft groups, durably, so that their logs stop changing. Replicas that belong to
+    /// other Raft threads are ignored.
     Seal(Vec<(RangeId, ReplicaId)>),
     Replace(Replacement, Reply<()>),
     /// Starts a new range that has taken over data of a sealed replica. Its state is already on disk.
@@ -57,7 +58,7 @@ pub struct RecoveryPoints {
 }
 
 impl RecoveryPoints {
-    /// Keeps the timestamp unless a newer one is known.
+    /// Makes `closed` the range's recovery point, unless the range already has one that is at least as new.
     pub fn add(&self, range_id: RangeId, closed: ClosedTimestamp) {
         let mut points = self.points.lock();
         let known = points.entry(range_id).or_insert(closed);

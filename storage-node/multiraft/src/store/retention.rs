@@ -8,8 +8,8 @@ use super::settings::StoreSettings;
 use rangedb_types::{DiskState, RangeId};
 use std::collections::BTreeSet;
 
-/// Allowance for log files beyond the retained entries: entries that are needed in any case, and files that are not
-/// deleted yet.
+/// The log files may exceed twice the budget for absent followers by this much before nothing is retained for those
+/// followers. The margin covers entries that are needed in any case, and files that are not deleted yet.
 const FILES_BYTES_MIN: u64 = 256 << 20;
 
 /// A purge is postponed only if it could rewrite more than this many bytes.
@@ -17,8 +17,8 @@ const POSTPONING_BYTES_MIN: u64 = 16 << 20;
 /// While a purge is postponed, the log files may exceed `log_purge_bytes` by at most this multiple of that setting.
 const POSTPONED_GROWTH_MAX: u64 = 3;
 
-/// True if a purge should wait, because it would rewrite some of the `live_bytes` that a follower or an apply thread
-/// still needs. raft-engine leaves only about the newest quarter of the files alone.
+/// True if freeing the oldest log files should wait, because it would copy some of the `live_bytes` that a follower or
+/// an apply thread still needs. A purge of raft-engine spares only about the newest quarter of the files.
 pub(super) fn postpones_purge(
     settings: &StoreSettings,
     disk: DiskState,

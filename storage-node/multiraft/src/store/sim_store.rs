@@ -161,7 +161,8 @@ impl SimStore {
         self.shared.registry.read().get(range_id).map(Arc::clone)
     }
 
-    /// A function that looks up handles, also in the middle of a step.
+    /// Returns a function that finds the handle of a range's replica. The function does not borrow the store, so the
+    /// simulation can call it while a step of a thread is running.
     pub fn handle_lookup(
         &self,
     ) -> impl Fn(RangeId) -> Option<Arc<ReplicaHandle>> + Send + Sync + use<> {

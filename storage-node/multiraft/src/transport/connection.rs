@@ -33,7 +33,8 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 /// An outage is logged as a warning after this time, which is longer than a restart of the other node takes.
 const OUTAGE_WARNED_AFTER: Duration = Duration::from_secs(10);
 
-/// The state of one other node that the Raft threads use.
+/// The outgoing queue for one other node, and whether that node is reachable. The Raft threads share both with the
+/// node's connection task.
 pub(super) struct PeerOutbox {
     pub queue: PeerQueue,
     /// The last connection attempt, or the stream, failed.

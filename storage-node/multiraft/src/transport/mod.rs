@@ -45,12 +45,12 @@ pub struct NodeIdentity {
 }
 
 impl NodeIdentity {
-    /// The destination that calls to this node must contain.
+    /// The cluster id and node id that a call must name for this node to accept it.
     pub const fn destination(self) -> Destination {
         self.destination_of(self.node_id)
     }
 
-    /// The destination that calls to another node of the cluster must contain.
+    /// The cluster id and node id to name in a call to another node of this cluster.
     pub const fn destination_of(self, node_id: NodeId) -> Destination {
         Destination::node(self.cluster_id, node_id)
     }

@@ -53,7 +53,7 @@ pub(super) fn queued_bytes(outbound: &Outbound) -> usize {
 }
 
 pub(super) fn payload_bytes(message: Option<&Message>) -> usize {
-    /// The message, the bounds and the epoch, without the entries.
+    /// The assumed size in memory of a message without its log entries, including the range's bounds and epoch.
     const OVERHEAD: usize = 256;
     let entries = message.map_or(0, |message| {
         message.entries.iter().map(|entry| entry.data.len() + entry.context.len() + 32).sum()

@@ -232,7 +232,8 @@ impl Replica {
 
     /// True if the unapplied part of the log exceeds its maximum size.
     pub(super) fn has_apply_lag(&self) -> bool {
-        // A blocked replica applies nothing, but keeps acknowledging entries, so that the range keeps its majority.
+        // A replica that is halted or needs a snapshot never counts as lagging. It applies nothing, but must keep
+        // acknowledging entries so that the range keeps its majority.
         let unapplied = self.log_retention.sizer.bytes_after(self.apply.applied.index);
         !self.is_apply_blocked() && unapplied > UNAPPLIED_BYTES_MAX
     }
@@ -272,7 +273,8 @@ impl Replica {
         self.node.raft.election_elapsed = elapsed.min(self.options.election_ticks);
         if self.apply.needs_snapshot {
             self.withdraw_outdated_snapshot_request();
-            // raft-rs refuses the request while there is no leader or another one is pending; the next tick retries.
+            // raft-rs refuses to request a snapshot while there is no leader or an earlier request is pending. The next
+            // tick tries again.
             let ticks = self.apply.snapshot_request_ticks.saturating_add(1);
             self.apply.snapshot_request_ticks = self.node.request_snapshot().map_or(ticks, |()| 0);
             self.repeat_snapshot_request();

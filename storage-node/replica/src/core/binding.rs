@@ -72,7 +72,7 @@ impl Replica {
         }
     }
 
-    /// True if this follower is bound to the leader that it follows.
+    /// True if this follower's binding, its commitment not to vote, is to its current leader and not an earlier one.
     pub(super) fn follows_by_binding(&self) -> bool {
         self.elections.binding.as_ref().is_some_and(|binding| self.follows(binding))
     }

@@ -23,7 +23,7 @@ use std::time::Duration;
 /// The appends of one leadership that are not sent yet.
 #[derive(Default)]
 pub(super) struct BulkAppends {
-    /// The quorum that was in use when the last small append was sent.
+    /// The choice of fast followers, which get entries without delay, as of the last small append.
     quorum: Option<Quorum>,
     /// The replica ids of the followers outside `quorum`, whose appends may be held.
     outside_quorum: Vec<u64>,
@@ -53,8 +53,8 @@ impl BulkAppends {
 }
 
 impl Replica {
-    /// Chooses a new quorum if there is none, or if one of its members missed the commit. Call when the answer of a
-    /// follower has advanced the commit index.
+    /// Chooses the followers that get entries without delay, if none are chosen or one of them was too slow for the
+    /// last commit. Call when the answer of a follower has advanced the commit index.
     pub(super) fn record_quorum(&self, now: MonotonicTime) {
         let (raft, appends) = (&self.node.raft, &self.bulk_appends);
         let committed = raft.raft_log.committed;
@@ -78,7 +78,8 @@ impl Replica {
         }
     }
 
-    /// Uses the node's shared quorum for the entries above `index`, unless one of its members lags in this range.
+    /// Adopts, for the entries above `index`, the choice of fast followers that ranges on the same nodes share. If one
+    /// of those followers lags in this range, all followers get the entries without delay instead.
     fn adopt_quorum(&mut self, index: u64, now: MonotonicTime) {
         let keeps_up = |member: &Member| self.has_streamed(member, self.last_index());
         let period = end_of_period(now, self.options.tick);

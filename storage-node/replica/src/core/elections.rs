@@ -102,8 +102,8 @@ impl Replica {
             message.get_msg_type(),
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
         );
-        // A bound follower also ignores requests of its current term, because it may have learned that term from
-        // another message before the request arrived.
+        // Vote requests of the current term count too, not only those of later terms: a bound follower may have learned
+        // the candidate's term from another message before the request arrived.
         is_vote_request
             && message.term >= self.term()
             && message.context != CAMPAIGN_TRANSFER

@@ -69,7 +69,8 @@ impl GroupCommit {
         self.bytes += bytes;
     }
 
-    /// True if writes wait, or if [`Self::is_due`] has not seen the commit of the last entry yet.
+    /// True if [`Self::is_due`] has to be called: writes are waiting, or the last proposed entry is now committed and
+    /// `is_due` has not recorded that yet.
     pub fn has_work(&self, committed: u64) -> bool {
         self.deadline().is_some() || self.uncommitted.is_some_and(|entry| entry.index <= committed)
     }

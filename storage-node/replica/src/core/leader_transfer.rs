@@ -39,8 +39,8 @@ impl Replica {
         if self.node.raft.lead_transferee.is_none() {
             transfer.ticks = 0;
         }
-        // The target does not campaign while it knows of an unapplied configuration change, and would otherwise
-        // learn too late that the change is committed.
+        // The commit index is sent first, so that the target of the transfer can apply a pending configuration change
+        // in time: a replica with an unapplied one refuses to campaign.
         self.broadcast_commit();
         self.node.transfer_leader(to.get());
     }

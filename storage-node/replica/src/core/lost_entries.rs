@@ -31,7 +31,8 @@ impl Replica {
             );
         }
         self.elections.lost_entries = Some(LogPosition { index: acknowledged, term: message.term });
-        // The heartbeat is answered nevertheless, because the leader has to find the end of this log.
+        // The commit index beyond the log is replaced by this replica's own, so that raft-rs can answer the heartbeat.
+        // The leader needs the answer to find out where this log ends.
         message.commit = self.node.raft.raft_log.committed;
     }
 

@@ -64,7 +64,8 @@ impl Replica {
             return Err(InvalidMessage::Sender);
         }
         let term_max = NUMBER_MAX.min(self.term().saturating_add(TERM_INCREASE_MAX));
-        // An uninitialised replica has term 0, and the range may have any term.
+        // The limit on the term's increase does not apply to an uninitialised replica, which starts at term 0 however
+        // many elections its range has had.
         let term_max = if self.is_initialised() { term_max } else { NUMBER_MAX };
         if message.term == 0 || message.term > term_max || message.log_term > message.term {
             return Err(InvalidMessage::Term);

@@ -219,7 +219,8 @@ impl Replica {
             return;
         }
         if !self.is_initialised() {
-            // The replica never campaigns, but the elapsed election timeout allows it to vote.
+            // An uninitialised replica never campaigns. It still ticks, because raft-rs lets it vote only once an
+            // election timeout has passed without a leader.
             self.node.tick();
             return;
         }
@@ -233,8 +234,8 @@ impl Replica {
             return;
         }
         if self.is_sole_voter() && !self.is_leader() {
-            // No other replica can lead or vote, and the previous leader has no lease (`propose_replica_change`),
-            // so the replica campaigns without waiting for the election timeout.
+            // The only voter of a range campaigns without waiting for the election timeout. That is safe because a
+            // previous leader suspended its lease when it gave up its vote (`propose_replica_change`).
             self.campaign();
             return;
         }
@@ -295,7 +296,7 @@ impl Replica {
         }
         self.record_message_of(ReplicaId(message.from), now);
         if kind == T::MsgAppend && self.must_refuse_entries() {
-            // The leader retries the append, and sends no later entries until it is acknowledged.
+            // This follower is too far behind with applying, so it drops the append. The leader sends it again.
             return;
         }
         if kind == T::MsgAppend {
@@ -303,7 +304,7 @@ impl Replica {
         }
         let (from, term, committed) = (ReplicaId(message.from), message.term, message.commit);
         let log_end = (message.index, message.log_term);
-        // A delayed transfer of an earlier term says nothing about the leader to which this replica is bound.
+        // A leadership transfer ends this follower's binding, unless the message is a late one of an earlier term.
         let is_transfer = term >= self.term()
             && (kind == T::MsgTimeoutNow
                 || (kind == T::MsgRequestVote && message.context == raft::CAMPAIGN_TRANSFER));
@@ -359,9 +360,10 @@ impl Replica {
         }
     }
 
-    /// Starts a replica that a split created. `has_no_earlier_promises`: it has never answered a message.
-    /// `campaign`: the replica on the node of the left range's leader campaigns immediately, so that the new range
-    /// has a leader soon.
+    /// Starts a replica that a split created.
+    ///
+    /// Set `has_no_earlier_promises` if the replica has never answered a message, so that it may vote at once. Set
+    /// `campaign` on the node that leads the split range: such a replica then starts an election immediately.
     pub fn start_after_split(&mut self, has_no_earlier_promises: bool, campaign: bool) {
         self.elections.has_no_earlier_promises = has_no_earlier_promises;
         if has_no_earlier_promises && campaign {

@@ -13,12 +13,13 @@ use std::sync::Arc;
 /// The estimated overhead of an entry in the log, besides its data.
 const ENTRY_OVERHEAD_BYTES: u64 = 32;
 
-/// What has to be done before `persisted` may be called.
+/// The work that [`Replica::ready`] gives the host, which must be done before [`Replica::persisted`] is called.
 #[derive(Default)]
 pub struct Effects {
     pub log: Vec<LogChange>,
     pub must_sync: bool,
-    /// Instead of `must_sync`: the log changes have to be synced within [`crate::ReplicaOptions::sync_interval`].
+    /// The log changes may be acknowledged unsynced, but must be synced within
+    /// [`crate::ReplicaOptions::sync_interval`]. Never set together with `must_sync`.
     pub must_sync_later: bool,
     /// These messages may be sent before the log is written.
     pub send_now: Vec<Message>,
@@ -27,7 +28,7 @@ pub struct Effects {
     pub install: Option<LogPosition>,
 }
 
-/// What may be done once the log is written.
+/// The messages to send and the entries to apply once the log is written.
 #[derive(Default)]
 pub struct Persisted {
     pub send: Vec<Message>,
@@ -57,7 +58,7 @@ pub(super) struct InFlight {
     last: Option<LogPosition>,
     hard_state: Option<HardState>,
     snapshot: Option<LogPosition>,
-    /// The entries that follow the snapshot.
+    /// Log entries that came in the same Ready as `snapshot`. They are written after the snapshot is installed.
     entries: Vec<Entry>,
 }
 

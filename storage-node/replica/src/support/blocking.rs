@@ -31,7 +31,8 @@ impl SupportTable {
         times.any(|other| !is_clearly_slower(time, other))
     }
 
-    /// The longest blocked time in the fastest possible majority: this node and the fastest `count` of the `others`.
+    /// Estimates how long slow disks delay a majority that consists of this node and the `count` fastest of `others`:
+    /// the longest time for which a Raft thread of one of those nodes was recently blocked.
     pub(crate) fn blocked_time_with(
         &self,
         others: impl Iterator<Item = NodeId> + Clone,

@@ -100,7 +100,8 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// Reserves the keys of a right range for the left one, if it can be handed over.
+    /// Reserves the keys of a merge's right range for the left range. `None` if the right replica is missing, is
+    /// damaged or has not applied its freeze yet, or if the keys are already reserved, for example by a snapshot.
     fn reserve_frozen(&self, right: RangeId, request: &MergeRequest) -> Option<SpanReservation> {
         let applier = &self.ranges.get(&right)?.applier;
         if applier.applied.index < request.freeze || self.shared.damaged.contains(right) {

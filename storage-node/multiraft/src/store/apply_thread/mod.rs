@@ -40,7 +40,7 @@ struct AppliedRange {
     applier: Applier,
     handle: Arc<ReplicaHandle>,
     removed: bool,
-    /// The replica stopped at its next entry: see [`Halt`].
+    /// The replica cannot apply its next log entry, and has stopped applying: see [`Halt`].
     halted: bool,
 }
 
@@ -290,8 +290,8 @@ impl ApplyThread {
         if self.shared.change_feeds.has_subscribers() && range.handle.is_leader() {
             keys.add_entry(self.batch.iter_from(first));
         } else {
-            // The keys are not tracked, so all of them count as changed: a subscriber may arrive, or the replica may
-            // become leader, before the batch is written.
+            // Changed keys are tracked only on a leader whose node has change feeds. Here all keys count as changed,
+            // because a feed may be opened, or the replica may become leader, before the batch is written.
             *keys = ChangedKeys::All;
         }
         Ok(Some(applied))
@@ -334,7 +334,7 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// Halts the replica. The entries before are written; the data is kept as it is.
+    /// Stops a replica before an entry that it cannot apply. Earlier entries are still written, and its data is kept.
     fn halt(&mut self, range_id: RangeId, why: &Halt) -> Result<(), String> {
         let Some(range) = self.ranges.get_mut(&range_id).filter(|range| !range.halted) else {
             return Ok(());
@@ -436,8 +436,8 @@ impl ApplyThread {
                 removed: range.removed,
             });
         }
-        // This must follow the publication of the applied indexes, because log compaction reads the index of each range
-        // that it finds in this set.
+        // Lists the ranges for log compaction. Their applied indexes must be published first, or compaction could take
+        // a range from this set and read its old index.
         self.shared.applied_ranges.lock().extend(notices.iter().map(|notice| notice.range_id));
         for (replies, result) in self.answers.drain(..) {
             for reply in replies {
@@ -448,8 +448,8 @@ impl ApplyThread {
         Ok(())
     }
 
-    /// Queues the notices for the Raft thread. To save a wake-up, that thread is woken only if a replica needs its
-    /// notice at once.
+    /// Tells the Raft thread which entries were applied. To save a wake-up, the notices wait in its queue for the next
+    /// pass, unless one of the replicas needs its notice at once.
     fn notify_applied(&self, notices: Vec<AppliedNotice>) {
         let handles: Vec<_> = notices.iter().map(|it| &self.ranges[&it.range_id].handle).collect();
         self.raft_thread.enqueue(RaftTask::Applied(notices));

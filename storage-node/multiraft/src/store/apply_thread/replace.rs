@@ -163,7 +163,8 @@ impl ApplyThread {
         Ok(created)
     }
 
-    /// Cuts the range tombstones at the bounds of the successors, which changes no read.
+    /// Splits the range tombstones in `span` at the bounds of the new ranges, so that no tombstone crosses a bound. The
+    /// pieces delete the same versions as before.
     fn cut_tombstones(&self, span: &Span, successors: &[RangeDescriptor]) -> Result<(), MvccError> {
         let bounds = successors.iter().flat_map(|range| [&range.span.start, &range.span.end]);
         for key in bounds.filter(|key| **key > span.start && span.contains(key)) {

@@ -22,7 +22,8 @@ const WAKE_MIN: usize = 256;
 #[derive(Default)]
 pub struct ActiveReplicas {
     active: IdSet<RangeId>,
-    /// Woken first: followers whose binding has ended. Each replica is in at most one of the queues.
+    /// Followers that are no longer bound to a leader, and may have to elect a new one. They are woken before the
+    /// replicas in `wake_later`. No replica is in both queues.
     wake_first: VecDeque<RangeId>,
     wake_later: VecDeque<RangeId>,
     queued: IdSet<RangeId>,
@@ -53,7 +54,8 @@ impl ActiveReplicas {
     }
 }
 
-/// The part of a node's status on which the leaders of this node depend.
+/// Removes this node's own promises from another node's status. Those concern only the followers on this node, so a
+/// change in them must not wake its leaders.
 fn status_for_leaders(status: NodeStatus) -> NodeStatus {
     NodeStatus { promised: None, has_earlier_promise: false, ..status }
 }

@@ -126,12 +126,13 @@ impl RaftThread {
             removal_proof: Some(proof),
             support_epoch: None,
         });
-        // Ensures that the next pass sends the proof without delay, even if this node has no replica of the range.
+        // Marking the range as ready makes the next pass send the removal proof without delay, even if this node has no
+        // replica of the range.
         self.check_ready.insert(inbound.range_id);
     }
 
-    /// Answers a stale check: sends a proof if this node knows that the sender was removed or its range was merged
-    /// away.
+    /// Answers a replica that asks whether it is still a member of its range. If this node has a descriptor which shows
+    /// that the sender was removed or its range was merged away, it sends that descriptor; otherwise nothing.
     fn answer_stale_check(&mut self, inbound: &Inbound) {
         let proof = match self.replicas.get(&inbound.range_id) {
             Some(driver) => Self::is_removed_sender(driver, inbound)
@@ -156,8 +157,8 @@ impl RaftThread {
             && range.epoch.conf_version > inbound.epoch.conf_version
     }
 
-    /// True if the sender is not a member although it has the same `conf_version`, or if it sends from another node
-    /// than the descriptor says.
+    /// True if the message contradicts this replica's descriptor: the sender claims the same `conf_version` but is not
+    /// a member, or it is a member on a different node.
     fn is_unknown_sender(driver: &ReplicaDriver, inbound: &Inbound) -> bool {
         let range = driver.core.descriptor();
         driver.core.is_initialised()

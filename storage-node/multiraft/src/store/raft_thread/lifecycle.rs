@@ -255,8 +255,8 @@ impl RaftThread {
     pub(super) fn begin_removal(&mut self, range_id: RangeId) {
         let Some(driver) = self.replicas.get_mut(&range_id) else { return };
         if driver.is_installing() {
-            // The snapshot that is being installed would recreate the replica, without its log. The removal is reported
-            // again later.
+            // The removal is skipped, because the snapshot that is being installed would recreate the replica without
+            // its log. The replica will be reported as removed again later.
             return;
         }
         driver.begin_removal(&self.shared);

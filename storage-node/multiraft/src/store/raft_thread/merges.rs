@@ -18,8 +18,8 @@ impl RaftThread {
             core.is_initialised() && (core.is_halted() || !core.is_all_applied())
         };
         if self.replicas.get(&range_id).is_some_and(may_merge) {
-            // This node's replica of the newer range may still have to apply the merges, and needs the older replicas
-            // for that. A halted replica may do so after an upgrade.
+            // The older replicas must stay: this node's replica of `range_id` may have unapplied merges that take over
+            // their data. Even a halted replica may still apply those merges, after an upgrade.
             return;
         }
         self.add_older_candidates(range_id, span, epoch);

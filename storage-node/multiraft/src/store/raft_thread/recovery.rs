@@ -43,9 +43,9 @@ impl RaftThread {
             if !core.is_initialised() || is_installing {
                 continue;
             }
-            // The recovery point restores the commit index, which is not synced, and which no leader may be left to
-            // send again after a restart. That is unsafe for a rejoining replica: the power failure may have brought
-            // back uncommitted entries at that index.
+            // The commit index is not synced, and after a restart no leader may be left to send it again. So it is
+            // restored from the recovery point, whose index this replica had applied. That is unsafe for a rejoining
+            // replica: the power failure may have brought back uncommitted entries at that index.
             if let Some(point) = self.shared.recovery_points.get(*range_id)
                 && point.index > core.applied().index
                 && !core.is_rejoining()

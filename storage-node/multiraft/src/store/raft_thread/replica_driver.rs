@@ -107,7 +107,8 @@ impl ReplicaDriver {
         effects
     }
 
-    /// True if the replica needs no call of [`Self::ready`] before its deadline. Its state is published then.
+    /// True if the replica has no work, so that [`Self::ready`] can be skipped until the next input or deadline. In
+    /// that case the replica's state is published to its handle here.
     pub fn settle(&mut self, shared: &Shared, now: MonotonicTime) -> bool {
         let is_settled = self.pending.is_none() && self.core.settle(now);
         if is_settled {
@@ -142,7 +143,7 @@ impl ReplicaDriver {
                 | Input::Read(_)
                 | Input::ConsistencyCheck { .. }
                 | Input::ChangeBoundary { .. }) => Self::reject(input),
-                // Notices are kept even above the limit, because the leader does not send them again.
+                // Commit notices and releases are kept even beyond `DEFERRED_MAX`: the leader sends them only once.
                 input @ (Input::Committed(_) | Input::Release { .. }) => {
                     self.deferred.push_back(input)
                 }
@@ -193,7 +194,8 @@ impl ReplicaDriver {
         if self.core.take_stale_check(now) {
             out.extend(others.map(|member| self.envelope(member.node_id, member.replica_id)));
             self.stale_checks = (self.stale_checks + 1) % STALE_CHECKS_PER_LOOKUP;
-            // The left neighbour on this node may still need a frozen replica for its merge.
+            // After several stale checks, placement is asked whether this replica was removed. A frozen replica is
+            // exempt, because its left neighbour on this node may still need its data for the merge.
             if self.stale_checks == 0 && self.handle.frozen().is_none() {
                 shared.removal_candidates.add_leaderless(range.range_id);
             }

@@ -74,7 +74,8 @@ impl RaftThread {
         let range_id = staged.descriptor.range_id;
         let (span, epoch) = (&staged.descriptor.span, staged.descriptor.epoch);
         if self.replicas.get(&range_id).is_some_and(|driver| driver.core.is_halted()) {
-            // The snapshot moves the halted replica past its pending merges, so their right replicas are not needed.
+            // A halted replica will skip its unapplied merges by installing this snapshot, so the older replicas that
+            // those merges would have absorbed may be removed.
             self.add_older_candidates(range_id, span, epoch);
         } else {
             self.add_merged_away_candidates(range_id, span, epoch);

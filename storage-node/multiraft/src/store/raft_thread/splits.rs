@@ -32,7 +32,8 @@ impl PendingVotes {
         })
     }
 
-    /// True if the same request of an earlier campaign of the sender is still waiting.
+    /// True if a request of the same type (vote or pre-vote) from this candidate is already waiting, which means that
+    /// the candidate has begun another campaign.
     pub(super) fn is_repeated(&self, inbound: &Inbound) -> bool {
         let kind = |it: &Inbound| it.message.as_ref().map(Message::get_msg_type);
         let earlier = self.waiting.get(&(inbound.range_id, inbound.from_replica));
@@ -79,8 +80,8 @@ impl RaftThread {
             let mut newborn = stored.is_none();
             if let Some(driver) = self.replicas.get_mut(&range_id) {
                 if driver.core.replica_id > replica_id {
-                    // A message of the leader created a replica with a larger id, which proves that this one was
-                    // removed. The newer replica waits for its snapshot.
+                    // This node already has a newer replica of the range, so the one that the split creates has been
+                    // removed since. Its data is deleted; the newer replica waits for a snapshot.
                     let range = &applier.descriptor;
                     range_state::destroy(self.shared.engine.as_ref(), range, replica_id)?;
                     continue;
@@ -90,8 +91,8 @@ impl RaftThread {
                         "range {range_id} existed before the split that creates it"
                     ));
                 }
-                // The same replica, created by a message that arrived before the split was applied: it has no entries.
-                // But it may have promised a leader not to vote, so it keeps silent for a while, as after a restart.
+                // An early message has already created this replica, without entries. It may have promised a leader not
+                // to vote, so its replacement stays out of elections for a while, as after a restart.
                 newborn = false;
                 driver.stop();
                 self.replicas.remove(&range_id);
