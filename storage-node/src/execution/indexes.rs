@@ -90,7 +90,8 @@ impl IndexUpkeep {
         }
         if !has_worked {
             sleep((review * IDLE_FACTOR).clamp(REVIEW_INTERVAL, IDLE_PAUSE_MAX)).await;
-            // Waits for a change, but only for a limited time: a reclaim may remove a build without changing a replica.
+            // Wait until the indexes, the disk state or the replicas change. The wait is limited, because a reclaim may
+            // remove an index build without any such change.
             let pause = walk_pause(Duration::ZERO, self.store.replicas_count());
             while began.elapsed() < pause
                 && self.review_inputs() == inputs
@@ -102,7 +103,8 @@ impl IndexUpkeep {
         Ok(())
     }
 
-    /// What a review depends on besides the replicas.
+    /// The ids of the defined indexes, and the state of the disk. If either changes, the builder must check again what
+    /// to build.
     fn review_inputs(&self) -> (Option<Vec<u64>>, DiskState) {
         (self.indexes.defined_ids(), self.store.own_disk().state())
     }

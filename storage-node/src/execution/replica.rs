@@ -65,7 +65,8 @@ pub trait LocalReplica: Send + Sync {
 
     fn applied_index(&self) -> u64;
 
-    /// The largest closed timestamp of a state with this applied index; zero if there is none.
+    /// The largest closed timestamp at which the replica may read once it has applied `applied_index`; zero if there is
+    /// none.
     fn closed_timestamp(&self, applied_index: u64) -> Timestamp;
 
     /// Incremented before and after each change of fences or range tombstones is applied: odd during the change.

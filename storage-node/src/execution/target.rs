@@ -56,7 +56,8 @@ pub fn resolve_target(
     Ok(Target { parts: Arc::new(parts), leadership, keyspaces: None })
 }
 
-/// The leadership of the replica, which must be one for the bounds of this descriptor.
+/// Returns the replica's leadership. Fails if the replica is not a leader that can serve, or if it leads with other
+/// bounds than those of `descriptor`.
 fn current_leadership(
     replica: &dyn LocalReplica,
     descriptor: &Arc<RangeDescriptor>,

@@ -9,7 +9,8 @@ use rangedb_types::Pacer;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The rate at a backlog of 100 %. It doubles with every [`DOUBLING_PERCENT`] less.
+/// The rate of bulk writes to a node that reports a write backlog of 100 %. The rate doubles for every
+/// [`DOUBLING_PERCENT`] by which the backlog is lower.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 const DOUBLING_PERCENT: u32 = 12;
 /// Unused rate accumulates for this long, so that a timer that fires late costs no throughput.

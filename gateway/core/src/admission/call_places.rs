@@ -6,10 +6,10 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// A caller gets another place only while `held < HELD_PER_FREE_MAX * free`.
+/// A caller may open another call only while it holds fewer than this many times the places that are still free.
 const HELD_PER_FREE_MAX: usize = 3;
 
-/// A number of places for open calls. Cheap to clone.
+/// A fixed number of places that callers share. Each open call occupies one place. Cheap to clone.
 #[derive(Clone)]
 pub struct CallPlaces(Arc<Mutex<PlacesState>>);
 

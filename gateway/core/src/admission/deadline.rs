@@ -12,7 +12,8 @@ use tonic::metadata::MetadataMap;
 const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Maximum timeout of reads of a whole range, and of administrative calls.
 const LONG_CALL_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-/// Maximum timeout of a call whose steps have limits of their own.
+/// Maximum timeout of a call whose work grows with the data. It can be this long because each stage of such a call has
+/// its own time limit.
 const STEPS_TIMEOUT_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// Maximum timeout of one Pipeline operation, which occupies a slot of its stream.
 pub const OPERATION_TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -30,7 +31,8 @@ pub fn for_long_call(metadata: &MetadataMap, default: Duration) -> Result<Instan
     within(metadata, default, LONG_CALL_TIMEOUT_MAX)
 }
 
-/// The deadline of a call whose work grows with the data, and whose steps have limits of their own.
+/// The deadline of a call whose work grows with the data. It may be weeks away, so each stage of the work needs its own
+/// time limit.
 pub fn for_steps(metadata: &MetadataMap, default: Duration) -> Result<Instant, Failure> {
     within(metadata, default, STEPS_TIMEOUT_MAX)
 }

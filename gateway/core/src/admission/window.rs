@@ -68,7 +68,7 @@ impl Window {
         self.credit / REQUEST_OVERHEAD_BYTES
     }
 
-    /// True if one more request of any size may be sent.
+    /// True if the node's credit allows one more request, of any size, beside `all` those in flight.
     pub const fn has_place(&self, all: InFlight) -> bool {
         all.is_within(self.credit)
     }

@@ -1,6 +1,8 @@
-//! The prefixes that are closed to callers, as placement last reported them. No caller may use one whose keys a
-//! restore, a rewind or the copy of a link is replacing. Native calls may read the stores of the etcd API, but not
-//! write them. No caller reads the prefix of a link at a version during one of its copies.
+//! The prefixes whose use is restricted, as placement last reported them:
+//!
+//! * No caller may use a prefix whose keys a restore, a rewind or the copy of a link is replacing.
+//! * Calls of the native API may read the stores of the etcd API, but not write them.
+//! * No caller may read the prefix of a link at a version at which the link was still copying that prefix.
 //!
 //! Invariant: all keys are closed until placement has reported once.
 

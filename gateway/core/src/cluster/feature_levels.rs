@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-/// Acknowledgements that may wait to be sent.
+/// Maximum number of reports about this gateway's feature levels that wait to be sent to placement.
 const REPORTS_MAX: usize = 4;
 
 /// Why a stream ended.
@@ -62,7 +62,7 @@ impl FeatureLevelSync {
         }
     }
 
-    /// Follows one stream to its end.
+    /// Opens a stream to placement's leader, and adopts the feature levels that arrive on it until the stream ends.
     async fn follow(&self, placement: &PlacementClient) -> StreamEnd {
         let deadline = Instant::now() + OPEN_TIMEOUT;
         let Ok(leader) = placement.leader(deadline).await else { return StreamEnd::Broken };

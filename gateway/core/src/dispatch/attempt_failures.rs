@@ -7,7 +7,8 @@ use crate::errors::Failure;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The final phase of an operation is a tenth of its time, and at most this.
+/// An attempt that begins in the last tenth of an operation's time may fail merely because the deadline is near. This
+/// constant caps the length of that final phase.
 const FINAL_PHASE_MAX: Duration = Duration::from_millis(100);
 
 /// The failures of an operation's attempts.

@@ -123,14 +123,14 @@ pub struct NextAttempt {
 pub struct Execution {
     began: Instant,
     pub deadline: Instant,
-    /// Retries until the deadline while nodes are overloaded. For streams, which apply back-pressure to their client
-    /// instead.
+    /// True if the operation keeps retrying while nodes are overloaded. A stream sets this flag to slow its client down
+    /// instead of returning errors.
     retry_overload: bool,
-    /// The caller in whose turn a connection sends the requests.
+    /// The caller to which the operation's requests are attributed. A connection to a node serves callers round robin.
     pub caller: CallerId,
     pub priority: Priority,
-    /// The maximum size of the answer, which is sent to the node; 0: unlimited. Invariant: this much memory is
-    /// reserved, in `reservation` or by the caller that has set the limit.
+    /// The size limit that the node must observe for its answer; 0: unlimited. Invariant: this much memory is reserved,
+    /// in `reservation` or by the caller that has set the limit.
     pub answer_bytes_max: u64,
     pub reservation: CallReservation,
     failed: Option<Box<FailedAttempts>>,
@@ -167,7 +167,7 @@ impl FailedAttempts {
 }
 
 impl Retry {
-    /// A retry at the same route, after a pause.
+    /// A retry that begins after a pause, because no node has redirected the request.
     pub const fn new(reason: RetryReason, range_id: RangeId) -> Self {
         Self { reason, why: None, range_id, redirected: false }
     }
@@ -316,7 +316,7 @@ impl Execution {
     /// The final failure after a node refused the operation definitively.
     pub fn failure_after_refusal(&self, operation: &Operation, failure: Failure) -> Failure {
         match failure {
-            // These refusals say nothing about whether an earlier attempt was applied.
+            // A node can return the following refusals even though an earlier attempt of the write was applied.
             Failure::Corrupt { .. }
             | Failure::StorageFull { .. }
             | Failure::KeyspaceFull { .. }
@@ -325,8 +325,8 @@ impl Execution {
             {
                 self.final_failure(operation)
             }
-            // These refusals are definite only for a write with a request id, whose earlier attempts the node fences
-            // first.
+            // Before a node returns one of the following refusals, it fences off the earlier attempts of a write with a
+            // request id. Without a request id, the outcome of those attempts stays unknown.
             Failure::ReadOnly { .. }
             | Failure::PrefixClosed { .. }
             | Failure::IncrementRefused { .. }

@@ -178,7 +178,8 @@ impl Dispatcher {
         self.resume(operation, execution, first).await
     }
 
-    /// The route of the first attempt, if it goes to the leader and has to wait neither for memory nor for placement.
+    /// Returns the cached route for the fast path, and reserves memory for the answer. `None` means that the slow path
+    /// is needed: a follower may answer, memory is short, or the route is not cached.
     fn first_route(&self, operation: &Operation, execution: &mut Execution) -> Option<Arc<Route>> {
         let needs_leader = operation.read_options().is_none_or(|at| at.policy.needs_leader());
         if !needs_leader || !self.try_reserve_first_answer(operation, execution) {
@@ -336,7 +337,8 @@ impl Dispatcher {
         execution: &Execution,
     ) -> AttemptResult {
         if let Some(failure) = out_of_range(operation, route) {
-            // The range may have been split after an earlier attempt was applied.
+            // The keys no longer fit into one range. An earlier attempt may have been applied before the split, and in
+            // that case the outcome is reported as unknown.
             let unknown = execution.maybe_applied().then(|| execution.final_failure(operation));
             return AttemptResult::Failed(unknown.unwrap_or(failure));
         }
@@ -370,7 +372,7 @@ impl Dispatcher {
         outcome
     }
 
-    /// The end of the range at this position, according to the cached route.
+    /// The end key of the range that `position` selects. The route comes from the cache, or else from placement.
     pub async fn range_end(
         &self,
         position: &KeyPosition,

@@ -66,7 +66,7 @@ pub struct ReadOptions {
     pub is_past: bool,
     /// Each key of a get is a read of its own, so the values need not show one version.
     pub independent: bool,
-    /// A scan of a backup job, which does not count as use of the range.
+    /// True for a scan of a backup job. Storage nodes leave such scans out when they measure the load of a range.
     pub background: bool,
 }
 
@@ -237,7 +237,7 @@ impl Operation {
             Self::Get { .. } => SMALL_BYTES_MAX,
             Self::Scan(scan, _) => scan.bytes_max,
             Self::Query(page) => page.wire.bytes_max,
-            // A history may be large too, but its caller limits the memory of the changes itself.
+            // The answer to `History` may be large too, but the code that reads histories limits their memory itself.
             _ => 0,
         }
     }

@@ -62,7 +62,8 @@ impl Dispatcher {
         None
     }
 
-    /// The log index that a replica must have applied to answer at this version, according to the leader.
+    /// Asks the leader to close `version`, and returns the log index that a replica must have applied to read at that
+    /// version. `None` after a failure, or if the range's bounds no longer match `route`.
     async fn close_timestamp(
         &self,
         operation: &Operation,

@@ -86,7 +86,8 @@ pub async fn reclaim(
     Ok(answer)
 }
 
-/// Removes old versions in the first range of `rest`. Returns the range as it was then.
+/// Removes old versions in the range in which the span `rest` begins. Returns that range's descriptor at the time of
+/// the removal, and the leader's response.
 async fn remove(
     dispatcher: &Dispatcher,
     rest: &Span,
@@ -155,7 +156,8 @@ async fn remove_once(
     }
 }
 
-/// Compacts a span on a node. Returns the node if it could not be reached, or if its replicas are behind.
+/// Compacts a span on a node. Returns `None` on success, and the node's id after any failure, for example if the node
+/// is unreachable or its replicas lag.
 async fn compact(
     dispatcher: &Dispatcher,
     node_id: NodeId,

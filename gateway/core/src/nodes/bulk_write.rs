@@ -50,7 +50,8 @@ impl BulkWrite {
         }
     }
 
-    /// Waits until the rates of all its nodes admit the batch, or for `wait_max`.
+    /// Waits until the batch fits into the bulk write rate of every node that will store its keys, but at most for
+    /// `wait_max`.
     pub async fn pace(self, nodes: &Nodes, wait_max: Duration) {
         let mut now = Instant::now();
         let end = now + wait_max;

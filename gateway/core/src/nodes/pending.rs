@@ -81,14 +81,17 @@ impl PendingRequest {
         self.request.is_none()
     }
 
-    /// The waiter and its outcome if the stream breaks now.
+    /// Ends the request because its stream has broken. Returns the waiter to notify and the outcome: `Lost` if the
+    /// request was sent, and otherwise `NotSent`.
     pub fn end_broken(self) -> (RequestWaiter, RequestOutcome) {
         let outcome = if self.is_sent() { RequestOutcome::Lost } else { RequestOutcome::NotSent };
         (self.waiter, outcome)
     }
 
-    /// The waiter and its outcome if the request expires now. `is_held_back`: the queue is waiting for a place in the
-    /// window.
+    /// Ends the request because its time is up.
+    ///
+    /// Returns the waiter to notify and the outcome. An unsent request ends as `Overloaded` if `is_held_back`, which
+    /// means that flow control keeps the queue from being sent.
     pub fn end_expired(self, is_held_back: bool) -> (RequestWaiter, RequestOutcome) {
         match (self.request, is_held_back) {
             (None, _) => (self.waiter, RequestOutcome::TimedOut),
@@ -198,7 +201,7 @@ impl PendingTable {
         self.requests.remove(&tag).inspect(|pending| self.load.remove(pending))
     }
 
-    /// The ranges whose leaders the requests need, each as often as it has requests.
+    /// The range of each pending request that only a leader can answer. A range may appear more than once.
     pub fn ranges(&self) -> impl Iterator<Item = RangeId> {
         self.requests.values().filter_map(|pending| pending.range_id)
     }

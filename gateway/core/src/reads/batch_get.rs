@@ -29,7 +29,8 @@ const VALUE_OVERHEAD_BYTES: usize = 16;
 /// Memory reserved for the answers of the first round: per key, and at least in total.
 pub const KEY_ANSWER_BYTES: u64 = 1 << 10;
 const ROUND_BYTES_MIN: u64 = SMALL_BYTES_MAX;
-/// The next round reserves this many times more if the memory was not sufficient.
+/// If values did not fit into the memory that was reserved for one round of requests, the reservation of the next round
+/// grows by this factor.
 const ROUND_GROWTH: u64 = 4;
 
 /// Indexes of keys that lie in one range.
@@ -72,7 +73,8 @@ pub async fn batch_get(
         0 => ROUND_BYTES_MIN.max(keys.len() as u64 * KEY_ANSWER_BYTES),
         lent_bytes => lent_bytes,
     };
-    // The last round returned nothing because its memory was not sufficient: the next one reads a single group.
+    // True if the last round of requests returned no value because too little memory was reserved. The next round then
+    // sends only one request.
     let mut is_too_small = false;
     let fresh = || Execution::new(Instant::now(), deadline, retry_overload);
     let mut execution = fresh();
@@ -146,7 +148,8 @@ pub async fn batch_get(
             resolver.resolve(dispatcher, &mut operation, &intent).await?;
             if let Some(options) = operation.read_options_mut() {
                 if options.version != at.version {
-                    // The values read so far were the latest ones, not those at this version.
+                    // Resolving the intent has fixed the read to a version. The values found so far were read without
+                    // that version, so they must be read again.
                     found = Progress::nothing(keys.len());
                 }
                 at = std::mem::take(options);

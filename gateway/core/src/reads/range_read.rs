@@ -25,8 +25,8 @@ use tokio::time::Instant;
 /// of a page is reserved before it is read.
 const FIRST_PAGE_BYTES: u64 = SMALL_BYTES_MAX;
 const PAGE_GROWTH: u64 = 4;
-/// The first page of a read with a small limit has this much room for each entry. A second page would need a timestamp
-/// and two more reads of the range.
+/// The bytes that the first page allows for each entry, if a read asks for only a few entries. Such a read should fit
+/// into one page: a second page would cost a timestamp and two more reads of the range.
 const ENTRY_BYTES: u64 = 1280;
 const SMALL_LIMIT_MAX: u64 = 200;
 /// Maximum number of further ranges in which a stale read with a limit checks that its version is still kept. Such a
@@ -36,8 +36,8 @@ const LIMITED_CHECKS_MAX: usize = 16;
 const LARGE_COUNTS_MAX: usize = 4;
 /// After a range with at most this many keys, a count reads more ranges concurrently.
 const SMALL_COUNT_MAX: u64 = 1000;
-/// If a node still answered this shortly before the deadline, an unavailable range or placement is reported as a
-/// timeout of the read.
+/// A read that got an answer within this time of its deadline was still making progress. Its failure is reported as a
+/// timeout, not as an unavailable range or placement.
 const LAST_MOMENT: Duration = Duration::from_secs(1);
 
 /// The keys to read.
@@ -146,7 +146,8 @@ impl RangeReader {
         self
     }
 
-    /// The first page. A read whose version is only a lower bound begins again if that version is no longer kept.
+    /// Reads the first page. If the read's version is no longer kept and the client accepts a newer one, the read
+    /// starts again at a newer version.
     pub async fn first_page(&mut self) -> Result<Option<RangePage>, Failure> {
         let (unread, mut versions) = (self.fork(), NewerVersions::new(true));
         loop {
@@ -169,7 +170,8 @@ impl RangeReader {
         }
     }
 
-    /// The failure to report to the caller: a read that made progress until its deadline is not blamed on a range.
+    /// Turns an "unavailable" failure into `DeadlineExceeded` if nodes kept answering until shortly before the
+    /// deadline, because the read was then just too long. Returns other failures unchanged.
     pub fn explain_failure(&self, failure: Failure) -> Failure {
         let PageDeadline::Until(deadline) = self.page_deadline else { return failure };
         let is_unavailable = matches!(

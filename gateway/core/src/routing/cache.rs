@@ -73,7 +73,8 @@ impl RouteCache {
         self.by_id.get(&range)
     }
 
-    /// The start of the gap around a position: the end of the cached range before it.
+    /// For a position without a cached route, the key at which the uncached span around it begins: the end of the
+    /// preceding cached range, or the empty key if there is none.
     pub fn gap_start(&self, position: &KeyPosition) -> Vec<u8> {
         let upper = match position {
             KeyPosition::At(key) => Bound::Included(key.as_ref()),

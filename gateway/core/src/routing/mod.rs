@@ -35,7 +35,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for refreshing a cached route, which may still work.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Identifies a lookup in flight: the end of the cached range before its start, and whether it refreshes cached routes.
+/// Identifies a route lookup in flight, so that callers can share it. Holds the end of the cached range that precedes
+/// the wanted key, and whether the lookup refreshes cached routes.
 type LookupKey = (Vec<u8>, bool);
 type Lookup = Shared<BoxFuture<'static, Result<Range<Bytes>, PlacementError>>>;
 
@@ -122,8 +123,8 @@ impl Routes {
             if start != from {
                 continue; // The lookup was that of another caller, for another key of the gap.
             }
-            // A search below a bound may have to cross a gap of many ranges. In any other case the range is not in
-            // placement's map yet.
+            // The lookup has not returned the wanted range. A search for the range below a bound continues, because it
+            // may have to page through many uncached ranges. Otherwise placement's map does not have the range yet.
             let walks_on = matches!(position, KeyPosition::Below(_)) && end > from;
             if !walks_on {
                 break;
@@ -245,8 +246,8 @@ impl Routes {
     /// Inserts the routes that placement has sent. A full cache accepts only routes that overlap a cached one.
     pub(crate) fn apply_changes(&self, mut routes: Vec<Route>) {
         let mut cache = self.cache.write();
-        // All changes are compared before any is inserted: after a split into three, the first new range would
-        // replace the old route, and the others would not count as cached.
+        // Compare all new routes with the cache before inserting any. After a split into three, inserting the first
+        // part would remove the old route, which the other two parts must still be compared with.
         let updates = routes.iter().filter(|route| cache.is_outdated_by(&route.descriptor)).count();
         if cache.is_full() {
             routes.retain(|route| cache.overlapping(&route.descriptor.span).next().is_some());

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum number of ids that are fetched together.
+/// Maximum number of transaction ids that are prefetched from the oracle at once.
 const IDS_MAX: usize = 256;
 /// A prefetched id is discarded after this time. An id must be recent, because the lifetime of intents counts from it,
 /// and a range refuses an id at or below its safe point.
@@ -108,7 +108,7 @@ pub async fn write_all(
         let done = commit_batch(dispatcher, id, Arc::clone(&writes), deadline).await;
         drop(reserved);
         match done {
-            // A safe point was raised to the present after the id was fetched.
+            // A safe point has passed the prefetched transaction id, so try again at once with a fresh id.
             Err(Failure::TransactionTooOld) if is_from_stock => restarts.at_once(),
             // The transaction yielded to another one to avoid a deadlock, or was rolled back as abandoned. A new one
             // can replace it, because nothing depends on its id.

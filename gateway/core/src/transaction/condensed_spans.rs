@@ -76,7 +76,7 @@ impl CondensedSpans {
     }
 }
 
-/// A span with short bounds that contains both keys.
+/// A span that contains all keys from `first` to `last`. Long bounds are shortened, which widens the span.
 fn covering(first: &[u8], last: &[u8]) -> (Bytes, Bytes) {
     let start = Bytes::copy_from_slice(&first[..first.len().min(BOUND_BYTES_MAX)]);
     let end = last.get(..BOUND_BYTES_MAX).map_or_else(|| next_key(last), prefix_end);

@@ -134,7 +134,7 @@ impl Conditional {
         })
     }
 
-    /// A span for each key that either branch depends on.
+    /// One single-key span for each key that the call may read or write, whether its conditions hold or not.
     fn spans(&self) -> Vec<(Bytes, Bytes)> {
         let all = [&self.then, &self.otherwise].into_iter().flat_map(|it| self.with_checks(it));
         all.map(|write| write.span()).collect()

@@ -26,7 +26,8 @@ use tokio::time::{Instant, timeout_at};
 
 /// A loser waits for at most half of the time that its call has left, and at most this long.
 const WAIT_MAX: Duration = Duration::from_secs(3);
-/// Bounds of the time limit of a turn, which is otherwise twice the duration of the lost attempt.
+/// A transaction that has lost a conflict gets a turn to run again, during which later losers wait. The turn may last
+/// twice as long as the lost attempt took, clamped to these bounds.
 const TURN_MIN: Duration = Duration::from_millis(10);
 const TURN_MAX: Duration = Duration::from_secs(1);
 /// A loser does not queue behind a transaction that began at least this much earlier. The intent of such a transaction
@@ -111,8 +112,8 @@ impl Loser {
             if time_left < TIME_LEFT_MIN {
                 return Err(conflict);
             }
-            // After `KeyLocked`, clients repeat the Commit and would miss their turn. They begin again if they are told
-            // that the transaction is rolled back, which therefore has to be certain.
+            // After a plain `KeyLocked`, a client would repeat the Commit and miss its turn in the queue. `Queued`
+            // makes it run the transaction anew, which is safe only once the old one is certainly rolled back.
             match decide_outcome(&self.dispatcher, id, &primary, deadline - time_left / 2).await {
                 Ok(None) => {}
                 Ok(Some(version)) => return Ok(version),
@@ -150,7 +151,7 @@ impl Loser {
         join_all(parts.iter().map(|part| self.send(part[0], step(Duration::ZERO)))).await;
     }
 
-    /// Makes one attempt of a step, in the range of the key with this index.
+    /// Sends a step to the range that contains `self.keys[index]`, without retries.
     async fn send(&self, index: usize, step: Kind) -> Result<(), ()> {
         let operation = Operation::TransactionStep(single_key_step(&self.keys[index], step));
         let now = Instant::now();

@@ -32,7 +32,8 @@ pub(super) struct DecidedIntents {
 }
 
 impl DecidedIntents {
-    /// Ensures that the intent does not block the next attempt. `version` is `None` if its transaction was rolled back.
+    /// Keeps the intent of a decided transaction from blocking the operation's next attempt, by resolving the intent or
+    /// by adding the outcome to a read. `version` is the commit timestamp, or `None` after a rollback.
     pub(super) async fn pass(
         &mut self,
         dispatcher: &Dispatcher,

@@ -60,7 +60,7 @@ pub async fn delete_range(
                 restarts.at_once();
             }
             Ok(version) => return Ok(version),
-            // The node has fenced off the earlier attempts, so their outcome is known.
+            // Within one range these refusals are definite: the node has first fenced off all earlier attempts.
             Err(failure @ (Failure::ReadOnly { .. } | Failure::PrefixClosed { .. }))
                 if is_in_one =>
             {

@@ -69,8 +69,8 @@ impl IntentConflicts {
         let read_ts = match operation.read_options_mut() {
             Some(at) => {
                 if at.version.is_zero() {
-                    // The intent may belong to a transaction whose commit was acknowledged already. A read of the
-                    // latest state is therefore fixed to a version from now on.
+                    // The intent's commit may already be acknowledged, and a read of the latest state must then see it.
+                    // So the read continues at a fresh timestamp, which is above every acknowledged commit.
                     at.version = dispatcher.timestamp(self.deadline).await?;
                 }
                 Some(at.version)
@@ -168,7 +168,8 @@ impl IntentResolver for IntentConflicts {
     ) -> BoxFuture<'a, Result<(), Failure>> {
         let resolved = async move {
             self.try_resolve(dispatcher, operation, intent).await.map_err(|failure| match failure {
-                // The unknown outcome is that of a step of the other transaction, not of this operation.
+                // Only a step for the blocking transaction has an unknown outcome. This operation was merely blocked,
+                // so it reports the intent.
                 Failure::OutcomeUnknown { .. } => Failure::key_locked(intent),
                 failure => failure,
             })

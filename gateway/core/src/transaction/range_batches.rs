@@ -27,7 +27,7 @@ const REGROUPINGS_MAX: usize = 64;
 
 /// An item of a step, which has a key.
 pub trait Keyed: Sync {
-    /// False for items that write little to the Raft log; they need no small batches.
+    /// False for items that add little to the Raft log, such as bare keys. Their batches are never paced.
     const IS_WRITTEN: bool = true;
 
     fn key(&self) -> &Bytes;
@@ -57,7 +57,8 @@ pub(super) struct BatchResults {
 struct Batcher<'a> {
     dispatcher: &'a Dispatcher,
     deadline: Instant,
-    /// The end of the range that contains the last batch.
+    /// The end key of the range of the previous batch. It saves a route lookup if the next batch lies in the same
+    /// range.
     end: Option<Vec<u8>>,
 }
 

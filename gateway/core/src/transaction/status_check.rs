@@ -27,7 +27,8 @@ pub(super) struct StatusCheck<'a> {
     /// waiting.
     pub(super) push_above: Timestamp,
     pub(super) rollback: RollbackPolicy,
-    /// The caller has encountered no intent of the transaction.
+    /// True if the caller has encountered no intent of the transaction. Garbage collection may then have removed the
+    /// primary's record, so a missing record does not prove a rollback.
     pub(super) without_intent: bool,
     pub(super) deadline: Instant,
 }
@@ -38,7 +39,8 @@ pub(super) enum RollbackPolicy {
     /// Roll back if the transaction's lifetime has ended at `now`. The prewrite of a missing primary may still be in
     /// flight, so that case also needs `intent_expired`: the intent that the caller met has expired.
     IfExpired { now: Timestamp, intent_expired: bool },
-    /// Always: the coordinator itself asks, or the caller needs a final outcome.
+    /// Roll back even if the transaction has not expired. For its own coordinator, and for callers that need a final
+    /// outcome.
     Always,
 }
 
@@ -80,8 +82,8 @@ impl StatusCheck<'_> {
             State::RolledBack(_) => TransactionOutcome::RolledBack,
             State::Absent(_) => self.pending(),
             State::Intent(primary) => {
-                // If the caller does not know the digest of the Commit, the check continues with the one that was
-                // found.
+                // Continue with the full transaction id from the primary's intent. The caller's id may lack the digest
+                // of the writes, which tells different Commits of one transaction apart.
                 let found = StatusCheck { id: transaction_of(&primary), ..*self };
                 found.outcome_of_intent(&primary).await?
             }

@@ -18,7 +18,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// The pause after a read during which further changes were notified, so that frequent changes are read together.
+/// The minimum pause between two reads of a feed that already knows of further changes. The pause lets frequent changes
+/// accumulate, so that one read returns many.
 const ROUND_PAUSE: Duration = Duration::from_millis(1);
 /// The pause between rounds is at least this long for each range of the feed, because every round closes its version in
 /// all ranges.
@@ -274,8 +275,8 @@ impl Feed {
     }
 }
 
-/// True if some watch is known not to need the first or the last range of a feed's span. `inner` has the greatest start
-/// and the smallest end of the watches.
+/// True if the feed of `span` reads a range at either end that one of its watches does not need, as after a split.
+/// `inner` holds the greatest start key and the smallest end key of the watches. A failed route lookup proves nothing.
 async fn is_too_wide(hub: &Hub, span: &Span, inner: Option<&[Bytes; 2]>) -> bool {
     let Some([start, end]) = inner.cloned() else { return false };
     let (routes, deadline) = (&hub.dispatcher.routes, Instant::now() + STALL_TIME);

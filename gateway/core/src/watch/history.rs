@@ -30,7 +30,8 @@ const CONCURRENT_MAX: usize = 16;
 /// Up to this many parts are read directly. With more parts, one extra round trip first asks the nodes which ranges
 /// have changed.
 const FEW_PARTS: usize = 3;
-/// The time limit of one request. The caller tries again.
+/// Time limit for each request of a history reader to a range or to the oracle. After a timeout, the reader's caller
+/// tries again.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The parts share the page size of the reader, but each may return at least this many bytes.
 const PART_BYTES_MIN: u64 = 64 << 10;
@@ -71,11 +72,13 @@ struct HistoryPosition {
 struct Part {
     span: Span,
     position: HistoryPosition,
-    /// All changes of the part up to this version were returned or are in `changes`.
+    /// The version up to which this part of the span was read completely. Each change up to there was either returned
+    /// to the caller or is buffered in `changes`.
     reached: Timestamp,
     log: Option<LogCursor>,
-    /// A cursor that can serve as `log` once the part has reached the timestamp. The timestamp was allocated after the
-    /// cursor's index was applied, so no newer change precedes the index.
+    /// A position in the range's Raft log, and a timestamp that was fetched after that position was applied. All
+    /// changes above the timestamp lie after the position, so the position can become `log` once `reached` gets to the
+    /// timestamp.
     next_log: Option<(LogCursor, Timestamp)>,
     /// Changes that are held back until all other parts have reached their versions.
     changes: VecDeque<NodeChange>,
@@ -87,7 +90,8 @@ pub struct HistoryReader {
     span: Span,
     /// The parts that together cover `span`, in key order.
     parts: Vec<Part>,
-    /// Maximum size of the changes that all ranges return at a time, unless there are very many.
+    /// The budget in bytes for one round of reads, which is divided among the ranges. Very many ranges exceed the
+    /// budget, because each gets at least [`PART_BYTES_MIN`].
     page_bytes: u64,
     /// True if the reader keeps following new changes. It then fetches a log index before it scans a part, so that
     /// later reads can use the log.
@@ -130,8 +134,8 @@ impl HistoryReader {
         self.parts.iter().map(|part| part.reached).min().unwrap_or_default()
     }
 
-    /// The highest version up to which any part was read. Keys that are added to the filter now have complete changes
-    /// only above this version.
+    /// The highest version up to which any part of the span was read. If the caller starts asking for further keys now,
+    /// it gets all of their changes only above this version.
     pub(super) fn read_until(&self) -> Timestamp {
         self.parts.iter().map(|part| part.position.after).max().unwrap_or_default()
     }
@@ -148,8 +152,8 @@ impl HistoryReader {
         mut until: Timestamp,
         filter: HistoryFilter<'_>,
     ) -> Result<Vec<NodeChange>, Failure> {
-        // A reader that catches up takes its first page from one range only, so that the page arrives in time however
-        // many ranges there are.
+        // `skip_unchanged` may contact every range. A reader that catches up omits it on the first call, and reads one
+        // range only, so that its first page arrives in time however many ranges there are.
         if std::mem::replace(&mut self.has_read, true) || self.follows {
             self.skip_unchanged(until).await;
         }
@@ -170,8 +174,8 @@ impl HistoryReader {
             until = until.max(self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?);
         }
         let due_count = due.iter().filter(|is_due| **is_due).count().max(1) as u64;
-        // The page size is also shared with parts that still buffer a page, because a new reader discovers its ranges
-        // one at a time.
+        // Parts of the span that still buffer a page count when the byte budget is divided. A new reader discovers its
+        // ranges one at a time, and each would otherwise get the whole budget.
         let waiting = self.parts.iter().filter(|part| !part.changes.is_empty()).count() as u64;
         let bytes_max = (self.page_bytes / due_count.max(waiting)).max(PART_BYTES_MIN);
         let (parts, reader) = (std::mem::take(&mut self.parts), &*self);
@@ -254,7 +258,8 @@ impl HistoryReader {
         changes
     }
 
-    /// Fetches [`Self::log_floor`] for each wanted part. The result is keyed by the index in `parts`.
+    /// Asks the leaders for the applied log index of each part of the span that `is_wanted`. The result is keyed by the
+    /// part's position in `parts`.
     async fn log_floors(
         &self,
         is_wanted: impl Fn(&Part) -> bool,
@@ -338,12 +343,14 @@ fn execution() -> Execution {
 }
 
 impl Part {
-    /// True if the part must be read next. Parts that are ahead wait, so that they hold one page at most.
+    /// True if this part of the span needs another page to reach `until`. A part that is ahead of the `slowest` one and
+    /// still buffers changes waits, which limits its memory.
     fn is_due(&self, slowest: Timestamp, until: Timestamp) -> bool {
         self.reached < until && (self.changes.is_empty() || self.reached <= slowest)
     }
 
-    /// A part for another span at the same position, without a log cursor or buffered changes.
+    /// A new part that reads the history of `span` from where this part has stopped. It inherits neither the log cursor
+    /// nor the buffered changes.
     fn with_span(&self, span: Span) -> Self {
         Self {
             span,
@@ -371,7 +378,7 @@ impl Part {
         parts.push(self);
     }
 
-    /// The spans of a filter inside the part.
+    /// Clips the spans of `filter` to the keys of this part, and drops those that lie outside.
     fn spans(&self, filter: &[Span]) -> Vec<Span> {
         filter.iter().filter_map(|span| span.intersect(&self.span)).collect()
     }
@@ -422,7 +429,8 @@ impl Part {
                 self.reached = until;
                 self.position = HistoryPosition { after: until, from_key: None };
                 let returned = LogCursor::new(range, page.log_index);
-                // The log entries up to `floor` are older than `until`, so the next read can skip them.
+                // `floor` is a log index that was applied before `until` was fetched. All changes up to that index have
+                // now been read, so the next search of the Raft log can start there.
                 let floor = floor.filter(|floor| floor.continues(&returned));
                 let index = returned.index.max(floor.map_or(0, |floor| floor.index));
                 self.log = (index > 0).then_some(LogCursor { index, ..returned });

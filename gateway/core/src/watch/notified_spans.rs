@@ -25,13 +25,15 @@ pub(super) struct NotifiedSpans {
     pieces: HashMap<u64, Piece>,
     by_start: BTreeMap<Vec<u8>, u64>,
     last_id: u64,
-    /// The ids of the pieces that were added and removed since the last [`Self::take_changes`].
+    /// The ids of the spans that storage nodes must start or stop reporting, collected since the last
+    /// [`Self::take_changes`].
     added: BTreeSet<u64>,
     removed: Vec<u64>,
 }
 
 impl NotifiedSpans {
-    /// The feeds of a piece; none if it no longer exists.
+    /// The feeds to notify when a node reports a change in the span with this id; none if the id is no longer
+    /// registered.
     pub(super) fn feeds(&self, id: u64) -> impl Iterator<Item = u64> {
         self.pieces.get(&id).into_iter().flat_map(|piece| piece.feeds.iter().copied())
     }
@@ -64,7 +66,7 @@ impl NotifiedSpans {
         cut.into_iter().for_each(|piece| self.insert(piece));
     }
 
-    /// The messages that tell a node which pieces were removed and added since the last call.
+    /// The messages that tell a storage node which watched spans were removed and added since the last call.
     pub(super) fn take_changes(&mut self) -> Vec<NotifyChangesRequest> {
         let (added, removed) = (std::mem::take(&mut self.added), std::mem::take(&mut self.removed));
         let removal =
@@ -87,7 +89,7 @@ impl NotifiedSpans {
         chunks.map(|it| NotifyChangesRequest { added: it.to_vec(), removed: Vec::new() }).collect()
     }
 
-    /// The ids of the pieces that overlap a span, in key order.
+    /// The ids of the registered spans that overlap `span`, in key order.
     fn overlapping(&self, span: &Span) -> Vec<u64> {
         let end =
             if span.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&span.end[..]) };
@@ -98,7 +100,7 @@ impl NotifiedSpans {
         ids
     }
 
-    /// Adds a piece, joined with the neighbours that have the same feeds.
+    /// Registers the span of `piece` under a new id, after merging it with adjacent spans that the same feeds need.
     fn insert(&mut self, mut piece: Piece) {
         let previous = self.by_start.range::<Vec<u8>, _>(..&piece.span.start).next_back();
         let previous =

@@ -23,9 +23,11 @@ const QUEUE_BYTES_SHORT: usize = 64 << 10;
 const UNREAD_TIME: Duration = Duration::from_secs(3);
 /// The size that a change has besides its keys and values.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
-/// One round of a feed may make this many copies of changes for different spans, however little memory is free.
+/// A feed copies each change for every watched span that contains it. This many copies are allowed for one read of the
+/// feed, however little memory is free.
 const COPIES_MIN: usize = 16 << 10;
-/// The maximum number of spans that storage nodes are asked for. More are combined with their neighbours.
+/// Maximum number of spans whose changes a feed requests from storage nodes. If its watches have more, neighbouring
+/// spans are merged.
 const FILTER_SPANS_MAX: usize = 64;
 
 /// The memory of all changes that wait in one gateway.
@@ -95,7 +97,7 @@ struct Queue {
     bytes: usize,
     /// All changes up to this version are in the queue or were taken.
     reached: Timestamp,
-    /// `reached` when the watch last took its changes.
+    /// The version up to which the watch has taken its changes out of this queue.
     taken: Timestamp,
     /// The watch is woken when `reached` gets to this version; `Timestamp::MAX` if it waits for none.
     waits_for: Timestamp,
@@ -172,7 +174,7 @@ impl Subscriber {
                 queue.batches.push_back(Arc::clone(batch));
             }
         }
-        // A watch may begin at a later version than its feed.
+        // The queue's version must not go back: a new watch may start above the version that its feed has reached.
         queue.reached = queue.reached.max(reached);
         let was_awaited = queue.waits_for <= queue.reached;
         if was_awaited {
@@ -359,7 +361,8 @@ impl Subscribers {
     }
 }
 
-/// A filter that also contains the keys of further spans.
+/// Adds the spans `more` to those of `filter`. The result covers both, and is merged into at most [`FILTER_SPANS_MAX`]
+/// disjoint spans.
 pub(super) fn widen<'a>(filter: &'a [Span], more: impl Iterator<Item = &'a Span>) -> Vec<Span> {
     let mut spans: Vec<_> = filter.iter().chain(more).collect();
     spans.sort_by_key(|span| &span.start);

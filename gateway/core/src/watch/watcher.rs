@@ -255,7 +255,8 @@ impl Watcher {
         if reached >= until {
             self.catch_up = None;
         }
-        // Reserve before giving up the turn, so that other watches read no more pages while memory is short.
+        // Reserve memory for the responses before releasing the permit to catch up, so that other watches cannot use
+        // the permit to read more pages while memory is short.
         self.reserve(self.responses.iter().map(WatchResponse::encoded_len).sum()).await
     }
 
@@ -311,7 +312,8 @@ impl Watcher {
         Ok(())
     }
 
-    /// Waits for the feed, which is asked to follow if it is behind a requested version.
+    /// Sleeps until the watch is woken or a progress response is due. If progress to a newer version was requested,
+    /// first asks the feed to read up to that version.
     async fn wait(&self) {
         let requested = self.progress.requested();
         if requested > self.version {

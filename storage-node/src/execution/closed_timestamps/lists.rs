@@ -15,7 +15,8 @@ use std::sync::Arc;
 /// Maximum number of ranges in one update.
 const RANGES_MAX: usize = 16_384;
 
-/// A range whose writes at or below the timestamp of a round are in its log at or below `index`.
+/// A range in which a timestamp was closed: all writes at or below that timestamp are in its Raft log at or below
+/// `index`.
 #[derive(Clone)]
 pub(super) struct Closed {
     pub range: Arc<RangeDescriptor>,
@@ -41,8 +42,8 @@ impl Lists {
         self.listed.values()
     }
 
-    /// Sets the nodes that get updates, with their support epochs. A node that is new, or has a new epoch, gets the
-    /// whole list.
+    /// Sets the nodes that receive this node's closed timestamps, each with the epoch of its lease promise. A node that
+    /// is new, or has a new epoch, is sent all listed ranges of which it has a replica.
     pub fn set_nodes(&mut self, epochs: &BTreeMap<NodeId, u64>) {
         self.unsent.retain(|node_id, update| epochs.get(node_id) == Some(&update.support_epoch));
         for (&node_id, &support_epoch) in epochs {
@@ -70,16 +71,16 @@ impl Lists {
         self.listed.insert(closed.range.range_id, closed);
     }
 
-    /// Removes a range from all lists. Call this before [`Self::set_nodes`] in a round, so that a node which gets the
-    /// whole list does not get the range.
+    /// Stops later updates from closing timestamps in a range. Call this before [`Self::set_nodes`] in a round, so that
+    /// the range is not in the complete list that a new receiver gets.
     pub fn unlist(&mut self, range_id: RangeId) {
         if let Some(closed) = self.listed.remove(&range_id) {
             self.change(&closed.range, |update| update.unlisted_range_ids.push(range_id.get()));
         }
     }
 
-    /// Makes the next updates close their timestamp in a range without listing it, so later updates do not cover the
-    /// range.
+    /// Includes a range in the next update to each of its nodes only. Unlike a listed range, it is not covered by the
+    /// timestamps that later updates close.
     pub fn close_once(&mut self, closed: &Closed) {
         self.change(&closed.range, |update| update.unlisted_ranges.push(closed.to_wire()));
     }

@@ -14,8 +14,8 @@ rangedb_types::metrics! {
 /// Updates the metrics about the replicas of this node that do not lead.
 pub(super) struct FollowerAges {
     changes: ReplicaChanges,
-    /// The followers whose closed timestamp does not follow the floor of their leader's node. Only these are visited
-    /// one by one; the lowest floor stands for all others.
+    /// The followers that are not covered by the one timestamp which their leader's node closes for a whole list of
+    /// ranges. Only these followers are inspected one by one; the lowest such timestamp stands for all others.
     uncovered: BTreeSet<RangeId>,
 }
 

@@ -31,7 +31,8 @@ pub struct ClosedTimestampSender {
     states: Arc<ExecutionStates>,
     timestamps: Arc<dyn TimestampSource>,
     changes: ReplicaChanges,
-    /// The ranges that the next round visits even without a change.
+    /// The ranges that the next round must close individually even if they do not change, because they had writes in
+    /// flight or no lasting lease.
     unsettled: HashSet<RangeId>,
     /// The lease promises of other nodes that were valid in the last round. The leases of all listed ranges rest on
     /// these promises.
@@ -80,7 +81,8 @@ impl ClosedTimestampSender {
         }
     }
 
-    /// Closes a timestamp that was fetched before the round began.
+    /// Closes `version` in the ranges that this node leads, and tells the nodes of their replicas. `version` must have
+    /// been fetched before this call.
     async fn round(&mut self, version: Timestamp) {
         let visited = self.take_ranges_to_visit(version);
         visited.iter().for_each(|range_id| self.lists.unlist(*range_id));
@@ -100,10 +102,12 @@ impl ClosedTimestampSender {
         }
     }
 
-    /// Raises the node's write floor to `version`, and returns the ranges that this round must close one by one.
+    /// Makes the node refuse writes at or below `version`, and returns the ranges that this round must close one by
+    /// one.
     ///
-    /// The order matters: first the supports, then the floor, then the changes. So a listed range that is not returned
-    /// had its lease when the supports were read, and no write at or below `version` is missing at its index.
+    /// The order matters: read the lease promises, raise the write floor, and then collect the changed ranges. So a
+    /// listed range that is not returned had its lease when the promises were read, and its listed log index covers
+    /// every write at or below `version`.
     fn take_ranges_to_visit(&mut self, version: Timestamp) -> HashSet<RangeId> {
         let (table, mut visited) = (self.store.support(), std::mem::take(&mut self.unsettled));
         let supports = table.nodes().into_iter().filter_map(|it| Some((it, table.support_of(it)?)));
@@ -121,7 +125,8 @@ impl ClosedTimestampSender {
         self.supports.values().any(|valid| Arc::ptr_eq(valid, support))
     }
 
-    /// Closes the timestamp in one range, and lists the range if it has a lease.
+    /// Closes `version` in one range. A range with a lease joins the list that later rounds close all at once. A range
+    /// without one is returned, because a quorum must confirm its leader first.
     fn visit(&mut self, range_id: RangeId, version: Timestamp) -> Option<Unconfirmed> {
         let handle = self.store.replica(range_id)?;
         // A follower can be skipped: if it is elected, it is reported as changed and visited again.

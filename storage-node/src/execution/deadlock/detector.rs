@@ -75,7 +75,8 @@ impl Detector {
         let mut leader_checks = tokio::time::interval(LEADER_CHECK_INTERVAL);
         loop {
             let report = tokio::select! {
-                // The stream of answers ends only when its sender is removed below.
+                // On shutdown, leave the loop rather than return: the stream of deadlocks to the node ends only when
+                // the cleanup after the loop drops its sender.
                 () = self.tasks.cancel.cancelled() => break,
                 () = deadlocks.closed() => break,
                 _ = leader_checks.tick() => {

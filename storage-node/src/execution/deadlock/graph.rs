@@ -106,7 +106,7 @@ impl WaitForGraph {
                     path.push(last);
                 }
                 path.reverse();
-                // The path begins with the holder and ends with the waiter, which waits for the holder.
+                // `from` holds a lock for which `to` waits, so that edge closes this path to a cycle.
                 return Some(path);
             }
             for holder in self.holders_of.get(&at).into_iter().flat_map(BTreeMap::keys) {

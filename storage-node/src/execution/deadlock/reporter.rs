@@ -25,7 +25,7 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCAL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Pause before reconnecting to the detector.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// A stream without edges ends after this time.
+/// The stream to the deadlock detector is closed once this node has had no wait-for edges for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of reports that wait to be sent.
 const REPORTS_MAX: usize = 64;

@@ -41,9 +41,11 @@ impl NewData<'_> {
 
 /// The bytes that a request has reserved in key spaces. Keep this value until the request is applied or has failed.
 pub struct KeyspaceAdmission {
-    /// `None` for a retry into a full key space.
+    /// The bytes reserved in each key space. `None` if a key space is full but the request is a retry, whose refusal is
+    /// left to [`Self::confirm`].
     reservations: Option<Vec<KeyspaceReservation>>,
-    /// The key space of a renewal, whose size is not known yet.
+    /// If the request renews a time to live: the key's key space. The renewal writes the present value again, whose
+    /// size is known only after it was read.
     renewed: Option<Arc<Keyspace>>,
 }
 
@@ -59,8 +61,10 @@ impl KeyspaceAdmission {
 }
 
 impl KeyspaceTable {
-    /// Admits the puts that `collect` names. `None` if no limit concerns them. A retry into a full key space is refused
-    /// later, by [`KeyspaceAdmission::confirm`], because an earlier attempt may have been applied.
+    /// Reserves room in key spaces for the puts that `collect` adds.
+    ///
+    /// Returns `None` if no byte limit applies to those puts. A retry into a full key space is refused later, by
+    /// [`KeyspaceAdmission::confirm`], because an earlier attempt may have been applied.
     pub fn admit(
         &self,
         range: LedRange,

@@ -24,9 +24,10 @@ struct RangeAccount {
     /// leadership has ended.
     measured: Option<u64>,
     in_flight: u64,
-    /// Writes that have ended and may be missing in `measured`.
+    /// Bytes of the writes that were applied or have failed, but that the last measured size may not reflect yet.
     ended: u64,
-    /// The part of `ended` that the running measurement includes.
+    /// Bytes of the writes that had ended when the current measurement began. They are subtracted from `ended` when its
+    /// result arrives.
     included: u64,
     /// Bytes of the writes that ended in placement's current round of allowances, and in the round before.
     recent: [u64; 2],
@@ -54,8 +55,9 @@ impl Allowance {
         self.unused_bytes().saturating_sub_unsigned(self.pending)
     }
 
-    /// Bytes beyond `unused_bytes` that may be missing in the sizes which the nodes report in this round: pending
-    /// writes, and recent writes to ranges that another node may have measured before them.
+    /// The bytes that placement might miss when it adds up the sizes and unused allowances that nodes report. These are
+    /// pending writes beyond the unused allowance, and recent writes to ranges without a measurement here, which
+    /// another leader may have measured too early.
     pub(super) fn unmeasured_bytes(&self) -> u64 {
         let unmeasured = self.ranges.values().filter(|range| range.measured.is_none());
         let recent: u64 = unmeasured.flat_map(|range| range.recent).sum();
@@ -79,8 +81,8 @@ impl Allowance {
         self.ranges.values_mut().for_each(|range| range.recent = [0, range.recent[0]]);
     }
 
-    /// Call this before the measurement takes its snapshot. True if a range was written that the last measurement did
-    /// not include.
+    /// Notes which writes the next measurement of the key space's size will include, so call this before it takes its
+    /// snapshot. Returns true if a range without a measured size was written.
     pub(super) fn begin_measurement(&mut self) -> bool {
         self.ranges.values_mut().for_each(|range| range.included = range.ended);
         self.ranges.values().any(|range| range.measured.is_none() && range.ended > 0)
@@ -99,7 +101,8 @@ impl Allowance {
             };
             let (added, removed) = match (account.measured, size) {
                 (Some(before), Some(after)) => (after, before),
-                // A write in flight may be part of this first size, so that no later difference shows it.
+                // This is the range's first measurement. Writes in flight count as growth now: the size may already
+                // include them, and no later difference between sizes would then show them.
                 (None, Some(_)) => (account.ended + account.in_flight, 0),
                 (_, None) => (account.included, 0),
             };

@@ -23,12 +23,14 @@ const SLOTS_PER_KEY: u64 = 2;
 /// A table shrinks when it has at least this many times the slots that it needs.
 const SHRINK_FACTOR: usize = 4;
 
-/// The last use of the keys of one key space. Empty until [`Self::fit`] is called: then nothing is recorded.
+/// When the keys of one key space were last used, for LRU eviction. Nothing is recorded until [`Self::fit`] has
+/// allocated the table.
 #[derive(Default)]
 pub struct Recency {
     /// The time of the oracle from which slots count, in milliseconds.
     origin_ms: OnceLock<u64>,
-    /// The present time in units since the origin, plus one.
+    /// The present time, in units of [`UNIT_MS`] since `origin_ms`. It starts at one, because zero marks an unused
+    /// slot.
     now: AtomicU32,
     /// The last use of the keys that hash to each slot, in the units of `now`; zero: never. The length is zero or a
     /// power of two.

@@ -19,7 +19,8 @@ use tokio::time::Instant;
 /// How long a write that was refused for lack of allowance is reported to placement as waiting. Gateways retry such a
 /// write much sooner.
 const WANTED_FOR: Duration = Duration::from_secs(1);
-/// How long a cache waits for its first allowance. Then it evicts as much as it writes.
+/// How long a cache postpones evictions while placement has not granted this node any bytes of its limit. After this
+/// time, the node evicts as many bytes as it adds.
 const FIRST_ALLOWANCE_WAIT: Duration = Duration::from_secs(3);
 
 const NO_DISK_SPACE: RequestError =
@@ -58,7 +59,7 @@ pub struct KeyspaceUsage {
     pub keys: u64,
     /// Bytes on disk, with all versions.
     pub disk_bytes: u64,
-    /// Bytes of keys and values that are not committed yet. Only measured without eviction.
+    /// Bytes of keys and values in intents. Measured only for key spaces that do not evict.
     pub intent_bytes: u64,
     /// The number of ranges, and the sum of their digests (`rangedb_proto::coverage`).
     pub ranges: u32,
@@ -76,7 +77,8 @@ struct LimitState {
     usage: Option<KeyspaceUsage>,
     /// The size of the largest write that waits for allowance, and when a write was last told to wait.
     wanted: Option<(u64, Instant)>,
-    /// A cache exceeds its allowance, and has no keys that may be evicted.
+    /// True if the key space is a cache that exceeds this node's share of its byte limit, and has no keys that may be
+    /// evicted.
     cannot_evict: bool,
     pacer: WritePacer,
 }
@@ -145,8 +147,8 @@ impl Keyspace {
         self.rule.bytes_max > 0 && self.rule.eviction != Eviction::None
     }
 
-    /// Call this before the measurement takes its snapshot. True if a range was written that the last measurement did
-    /// not include.
+    /// Notes which writes the next measurement of the key space's size will include, so call this before it takes its
+    /// snapshot. Returns true if a range without a measured size was written.
     pub fn begin_measurement(&self) -> bool {
         self.state.lock().allowance.begin_measurement()
     }
@@ -267,7 +269,8 @@ impl KeyspaceTable {
         self.measured_round.load(Ordering::Acquire)
     }
 
-    /// Returns true if the measured round has changed.
+    /// Records that the key spaces were measured after placement's allowances of `round` had arrived. Returns true if
+    /// another round was recorded before.
     pub fn set_measured_round(&self, round: u64) -> bool {
         self.measured_round.swap(round, Ordering::AcqRel) != round
     }
@@ -300,8 +303,8 @@ impl KeyspaceTable {
         if left.saturating_add_unsigned(overdraft / 2) < 0 {
             self.measurement_due.notify_one();
         }
-        // A cache admits a write of any size until its overdraft is used up, because a single write may be larger than
-        // the whole overdraft.
+        // A cache may exceed its allowance by `overdraft` bytes while evictions catch up. Until that margin is used up,
+        // a write of any size is admitted, because one write may be larger than the whole margin.
         if left >= 0 || (evicts && available.saturating_add_unsigned(overdraft) >= 0) {
             state.allowance.begin_write(range, bytes);
             state.pacer.record_write(bytes);
@@ -314,7 +317,8 @@ impl KeyspaceTable {
             Some(_) if evicts => Err(RequestError::NotReady("keys of the cache are being evicted")),
             Some(granted) if bytes > granted.free_bytes => Err(RequestError::KeyspaceFull),
             _ => {
-                // A waiting write that no longer fits must not hide smaller ones.
+                // Placement is told the size of the largest waiting write. Forget a size that exceeds the key space's
+                // free bytes, or it would hide smaller writes that can still be granted.
                 let fits = |wanted: &u64| granted.is_none_or(|it| *wanted <= it.free_bytes);
                 let wanted = Some(state.wanted_bytes()).filter(fits).unwrap_or_default();
                 state.wanted = Some((wanted.max(bytes), Instant::now()));
@@ -338,8 +342,7 @@ impl KeyspaceTable {
             return None;
         }
         let keyspaces = self.keyspaces.read();
-        // Between a prefix of the key and the key there are only keys with that prefix, so no other key space begins
-        // there.
+        // Key spaces do not overlap, so only the last one whose prefix sorts at or before the key can contain the key.
         let behind = keyspaces.partition_point(|it| it.rule.prefix.as_slice() <= key);
         let last = &keyspaces[behind.checked_sub(1)?];
         key.starts_with(&last.rule.prefix).then(|| Arc::clone(last))

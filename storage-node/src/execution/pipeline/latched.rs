@@ -42,7 +42,8 @@ impl Latched {
         Self { _latch: latch, target: target.clone() }
     }
 
-    /// Waits for a queued latch. The target adopts the leadership under which it is granted.
+    /// Waits until a queued latch is granted. Then updates `target` to the replica's current leadership, because the
+    /// term may have changed during the wait.
     pub async fn wait(
         target: &mut Target,
         mut latch: Latch,

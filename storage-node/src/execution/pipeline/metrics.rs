@@ -17,7 +17,7 @@ rangedb_types::metrics! {
         "Timestamps of writes that were discarded because a read was served above them";
     pub static UNSETTLED: IntGauge("rangedb_node_write_unsettled"),
         "Writes that hold or wait for a latch";
-    /// Attempts that an earlier attempt had already applied.
+    /// Counts the attempts that found their write already applied by another attempt.
     pub static ALREADY_APPLIED: IntCounter("rangedb_node_write_already_applied_total"),
         "Attempts that were answered with the result of an earlier attempt";
     pub static ALIGNED: IntCounter("rangedb_node_write_aligned_total"),

@@ -63,7 +63,7 @@ impl Reader {
     ) -> Option<Vec<Option<Value>>> {
         let version = at.version;
         let values = self.get_cached(target, keys, bytes_max, at.independent)?;
-        // A key without a value may have been deleted above the version.
+        // An absent key cannot be answered from the cache: it may have existed at `version`, and been deleted since.
         let is_old = |value: &Option<Value>| value.as_ref().is_some_and(|it| it.version <= version);
         let oldest = target.cached_metadata()?.safe_points.of_keys(keys);
         if version < oldest || !values.iter().all(is_old) {
@@ -88,7 +88,8 @@ impl Reader {
         let latches = &target.state().latches;
         let writers = Some(latches.writers(ReadKeys::Listed(keys)))
             .filter(|it| it.is_empty() || planted!("cached-get-skips-writers"))?;
-        // While the metadata changes, its generation is odd, and the lookup below finds nothing.
+        // The generation is odd while the range's metadata changes. No metadata is cached for an odd generation, so the
+        // get then falls back to a read thread.
         let generation = replica.metadata_generation();
         let metadata = target.state().metadata.get(generation)?;
         let (mut values, mut room) = (Vec::with_capacity(keys.len()), bytes_max);

@@ -45,7 +45,8 @@ fn unchanged_index(
     if replica.largest_commit() > after || !state.timestamp_gate.close(target.term(), version) {
         return None;
     }
-    // A write publishes its index before it leaves the gate, so this index includes all writes up to the version.
+    // No write at or below `version` is in flight any more. A write stays in flight until the applied index covers it,
+    // so this index includes all such writes.
     let applied_index = replica.applied_index();
     let known = state.settled.lock().filter(|known| known.applied_index == applied_index);
     let settled = known.or_else(|| {
@@ -65,7 +66,8 @@ fn load_settled(engine: &dyn Engine, target: &Target) -> Result<SettledState, Re
         check_no_intents(snapshot, &view.metadata.tombstones, target.span(), ReadContext::LATEST)?;
     }
     let applied = AppliedState::load(snapshot, range_id)?.unwrap_or_default();
-    // A history from below the history floor must be refused, so it must not be reported as empty here.
+    // The range has no history below `HistoryFloor`. Treat that version like a change, so that a reader from below it
+    // gets an error from a real read instead of being told that nothing has changed.
     let floor = HistoryFloor::load(snapshot, range_id)?.map_or(Timestamp::ZERO, |floor| floor.0);
     Ok(SettledState { applied_index: applied.index, newest: applied.max_version.max(floor) })
 }

@@ -39,7 +39,8 @@ pub struct LogCursor {
     pub index: u64,
 }
 
-/// A page, and the log index from which the following history can be searched; zero: none is known.
+/// A page of changes, and the Raft log index after which the caller's next request can search for newer changes; zero
+/// if no such index is known.
 pub type HistoryResult = Result<(HistoryPage, u64), RequestError>;
 
 impl Reader {
@@ -84,7 +85,8 @@ fn read_history(
     }
     let applied = AppliedState::load(snapshot, replica.range_id())?.unwrap_or_default();
     let spans: Vec<Span> = spans.iter().filter_map(|span| range.intersect(span)).collect();
-    // Without newer versions nothing can be missing, however old the position is.
+    // If the range has no version above the reader's position, garbage collection cannot have removed a change that the
+    // reader needs, however old the position is.
     let has_newer = applied.max_version > position.after || position.from_key.is_some();
     let may_have_gaps = has_newer && !planted!("resumed-watch-misses-delete");
     if may_have_gaps {
@@ -148,7 +150,8 @@ fn find_changes(
     if let Some((after, written)) = written {
         metrics::HISTORIES.with_label_values(&["log"]).inc();
         let page = history_of_keys(snapshot, tombstones, &written.keys, query)?;
-        // Entries with newer versions are searched again for the next history.
+        // The next request must resume before the first log entry with a version above `query.until`, because this page
+        // omits such versions.
         let first_above = written.first_above.filter(|_| !planted!("watch-skips-newer-entries"));
         let next = first_above.map_or(applied, |index| index - 1).max(after);
         return Ok((page, next));

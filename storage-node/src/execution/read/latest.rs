@@ -27,7 +27,8 @@ pub(super) const KEYS_PER_JOB_MAX: usize = 256;
 /// Bytes of values after which a job sends its results so far.
 const JOB_BYTES_MAX: usize = 8 << 20;
 
-/// The view of a range in the snapshot of a job; `None` if its leadership is not confirmed.
+/// One range's data and metadata in the engine snapshot that a batch of gets shares. `None` if neither the lease nor a
+/// ReadIndex round has confirmed that this node leads the range.
 type ConfirmedView = Option<Result<RangeSnapshot, RequestError>>;
 
 /// Receives the results of gets, with their tags.
@@ -137,7 +138,8 @@ impl Reader {
         }
     }
 
-    /// Takes one snapshot. Returns its views of the ranges, and for each get the index of its view.
+    /// Takes one engine snapshot for all gets. Returns a view of that snapshot for each range, and for each get the
+    /// index of its range's view.
     fn views(&self, gets: &[Get], is_confirmed: bool) -> (Vec<ConfirmedView>, Vec<usize>) {
         let holds = |target: &Target| is_confirmed || target.replica().lease_holds(target.term());
         let mut ranges: Vec<(&Target, _, _, bool)> = Vec::new();
@@ -183,8 +185,8 @@ impl Reader {
         let is_single = get.independent || keys.len() == 1;
         let latest = self.read_confirmed(target, deadline, move |view| {
             let is_ordered = is_single || range.state().latches.had_no_writers_since(later);
-            // The values are read even if they cannot be used, in order to fail at an intent: its transaction may
-            // already be acknowledged at a version above the applied one.
+            // Read the values even if concurrent writes force a second read at a fixed version. This read fails at any
+            // intent, whose commit may already be acknowledged above the version that is chosen below.
             let found = values(view, &keys, ReadContext::LATEST, bytes_max)?;
             if is_ordered {
                 return Ok(Ok(found));

@@ -25,7 +25,8 @@ use tokio_util::task::TaskTracker;
 /// Attempts of a scan of the latest state, which starts again if its version turns out to be too old.
 const LATEST_ATTEMPTS_MAX: usize = 4;
 
-/// A scan uses the version of the range's last commit only if it is not older than this.
+/// A scan of the latest state reads at the range's last commit timestamp if that is at most this old. Otherwise it uses
+/// the newest timestamp that the node has seen, because an old version may fall below the safe point.
 const COMMIT_AGE_MAX: std::time::Duration = std::time::Duration::from_secs(1);
 
 pub(super) const DEADLINE_PASSED: RequestError =
@@ -69,12 +70,12 @@ impl ReadAt {
         source.leader().filter(|_| self.bypass.is_empty() && self.committed.is_empty())
     }
 
-    /// The context of a read at its own version.
+    /// The parameters for the MVCC layer to read at `self.version`.
     pub fn context(&self) -> ReadContext<'_> {
         self.context_at(self.version)
     }
 
-    /// The context of a read at a version that was chosen for it.
+    /// The parameters for the MVCC layer to read at `read_ts` instead of `self.version`.
     pub fn context_at(&self, read_ts: Timestamp) -> ReadContext<'_> {
         ReadContext {
             read_ts,
@@ -256,8 +257,8 @@ impl Reader {
             // Later pages are read at the same version, which must therefore be readable in the whole span.
             let mut oldest = view.metadata.safe_points.of_span(&span);
             if is_first {
-                // The transaction of an intent may already be acknowledged at a version above this one, so the caller
-                // must choose a version.
+                // Fail at an intent of any timestamp: its commit may already be acknowledged above `version`. The
+                // gateway then repeats the scan at a timestamp from the oracle.
                 let tombstones = &view.metadata.tombstones;
                 rangedb_mvcc::check_no_intents(snapshot, tombstones, &span, at.context())?;
                 let applied = AppliedState::load(snapshot, range.range_id())?.unwrap_or_default();

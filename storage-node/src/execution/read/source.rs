@@ -28,10 +28,11 @@ const OTHER_BOUNDS: RequestError = RequestError::NotReady("the replica has other
 pub enum ReadSource {
     /// The caller has checked the keys of the read against the bounds of the target.
     Leader(Target),
-    /// A replica that need not lead. Only its snapshot shows its bounds.
+    /// A replica that may be a follower. The keys of the read are checked later, against the range bounds in the engine
+    /// snapshot.
     AnyReplica {
         replica: Arc<dyn LocalReplica>,
-        /// The version of the bounds that the sender knows.
+        /// The range's `epoch.version` in the gateway's route. The read is refused if the replica has another one.
         bounds_version: u64,
         /// The log index that the replica must apply before it reads. Zero: the replica's closed timestamp must cover
         /// the read version instead.

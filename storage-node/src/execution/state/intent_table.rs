@@ -113,8 +113,10 @@ impl IntentTable {
         keys.iter().map(|key| table.entries.get(&encode_key(key)[..])?.intent()).collect()
     }
 
-    /// If an older transaction than `id` has recently prewritten one of the keys: until when `id` may wait for that
-    /// intent.
+    /// Looks for a recently prewritten intent on the keys whose transaction is older than `id`.
+    ///
+    /// Returns the time until which the transaction `id` may wait for that intent, or `None` if no such intent is
+    /// known.
     pub fn awaited_until(
         &self,
         leadership: Leadership,

@@ -66,7 +66,7 @@ pub struct ExecutionState {
 #[derive(Clone, Copy)]
 pub struct SettledState {
     pub applied_index: u64,
-    /// The history above this version is known to be empty.
+    /// The range has no change above this version, as of `applied_index`.
     pub newest: Timestamp,
 }
 

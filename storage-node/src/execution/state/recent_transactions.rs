@@ -25,16 +25,18 @@ pub struct RecentTransactions {
 struct Recent {
     /// The leadership for which the floor and the ids hold: its term, and the version of the range's bounds.
     owner: (u64, u64),
-    /// False until a timestamp was fetched under this leadership. Until then no transaction is known to be new.
+    /// True once `floor` includes a timestamp that was fetched under this leadership. Until then, any transaction may
+    /// have written under an earlier leader.
     has_floor: bool,
     floor: Timestamp,
     ids: BTreeSet<Timestamp>,
-    /// The greatest id at the last call of `trim`.
+    /// The greatest transaction id at the last call of `trim`. The next call forgets all ids up to this one.
     trimmed_next: Timestamp,
 }
 
 impl RecentTransactions {
-    /// Takes a timestamp that was fetched under this leadership as the floor, if there is none yet.
+    /// Starts the tracking for a leadership, unless it has started already. `fetched` must have been fetched under this
+    /// leadership, so that it is above the id of every transaction that wrote before.
     pub fn init_floor(&self, leadership: Leadership, fetched: Timestamp) {
         let mut recent = self.recent.lock();
         if recent.enter(leadership) && !recent.has_floor {
@@ -51,7 +53,9 @@ impl RecentTransactions {
             && !recent.ids.contains(&id)
     }
 
-    /// Adds a transaction that is about to get a write record. Returns what [`Self::is_new`] did before, so that one of
+    /// Adds a transaction that is about to get a write record.
+    ///
+    /// Returns true if it certainly had none in the range. The check and the addition are atomic, so at most one of
     /// several concurrent attempts gets true.
     pub fn add(&self, leadership: Leadership, id: Timestamp) -> bool {
         let mut recent = self.recent.lock();
@@ -64,7 +68,8 @@ impl RecentTransactions {
         recent.has_floor
     }
 
-    /// Removes the ids up to the greatest one of the last call, so that an idle range holds none.
+    /// Forgets the transaction ids that were already present at the previous call, so that an idle range holds none.
+    /// All transactions up to the greatest forgotten id then count as possibly having written.
     pub fn trim(&self) {
         let mut recent = self.recent.lock();
         recent.floor = recent.floor.max(recent.trimmed_next);
@@ -75,7 +80,8 @@ impl RecentTransactions {
 }
 
 impl Recent {
-    /// Drops the floor and the ids if `leadership` is newer than their owner. False if `leadership` is outdated.
+    /// Resets the state if `leadership` has a newer term or newer bounds than the one for which the ids were collected.
+    /// Returns false if `leadership` is outdated.
     fn enter(&mut self, leadership: Leadership) -> bool {
         let owner = (leadership.term, leadership.epoch.version);
         if owner > self.owner {

@@ -43,9 +43,10 @@ struct State {
     term: u64,
     /// The largest timestamp at which a read was admitted in this term.
     max_read_ts: Timestamp,
-    /// `max_read_ts` when it last made a write fetch another timestamp.
+    /// The read timestamp that most recently forced a write to fetch a newer timestamp.
     overtaken_at: Option<Timestamp>,
-    /// Unknown until the first write under a leadership or under new bounds.
+    /// Decides which writes must search for an applied attempt of the same request. Until the first write under a
+    /// leadership or under new bounds sets it, all writes must search.
     lookup_floor: Option<LookupFloor>,
     /// The timestamps of writes in flight, and how many writes share each.
     in_flight: BTreeMap<Timestamp, usize>,
@@ -184,8 +185,10 @@ impl TimestampGate {
         floor.is_none_or(|floor| seen_version < floor.at)
     }
 
-    /// Records a write that was looked up and got the timestamp `version` under this leadership. Call it under the
-    /// latch of the write.
+    /// Records the timestamp of a write that has searched for other attempts of its request.
+    ///
+    /// A retry raises the lookup floor to `version`, so that its delayed first attempt searches too and is not applied
+    /// again. Any write sets a missing floor. Call this under the write's latch.
     pub fn raise_lookup_floor(&self, leadership: Leadership, version: Timestamp, is_retry: bool) {
         let mut state = self.state.lock();
         if !state.enter_term(leadership.term) {

@@ -91,7 +91,8 @@ impl Traffic {
     pub fn record_step(&self, span: &Span, bytes: usize) {
         self.bytes_written.fetch_add(bytes as u64, Ordering::Relaxed);
         self.count(&self.writes, || {
-            // The span of listed keys ends with the last one and a zero byte. For other spans this is an estimate.
+            // For a step on individual keys, the span's end is the last key plus a zero byte, so stripping that byte
+            // gives the key. For other steps, the end only approximates the last key.
             let last = span.end.strip_suffix(&[0]).unwrap_or(&span.end);
             Sample::new(&span.start, if span.end.is_empty() { &[0xff; 8] } else { last })
         });

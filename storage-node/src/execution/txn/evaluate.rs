@@ -19,7 +19,7 @@ use rangedb_types::{Span, Timestamp, TransactionId};
 
 /// Maximum number of intents that one `PrewriteSpan` or `CommitSpan` step handles.
 const PREWRITE_PAGE: usize = 256;
-/// Intents of one page of `Resolve`.
+/// Maximum number of intents that one `Resolve` step handles.
 const RESOLVE_PAGE: usize = 512;
 /// The least time that a new pessimistic lock has left to live.
 ///
@@ -69,7 +69,7 @@ pub(super) enum Evaluation {
     Locks(Vec<AcquiredLock>),
     /// The deletion of a span, which needs a timestamp.
     Deletion(SpanDeletion),
-    /// Keys to be removed at a timestamp.
+    /// Expired or evicted keys, whose removal needs a timestamp.
     Removals(Vec<Bytes>),
 }
 
@@ -333,7 +333,8 @@ impl TransactionStep {
         resume: Option<Bytes>,
         version: Timestamp,
     ) -> (Vec<Mutation>, StepResult) {
-        // A link sends no checks, so each check here is a write that has lost under the link's conflict rule.
+        // A write of a link that loses against a local version is prepared as a `Check`, which changes no value. Links
+        // send no checks themselves, so counting the checks gives the lost writes.
         let lost = self.link().map(|_| writes.iter().filter(|write| write.is_check()).count());
         match self {
             Self::Prewrite { transaction, secondaries, .. } => {
@@ -385,7 +386,8 @@ fn own_intents(
     Ok(Evaluation::Writes { writes, reads: CheckedReads::default(), resume })
 }
 
-/// The keys whose newest versions are still the given ones, and that no transaction is writing.
+/// Selects the keys that expiry or eviction may still remove: the version in `values` is still the key's newest one,
+/// and the key has no intent.
 fn removable(
     view: &RangeSnapshot,
     values: &[(Bytes, Timestamp)],

@@ -51,8 +51,9 @@ use tokio::time::{Instant, timeout_at};
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a finished call keeps its queue position and its wait-for edge for the next call of the same transaction.
 const HANDOVER_TIME: Duration = Duration::from_millis(300);
-/// Replaces `HANDOVER_TIME` behind the head of a queue, where a position delays no other transaction yet. It is long
-/// enough for the gateway to check the status of the lock's holder, even in another region.
+/// How long a transaction keeps its position in a lock's queue between two calls, if it is not at the head and so
+/// delays no others yet. This is long enough for the gateway to check the status of the lock's holder, even in another
+/// region.
 const QUEUED_HANDOVER_TIME: Duration = Duration::from_secs(1);
 
 const TOO_MANY_WAITING: RequestError =
@@ -135,8 +136,8 @@ impl TransactionExecutor {
         let prewriting = step.prewriting_transaction().map(|it| it.id.start_ts);
         let result = self.execute_once(target, step, deadline).await.inspect_err(|error| {
             state.conflicts.record_refusal(error);
-            // The gateway soon repeats the step. The holder may wait for this transaction in a queue, so the edge must
-            // stay known to the detector until then.
+            // A pessimistic lock may have refused the prewrite while its holder waits for this transaction. Keep the
+            // wait-for edge until the gateway repeats the step, so that the deadlock detector sees the cycle.
             if let (Some(id), RequestError::KeyLocked { lock, .. }) = (prewriting, error)
                 && lock.pessimistic
             {
@@ -297,7 +298,7 @@ impl TransactionExecutor {
         {
             // Later writes get timestamps above `version`. Earlier ones are applied, or visible as intents.
             Box::pin(self.reader.await_writes(&target, version, deadline)).await?;
-            // Nothing is proposed, so the state must be confirmed.
+            // These checks propose nothing, so the lease or a ReadIndex round must prove that this replica still leads.
             return match Box::pin(self.evaluate_confirmed(&target, step, deadline)).await? {
                 Evaluation::Ready { result, .. } => Ok(result),
                 _ => unreachable!("a check of reads writes nothing"),

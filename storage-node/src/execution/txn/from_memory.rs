@@ -83,7 +83,8 @@ impl TransactionStep {
                 Some(Evaluation::Ready { mutations, version: *commit_ts, result: StepResult::Done })
             }
             Self::MarkResolved { primaries } => {
-                // One primary is the usual case, because a gateway's resolver sends a separate step for each.
+                // Only a step with one primary is evaluated from memory. That is the usual case, because gateways send
+                // a separate step for each transaction.
                 let [(primary, id, commit_ts)] = &primaries[..] else { return None };
                 let mutations = vec![mark_cached(&*reader.engine, *id, primary, *commit_ts)?];
                 let result = StepResult::Marked;
@@ -124,7 +125,8 @@ fn new_writes(writes: &[(Bytes, WriteOp)]) -> Evaluation {
     Evaluation::Writes { writes: writes.collect(), reads: CheckedReads::default(), resume: None }
 }
 
-/// The mutations that commit the keys, if the transaction has prewritten all of them. `unresolved` applies to the first.
+/// The mutations that commit the keys; `None` unless the intent table shows that all are prewritten and may commit at
+/// `commit_ts`. If the first key is the primary, `unresolved` gives the spans of the intents that are resolved later.
 fn commit_intents(
     target: &Target,
     id: TransactionId,

@@ -38,8 +38,8 @@ impl Evaluated for (&TransactionStep, &Evaluation) {
 }
 
 impl TransactionStep {
-    /// Reports a read-only key in place of a conflict. The client would otherwise run its transaction again for as long
-    /// as the link writes the key.
+    /// Replaces a `WriteConflict` by the error of a write guard, if one protects a written key. The client would
+    /// otherwise retry in vain for as long as a replication link keeps writing that key.
     pub(super) fn refusal(&self, error: RequestError, guards: &WriteGuards) -> RequestError {
         let link_id = self.link().map(|link| link.id);
         match (&error, self) {

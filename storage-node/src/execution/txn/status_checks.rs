@@ -28,7 +28,8 @@ struct CheckKey {
 /// One check on behalf of all its participants.
 #[derive(Default)]
 struct SharedCheck {
-    /// The largest timestamp of all participants. Fixed once the check has started.
+    /// The largest read timestamp among the readers that share this check. The check forces the transaction to commit
+    /// above it. Fixed once the check has started.
     push_above: Mutex<Option<Timestamp>>,
     answer: OnceCell<StepResult>,
 }

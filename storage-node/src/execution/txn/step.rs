@@ -349,9 +349,9 @@ impl TransactionStep {
 
 /// The artificial key that `MarkResolved` latches for one version of a primary.
 ///
-/// The mark changes nothing that reads and writes of the primary depend on, so the real key stays free. The latch only
-/// excludes other marks of that version, after which garbage collection may remove the record, and garbage collection's
-/// reduction of the record to a commit-only one.
+/// The step changes nothing that reads and writes of the primary depend on, so the real key stays free. The latch only
+/// excludes two other writers of the same record: another `MarkResolved`, after which garbage collection may remove the
+/// record, and garbage collection itself when it reduces the record to a commit-only one.
 pub fn mark_latch(primary: &[u8], version: Timestamp) -> Bytes {
     [primary, &[0], &version.0.to_be_bytes()].concat().into()
 }

@@ -41,7 +41,7 @@ struct RequestSlot<Id> {
 pub struct Batch<Id> {
     writer: Arc<Writer>,
     slots: Vec<RequestSlot<Id>>,
-    /// The writes that need nothing but a timestamp.
+    /// The writes that hold their latches and need no read of the engine. They fetch their timestamps together.
     plain: Vec<GroupMember<Write>>,
     running: FuturesUnordered<BoxFuture<'static, Event>>,
     /// Results that have not been sent.
@@ -175,7 +175,8 @@ impl<Id: Copy> Batch<Id> {
         }
     }
 
-    /// Proposes the plain writes, in as few commands as possible.
+    /// Proposes writes that have fetched their timestamps together, in as few Raft commands as possible. A write whose
+    /// timestamp a read has overtaken fetches another one, and is proposed separately.
     fn propose(&mut self, plain: Group<Write>) {
         let mut proposals: Vec<(Vec<(usize, Timestamp)>, Proposal)> = Vec::new();
         for (GroupMember { slot, write, latched }, admitted) in plain.admit() {

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 pub enum WriteOperation {
     Put {
         key: Bytes,
-        /// `None`: the present value is written again.
+        /// The new value. `None` renews the key's time to live by writing its present value again.
         value: Option<Bytes>,
         /// How long after the write the value expires. Zero: it does not.
         ttl_ms: u64,

@@ -119,7 +119,8 @@ impl Writer {
         }
         self.reader.load_intents(target, *deadline).await;
         let (operation, identity) = (operation.clone(), *identity);
-        // The etcd API creates a key without a get before it, so this check must fill the version cache instead.
+        // Usually gets bring keys into the version cache. The etcd API creates keys without a preceding get, so for its
+        // writes the check of the condition counts as the read.
         let cache = identity.is_aligned.then(|| (Arc::clone(&self.reader), target.clone()));
         let evaluate = move |view: &RangeSnapshot| {
             if let Some((reader, target)) = &cache {
@@ -219,7 +220,7 @@ impl Writer {
         // later attempts of its request are refused as too old.
         let now = self.reader.timestamps.get(deadline).await?;
         let evaluate = move |view: &RangeSnapshot| evaluate_status(view, &key, identity, now);
-        // Most answers need no proposal, so they need a confirmed leader.
+        // Most outcomes are returned without a Raft proposal, so the read must confirm that this replica still leads.
         let expired = match self.reader.read_confirmed(&target, deadline, evaluate).await? {
             CommitStatus::Committed(version) => return Ok(Some(version)),
             CommitStatus::Fenced => return Ok(None),
@@ -253,7 +254,8 @@ fn may_outlive_store(
         return false;
     }
     let (key, _) = operation.first_key_and_size();
-    // Tombstones below the safe point may have been collected.
+    // Removing an etcd store leaves a range tombstone above `seen_version`. If the safe point has passed
+    // `seen_version`, that tombstone may have been collected, so a removal cannot be ruled out.
     identity.seen_version < metadata.safe_points.highest(|span| span.contains(&key))
         || metadata.tombstones.hides(&key, identity.seen_version, Timestamp::MAX)
 }
@@ -268,7 +270,8 @@ enum WriteDecision {
     Renew { value: Bytes, expiry: Option<Timestamp> },
     /// The value may have expired, so the check must be repeated with a fresh timestamp.
     TimeNeeded,
-    /// An earlier attempt deleted the beginning of the span, when that was a separate range. This is the rest.
+    /// An earlier attempt of a `DeleteRange` deleted the beginning of its span, which was a separate range then. Only
+    /// the remaining span, given here, must be proposed.
     ProposeRest(Span),
     /// An earlier attempt was applied at this version.
     AlreadyApplied(Timestamp),
@@ -284,7 +287,8 @@ fn evaluate_preconditions(
 ) -> Result<WriteDecision, RequestError> {
     let RangeSnapshot { snapshot, metadata, .. } = view;
     if may_outlive_store(metadata, operation, identity) {
-        // An applied earlier attempt is not missed: `Writer::refuse` searches for it before it refuses a retry.
+        // Refusing is safe even if an earlier attempt was applied: `Writer::refuse` searches for such an attempt before
+        // it refuses a retry.
         return Err(RequestError::ConditionFailed { current: None });
     }
     let mut decision = WriteDecision::Propose;

@@ -256,7 +256,8 @@ impl CountedCall {
         QueuedCall(self)
     }
 
-    /// Counts the call as waiting for a leader until it ends. False if too many wait already.
+    /// Stops counting the call as running for the rest of its life, because it waits for the range to get a leader.
+    /// Returns false if the range has used up its share of the places for such calls.
     pub fn try_wait_for_leader(&self, range_id: RangeId) -> bool {
         let Some((gate, id)) = &self.0 else { return true };
         let mut counts = gate.0.lock();
@@ -291,7 +292,8 @@ impl Drop for AdmittedCall<'_> {
     fn drop(&mut self) {
         let now = Instant::now();
         let mut counts = self.gate.0.lock();
-        // If most calls wait for their turn, the latency says nothing about the load.
+        // While most calls are queued after conflicts, latencies measure the contention for keys rather than the load,
+        // and must not affect the limit.
         let shows_load = counts.queued.len() < counts.running.len();
         if !counts.running.remove(&self.id) {
             counts.queued.remove(&self.id);

@@ -102,7 +102,8 @@ struct State {
     bulk: BulkPacer,
     /// True while queued requests wait for a place in the window.
     is_held_back: bool,
-    /// What this connection has added to the gauges of [`Connection::update_gauges`].
+    /// This connection's last contribution to each gauge of [`Connection::update_gauges`]. All connections share the
+    /// gauges, so an update adds only the difference.
     gauges: [usize; 4],
     liveness: Liveness,
 }
@@ -265,7 +266,7 @@ impl Connection {
         }
     }
 
-    /// Starts a new output stream, which ends the previous one.
+    /// Creates the stream of requests that the transport sends to the node. The previous such stream ends.
     fn open(self: &Arc<Self>) -> impl Stream<Item = DataRequests> + Unpin + use<> {
         let mut state = self.state.lock();
         state.stream += 1;
@@ -374,12 +375,13 @@ impl Connection {
             metrics::NODE_STREAMS_UP.dec();
             metrics::NODE_STREAMS_BROKEN.inc();
         }
-        // Wakes the output of the old stream, so that it ends.
+        // Wake the stream of outgoing requests, so that it notices that it was closed, and ends.
         self.output.wake();
         complete_all(ended.into_iter().map(PendingRequest::end_broken), Instant::now());
     }
 
-    /// Gauges are updated with each sweep, so that requests do not pay for them.
+    /// Publishes the sizes of this connection's window and queues as metrics. This is done periodically rather than for
+    /// each request, to keep the cost off the request path.
     fn update_gauges(&self, state: &mut State) {
         let queued = || state.queues.iter().flatten().map(FairQueue::len).sum::<usize>();
         let held_back = if state.is_held_back { queued() } else { 0 };

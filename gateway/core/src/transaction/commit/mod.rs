@@ -53,7 +53,7 @@ pub(super) const INTENT_LIFETIME: Duration = Duration::from_secs(3);
 /// Time limit for resolving intents in the background. Intents that remain are resolved by the operations that
 /// encounter them.
 pub(super) const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Up to about this size, a value is written again when its intent is resolved.
+/// Values up to about this size are stored inside their intents, so resolving such an intent writes the value again.
 const INLINE_BYTES_MAX: usize = 1 << 10;
 
 /// Commits blind writes, which depend on no read, as the transaction `id`. Makes a single attempt. `writes` must be
@@ -97,7 +97,7 @@ pub async fn commit_aligned(
     let reads = reads.without_written(&mut writes);
     let committer = Committer {
         snapshot: id,
-        // The lifetime counts from `id`, so add the time that the reads have taken.
+        // The lifetime of intents counts from the start timestamp `id`, so add the time that has passed since.
         lifetime: dispatcher.timestamps.latest_seen().since(id) + INTENT_LIFETIME,
         reads: (!reads.is_empty()).then(|| Arc::new(reads)),
         is_aligned: true,
@@ -115,7 +115,8 @@ pub async fn delete_span(
     identity: WriteIdentity,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    // The primary must be a key: the smallest one, if the span begins before all keys.
+    // The start of the span serves as the transaction's primary. An empty start is not a valid key, so the smallest
+    // valid key replaces it.
     let key = if start.is_empty() { Bytes::from_static(&[0]) } else { start.clone() };
     let writes = Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]);
     let committer = Committer {
@@ -185,7 +186,8 @@ pub(super) async fn commit_two_phase(
 struct Committer {
     dispatcher: Arc<Dispatcher>,
     id: TransactionId,
-    /// A newer version of a written key is a conflict; zero: there are no conflicts.
+    /// The version at which the transaction has read. The commit conflicts if a key that it writes has a newer version.
+    /// Zero turns this check off.
     snapshot: Timestamp,
     /// Lifetime of the intents, counted from `id`.
     lifetime: Duration,
@@ -391,8 +393,8 @@ impl Committer {
             }
             Err(failure) => {
                 self.resolve_in_background(match &failure {
-                    // `Overwritten` needs a key without an intent. A conflict caused by an expiry may name a key that
-                    // has one.
+                    // `Overwritten` rolls back without asking the primary, which is safe only if the conflicting key
+                    // has no intent of this transaction. If a value expires, the conflict may name a key with one.
                     Failure::WriteConflict { key, .. } if window.end().is_none() => {
                         CommitState::Overwritten(key.clone())
                     }
@@ -529,7 +531,8 @@ impl Committer {
         }
     }
 
-    /// Places the intents of the deletion, one in each range.
+    /// If the transaction deletes spans, prewrites that deletion: each span gets one intent in every range that it
+    /// overlaps.
     async fn prewrite_deletion(&self) -> Result<(), Failure> {
         let Some(deletion) = &self.deletion else { return Ok(()) };
         let step = |start: &Bytes, end: &Bytes| {

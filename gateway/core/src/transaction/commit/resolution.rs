@@ -101,7 +101,8 @@ impl Committer {
         self.resolve_writes(self.writes[from..].iter().map(ResolvedWrite).collect(), version).await
     }
 
-    /// Resolves the intents of these writes, and those of the deletion. Without a version, they are rolled back.
+    /// Commits the intents of the writes `others`, and of any spans that the transaction deletes, at `version`. Rolls
+    /// those intents back if `version` is `None`.
     async fn resolve_writes(
         &self,
         others: Vec<ResolvedWrite<'_>>,

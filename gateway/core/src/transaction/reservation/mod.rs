@@ -123,8 +123,8 @@ async fn begin_reserved(
     let mut pending = in_all_ranges(dispatcher, &step, deadline).await?;
     step.wait_ms = 0;
 
-    // Wait for the transactions that have intents in the spans. They are admitted meanwhile, because they may have to
-    // write further intents before they can end.
+    // Wait for the transactions that already have intents in the reserved spans. The reservation lets those
+    // transactions write meanwhile, because they may need further intents before they can end.
     let now = Instant::now();
     let age = pending.last().map_or(Duration::ZERO, |newest| id.since(Timestamp(*newest)));
     let wait = INTENTS_WAIT_MAX.saturating_sub(age).max(INTENTS_WAIT_MIN);

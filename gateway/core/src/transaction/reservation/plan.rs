@@ -16,7 +16,7 @@ const BYTES_MAX: usize = 64 << 10;
 /// Whether the caller may write all keys from a start to an exclusive end; an empty end is unbounded.
 pub type MayWrite<'a> = &'a (dyn Fn(&[u8], &[u8]) -> bool + Sync);
 
-/// What an attempt reserves.
+/// The spans from which other writers are excluded during the next attempt of a transaction.
 #[derive(Debug)]
 pub struct ReservationPlan {
     /// The spans to reserve: disjoint, in key order, and at least one.

@@ -16,7 +16,8 @@ use crate::execution::error::RequestError;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The time in which all waiting pages should have had their turn. It is far below the time limit of an attempt.
+/// The query pages that wait for one thread divide this time among them, so that the last one still runs long before
+/// the gateway's attempt times out.
 const TURNS_TIME: Duration = Duration::from_millis(400);
 const PAGE_TIME_MAX: Duration = Duration::from_millis(100);
 /// Maximum number of waiting pages for each query thread.
@@ -67,8 +68,8 @@ impl Reader {
             if left.is_zero() {
                 return Err(DEADLINE_PASSED);
             }
-            // The time is divided by the longer of the queues at arrival and now, because the first pages of a burst
-            // found no queue, and the last ones leave none.
+            // The more pages are queued, the less time each gets. Use the queue length at this page's arrival or now,
+            // whichever is greater: the first page of a burst finds no queue, and the last one leaves none.
             let sharing = queued.max(length.per_thread()) as u32 + 1;
             let time = (TURNS_TIME / sharing).min(PAGE_TIME_MAX);
             page::execute(&view, &request, time.min(left / 2))

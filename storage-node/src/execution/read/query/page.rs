@@ -40,7 +40,8 @@ pub struct QueryOptions {
     pub rows_max: u64,
     /// The cursor after which the rows begin ([`Query::continue_after`]); empty: none.
     pub cursor: String,
-    /// How far earlier pages have walked. `None` forbids walks: the rows must be read in key order.
+    /// How far earlier pages have read an index, or the keys, in the query's sort order. `None` forbids such a plan (a
+    /// walk): the rows must be read in key order.
     pub walk: Option<WalkProgress>,
 }
 
@@ -65,7 +66,7 @@ pub struct QueryPage {
     /// If a row did not fit: the least `bytes_max` that the next page should have. Otherwise 0.
     pub bytes_wanted: usize,
     pub plan: Plan,
-    /// If the plan is a walk: the progress for the next page.
+    /// If the plan reads rows in the query's sort order (a walk): where the next page continues in that order.
     pub walk: Option<WalkProgress>,
 }
 
@@ -120,7 +121,8 @@ fn parse(options: &QueryOptions) -> Result<Query, RequestError> {
     Ok(query)
 }
 
-/// Returns the key and the progress with which the next page begins.
+/// Reads one page of rows in the query's sort order. Returns the start key of the next page, if any, and the position
+/// in that order at which it continues.
 fn continue_walk(
     rows: &mut Rows<'_>,
     walk: &Walk,

@@ -44,7 +44,7 @@ pub(super) struct Rows<'a> {
     ends_at: Instant,
     unclocked_bytes: usize,
     pub examined: u64,
-    /// The last row did not fit, and begins the next page.
+    /// True if the last examined row did not fit into this page, so that the next page must begin with that row.
     pub is_full: bool,
 }
 
@@ -126,7 +126,8 @@ impl<'a> Rows<'a> {
         Ok(None)
     }
 
-    /// Continues a walk for one page, and updates `progress`. True at the end of the walk.
+    /// Reads one page of rows in the query's sort order, from an index or from the keys, and updates `progress`.
+    /// Returns true if the walk is finished.
     pub fn walk(&mut self, walk: &Walk, progress: &mut WalkProgress) -> Result<bool, RequestError> {
         let has_ended = if let Some(index) = &walk.index {
             // Even the intent of a committed transaction blocks the walk, because it has no place in the index's order.

@@ -35,7 +35,8 @@ enum Stage {
 struct Place {
     keys: Vec<Bytes>,
     stage: Stage,
-    /// How many turns in a row, just before this one, have timed out without a write.
+    /// How many transactions in a row, directly ahead of this one, let their turn time out without a write. The more
+    /// there are, the shorter this one's turn is.
     unused_before: u32,
     /// True if one of the keys was prewritten during the turn. Only then does the resolution of an intent end the turn,
     /// because an earlier intent cannot be from the loser's new attempt.
@@ -124,8 +125,10 @@ impl Losers {
         }
     }
 
-    /// A turn ends when the version is proposed, not when it is applied: the timestamp is fixed by then, so the next
-    /// loser gets a later snapshot, and its reads wait for the version.
+    /// Ends the turn of each queued transaction on whose keys the mutations write a version.
+    ///
+    /// This need not wait until the version is applied: its timestamp is fixed, so the next transaction gets a later
+    /// snapshot, and its reads wait for the version.
     pub fn record_proposal(&mut self, mutations: &[Mutation], is_resolution: bool) {
         if self.is_empty() {
             return;

@@ -82,8 +82,10 @@ impl WaitQueue {
         }
     }
 
-    /// Begins a reservation, or replaces what it covers. False if it has ended, or its turn has not come by `until`. The
-    /// future must not be dropped early.
+    /// Reserves spans for a transaction, waiting behind overlapping reservations, or updates its existing reservation.
+    ///
+    /// Returns false if the reservation has already ended, the queue is full, or the wait lasts to `until`. The future
+    /// must not be dropped early.
     pub async fn reserve(&self, wanted: &ReservedSpans, until: Instant) -> bool {
         loop {
             let (owner_left, now) = (self.owner_left.notified(), Instant::now());
@@ -108,7 +110,8 @@ impl WaitQueue {
         self.owner_left.notify_waiters();
     }
 
-    /// True if a reservation is held that `excludes` a write. `span` returns a span with all keys of that write.
+    /// True if a write must be refused because `excludes` returns true for a reservation that is currently held. `span`
+    /// returns a span with all keys of that write.
     pub fn refuses(
         &self,
         excludes: impl Fn(&ReservedSpans) -> bool,
@@ -128,7 +131,8 @@ impl WaitQueue {
 }
 
 impl WaitingLoser<'_> {
-    /// Waits until no other place is ahead on any key, the place has ended, or `check_leadership` fails.
+    /// Waits until no other transaction or reservation is ahead of this transaction on any of its keys, or until it has
+    /// left the queue. Fails if `check_leadership` does.
     pub async fn wait_until_first<E>(
         &self,
         mut check_leadership: impl FnMut() -> Result<(), E>,

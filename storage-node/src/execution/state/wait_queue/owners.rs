@@ -13,8 +13,8 @@ use tokio::time::Instant;
 /// How long a reservation lasts at most. This is less than the default timeout of a call, so refused writers outlast an
 /// owner that has crashed.
 pub(super) const LIFETIME: Duration = Duration::from_secs(4);
-/// Refused writes keep their place for twice the time of the reservation, within these bounds. That exceeds the backoff
-/// which their gateways have reached meanwhile.
+/// After a reservation has ended, the keys of the writes that it refused cannot be reserved for twice its duration,
+/// clamped to these bounds. That exceeds the backoff which their gateways have reached, so the retries get through.
 const WRITERS_TURN_MIN: Duration = Duration::from_millis(10);
 const WRITERS_TURN_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of owners in a range, and of the ended ones that are remembered.
@@ -54,7 +54,7 @@ struct Owner {
     reserved: ReservedSpans,
     /// The beginning and the end of the reservation; `None` while the owner waits.
     held: Option<(Instant, Instant)>,
-    /// Contains the keys of all writes that the owner has refused.
+    /// A span around the keys of all writes that this reservation has refused; `None` if it has refused none.
     refused: Option<Span>,
 }
 
@@ -71,7 +71,8 @@ impl Owner {
         Some(if self.refused.is_some() { ends + turn } else { ends })
     }
 
-    /// If this owner or its refused writes block the reservation `later`: when `later` has to check again.
+    /// Returns `None` if the reservation `later` need not wait for this one, nor for the retries of the writes that
+    /// this one has refused. Otherwise returns the time at which `later` should check again.
     fn blocks(&self, later: &ReservedSpans, now: Instant) -> Option<Instant> {
         if self.refused.as_ref().is_some_and(|span| later.overlaps(span)) {
             return self.leaves_at();
@@ -90,8 +91,8 @@ impl Owners {
         self.places.iter().any(|owner| owner.is_held(now) && owner.reserved.contains(key))
     }
 
-    /// Adds or updates a place, and returns whether the reservation is held. An error is the time at which an owner that
-    /// still waits has to check again.
+    /// Queues or updates a reservation. Returns `Ok(true)` if it is held, and `Ok(false)` if it has ended or the queue
+    /// is full. While it has to wait, the error is the time at which to call again.
     pub fn try_reserve(&mut self, wanted: &ReservedSpans, now: Instant) -> Result<bool, Instant> {
         self.remove_ended(now);
         let at = self.position(wanted.id).unwrap_or(self.places.len());

@@ -30,7 +30,7 @@ const LATCH_WAIT_MAX: Duration = Duration::from_secs(60);
 /// empty once the round has begun.
 type Members = Arc<Mutex<Vec<Option<Member>>>>;
 
-/// What the increments of a round have in common.
+/// Increments can be written together, in one round, only if they agree in all of these fields.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct RoundKey {
     range_id: RangeId,

@@ -49,7 +49,8 @@ struct Stored {
     metadata: Arc<RangeMetadata>,
 }
 
-/// All that is needed to compute and propose the sums.
+/// The counter's stored value, the range's metadata and the commit timestamp, from which a group of increments computes
+/// its new version.
 struct Prepared {
     value: Option<Value>,
     metadata: Arc<RangeMetadata>,
@@ -76,8 +77,8 @@ impl<'a> Round<'a> {
                 Ok(Some(prepared)) => return round.propose(prepared).await,
                 Ok(None) => {}
                 Err(error) => {
-                    // After a timeout only the members whose deadline has passed fail, and the others try again. An
-                    // earlier error fails all members.
+                    // If the earliest deadline has passed, only the increments that have timed out fail, and the others
+                    // try again. An error before that deadline fails all increments of the round.
                     let now = Instant::now();
                     let fails = |it: &Increment| now < deadline || it.deadline <= now;
                     round.answer_some(|it| fails(it).then(|| Err(error.clone())));
@@ -150,7 +151,8 @@ impl<'a> Round<'a> {
             member.answer(match (result, &outcome) {
                 (Ok(value), Ok(())) => Ok(Incremented { value, version }),
                 (Ok(_), Err(error)) => Err(error.clone()),
-                // The refusal may rest on earlier increments of the round that were never applied.
+                // The proposal has failed. This increment may have overflowed only because of preceding ones that were
+                // never applied, so it gets a retryable error instead of the refusal.
                 (Err(RequestError::IncrementRefused(_)), Err(_)) => {
                     Err(RequestError::NotReady("the increments before this one have failed"))
                 }
