@@ -281,7 +281,7 @@ async fn pipeline(caller: &Caller) -> Result<()> {
     Ok(())
 }
 
-/// Continues the list of somebody else. The cursor must not show keys that its user may not read.
+/// Continues the list of another user. The cursor must not show keys that its user may not read.
 pub async fn cursors(cluster: &ProcessCluster) -> Result<()> {
     let admin = cluster.caller(0).await?;
     for key in [&b"list/1"[..], b"list/2", b"secrets/1", b"secrets/2"] {

@@ -36,8 +36,8 @@ const SLOWEST_MAX: Duration = Duration::from_secs(2);
 const CALLS_MIN: usize = 6;
 const LOGIN_LIMIT: Duration = Duration::from_secs(60);
 
-/// Compares failed logins of a user, of a user without a password, and of nobody. Neither the answer nor its time may
-/// tell whether a user exists.
+/// Compares failed logins of a user, of a user without a password, and of an unknown name. Neither the answer nor its
+/// time may tell whether a user exists.
 pub async fn failed_logins(cluster: &ProcessCluster) -> Result<()> {
     let admin = cluster.caller(0).await?;
     admin.create_user("no-password", "", &["reader"]).await?;

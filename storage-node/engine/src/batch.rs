@@ -104,9 +104,8 @@ impl WriteBatch {
         }
     }
 
-    /// Promises that no other thread writes between the first and the last write record of this batch, and that a
-    /// synced write precedes any later bulk load there. The engine may then ingest these records, and delete their span
-    /// after a crash. The record that it stores for this needs feature level 4.
+    /// Promises that no other thread writes between the first and the last write record of this batch. The engine may
+    /// then ingest these records, and delete their span after a crash. Its undo record needs feature level 4.
     pub const fn claim_span(&mut self) {
         self.owns_span = true;
     }

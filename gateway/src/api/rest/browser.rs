@@ -5,7 +5,7 @@
 //!
 //! Invariants: programs that are not browsers are never refused because of the headers `Origin` and `Sec-Fetch-Site`,
 //! which they do not send; a server that listens on loopback only accepts no other names than its [`AllowedHosts`] from
-//! anybody, and other servers without logins accept none from browsers.
+//! any client, and other servers without logins accept none from browsers.
 
 use super::cors::ListedOrigin;
 use super::problem::Problem;
