@@ -23,7 +23,9 @@ fn key(number: usize) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_ranges_quiesce_and_wake() -> Result<()> {
-    let mut cluster = ProcessCluster::start(Topology::default()).await?;
+    // The gauges must count the replicas of both threads.
+    let topology = Topology { node_settings: "raft_threads = 2".to_owned(), ..Topology::default() };
+    let mut cluster = ProcessCluster::start(topology).await?;
     cluster.wait_until_replicated().await?;
     let client = cluster.client().await?;
     admin::set_config(&client, "range_merge_size", "0B").await?;

@@ -28,9 +28,19 @@ pub struct ActiveReplicas {
     wake_later: VecDeque<RangeId>,
     queued: IdSet<RangeId>,
     nodes: BTreeMap<NodeId, NodeStatus>,
+    /// This thread's share in the gauges of all replicas and of active ones.
+    reported: [i64; 2],
 }
 
 impl ActiveReplicas {
+    /// Adds the differences to the gauges, which all Raft threads share.
+    fn report(&mut self, counts: [usize; 2]) {
+        let [all, active] = counts.map(|count| i64::try_from(count).unwrap_or(i64::MAX));
+        metrics::REPLICAS.add(all - self.reported[0]);
+        metrics::ACTIVE.add(active - self.reported[1]);
+        self.reported = [all, active];
+    }
+
     pub fn add_active(&mut self, range_id: RangeId) {
         self.active.insert(range_id);
     }
@@ -51,6 +61,12 @@ impl ActiveReplicas {
         let range_id = self.wake_first.pop_front().or_else(|| self.wake_later.pop_front())?;
         self.queued.remove(&range_id);
         Some(range_id)
+    }
+}
+
+impl Drop for ActiveReplicas {
+    fn drop(&mut self) {
+        self.report([0, 0]);
     }
 }
 
@@ -87,9 +103,7 @@ impl RaftThread {
                 self.schedule(range_id, now);
             }
         }
-        let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        metrics::REPLICAS.set(gauge(self.replicas.len()));
-        metrics::ACTIVE.set(gauge(self.active_replicas.active.len()));
+        self.active_replicas.report([self.replicas.len(), self.active_replicas.active.len()]);
     }
 
     /// If the status of a node has changed, queues the quiescent replicas that must react: followers that are no longer
