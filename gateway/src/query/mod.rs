@@ -45,6 +45,8 @@ pub struct QueryReader {
     newer_versions: Option<NewerVersions>,
     /// When the read of the last page began.
     read_began: Instant,
+    /// True if a page had to wait for an unavailable range. A timeout is then no sign of a query that is too large.
+    was_interrupted: bool,
 }
 
 fn result_failure(error: ResultError) -> Failure {
@@ -94,6 +96,7 @@ impl QueryReader {
             is_merged: false,
             report: QueryReport::default(),
             read_began: Instant::now(),
+            was_interrupted: false,
         }
     }
 
@@ -146,7 +149,8 @@ impl QueryReader {
             self.deadline,
             PageDeadline::Until(deadline) if self.read_began + LAST_MOMENT >= deadline
         );
-        if !(was_late && examined > 0 && matches!(failure, Failure::RangeUnavailable { .. })) {
+        let was_too_long = was_late && examined > 0 && !self.was_interrupted;
+        if !(was_too_long && matches!(failure, Failure::RangeUnavailable { .. })) {
             return failure;
         }
         let message = format!(
@@ -214,6 +218,7 @@ impl QueryReader {
         let Some((began, page)) = self.parts.next_read().await else { return Ok(false) };
         self.read_began = began;
         let page = page.map_err(page_failure)?;
+        self.was_interrupted |= page.was_interrupted;
         self.report.add(&page.result, page.begins_range);
         metrics::QUERY_BYTES.inc_by(QueryReport::size(&page.result));
         if let Some(HeldPage { bytes, reservation, .. }) = self.parts.complete(page) {

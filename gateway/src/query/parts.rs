@@ -8,7 +8,9 @@
 use crate::metrics;
 use bytes::Bytes;
 use rangedb_gateway_core::admission::Origin;
-use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation, QueryPage};
+use rangedb_gateway_core::dispatch::{
+    Dispatcher, Execution, Operation, OperationAnswer, QueryPage,
+};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{RangeWindow, bound_after};
 use rangedb_gateway_core::routing::{KeyPosition, reaches};
@@ -61,6 +63,8 @@ pub struct ReadPage {
     pub result: Box<NodeQueryResult>,
     /// False if an earlier page came from the same range.
     pub begins_range: bool,
+    /// True if the page had to wait for an unavailable range.
+    pub was_interrupted: bool,
     part_id: u64,
     range_end: Bytes,
     reservation: CallReservation,
@@ -265,13 +269,14 @@ async fn read(
 ) -> Read {
     let began = Instant::now();
     let answered = dispatcher.execute(&Operation::Query(Box::new(page)), execution).await;
-    let page = answered.and_then(|answered| {
-        let range_end = Bytes::copy_from_slice(&answered.route.descriptor.span.end);
-        let Answer::Query(result) = answered.answer else {
-            return Err(Failure::unexpected_answer());
-        };
-        Ok(ReadPage { result, begins_range, part_id, range_end, reservation: answered.reservation })
-    });
+    let page =
+        answered.and_then(|OperationAnswer { answer, route, reservation, was_interrupted }| {
+            let range_end = Bytes::copy_from_slice(&route.descriptor.span.end);
+            let Answer::Query(result) = answer else {
+                return Err(Failure::unexpected_answer());
+            };
+            Ok(ReadPage { result, begins_range, was_interrupted, part_id, range_end, reservation })
+        });
     (began, page)
 }
 

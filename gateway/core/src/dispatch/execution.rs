@@ -47,6 +47,8 @@ const ELECTION_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// election leaves no outcome unknown. So is a prewrite: giving it up would only leave a rollback that waits for the
 /// same range.
 const OUTCOME_WAIT_MIN: Duration = Duration::from_secs(3);
+/// Failed attempts that take this long indicate an unavailable range, not only a stale route.
+const INTERRUPTION_MIN: Duration = Duration::from_secs(1);
 /// Minimum time between an operation's lookups of a route that is only suspected to be stale.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
@@ -209,6 +211,11 @@ impl Execution {
     /// True if an attempt of this execution may have been applied.
     pub fn maybe_applied(&self) -> bool {
         self.failed.as_ref().is_some_and(|failed| failed.maybe_applied)
+    }
+
+    /// True if failed attempts have delayed the operation for long, as during a failover.
+    pub(super) fn was_interrupted(&self) -> bool {
+        self.failed.is_some() && self.began.elapsed() >= INTERRUPTION_MIN
     }
 
     fn failed(&mut self) -> &mut FailedAttempts {

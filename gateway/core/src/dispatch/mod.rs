@@ -105,6 +105,8 @@ pub struct OperationAnswer {
     pub route: Arc<Route>,
     /// The memory reserved for the answer; to be held as long as the answer.
     pub reservation: CallReservation,
+    /// True if the answer had to wait for an unavailable range.
+    pub was_interrupted: bool,
 }
 
 impl OperationAnswer {
@@ -116,7 +118,8 @@ impl OperationAnswer {
             _ => 0,
         };
         execution.reservation.shrink_to(bytes as u64);
-        Self { answer, route, reservation: execution.reservation }
+        let was_interrupted = execution.was_interrupted();
+        Self { answer, route, reservation: execution.reservation, was_interrupted }
     }
 }
 

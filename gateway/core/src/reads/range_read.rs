@@ -91,6 +91,8 @@ pub struct RangeReader {
     counted: u64,
     /// When a node last answered.
     answered_at: Option<Instant>,
+    /// True if a page had to wait for an unavailable range.
+    was_interrupted: bool,
     next_page_bytes: u64,
     /// The caller and its priority, saved because later pages are read outside the task of the call.
     origin: Origin,
@@ -121,6 +123,7 @@ impl RangeReader {
             sent_any: false,
             counted: 0,
             answered_at: None,
+            was_interrupted: false,
             next_page_bytes,
             origin: Origin::current(),
             is_resuming: false,
@@ -171,14 +174,16 @@ impl RangeReader {
     }
 
     /// Turns an "unavailable" failure into `DeadlineExceeded` if nodes kept answering until shortly before the
-    /// deadline, because the read was then just too long. Returns other failures unchanged.
+    /// deadline, because the read was then just too long. A read that lost time in a failover stays "unavailable",
+    /// which clients retry.
     pub fn explain_failure(&self, failure: Failure) -> Failure {
         let PageDeadline::Until(deadline) = self.page_deadline else { return failure };
         let is_unavailable = matches!(
             failure,
             Failure::RangeUnavailable { .. } | Failure::PlacementUnavailable { .. }
         );
-        if !is_unavailable || self.answered_at.is_none_or(|at| at + LAST_MOMENT < deadline) {
+        let is_stalled = self.answered_at.is_none_or(|at| at + LAST_MOMENT < deadline);
+        if !is_unavailable || is_stalled || self.was_interrupted {
             return failure;
         }
         let work = if self.remaining.count_only {
@@ -270,6 +275,7 @@ impl RangeReader {
             }
             self.counted += part.counted;
             self.answered_at = self.answered_at.max(part.answered_at);
+            self.was_interrupted |= part.was_interrupted;
             self.at.version = part.at.version;
             self.remaining.start =
                 if result.is_ok() { part.remaining.end } else { part.remaining.start };
@@ -305,6 +311,7 @@ impl RangeReader {
             self.dispatcher.execute(&scan, execution).await?
         };
         self.answered_at = Some(Instant::now());
+        self.was_interrupted |= answered.was_interrupted;
         let descriptor = answered.route.descriptor.clone();
         let Answer::Scan(page) = answered.answer else { return Err(Failure::unexpected_answer()) };
         if self.at.version.is_zero() && !covers(&descriptor, &self.remaining) {

@@ -173,6 +173,7 @@ async fn read_early(
                 answer: Answer::Scan(page),
                 route,
                 reservation,
+                was_interrupted: false,
             }))
         }
         (AttemptResult::Retry(retry), _) if retry.reason == RetryReason::TimedOut => {

@@ -291,6 +291,47 @@ async fn a_silent_range_and_an_intent_beyond_the_limit_do_not_delay_a_scan() {
     assert_eq!(node.rounds, [1, 4]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_scan_that_lost_its_time_in_a_failover_can_be_retried() {
+    for is_failover in [true, false] {
+        let mut node = PlayedNode::new(0..20);
+        node.divide_at(10..11);
+        node.silent = Some(key(10));
+        let deadline = Instant::now() + Duration::from_secs(3);
+        let first_answer = deadline - Duration::from_millis(900);
+        let at = ReadOptions { version: VERSION, ..ReadOptions::default() };
+        let (dispatcher, deadline) = (Arc::clone(&node.dispatcher), PageDeadline::Until(deadline));
+        let mut reader = RangeReader::new(dispatcher, all_keys(), at, deadline);
+        let mut scan = tokio::spawn(async move {
+            assert_eq!(reader.next_page().await.unwrap().unwrap().0.entries.len(), 10);
+            let failure = reader.next_page().await.unwrap_err();
+            reader.explain_failure(failure)
+        });
+        let failure = loop {
+            if let Ok(failure) = timeout(ROUND, &mut scan).await {
+                break failure.unwrap();
+            }
+            let is_early = Instant::now() < first_answer;
+            if is_early && !is_failover {
+                continue;
+            }
+            for request in node.connection.take_sent() {
+                let tag = request.tag;
+                let answer = node.answer(request).filter(|_| !is_early);
+                let answer = answer.unwrap_or_else(|| refusal(Kind::NotReady(Default::default())));
+                node.connection.end(tag, RequestOutcome::Answered(Some(answer)));
+            }
+        };
+        match failure {
+            Failure::RangeUnavailable { .. } => assert!(is_failover),
+            Failure::ChangeRefused { code: tonic::Code::DeadlineExceeded, .. } => {
+                assert!(!is_failover)
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
 fn some_numbers(random: &mut SeededRandom) -> std::vec::IntoIter<u64> {
     let distance = 1 + random.below(12);
     let numbers: Vec<u64> = (0..200).filter(|_| random.below(distance) == 0).collect();
