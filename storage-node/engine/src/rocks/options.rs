@@ -42,6 +42,8 @@ const DELETIONS_TRIGGER: usize = 5_000;
 const DELETIONS_RATIO: f64 = 0.5;
 /// A small database compacts every flushed file into the bottommost level, so the speed of this level counts for writes.
 const ZSTD_LEVEL: i32 = 1;
+/// A negative level makes LZ4 look for a match only every so many bytes, which is fast on data that has few matches.
+const RUN_LZ4_LEVEL: i32 = -16;
 /// On a cold node: larger blocks, and in the bottommost level a dictionary for each file, trained on a sample of it.
 const COLD_BLOCK_BYTES: usize = 64 << 10;
 const COLD_ZSTD_LEVEL: i32 = 9;
@@ -184,7 +186,8 @@ impl Tuning {
     pub(super) fn run_file(&self, family: Family) -> Options {
         let mut options = self.family(family);
         options.set_bottommost_compression_type(DBCompressionType::Lz4);
-        options.set_bottommost_zstd_max_train_bytes(0, false);
+        options.set_bottommost_compression_options(WINDOW_BITS, RUN_LZ4_LEVEL, 0, 0, true);
+        options.set_bottommost_zstd_max_train_bytes(0, true);
         options
     }
 
