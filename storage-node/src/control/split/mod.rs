@@ -5,6 +5,7 @@ mod split_point;
 pub use split_point::{SplitPoint, part_sizes, split_by_size};
 
 use crate::execution::state::ExecutionStates;
+use parking_lot::Mutex;
 use rangedb_engine::Engine;
 use rangedb_host::{blocking, catch_panic};
 use rangedb_multiraft::store::Store;
@@ -48,7 +49,8 @@ pub struct Splitter {
     states: Arc<ExecutionStates>,
     tasks: TaskTracker,
     running: Arc<Semaphore>,
-    queued: Arc<Semaphore>,
+    /// The commands that run or wait. Placement repeats a command while the search for its key still reads the range.
+    accepted: Arc<Mutex<Vec<SplitCommand>>>,
 }
 
 impl Splitter {
@@ -59,25 +61,24 @@ impl Splitter {
         tasks: TaskTracker,
     ) -> Self {
         let running = Arc::new(Semaphore::new(SPLITS_MAX));
-        let queued = Arc::new(Semaphore::new(SPLITS_MAX + WAITING_MAX));
-        Self { store, engine, states, tasks, running, queued }
+        Self { store, engine, states, tasks, running, accepted: Arc::default() }
     }
 
     /// Starts a split in the background. Placement learns the result from the next heartbeat.
     pub fn start(&self, command: SplitCommand) {
         let range_id = command.range_id;
-        let Ok(queued) = Arc::clone(&self.queued).try_acquire_owned() else {
-            tracing::debug!(%range_id, "dropped a split: too many others wait");
+        if !accept(&mut self.accepted.lock(), &command) {
+            tracing::debug!(%range_id, "dropped a split: it is in progress, or too many others wait");
             return;
-        };
+        }
         let splitter = self.clone();
         self.tasks.spawn(async move {
             // The semaphore is never closed.
             let _permit = splitter.running.acquire().await;
-            if let Err(reason) = splitter.run(command).await {
+            if let Err(reason) = splitter.run(command.clone()).await {
                 tracing::info!(%range_id, reason, "a split failed");
             }
-            drop(queued);
+            splitter.accepted.lock().retain(|other| *other != command);
         });
     }
 
@@ -139,5 +140,31 @@ impl Splitter {
         };
         let sizes = split_point::part_sizes(&*snapshot, &range.span, &keys);
         Ok((keys, sizes.map_err(|error| error.to_string())?))
+    }
+}
+
+/// Adds a command to those that run or wait. False if it is among them, or if they are too many.
+fn accept(accepted: &mut Vec<SplitCommand>, command: &SplitCommand) -> bool {
+    let is_accepted = accepted.len() < SPLITS_MAX + WAITING_MAX && !accepted.contains(command);
+    accepted.extend(is_accepted.then(|| command.clone()));
+    is_accepted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repeated_command_starts_no_second_search() {
+        let command = |id| SplitCommand {
+            range_id: RangeId(id),
+            epoch: Epoch::default(),
+            at: SplitAt::Size,
+            new_ids: Vec::new(),
+        };
+        let mut accepted = Vec::new();
+        assert_eq!([1, 1, 2].map(|id| accept(&mut accepted, &command(id))), [true, false, true]);
+        assert!(!(3..1000).all(|id| accept(&mut accepted, &command(id))));
+        assert_eq!(accepted.len(), SPLITS_MAX + WAITING_MAX);
     }
 }
