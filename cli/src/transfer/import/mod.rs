@@ -147,7 +147,7 @@ async fn write(
     let in_flight = arguments.in_flight.map(|count| count as usize);
     let may_sort = in_flight.is_none() && arguments.file_bytes() >= Some(SORTED_FILE_BYTES_MIN);
     let mut importer = Importer {
-        store: RunWriter { database: &database, in_flight },
+        store: RunWriter { database: &database, in_flight, concurrent_runs: 1.into() },
         state: state_file(arguments, &database).await?,
         bar: bar.clone(),
         window_bytes: if in_flight.is_some() { WINDOW_BYTES_MIN } else { WINDOW_BYTES_MAX },

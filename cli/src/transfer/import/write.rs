@@ -3,10 +3,12 @@
 use crate::data::keys::Database;
 use crate::support::exit::Failure;
 use bytes::Bytes;
-use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use futures::stream::{self, FuturesUnordered, StreamExt as _, TryStreamExt as _};
 use rangedb_cli_formats::Record;
 use rangedb_client::Error;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Limits of the records of one call. A single value may be larger. Storage nodes ingest runs of half these bytes or more
 /// as table files.
@@ -15,6 +17,10 @@ const RUN_BYTES_MAX: usize = 4 << 20;
 /// The limit for the rest of a window after a larger run has failed, as on a slow link or with little memory.
 const SMALL_RUN_BYTES_MAX: usize = 1 << 20;
 const CONCURRENT_RUNS_MAX: usize = 3;
+/// Other writes to a range wait behind its runs. So an import sends one run at a time at first and after a slow run, and
+/// one more after each quick run.
+const SLOW_RUN: Duration = Duration::from_millis(1500);
+const QUICK_RUN: Duration = Duration::from_millis(750);
 /// Fewer records are written one by one.
 const RUN_RECORDS_MIN: usize = 32;
 /// Number of concurrent writes for records that are not written as a run.
@@ -32,23 +38,38 @@ pub trait RecordStore {
 pub struct RunWriter<'a> {
     pub database: &'a Database,
     pub in_flight: Option<usize>,
+    pub concurrent_runs: AtomicUsize,
 }
 
 impl RecordStore for RunWriter<'_> {
     async fn write(&self, records: Vec<Record>) -> Result<(), Failure> {
-        let Self { database, in_flight } = *self;
+        let Self { database, in_flight, ref concurrent_runs } = *self;
         if in_flight.is_some() || records.len() < RUN_RECORDS_MIN {
             return write_singly(database, &records, in_flight.unwrap_or(IN_FLIGHT)).await;
         }
-        let has_failed = AtomicBool::new(false);
-        let written = stream::iter(runs(&records, RUN_BYTES_MAX))
-            .map(|run| write_run(database, run, &has_failed));
-        written.buffer_unordered(CONCURRENT_RUNS_MAX).try_collect().await
+        let has_failed = &AtomicBool::new(false);
+        let mut unsent = runs(&records, RUN_BYTES_MAX).map(|run| async move {
+            let began = Instant::now();
+            write_run(database, run, has_failed).await.map(|()| began.elapsed())
+        });
+        let mut sent = FuturesUnordered::new();
+        loop {
+            let limit = concurrent_runs.load(Ordering::Relaxed);
+            sent.extend(unsent.by_ref().take(limit.saturating_sub(sent.len())));
+            let Some(time) = sent.try_next().await? else { return Ok(()) };
+            concurrent_runs.store(concurrency_after(limit, time), Ordering::Relaxed);
+        }
     }
 
     async fn get(&self, key: Bytes) -> Result<Option<Bytes>, Failure> {
         Ok(self.database.get_many(vec![key]).await?.pop().flatten())
     }
+}
+
+/// How many runs to send at a time, after one of `concurrent` runs has taken `time`.
+fn concurrency_after(concurrent: usize, time: Duration) -> usize {
+    let grown = concurrent + usize::from(time < QUICK_RUN);
+    if time > SLOW_RUN { 1 } else { grown.min(CONCURRENT_RUNS_MAX) }
 }
 
 /// Divides records into runs of about the same length, so that the last one is not too short to be ingested.
@@ -111,6 +132,16 @@ async fn write_singly(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_slow_cluster_gets_one_run_at_a_time() {
+        let mut concurrent = 1;
+        let after = [100, 100, 100, 1000, 2000, 1000, 100].map(|millis| {
+            concurrent = concurrency_after(concurrent, Duration::from_millis(millis));
+            concurrent
+        });
+        assert_eq!(after, [2, 3, 3, 3, 1, 1, 2]);
+    }
 
     #[test]
     fn runs_are_limited_and_have_every_record() {
