@@ -5,6 +5,7 @@ An application runs beside each stage. A stage's figures count only if the clust
 from __future__ import annotations
 
 import binascii
+import os
 import random
 import time
 from collections.abc import Callable
@@ -54,6 +55,8 @@ class Life:
                 file.write(line % (number, value))
                 if number % step == 0:
                     self.sample[number] = value
+            # Otherwise the disk would still write this file during the import.
+            os.fsync(file.fileno())
 
     def check_keys(self, prefix: str) -> None:
         check_count(prefix, self.system.cli("range", "--prefix", prefix, "--count", *PATIENT)["count"], self.keys)
