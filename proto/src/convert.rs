@@ -164,6 +164,12 @@ impl TryFrom<&wire::RangeDescriptor> for RangeDescriptor {
     }
 }
 
+impl<K: Into<bytes::Bytes>> From<Span<K>> for wire::transaction_step::Span {
+    fn from(span: Span<K>) -> Self {
+        Self { start: span.start.into(), end: span.end.into() }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

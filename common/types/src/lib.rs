@@ -16,6 +16,8 @@ pub mod planted;
 pub mod random;
 pub mod range;
 pub mod slow_disk;
+mod span;
+mod span_set;
 pub mod text;
 pub mod tier;
 pub mod timestamp;
@@ -28,10 +30,11 @@ pub use feature_level::{
     ClusterLevels, FeatureGate, FeatureLevel, SkippedRelease, SupportedLevels, UnsupportedLevel,
 };
 pub use ids::{ClusterId, NodeId, PlacementId, RangeId, ReplicaId, RequestId};
-pub use key::{KeyError, Span};
 pub use pacer::Pacer;
 pub use random::{Random, SeededRandom};
 pub use range::{RangeDescriptor, Replica, ReplicaRole};
+pub use span::{KeyError, Span, end_bound, is_before_end, reaches};
+pub use span_set::{SpanSet, Touching, merge_spans};
 pub use tier::Tier;
 pub use timestamp::Timestamp;
 pub use transaction_id::TransactionId;

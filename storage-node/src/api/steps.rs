@@ -309,10 +309,6 @@ fn encode_secondary_status(status: SecondaryStatus) -> wire::TransactionState {
     wire::TransactionState { state: Some(state) }
 }
 
-fn encode_span(span: Span) -> transaction_step::Span {
-    transaction_step::Span { start: span.start.into(), end: span.end.into() }
-}
-
 /// Encodes the abandoned intents and records that a gateway has to resolve.
 pub(super) fn encode_abandoned(batch: AbandonedBatch) -> wire::TakeAbandonedIntentsResponse {
     let intents = batch.intents.into_iter().map(|(key, lock)| intent(key, &lock));
@@ -320,7 +316,7 @@ pub(super) fn encode_abandoned(batch: AbandonedBatch) -> wire::TakeAbandonedInte
         key: primary.key.into(),
         id: Some(primary.id.into()),
         commit_version: primary.version.0,
-        intent_spans: primary.spans.into_iter().map(encode_span).collect(),
+        intent_spans: primary.spans.into_iter().map(Into::into).collect(),
     });
     wire::TakeAbandonedIntentsResponse {
         intents: intents.collect(),

@@ -297,10 +297,8 @@ impl HistoryReader {
             part.skip_to(until, None);
             return (vec![part], Ok(()));
         }
-        let on_wire =
-            |Span { start, end }| transaction_step::Span { start: start.into(), end: end.into() };
         let history = NodeHistory {
-            spans: spans.into_iter().map(on_wire).collect(),
+            spans: spans.into_iter().map(transaction_step::Span::from).collect(),
             after_version: part.position.after.0,
             from_key: part.position.from_key.clone(),
             previous_values: filter.previous_values,

@@ -171,7 +171,7 @@ mod tests {
                 for message in spans.take_changes() {
                     message.removed.iter().for_each(|id| assert!(node.remove(id).is_some()));
                     let span = |it: NotifiedSpan| {
-                        (it.id, Span { start: it.start.into(), end: it.end.into() })
+                        (it.id, Span { start: it.start.to_vec(), end: it.end.to_vec() })
                     };
                     node.extend(message.added.into_iter().map(span));
                 }
