@@ -3,7 +3,7 @@
 use crate::records::{Entry, EntryKind};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
-use rangedb_types::Span;
+use rangedb_types::{Span, Touching, merge_spans};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,15 +89,6 @@ impl ChangeSet {
 
     /// The union of the deleted spans, in key order.
     pub fn deleted_spans(&self) -> Vec<Span> {
-        let mut spans = self.deleted_spans.clone();
-        spans.sort_unstable_by(|a, b| a.start.cmp(&b.start));
-        spans.dedup_by(|next, last| {
-            let joins = last.end.is_empty() || next.start <= last.end;
-            if joins && !last.covers(next) {
-                last.end = std::mem::take(&mut next.end);
-            }
-            joins
-        });
-        spans
+        merge_spans(self.deleted_spans.clone(), Touching::Join)
     }
 }

@@ -5,8 +5,8 @@
 use crate::encoding::{encode_for_index, index_prefix};
 use crate::expression::{Comparison, Expression, Source};
 use crate::value::Value;
-use rangedb_types::Span;
 use rangedb_types::key::{next_key, prefix_end};
+use rangedb_types::{Span, Touching, merge_spans, reaches};
 
 /// The index encodings that a field has in matching rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,24 +76,16 @@ impl Restriction {
 
     fn union(parts: Vec<Self>) -> Self {
         let is_points = parts.iter().all(|part| part.is_points);
-        let mut all: Vec<Span> = parts.into_iter().flat_map(|part| part.spans).collect();
-        all.sort_by(|a, b| a.start.cmp(&b.start));
-        let mut spans: Vec<Span> = Vec::new();
-        for span in all {
-            match spans.last_mut() {
-                Some(last) if last.covers(&span) => {}
-                Some(last) if last.overlaps(&span) => last.end = span.end,
-                _ => spans.push(span),
-            }
-        }
-        Self { spans, is_points }
+        let all: Vec<Span> = parts.into_iter().flat_map(|part| part.spans).collect();
+        // Two points that touch must remain two spans.
+        Self { spans: merge_spans(all, Touching::KeepApart), is_points }
     }
 
     fn intersection(self, other: Self) -> Self {
         let (mut spans, mut left, mut right) = (Vec::new(), 0, 0);
         while let (Some(a), Some(b)) = (self.spans.get(left), other.spans.get(right)) {
             spans.extend(a.intersect(b));
-            if !a.end.is_empty() && (b.end.is_empty() || a.end <= b.end) {
+            if reaches(&b.end, &a.end) {
                 left += 1;
             } else {
                 right += 1;

@@ -14,7 +14,7 @@ use crate::record::{LockKind, WriteKind, WriteRecord};
 use crate::{Result, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, SpanSet, Timestamp};
 use std::collections::BTreeSet;
 
 /// A page visits at most this many keys for each entry that it may have: most keys of a span may be deleted.
@@ -168,19 +168,16 @@ pub fn updated_live_size(
     span: &Span,
     (written, deleted): (&[Bytes], &[Span]),
 ) -> Result<LiveSize> {
-    let deleted = union(deleted.iter().filter_map(|deleted| deleted.intersect(span)).collect());
-    let is_deleted = |key: &[u8]| {
-        let after = deleted.partition_point(|part| part.start.as_slice() <= key);
-        after.checked_sub(1).is_some_and(|at| deleted[at].contains(key))
-    };
-    for part in &deleted {
-        size = size.replace(live_size(before, part)?, live_size(after, part)?);
+    let mut cleared: SpanSet = SpanSet::default();
+    deleted.iter().filter_map(|it| it.intersect(span)).for_each(|part| cleared.insert(&part));
+    for part in cleared.iter() {
+        size = size.replace(live_size(before, &part)?, live_size(after, &part)?);
     }
     let mut keys = BTreeSet::new();
     for write_key in written {
         let (encoded, _) = split_version(Family::Write, write_key)?;
         let key = decode_key(Family::Write, encoded)?;
-        if span.contains(&key) && !is_deleted(&key) {
+        if span.contains(&key) && !cleared.contains(&key) {
             keys.insert(key);
         }
     }
@@ -215,20 +212,6 @@ fn size_of_keys(contents: RangeContents<'_>, keys: &[Vec<u8>]) -> Result<LiveSiz
         }
     }
     Ok(size)
-}
-
-/// The same keys as disjoint spans, in key order.
-fn union(mut spans: Vec<Span>) -> Vec<Span> {
-    spans.sort_unstable_by(|a, b| a.start.cmp(&b.start));
-    let mut merged: Vec<Span> = Vec::new();
-    for span in spans {
-        match merged.last_mut().filter(|last| last.end.is_empty() || span.start <= last.end) {
-            Some(last) if last.covers(&span) => {}
-            Some(last) => last.end = span.end,
-            None => merged.push(span),
-        }
-    }
-    merged
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_change::Kind;
 use rangedb_proto::internal::v1::{NodeChange, NodeHistory, NodeHistoryResult, transaction_step};
-use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp, planted};
+use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp, planted, reaches};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -406,14 +406,8 @@ impl Part {
             searched.end = end.to_vec();
         }
         if let Some(inside) = self.span.intersect(&searched).filter(|inside| *inside != self.span) {
-            let before = Span { start: self.span.start.clone(), end: inside.start.clone() };
-            let after = Span { start: inside.end.clone(), end: self.span.end.clone() };
-            let is_before = before.start < before.end;
-            let is_after = !inside.end.is_empty() && inside.end != self.span.end;
-            let outside = [(is_before, before), (is_after, after)].into_iter();
-            parts.extend(
-                outside.filter(|(exists, _)| *exists).map(|(_, span)| self.with_span(span)),
-            );
+            let outside = self.span.clone().without(std::slice::from_ref(&inside));
+            parts.extend(outside.into_iter().map(|span| self.with_span(span)));
             self.span = inside;
         }
         self.changes.extend(page.changes);
@@ -467,7 +461,7 @@ pub(super) fn order_changes(changes: &mut Vec<NodeChange>) {
             && is_deletion(next)
             && is_deletion(before)
             && (before.end.is_empty() || next.key <= before.end);
-        if continues && !before.end.is_empty() && (next.end.is_empty() || next.end > before.end) {
+        if continues && !reaches(&before.end, &next.end) {
             before.end = next.end.clone();
         }
         continues

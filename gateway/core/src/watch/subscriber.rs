@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use rangedb_proto::internal::v1::NodeChange;
 use rangedb_proto::internal::v1::node_change::Kind;
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, Touching, is_before_end, merge_spans, reaches};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -217,9 +217,9 @@ pub(super) struct Subscribers {
     /// False while `ends` and `filter` are outdated. They are computed when needed, because that visits all groups, and
     /// thousands of watches may begin at once.
     is_indexed: bool,
-    /// For each group, the greatest span end up to and including that group; `None`: unbounded. Tells the search for
-    /// overlapping groups where to stop.
-    ends: Vec<Option<Vec<u8>>>,
+    /// For each group, the greatest span end up to and including that group. Tells the search for overlapping groups
+    /// where to stop.
+    ends: Vec<Vec<u8>>,
     filter: Vec<Span>,
     /// True while the feed delivers changes that an unavailable range has held back. A watch whose queue overflows in
     /// this burst subscribes again, instead of failing as too slow.
@@ -240,8 +240,7 @@ impl Subscribers {
     }
 
     pub(super) fn add(&mut self, span: Span, subscriber: Arc<Subscriber>) {
-        let bounds = (&span.start, &span.end);
-        match self.groups.binary_search_by_key(&bounds, |it| (&it.span.start, &it.span.end)) {
+        match self.groups.binary_search_by(|group| group.span.cmp(&span)) {
             Ok(at) => self.groups[at].members.push(subscriber),
             Err(at) => {
                 self.groups.insert(at, Group { span, members: vec![subscriber] });
@@ -294,24 +293,18 @@ impl Subscribers {
             return;
         }
         self.ends.clear();
-        let mut greatest: Option<Vec<u8>> = Some(Vec::new());
-        for group in &self.groups {
-            greatest = greatest
-                .filter(|_| !group.span.end.is_empty())
-                .map(|end| end.max(group.span.end.clone()));
-            self.ends.push(greatest.clone());
+        for Group { span, .. } in &self.groups {
+            let greatest = self.ends.last().filter(|end| reaches(end, &span.end));
+            self.ends.push(greatest.unwrap_or(&span.end).clone());
         }
         self.filter = combine(self.groups.iter().map(|group| &group.span), FILTER_SPANS_MAX);
     }
 
     /// The groups whose spans overlap a span.
     fn overlapping(&self, span: &Span) -> Vec<usize> {
-        let beyond =
-            self.groups.partition_point(|group| span.end.is_empty() || group.span.start < span.end);
-        let reaches = |at: &usize| {
-            self.ends[*at].as_ref().is_none_or(|end| end.as_slice() > span.start.as_slice())
-        };
-        let candidates = (0..beyond).rev().take_while(reaches);
+        let beyond = self.groups.partition_point(|it| is_before_end(&it.span.start, &span.end));
+        let candidates =
+            (0..beyond).rev().take_while(|at| is_before_end(&span.start, &self.ends[*at]));
         candidates.filter(|at| self.groups[*at].span.overlaps(span)).collect()
     }
 
@@ -364,32 +357,14 @@ impl Subscribers {
 /// Adds the spans `more` to those of `filter`. The result covers both, and is merged into at most [`FILTER_SPANS_MAX`]
 /// disjoint spans.
 pub(super) fn widen<'a>(filter: &'a [Span], more: impl Iterator<Item = &'a Span>) -> Vec<Span> {
-    let mut spans: Vec<_> = filter.iter().chain(more).collect();
-    spans.sort_by_key(|span| &span.start);
-    combine(spans.into_iter(), FILTER_SPANS_MAX)
+    combine(filter.iter().chain(more), FILTER_SPANS_MAX)
 }
 
-/// Combines spans, which are ordered by their start, until they are disjoint and at most `count`.
+/// Combines spans until they are disjoint and at most `count`.
 fn combine<'a>(spans: impl Iterator<Item = &'a Span>, count: usize) -> Vec<Span> {
-    let mut disjoint: Vec<Span> = Vec::new();
-    for span in spans {
-        match disjoint.last_mut() {
-            Some(last) if last.end.is_empty() => break,
-            Some(last) if span.start <= last.end => {
-                let is_further = span.end.is_empty() || span.end > last.end;
-                if is_further {
-                    last.end.clone_from(&span.end);
-                }
-            }
-            _ => disjoint.push(span.clone()),
-        }
-    }
+    let disjoint: Vec<Span> = merge_spans(spans.cloned().collect(), Touching::Join);
     let neighbours = disjoint.len().div_ceil(count).max(1);
-    let hull = |part: &[Span]| {
-        let end = part.last().map(|last| last.end.clone()).unwrap_or_default();
-        Span { start: part[0].start.clone(), end }
-    };
-    disjoint.chunks(neighbours).map(hull).collect()
+    disjoint.chunks(neighbours).filter_map(|run| run.iter().cloned().reduce(Span::hull)).collect()
 }
 
 #[cfg(test)]

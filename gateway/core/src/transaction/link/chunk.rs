@@ -5,7 +5,7 @@ use crate::transaction::write::{Write, WriteOp};
 use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step;
 use rangedb_types::key::is_system_key;
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, Touching, merge_spans};
 
 /// Changes of another cluster, and the position of their link before and after them.
 #[derive(Clone, Debug)]
@@ -69,14 +69,7 @@ impl Chunk {
                 writes.dedup_by(|later, first| later.key == first.key);
             }
             ChunkContent::DeleteSpans(spans) => {
-                spans.sort_by(|a, b| a.start.cmp(&b.start));
-                spans.dedup_by(|next, joined| {
-                    let touches = joined.end.is_empty() || next.start <= joined.end;
-                    if touches && !joined.covers(next) {
-                        joined.end.clone_from(&next.end);
-                    }
-                    touches
-                });
+                *spans = merge_spans(std::mem::take(spans), Touching::Join);
             }
         }
     }

@@ -127,7 +127,8 @@ impl ApplyThread {
         let (range, old_id) = (&*old.descriptor, old.descriptor.range_id);
         self.cut_tombstones(&range.span, successors)?;
         let (snapshot, mut batch) = (self.engine.snapshot(), WriteBatch::new());
-        for span in uncovered(&range.span, successors) {
+        let kept: Vec<Span> = successors.iter().map(|it| it.span.clone()).collect();
+        for span in range.span.clone().without(&kept) {
             for span in replicated_spans(&RangeDescriptor { span, ..range.clone() }) {
                 batch.delete_span(span.family, &span.lower, &span.upper);
             }
@@ -176,20 +177,4 @@ impl ApplyThread {
         }
         Ok(())
     }
-}
-
-/// The parts of `span` that none of the `ranges` covers. The ranges must lie inside the span, in key order.
-fn uncovered(span: &Span, ranges: &[RangeDescriptor]) -> Vec<Span> {
-    let (mut parts, mut start) = (Vec::new(), span.start.clone());
-    for range in ranges {
-        if start < range.span.start {
-            parts.push(Span { start, end: range.span.start.clone() });
-        }
-        if range.span.end == span.end {
-            return parts;
-        }
-        start = range.span.end.clone();
-    }
-    parts.push(Span { start, end: span.end.clone() });
-    parts
 }
