@@ -26,7 +26,7 @@ pub use password::{
     InvalidPassword, PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN, hash_password, hash_store_password,
     verify_password,
 };
-pub use permissions::{End, Permissions};
+pub use permissions::Permissions;
 pub use principals::{Principals, Session};
 pub use records::{
     ADMIN_ROLE, AUTH_PREFIX, ApiKeyRecord, BUILT_IN_ROLES, DESCRIPTION_BYTES_MAX, GRANTS_MAX,

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use rangedb_auth::{
-    Action, Author, Change, End, Secret, StoreChange, StorePrincipals, hash_store_password,
+    Action, Author, Change, Secret, StoreChange, StorePrincipals, hash_store_password,
 };
 use rangedb_etcd::api::{AccessControl, Client, Handler, STREAMS};
 use rangedb_etcd::{Access, Error, KeySpan};
@@ -208,7 +208,7 @@ impl rangedb_etcd::Caller for EtcdCaller {
 
     fn may(&self, access: Access, span: &KeySpan) -> Result<(), Error> {
         let action = to_action(access);
-        let allowed = self.0.read().may_in_span(action, &span.start, End::Before(&span.end));
+        let allowed = self.0.read().may_in_span(action, &span.start, &span.end);
         allowed.map_err(|failure| self.refuse(failure))
     }
 
@@ -219,7 +219,7 @@ impl rangedb_etcd::Caller for EtcdCaller {
     fn first_unwritable(&self, span: &KeySpan) -> Option<Bytes> {
         let caller = self.0.read();
         let permissions = caller.session().permissions();
-        let denied = permissions.first_denied(Action::Write, &span.start, End::Before(&span.end));
+        let denied = permissions.first_denied(Action::Write, &span.start, &span.end);
         denied.map(Bytes::copy_from_slice)
     }
 

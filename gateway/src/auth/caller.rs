@@ -1,7 +1,7 @@
 //! The caller of a request.
 
 use super::{AuditEvent, Auth, Outcome, Protected, StoreAccess};
-use rangedb_auth::{Action, Author, CredentialError, End, Identity, Session};
+use rangedb_auth::{Action, Author, CredentialError, Identity, Session};
 use rangedb_gateway_core::cluster::CopyTime;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::not_authenticated::Reason;
@@ -311,26 +311,25 @@ impl Caller {
 
     /// For keys whose permissions an earlier call has checked. An empty `end` is unbounded.
     pub fn check_open(&self, start: &[u8], end: &[u8]) -> Result<(), Failure> {
-        self.auth.cluster.closed.check_span(false, start, bound(End::from_wire(end)))
+        self.auth.cluster.closed.check_span(false, start, end)
     }
 
     /// Checks the permission for all keys from `start` to `end`, and that none of them is closed.
-    pub fn may_in_span(&self, action: Action, start: &[u8], end: End<'_>) -> Result<(), Failure> {
+    pub fn may_in_span(&self, action: Action, start: &[u8], end: &[u8]) -> Result<(), Failure> {
         if let Some(key) = self.session.permissions().first_denied(action, start, end) {
             return Err(denied(action, key));
         }
         match action {
             Action::Admin => Ok(()),
             Action::Read | Action::Write => {
-                self.auth.cluster.closed.check_span(self.writes_natively(action), start, bound(end))
+                self.auth.cluster.closed.check_span(self.writes_natively(action), start, end)
             }
         }
     }
 
     /// True if the caller may write all keys of a span; an empty `end` is unbounded. False is no refusal, and is not audited.
     pub fn writes_all(&self, start: &[u8], end: &[u8]) -> bool {
-        self.may_in_span(Action::Write, start, End::from_wire(end)).is_ok()
-            && check_not_reserved(start).is_ok()
+        self.may_in_span(Action::Write, start, end).is_ok() && check_not_reserved(start).is_ok()
     }
 
     /// As whom the caller may change the users of the store that this gateway serves.
@@ -341,7 +340,7 @@ impl Caller {
 
     /// Checks that the caller is an administrator of the whole cluster.
     pub fn may_administer(&self) -> Result<(), Failure> {
-        self.may_in_span(Action::Admin, b"", End::Unbounded)
+        self.may_in_span(Action::Admin, b"", b"")
     }
 }
 
@@ -351,13 +350,6 @@ pub(super) fn check_not_reserved(key: &[u8]) -> Result<(), Failure> {
         return Err(Failure::SystemKey(LimitError::SystemKey.to_string()));
     }
     Ok(())
-}
-
-const fn bound(end: End<'_>) -> Option<&[u8]> {
-    match end {
-        End::Before(end) => Some(end),
-        End::Unbounded => None,
-    }
 }
 
 fn denied(action: Action, key: &[u8]) -> Failure {

@@ -6,7 +6,7 @@
 use super::Caller;
 use super::caller::check_not_reserved;
 use bytes::Bytes;
-use rangedb_auth::{Action, End, Identity};
+use rangedb_auth::{Action, Identity};
 use rangedb_gateway_core::admission::request_units;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::conditional_operation::Operation;
@@ -39,13 +39,9 @@ fn check_keys(caller: &Caller, action: Action, keys: &[Bytes]) -> Result<(), Fai
     keys.iter().try_for_each(|key| caller.may(action, key))
 }
 
-fn check_span(caller: &Caller, action: Action, start: &[u8], end: &[u8]) -> Result<(), Failure> {
-    caller.may_in_span(action, start, End::from_wire(end))
-}
-
 /// A span that a request gives by its bounds must not begin among the reserved keys.
 fn check_bounds(caller: &Caller, action: Action, start: &[u8], end: &[u8]) -> Result<(), Failure> {
-    check_span(caller, action, start, end)?;
+    caller.may_in_span(action, start, end)?;
     check_not_reserved(start)
 }
 
@@ -98,7 +94,7 @@ impl Protected for QueryRequest {
         };
         let Some(span) = query.span() else { return Ok(()) };
         let check =
-            |span: &rangedb_types::Span| check_span(caller, Action::Read, &span.start, &span.end);
+            |span: &rangedb_types::Span| caller.may_in_span(Action::Read, &span.start, &span.end);
         check(&span).map_err(|failure| {
             // A key that the query asks for tells more than one that lies between them.
             let parts = query.key_spans();
@@ -270,6 +266,6 @@ needs! {
 impl Protected for ReclaimRequest {
     fn check(&self, caller: &Caller) -> Result<(), Failure> {
         let span = rangedb_types::Span::of_prefix(&self.prefix);
-        check_span(caller, Action::Admin, &span.start, &span.end)
+        caller.may_in_span(Action::Admin, &span.start, &span.end)
     }
 }

@@ -9,7 +9,7 @@
 use crate::errors::Failure;
 use parking_lot::RwLock;
 use rangedb_proto::v1::EtcdStore;
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, is_before_end};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
@@ -98,11 +98,10 @@ impl ClosedPrefixes {
         &self,
         is_native_write: bool,
         start: &[u8],
-        end: Option<&[u8]>,
+        end: &[u8],
     ) -> Result<(), Failure> {
         self.check(is_native_write, |span| {
-            let ends_before = end.is_some_and(|end| *end <= span.start[..]);
-            !ends_before && (span.end.is_empty() || *start < span.end[..])
+            is_before_end(&span.start, end) && is_before_end(start, &span.end)
         })
     }
 
