@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use rangedb_gateway_core::transaction::{ReservationGuard, ReservationPlan};
 use rangedb_service::calls::CallMemory;
 use rangedb_service::memory::{MemoryLimit, MemoryUsage};
-use rangedb_types::Timestamp;
+use rangedb_types::{Span, Timestamp};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -147,7 +147,7 @@ impl Backend for Fake {
         version: Timestamp,
     ) -> BoxFuture<'a, Result<Vec<Option<Record>>, Error>> {
         self.answer("get", |data| {
-            Ok(keys.iter().map(|key| data.read(&KeySpan::of_key(key), version).pop()).collect())
+            Ok(keys.iter().map(|key| data.read(&Span::of_key(key).into(), version).pop()).collect())
         })
     }
 
@@ -206,7 +206,7 @@ impl Backend for Fake {
         ConditionalWrite { write, expected, .. }: ConditionalWrite,
     ) -> BoxFuture<'a, Result<Option<Timestamp>, Error>> {
         self.answer("write_if", |data| {
-            let current = data.read(&KeySpan::of_key(&write.key), Timestamp::ZERO).pop();
+            let current = data.read(&Span::of_key(&write.key).into(), Timestamp::ZERO).pop();
             if current.map(|it| it.version) != expected {
                 return Ok(None);
             }

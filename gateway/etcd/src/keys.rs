@@ -11,7 +11,8 @@
 //! A lease is written as 8 bytes, big-endian.
 
 use bytes::Bytes;
-use rangedb_types::key::{ETCD_KEY_KIND, prefix_end};
+use rangedb_types::Span;
+use rangedb_types::key::ETCD_KEY_KIND;
 use rangedb_types::limits::KEY_BYTES_MAX;
 
 const LEASE_ID_BYTES: usize = 8;
@@ -28,39 +29,8 @@ impl LeaseId {
     }
 }
 
-/// Native keys from `start` to before `end`. Unlike in [`rangedb_types::Span`], there is always an end.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct KeySpan {
-    pub start: Bytes,
-    pub end: Bytes,
-}
-
-impl KeySpan {
-    /// The span that contains only this key.
-    pub fn of_key(key: &[u8]) -> Self {
-        let end = Bytes::from([key, &[0]].concat());
-        Self { start: end.slice(..key.len()), end }
-    }
-
-    /// `prefix` has a byte below 0xFF, as all prefixes within a store have.
-    fn of_prefix(prefix: Bytes) -> Self {
-        Self { end: prefix_end(&prefix).into(), start: prefix }
-    }
-
-    /// True if the span can contain no key.
-    pub fn is_empty(&self) -> bool {
-        self.start >= self.end
-    }
-
-    /// True if the span can contain `start` and no other key.
-    pub fn is_one_key(&self) -> bool {
-        self.end.split_last() == Some((&0, &self.start[..]))
-    }
-
-    pub fn contains(&self, key: &[u8]) -> bool {
-        &self.start[..] <= key && key < &self.end[..]
-    }
-}
+/// A span of native keys. Its end is never unbounded, because every prefix within a store has a byte below 0xFF.
+pub type KeySpan = Span<Bytes>;
 
 /// Builds and takes apart the native keys of one store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -121,7 +91,7 @@ impl Keys {
     }
 
     pub fn all_leases(&self) -> KeySpan {
-        KeySpan::of_prefix(self.join(b'l', &[], &[]))
+        Span::of_prefix(&self.join(b'l', &[], &[])).into()
     }
 
     /// The lease whose record has this native key.
@@ -136,11 +106,11 @@ impl Keys {
     }
 
     pub fn attachments(&self, lease: LeaseId) -> KeySpan {
-        KeySpan::of_prefix(self.attachment(lease, &[]))
+        Span::of_prefix(&self.attachment(lease, &[])).into()
     }
 
     pub fn all_attachments(&self) -> KeySpan {
-        KeySpan::of_prefix(self.join(b'a', &[], &[]))
+        Span::of_prefix(&self.join(b'a', &[], &[])).into()
     }
 
     /// The client's key in a native key from [`Self::attachments`].

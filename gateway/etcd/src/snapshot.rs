@@ -18,6 +18,7 @@ use futures::stream::{self, BoxStream, TryStreamExt as _};
 use rangedb_etcd_snapshot::{HASH_BYTES, KeyValue, Lease, PAGE_BYTES, Writer};
 use rangedb_service::calls::CallReservation;
 use rangedb_types::Timestamp;
+use rangedb_types::key::next_key;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -198,7 +199,7 @@ impl View {
             });
             let (page, _page_memory, memory) = read.await?;
             let Some(last) = page.last() else { return Ok(list) };
-            span.start = KeySpan::of_key(&last.key).end;
+            span.start = next_key(&last.key).into();
             self.memory.merge(memory);
             for record in page {
                 list.push(convert(self, record)?);

@@ -7,7 +7,6 @@
 use super::compare::Comparer;
 use super::overlay::{Overlay, Slot};
 use super::program::{Operation, Program};
-use super::span_set::SpanSet;
 use crate::backend::Write;
 use crate::error::Error;
 use crate::keys::{KeySpan, Keys, LeaseId};
@@ -20,6 +19,7 @@ use crate::wire::{
 use crate::work::Steps;
 use bytes::Bytes;
 use rangedb_service::calls::CallMemoryExhausted;
+use rangedb_types::SpanSet;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// So many Ranges may read keys again that earlier ones of their Txn have read. For further ones the spans are read

@@ -12,7 +12,6 @@ mod overlay;
 mod program;
 mod range;
 mod select;
-mod span_set;
 #[cfg(test)]
 mod tests;
 mod txn;

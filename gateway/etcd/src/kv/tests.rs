@@ -12,6 +12,7 @@ use crate::wire::response_op::Response;
 use crate::wire::*;
 use bytes::Bytes;
 use rangedb_types::Timestamp;
+use rangedb_types::key::next_key;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -134,7 +135,7 @@ async fn a_paged_list_counts_once_and_stays_at_its_revision() {
         if request.revision == 0 {
             request.revision = page.header.unwrap().revision;
         }
-        request.key = KeySpan::of_key(&page.kvs.last().unwrap().key).end;
+        request.key = next_key(&page.kvs.last().unwrap().key).into();
         pages.push((page.kvs.len(), page.count, page.more));
         write(&store, put(added)).await;
     }

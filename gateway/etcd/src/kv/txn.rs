@@ -4,7 +4,6 @@
 use super::evaluate::{Path, State};
 use super::program::{Operation, Part, Program};
 use super::range::Present;
-use super::span_set::SpanSet;
 use crate::backend::{Commit, Record, Scan};
 use crate::call::{Access, Call};
 use crate::error::Error;
@@ -14,7 +13,7 @@ use crate::store::{Store, until_no_conflict};
 use crate::wire::{RangeResponse, TxnResponse};
 use bytes::Bytes;
 use rangedb_gateway_core::transaction::{ReservationGuard, ReservationPlan};
-use rangedb_types::planted;
+use rangedb_types::{SpanSet, planted};
 use tokio::task::coop::consume_budget;
 
 /// A Txn that writes at most so many single keys and leases in its branches reads them together with the keys of its
@@ -25,7 +24,7 @@ const EARLY_KEYS_MAX: usize = 8;
 #[derive(Default)]
 struct Wanted {
     keys: Vec<Bytes>,
-    spans: SpanSet,
+    spans: SpanSet<Bytes>,
 }
 
 impl Wanted {

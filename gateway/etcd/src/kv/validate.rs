@@ -1,6 +1,5 @@
 //! Refuses the requests that etcd refuses, with the same error if there are several reasons. Pure.
 
-use super::span_set::SpanSet;
 use crate::error::Error;
 use crate::keys::{KeySpan, Keys};
 use crate::store::Limits;
@@ -9,6 +8,7 @@ use crate::wire::request_op::Request;
 use crate::wire::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use crate::work::Steps;
 use bytes::Bytes;
+use rangedb_types::{Span, SpanSet};
 use std::collections::BTreeSet;
 
 pub(super) const fn key(key: &[u8]) -> Result<(), Error> {
@@ -72,7 +72,7 @@ fn operations(request: &TxnRequest, keys: &Keys, operations_max: usize) -> Resul
 #[derive(Default)]
 struct Written<'a> {
     puts: BTreeSet<&'a Bytes>,
-    deletions: SpanSet,
+    deletions: SpanSet<Bytes>,
 }
 
 impl<'a> Written<'a> {
@@ -121,7 +121,7 @@ impl<'a> Written<'a> {
 /// In the client's keys.
 fn span_of(deletion: &DeleteRangeRequest) -> KeySpan {
     if deletion.range_end.is_empty() {
-        return KeySpan::of_key(&deletion.key);
+        return Span::of_key(&deletion.key).into();
     }
     KeySpan { start: deletion.key.clone(), end: deletion.range_end.clone() }
 }

@@ -8,13 +8,14 @@
 use super::deadlines::{Deadlines, GRACE};
 use crate::backend::{ChangeBatch, ChangeKind, ChangeStream, Follow, Record, Scan};
 use crate::error::Error;
-use crate::keys::{KeySpan, LeaseId};
+use crate::keys::LeaseId;
 use crate::open_call::OpenCall;
 use crate::store::Store;
 use futures::StreamExt as _;
 use rangedb_host::SystemRandom;
 use rangedb_types::Random as _;
 use rangedb_types::Timestamp;
+use rangedb_types::key::next_key;
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -99,7 +100,7 @@ impl Reaper {
                 deadlines.found(store.decode_lease(record)?, version, staggered_now());
             }
             let Some(last) = page.get(PAGE_LEASES - 1) else { break };
-            rest.start = KeySpan::of_key(&last.key).end;
+            rest.start = next_key(&last.key).into();
         }
         let (wanted, asked) = watch::channel(Timestamp::ZERO);
         let span = store.keys.all_leases();

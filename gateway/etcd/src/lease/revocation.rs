@@ -11,12 +11,13 @@ use super::Lease;
 use crate::backend::{Commit, Scan, Write};
 use crate::call::Call;
 use crate::error::Error;
-use crate::keys::{KeySpan, LeaseId};
+use crate::keys::LeaseId;
 use crate::records::LeaseRecord;
 use crate::store::{Store, until_no_conflict};
 use crate::wire::{LeaseRevokeRequest, LeaseRevokeResponse};
 use rangedb_host::Backoff;
 use rangedb_types::Timestamp;
+use rangedb_types::key::next_key;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -192,7 +193,7 @@ impl Store {
                 }
             }
             let Some(last) = page.get(PAGE_KEYS - 1) else { return Ok((writes, bytes)) };
-            rest.start = KeySpan::of_key(&last.key).end;
+            rest.start = next_key(&last.key).into();
         }
     }
 }
