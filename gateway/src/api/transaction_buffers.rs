@@ -7,6 +7,7 @@ use rangedb_gateway_core::transaction::{Keyed as _, ReadSet, Write, WriteOp, dig
 use rangedb_host::{blocking, catch_panic};
 use rangedb_proto::v1;
 use rangedb_proto::v1::transaction_write::WriteOp as WireWriteOp;
+use rangedb_types::Span;
 use rangedb_types::limits::{BATCH_BYTES_MAX, BATCH_WRITES_MAX};
 
 /// Up to these limits, writes are sorted and hashed on the async runtime; more are moved to a blocking thread.
@@ -41,7 +42,7 @@ impl ReadBuffer {
         for span in reads.spans {
             validation::span(&span.start, &span.end)?;
             self.bytes += span.start.len() + span.end.len();
-            self.reads.spans.push((span.start, span.end));
+            self.reads.spans.push(Span { start: span.start, end: span.end });
         }
         let items = self.reads.keys.len() + self.reads.spans.len();
         if self.bytes > BATCH_BYTES_MAX || items > ITEMS_MAX {
@@ -182,7 +183,7 @@ mod tests {
     async fn overlapping_reads_are_checked_once_and_keep_their_digest() {
         let reads = |spans: &[(&'static str, &'static str)]| ReadSet {
             keys: Vec::new(),
-            spans: spans.iter().map(|&(start, end)| (start.into(), end.into())).collect(),
+            spans: spans.iter().map(|it| Span { start: it.0.into(), end: it.1.into() }).collect(),
         };
         let sorted =
             reads(&[("a", "e"), ("b", "c"), ("d", "f"), ("g", "i"), ("h", ""), ("x", "y")]);

@@ -17,7 +17,7 @@ use rangedb_proto::internal::v1::transaction_step::{self, Kind};
 use rangedb_proto::internal::v1::{
     TakeAbandonedIntentsRequest, TakeAbandonedIntentsResponse, UnresolvedPrimary,
 };
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -114,10 +114,10 @@ async fn resolve_transaction(
             keys: Vec::new(),
         })
     };
-    let named = primary.intent_spans.iter().map(|span| (span.start.clone(), span.end.clone()));
-    let mut spans: Vec<_> = named.collect();
+    let named = primary.intent_spans.iter().cloned();
+    let mut spans: Vec<_> = named.map(|it| Span { start: it.start, end: it.end }).collect();
     if spans.is_empty() {
-        spans.push((Bytes::new(), Bytes::new()));
+        spans.push(Span::all().into());
     }
     for_each_range(dispatcher, &spans, deadline, &resolve).await?;
     let id = primary.id.unwrap_or_default().into();

@@ -4,8 +4,9 @@
 
 use super::range_batches::Keyed;
 use bytes::Bytes;
-use rangedb_proto::internal::v1::transaction_step::Span;
+use rangedb_proto::internal::v1::transaction_step;
 use rangedb_types::key::{next_key, prefix_end};
+use rangedb_types::{Span, Touching, merge_spans};
 
 /// Maximum number of spans, and length of their bounds. A longer bound is cut, which widens the span.
 const SPANS_MAX: usize = 16;
@@ -15,22 +16,21 @@ const RUNS_MAX: usize = 64;
 
 /// Spans that contain all added keys, and possibly others between them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CondensedSpans(Vec<(Bytes, Bytes)>);
+pub struct CondensedSpans(Vec<Span<Bytes>>);
 
 impl CondensedSpans {
-    pub fn new(spans: Vec<(Bytes, Bytes)>) -> Self {
+    pub fn new(spans: Vec<Span<Bytes>>) -> Self {
         let mut condensed = Self(spans);
         condensed.condense();
         condensed
     }
 
-    /// Start and exclusive end of every span; an empty end is unbounded.
-    pub fn as_slice(&self) -> &[(Bytes, Bytes)] {
+    pub fn as_slice(&self) -> &[Span<Bytes>] {
         &self.0
     }
 
     pub fn add(&mut self, key: &[u8]) {
-        if self.0.iter().any(|(start, end)| contains(start, end, key)) {
+        if self.0.iter().any(|span| span.contains(key)) {
             return;
         }
         self.0.push(covering(key, key));
@@ -45,56 +45,36 @@ impl CondensedSpans {
 
     /// Adds all keys of a span.
     pub(super) fn add_span(&mut self, start: &[u8], end: &[u8]) {
-        let (start, last) = covering(start, end);
-        self.0.push((start, if end.is_empty() { Bytes::new() } else { last }));
+        let span = covering(start, end);
+        self.0.push(if end.is_empty() { Span { end: Bytes::new(), ..span } } else { span });
         self.condense();
     }
 
-    pub(super) fn to_wire(&self) -> Vec<Span> {
-        self.0.iter().cloned().map(|(start, end)| Span { start, end }).collect()
+    pub(super) fn to_wire(&self) -> Vec<transaction_step::Span> {
+        self.0.iter().cloned().map(Into::into).collect()
     }
 
     fn condense(&mut self) {
-        self.0.sort();
-        let mut joined: Vec<(Bytes, Bytes)> = Vec::with_capacity(self.0.len());
-        for (start, end) in self.0.drain(..) {
-            match joined.last_mut() {
-                Some((_, last)) if last.is_empty() || *last >= start => {
-                    if !last.is_empty() && (end.is_empty() || end > *last) {
-                        *last = end;
-                    }
-                }
-                _ => joined.push((start, end)),
-            }
+        self.0 = merge_spans(std::mem::take(&mut self.0), Touching::Join);
+        while self.0.len() > SPANS_MAX {
+            let gaps = self.0.windows(2).enumerate();
+            let at = gaps.max_by_key(|(_, pair)| closeness(pair)).map_or(0, |(at, _)| at);
+            self.0[at].end = self.0.remove(at + 1).end;
         }
-        while joined.len() > SPANS_MAX {
-            let at = closest_pair(&joined);
-            let (_, end) = joined.remove(at + 1);
-            joined[at].1 = end;
-        }
-        self.0 = joined;
     }
 }
 
 /// A span that contains all keys from `first` to `last`. Long bounds are shortened, which widens the span.
-fn covering(first: &[u8], last: &[u8]) -> (Bytes, Bytes) {
+fn covering(first: &[u8], last: &[u8]) -> Span<Bytes> {
     let start = Bytes::copy_from_slice(&first[..first.len().min(BOUND_BYTES_MAX)]);
     let end = last.get(..BOUND_BYTES_MAX).map_or_else(|| next_key(last), prefix_end);
-    (start, end.into())
+    Span { start, end: end.into() }
 }
 
-fn contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
-    start <= key && (end.is_empty() || key < end)
-}
-
-/// The index of the span that is best merged with the next one. The bounds of their gap have the longest common prefix,
-/// so the gap probably contains few keys.
-fn closest_pair(spans: &[(Bytes, Bytes)]) -> usize {
-    let common = |pair: &[(Bytes, Bytes)]| {
-        pair[0].1.iter().zip(pair[1].0.iter()).take_while(|(a, b)| a == b).count()
-    };
-    let pairs = spans.windows(2).map(common).enumerate();
-    pairs.max_by_key(|(_, common)| *common).map_or(0, |(at, _)| at)
+/// The length of the common prefix of the bounds of the gap between two spans. The longer it is, the fewer keys the gap
+/// probably contains.
+pub(super) fn closeness(pair: &[Span<Bytes>]) -> usize {
+    pair[0].end.iter().zip(&pair[1].start).take_while(|(a, b)| a == b).count()
 }
 
 #[cfg(test)]
@@ -109,11 +89,14 @@ mod tests {
             let keys: Vec<_> = (0..count).map(key).collect();
             let mut spans = CondensedSpans::of_sorted(&keys);
             spans.add_span(b"y", b"");
-            let covers = |key: &[u8]| spans.0.iter().any(|(start, end)| contains(start, end, key));
+            let covers = |key: &[u8]| spans.0.iter().any(|span| span.contains(key));
             assert!(keys.iter().all(|key| covers(key)) && covers(b"y") && covers(b"zz"));
             assert!(!covers(b"a") && spans.0.len() <= SPANS_MAX);
             assert!(
-                spans.0.iter().all(|(start, end)| start.len().max(end.len()) <= BOUND_BYTES_MAX)
+                spans
+                    .0
+                    .iter()
+                    .all(|Span { start, end }| start.len().max(end.len()) <= BOUND_BYTES_MAX)
             );
         }
     }
@@ -125,7 +108,7 @@ mod tests {
             spans.add(format!("account/{number:04}").as_bytes());
             spans.add(format!("transfer/{number:04}").as_bytes());
         }
-        let starts: Vec<_> = spans.as_slice().iter().map(|(start, _)| start.clone()).collect();
+        let starts: Vec<_> = spans.as_slice().iter().map(|span| span.start.clone()).collect();
         assert_eq!(starts.len(), SPANS_MAX);
         assert!(
             starts
@@ -133,7 +116,7 @@ mod tests {
                 .all(|start| start.starts_with(b"account") || start.starts_with(b"transfer"))
         );
         let across =
-            |(start, end): &(Bytes, Bytes)| start.starts_with(b"a") && end.starts_with(b"t");
+            |Span { start, end }: &Span<Bytes>| start.starts_with(b"a") && end.starts_with(b"t");
         assert!(!spans.as_slice().iter().any(across));
     }
 
@@ -152,12 +135,15 @@ mod tests {
                 let found = spans.as_slice();
                 assert!(found.len() <= SPANS_MAX);
                 assert!(
-                    found.windows(2).all(|pair| !pair[0].1.is_empty() && pair[0].1 < pair[1].0)
+                    found
+                        .windows(2)
+                        .all(|pair| !pair[0].end.is_empty() && pair[0].end < pair[1].start)
                 );
                 for key in &keys {
-                    assert!(found.iter().any(|(start, end)| contains(start, end, key)));
+                    assert!(found.iter().any(|span| span.contains(key)));
                 }
-                let bytes: usize = found.iter().map(|(start, end)| start.len() + end.len()).sum();
+                let bytes: usize =
+                    found.iter().map(|Span { start, end }| start.len() + end.len()).sum();
                 assert!(bytes <= 2 * SPANS_MAX * BOUND_BYTES_MAX);
             }
         }

@@ -14,8 +14,8 @@ use crate::reads::batch_get;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
-use rangedb_types::Timestamp;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
+use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -135,7 +135,7 @@ impl Conditional {
     }
 
     /// One single-key span for each key that the call may read or write, whether its conditions hold or not.
-    fn spans(&self) -> Vec<(Bytes, Bytes)> {
+    fn spans(&self) -> Vec<Span<Bytes>> {
         let all = [&self.then, &self.otherwise].into_iter().flat_map(|it| self.with_checks(it));
         all.map(|write| write.span()).collect()
     }

@@ -12,7 +12,7 @@ use crate::routing::{KeyPosition, reaches};
 use bytes::Bytes;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeDeleteRange, WriteIdentity};
-use rangedb_types::Timestamp;
+use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -33,7 +33,7 @@ pub async fn delete_range(
             Err(failure) => return Err(final_failure(identity, restarts.failure(failure))),
         };
         let is_in_one = reaches(&range_end, &end);
-        let span = (start.clone(), end.clone());
+        let span = Span { start: start.clone(), end: end.clone() };
         let deleted = if is_in_one {
             delete_in_one(dispatcher, span, identity.clone(), deadline).await
         } else {
@@ -82,7 +82,7 @@ fn final_failure(identity: WriteIdentity, failure: Failure) -> Failure {
 
 async fn delete_in_several(
     dispatcher: &Arc<Dispatcher>,
-    span: (Bytes, Bytes),
+    span: Span<Bytes>,
     identity: WriteIdentity,
     losses: usize,
     deadline: Instant,
@@ -95,7 +95,7 @@ async fn delete_in_several(
 
 async fn delete_in_one(
     dispatcher: &Dispatcher,
-    (start, end): (Bytes, Bytes),
+    Span { start, end }: Span<Bytes>,
     identity: WriteIdentity,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {

@@ -23,7 +23,7 @@ pub fn digest(writes: &[Write], reads: Option<&ReadSet>) -> u64 {
         context.update(&ttl_ms.to_be_bytes());
     }
     if let Some(ReadSet { keys, spans }) = reads.filter(|reads| !reads.is_empty()) {
-        let bounds = spans.iter().flat_map(|(start, end)| [start, end]);
+        let bounds = spans.iter().flat_map(|span| [&span.start, &span.end]);
         for (kind, bytes) in keys.iter().map(|key| (4, key)).chain(bounds.map(|bound| (5, bound))) {
             context.update(&[kind]);
             context.update(&(bytes.len() as u64).to_be_bytes());

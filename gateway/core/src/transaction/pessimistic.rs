@@ -17,7 +17,7 @@ use bytes::Bytes;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind, LockedSpan};
 use rangedb_types::limits::BATCH_BYTES_MAX;
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -284,7 +284,7 @@ impl PessimisticCommitter<'_> {
     /// One-phase commit, if all spans lie in one range.
     async fn one_phase(&self, reads: Option<&ReadSet>) -> Result<Timestamp, Failure> {
         let spans = self.state.spans.as_slice();
-        let (Some((start, _)), Some((_, end))) = (spans.first(), spans.last()) else {
+        let Some((Span { start, .. }, Span { end, .. })) = spans.first().zip(spans.last()) else {
             return Ok(self.token.id);
         };
         let own = LockedSpan { reads: reads.map(ReadSet::to_wire), ..self.locked_span(start, end) };

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rangedb_proto::internal::v1::TransactionStepResult;
 use rangedb_proto::internal::v1::transaction_step::Kind;
+use rangedb_types::{Span, is_before_end, reaches};
 use tokio::time::Instant;
 
 /// Limits of a batch of a small transaction. Each batch is one round of consensus.
@@ -75,17 +76,16 @@ impl<'a> Batcher<'a> {
         wanted: &[usize],
         limits: BatchLimits,
     ) -> Result<usize, Failure> {
-        let inside = |end: &[u8], key: &Bytes| end.is_empty() || key[..] < *end;
         let first = items[wanted[0]].key();
         let end = match self.end.take() {
-            Some(end) if inside(&end, first) => end,
+            Some(end) if is_before_end(first, &end) => end,
             _ => self.range_end(first).await?,
         };
         let mut bytes = 0;
         let fits = |index: &&usize| {
             let item = &items[**index];
             bytes += item.byte_size();
-            bytes <= limits.bytes && inside(&end, item.key())
+            bytes <= limits.bytes && is_before_end(item.key(), &end)
         };
         let count = wanted.iter().take(limits.keys).take_while(fits).count();
         self.end = Some(end);
@@ -275,20 +275,19 @@ impl<T: Keyed> BatchRunner<'_, T> {
     }
 }
 
-/// Executes a step in every range of every span, page by page. Spans consist of a start and an exclusive end, which
-/// may be empty.
+/// Executes a step in every range of every span, page by page.
 pub(super) async fn for_each_range(
     dispatcher: &Dispatcher,
-    spans: &[(Bytes, Bytes)],
+    spans: &[Span<Bytes>],
     deadline: Instant,
     step: &(dyn Fn(&Bytes, &Bytes) -> Kind + Sync),
 ) -> Result<(), Failure> {
-    for (start, end) in spans {
+    for Span { start, end } in spans {
         let (mut start, mut regroupings) = (start.clone(), 0);
         loop {
             let position = KeyPosition::At(start.clone());
             let range_end = dispatcher.range_end(&position, deadline).await?;
-            let is_last = range_end.is_empty() || (!end.is_empty() && *end <= range_end);
+            let is_last = reaches(&range_end, end);
             let part_end = if is_last { end.clone() } else { range_end };
             let upper = KeyBound::Excluded(part_end.clone());
             let step =

@@ -6,7 +6,7 @@ use crate::dispatch::{Dispatcher, KeyBound};
 use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step::{self, CheckReads, Kind};
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, Touching, TransactionId, merge_spans};
 use tokio::time::Instant;
 
 /// Maximum number and size of reads that are checked by a one-phase commit, if they lie in the range of its writes.
@@ -18,8 +18,7 @@ const ONE_REQUEST_BYTES_MAX: usize = 256 << 10;
 pub struct ReadSet {
     /// Sorted, without duplicates.
     pub keys: Vec<Bytes>,
-    /// Start and exclusive end; an empty end is unbounded.
-    pub spans: Vec<(Bytes, Bytes)>,
+    pub spans: Vec<Span<Bytes>>,
 }
 
 impl ReadSet {
@@ -36,16 +35,9 @@ impl ReadSet {
         self
     }
 
-    /// Joins the sorted spans that overlap, so that the check visits each of their keys once.
-    pub fn with_merged_spans(mut self) -> Self {
-        self.spans.dedup_by(|(start, end), (_, kept_end)| {
-            let overlaps = kept_end.is_empty() || *start < *kept_end;
-            if overlaps && !kept_end.is_empty() && (end.is_empty() || *end > *kept_end) {
-                std::mem::swap(kept_end, end);
-            }
-            overlaps
-        });
-        self
+    /// Joins the spans that overlap, so that the check visits each of their keys once.
+    pub fn with_merged_spans(self) -> Self {
+        Self { keys: self.keys, spans: merge_spans(self.spans, Touching::KeepApart) }
     }
 
     /// Removes the keys that are also written, because the conflict check of a write covers the read of its key.
@@ -59,32 +51,23 @@ impl ReadSet {
     }
 
     pub(super) fn fit_in_one_request(&self) -> bool {
-        let spans = self.spans.iter().map(|(start, end)| start.len() + end.len());
+        let spans = self.spans.iter().map(|span| span.start.len() + span.end.len());
         let bytes: usize = self.keys.iter().map(Bytes::len).chain(spans).sum();
         self.keys.len() + self.spans.len() <= ONE_REQUEST_READS_MAX
             && bytes <= ONE_REQUEST_BYTES_MAX
     }
 
     pub(super) fn to_wire(&self) -> transaction_step::Reads {
-        let spans = self.spans.iter().cloned();
-        transaction_step::Reads {
-            keys: self.keys.clone(),
-            spans: spans.map(|(start, end)| transaction_step::Span { start, end }).collect(),
-        }
+        let spans = self.spans.iter().cloned().map(transaction_step::Span::from).collect();
+        transaction_step::Reads { keys: self.keys.clone(), spans }
     }
 
     /// Extends the bounds of a step so that they include all reads.
     pub(super) fn extend_bounds(&self, first: Bytes, upper: KeyBound) -> (Bytes, KeyBound) {
-        let starts = self.spans.iter().map(|(start, _)| start);
-        let first = self
-            .keys
-            .iter()
-            .chain(starts)
-            .min()
-            .cloned()
-            .map_or(first.clone(), |own| own.min(first));
+        let starts = self.spans.iter().map(|span| &span.start);
+        let first = self.keys.iter().chain(starts).fold(&first, std::cmp::min).clone();
         let upper = self.keys.iter().cloned().map(KeyBound::Included).fold(upper, higher);
-        let ends = self.spans.iter().map(|(_, end)| KeyBound::Excluded(end.clone()));
+        let ends = self.spans.iter().map(|span| KeyBound::Excluded(span.end.clone()));
         (first, ends.fold(upper, higher))
     }
 }
@@ -151,8 +134,8 @@ mod tests {
         Bytes::from_static(text.as_bytes())
     }
 
-    fn span(start: &'static str, end: &'static str) -> (Bytes, Bytes) {
-        (bytes(start), bytes(end))
+    fn span(start: &'static str, end: &'static str) -> Span<Bytes> {
+        Span { start: bytes(start), end: bytes(end) }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_state::State;
 use rangedb_proto::internal::v1::{Intent, TransactionStepResult};
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use tokio::time::Instant;
 use wire::transaction_step::{self, Kind};
@@ -159,7 +159,7 @@ pub(super) async fn resolve_intent(
             execute_step(dispatcher, step, deadline).await.map(|_| ())
         }
         Some(end) => {
-            let span = (intent.key.clone(), end.clone());
+            let span = Span { start: intent.key.clone(), end: end.clone() };
             resolve_span(dispatcher, id, span, version, deadline).await
         }
     }
@@ -169,7 +169,7 @@ pub(super) async fn resolve_intent(
 pub(super) async fn resolve_span(
     dispatcher: &Dispatcher,
     id: TransactionId,
-    span: (Bytes, Bytes),
+    span: Span<Bytes>,
     version: Option<Timestamp>,
     deadline: Instant,
 ) -> Result<(), Failure> {

@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 use prost::Message as _;
 use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::{TokenKeyRequest, TokenSpan, TransactionToken};
-use rangedb_types::Timestamp;
+use rangedb_types::{Span, Timestamp};
 use ring::hmac;
 use std::sync::Arc;
 use std::time::Duration;
@@ -160,7 +160,7 @@ fn signed(key: &hmac::Key, token: &Token) -> Bytes {
         calls: state.calls,
         keys: state.keys,
         write_bytes: state.write_bytes,
-        spans: spans.map(|(start, end)| TokenSpan { start, end }).collect(),
+        spans: spans.map(|Span { start, end }| TokenSpan { start, end }).collect(),
         owner: token.owner.clone(),
         reservation: reservation.map_or(0, |it| it.id.0),
     };
@@ -175,7 +175,7 @@ fn verified(key: &hmac::Key, token: &[u8]) -> Option<Token> {
     let (signed, signature) = token.split_at_checked(token.len().checked_sub(SIGNATURE_BYTES)?)?;
     hmac::verify(key, signed, signature).ok()?;
     let message = TransactionToken::decode(signed.strip_prefix(&[FORMAT])?).ok()?;
-    let spans = message.spans.into_iter().map(|span| (span.start, span.end)).collect();
+    let spans = message.spans.into_iter().map(|it| Span { start: it.start, end: it.end }).collect();
     let state = PessimisticState {
         primary: message.primary,
         snapshot: Timestamp(message.snapshot_version),

@@ -3,6 +3,7 @@
 use super::range_batches::Keyed;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step::{self, write};
+use rangedb_types::Span;
 use rangedb_types::key::next_key;
 
 /// What a transaction does to a key.
@@ -34,9 +35,9 @@ impl Write {
         (&self.key, self.byte_size())
     }
 
-    /// The start and the end of the span that contains only the written key.
-    pub(super) fn span(&self) -> (Bytes, Bytes) {
-        (self.key.clone(), next_key(&self.key).into())
+    /// The span that contains only the written key.
+    pub(super) fn span(&self) -> Span<Bytes> {
+        Span { start: self.key.clone(), end: next_key(&self.key).into() }
     }
 
     pub const fn is_increment(&self) -> bool {

@@ -124,8 +124,7 @@ impl NativeBackend {
         let writes = to_writes(writes)?;
         keys.sort_unstable();
         keys.dedup();
-        let spans = read_spans.into_iter().map(|span| (span.start, span.end)).collect();
-        let reads = ReadSet { keys, spans };
+        let reads = ReadSet { keys, spans: read_spans };
         let is_one_key = writes.len() == 1
             && reads.spans.is_empty()
             && reads.keys.iter().all(|key| *key == writes[0].key);

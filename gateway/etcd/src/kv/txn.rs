@@ -157,9 +157,7 @@ impl Store {
 fn reservation_plan(call: &Call, program: &Program, conflicts: usize) -> Option<ReservationPlan> {
     let spans = || {
         let mut spans = Vec::new();
-        program.visit(&mut |part| {
-            spans.extend(part.access().map(|(_, it)| (it.start.clone(), it.end.clone())))
-        });
+        program.visit(&mut |part| spans.extend(part.access().map(|(_, it)| it.clone())));
         spans
     };
     ReservationPlan::after(conflicts, spans, &|start, end| {

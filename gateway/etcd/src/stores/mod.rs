@@ -163,8 +163,7 @@ impl Stores {
             let writes = vec![done, first];
             commit_aligned(dispatcher, now, writes, ReadSet::default(), deadline).await?;
         } else if contents == Contents::Nothing {
-            let Span { start, end } = Span::of_prefix(&prefix);
-            let empty = ReadSet { keys: Vec::new(), spans: vec![(start.into(), end.into())] };
+            let empty = ReadSet { keys: Vec::new(), spans: vec![Span::of_prefix(&prefix).into()] };
             let writes = vec![metadata::put(&keys, Metadata::new(now))];
             commit_aligned(dispatcher, now, writes, empty, deadline).await?;
         }

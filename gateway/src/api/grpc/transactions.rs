@@ -27,7 +27,7 @@ use rangedb_proto::v1::{
     BeginRequest, BeginResponse, CommitRequest, CommitResponse, RenewRequest, RenewResponse,
     RollbackRequest, RollbackResponse, TakeSnapshotRequest, TakeSnapshotResponse,
 };
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -214,11 +214,8 @@ impl TransactionsService {
         let is_first = received.is_first;
         let (writes, reads, digest) = received.writes.sorted_with_digest(reads).await?;
         if let Some(state) = &token.pessimistic {
-            state
-                .spans
-                .as_slice()
-                .iter()
-                .try_for_each(|(start, end)| caller.check_open(start, end))?;
+            let spans = state.spans.as_slice();
+            spans.iter().try_for_each(|span| caller.check_open(&span.start, &span.end))?;
             return self
                 .commit_pessimistic(token, writes, (reads, is_first), memory, deadline)
                 .await;
@@ -456,7 +453,8 @@ impl TransactionsService {
 
 fn reservation_plan(request: &BeginAgainRequest, caller: &Caller) -> Option<ReservationPlan> {
     let losses = request.lost_attempts as usize;
-    let spans = || request.reserve.iter().map(|it| (it.start.clone(), it.end.clone())).collect();
+    let wanted = request.reserve.iter().cloned();
+    let spans = || wanted.map(|it| Span { start: it.start, end: it.end }).collect();
     ReservationPlan::after(losses, spans, &|start, end| caller.writes_all(start, end))
 }
 

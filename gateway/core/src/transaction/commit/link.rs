@@ -7,7 +7,7 @@ use crate::errors::Failure;
 use crate::transaction::write::Write;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step;
-use rangedb_types::Timestamp;
+use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::Instant;
@@ -50,7 +50,7 @@ pub(in crate::transaction) async fn commit_for_link(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
     (writes, link): (Vec<Write>, LinkCommit),
-    spans: Vec<(Bytes, Bytes)>,
+    spans: Vec<Span<Bytes>>,
     deadline: Instant,
 ) -> Result<(Timestamp, u64), Failure> {
     let link = Arc::new(link);

@@ -39,7 +39,7 @@ use bytes::Bytes;
 use rangedb_host::fault_point;
 use rangedb_proto::internal::v1::WriteIdentity;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
-use rangedb_types::{Timestamp, TransactionId, planted};
+use rangedb_types::{Span, Timestamp, TransactionId, planted};
 use resolution::CommitState;
 use std::sync::Arc;
 use std::time::Duration;
@@ -111,19 +111,16 @@ pub async fn commit_aligned(
 pub async fn delete_span(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
-    (start, end): (Bytes, Bytes),
+    span: Span<Bytes>,
     identity: WriteIdentity,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
     // The start of the span serves as the transaction's primary. An empty start is not a valid key, so the smallest
     // valid key replaces it.
-    let key = if start.is_empty() { Bytes::from_static(&[0]) } else { start.clone() };
+    let key = if span.start.is_empty() { Bytes::from_static(&[0]) } else { span.start.clone() };
     let writes = Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]);
     let committer = Committer {
-        deletion: Some(Arc::new(SpanDeletion {
-            spans: vec![(start, end)],
-            identity: identity.clone(),
-        })),
+        deletion: Some(Arc::new(SpanDeletion { spans: vec![span], identity: identity.clone() })),
         ..Committer::blind(dispatcher, id, writes, deadline)
     };
     committer.two_phase().await.map_err(|failure| match failure {
@@ -134,8 +131,8 @@ pub async fn delete_span(
 
 /// The deletion of spans as a part of a transaction.
 struct SpanDeletion {
-    /// Disjoint spans, each as its start and its exclusive end.
-    spans: Vec<(Bytes, Bytes)>,
+    /// The spans are disjoint.
+    spans: Vec<Span<Bytes>>,
     identity: WriteIdentity,
 }
 
@@ -272,7 +269,7 @@ impl Committer {
 
     fn intent_spans(&self) -> CondensedSpans {
         let mut spans = CondensedSpans::of_sorted(&self.writes);
-        for (start, end) in self.deletion.iter().flat_map(|deletion| &deletion.spans) {
+        for Span { start, end } in self.deletion.iter().flat_map(|deletion| &deletion.spans) {
             spans.add_span(start, end);
         }
         spans

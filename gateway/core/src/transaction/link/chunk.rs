@@ -85,9 +85,9 @@ impl Chunk {
         self.writes().iter().map(|write| write.origin).max().unwrap_or_default()
     }
 
-    pub(super) fn deleted_spans(&self) -> Vec<(Bytes, Bytes)> {
+    pub(super) fn deleted_spans(&self) -> Vec<Span<Bytes>> {
         let ChunkContent::DeleteSpans(spans) = &self.content else { return Vec::new() };
-        spans.iter().map(|span| (span.start.clone().into(), span.end.clone().into())).collect()
+        spans.iter().map(|span| span.clone().into()).collect()
     }
 
     /// The sorted writes of the chunk's transaction, including the write of the link's position. A value that has

@@ -62,7 +62,7 @@ pub async fn await_earlier_writes(
     let step = |start: &Bytes, end: &Bytes| {
         Kind::CheckIntents(CheckIntents { start: start.clone(), end: end.clone(), version })
     };
-    let spans = [(Bytes::from(span.start.clone()), Bytes::from(span.end.clone()))];
+    let spans = [Span::<Bytes>::from(span.clone())];
     let checked = Box::pin(for_each_range(dispatcher, &spans, deadline, &step)).await;
     checked.map_err(|failure| match failure {
         // `CheckIntents` writes nothing, so a missing answer only means that the range is unavailable.

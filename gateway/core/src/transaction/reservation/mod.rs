@@ -18,7 +18,7 @@ use rangedb_proto::internal::v1::TransactionStepResult;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_state::State;
 use rangedb_proto::internal::v1::transaction_step::{Kind, Reserve, Span};
-use rangedb_types::Timestamp;
+use rangedb_types::{Timestamp, reaches};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -112,11 +112,11 @@ async fn begin_reserved(
 ) -> Option<(Timestamp, ReservationGuard)> {
     let id = dispatcher.timestamp(deadline).await.ok()?;
     let mut condensed = CondensedSpans::default();
-    plan.spans.iter().for_each(|(start, end)| condensed.add_span(start, end));
+    plan.spans.iter().for_each(|span| condensed.add_span(&span.start, &span.end));
     let guard = ReservationGuard::new(dispatcher, Some(SpanReservation { id, spans: condensed }));
     let mut step = Reserve {
         id: id.0,
-        spans: plan.spans.into_iter().map(|(start, end)| Span { start, end }).collect(),
+        spans: plan.spans.into_iter().map(Span::from).collect(),
         admitted: Vec::new(),
         wait_ms: TURN_WAIT_MS,
     };
@@ -183,7 +183,7 @@ async fn in_first_range(
     let answered =
         dispatcher.execute(&operation, Execution::new(Instant::now(), deadline, true)).await?;
     let range_end = Bytes::copy_from_slice(&answered.route.descriptor.span.end);
-    left.retain(|span| !range_end.is_empty() && (span.end.is_empty() || span.end > range_end));
+    left.retain(|span| !reaches(&range_end, &span.end));
     if let Some(next) = left.first_mut().filter(|next| next.start < range_end) {
         next.start = range_end;
     }

@@ -1,8 +1,9 @@
 //! Decides whether an attempt of a transaction reserves, and which spans. Pure.
 
-use crate::transaction::read_set::ReadSet;
+use crate::transaction::condensed_spans::closeness;
 use bytes::Bytes;
 use rangedb_types::limits::QUEUED_KEYS_MAX;
+use rangedb_types::{Span, Touching, merge_spans};
 
 /// A transaction reserves its spans after it has lost this many attempts.
 const LOSSES_MIN: usize = 3;
@@ -20,7 +21,7 @@ pub type MayWrite<'a> = &'a (dyn Fn(&[u8], &[u8]) -> bool + Sync);
 #[derive(Debug)]
 pub struct ReservationPlan {
     /// The spans to reserve: disjoint, in key order, and at least one.
-    pub(super) spans: Vec<(Bytes, Bytes)>,
+    pub(super) spans: Vec<Span<Bytes>>,
 }
 
 impl ReservationPlan {
@@ -28,21 +29,20 @@ impl ReservationPlan {
     /// transaction reads and writes, in any order.
     pub fn after(
         losses: usize,
-        spans: impl FnOnce() -> Vec<(Bytes, Bytes)>,
+        spans: impl FnOnce() -> Vec<Span<Bytes>>,
         may_write: MayWrite<'_>,
     ) -> Option<Self> {
         if losses < LOSSES_MIN {
             return None;
         }
         let mut spans = spans();
-        spans.retain(|(start, end)| (end.is_empty() || start < end) && may_write(start, end));
-        let spans = ReadSet { keys: Vec::new(), spans }.sorted().with_merged_spans().spans;
-        let is_small = spans.len() < QUEUED_KEYS_MAX
-            && spans.iter().all(|(start, end)| end.strip_suffix(&[0]) == Some(&start[..]));
+        spans.retain(|span| !span.is_empty() && may_write(&span.start, &span.end));
+        let spans = merge_spans(spans, Touching::KeepApart);
+        let is_small = spans.len() < QUEUED_KEYS_MAX && spans.iter().all(Span::is_one_key);
         if is_small && losses < SMALL_LOSSES_MIN {
             return None;
         }
-        let longest = spans.iter().map(|(start, end)| start.len() + end.len()).max()?;
+        let longest = spans.iter().map(|span| span.start.len() + span.end.len()).max()?;
         let count = (BYTES_MAX / longest.max(1)).min(SPANS_MAX);
         (count > 0).then(|| Self { spans: joined(spans, count, may_write) })
     }
@@ -51,22 +51,18 @@ impl ReservationPlan {
 /// Joins neighbouring spans until at most `count` are left. The gaps whose bounds have the longest common prefix are
 /// closed first, because they probably contain few keys. A gap that the caller may not write stays open; if too many
 /// spans remain, the last ones are dropped.
-fn joined(
-    mut spans: Vec<(Bytes, Bytes)>,
-    count: usize,
-    may_write: MayWrite<'_>,
-) -> Vec<(Bytes, Bytes)> {
+fn joined(mut spans: Vec<Span<Bytes>>, count: usize, may_write: MayWrite<'_>) -> Vec<Span<Bytes>> {
     let mut gaps: Vec<(usize, usize)> = Vec::new();
     for (at, pair) in spans.windows(2).enumerate() {
-        if may_write(&pair[0].0, &pair[1].1) {
-            gaps.push((pair[0].1.iter().zip(&pair[1].0).take_while(|(a, b)| a == b).count(), at));
+        if may_write(&pair[0].start, &pair[1].end) {
+            gaps.push((closeness(pair), at));
         }
     }
     gaps.sort_unstable();
     for (_, at) in gaps.into_iter().rev().take(spans.len().saturating_sub(count)) {
-        spans[at].1 = spans[at + 1].1.clone();
+        spans[at].end = spans[at + 1].end.clone();
     }
-    let mut spans = ReadSet { keys: Vec::new(), spans }.with_merged_spans().spans;
+    let mut spans = merge_spans(spans, Touching::KeepApart);
     spans.truncate(count);
     spans
 }
@@ -75,22 +71,23 @@ fn joined(
 mod tests {
     use super::*;
 
-    fn keys(prefix: &str, count: usize) -> Vec<(Bytes, Bytes)> {
-        let span = |at| (format!("{prefix}{at:04}").into(), format!("{prefix}{at:04}\0").into());
-        (0..count).map(span).collect()
+    fn keys(prefix: &str, count: usize) -> Vec<Span<Bytes>> {
+        let span = |at| Span::of_key(format!("{prefix}{at:04}").as_bytes());
+        (0..count).map(span).map(Span::<Bytes>::from).collect()
     }
 
     #[test]
     fn large_transactions_reserve_sooner_than_small_ones() {
-        let reserves = |losses, spans: Vec<(Bytes, Bytes)>| {
+        let reserves = |losses, spans: Vec<Span<Bytes>>| {
             ReservationPlan::after(losses, || spans, &|_, _| true).is_some()
         };
-        for spans in [keys("a", QUEUED_KEYS_MAX), vec![("a".into(), "".into())]] {
+        for spans in [keys("a", QUEUED_KEYS_MAX), vec![Span { start: "a".into(), end: "".into() }]]
+        {
             assert_eq!([2, 3, 4].map(|it| reserves(it, spans.clone())), [false, true, true]);
         }
         assert_eq!([5, 6, 7].map(|it| reserves(it, keys("a", 2))), [false, true, true]);
-        assert!(!reserves(3, vec![("b".into(), "a".into())]));
-        assert!(!reserves(3, vec![(vec![1; BYTES_MAX].into(), "a".into())]));
+        assert!(!reserves(3, vec![Span { start: "b".into(), end: "a".into() }]));
+        assert!(!reserves(3, vec![Span { start: vec![1; BYTES_MAX].into(), end: "a".into() }]));
     }
 
     #[test]
@@ -99,9 +96,11 @@ mod tests {
         let may_write = |start: &[u8], end: &[u8]| end <= denied || start > denied;
         let all = [keys("z", 2), keys("a", 3000)].concat();
         let spans = ReservationPlan::after(3, || all.clone(), &may_write).unwrap().spans;
-        let covers =
-            |key: &[u8]| spans.iter().any(|(start, end)| (&start[..]..&end[..]).contains(&key));
+        let covers = |key: &[u8]| spans.iter().any(|span| span.contains(key));
         assert_eq!(spans.len(), SPANS_MAX);
-        assert!(all.iter().all(|(key, _)| covers(key) == (key != denied)) && !covers(b"m"));
+        assert!(
+            all.iter().all(|Span { start: key, .. }| covers(key) == (key != denied))
+                && !covers(b"m")
+        );
     }
 }
