@@ -8,6 +8,7 @@ use crate::{Client, Consistency, Version, limits};
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
 use rangedb_proto::v1::{KeyValueEntry, RangeRequest, RangeResponse, RequestContext};
+use rangedb_types::is_before_end;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -94,7 +95,7 @@ impl RangeQuery {
     }
 
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
+        key >= &self.start[..] && is_before_end(key, &self.end)
     }
 
     /// Splits the query into the one for the whole span, its limit and its order.

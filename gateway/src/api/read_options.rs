@@ -7,7 +7,7 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::transaction::{Isolation, Token, TokenSigner};
 use rangedb_proto::v1::RequestContext;
 use rangedb_proto::v1::consistency::{Level, Stale};
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, is_before_end};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -85,9 +85,7 @@ pub async fn scan_outside_copies(
     (start, end): (&[u8], &[u8]),
     deadline: Instant,
 ) -> Result<ReadOptions, Failure> {
-    let reads = |span: &Span| {
-        (end.is_empty() || span.start[..] < *end) && (span.end.is_empty() || *start < span.end[..])
-    };
+    let reads = |span: &Span| is_before_end(&span.start, end) && is_before_end(start, &span.end);
     let now = dispatcher.timestamps.latest_seen();
     let recent =
         caller.last_copy(|span, it| now.since(it.ended) < SCAN_VERSION_AGE_MAX && reads(span));

@@ -17,7 +17,7 @@ use rangedb_types::limits::{
     BATCH_GET_KEYS_MAX, KEY_BYTES_MAX, LimitError, REQUEST_ID_LIFETIME_MS, TTL_MS_MAX, check_key,
     check_value,
 };
-use rangedb_types::{Random, Timestamp};
+use rangedb_types::{KeyError, Random, Timestamp, is_before_end};
 
 /// Length of a request id.
 pub const REQUEST_ID_BYTES: usize = 16;
@@ -177,10 +177,8 @@ pub fn span(start: &[u8], end: &[u8]) -> Result<(), Failure> {
             return Err(limit_failure(field, &LimitError::KeyTooLong(bound.len())));
         }
     }
-    if !end.is_empty() && start >= end {
-        let text =
-            "the start of the range must be smaller than its end (an empty end is unbounded)";
-        return Err(Failure::invalid("start", text));
+    if !is_before_end(start, end) {
+        return Err(Failure::invalid("start", KeyError::StartNotBeforeEnd.to_string()));
     }
     if start.starts_with(SYSTEM_PREFIX) {
         return Err(limit_failure("start", &LimitError::SystemKey));

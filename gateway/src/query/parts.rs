@@ -13,14 +13,14 @@ use rangedb_gateway_core::dispatch::{
 };
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::reads::{RangeWindow, bound_after};
-use rangedb_gateway_core::routing::{KeyPosition, reaches};
+use rangedb_gateway_core::routing::KeyPosition;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeQueryResult, QueryWalk};
 use rangedb_query::Query;
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
 use rangedb_service::traces;
 use rangedb_types::limits::PAGE_BYTES_MAX;
-use rangedb_types::{Timestamp, invariant};
+use rangedb_types::{Timestamp, invariant, reaches};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::task::JoinSet;

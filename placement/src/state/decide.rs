@@ -357,7 +357,7 @@ impl State {
         let mut changes = Vec::new();
         let mut accepted = 0;
         for range in reported {
-            let valid = range.span.end.is_empty() || range.span.start < range.span.end;
+            let valid = !range.span.is_empty();
             let Some(replaced) = ranges.replaced_by(range).filter(|_| valid) else { continue };
             for other in replaced {
                 ranges.remove(other);

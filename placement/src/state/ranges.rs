@@ -3,7 +3,7 @@
 //! Invariant: no two ranges overlap. There may be gaps for a moment, while only one side of a split or merge has been
 //! reported.
 
-use rangedb_types::{RangeDescriptor, RangeId, Span};
+use rangedb_types::{RangeDescriptor, RangeId, Span, is_before_end};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -51,7 +51,7 @@ impl RangeMap {
         let within = self
             .by_start
             .range::<[u8], _>((Bound::Included(span.start.as_slice()), Bound::Unbounded))
-            .take_while(|(start, _)| span.end.is_empty() || **start < span.end);
+            .take_while(|(start, _)| is_before_end(start, &span.end));
         before
             .into_iter()
             .chain(within)

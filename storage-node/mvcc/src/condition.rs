@@ -5,7 +5,7 @@ use crate::key::{encode_key, encode_version, split_version};
 use crate::record::WriteRecord;
 use crate::{MvccError, ReadContext, Result, TombstoneSet, Value, get};
 use rangedb_engine::{Family, Snapshot};
-use rangedb_types::{RequestId, Span, Timestamp};
+use rangedb_types::{RequestId, Span, Timestamp, reaches};
 use std::cmp::Reverse;
 
 /// The condition under which a write is applied.
@@ -145,9 +145,7 @@ pub fn find_delete_range(
             break;
         }
         version = version.max(Some(part.timestamp));
-        let end = &part.span.end;
-        let is_whole = end.is_empty() || (!span.end.is_empty() && *end >= span.end);
-        resume = (!is_whole).then_some(end);
+        resume = (!reaches(&part.span.end, &span.end)).then_some(&part.span.end);
     }
     version.map(|version| DeleteRangeProgress { version, resume: resume.cloned() })
 }

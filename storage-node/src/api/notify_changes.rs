@@ -6,7 +6,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};
 use rangedb_multiraft::store::{ChangeFeed, Store};
 use rangedb_proto::internal::v1::{ChangedSpan, ChangedSpans, NotifiedSpan, NotifyChangesRequest};
-use rangedb_types::{RangeId, Span, Timestamp};
+use rangedb_types::{RangeId, Span, Timestamp, is_before_end};
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -52,12 +52,9 @@ impl NotifiedSpans {
         let first = self.by_start.range(..=range.start.clone()).next_back();
         let inside = self.by_start.range(range.start.clone()..);
         let inside = inside.filter(|(start, _)| **start != range.start);
-        let inside = inside
-            .take_while(|(start, _)| range.end.is_empty() || start.as_slice() < &range.end[..]);
-        let reaches = |(_, (end, _)): &(&Vec<u8>, &(Vec<u8>, u64))| {
-            end.is_empty() || end.as_slice() > &range.start[..]
-        };
-        first.filter(reaches).into_iter().chain(inside).map(|(_, (_, id))| *id)
+        let inside = inside.take_while(|(start, _)| is_before_end(start, &range.end));
+        let first = first.filter(|(_, (end, _))| is_before_end(&range.start, end));
+        first.into_iter().chain(inside).map(|(_, (_, id))| *id)
     }
 }
 

@@ -11,6 +11,7 @@ use futures::{StreamExt as _, stream};
 use rangedb_cli_formats::printable;
 use rangedb_proto::v1::{GetRangeRequest, SplitAtKeysRequest};
 use rangedb_service::grpc::text_file;
+use rangedb_types::is_before_end;
 use rangedb_types::limits::{LimitError, SPLIT_KEYS_MAX, check_key};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -97,8 +98,7 @@ async fn check_before_start(
     };
     let request = admin.request(GetRangeRequest { range_id, ..GetRangeRequest::default() });
     let range = read(admin.client.get_range(request).await)?.range.unwrap_or_default();
-    let is_outside =
-        |key: &&Bytes| **key < range.start || (!range.end.is_empty() && **key >= range.end);
+    let is_outside = |key: &&Bytes| **key < range.start || !is_before_end(key, &range.end);
     match keys.iter().find(is_outside) {
         Some(key) => Err(Failure::usage(format!(
             "the key `{}` is not in range {range_id}; leave out the id to split any range",

@@ -12,6 +12,7 @@ use indicatif::ProgressBar;
 use rangedb_cli_formats::Record;
 use rangedb_client::{Client, Entries, Entry, Error, RangeQuery, Version};
 use rangedb_proto::v1::ListRangesRequest;
+use rangedb_types::is_before_end;
 use std::collections::VecDeque;
 use tokio::sync::mpsc;
 
@@ -85,7 +86,7 @@ impl Scan {
             let Ok(page) = client.admin().list_ranges(request).await else { break };
             let page = page.into_inner();
             for end in page.ranges.into_iter().map(|range| range.end) {
-                if end > bounds[bounds.len() - 1] && (self.end.is_empty() || end < self.end) {
+                if end > bounds[bounds.len() - 1] && is_before_end(&end, &self.end) {
                     bounds.push(end);
                 }
             }

@@ -7,6 +7,7 @@ use crate::range::{Entry, RangeQuery};
 use crate::{Error, IncrementRefusal, Version};
 use bytes::Bytes;
 use rangedb_proto::v1::transaction_write::{Increment, WriteOp};
+use rangedb_types::is_before_end;
 use rangedb_types::text::excerpt;
 use std::collections::BTreeMap;
 
@@ -37,8 +38,7 @@ pub(super) fn with_increment(
 
 /// Marks the increments of the keys in a span that was read. An empty end is unbounded.
 pub(super) fn check_span(writes: &mut BTreeMap<Bytes, WriteOp>, start: &Bytes, end: &[u8]) {
-    let inside =
-        writes.range_mut(start.clone()..).take_while(|(key, _)| end.is_empty() || key[..] < *end);
+    let inside = writes.range_mut(start.clone()..).take_while(|(key, _)| is_before_end(key, end));
     inside.for_each(|(_, write_op)| check(write_op));
 }
 

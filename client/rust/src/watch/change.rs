@@ -6,6 +6,7 @@ use crate::value::expires_in;
 use crate::{Error, Value, Version};
 use bytes::Bytes;
 use rangedb_proto::v1;
+use rangedb_types::is_before_end;
 use std::time::Duration;
 
 /// What happened to a key.
@@ -53,9 +54,7 @@ impl Change {
     #[must_use]
     pub fn affects(&self, key: &[u8]) -> bool {
         match self.kind {
-            ChangeKind::DeleteRange => {
-                key >= &self.key[..] && (self.end.is_empty() || key < &self.end[..])
-            }
+            ChangeKind::DeleteRange => key >= &self.key[..] && is_before_end(key, &self.end),
             ChangeKind::Put | ChangeKind::Delete | ChangeKind::Expire => key == &self.key[..],
         }
     }

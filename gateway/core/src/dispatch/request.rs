@@ -3,12 +3,12 @@
 use super::{Dispatcher, Execution, KeyBound, Operation};
 use crate::errors::Failure;
 use crate::nodes::Submission;
-use crate::routing::{Route, reaches};
+use crate::routing::Route;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation as WireOperation;
 use rangedb_service::traces::TraceSpan;
-use rangedb_types::{NodeId, Span};
+use rangedb_types::{NodeId, Span, reaches};
 use tokio::time::Instant;
 
 /// The operation as it is sent to a node. A scan or query is limited to the range of the route: after a split, a node

@@ -19,7 +19,7 @@ use rangedb_proto::internal::v1::{
 };
 use rangedb_proto::v1 as public;
 use rangedb_types::limits::KEY_BYTES_MAX;
-use rangedb_types::{NodeId, RangeDescriptor, Span};
+use rangedb_types::{NodeId, RangeDescriptor, Span, reaches};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,7 +67,7 @@ pub async fn reclaim(
             indexes.insert(range.range_id.get(), removed.applied_index);
         }
         let end = range.span.end;
-        if end.is_empty() || (!span.end.is_empty() && end >= span.end) {
+        if reaches(&end, &span.end) {
             break;
         }
         rest.start = end;

@@ -10,13 +10,13 @@ use super::read_ahead::{EARLY_PAGE_BYTES, EarlyRead, ReadAhead, size_bytes};
 use crate::admission::Origin;
 use crate::dispatch::{Dispatcher, Execution, Operation, OperationAnswer, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
-use crate::routing::{KeyPosition, reaches};
+use crate::routing::KeyPosition;
 use bytes::Bytes;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeScan, NodeScanResult};
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
-use rangedb_types::{RangeDescriptor, Timestamp};
+use rangedb_types::{RangeDescriptor, Timestamp, reaches};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -401,15 +401,4 @@ impl RangeReader {
 fn covers(range: &RangeDescriptor, remaining: &RangeQuery) -> bool {
     range.span.start.as_slice() <= remaining.start.as_ref()
         && reaches(&range.span.end, &remaining.end)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unbounded_ends_reach_everything() {
-        assert!(reaches(b"", b"") && reaches(b"", b"z") && reaches(b"m", b"m"));
-        assert!(!reaches(b"m", b"") && !reaches(b"m", b"n"));
-    }
 }

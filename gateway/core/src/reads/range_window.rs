@@ -1,9 +1,8 @@
 //! How many ranges a scan, count or query reads at the same time, and where it divides its span.
 
 use crate::dispatch::Dispatcher;
-use crate::routing::reaches;
 use bytes::Bytes;
-use rangedb_types::Span;
+use rangedb_types::{Span, reaches};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

@@ -4,10 +4,10 @@
 //! `epoch.version`. Splits and merges raise it above that of every range involved, so of two different ranges that
 //! overlap, the one with the larger version is newer.)
 
+use super::KeyPosition;
 use super::route::Route;
-use super::{KeyPosition, reaches};
 use foldhash::HashMap;
-use rangedb_types::{NodeId, RangeDescriptor, RangeId, Span};
+use rangedb_types::{NodeId, RangeDescriptor, RangeId, Span, end_bound, reaches};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -65,7 +65,9 @@ impl RouteCache {
     }
 
     fn below(&self, end: &[u8]) -> Option<&Arc<Route>> {
-        self.backwards(before(end)).next().filter(|route| reaches(&route.descriptor.span.end, end))
+        self.backwards(end_bound(end))
+            .next()
+            .filter(|route| reaches(&route.descriptor.span.end, end))
     }
 
     /// The route of a range.
@@ -78,7 +80,7 @@ impl RouteCache {
     pub fn gap_start(&self, position: &KeyPosition) -> Vec<u8> {
         let upper = match position {
             KeyPosition::At(key) => Bound::Included(key.as_ref()),
-            KeyPosition::Below(end) => before(end),
+            KeyPosition::Below(end) => end_bound(end),
         };
         self.backwards(upper).next().map(|it| it.descriptor.span.end.clone()).unwrap_or_default()
     }
@@ -146,7 +148,8 @@ impl RouteCache {
 
     /// The routes that overlap a span, the last one first.
     pub fn overlapping<'a>(&'a self, span: &'a Span) -> impl Iterator<Item = &'a Arc<Route>> {
-        self.backwards(before(&span.end)).take_while(|route| route.descriptor.span.overlaps(span))
+        self.backwards(end_bound(&span.end))
+            .take_while(|route| route.descriptor.span.overlaps(span))
     }
 
     /// Removes a route by the CLOCK algorithm (second chance): the first one that was not used since the last pass.
@@ -164,11 +167,6 @@ impl RouteCache {
             self.remove(victim);
         }
     }
-}
-
-/// An exclusive end as a bound; an empty one is unbounded.
-const fn before(end: &[u8]) -> Bound<&[u8]> {
-    if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) }
 }
 
 /// A provisional route for the keys that a split has cut off the end of a range. Until their new range is known,

@@ -49,11 +49,6 @@ pub enum KeyPosition {
     Below(Bytes),
 }
 
-/// True if the exclusive bound `range_end` is at or after `end`; empty is unbounded.
-pub fn reaches(range_end: &[u8], end: &[u8]) -> bool {
-    range_end.is_empty() || (!end.is_empty() && end <= range_end)
-}
-
 /// The gateway's knowledge of all ranges.
 pub struct Routes {
     cache: RwLock<RouteCache>,

@@ -12,11 +12,11 @@ use super::steps::{execute_step, resolve_between, resolve_intent, resolve_keys, 
 use crate::dispatch::{Dispatcher, KeyBound, Operation, TransactionStep};
 use crate::errors::Failure;
 use crate::metrics;
-use crate::routing::{KeyPosition, reaches};
+use crate::routing::KeyPosition;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::Intent;
 use rangedb_proto::internal::v1::transaction_step::{Kind, Write};
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Timestamp, TransactionId, reaches};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 

@@ -8,11 +8,11 @@ use super::reservation::{ReservationPlan, begin_attempt};
 use super::restarts::{PAUSE_MAX, Restarts};
 use crate::dispatch::{Dispatcher, Execution, Operation};
 use crate::errors::Failure;
-use crate::routing::{KeyPosition, reaches};
+use crate::routing::KeyPosition;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeDeleteRange, WriteIdentity};
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, reaches};
 use std::sync::Arc;
 use tokio::time::Instant;
 

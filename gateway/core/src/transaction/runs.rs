@@ -13,7 +13,7 @@ use crate::routing::KeyPosition;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
-use rangedb_types::{Random as _, Timestamp, TransactionId};
+use rangedb_types::{Random as _, Timestamp, TransactionId, is_before_end};
 use tokio::time::Instant;
 
 /// Limits of a run, which blocks other writes of its span; a single value may be larger.
@@ -83,7 +83,7 @@ fn run_length(writes: &[Write], end: &[u8]) -> usize {
     let fits = |write: &&Write| {
         // A long value stores its key twice, and escapes may double a key. The run must still fit into a Raft entry.
         bytes += write.byte_size() + write.key.len();
-        bytes <= RUN_BYTES_MAX && (end.is_empty() || write.key[..] < *end)
+        bytes <= RUN_BYTES_MAX && is_before_end(&write.key, end)
     };
     writes.iter().take(RUN_KEYS_MAX).take_while(fits).count().max(1)
 }

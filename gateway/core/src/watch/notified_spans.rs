@@ -7,7 +7,7 @@
 //! replaces the notifications that were under way with the old one.
 
 use rangedb_proto::internal::v1::{NotifiedSpan, NotifyChangesRequest};
-use rangedb_types::Span;
+use rangedb_types::{Span, end_bound};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 
@@ -91,8 +91,7 @@ impl NotifiedSpans {
 
     /// The ids of the registered spans that overlap `span`, in key order.
     fn overlapping(&self, span: &Span) -> Vec<u64> {
-        let end =
-            if span.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(&span.end[..]) };
+        let end = end_bound(&span.end);
         let backwards = self.by_start.range::<[u8], _>((Bound::Unbounded, end)).rev();
         let overlaps = |id: &u64| self.pieces[id].span.overlaps(span);
         let mut ids: Vec<_> = backwards.map(|(_, id)| *id).take_while(overlaps).collect();

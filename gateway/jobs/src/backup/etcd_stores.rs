@@ -18,7 +18,7 @@ use rangedb_gateway_core::transaction::{RunOptions, write_runs};
 use rangedb_jobs::backup::Restore;
 use rangedb_proto::internal::v1::{AddEtcdStoreRequest, ImportStoreUsersRequest};
 use rangedb_proto::v1::EtcdStore;
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, is_before_end};
 
 struct Numbering {
     metadata_key: Bytes,
@@ -68,7 +68,7 @@ impl Numberings {
         for store in &mut self.0 {
             let (key, start, end) = (&store.metadata_key, &change.key, &change.value);
             match change.kind() {
-                EntryKind::DeleteRange if start <= key && (end.is_empty() || key < end) => {
+                EntryKind::DeleteRange if start <= key && is_before_end(key, end) => {
                     store.revisions = None;
                 }
                 EntryKind::Put | EntryKind::Delete if key == start => {

@@ -20,7 +20,7 @@ use rangedb_gateway_core::transaction::{
 };
 use rangedb_jobs::backup::{JobState, Task};
 use rangedb_proto::internal::v1::CheckWriteGuardsRequest;
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, is_before_end};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -140,7 +140,7 @@ impl Batcher<'_> {
         let (mut bytes, mut batch) = (first.size_bytes(), vec![first]);
         while let Some(entry) = self.entries.try_next().await? {
             bytes += entry.size_bytes();
-            let is_outside = !end.is_empty() && entry.key >= end;
+            let is_outside = !is_before_end(&entry.key, &end);
             if is_outside || bytes > self.bytes_max || batch.len() == self.keys_max {
                 self.next = Some(entry);
                 break;

@@ -22,7 +22,7 @@ use rangedb_proto::v1::{
     VerifyLinkRequest, VerifyLinkResponse,
 };
 use rangedb_types::key::next_key;
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, is_before_end};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -147,7 +147,7 @@ impl Comparison<'_> {
         let request =
             ChecksumExportRequest { reader: None, version, start, end, expired_version, each_key };
         let listed = self.sides.source.checksums(request).await?;
-        let has_advanced = listed.end.is_empty() || listed.end[..] > span.start[..];
+        let has_advanced = is_before_end(&span.start, &listed.end);
         if has_advanced { Ok(listed) } else { Err(invalid_answer()) }
     }
 

@@ -21,6 +21,7 @@ use rangedb_json::VersionJson;
 use rangedb_proto::v1::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{DeleteRangeRequest, RangeRequest, RequestContext};
 use rangedb_service::calls::ResponseReservation;
+use rangedb_types::is_before_end;
 use rangedb_types::key::{next_key, prefix_end};
 use std::sync::Arc;
 
@@ -101,7 +102,7 @@ pub fn range_request(query: &Query) -> Result<RangeRequest, Failure> {
 /// Narrows a read to what follows the cursor.
 fn continue_at(range: &mut RangeRequest, cursor: Cursor) -> Result<(), Failure> {
     let Cursor { version, last_key } = cursor;
-    let is_inside = last_key >= range.start && (range.end.is_empty() || last_key < range.end);
+    let is_inside = last_key >= range.start && is_before_end(&last_key, &range.end);
     let at_version = range.context.as_ref().map_or(0, |context| context.at_version);
     if !is_inside || (at_version != 0 && at_version != version) {
         let message = "the cursor belongs to another list; repeat the parameters of the first page";

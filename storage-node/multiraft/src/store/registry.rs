@@ -3,7 +3,7 @@
 
 use super::handle::ReplicaHandle;
 use super::{IdMap, metrics};
-use rangedb_types::{RangeId, Span};
+use rangedb_types::{RangeId, Span, is_before_end};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -65,10 +65,9 @@ impl Registry {
         let first = (span.start.clone(), RangeId(0));
         let before = self.by_start.range((Bound::Unbounded, Bound::Excluded(&first)));
         let from = before.rev().take(BEFORE_MAX).last().cloned().unwrap_or(first);
-        let end = span.end.clone();
         self.by_start
             .range((Bound::Included(from), Bound::Unbounded))
-            .take_while(move |(start, _)| end.is_empty() || *start < end)
+            .take_while(move |(start, _)| is_before_end(start, &span.end))
             .filter_map(|(_, range_id)| self.by_id.get(range_id))
             .filter(|handle| handle.descriptor().span.overlaps(span))
     }

@@ -6,7 +6,7 @@ use crate::record::LockRecord;
 use crate::{MvccError, ReadContext, Result, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::key::is_system_key;
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, is_before_end};
 use std::ops::ControlFlow::{self, Break, Continue};
 
 /// The first part of a span, in the direction of a scan, in which no intent blocks the read.
@@ -55,8 +55,7 @@ impl Window {
             Some((next, _)) if !reverse && !next.start.is_empty() => (&span.start, &next.start),
             Some(_) => return None,
         };
-        let has_keys = end.is_empty() || start < end;
-        has_keys.then(|| Span { start: start.clone(), end: end.clone() })
+        is_before_end(start, end).then(|| Span { start: start.clone(), end: end.clone() })
     }
 }
 

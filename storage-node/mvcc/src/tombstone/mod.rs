@@ -15,7 +15,7 @@ use crate::{Mutation, Result};
 use index::{CommittedTombstone, TombstoneIndex, ordered_end};
 use rangedb_engine::{BatchOp, Family, Snapshot};
 use rangedb_types::key::is_system_key;
-use rangedb_types::{RequestId, Span, Timestamp};
+use rangedb_types::{RequestId, Span, Timestamp, is_before_end};
 use std::sync::Arc;
 
 /// The tombstones of one range in one state. A lookup or a change takes logarithmic time, and none if there are no
@@ -235,7 +235,7 @@ pub fn tombstones_for_split(
     for_each_tombstone(snapshot, &before_last, |tombstone| {
         let (start, end): (&[u8], _) = (&tombstone.start, tombstone.record.end);
         let after_start = &split_keys[split_keys.partition_point(|key| *key <= start)..];
-        let cuts = &after_start[..after_start.partition_point(|key| end.is_empty() || *key < end)];
+        let cuts = &after_start[..after_start.partition_point(|key| is_before_end(key, end))];
         if !cuts.is_empty() {
             let starts = std::iter::once(start).chain(cuts.iter().copied());
             mutations.extend(starts.zip(cuts.iter().copied().chain([end])).map(|(start, end)| {

@@ -24,7 +24,7 @@ use rangedb_proto::v1::{
     ExportPage, ExportReader, ExportedChange, HoldExportResponse, RangeRequest, ReplicationLink,
 };
 use rangedb_types::text::excerpt;
-use rangedb_types::{ClusterId, Span, Timestamp, planted};
+use rangedb_types::{ClusterId, Span, Timestamp, is_before_end, planted};
 
 /// The permission and the audit log of a caller that reads the whole prefix of an export.
 #[tonic::async_trait]
@@ -223,7 +223,7 @@ impl ExportCall {
         let (ranges, span) =
             (self.cluster.range_sizes().await?, Span::of_prefix(&self.export.prefix));
         let first = ranges.partition_point(|(start, _)| *start <= span.start).saturating_sub(1);
-        let inside = ranges[first..].iter().take_while(|it| span.end.is_empty() || it.0 < span.end);
+        let inside = ranges[first..].iter().take_while(|it| is_before_end(&it.0, &span.end));
         Ok(inside.map(|(_, bytes)| bytes).sum())
     }
 

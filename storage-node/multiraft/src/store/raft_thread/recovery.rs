@@ -6,7 +6,7 @@ use crate::store::recovery_task::{RaftSurvey, RecoveryTask, Replacement};
 use rangedb_engine::{Durability, Family, WriteBatch};
 use rangedb_mvcc::state::{RangeRecord as _, SealedReplica};
 use rangedb_replica::INITIAL_POSITION;
-use rangedb_types::{MonotonicTime, RangeDescriptor, RangeId, ReplicaId};
+use rangedb_types::{MonotonicTime, RangeDescriptor, RangeId, ReplicaId, is_before_end};
 
 impl RaftThread {
     pub(super) fn handle_recovery(
@@ -112,7 +112,7 @@ impl RaftThread {
                 && self.shared.registry.read().get(range.range_id).is_none()
         };
         let is_before = |left: &RangeDescriptor, right: &RangeDescriptor| {
-            !left.span.end.is_empty() && left.span.end <= right.span.start
+            !is_before_end(&right.span.start, &left.span.end)
         };
         core.replica_id == replacement.replica_id
             && core.is_sealed()
