@@ -12,7 +12,7 @@
 
 use bytes::Bytes;
 use rangedb_types::Span;
-use rangedb_types::key::ETCD_KEY_KIND;
+use rangedb_types::key::{ETCD_KEY_KIND, prefix_end};
 use rangedb_types::limits::KEY_BYTES_MAX;
 
 const LEASE_ID_BYTES: usize = 8;
@@ -31,6 +31,11 @@ impl LeaseId {
 
 /// A span of native keys. Its end is never unbounded, because every prefix within a store has a byte below 0xFF.
 pub type KeySpan = Span<Bytes>;
+
+/// Like [`Span::of_prefix`], without a copy of the prefix.
+fn prefix_span(prefix: Bytes) -> KeySpan {
+    KeySpan { end: prefix_end(&prefix).into(), start: prefix }
+}
 
 /// Builds and takes apart the native keys of one store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,7 +96,7 @@ impl Keys {
     }
 
     pub fn all_leases(&self) -> KeySpan {
-        Span::of_prefix(&self.join(b'l', &[], &[])).into()
+        prefix_span(self.join(b'l', &[], &[]))
     }
 
     /// The lease whose record has this native key.
@@ -106,11 +111,11 @@ impl Keys {
     }
 
     pub fn attachments(&self, lease: LeaseId) -> KeySpan {
-        Span::of_prefix(&self.attachment(lease, &[])).into()
+        prefix_span(self.attachment(lease, &[]))
     }
 
     pub fn all_attachments(&self) -> KeySpan {
-        Span::of_prefix(&self.join(b'a', &[], &[])).into()
+        prefix_span(self.join(b'a', &[], &[]))
     }
 
     /// The client's key in a native key from [`Self::attachments`].
