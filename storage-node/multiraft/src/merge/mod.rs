@@ -4,11 +4,12 @@
 //! A range whose merge is no longer possible is thawed. Invariant: a range is thawed only after a replica on this node
 //! has shown that the left range has a later version than the freeze names, without containing the frozen range.
 
-use crate::store::{ReplicaHandle, ReplicaStatus, Store};
+use crate::store::{ProposeError, ReplicaHandle, ReplicaStatus, Store};
+use MergeFailure::Abandoned;
 use rangedb_host::fault_point;
 use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::{BoundaryChange, MergeId, MergePlan};
-use rangedb_replica::merge::merge;
+use rangedb_replica::merge::{MergeError, merge};
 use rangedb_types::{DiskState, Epoch, RangeDescriptor, RangeId, Replica};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,6 +27,18 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How often frozen ranges are checked for aborted merges.
 const THAW_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Why a merge command was not completed.
+#[derive(Debug, thiserror::Error)]
+enum MergeFailure {
+    #[error(transparent)]
+    Invalid(#[from] MergeError),
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    /// The state of the replicas does not allow the merge at present.
+    #[error("{0}")]
+    Abandoned(&'static str),
+}
 
 /// A command of placement to merge two ranges.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +72,7 @@ impl Merger {
         let merger = self.clone();
         self.tasks.spawn(async move {
             if let Err(reason) = merger.run(&command).await {
-                tracing::info!(%left, %right, reason, "a merge failed");
+                tracing::info!(%left, %right, reason = reason.to_string(), "a merge failed");
             }
             drop(slot);
         });
@@ -84,17 +97,17 @@ impl Merger {
         }
     }
 
-    async fn run(&self, command: &MergeCommand) -> Result<(), String> {
+    async fn run(&self, command: &MergeCommand) -> Result<(), MergeFailure> {
         let here =
-            |range_id| self.store.replica(range_id).ok_or("this node has no replica of a range");
+            |id| self.store.replica(id).ok_or(Abandoned("this node has no replica of a range"));
         let (left, right) = (here(command.left)?, here(command.right)?);
         let (left_range, right_range) = (left.descriptor(), right.descriptor());
         if right_range.epoch != command.right_epoch {
-            return Err("the right range has changed since".to_owned());
+            return Err(Abandoned("the right range has changed since"));
         }
-        merge(&left_range, command.left_epoch, &right_range).map_err(|error| error.to_string())?;
+        merge(&left_range, command.left_epoch, &right_range)?;
         if left.leadership().is_none() || !right.status().is_leader {
-            return Err("this node does not lead both ranges".to_owned());
+            return Err(Abandoned("this node does not lead both ranges"));
         }
         let left_version = left_range.epoch.version;
         let merge_id = MergeId { left_range_id: command.left, left_version };
@@ -102,7 +115,7 @@ impl Merger {
         if right.frozen().is_none() && right_range.replicas.iter().any(is_critical) {
             // The merge waits until every replica of the right range has the freeze in its log. A node with a full disk
             // may drop that entry, so the range would stop serving for a merge that then times out.
-            return Err("the disk of a replica is full".to_owned());
+            return Err(Abandoned("the disk of a replica is full"));
         }
         let freeze = freeze(&right, &right_range, merge_id).await?;
         if let Err(reason) = wait_for_replicas(&right, freeze).await {
@@ -111,8 +124,7 @@ impl Merger {
         }
         fault_point!(task "between freeze and merge");
         let plan = MergePlan { right: (*right_range).clone(), freeze: freeze.position };
-        let merged = left.change_bounds(command.left_epoch, BoundaryChange::Merge(plan)).await;
-        merged.map_err(|error| error.to_string())
+        Ok(left.change_bounds(command.left_epoch, BoundaryChange::Merge(plan)).await?)
     }
 
     /// Thaws ranges whose merge is no longer possible, until `stop` is cancelled.
@@ -172,28 +184,27 @@ async fn freeze(
     right: &ReplicaHandle,
     range: &RangeDescriptor,
     merge_id: MergeId,
-) -> Result<Freeze, String> {
+) -> Result<Freeze, MergeFailure> {
     match right.frozen() {
         Some(freeze) if freeze.merge_id == merge_id => return Ok(freeze),
-        Some(_) => return Err("the right range is frozen for another merge".to_owned()),
+        Some(_) => return Err(Abandoned("the right range is frozen for another merge")),
         None => {}
     }
-    let frozen = right.change_bounds(range.epoch, BoundaryChange::Freeze(merge_id)).await;
-    frozen.map_err(|error| error.to_string())?;
+    right.change_bounds(range.epoch, BoundaryChange::Freeze(merge_id)).await?;
     let freeze = right.frozen().filter(|freeze| freeze.merge_id == merge_id);
-    freeze.ok_or_else(|| "the right range was thawed meanwhile".to_owned())
+    freeze.ok_or(Abandoned("the right range was thawed meanwhile"))
 }
 
 /// Waits until every replica of the right range has its log up to the freeze.
-async fn wait_for_replicas(right: &ReplicaHandle, freeze: Freeze) -> Result<(), String> {
+async fn wait_for_replicas(right: &ReplicaHandle, freeze: Freeze) -> Result<(), MergeFailure> {
     let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     let gives_up = fault_point!(refuse "a merge is aborted");
     loop {
-        if is_freeze_replicated(&right.status(), freeze)? && !gives_up {
+        if is_freeze_replicated(&right.status(), freeze).map_err(Abandoned)? && !gives_up {
             return Ok(());
         }
         if Instant::now() >= deadline || gives_up {
-            return Err("a replica of the right range is too far behind".to_owned());
+            return Err(Abandoned("a replica of the right range is too far behind"));
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -109,6 +109,6 @@ fn a_replica_halts_at_an_unknown_command_and_continues_with_the_next_release() {
     // The node's data now requires the next release, so the previous release must refuse to read it.
     cluster.crash(old, true);
     cluster.nodes[old].levels = FeatureGate::default();
-    let refused = cluster.nodes[old].start().unwrap_err();
+    let refused = cluster.nodes[old].start().unwrap_err().to_string();
     assert!(refused.contains(&format!("cannot be read: feature level {NEXT}")), "{refused}");
 }

@@ -13,6 +13,7 @@ use rangedb_engine::Engine;
 use rangedb_raft_log::RaftLog;
 use rangedb_replica::support::SupportTable;
 use rangedb_types::{FeatureGate, ManualClock, MonotonicClock, MonotonicTime, NodeId, Random};
+use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -71,15 +72,14 @@ impl Node {
     }
 
     /// Starts the node from its disks, with the same steps as the real server.
-    pub fn start(&mut self) -> Result<(), String> {
+    pub fn start(&mut self) -> Result<(), Box<dyn Error>> {
         let engine: Arc<dyn Engine> = Arc::clone(&self.engine) as Arc<dyn Engine>;
         // RocksDB and redb make what they recover durable when they are opened.
-        engine.sync_wal().map_err(|error| error.to_string())?;
-        let installed =
-            snapshot::recover(engine.as_ref(), &self.folder).map_err(|error| error.to_string())?;
+        engine.sync_wal()?;
+        let installed = snapshot::recover(engine.as_ref(), &self.folder)?;
         let recovered: Vec<_> = installed.keys().copied().collect();
         if self.may_have_lost_entries {
-            mark_rejoining(engine.as_ref(), self.incarnation).map_err(|error| error.to_string())?;
+            mark_rejoining(engine.as_ref(), self.incarnation)?;
             self.may_have_lost_entries = false;
         }
         let transport = Arc::new(SimTransport::new(self.id));
@@ -98,7 +98,7 @@ impl Node {
             installed,
         })?;
         transport.check_against(Box::new(store.handle_lookup()));
-        snapshot::finish_recovery(engine.as_ref(), recovered).map_err(|error| error.to_string())?;
+        snapshot::finish_recovery(engine.as_ref(), recovered)?;
         self.next_tick = self.clock.now() + self.settings.replica.tick;
         self.incarnation += 1;
         self.running = Some(RunningNode { store, transport });
@@ -142,19 +142,20 @@ impl Node {
     }
 
     /// Executes one step of a random thread.
-    pub fn run_one_thread(&mut self, random: &mut impl Random) -> Result<(), String> {
+    pub fn run_one_thread(&mut self, random: &mut impl Random) -> Result<(), Box<dyn Error>> {
         let Some(running) = &mut self.running else { return Ok(()) };
         let pair = random.below(running.store.pairs() as u64) as usize;
         let tasks = 1 + random.below(8);
         match random.below(8) {
-            0..4 => running.store.run_raft_thread(pair, tasks).map(drop),
-            4..7 => running.store.run_apply_thread(pair, tasks).map(drop),
-            _ => self.run_snapshot_job().map(drop),
-        }
+            0..4 => running.store.run_raft_thread(pair, tasks)?,
+            4..7 => running.store.run_apply_thread(pair, tasks)?,
+            _ => self.run_snapshot_job()?,
+        };
+        Ok(())
     }
 
     /// Runs all threads until they are idle.
-    pub fn run_until_idle(&mut self) -> Result<(), String> {
+    pub fn run_until_idle(&mut self) -> Result<(), Box<dyn Error>> {
         for _ in 0..ROUNDS_MAX {
             let Some(running) = &mut self.running else { return Ok(()) };
             let mut worked = false;
@@ -167,18 +168,18 @@ impl Node {
                 return Ok(());
             }
         }
-        Err("its threads never become idle".to_owned())
+        Err("its threads never become idle".into())
     }
 
     /// Executes one job of the snapshot thread. False if there is none.
-    fn run_snapshot_job(&mut self) -> Result<bool, String> {
+    fn run_snapshot_job(&mut self) -> Result<bool, Box<dyn Error>> {
         let Some(running) = &self.running else { return Ok(false) };
         let job = running.transport.jobs.lock().pop_front();
         match job {
             None => return Ok(false),
             Some(SnapshotJob::Install(staged, done)) => {
                 let result = sim_worker::install(self.engine.as_ref(), &staged);
-                let failed = result.clone();
+                let failed = result.as_ref().map(|_| ()).map_err(ToString::to_string);
                 done(result);
                 failed?;
             }

@@ -1,5 +1,7 @@
 //! The chunks of a snapshot: filling them, computing totals and verifying them.
 
+use super::Result;
+use super::SnapshotError::{Aborted, Invalid};
 use rangedb_engine::{Engine, Family, Snapshot};
 use rangedb_mvcc::{FamilySpan, replicated_spans};
 use rangedb_proto::internal::v1 as wire;
@@ -52,7 +54,7 @@ pub(super) fn read_range(
     data: &dyn Snapshot,
     range: &RangeDescriptor,
     mut emit: impl FnMut(wire::SnapshotChunk) -> bool,
-) -> Result<Totals, String> {
+) -> Result<Totals> {
     let mut sum = Sum::default();
     let mut flush = |family: Family, entries: &mut Vec<u8>| {
         if entries.is_empty() {
@@ -66,23 +68,21 @@ pub(super) fn read_range(
         emit(wire::SnapshotChunk { sequence, family: family.number(), entries, checksum })
     };
     for span in replicated_spans(range) {
-        let mut iter = data
-            .iterator(span.family, &span.lower, &span.upper)
-            .map_err(|error| error.to_string())?;
+        let mut iter = data.iterator(span.family, &span.lower, &span.upper)?;
         let mut entries = Vec::new();
-        let mut valid = iter.seek_to_first().map_err(|error| error.to_string())?;
+        let mut valid = iter.seek_to_first()?;
         while valid {
             let (key, value) = (iter.key(), iter.value());
             let size = key.len() + value.len() + 8;
             if entries.len() + size > CHUNK_BYTES && !flush(span.family, &mut entries) {
-                return Err("the transfer was aborted".to_owned());
+                return Err(Aborted);
             }
             put(&mut entries, key);
             put(&mut entries, value);
-            valid = iter.next().map_err(|error| error.to_string())?;
+            valid = iter.next()?;
         }
         if !flush(span.family, &mut entries) {
-            return Err("the transfer was aborted".to_owned());
+            return Err(Aborted);
         }
     }
     Ok(sum.totals())
@@ -130,23 +130,20 @@ impl Verifier {
     pub fn check(
         &mut self,
         chunk: &ChunkRef<'_>,
-        mut each: impl FnMut(Family, &[u8], &[u8]) -> Result<(), String>,
-    ) -> Result<(), String> {
-        if chunk.sequence != self.sum.chunks() {
-            return Err(format!(
-                "received chunk {} instead of chunk {}",
-                chunk.sequence,
-                self.sum.chunks()
-            ));
+        mut each: impl FnMut(Family, &[u8], &[u8]) -> Result<()>,
+    ) -> Result<()> {
+        let (sequence, expected) = (chunk.sequence, self.sum.chunks());
+        if sequence != expected {
+            return Err(Invalid(format!("received chunk {sequence} instead of chunk {expected}")));
         }
         if crc32fast::hash(chunk.entries) != chunk.checksum {
-            return Err(format!("the checksum of chunk {} does not match", chunk.sequence));
+            return Err(Invalid(format!("the checksum of chunk {sequence} does not match")));
         }
         self.enter(chunk.family)?;
         let mut rest = chunk.entries;
         while !rest.is_empty() {
             let (key, value) =
-                next(&mut rest).ok_or_else(|| format!("chunk {} is cut short", chunk.sequence))?;
+                next(&mut rest).ok_or_else(|| Invalid(format!("chunk {sequence} is cut short")))?;
             self.check_key(key)?;
             each(self.spans[self.at].family, key, value)?;
         }
@@ -155,7 +152,7 @@ impl Verifier {
     }
 
     /// Moves to the family of a chunk: families follow one another in order.
-    fn enter(&mut self, family: u32) -> Result<(), String> {
+    fn enter(&mut self, family: u32) -> Result<()> {
         let ahead = self.spans[self.at..].iter().position(|span| span.family.number() == family);
         match ahead {
             Some(0) => Ok(()),
@@ -164,17 +161,17 @@ impl Verifier {
                 self.last_key.clear();
                 Ok(())
             }
-            None => Err(format!("a chunk of family {family} is out of order")),
+            None => Err(Invalid(format!("a chunk of family {family} is out of order"))),
         }
     }
 
-    fn check_key(&mut self, key: &[u8]) -> Result<(), String> {
+    fn check_key(&mut self, key: &[u8]) -> Result<()> {
         let span = &self.spans[self.at];
         if key < span.lower.as_slice() || key >= span.upper.as_slice() {
-            return Err(format!("a key of {} lies outside of the range", span.family));
+            return Err(Invalid(format!("a key of {} lies outside of the range", span.family)));
         }
         if !self.last_key.is_empty() && key <= self.last_key.as_slice() {
-            return Err(format!("the keys of {} do not ascend", span.family));
+            return Err(Invalid(format!("the keys of {} do not ascend", span.family)));
         }
         self.last_key.clear();
         self.last_key.extend_from_slice(key);
@@ -202,13 +199,11 @@ impl<'a> From<&'a wire::SnapshotChunk> for ChunkRef<'a> {
 }
 
 /// True if a range contains no data, so that there is nothing to clear.
-pub(super) fn is_empty(engine: &dyn Engine, range: &RangeDescriptor) -> Result<bool, String> {
+pub(super) fn is_empty(engine: &dyn Engine, range: &RangeDescriptor) -> Result<bool> {
     let data = engine.snapshot();
     for span in replicated_spans(range) {
-        let mut iter = data
-            .iterator(span.family, &span.lower, &span.upper)
-            .map_err(|error| error.to_string())?;
-        if iter.seek_to_first().map_err(|error| error.to_string())? {
+        let mut iter = data.iterator(span.family, &span.lower, &span.upper)?;
+        if iter.seek_to_first()? {
             return Ok(false);
         }
     }

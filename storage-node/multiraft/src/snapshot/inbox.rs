@@ -4,7 +4,7 @@ use super::chunk::{ChunkRef, FORMAT, Totals};
 use super::interrupted::{ActiveStream, InterruptedTransfer, InterruptedTransfers};
 use super::metrics::{self, failed};
 use super::stage::{CompleteFolder, Staging};
-use super::{SnapshotReceiver, SnapshotSettings, StagedSnapshot};
+use super::{Result, SnapshotError, SnapshotReceiver, SnapshotSettings, StagedSnapshot};
 use crate::transport::{NodeIdentity, check_hello, decode_inbound};
 use raft::eraftpb::MessageType;
 use rangedb_engine::Keyring;
@@ -159,7 +159,7 @@ impl SnapshotInbox {
                 Err(Status::aborted("the snapshot has no end"))
             }
             (Err(_), Err(status)) if status.code() != tonic::Code::Aborted => Err(status),
-            (Err(error), _) => Err(Status::aborted(error)),
+            (Err(error), _) => Err(Status::aborted(error.to_string())),
         }
     }
 
@@ -320,7 +320,7 @@ fn write_chunks(
     reserve: u64,
     interrupted: &Arc<InterruptedTransfers>,
     keyring: Option<&Keyring>,
-) -> Result<StagingResult, String> {
+) -> Result<StagingResult> {
     // `_stream` marks the transfer as being received, and must live until an interrupted transfer is saved below. A
     // sender that asked for its progress in between would find no chunks, and start from the beginning.
     let IncomingTransfer { metadata, slot, staging, transfer_id, _stream } = transfer;
@@ -352,11 +352,7 @@ fn write_chunks(
 }
 
 /// Checks the free disk space: the installation needs about as much as the staged chunks.
-fn check_space(path: &Path, reserve: u64) -> Result<(), String> {
-    let space = rangedb_host::disk_space(path);
-    let free = space.map_err(|error| format!("{}: {error}", path.display()))?.free_bytes;
-    if free < reserve {
-        return Err(format!("the disk has {free} bytes left, less than the reserve of {reserve}"));
-    }
-    Ok(())
+fn check_space(path: &Path, reserve: u64) -> Result<()> {
+    let free = rangedb_host::disk_space(path).map_err(SnapshotError::io(path))?.free_bytes;
+    if free < reserve { Err(SnapshotError::NoSpace { free, reserve }) } else { Ok(()) }
 }

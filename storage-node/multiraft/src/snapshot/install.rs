@@ -1,7 +1,7 @@
 //! Installs staged snapshots, and finishes interrupted installations after a crash: see docs/internals/snapshots.md.
 
-use super::{chunk, stage};
-use rangedb_engine::{Durability, Engine, EngineError, Family, WriteBatch};
+use super::{Result, SnapshotError, chunk, stage};
+use rangedb_engine::{Durability, Engine, Family, WriteBatch};
 use rangedb_mvcc::expiry;
 use rangedb_mvcc::key::split_version;
 use rangedb_mvcc::replicated_spans;
@@ -10,7 +10,6 @@ use rangedb_mvcc::state::{
 };
 use rangedb_raft_log::LogPosition;
 use rangedb_service::advice::REPLACE_NODE;
-use rangedb_service::disk::is_full;
 use rangedb_types::{RangeDescriptor, RangeId, Timestamp, planted};
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -41,12 +40,12 @@ pub(super) fn install(
     engine: &dyn Engine,
     staged: &Path,
     pending: &PendingInstall,
-    check: &mut dyn FnMut(Step) -> Result<(), String>,
-) -> Result<u64, String> {
+    check: &mut dyn FnMut(Step) -> Result<()>,
+) -> Result<u64> {
     let range_id = pending.descriptor.range_id;
     let mut batch = WriteBatch::new();
     pending.put(&mut batch, range_id);
-    engine.write(&batch, Durability::Synced).map_err(|error| error.to_string())?;
+    engine.write(&batch, Durability::Synced)?;
     check(Step::RecordWritten)?;
     complete(engine, staged, pending, check)
 }
@@ -57,16 +56,15 @@ fn complete(
     engine: &dyn Engine,
     staged: &Path,
     pending: &PendingInstall,
-    check: &mut dyn FnMut(Step) -> Result<(), String>,
-) -> Result<u64, String> {
+    check: &mut dyn FnMut(Step) -> Result<()>,
+) -> Result<u64> {
     clear(engine, &pending.descriptor)?;
     check(Step::Cleared)?;
     let Loaded { max_version, data_bytes } = loop {
         match load(engine, staged, &pending.descriptor) {
             // The old data is already deleted, so the installation must be completed.
-            Err(LoadError::Full) => rangedb_host::thread::sleep(FULL_DISK_PAUSE),
-            Err(LoadError::Other(error)) => return Err(error),
-            Ok(loaded) => break loaded,
+            Err(error) if error.is_disk_full() => rangedb_host::thread::sleep(FULL_DISK_PAUSE),
+            loaded => break loaded?,
         }
     };
     check(Step::Loaded)?;
@@ -76,15 +74,14 @@ fn complete(
 }
 
 /// Deletes the replica's old state and data in one batch: state without data must never be visible.
-fn clear(engine: &dyn Engine, range: &RangeDescriptor) -> Result<(), String> {
-    let old = RangeState::load(engine.snapshot().as_ref(), range.range_id)
-        .map_err(|error| error.to_string())?;
+fn clear(engine: &dyn Engine, range: &RangeDescriptor) -> Result<()> {
+    let old = RangeState::load(engine.snapshot().as_ref(), range.range_id)?;
     let mut batch = WriteBatch::new();
     // Both the old and the new span are cleared, because the bounds may have changed. The store has checked that no
     // other range overlaps either span.
     for descriptor in old.iter().map(|state| &state.descriptor).chain([range]) {
         // Data that cannot be read is cleared too.
-        if chunk::is_empty(engine, descriptor) == Ok(true) {
+        if chunk::is_empty(engine, descriptor).unwrap_or(false) {
             continue;
         }
         for span in replicated_spans(descriptor) {
@@ -94,7 +91,7 @@ fn clear(engine: &dyn Engine, range: &RangeDescriptor) -> Result<(), String> {
     RangeState::remove(&mut batch, range.range_id);
     AppliedState::remove(&mut batch, range.range_id);
     DamageMark::remove(&mut batch, range.range_id);
-    engine.write(&batch, Durability::Synced).map_err(|error| error.to_string())
+    Ok(engine.write(&batch, Durability::Synced)?)
 }
 
 /// Results of loading the chunks of a snapshot.
@@ -106,42 +103,16 @@ struct Loaded {
     data_bytes: u64,
 }
 
-/// Why the chunks were not loaded.
-enum LoadError {
-    /// The disk is full.
-    Full,
-    Other(String),
-}
-
-impl From<String> for LoadError {
-    fn from(description: String) -> Self {
-        Self::Other(description)
-    }
-}
-
-impl From<EngineError> for LoadError {
-    fn from(error: EngineError) -> Self {
-        match error {
-            EngineError::Full { .. } => Self::Full,
-            error => Self::Other(error.to_string()),
-        }
-    }
-}
-
-fn load(engine: &dyn Engine, staged: &Path, range: &RangeDescriptor) -> Result<Loaded, LoadError> {
+fn load(engine: &dyn Engine, staged: &Path, range: &RangeDescriptor) -> Result<Loaded> {
     let dir = staged.join(LOAD);
     stage::remove(&dir);
-    if let Err(error) = std::fs::create_dir_all(&dir) {
-        let description = format!("{}: {error}", dir.display());
-        return Err(if is_full(&error) { LoadError::Full } else { description.into() });
-    }
+    std::fs::create_dir_all(&dir).map_err(SnapshotError::io(&dir))?;
     let mut loader = engine.bulk_loader(&dir)?;
     let mut loaded = Loaded::default();
     let mut expiring = WriteBatch::new();
-    let mut full = false;
-    let read = stage::read(staged, range, engine.keyring(), |family, key, value| {
+    stage::read(staged, range, engine.keyring(), |family, key, value| {
         if matches!(family, Family::Write | Family::RangeTombstone) {
-            let (_, version) = split_version(family, key).map_err(|error| error.to_string())?;
+            let (_, version) = split_version(family, key)?;
             loaded.max_version = loaded.max_version.max(version);
         }
         if planted!("snapshot-drops-range-deletes") && family == Family::RangeTombstone {
@@ -153,19 +124,12 @@ fn load(engine: &dyn Engine, staged: &Path, range: &RangeDescriptor) -> Result<L
         if family == Family::Write {
             expiry::add_entry(&mut expiring, key, value);
             if expiring.byte_size() > INDEX_BATCH_BYTES {
-                engine.write(&expiring, Durability::Buffered).map_err(|error| error.to_string())?;
+                engine.write(&expiring, Durability::Buffered)?;
                 expiring.clear();
             }
         }
-        loader.add(family, key, value).map_err(|error| {
-            full |= matches!(error, EngineError::Full { .. });
-            error.to_string()
-        })
-    });
-    if full {
-        return Err(LoadError::Full);
-    }
-    read?;
+        Ok(loader.add(family, key, value)?)
+    })?;
     // A repeated installation writes the same entries of the expiry index again, which is harmless.
     engine.write(&expiring, Durability::Buffered)?;
     loader.ingest()?;
@@ -176,39 +140,39 @@ fn write_state(
     engine: &dyn Engine,
     pending: &PendingInstall,
     max_version: Timestamp,
-) -> Result<(), String> {
+) -> Result<()> {
     let range_id = pending.descriptor.range_id;
     // The newest version may have been a deletion that garbage collection has removed, so the loaded data does not show
     // it. `max_version` must cover it all the same, or a read of the history would not notice the gap.
-    let gc = GcState::load(engine.snapshot().as_ref(), range_id).map_err(|it| it.to_string())?;
+    let gc = GcState::load(engine.snapshot().as_ref(), range_id)?;
     let max_version = max_version.max(gc.unwrap_or_default().of_span(&pending.descriptor.span));
     let mut batch = WriteBatch::new();
     let descriptor = pending.descriptor.clone();
     RangeState { replica_id: pending.replica_id, descriptor }.put(&mut batch, range_id);
     AppliedState { index: pending.index, term: pending.term, max_version }
         .put(&mut batch, range_id);
-    engine.write(&batch, Durability::Synced).map_err(|error| error.to_string())
+    Ok(engine.write(&batch, Durability::Synced)?)
 }
 
 /// Removes the pending-install record, after the log was truncated. The write need not be synced: without it, the next
 /// start detects that the installation is complete.
-pub(super) fn remove_pending_install(engine: &dyn Engine, range_id: RangeId) -> Result<(), String> {
+pub(super) fn remove_pending_install(engine: &dyn Engine, range_id: RangeId) -> Result<()> {
     let mut batch = WriteBatch::new();
     PendingInstall::remove(&mut batch, range_id);
-    engine.write(&batch, Durability::Buffered).map_err(|error| error.to_string())
+    Ok(engine.write(&batch, Durability::Buffered)?)
 }
 
 /// Why interrupted installations could not be finished at start.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     #[error("the data store cannot be read: {0}")]
-    Engine(String),
-    #[error("the folder {path} cannot be used: {detail}")]
-    Folder { path: PathBuf, detail: String },
+    Engine(#[from] SnapshotError),
+    #[error("the folder {path} cannot be used: {source}")]
+    Folder { path: PathBuf, source: std::io::Error },
     #[error(
-        "range {range_id} was being replaced by a snapshot that is damaged ({detail}); {REPLACE_NODE}"
+        "range {range_id} was being replaced by a snapshot that is damaged ({source}); {REPLACE_NODE}"
     )]
-    Damaged { range_id: RangeId, detail: String },
+    Damaged { range_id: RangeId, source: SnapshotError },
 }
 
 /// Finishes interrupted installations, before any replica is loaded. Returns the ranges whose log may still be the one
@@ -220,13 +184,9 @@ pub fn recover(
     engine: &dyn Engine,
     dir: &Path,
 ) -> Result<HashMap<RangeId, LogPosition>, RecoverError> {
-    let folder = |error: std::io::Error| RecoverError::Folder {
-        path: dir.to_owned(),
-        detail: error.to_string(),
-    };
+    let folder = |source| RecoverError::Folder { path: dir.to_owned(), source };
     std::fs::create_dir_all(dir).map_err(folder)?;
-    let records = PendingInstall::load_all(engine.snapshot().as_ref())
-        .map_err(|error| RecoverError::Engine(error.to_string()))?;
+    let records = PendingInstall::load_all(&*engine.snapshot()).map_err(SnapshotError::Mvcc)?;
     let mut installed = HashMap::new();
     for (range_id, pending) in records {
         if let Some(position) = recover_one(engine, dir, range_id, &pending)? {
@@ -245,13 +205,12 @@ fn recover_one(
     range_id: RangeId,
     pending: &PendingInstall,
 ) -> Result<Option<LogPosition>, RecoverError> {
-    let engine_error = |error: rangedb_mvcc::MvccError| RecoverError::Engine(error.to_string());
     let data = engine.snapshot();
-    let state = RangeState::load(data.as_ref(), range_id).map_err(engine_error)?;
-    let applied = AppliedState::load(data.as_ref(), range_id).map_err(engine_error)?;
-    let removed = ReplicaTombstone::load(data.as_ref(), range_id).map_err(engine_error)?;
+    let state = RangeState::load(data.as_ref(), range_id).map_err(SnapshotError::Mvcc)?;
+    let applied = AppliedState::load(data.as_ref(), range_id).map_err(SnapshotError::Mvcc)?;
+    let removed = ReplicaTombstone::load(data.as_ref(), range_id).map_err(SnapshotError::Mvcc)?;
     if removed.is_some_and(|removed| removed.replica_id >= pending.replica_id) {
-        remove_pending_install(engine, range_id).map_err(RecoverError::Engine)?;
+        remove_pending_install(engine, range_id)?;
         return Ok(None);
     }
     let position = LogPosition { index: pending.index, term: pending.term };
@@ -261,17 +220,16 @@ fn recover_one(
     }
     let staged = dir.join(&pending.staged);
     tracing::info!(%range_id, index = pending.index, "finishing an interrupted snapshot");
-    let Err(detail) = stage::read(&staged, &pending.descriptor, engine.keyring(), |_, _, _| Ok(()))
+    let Err(source) = stage::read(&staged, &pending.descriptor, engine.keyring(), |_, _, _| Ok(()))
     else {
-        let _data_bytes =
-            complete(engine, &staged, pending, &mut |_| Ok(())).map_err(RecoverError::Engine)?;
+        let _data_bytes = complete(engine, &staged, pending, &mut |_| Ok(()))?;
         return Ok(Some(position));
     };
     if state.is_none() {
-        return Err(RecoverError::Damaged { range_id, detail });
+        return Err(RecoverError::Damaged { range_id, source });
     }
-    tracing::warn!(%range_id, detail, "dropping a snapshot that changed nothing yet");
-    remove_pending_install(engine, range_id).map_err(RecoverError::Engine)?;
+    tracing::warn!(%range_id, detail = source.to_string(), "dropping a snapshot that changed nothing yet");
+    remove_pending_install(engine, range_id)?;
     Ok(None)
 }
 
@@ -284,7 +242,7 @@ pub fn finish_recovery(
 ) -> Result<(), RecoverError> {
     let distinct: HashSet<RangeId> = ranges.into_iter().collect();
     for range_id in distinct {
-        remove_pending_install(engine, range_id).map_err(RecoverError::Engine)?;
+        remove_pending_install(engine, range_id)?;
     }
     Ok(())
 }

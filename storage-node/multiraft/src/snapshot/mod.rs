@@ -6,6 +6,7 @@
 //! docs/internals/snapshots.md.
 
 mod chunk;
+mod error;
 mod inbox;
 mod install;
 mod interrupted;
@@ -20,6 +21,7 @@ mod stage;
 mod tests;
 mod worker;
 
+pub use error::SnapshotError;
 pub use inbox::SnapshotInbox;
 pub use install::{RecoverError, finish_recovery, recover};
 pub use metrics::damaged_count;
@@ -33,6 +35,8 @@ use rangedb_raft_log::LogPosition;
 use rangedb_types::{NodeId, RangeDescriptor, RangeId, ReplicaId, Timestamp};
 use std::path::PathBuf;
 use std::sync::Arc;
+
+type Result<T, E = SnapshotError> = std::result::Result<T, E>;
 
 /// A snapshot to send. `data` contains the range as of `position`.
 pub struct SendJob {
@@ -77,11 +81,11 @@ impl StagedSnapshot {
 /// Called once, on any thread, with true if the peer installed the snapshot.
 pub type SendDone = Box<dyn FnOnce(bool) + Send>;
 
-/// Called once, when a delivered snapshot is installed, or with the reason why it was not.
+/// Called once, when a delivered snapshot is installed, or with the reason that the response gives the sender.
 pub type DeliveryDone = Box<dyn FnOnce(Result<(), String>) + Send>;
 
 /// Called once, with the installed bytes of keys and values, or with the reason why nothing was installed.
-pub type InstallDone = Box<dyn FnOnce(Result<u64, String>) + Send>;
+pub type InstallDone = Box<dyn FnOnce(Result<u64, SnapshotError>) + Send>;
 
 /// The snapshot worker, as the store uses it. No method blocks.
 pub trait Snapshots: Send + Sync {

@@ -5,7 +5,7 @@ use super::chunk::{self, FORMAT, Totals};
 use super::inbox::is_connection_failure;
 use super::metrics::{self, failed};
 use super::send_attempts::{FailureKind, SendAttempts};
-use super::{SendJob, SnapshotSettings};
+use super::{SendJob, SnapshotError, SnapshotSettings};
 use crate::transport::{AddressBook, NodeIdentity, encode_parts, error_text, hello};
 use futures::StreamExt as _;
 use futures::stream::{self, Stream};
@@ -65,8 +65,8 @@ enum FailureCause {
 }
 
 impl SendFailure {
-    const fn of(reason: String) -> Self {
-        Self { reason, cause: FailureCause::Final }
+    fn of(reason: impl ToString) -> Self {
+        Self { reason: reason.to_string(), cause: FailureCause::Final }
     }
 }
 
@@ -115,7 +115,7 @@ impl Sender {
         self.attempts.begin(range_id, to_replica, Instant::now());
         let outcome = tokio::select! {
             outcome = self.run(job) => outcome,
-            () = self.cancel.cancelled() => Err(SendFailure::of("the node is stopping".to_owned())),
+            () = self.cancel.cancelled() => Err(SendFailure::of(SnapshotError::Stopping)),
         };
         drop(slot);
         let Err(SendFailure { reason, cause }) = outcome else {
@@ -172,8 +172,7 @@ impl Sender {
     }
 
     async fn run(&self, job: SendJob) -> Result<(), SendFailure> {
-        let running = self.send_slots.acquire().await;
-        let _running = running.map_err(|error| SendFailure::of(error.to_string()))?;
+        let _running = self.send_slots.acquire().await.map_err(SendFailure::of)?;
         let timer = metrics::SEND_SECONDS.start_timer();
         let job = Arc::new(job);
         let transfer_id = SystemRandom.next_u64().max(1);
@@ -195,7 +194,7 @@ impl Sender {
                     metrics::RESUMED.inc();
                     self.stream(&job, transfer_id, chunks).await
                 }
-                Err(reason) => {
+                Err(SendFailure { reason, .. }) => {
                     Err(SendFailure { reason, cause: FailureCause::ConnectionBroken { all_sent } })
                 }
             };
@@ -207,23 +206,23 @@ impl Sender {
         sent
     }
 
-    async fn connect(&self, to: NodeId) -> Result<RaftTransportClient<Channel>, String> {
-        let address =
-            self.addresses.get(to).ok_or_else(|| format!("node {to} has no known address"))?;
-        let endpoint = self.addresses.endpoint(&address).map_err(|error| error.to_string())?;
-        let channel = endpoint.connect().await.map_err(|error| error_text(&error))?;
+    async fn connect(&self, to: NodeId) -> Result<RaftTransportClient<Channel>, SendFailure> {
+        let unknown = || SendFailure::of(format!("node {to} has no known address"));
+        let address = self.addresses.get(to).ok_or_else(unknown)?;
+        let endpoint = self.addresses.endpoint(&address).map_err(SendFailure::of)?;
+        let channel = endpoint.connect().await.map_err(|it| SendFailure::of(error_text(&it)))?;
         Ok(RaftTransportClient::new(channel))
     }
 
     /// Asks the receiver how many chunks it kept, once it has noticed that the stream broke.
-    async fn received_chunks(&self, job: &SendJob, transfer_id: u64) -> Result<u64, String> {
+    async fn received_chunks(&self, job: &SendJob, transfer_id: u64) -> Result<u64, SendFailure> {
         let ask = async {
             loop {
                 tokio::time::sleep(RESUMPTION_PAUSE).await;
                 let hello = Some(hello(self.identity, job.to_node));
                 let request = wire::SnapshotProgressRequest { hello, transfer_id };
                 let answer = self.connect(job.to_node).await?.snapshot_progress(request).await;
-                let answer = answer.map_err(|status| status.message().to_owned())?.into_inner();
+                let answer = answer.map_err(|it| SendFailure::of(it.message()))?.into_inner();
                 if !answer.is_arriving {
                     return Ok(answer.chunks);
                 }
@@ -231,7 +230,7 @@ impl Sender {
         };
         let limit = self.settings.stall_timeout;
         let answer = tokio::time::timeout(limit.get(), ask).await;
-        answer.map_err(|_| format!("the receiver did not answer for {limit}"))?
+        answer.map_err(|_| SendFailure::of(format!("the receiver did not answer for {limit}")))?
     }
 
     /// Sends the snapshot, starting with `first_chunk`, and waits until it is installed.
@@ -241,7 +240,7 @@ impl Sender {
         transfer_id: u64,
         first_chunk: u64,
     ) -> Result<(), SendFailure> {
-        let mut client = self.connect(job.to_node).await.map_err(SendFailure::of)?;
+        let mut client = self.connect(job.to_node).await?;
         let progress =
             Arc::new(Mutex::new(TransferProgress { last: Instant::now(), ended: false }));
         let header = self.header(job, transfer_id, first_chunk).map_err(SendFailure::of)?;
@@ -267,9 +266,8 @@ impl Sender {
         };
         drop(guard);
         // A failed call also stops the reader, so the call's error takes precedence if both have failed.
-        let read = catch_panic(reader)
-            .await
-            .map_err(|_| SendFailure::of("reading the range panicked".to_owned()))?;
+        let read =
+            catch_panic(reader).await.map_err(|_| SendFailure::of("reading the range panicked"))?;
         let receipt = match (read, receipt) {
             (Ok(()), receipt) => receipt?.into_inner(),
             (Err(_), Err(failure)) => return Err(failure),
@@ -300,7 +298,7 @@ impl Sender {
         job: &SendJob,
         transfer_id: u64,
         first_chunk: u64,
-    ) -> Result<wire::SnapshotPart, String> {
+    ) -> Result<wire::SnapshotPart, SnapshotError> {
         let range = &job.descriptor;
         let mut message = encode_parts(
             self.identity.node_id,
@@ -313,8 +311,7 @@ impl Sender {
         message.start = range.span.start.clone().into();
         message.end = range.span.end.clone().into();
         // This read need not leave the async runtime: the record is short, and was cached when the snapshot was taken.
-        let level = LevelState::load(job.data.as_ref(), range.range_id);
-        let level = level.map_err(|error| error.to_string())?.unwrap_or_default().level;
+        let level = LevelState::load(job.data.as_ref(), range.range_id)?.unwrap_or_default().level;
         Ok(part(Part::Header(wire::SnapshotHeader {
             hello: Some(hello(self.identity, job.to_node)),
             format: FORMAT,
@@ -337,7 +334,7 @@ fn read(
     first_chunk: u64,
     parts: &mpsc::Sender<wire::SnapshotPart>,
     stop: &CancellationToken,
-) -> Result<(), String> {
+) -> Result<(), SnapshotError> {
     let send = |this: Part| {
         rangedb_host::thread::block_on(async {
             tokio::select! {
@@ -356,7 +353,7 @@ fn read(
     if send(Part::End(wire::SnapshotEnd { chunks, bytes, checksum })) {
         Ok(())
     } else {
-        Err("the transfer was aborted".to_owned())
+        Err(SnapshotError::Aborted)
     }
 }
 

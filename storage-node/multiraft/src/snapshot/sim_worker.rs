@@ -2,17 +2,13 @@
 //! time.
 
 use super::stage::{self, Staging};
-use super::{SendJob, StagedSnapshot, chunk, install, worker};
+use super::{Result, SendJob, StagedSnapshot, chunk, install, worker};
 use rangedb_engine::Engine;
 use rangedb_types::{NodeId, RangeId};
 use std::path::{Path, PathBuf};
 
 /// Transfers a whole snapshot and stages it in `path`.
-pub(crate) fn transfer(
-    job: &SendJob,
-    from_node: NodeId,
-    path: PathBuf,
-) -> Result<StagedSnapshot, String> {
+pub(crate) fn transfer(job: &SendJob, from_node: NodeId, path: PathBuf) -> Result<StagedSnapshot> {
     let mut staging = Staging::begin(path, &job.descriptor, None)?;
     let totals = chunk::read_range(job.data.as_ref(), &job.descriptor, |chunk| {
         staging.add(&(&chunk).into()).is_ok()
@@ -28,11 +24,11 @@ pub(crate) fn transfer(
     })
 }
 
-pub(crate) fn install(engine: &dyn Engine, staged: &StagedSnapshot) -> Result<u64, String> {
+pub(crate) fn install(engine: &dyn Engine, staged: &StagedSnapshot) -> Result<u64> {
     worker::install_one(engine, staged)
 }
 
-pub(crate) fn finish(engine: &dyn Engine, range_id: RangeId) -> Result<(), String> {
+pub(crate) fn finish(engine: &dyn Engine, range_id: RangeId) -> Result<()> {
     install::remove_pending_install(engine, range_id)
 }
 

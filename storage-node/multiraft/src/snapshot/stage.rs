@@ -5,7 +5,7 @@
 //! On an encrypted node each head, the entries of each chunk, and the totals are envelopes.
 
 use super::chunk::{ChunkRef, Totals, Verifier};
-use super::metrics;
+use super::{Result, SnapshotError, metrics};
 use rangedb_engine::{Family, Keyring};
 use rangedb_service::encryption::TRAILER_BYTES;
 use rangedb_types::RangeDescriptor;
@@ -41,9 +41,9 @@ impl Staging {
         path: PathBuf,
         range: &RangeDescriptor,
         keyring: Option<&Keyring>,
-    ) -> Result<Self, String> {
-        std::fs::create_dir_all(&path).map_err(|error| failed(&path, &error))?;
-        let file = File::create(path.join(CHUNKS)).map_err(|error| failed(&path, &error))?;
+    ) -> Result<Self> {
+        std::fs::create_dir_all(&path).map_err(SnapshotError::io(&path))?;
+        let file = File::create(path.join(CHUNKS)).map_err(SnapshotError::io(&path))?;
         let chunks = Some(BufWriter::with_capacity(BUFFER_BYTES, file));
         Ok(Self {
             path,
@@ -54,10 +54,10 @@ impl Staging {
         })
     }
 
-    pub fn add(&mut self, chunk: &ChunkRef<'_>) -> Result<(), String> {
+    pub fn add(&mut self, chunk: &ChunkRef<'_>) -> Result<()> {
         self.verifier.check(chunk, |_, _, _| Ok(()))?;
         if chunk.entries.len() > CHUNK_BYTES_MAX {
-            return Err(format!("chunk {} is too long", chunk.sequence));
+            return Err(SnapshotError::Invalid(format!("chunk {} is too long", chunk.sequence)));
         }
         let length = u32::try_from(chunk.entries.len()).expect("checked above");
         let mut head = [0; HEAD_BYTES];
@@ -68,7 +68,7 @@ impl Staging {
         for part in [&head[..], chunk.entries] {
             let stored = seal(self.keyring.as_ref(), chunk.sequence, part);
             self.written.update(&stored);
-            chunks.write_all(&stored).map_err(|error| failed(&self.path, &error))?;
+            chunks.write_all(&stored).map_err(SnapshotError::io(&self.path))?;
         }
         Ok(())
     }
@@ -82,15 +82,16 @@ impl Staging {
     ///
     /// The file is read back and checked now, while a damaged snapshot can still be refused. Once the installation has
     /// cleared the range, damage would stop the node.
-    pub fn finish(mut self, totals: Totals) -> Result<CompleteFolder, String> {
+    pub fn finish(mut self, totals: Totals) -> Result<CompleteFolder> {
         if self.verifier.totals() != totals {
-            return Err("the received chunks do not match the sender's totals".to_owned());
+            let why = "the received chunks do not match the sender's totals";
+            return Err(SnapshotError::Invalid(why.to_owned()));
         }
-        self.sync(totals).map_err(|error| failed(&self.path, &error))?;
+        self.sync(totals).map_err(SnapshotError::io(&self.path))?;
         let stored = file_checksum(&self.path.join(CHUNKS));
-        if stored.map_err(|error| failed(&self.path, &error))? != self.written.clone().finalize() {
+        if stored.map_err(SnapshotError::io(&self.path))? != self.written.clone().finalize() {
             metrics::DAMAGED.inc();
-            return Err(format!("{} is damaged", self.path.display()));
+            return Err(SnapshotError::Damaged(self.path.clone()));
         }
         self.chunks = None;
         Ok(CompleteFolder(std::mem::take(&mut self.path)))
@@ -139,32 +140,31 @@ pub(super) fn read(
     path: &Path,
     range: &RangeDescriptor,
     keyring: Option<&Keyring>,
-    mut each: impl FnMut(Family, &[u8], &[u8]) -> Result<(), String>,
-) -> Result<(), String> {
+    mut each: impl FnMut(Family, &[u8], &[u8]) -> Result<()>,
+) -> Result<()> {
     let mut complete = [0; TOTALS_BYTES];
     File::open(path.join(COMPLETE))
         .and_then(|mut file| read_part(&mut file, keyring, TOTALS_SEQUENCE, &mut complete))
-        .map_err(|error| failed(path, &error))?;
-    let totals = decode(&complete).ok_or_else(|| format!("{} is damaged", path.display()))?;
-    let file = File::open(path.join(CHUNKS)).map_err(|error| failed(path, &error))?;
+        .map_err(SnapshotError::io(path))?;
+    let totals = decode(&complete).ok_or_else(|| SnapshotError::Damaged(path.to_owned()))?;
+    let file = File::open(path.join(CHUNKS)).map_err(SnapshotError::io(path))?;
     let mut file = BufReader::with_capacity(BUFFER_BYTES, file);
     let mut verifier = Verifier::new(range);
     let mut entries = Vec::new();
     for sequence in 0..totals.chunks {
         let mut head = [[0; 4]; 3];
         read_part(&mut file, keyring, sequence, head.as_flattened_mut())
-            .map_err(|error| failed(path, &error))?;
+            .map_err(SnapshotError::io(path))?;
         let [family, length, checksum] = head.map(u32::from_be_bytes);
         if length as usize > CHUNK_BYTES_MAX {
-            return Err(format!("{} is damaged", path.display()));
+            return Err(SnapshotError::Damaged(path.to_owned()));
         }
         entries.resize(length as usize, 0);
-        read_part(&mut file, keyring, sequence, &mut entries)
-            .map_err(|error| failed(path, &error))?;
+        read_part(&mut file, keyring, sequence, &mut entries).map_err(SnapshotError::io(path))?;
         let chunk = ChunkRef { sequence, family, entries: &entries, checksum };
         verifier.check(&chunk, &mut each)?;
     }
-    if verifier.totals() == totals { Ok(()) } else { Err(format!("{} is damaged", path.display())) }
+    if verifier.totals() == totals { Ok(()) } else { Err(SnapshotError::Damaged(path.to_owned())) }
 }
 
 fn seal<'a>(keyring: Option<&Keyring>, sequence: u64, part: &'a [u8]) -> Cow<'a, [u8]> {
@@ -207,10 +207,6 @@ fn file_checksum(path: &Path) -> std::io::Result<u32> {
 
 fn sync_folder(path: &Path) -> std::io::Result<()> {
     File::open(path)?.sync_all()
-}
-
-fn failed(path: &Path, error: &std::io::Error) -> String {
-    format!("{}: {error}", path.display())
 }
 
 fn encode(totals: Totals) -> Vec<u8> {

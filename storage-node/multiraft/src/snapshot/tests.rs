@@ -4,8 +4,8 @@ use super::chunk::{ChunkRef, Totals, read_range};
 use super::install::{self, Step};
 use super::stage::Staging;
 use super::{
-    DeliveryDone, SendJob, SnapshotInbox, SnapshotOptions, SnapshotReceiver, SnapshotSettings,
-    SnapshotWorker, Snapshots, StagedSnapshot, finish_recovery, recover,
+    DeliveryDone, SendJob, SnapshotError, SnapshotInbox, SnapshotOptions, SnapshotReceiver,
+    SnapshotSettings, SnapshotWorker, Snapshots, StagedSnapshot, finish_recovery, recover,
 };
 use crate::service::raft_transport_service;
 use crate::transport::{AddressBook, FrameHeader, Inbound, NodeIdentity, RaftReceiver, hello};
@@ -200,9 +200,9 @@ fn a_crash_at_any_step_is_finished_at_the_next_start() {
         let pending = super::worker::pending_install(&staged).expect("a name");
         std::fs::create_dir_all(staged_dir.join("leftover")).expect("a folder");
         let crashed = install::install(target.as_ref(), &staged.path, &pending, &mut |done| {
-            if done == step { Err("crash".to_owned()) } else { Ok(()) }
+            if done == step { Err(SnapshotError::Stopping) } else { Ok(()) }
         });
-        assert_eq!(crashed, Err("crash".to_owned()));
+        assert!(matches!(crashed, Err(SnapshotError::Stopping)), "{crashed:?}");
         target.close().expect("closed");
         drop(target);
 
@@ -232,7 +232,7 @@ fn a_broken_folder_is_dropped_before_and_fatal_after_the_data_was_cleared() {
         let staged = stage(source.as_ref(), staged_dir.join("22-70-1"));
         let pending = super::worker::pending_install(&staged).expect("a name");
         install::install(target.as_ref(), &staged.path, &pending, &mut |done| {
-            if done == step { Err("crash".to_owned()) } else { Ok(()) }
+            if done == step { Err(SnapshotError::Stopping) } else { Ok(()) }
         })
         .expect_err("crashes");
         let chunks = staged.path.join("chunks");
@@ -276,7 +276,7 @@ fn damaged_missing_and_foreign_chunks_are_rejected() {
         let result =
             added.and_then(|()| staging.finish(totals)).map(|folder| drop(folder.into_path()));
         assert_eq!(path.exists(), result.is_ok());
-        result
+        result.map_err(|error| error.to_string())
     };
     assert_eq!(attempt(0, &chunks, totals), Ok(()));
     let mut flipped = chunks.clone();
@@ -317,7 +317,10 @@ impl SnapshotReceiver for Store {
                 self.worker.discard(staged);
                 done(Err(reason));
             }
-            None => self.worker.install(staged, Box::new(|result| done(result.map(|_| ())))),
+            None => {
+                let text = |error: SnapshotError| error.to_string();
+                self.worker.install(staged, Box::new(move |it| done(it.map(drop).map_err(text))));
+            }
         }
     }
 }

@@ -4,8 +4,8 @@ use super::install::{self, Step};
 use super::metrics::{self, failed};
 use super::send::Sender;
 use super::{
-    InstallDone, SendAttempts, SendDone, SendJob, SnapshotSettings, Snapshots, StagedSnapshot,
-    stage,
+    InstallDone, Result, SendAttempts, SendDone, SendJob, SnapshotError, SnapshotSettings,
+    Snapshots, StagedSnapshot, stage,
 };
 use crate::transport::{AddressBook, NodeIdentity};
 use crossbeam_channel::{Receiver, unbounded};
@@ -137,7 +137,7 @@ impl Snapshots for SnapshotWorker {
         if let Err(InstallJob::Install(_, done)) =
             self.job(InstallJob::Install(Box::new(staged), done))
         {
-            done(Err("the node is stopping".to_owned()));
+            done(Err(SnapshotError::Stopping));
         }
     }
 
@@ -179,14 +179,15 @@ fn run(engine: &dyn Engine, jobs: &Receiver<InstallJob>) {
             InstallJob::Finish(range_id) => {
                 // The store detects a failed engine at its next write.
                 if let Err(error) = install::remove_pending_install(engine, range_id) {
-                    tracing::error!(%range_id, error, "cannot remove the pending-install record of a snapshot");
+                    tracing::error!(%range_id, error = error.to_string(),
+                        "cannot remove the pending-install record of a snapshot");
                 }
             }
         }
     }
 }
 
-pub(super) fn install_one(engine: &dyn Engine, staged: &StagedSnapshot) -> Result<u64, String> {
+pub(super) fn install_one(engine: &dyn Engine, staged: &StagedSnapshot) -> Result<u64> {
     let timer = metrics::INSTALL_SECONDS.start_timer();
     let range_id = staged.descriptor.range_id;
     let result = pending_install(staged).and_then(|pending| {
@@ -209,13 +210,14 @@ pub(super) fn install_one(engine: &dyn Engine, staged: &StagedSnapshot) -> Resul
     result
 }
 
-pub(super) fn pending_install(staged: &StagedSnapshot) -> Result<PendingInstall, String> {
+pub(super) fn pending_install(staged: &StagedSnapshot) -> Result<PendingInstall> {
     let folder = staged.path.file_name().and_then(|name| name.to_str());
+    let unnamed = || SnapshotError::Invalid("a staged folder has no name".to_owned());
     Ok(PendingInstall {
         replica_id: staged.to_replica,
         descriptor: staged.descriptor.clone(),
         index: staged.position.index,
         term: staged.position.term,
-        staged: folder.ok_or("a staged folder has no name")?.to_owned(),
+        staged: folder.ok_or_else(unnamed)?.to_owned(),
     })
 }

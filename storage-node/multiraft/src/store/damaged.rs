@@ -3,6 +3,7 @@
 //! Invariant: a replica enters the list only before the threads
 //! start, so no split, merge or installation is in progress for it.
 
+use super::Result;
 use super::halted::{HaltedReplica, REPORTED_MAX};
 use super::load::LoadedReplica;
 use parking_lot::Mutex;
@@ -17,9 +18,8 @@ pub struct DamagedReplicas(Mutex<BTreeMap<RangeId, ReplicaId>>);
 
 impl DamagedReplicas {
     /// Adds the loaded replicas that have a [`DamageMark`] in the engine.
-    pub(super) fn load(&self, engine: &dyn Engine, loaded: &[LoadedReplica]) -> Result<(), String> {
-        let marks = DamageMark::load_all(&*engine.snapshot()).map_err(|error| error.to_string())?;
-        let marks: BTreeMap<_, _> = marks.into_iter().collect();
+    pub(super) fn load(&self, engine: &dyn Engine, loaded: &[LoadedReplica]) -> Result<()> {
+        let marks = BTreeMap::from_iter(DamageMark::load_all(&*engine.snapshot())?);
         let ids = loaded.iter().map(|it| (it.applier.descriptor.range_id, it.applier.replica_id));
         self.0.lock().extend(ids.filter(|(range_id, replica_id)| {
             marks.get(range_id).is_some_and(|mark| mark.replica_id == *replica_id)

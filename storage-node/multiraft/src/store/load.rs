@@ -10,14 +10,13 @@
 //! 3. The replica is rejoining. A node that syncs on an interval applies entries before they are durable, so the log
 //!    may be in any state between its last sync and the power failure (docs/internals/durability.md).
 
-use super::range_state;
+use super::{Result, StoreError, range_state};
 use raft::eraftpb::HardState;
 use rangedb_engine::Engine;
 use rangedb_mvcc::state::{RangeRecord as _, RejoiningReplica};
 use rangedb_raft_log::{LogChange, LogError, LogPosition, LogState, LogWrite, RaftLog};
 use rangedb_replica::INITIAL_POSITION;
 use rangedb_replica::apply::Applier;
-use rangedb_service::advice::REPLACE_NODE;
 use rangedb_types::{RangeId, ReplicaId, SupportedLevels};
 use std::collections::{HashMap, HashSet};
 
@@ -42,25 +41,22 @@ pub fn load_all(
     log: &dyn RaftLog,
     supported: SupportedLevels,
     installed: &HashMap<RangeId, LogPosition>,
-) -> Result<Vec<LoadedReplica>, String> {
+) -> Result<Vec<LoadedReplica>> {
     // The log is synced first: a process that was killed between a write and its sync leaves entries and votes that are
     // only in the page cache, and replicas treat everything that they load as durable.
-    log.write(LogWrite::default(), true).map_err(|error| error.to_string())?;
+    log.write(LogWrite::default(), true)?;
     let appliers = range_state::load_all(engine.snapshot().as_ref())?;
     for applier in &appliers {
         let range_id = applier.descriptor.range_id;
-        supported
-            .check(applier.level)
-            .map_err(|error| format!("the data of range {range_id} cannot be read: {error}"))?;
+        supported.check(applier.level).map_err(|error| StoreError::Unsupported(range_id, error))?;
     }
     let known: HashSet<ReplicaId> = appliers.iter().map(|applier| applier.replica_id).collect();
     remove_unknown_logs(log, &known)?;
-    let rejoining = RejoiningReplica::load_all(&*engine.snapshot());
-    let rejoining = rejoining.map_err(|error| error.to_string())?.into_iter();
+    let rejoining = RejoiningReplica::load_all(&*engine.snapshot())?.into_iter();
     let nonces: HashMap<_, _> = rejoining.map(|(_, it)| (it.replica_id, it.nonce)).collect();
     let mut loaded = Vec::with_capacity(appliers.len());
     for applier in appliers {
-        let stored = log.load(applier.replica_id).map_err(|error| error.to_string())?;
+        let stored = log.load(applier.replica_id)?;
         let snapshot = installed.get(&applier.descriptor.range_id).copied();
         let rejoining_nonce = nonces.get(&applier.replica_id).copied();
         let state = match (snapshot, stored) {
@@ -110,11 +106,7 @@ fn is_behind(log: &dyn RaftLog, applier: &Applier, state: &LogState) -> bool {
 
 /// Ends the log of a rejoining replica before its first unapplied entry that is damaged. The disk may have stored the
 /// pages of unsynced writes in any order, and raft-engine checks the entries of the last write only.
-fn cut_torn_entries(
-    log: &dyn RaftLog,
-    applier: &Applier,
-    mut state: LogState,
-) -> Result<LogState, String> {
+fn cut_torn_entries(log: &dyn RaftLog, applier: &Applier, mut state: LogState) -> Result<LogState> {
     let (replica_id, mut next) = (applier.replica_id, applier.applied.index + 1);
     let (mut last_sound, mut page_bytes) = (None, CHECK_PAGE_BYTES);
     loop {
@@ -129,7 +121,7 @@ fn cut_torn_entries(
             // The page has a damaged entry. Reading one entry at a time finds out which.
             Err(LogError::Damaged { .. }) if page_bytes > 0 => page_bytes = 0,
             Err(LogError::Damaged { .. }) => break,
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         }
     }
     let Some(last) = last_sound else { return reset(log, applier, Some(state)) };
@@ -140,11 +132,11 @@ fn cut_torn_entries(
         LogChange::Append { replica_id, entries: vec![last] },
         LogChange::SetHardState { replica_id, hard_state: state.hard_state.clone() },
     ];
-    log.write(LogWrite { changes }, true).map_err(|error| error.to_string())?;
+    log.write(LogWrite { changes }, true)?;
     Ok(state)
 }
 
-fn remove_unknown_logs(log: &dyn RaftLog, known: &HashSet<ReplicaId>) -> Result<(), String> {
+fn remove_unknown_logs(log: &dyn RaftLog, known: &HashSet<ReplicaId>) -> Result<()> {
     let unknown = log.replicas().into_iter().filter(|replica_id| !known.contains(replica_id));
     // The log of an uninitialised replica is kept if it has a term or a vote. The replica must not vote twice in that
     // term, and a leader that it has answered may rely on it for a lease.
@@ -161,7 +153,7 @@ fn remove_unknown_logs(log: &dyn RaftLog, known: &HashSet<ReplicaId>) -> Result<
     if changes.is_empty() {
         return Ok(());
     }
-    log.write(LogWrite { changes }, true).map_err(|error| error.to_string())
+    Ok(log.write(LogWrite { changes }, true)?)
 }
 
 fn has_voted_or_answered(state: &LogState) -> bool {
@@ -169,41 +161,37 @@ fn has_voted_or_answered(state: &LogState) -> bool {
 }
 
 /// Resets the log to the applied index. Term and vote are kept.
-fn reset(
-    log: &dyn RaftLog,
-    applier: &Applier,
-    stored: Option<LogState>,
-) -> Result<LogState, String> {
+fn reset(log: &dyn RaftLog, applier: &Applier, stored: Option<LogState>) -> Result<LogState> {
     let position = applier.applied;
     let mut hard_state = stored.unwrap_or_default().hard_state;
     hard_state.term = hard_state.term.max(position.term);
     hard_state.commit = position.index;
     let replica_id = applier.replica_id;
     let change = LogChange::ResetTo { replica_id, position, hard_state: hard_state.clone() };
-    log.write(LogWrite { changes: vec![change] }, true).map_err(|error| error.to_string())?;
+    log.write(LogWrite { changes: vec![change] }, true)?;
     Ok(LogState { hard_state, truncated: position, last_index: position.index })
 }
 
 /// Raises the stored commit index to the applied index, because the commit index is not always synced and may be older.
 /// Fails if the log has lost entries or begins after the applied index.
-fn repair_commit_index(applier: &Applier, mut state: LogState) -> Result<LogState, String> {
+fn repair_commit_index(applier: &Applier, mut state: LogState) -> Result<LogState> {
     let applied = applier.applied.index;
     if state.last_index < applied {
         return Err(ends_early(applier, state.last_index));
     }
     if state.truncated.index > applied {
-        return Err(format!(
+        return Err(StoreError::LogMismatch(format!(
             "the data of replica {} ends at its applied index {applied}, and the raft log begins after {}: data on \
-             disk was lost; {REPLACE_NODE}",
+             disk was lost",
             applier.replica_id, state.truncated.index
-        ));
+        )));
     }
     let HardState { commit, .. } = state.hard_state;
     if commit > state.last_index {
-        return Err(format!(
-            "the raft log of replica {} ends at {} although its commit index is {commit}; {REPLACE_NODE}",
+        return Err(StoreError::LogMismatch(format!(
+            "the raft log of replica {} ends at {} although its commit index is {commit}",
             applier.replica_id, state.last_index
-        ));
+        )));
     }
     state.hard_state.commit = commit.max(applied);
     Ok(state)
@@ -211,11 +199,7 @@ fn repair_commit_index(applier: &Applier, mut state: LogState) -> Result<LogStat
 
 /// Reads the entries that the replica cannot do without, because raft-rs panics if one of them is damaged. The last
 /// applied entry is only needed for its term, which the applied state has too: if it is damaged, it is truncated.
-fn check_entries(
-    log: &dyn RaftLog,
-    applier: &Applier,
-    mut state: LogState,
-) -> Result<LogState, String> {
+fn check_entries(log: &dyn RaftLog, applier: &Applier, mut state: LogState) -> Result<LogState> {
     let (replica_id, position) = (applier.replica_id, applier.applied);
     let mut next = position.index + 1;
     if position.index > state.truncated.index
@@ -224,22 +208,21 @@ fn check_entries(
     {
         // Truncating up to the applied index is safe: what the data engine has recovered at its start is durable.
         let changes = vec![LogChange::Truncate { replica_id, position }];
-        log.write(LogWrite { changes }, true).map_err(|error| error.to_string())?;
+        log.write(LogWrite { changes }, true)?;
         state.truncated = position;
     }
     while next <= state.last_index {
-        let page = log.entries(replica_id, next, state.last_index + 1, CHECK_PAGE_BYTES);
-        next += page.map_err(|error| error.to_string())?.len().max(1) as u64;
+        let page = log.entries(replica_id, next, state.last_index + 1, CHECK_PAGE_BYTES)?;
+        next += page.len().max(1) as u64;
     }
     Ok(state)
 }
 
-fn ends_early(applier: &Applier, last: u64) -> String {
-    format!(
-        "the raft log of replica {} ends at {last}, before its applied index {}: it is damaged; \
-         {REPLACE_NODE}",
+fn ends_early(applier: &Applier, last: u64) -> StoreError {
+    StoreError::LogMismatch(format!(
+        "the raft log of replica {} ends at {last}, before its applied index {}: it is damaged",
         applier.replica_id, applier.applied.index
-    )
+    ))
 }
 
 #[cfg(test)]
@@ -280,7 +263,8 @@ mod tests {
 
     #[test]
     fn a_log_that_ends_before_the_applied_index_is_damage() {
-        assert!(repair_commit_index(&applier(20), state(19, 11)).unwrap_err().contains("damaged"));
+        let error = repair_commit_index(&applier(20), state(19, 11)).unwrap_err();
+        assert!(error.to_string().contains("damaged"));
         assert!(repair_commit_index(&applier(20), state(30, 31)).is_err());
     }
 
@@ -326,6 +310,6 @@ mod tests {
         let mut state = state(30, 25);
         state.truncated = LogPosition { index: 20, term: 2 };
         assert!(repair_commit_index(&applier(20), state.clone()).is_ok());
-        assert!(repair_commit_index(&applier(19), state).unwrap_err().contains("lost"));
+        assert!(repair_commit_index(&applier(19), state).unwrap_err().to_string().contains("lost"));
     }
 }

@@ -10,7 +10,7 @@
 
 use super::raft_task::{RaftTask, RaftTaskSender};
 use super::shared::Shared;
-use super::{IdMap, IdSet, retention, thread_index};
+use super::{IdMap, IdSet, Result, StoreError, retention, thread_index};
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use rangedb_host::thread::{JoinHandle, receive_within};
 use rangedb_types::{DiskState, RangeId, ReplicaId};
@@ -47,8 +47,8 @@ impl LogCompaction {
                 == Err(RecvTimeoutError::Timeout)
             {
                 let began = shared.clock.now();
-                if let Err(reason) = run_round(&shared, &raft_threads, &mut bytes_after_purge) {
-                    shared.fail(reason);
+                if let Err(error) = run_round(&shared, &raft_threads, &mut bytes_after_purge) {
+                    shared.fail(error.to_string());
                     return;
                 }
                 took = shared.clock.now().since(began);
@@ -82,7 +82,7 @@ fn run_round(
     shared: &Shared,
     raft_threads: &[RaftTaskSender],
     bytes_after_purge: &mut u64,
-) -> Result<(), String> {
+) -> Result<()> {
     let files_bytes = shared.log.size_bytes();
     if files_bytes > shared.settings.log_purge_bytes.max(*bytes_after_purge) {
         let (reply, replies) = bounded(raft_threads.len());
@@ -99,8 +99,8 @@ fn run_round(
     Ok(())
 }
 
-pub(super) fn compact_logs(shared: &Shared, raft_threads: &[RaftTaskSender]) -> Result<(), String> {
-    let purged = shared.use_log(|| shared.log.purge()).map_err(|error| error.to_string())?;
+pub(super) fn compact_logs(shared: &Shared, raft_threads: &[RaftTaskSender]) -> Result<()> {
+    let purged = shared.use_log(|| shared.log.purge())?;
     request_truncations(shared, raft_threads, purged, None)
 }
 
@@ -109,7 +109,7 @@ fn request_truncations(
     raft_threads: &[RaftTaskSender],
     force: Vec<ReplicaId>,
     before_purge: Option<Sender<u64>>,
-) -> Result<(), String> {
+) -> Result<()> {
     let force: Arc<IdSet<ReplicaId>> = Arc::new(force.into_iter().collect());
     // Entries that are applied while the indexes are read are handled in the next round.
     let changed = std::mem::take(&mut *shared.applied_ranges.lock());
@@ -126,7 +126,7 @@ fn request_truncations(
     let disk = shared.peers.own_disk().state();
     let keep_bytes = retention::retained_bytes_max(&shared.settings, disk, shared.log.size_bytes());
     let keep_bytes = keep_bytes / raft_threads.len() as u64;
-    shared.engine.sync_wal().map_err(|error| format!("cannot sync the data store: {error}"))?;
+    shared.engine.sync_wal().map_err(StoreError::Sync)?;
     let mut parts: Vec<IdMap<RangeId, u64>> =
         raft_threads.iter().map(|_| IdMap::default()).collect();
     for (range_id, index) in &applied {

@@ -13,6 +13,7 @@ pub mod closed_timestamps;
 mod commit_answer;
 pub mod consistency_checks;
 mod damaged;
+mod error;
 mod frames;
 mod full_disks;
 mod halted;
@@ -47,6 +48,7 @@ pub use change_feeds::ChangeFeed;
 pub use changed_ranges::ReplicaChanges;
 pub use commit_answer::ReadBarrier;
 pub use damaged::DamagedReplicas;
+pub use error::StoreError;
 pub use frames::Rounds;
 pub use halted::HaltedReplica;
 pub use handle::{Leadership, ReplicaHandle, ReplicaStatus};
@@ -71,17 +73,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, broadcast, oneshot, watch};
 
-#[derive(Debug, thiserror::Error)]
-pub enum StoreError {
-    #[error("{0}")]
-    Load(String),
-    #[error("cannot start a thread: {0}")]
-    Thread(#[from] std::io::Error),
-    #[error("cannot create the range: {0}")]
-    Bootstrap(String),
-    #[error("the node is stopping")]
-    Stopping,
-}
+type Result<T, E = StoreError> = std::result::Result<T, E>;
 
 /// The replicas of this node.
 #[derive(Clone)]
@@ -167,10 +159,8 @@ impl Store {
             let _ = reply.send(result);
         });
         self.raft_thread(descriptor.range_id).send(RaftTask::Bootstrap { descriptor, done });
-        match answer.await {
-            Ok(result) => result.map_err(StoreError::Bootstrap),
-            Err(_) => Err(StoreError::Stopping),
-        }
+        let created = answer.await.map_err(|_| StoreError::Stopping)?;
+        created.map_err(|error| StoreError::Bootstrap(Box::new(error)))
     }
 
     /// Asks a range's leader to change its replicas. Does not wait: a stale command is dropped, and placement learns

@@ -3,8 +3,8 @@
 use super::recovery_task::RecoveryTask;
 use super::span_reservations::SpanReservation;
 use super::task_queue::TaskSender;
-use super::{IdMap, IdSet};
-use crate::snapshot::{DeliveryDone, StagedSnapshot};
+use super::{IdMap, IdSet, StoreError};
+use crate::snapshot::{DeliveryDone, SnapshotError, StagedSnapshot};
 use crate::transport::Inbound;
 use raft::eraftpb::ConfChangeV2;
 use rangedb_proto::internal::v1::RangeNotice;
@@ -64,7 +64,7 @@ pub enum RaftTask {
     Installed {
         range_id: RangeId,
         /// The bytes of keys and values that the snapshot contained, or why its installation failed.
-        result: Result<u64, String>,
+        result: Result<u64, SnapshotError>,
     },
     SnapshotSent {
         range_id: RangeId,
@@ -73,7 +73,7 @@ pub enum RaftTask {
     },
     Bootstrap {
         descriptor: RangeDescriptor,
-        done: Box<dyn FnOnce(Result<(), String>) + Send>,
+        done: Box<dyn FnOnce(Result<(), StoreError>) + Send>,
     },
     Applied(Vec<AppliedNotice>),
     Recovery(RecoveryTask),

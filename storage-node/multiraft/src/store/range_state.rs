@@ -1,6 +1,7 @@
 //! The applied state of ranges, as it is stored in the data engine.
 
-use rangedb_engine::{Durability, Engine, Family, Snapshot, WriteBatch};
+use super::{Result, StoreError};
+use rangedb_engine::{Durability, Engine, EngineError, Family, Snapshot, WriteBatch};
 use rangedb_mvcc::fence::fences_for_split;
 use rangedb_mvcc::state::{
     AppliedState, DamageMark, FreezeState, GcState, HistoryFloor, LevelState, RangeRecord,
@@ -36,32 +37,30 @@ pub fn put(batch: &mut WriteBatch, applier: &Applier, descriptor_changed: bool) 
 }
 
 /// Writes the state of a new range, durably.
-pub fn create(engine: &dyn Engine, applier: &Applier) -> Result<(), String> {
+pub fn create(engine: &dyn Engine, applier: &Applier) -> Result<()> {
     let mut batch = WriteBatch::new();
     put(&mut batch, applier, true);
-    engine.write(&batch, Durability::Synced).map_err(|error| error.to_string())
+    Ok(engine.write(&batch, Durability::Synced)?)
 }
 
 /// The applied state of one range; `None` if there is none.
-pub fn load(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<Option<Applier>, String> {
-    let state = RangeState::load(snapshot, range_id).map_err(|error| error.to_string())?;
-    let applied = AppliedState::load(snapshot, range_id).map_err(|error| error.to_string())?;
+pub fn load(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<Option<Applier>> {
+    let state = RangeState::load(snapshot, range_id)?;
+    let applied = AppliedState::load(snapshot, range_id)?;
     match (state, applied) {
         (Some(state), Some(applied)) => {
-            let frozen =
-                FreezeState::load(snapshot, range_id).map_err(|error| error.to_string())?;
+            let frozen = FreezeState::load(snapshot, range_id)?;
             let level = level(snapshot, range_id)?;
             Ok(Some(Applier { level, ..applier(state, applied, frozen) }))
         }
         (None, None) => Ok(None),
-        _ => Err(format!("the state of range {range_id} is incomplete")),
+        _ => Err(StoreError::IncompleteState(range_id)),
     }
 }
 
 /// The feature level that is required to read the data of a range on this node.
-pub fn level(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<FeatureLevel, String> {
-    let state = LevelState::load(snapshot, range_id).map_err(|error| error.to_string())?;
-    Ok(state.unwrap_or_default().level)
+pub fn level(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<FeatureLevel> {
+    Ok(LevelState::load(snapshot, range_id)?.unwrap_or_default().level)
 }
 
 pub fn put_level(batch: &mut WriteBatch, level: FeatureLevel, range_id: RangeId) {
@@ -90,23 +89,17 @@ fn applier(state: RangeState, applied: AppliedState, frozen: Option<FreezeState>
 }
 
 /// The applied state of every range on this node.
-pub fn load_all(snapshot: &dyn Snapshot) -> Result<Vec<Applier>, String> {
-    let states = RangeState::load_all(snapshot).map_err(|error| error.to_string())?;
-    let load = |(range_id, _)| {
-        load(snapshot, range_id)?.ok_or_else(|| format!("range {range_id} lost its state"))
-    };
+pub fn load_all(snapshot: &dyn Snapshot) -> Result<Vec<Applier>> {
+    let states = RangeState::load_all(snapshot)?;
+    let load = |(range_id, _)| load(snapshot, range_id)?.ok_or(StoreError::LostState(range_id));
     states.into_iter().map(load).collect()
 }
 
 /// The replica in the range's tombstone: the newest one that was removed from this node.
-pub fn tombstone(engine: &dyn Engine, range_id: RangeId) -> Result<Option<ReplicaId>, String> {
-    let record = engine
-        .get(Family::Meta, &ReplicaTombstone::key(range_id))
-        .map_err(|error| error.to_string())?;
-    record
-        .map(|record| ReplicaTombstone::decode(&record).map(|tombstone| tombstone.replica_id))
-        .transpose()
-        .map_err(|error| error.to_string())
+pub fn tombstone(engine: &dyn Engine, range_id: RangeId) -> Result<Option<ReplicaId>> {
+    let record = engine.get(Family::Meta, &ReplicaTombstone::key(range_id))?;
+    let tombstone = record.map(|record| ReplicaTombstone::decode(&record)).transpose()?;
+    Ok(tombstone.map(|tombstone| tombstone.replica_id))
 }
 
 /// Removes a replica's data and writes a tombstone, in one durable batch.
@@ -114,7 +107,7 @@ pub fn destroy(
     engine: &dyn Engine,
     range: &RangeDescriptor,
     replica_id: ReplicaId,
-) -> Result<(), String> {
+) -> Result<(), EngineError> {
     let mut batch = WriteBatch::new();
     for span in rangedb_mvcc::replicated_spans(range) {
         batch.delete_span(span.family, &span.lower, &span.upper);
@@ -123,7 +116,7 @@ pub fn destroy(
     batch.delete_span(Family::Meta, &own.lower, &own.upper);
     DamageMark::remove(&mut batch, range.range_id);
     ReplicaTombstone { replica_id }.put(&mut batch, range.range_id);
-    engine.write(&batch, Durability::Synced).map_err(|error| error.to_string())
+    engine.write(&batch, Durability::Synced)
 }
 
 /// Adds the new ranges of a split to `batch`: cuts range tombstones at the split keys, copies the fences, writes the
@@ -134,15 +127,14 @@ pub fn split_off(
     batch: &mut WriteBatch,
     left: &Applier,
     split: SplitOff,
-) -> Result<Vec<(Applier, u64)>, String> {
+) -> Result<Vec<(Applier, u64)>> {
     let left_id = left.descriptor.range_id;
     let snapshot = engine.snapshot();
-    let text = |error: rangedb_mvcc::MvccError| error.to_string();
     let keys: Vec<&[u8]> = split.created.iter().map(|it| &it.descriptor.span.start[..]).collect();
-    for mutation in tombstones_for_split(snapshot.as_ref(), &split.old_span, &keys).map_err(text)? {
+    for mutation in tombstones_for_split(snapshot.as_ref(), &split.old_span, &keys)? {
         mutation.add_to(batch);
     }
-    let gc = GcState::load(snapshot.as_ref(), left_id).map_err(text)?;
+    let gc = GcState::load(snapshot.as_ref(), left_id)?;
     let mut created = Vec::with_capacity(split.created.len());
     for CreatedRange { descriptor, replica_id, bytes } in split.created {
         let range_id = descriptor.range_id;
@@ -153,7 +145,7 @@ pub fn split_off(
             continue;
         }
         if !planted!("split-drops-fences") {
-            for mutation in fences_for_split(snapshot.as_ref(), left_id, range_id).map_err(text)? {
+            for mutation in fences_for_split(snapshot.as_ref(), left_id, range_id)? {
                 mutation.add_to(batch);
             }
         }
@@ -182,17 +174,15 @@ pub fn apply_merge(
     batch: &mut WriteBatch,
     (left, level): (RangeId, FeatureLevel),
     right: &Applier,
-) -> Result<(), String> {
+) -> Result<()> {
     let right_id = right.descriptor.range_id;
     let snapshot = engine.snapshot();
-    let fences = fences_for_split(snapshot.as_ref(), right_id, left);
-    for mutation in fences.map_err(|error| error.to_string())? {
+    for mutation in fences_for_split(snapshot.as_ref(), right_id, left)? {
         if let Some(value) = &mutation.value {
             batch.put(mutation.family, &mutation.key, value);
         }
     }
-    let gc =
-        |range_id| GcState::load(snapshot.as_ref(), range_id).map_err(|error| error.to_string());
+    let gc = |range_id| GcState::load(snapshot.as_ref(), range_id);
     let (ours, theirs) = (gc(left)?.unwrap_or_default(), gc(right_id)?.unwrap_or_default());
     let mut merged = GcState::merged(&ours, &right.descriptor.span.start, &theirs);
     if level < FeatureLevel::SECOND {
@@ -216,8 +206,8 @@ fn inherit_history_floor(
     batch: &mut WriteBatch,
     from: RangeId,
     to: RangeId,
-) -> Result<(), String> {
-    let load = |range_id| HistoryFloor::load(snapshot, range_id).map_err(|error| error.to_string());
+) -> Result<()> {
+    let load = |range_id| HistoryFloor::load(snapshot, range_id);
     if let Some(floor) = load(from)?.max(load(to)?) {
         floor.put(batch, to);
     }
@@ -225,8 +215,8 @@ fn inherit_history_floor(
 }
 
 /// Checksum and number of entries of a range's contents.
-pub fn checksum(snapshot: &dyn Snapshot, range: &RangeDescriptor) -> Result<(u64, u64), String> {
-    let sum = rangedb_mvcc::checksum(snapshot, range).map_err(|error| error.to_string())?;
+pub fn checksum(snapshot: &dyn Snapshot, range: &RangeDescriptor) -> Result<(u64, u64)> {
+    let sum = rangedb_mvcc::checksum(snapshot, range)?;
     Ok((sum.checksum, sum.entries))
 }
 

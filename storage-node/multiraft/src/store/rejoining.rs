@@ -3,7 +3,6 @@
 
 use super::{Store, StoreError};
 use rangedb_engine::{Durability, Engine, WriteBatch};
-use rangedb_mvcc::MvccError;
 use rangedb_mvcc::state::{RangeRecord as _, RangeState, RejoiningReplica};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,15 +12,12 @@ use std::time::Duration;
 /// Call before the store starts, with a new random `nonce`. Uninitialised replicas need no record, because they have
 /// acknowledged no entries.
 pub fn mark_rejoining(engine: &dyn Engine, nonce: u64) -> Result<usize, StoreError> {
-    let mark = || -> Result<usize, MvccError> {
-        let (replicas, mut batch) = (RangeState::load_all(&*engine.snapshot())?, WriteBatch::new());
-        for (range_id, state) in &replicas {
-            RejoiningReplica { replica_id: state.replica_id, nonce }.put(&mut batch, *range_id);
-        }
-        engine.write(&batch, Durability::Synced)?;
-        Ok(replicas.len())
-    };
-    mark().map_err(|error| StoreError::Load(error.to_string()))
+    let (replicas, mut batch) = (RangeState::load_all(&*engine.snapshot())?, WriteBatch::new());
+    for (range_id, state) in &replicas {
+        RejoiningReplica { replica_id: state.replica_id, nonce }.put(&mut batch, *range_id);
+    }
+    engine.write(&batch, Durability::Synced)?;
+    Ok(replicas.len())
 }
 
 impl Store {

@@ -10,7 +10,7 @@ use super::raft_thread::RaftThread;
 use super::recovery_task::RecoveryTask;
 use super::shared::Shared;
 use super::start::{StoreParts, assemble};
-use super::{ReplicaHandle, StoreOptions, log_compaction};
+use super::{ReplicaHandle, Result, StoreOptions, log_compaction};
 use crate::snapshot::{DeliveryDone, StagedSnapshot};
 use crate::transport::{FrameHeader, Inbound};
 use rangedb_proto::internal::v1::RangeNotice;
@@ -31,8 +31,8 @@ pub(crate) struct SimStore {
 }
 
 impl SimStore {
-    pub fn open(options: StoreOptions) -> Result<Self, String> {
-        let StoreParts { shared, pairs } = assemble(options).map_err(|error| error.to_string())?;
+    pub fn open(options: StoreOptions) -> Result<Self> {
+        let StoreParts { shared, pairs } = assemble(options)?;
         let rounds = Rounds::new(Arc::clone(&shared), pairs.iter().map(|it| it.0.steps.clone()));
         Ok(Self { shared, pairs, rounds })
     }
@@ -44,7 +44,7 @@ impl SimStore {
 
     /// A Raft thread handles up to `tasks_max` tasks and processes the ready replicas. False if there was nothing to
     /// do.
-    pub fn run_raft_thread(&mut self, pair: usize, tasks_max: u64) -> Result<bool, String> {
+    pub fn run_raft_thread(&mut self, pair: usize, tasks_max: u64) -> Result<bool> {
         let raft_thread = &mut self.pairs[pair].0;
         raft_thread.steps.step();
         let mut worked = !raft_thread.check_ready.is_empty();
@@ -64,7 +64,7 @@ impl SimStore {
     }
 
     /// An apply thread handles up to `tasks_max` tasks as one batch. False if there was nothing to do.
-    pub fn run_apply_thread(&mut self, pair: usize, tasks_max: u64) -> Result<bool, String> {
+    pub fn run_apply_thread(&mut self, pair: usize, tasks_max: u64) -> Result<bool> {
         let thread = &mut self.pairs[pair].1;
         let mut worked = false;
         for _ in 0..tasks_max {
@@ -78,7 +78,7 @@ impl SimStore {
     }
 
     /// Runs one round of log compaction.
-    pub fn compact_logs(&self) -> Result<(), String> {
+    pub fn compact_logs(&self) -> Result<()> {
         let raft_threads = self.shared.raft_threads.get().expect("made with the store");
         log_compaction::compact_logs(&self.shared, raft_threads)
     }
@@ -148,7 +148,7 @@ impl SimStore {
     }
 
     pub fn bootstrap(&self, descriptor: RangeDescriptor) {
-        let done = Box::new(|result: Result<(), String>| result.expect("the first range is made"));
+        let done = Box::new(|result: Result<()>| result.expect("the first range is made"));
         self.shared.send(descriptor.range_id, RaftTask::Bootstrap { descriptor, done });
     }
 

@@ -10,6 +10,7 @@
 //! A split or a recovery reserves the keys of each new range until its Raft thread has registered it. The old range has
 //! given those keys up by then, and they would look free to a snapshot of a range that was split off later.
 
+use super::{Result, StoreError};
 use parking_lot::Mutex;
 use rangedb_types::{RangeDescriptor, RangeId, Span};
 use std::sync::Arc;
@@ -40,8 +41,8 @@ impl SpanReservations {
         self: &Arc<Self>,
         range_id: RangeId,
         span: &Span,
-        is_free: impl FnOnce() -> Result<(), String>,
-    ) -> Result<SpanReservation, String> {
+        is_free: impl FnOnce() -> Result<()>,
+    ) -> Result<SpanReservation> {
         let mut reserved = self.reserved.lock();
         reserved.check(range_id, span)?;
         is_free()?;
@@ -56,7 +57,7 @@ impl SpanReservations {
     }
 
     /// Fails if another range has reserved a part of the span.
-    pub fn check(&self, range_id: RangeId, span: &Span) -> Result<(), String> {
+    pub fn check(&self, range_id: RangeId, span: &Span) -> Result<()> {
         self.reserved.lock().check(range_id, span)
     }
 }
@@ -68,12 +69,10 @@ impl ReservedSpans {
         self.next
     }
 
-    fn check(&self, range_id: RangeId, span: &Span) -> Result<(), String> {
+    fn check(&self, range_id: RangeId, span: &Span) -> Result<()> {
         let mut others = self.spans.iter().filter(|(_, other, _)| *other != range_id);
         match others.find(|(_, _, reserved)| reserved.overlaps(span)) {
-            Some((_, other, _)) => {
-                Err(format!("its keys overlap those that are reserved for range {other}"))
-            }
+            Some((_, other, _)) => Err(StoreError::Reserved(*other)),
             None => Ok(()),
         }
     }
@@ -112,9 +111,9 @@ mod tests {
     #[test]
     fn a_span_that_is_not_free_is_not_reserved() {
         let reservations = Arc::new(SpanReservations::default());
-        let refused =
-            reservations.reserve(RangeId(1), &span(b"a", b"m"), || Err("taken".to_owned()));
-        assert_eq!(refused.err(), Some("taken".to_owned()));
+        let refused = reservations
+            .reserve(RangeId(1), &span(b"a", b"m"), || Err(StoreError::Refused("taken")));
+        assert!(matches!(refused, Err(StoreError::Refused("taken"))));
         assert!(reservations.check(RangeId(2), &span(b"a", b"m")).is_ok());
     }
 }

@@ -122,9 +122,8 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         panicked: AtomicBool::new(false),
     });
     let supported = shared.levels.supported();
-    let loaded = load::load_all(&*shared.engine, &*shared.log, supported, &options.installed)
-        .map_err(StoreError::Load)?;
-    shared.damaged.load(&*shared.engine, &loaded).map_err(StoreError::Load)?;
+    let loaded = load::load_all(&*shared.engine, &*shared.log, supported, &options.installed)?;
+    shared.damaged.load(&*shared.engine, &loaded)?;
     let count = shared.settings.raft_threads.max(1);
     let mut parts: Vec<Vec<LoadedReplica>> = (0..count).map(|_| Vec::new()).collect();
     for replica in loaded {
@@ -181,7 +180,7 @@ fn pair(
     let now = shared.clock.now();
     for LoadedReplica { applier, state, rejoining_nonce } in loaded {
         let range_id = applier.descriptor.range_id;
-        raft_thread.adopt(applier, state, now).map_err(StoreError::Load)?;
+        raft_thread.adopt(applier, state, now)?;
         if let Some(nonce) = rejoining_nonce {
             raft_thread.start_rejoining(range_id, nonce);
         }
@@ -194,13 +193,13 @@ fn pair(
 fn spawn(
     shared: &Arc<Shared>,
     name: String,
-    run: impl FnOnce() -> Result<(), String> + Send + 'static,
+    run: impl FnOnce() -> Result<(), StoreError> + Send + 'static,
 ) -> Result<JoinHandle<()>, StoreError> {
     let shared = Arc::clone(shared);
     let thread_name = name.clone();
     let body = move || match panics::catch(run) {
         Ok(Ok(())) => {}
-        Ok(Err(reason)) => shared.fail(reason),
+        Ok(Err(error)) => shared.fail(error.to_string()),
         Err(panic) => {
             shared.panicked.store(true, Ordering::Release);
             shared.fail(format!("thread {name} panicked: {panic}"));

@@ -120,7 +120,7 @@ impl Replica {
     pub fn take_deferred_entries(
         &mut self,
         now: MonotonicTime,
-    ) -> Result<Vec<CommittedEntry>, String> {
+    ) -> raft::Result<Vec<CommittedEntry>> {
         self.apply.paused_until = self.apply.paused_until.filter(|until| *until > now);
         let is_blocked =
             self.is_busy() || self.is_apply_blocked() || self.apply.paused_until.is_some();
@@ -129,10 +129,7 @@ impl Replica {
         }
         let (low, high) = (self.apply.handed_over + 1, self.apply.committed + 1);
         let context = GetEntriesContext::empty(false);
-        let entries = self.node.store().entries(low, high, READ_BYTES_MAX, context);
-        let entries = entries.map_err(|error| {
-            format!("replica {}: committed entries cannot be read: {error}", self.replica_id)
-        })?;
+        let entries = self.node.store().entries(low, high, READ_BYTES_MAX, context)?;
         Ok(self.hand_over(entries))
     }
 

@@ -22,7 +22,7 @@ pub struct Violation {
 
 impl Violation {
     /// A function for `map_err` that turns a description into a violation of this invariant.
-    pub fn of(invariant: &'static str) -> impl Fn(String) -> Self {
-        move |text| Self { invariant, text }
+    pub fn of<E: ToString>(invariant: &'static str) -> impl Fn(E) -> Self {
+        move |why: E| Self { invariant, text: why.to_string() }
     }
 }

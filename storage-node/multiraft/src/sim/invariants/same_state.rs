@@ -36,7 +36,8 @@ impl SameState {
             self.last.remove(&(node_id, range_id));
             return Ok(());
         }
-        let (checksum, entries) = checksum(data, &applier.descriptor)?;
+        let (checksum, entries) =
+            checksum(data, &applier.descriptor).map_err(|error| error.to_string())?;
         let LogPosition { index, term } = applier.applied;
         let range = &applier.descriptor;
         let mut hasher = DefaultHasher::new();

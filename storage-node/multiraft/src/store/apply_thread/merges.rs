@@ -31,7 +31,7 @@ use super::ApplyThread;
 use crate::store::apply_task::{ApplyTask, MergeRequest};
 use crate::store::raft_task::RaftTask;
 use crate::store::span_reservations::SpanReservation;
-use crate::store::{IdMap, IdSet, range_state};
+use crate::store::{IdMap, IdSet, Result, range_state};
 use rangedb_host::fault_point;
 use rangedb_replica::apply::{Applier, CommittedEntry};
 use rangedb_replica::command::MergePlan;
@@ -78,7 +78,7 @@ impl ApplyThread {
     }
 
     /// Hands over the requested right ranges that have applied their freeze, unless they are receiving a snapshot.
-    pub(in crate::store) fn hand_over_frozen_ranges(&mut self) -> Result<(), String> {
+    pub(in crate::store) fn hand_over_frozen_ranges(&mut self) -> Result<()> {
         if self.merges.requests.is_empty() {
             return Ok(());
         }
@@ -118,7 +118,7 @@ impl ApplyThread {
     /// If the right replica is halted, the left one halts too. If the right replica was removed, is damaged, or is
     /// stuck at an impossible merge of its own, the left one requests a snapshot. Waiting for a repair of the right
     /// replica would not do: its range is merged away, and may have no leader left to send a snapshot.
-    pub(super) fn reject_impossible_request(&mut self, right: RangeId) -> Result<(), String> {
+    pub(super) fn reject_impossible_request(&mut self, right: RangeId) -> Result<()> {
         let Some(request) = self.merges.requests.get(&right).copied() else { return Ok(()) };
         if self.ranges.get(&right).is_some_and(|range| range.halted) {
             self.merges.requests.remove(&right);
@@ -141,7 +141,7 @@ impl ApplyThread {
 
     /// Records that the merge at which `left` stalls can never be applied here. If another range waits to merge `left`
     /// in turn, that request is rejected too.
-    pub(super) fn merge_impossible(&mut self, left: RangeId) -> Result<(), String> {
+    pub(super) fn merge_impossible(&mut self, left: RangeId) -> Result<()> {
         if self.merges.is_stalled(left) {
             self.merges.impossible.insert(left);
             self.reject_impossible_request(left)?;
@@ -176,7 +176,7 @@ impl ApplyThread {
         left: RangeId,
         right: &Applier,
         reservation: SpanReservation,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         self.write()?;
         let mut entries = self.merges.stalled.remove(&left).unwrap_or_default();
         let Some((merge, range)) = entries.pop_front().zip(self.ranges.get_mut(&left)) else {

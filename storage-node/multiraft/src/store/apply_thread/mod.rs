@@ -12,12 +12,11 @@ use super::apply_task::ApplyTask;
 use super::change_feeds::ChangedKeys;
 use super::consistency_checks::{ChecksumResult, ComputedChecksum};
 use super::handle::ReplicaHandle;
-use super::metrics;
 use super::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender, SplitReplica};
 use super::shared::Shared;
 use super::task_queue::TaskReceiver;
-use super::{IdMap, range_state};
+use super::{IdMap, Result, StoreError, metrics, range_state};
 use merges::StalledMerges;
 use raft::eraftpb::{ConfChangeV2, Entry};
 use rangedb_engine::{Durability, Engine, WriteBatch};
@@ -115,7 +114,7 @@ impl ApplyThread {
     }
 
     /// Runs until it receives `Stop` or a failure must end the process.
-    pub fn run(mut self) -> Result<(), String> {
+    pub fn run(mut self) -> Result<()> {
         loop {
             self.steps.step();
             // A handover may have been blocked by the reservation of a snapshot. No task announces that such a snapshot
@@ -138,7 +137,7 @@ impl ApplyThread {
 
     /// Handles a task, or sets it aside if its entries contain or follow a sorted run. Only entries of other ranges may
     /// overtake the waiting runs: before any other task, all runs are applied. Returns false after `Stop`.
-    fn accept(&mut self, task: ApplyTask) -> Result<bool, String> {
+    fn accept(&mut self, task: ApplyTask) -> Result<bool> {
         let Some(task) = self.runs.set_aside(task) else { return Ok(true) };
         while !matches!(task, ApplyTask::Entries { .. })
             && let Some(run) = self.runs.take_one()
@@ -149,7 +148,7 @@ impl ApplyThread {
     }
 
     /// Executes one task. Returns false after `Stop`.
-    pub(super) fn handle(&mut self, task: ApplyTask) -> Result<bool, String> {
+    pub(super) fn handle(&mut self, task: ApplyTask) -> Result<bool> {
         self.steps.step();
         match task {
             ApplyTask::Register { applier, handle, reset, reservation } => {
@@ -205,7 +204,7 @@ impl ApplyThread {
         Ok(true)
     }
 
-    fn apply(&mut self, range_id: RangeId, entries: Vec<CommittedEntry>) -> Result<(), String> {
+    fn apply(&mut self, range_id: RangeId, entries: Vec<CommittedEntry>) -> Result<()> {
         let mut entries = entries.into_iter();
         while let Some(committed) = entries.next() {
             if self.merges.is_stalled(range_id) {
@@ -248,7 +247,7 @@ impl ApplyThread {
     /// Writes a batch that holds a single large entry, and allows the engine to ingest it as a table file. That is safe
     /// because its keys lie in one range, which only this thread writes. The entry needs a batch of its own: together
     /// with other entries, the batch would span existing keys.
-    fn write_run(&mut self) -> Result<(), String> {
+    fn write_run(&mut self) -> Result<()> {
         if !self.batch.is_empty() && self.shared.levels.is_active(FeatureLevel::FOURTH) {
             self.batch.claim_span();
         }
@@ -268,11 +267,7 @@ impl ApplyThread {
     }
 
     /// Adds an entry to the batch. `None` if the replica was removed or is halted.
-    fn apply_entry(
-        &mut self,
-        range_id: RangeId,
-        entry: &Entry,
-    ) -> Result<Option<ApplyResult>, String> {
+    fn apply_entry(&mut self, range_id: RangeId, entry: &Entry) -> Result<Option<ApplyResult>> {
         let applies = |range: &&mut AppliedRange| !range.removed && !range.halted;
         let Some(range) = self.ranges.get_mut(&range_id).filter(applies) else { return Ok(None) };
         let supported = self.shared.levels.supported();
@@ -298,7 +293,7 @@ impl ApplyThread {
     }
 
     /// Executes the effects of an applied entry, other than its writes.
-    fn handle_outcome(&mut self, range_id: RangeId, outcome: Outcome) -> Result<(), String> {
+    fn handle_outcome(&mut self, range_id: RangeId, outcome: Outcome) -> Result<()> {
         let Some(range) = self.ranges.get_mut(&range_id) else { return Ok(()) };
         let effects = self.effects.entry(range_id).or_default();
         match outcome {
@@ -335,7 +330,7 @@ impl ApplyThread {
     }
 
     /// Stops a replica before an entry that it cannot apply. Earlier entries are still written, and its data is kept.
-    fn halt(&mut self, range_id: RangeId, why: &Halt) -> Result<(), String> {
+    fn halt(&mut self, range_id: RangeId, why: &Halt) -> Result<()> {
         let Some(range) = self.ranges.get_mut(&range_id).filter(|range| !range.halted) else {
             return Ok(());
         };
@@ -350,7 +345,7 @@ impl ApplyThread {
 
     /// Applies a split as one durable batch; all entries before it are already written. The new replicas may send
     /// messages only afterwards: after a crash, a replica with a log but without state would be deleted.
-    fn split(&mut self, range_id: RangeId, split: SplitOff) -> Result<(), String> {
+    fn split(&mut self, range_id: RangeId, split: SplitOff) -> Result<()> {
         let Some(range) = self.ranges.get(&range_id) else { return Ok(()) };
         let handle = Arc::clone(&range.handle);
         for part in &split.created {
@@ -375,7 +370,7 @@ impl ApplyThread {
     }
 
     /// Writes the batch of a split or a merge, which changes the range's fences and range tombstones as a whole.
-    fn write_new_bounds(&mut self, handle: &ReplicaHandle) -> Result<(), String> {
+    fn write_new_bounds(&mut self, handle: &ReplicaHandle) -> Result<()> {
         handle.bump_metadata_generation();
         let reset = handle.indexes.reset();
         self.write_with(Durability::Synced)?;
@@ -385,12 +380,12 @@ impl ApplyThread {
         Ok(())
     }
 
-    pub(super) fn write(&mut self) -> Result<(), String> {
+    pub(super) fn write(&mut self) -> Result<()> {
         self.write_with(Durability::Buffered)
     }
 
     /// Writes the batch, makes it visible, answers the proposals, and notifies the Raft thread.
-    fn write_with(&mut self, durability: Durability) -> Result<(), String> {
+    fn write_with(&mut self, durability: Durability) -> Result<()> {
         invariant!(
             (self.batch.is_empty() || !self.effects.is_empty())
                 && self.effects.keys().all(|range_id| self.ranges.contains_key(range_id)),
@@ -403,9 +398,7 @@ impl ApplyThread {
             let changed = effects.bounds_changed || !effects.changes.is_empty();
             range_state::put(&mut self.batch, &self.ranges[range_id].applier, changed);
         }
-        self.engine
-            .write(&self.batch, durability)
-            .map_err(|error| format!("cannot write to the data store: {error}"))?;
+        self.engine.write(&self.batch, durability).map_err(StoreError::Write)?;
         self.batch.clear();
         fault_point!(thread "between apply and publish");
         let mut notices = Vec::with_capacity(self.effects.len());
@@ -459,7 +452,7 @@ impl ApplyThread {
     }
 
     /// Deletes the data of a removed replica and writes its tombstone.
-    fn destroy(&mut self, range_id: RangeId) -> Result<(), String> {
+    fn destroy(&mut self, range_id: RangeId) -> Result<()> {
         let Some(range) = self.ranges.remove(&range_id) else {
             return Ok(());
         };
@@ -467,7 +460,7 @@ impl ApplyThread {
         self.drop_pending_merge(range_id);
         let descriptor = Arc::clone(&range.applier.descriptor);
         range_state::destroy(self.engine.as_ref(), &descriptor, range.applier.replica_id)
-            .map_err(|error| format!("cannot remove range {range_id}: {error}"))?;
+            .map_err(|error| StoreError::Remove(range_id, error))?;
         let replica_id = range.applier.replica_id;
         self.raft_thread.send(RaftTask::Destroyed { range_id, replica_id });
         self.reject_impossible_request(range_id)

@@ -7,8 +7,8 @@ use super::ApplyThread;
 use crate::store::closed_timestamps::ClosedTimestamp;
 use crate::store::handle::ReplicaHandle;
 use crate::store::raft_task::RaftTask;
-use crate::store::range_state;
 use crate::store::recovery_task::{RecoveryTask, Replacement, Reply};
+use crate::store::{Result, StoreError, range_state};
 use raft::eraftpb::Entry;
 use rangedb_engine::{Durability, Family, WriteBatch};
 use rangedb_mvcc::fence::fences_for_split;
@@ -35,11 +35,7 @@ impl ApplyThread {
         points.add(range_id, ClosedTimestamp { timestamp, index: INITIAL_POSITION.index });
     }
 
-    pub(super) fn replace(
-        &mut self,
-        replacement: &Replacement,
-        done: Reply<()>,
-    ) -> Result<(), String> {
+    pub(super) fn replace(&mut self, replacement: &Replacement, done: Reply<()>) -> Result<()> {
         let Replacement { range_id, replica_id, ref successors, history_floor } = *replacement;
         self.write()?;
         let Some(mut range) = self.ranges.remove(&range_id) else { return Ok(()) };
@@ -50,8 +46,7 @@ impl ApplyThread {
             self.apply_log_tail(&mut range.applier)?;
         }
         let created = self.write_successors(&range.applier, successors, history_floor);
-        let created =
-            created.map_err(|error| format!("cannot recover range {range_id}: {error}"))?;
+        let created = created.map_err(|error| StoreError::Recover(range_id, error))?;
         for applier in created {
             let successor = applier.descriptor.range_id;
             tracing::info!(%range_id, %successor, "recovered a range from this replica");
@@ -68,10 +63,9 @@ impl ApplyThread {
 
     /// Applies the log entries above the commit index, because the lost leader may have committed them and answered
     /// clients.
-    fn apply_log_tail(&self, applier: &mut Applier) -> Result<(), String> {
+    fn apply_log_tail(&self, applier: &mut Applier) -> Result<()> {
         let (log, replica_id) = (&self.shared.log, applier.replica_id);
-        let state = log.load(replica_id).map_err(|error| error.to_string())?;
-        let last = state.map_or(0, |state| state.last_index);
+        let last = log.load(replica_id)?.map_or(0, |state| state.last_index);
         while applier.applied.index < last {
             let entries =
                 log.entries(replica_id, applier.applied.index + 1, last + 1, PAGE_BYTES_MAX);
@@ -83,7 +77,7 @@ impl ApplyThread {
             let goes_on =
                 entries.iter().all(|entry| self.apply_tail_entry(applier, entry, &mut batch));
             range_state::put(&mut batch, applier, true);
-            self.engine.write(&batch, Durability::Buffered).map_err(|error| error.to_string())?;
+            self.engine.write(&batch, Durability::Buffered)?;
             if !goes_on || entries.is_empty() {
                 break;
             }

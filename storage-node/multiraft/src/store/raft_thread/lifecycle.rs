@@ -37,10 +37,10 @@ use crate::store::apply_task::ApplyTask;
 use crate::store::changed_ranges::ChangeMarker;
 use crate::store::handle::ReplicaHandle;
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
-use crate::store::range_state;
 use crate::store::removal_candidates::proves_removal;
 use crate::store::shared::Shared;
 use crate::store::span_reservations::SpanReservation;
+use crate::store::{Result, StoreError, range_state};
 use rangedb_raft_log::{LogChange, LogPosition, LogState, LogWrite};
 use rangedb_replica::apply::Applier;
 use rangedb_replica::log_storage::LogStorage;
@@ -74,14 +74,14 @@ impl RaftThread {
         &mut self,
         descriptor: RangeDescriptor,
         now: MonotonicTime,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let range_id = descriptor.range_id;
         if self.replicas.contains_key(&range_id) {
             return Ok(());
         }
         let replica_id = descriptor
             .replica_on(self.shared.node_id)
-            .ok_or_else(|| format!("range {range_id} has no replica on this node"))?
+            .ok_or(StoreError::NotMember(range_id))?
             .replica_id;
         self.check_may_exist(range_id, replica_id, &descriptor.span, Overlap::None)?;
         let applier = Applier {
@@ -105,8 +105,8 @@ impl RaftThread {
         &self,
         replica_id: ReplicaId,
         position: LogPosition,
-    ) -> Result<LogState, String> {
-        let stored = self.shared.log.load(replica_id).map_err(|error| error.to_string())?;
+    ) -> Result<LogState> {
+        let stored = self.shared.log.load(replica_id)?;
         let (change, state) = log_reset(replica_id, stored, position);
         self.write_log(LogWrite { changes: vec![change] }, true)?;
         Ok(state)
@@ -114,12 +114,7 @@ impl RaftThread {
 
     /// Starts driving a replica. An initialised one, whose state must already be on disk, is also added to the registry
     /// and to its apply thread.
-    pub fn adopt(
-        &mut self,
-        applier: Applier,
-        state: LogState,
-        now: MonotonicTime,
-    ) -> Result<(), String> {
+    pub fn adopt(&mut self, applier: Applier, state: LogState, now: MonotonicTime) -> Result<()> {
         let range_id = applier.descriptor.range_id;
         let handle = new_handle(
             &self.shared,
@@ -166,12 +161,7 @@ impl RaftThread {
         let _ = self.apply_thread.send(ApplyTask::Register { applier, handle, reset, reservation });
     }
 
-    fn new_core(
-        &self,
-        applier: &Applier,
-        state: LogState,
-        now: MonotonicTime,
-    ) -> Result<Replica, String> {
+    fn new_core(&self, applier: &Applier, state: LogState, now: MonotonicTime) -> Result<Replica> {
         let replica_id = applier.replica_id;
         let source = EngineSource {
             engine: Arc::clone(&self.shared.engine),
@@ -184,8 +174,7 @@ impl RaftThread {
             Box::new(source),
             state,
             membership::conf_state(&applier.descriptor.replicas),
-        )
-        .map_err(|error| error.to_string())?;
+        )?;
         Replica::new(
             replica_id,
             Arc::clone(&applier.descriptor),
@@ -197,7 +186,7 @@ impl RaftThread {
         )
         .map(|core| core.with_feature_gate(self.shared.levels.clone()))
         .map(|replica| replica.with_apply_budget(self.shared.apply_budget.clone()))
-        .map_err(|error| format!("replica {replica_id} cannot start: {error}"))
+        .map_err(|error| StoreError::StartReplica(replica_id, error))
     }
 
     /// Fails if the replica was removed from this node, if a split has just created it, or if its span overlaps another
@@ -208,7 +197,7 @@ impl RaftThread {
         replica_id: ReplicaId,
         span: &Span,
         overlap: Overlap,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         self.shared.span_reservations.check(range_id, span)?;
         self.check_without_reservations(range_id, replica_id, span, overlap)
     }
@@ -219,20 +208,20 @@ impl RaftThread {
         replica_id: ReplicaId,
         span: &Span,
         overlap: Overlap,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         // The order of these checks matters. A split or a merge writes the state or the tombstone first, and then
         // publishes its bounds. So if the bounds are already new, the reads below find those records.
         self.check_overlap(range_id, span, overlap)?;
         let removed = range_state::tombstone(self.shared.engine.as_ref(), range_id)?;
         if removed.is_some_and(|removed| removed >= replica_id) {
-            return Err(format!("replica {replica_id} was removed from this node"));
+            return Err(StoreError::Tombstone(replica_id));
         }
         let initialised = |driver: &ReplicaDriver| driver.core.is_initialised();
         if !self.replicas.get(&range_id).is_some_and(initialised)
             && range_state::load(self.shared.engine.snapshot().as_ref(), range_id)?.is_some()
         {
             // The state is on disk, but the apply thread's `Adopt` task has not arrived yet. Nothing may replace it.
-            return Err("a split has just created its replica".to_owned());
+            return Err(StoreError::Refused("a split has just created its replica"));
         }
         Ok(())
     }
@@ -243,11 +232,11 @@ impl RaftThread {
         range_id: RangeId,
         span: &Span,
         overlap: Overlap,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let registry = self.shared.registry.read();
         let mut others = registry.overlapping(span).filter(|it| it.range_id() != range_id);
         match others.find(|other| !overlap.allows(&other.descriptor())) {
-            Some(other) => Err(format!("its keys overlap those of range {}", other.range_id())),
+            Some(other) => Err(StoreError::Overlap(other.range_id())),
             None => Ok(()),
         }
     }
@@ -274,7 +263,7 @@ impl RaftThread {
         &mut self,
         range_id: RangeId,
         replica_id: ReplicaId,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let is_it =
             |it: &ReplicaDriver| it.core.replica_id == replica_id && !it.core.is_initialised();
         if self.replicas.get(&range_id).is_some_and(is_it) {
@@ -289,7 +278,7 @@ impl RaftThread {
         &mut self,
         range_id: RangeId,
         replica_id: ReplicaId,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let same = |driver: &ReplicaDriver| driver.core.replica_id == replica_id;
         if self.replicas.get(&range_id).is_some_and(same)
             && let Some(mut driver) = self.replicas.remove(&range_id)
@@ -331,7 +320,8 @@ impl RaftThread {
             return false;
         }
         if let Err(reason) = self.check_may_exist(range_id, replica_id, span, overlap) {
-            tracing::debug!(%range_id, %replica_id, reason, "did not create a replica for a message");
+            tracing::debug!(%range_id, %replica_id, reason = reason.to_string(),
+                "did not create a replica for a message");
             return false;
         }
         let descriptor = RangeDescriptor {
@@ -342,7 +332,7 @@ impl RaftThread {
         };
         let applier = range_state::empty(replica_id, descriptor);
         // The replica may have existed before a restart. Its log then has a term and a vote, which it must keep.
-        let stored = self.shared.log.load(replica_id).map_err(|error| error.to_string());
+        let stored = self.shared.log.load(replica_id).map_err(StoreError::Log);
         let adopted = stored.and_then(|state| {
             let unheard = state.is_none();
             self.adopt(applier, state.unwrap_or_default(), now).map(|()| unheard)
@@ -356,7 +346,7 @@ impl RaftThread {
                 true
             }
             Err(error) => {
-                tracing::error!(%range_id, %replica_id, error, "cannot create a replica");
+                tracing::error!(%range_id, %replica_id, error = error.to_string(), "cannot create a replica");
                 false
             }
         }

@@ -13,12 +13,11 @@ mod snapshots;
 mod splits;
 
 use super::apply_task::ApplyTask;
-use super::metrics;
 use super::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
 use super::shared::Shared;
 use super::task_queue::{TaskReceiver, TaskSender};
-use super::{IdMap, IdSet, retention};
+use super::{IdMap, IdSet, Result, StoreError, metrics, retention};
 use crate::transport::{Attachment, Outbound};
 use active_replicas::ActiveReplicas;
 use rangedb_host::fault_point;
@@ -104,7 +103,7 @@ impl RaftThread {
     }
 
     /// Runs until it receives `Stop` or a failure must end the process.
-    pub fn run(mut self) -> Result<(), String> {
+    pub fn run(mut self) -> Result<()> {
         let tick = self.shared.settings.replica.tick;
         let mut next_tick = self.shared.clock.now() + tick;
         loop {
@@ -129,7 +128,7 @@ impl RaftThread {
     }
 
     /// Handles the waiting tasks. False after `Stop`.
-    fn drain(&mut self, wait: Duration) -> Result<bool, String> {
+    fn drain(&mut self, wait: Duration) -> Result<bool> {
         let wait = if self.check_ready.is_empty() { wait } else { Duration::ZERO };
         let mut next = self.inbox.take_within(wait);
         let (mut taken, mut gathered, mut with_entries) = (0, 0, 0);
@@ -175,7 +174,7 @@ impl RaftThread {
         );
     }
 
-    pub(super) fn handle(&mut self, task: RaftTask) -> Result<(), String> {
+    pub(super) fn handle(&mut self, task: RaftTask) -> Result<()> {
         let now = self.shared.clock.now();
         match task {
             RaftTask::Replica { range_id, input } => self.step_replica(range_id, input, now),
@@ -288,7 +287,7 @@ impl RaftThread {
     }
 
     /// Collects and executes the effects of all replicas that may be ready, with one log write.
-    pub(super) fn process_ready(&mut self, now: MonotonicTime) -> Result<(), String> {
+    pub(super) fn process_ready(&mut self, now: MonotonicTime) -> Result<()> {
         let mut check_ready = std::mem::take(&mut self.check_ready);
         check_ready.extend(self.deadlines.extract_if(|_, at| *at <= now).map(|(id, _)| id));
         let mut log = LogWrite::default();
@@ -297,7 +296,9 @@ impl RaftThread {
         for range_id in check_ready {
             self.steps.step();
             let Some(driver) = self.replicas.get_mut(&range_id) else { continue };
-            let deferred = driver.core.take_deferred_entries(now)?;
+            let replica_id = driver.core.replica_id;
+            let unreadable = |error| StoreError::ReadCommitted(replica_id, error);
+            let deferred = driver.core.take_deferred_entries(now).map_err(unreadable)?;
             Self::add_entries(&mut self.to_apply, range_id, deferred);
             let effects = driver.ready(&self.shared, now);
             driver.take_notices(&mut self.attachments);
@@ -358,7 +359,7 @@ impl RaftThread {
         }
     }
 
-    fn write_log(&self, log: LogWrite, sync: bool) -> Result<(), String> {
+    fn write_log(&self, log: LogWrite, sync: bool) -> Result<()> {
         if log.is_empty() && !sync {
             return Ok(());
         }
@@ -368,7 +369,7 @@ impl RaftThread {
         let written = self.shared.use_log(|| self.shared.log.write(log, sync));
         self.steps.set_writing_log(false);
         // A failed write or fsync is never retried: the state on disk is unknown afterwards.
-        written.map_err(|error| error.to_string())?;
+        written?;
         timer.observe_duration();
         Ok(())
     }
@@ -394,7 +395,7 @@ impl RaftThread {
         force: &IdSet<ReplicaId>,
         keep_bytes: u64,
         before_purge: Option<crossbeam_channel::Sender<u64>>,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let mut durable = std::mem::take(&mut self.retaining);
         durable.extend(changed);
         let kept = durable.keys().filter_map(|id| {

@@ -1,6 +1,7 @@
 //! The recovery of ranges, as far as it concerns a Raft thread. See docs/internals/recovery.md.
 
 use super::RaftThread;
+use crate::store::Result;
 use crate::store::apply_task::ApplyTask;
 use crate::store::recovery_task::{RaftSurvey, RecoveryTask, Replacement};
 use rangedb_engine::{Durability, Family, WriteBatch};
@@ -9,11 +10,7 @@ use rangedb_replica::INITIAL_POSITION;
 use rangedb_types::{MonotonicTime, RangeDescriptor, RangeId, ReplicaId, is_before_end};
 
 impl RaftThread {
-    pub(super) fn handle_recovery(
-        &mut self,
-        task: RecoveryTask,
-        now: MonotonicTime,
-    ) -> Result<(), String> {
+    pub(super) fn handle_recovery(&mut self, task: RecoveryTask, now: MonotonicTime) -> Result<()> {
         match task {
             RecoveryTask::Survey(reply) => {
                 // The node may be stopping; the send error is ignored.
@@ -66,11 +63,7 @@ impl RaftThread {
         replicas
     }
 
-    fn seal(
-        &mut self,
-        replicas: &[(RangeId, ReplicaId)],
-        now: MonotonicTime,
-    ) -> Result<(), String> {
+    fn seal(&mut self, replicas: &[(RangeId, ReplicaId)], now: MonotonicTime) -> Result<()> {
         let mut batch = WriteBatch::new();
         for &(range_id, replica_id) in replicas {
             let Some(driver) = self.replicas.get_mut(&range_id) else { continue };
@@ -89,18 +82,17 @@ impl RaftThread {
         if batch.is_empty() {
             return Ok(());
         }
-        self.shared.engine.write(&batch, Durability::Synced).map_err(|error| error.to_string())
+        Ok(self.shared.engine.write(&batch, Durability::Synced)?)
     }
 
     pub(super) fn is_sealed_on_disk(
         &self,
         range_id: RangeId,
         replica_id: ReplicaId,
-    ) -> Result<bool, String> {
-        let record = self.shared.engine.get(Family::Meta, &SealedReplica::key(range_id));
-        let Some(record) = record.map_err(|error| error.to_string())? else { return Ok(false) };
-        let sealed = SealedReplica::decode(&record).map_err(|error| error.to_string())?;
-        Ok(sealed.replica_id == replica_id)
+    ) -> Result<bool> {
+        let record = self.shared.engine.get(Family::Meta, &SealedReplica::key(range_id))?;
+        let Some(record) = record else { return Ok(false) };
+        Ok(SealedReplica::decode(&record)?.replica_id == replica_id)
     }
 
     fn may_replace(&self, replacement: &Replacement) -> bool {

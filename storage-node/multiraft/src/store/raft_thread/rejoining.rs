@@ -1,7 +1,7 @@
 //! The rejoining replicas of a Raft thread. See docs/internals/durability.md.
 
 use super::RaftThread;
-use crate::store::metrics;
+use crate::store::{Result, metrics};
 use rangedb_engine::{Durability, WriteBatch};
 use rangedb_mvcc::state::{RangeRecord as _, RejoiningReplica};
 use rangedb_types::RangeId;
@@ -19,7 +19,7 @@ impl RaftThread {
 
     /// Removes the records of replicas that have rejoined, or no longer exist. The removal is synced, so that a later
     /// crash of the process does not cost them their votes again.
-    pub fn remove_rejoined(&mut self) -> Result<(), String> {
+    pub fn remove_rejoined(&mut self) -> Result<()> {
         let replicas = &self.replicas;
         let has_ended = |id: &RangeId| !replicas.get(id).is_some_and(|it| it.core.is_rejoining());
         let ended: Vec<RangeId> = self.rejoining.extract_if(has_ended).collect();
@@ -30,7 +30,7 @@ impl RaftThread {
         for range_id in &ended {
             RejoiningReplica::remove(&mut batch, *range_id);
         }
-        self.shared.engine.write(&batch, Durability::Synced).map_err(|error| error.to_string())?;
+        self.shared.engine.write(&batch, Durability::Synced)?;
         let ended = ended.len() as u64;
         let count = self.shared.rejoining.fetch_sub(ended, Ordering::Relaxed) - ended;
         metrics::REJOINING.set(count.cast_signed());

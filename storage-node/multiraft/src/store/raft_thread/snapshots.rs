@@ -2,10 +2,10 @@
 
 use super::RaftThread;
 use super::lifecycle::Overlap;
-use crate::snapshot::{DeliveryDone, StagedSnapshot};
+use crate::snapshot::{DeliveryDone, SnapshotError, StagedSnapshot};
 use crate::store::closed_timestamps::ClosedTimestamp;
-use crate::store::range_state;
 use crate::store::span_reservations::SpanReservation;
+use crate::store::{Result, StoreError, range_state};
 use rangedb_engine::Engine;
 use rangedb_mvcc::state::DamageMark;
 use rangedb_raft_log::LogWrite;
@@ -25,7 +25,8 @@ pub struct EngineSource {
 impl SnapshotSource for EngineSource {
     fn take(&self) -> Result<Option<SnapshotData>, String> {
         let data = self.engine.snapshot();
-        let Some(applier) = range_state::load(data.as_ref(), self.range_id)? else {
+        let loaded = range_state::load(data.as_ref(), self.range_id);
+        let Some(applier) = loaded.map_err(|error| error.to_string())? else {
             // The range was merged into its left neighbour, or the replica was removed; this thread is notified next.
             return Ok(None);
         };
@@ -47,7 +48,7 @@ impl SnapshotSource for EngineSource {
 
 /// Checks that a snapshot's Raft message and its descriptor list the same members, and that the sender is one of them.
 /// raft-rs takes the members from the message, while the store takes them from the descriptor.
-fn check_members(staged: &StagedSnapshot) -> Result<(), String> {
+fn check_members(staged: &StagedSnapshot) -> Result<()> {
     let range = &staged.descriptor;
     let ids: HashSet<_> = range.replicas.iter().map(|member| member.replica_id).collect();
     let sender = range.replica(staged.from_replica).map(|member| member.node_id);
@@ -60,7 +61,7 @@ fn check_members(staged: &StagedSnapshot) -> Result<(), String> {
         return Ok(());
     }
     InvalidMessage::Sender.count();
-    Err("the snapshot's message and descriptor have different members".to_owned())
+    Err(StoreError::Refused("the snapshot's message and descriptor have different members"))
 }
 
 impl RaftThread {
@@ -84,7 +85,7 @@ impl RaftThread {
             Ok(reservation) => reservation,
             Err(reason) => {
                 self.shared.snapshots.discard(staged);
-                done(Err(reason));
+                done(Err(reason.to_string()));
                 return;
             }
         };
@@ -100,13 +101,13 @@ impl RaftThread {
         &mut self,
         staged: &StagedSnapshot,
         now: MonotonicTime,
-    ) -> Result<SpanReservation, String> {
+    ) -> Result<SpanReservation> {
         check_members(staged)?;
         let (range_id, replica_id) = (staged.descriptor.range_id, staged.to_replica);
         let span = &staged.descriptor.span;
         let known = self.replicas.get(&range_id);
         if known.is_some_and(|driver| driver.core.replica_id != replica_id) {
-            return Err("the snapshot is for another replica".to_owned());
+            return Err(StoreError::Refused("the snapshot is for another replica"));
         }
         // Overlaps are checked with the snapshot's bounds, which are newer than those of the replica.
         let is_free = || self.check_without_reservations(range_id, replica_id, span, Overlap::None);
@@ -114,7 +115,7 @@ impl RaftThread {
         if known.is_none()
             && !self.create_uninitialised(range_id, replica_id, span, Overlap::None, now)
         {
-            return Err("the replica cannot be created".to_owned());
+            return Err(StoreError::Refused("the replica cannot be created"));
         }
         Ok(reservation)
     }
@@ -123,17 +124,16 @@ impl RaftThread {
     pub(super) fn finish_installation(
         &mut self,
         range_id: RangeId,
-        result: Result<u64, String>,
-    ) -> Result<(), String> {
+        result: Result<u64, SnapshotError>,
+    ) -> Result<()> {
         // A failure ends the process, because a part of the snapshot may be in the data engine. The next start finishes
         // the installation.
-        let data_bytes = result
-            .map_err(|error| format!("range {range_id}: cannot install a snapshot: {error}"))?;
+        let data_bytes = result.map_err(|error| StoreError::Install(range_id, error))?;
         let Some(driver) = self.replicas.get_mut(&range_id) else { return Ok(()) };
         let Some((reservation, timestamp, done)) = driver.take_installing() else { return Ok(()) };
         let replica_id = driver.core.replica_id;
         let loaded = range_state::load(self.shared.engine.snapshot().as_ref(), range_id)?;
-        let applier = loaded.ok_or_else(|| format!("range {range_id} lost its state"))?;
+        let applier = loaded.ok_or(StoreError::LostState(range_id))?;
         let changes = driver.core.snapshot_installed(Arc::clone(&applier.descriptor));
         // The replica may have been frozen before, and thawed by an entry that the snapshot covers.
         driver.core.set_frozen(applier.frozen.is_some());

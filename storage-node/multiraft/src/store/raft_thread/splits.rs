@@ -3,7 +3,7 @@
 use super::RaftThread;
 use super::lifecycle::log_reset;
 use crate::store::raft_task::SplitReplica;
-use crate::store::range_state;
+use crate::store::{Result, StoreError, range_state};
 use crate::transport::Inbound;
 use raft::eraftpb::{Message, MessageType};
 use rangedb_raft_log::LogWrite;
@@ -63,11 +63,7 @@ impl PendingVotes {
 
 impl RaftThread {
     /// Adds new ranges of a split, whose states are already on disk. One synced write creates all their logs.
-    pub(super) fn adopt_split(
-        &mut self,
-        created: Vec<SplitReplica>,
-        campaign: bool,
-    ) -> Result<(), String> {
+    pub(super) fn adopt_split(&mut self, created: Vec<SplitReplica>, campaign: bool) -> Result<()> {
         let (mut logs, mut starting) = (LogWrite::default(), Vec::with_capacity(created.len()));
         for SplitReplica { applier, bytes, reservation } in created {
             debug_assert!(
@@ -76,7 +72,7 @@ impl RaftThread {
             );
             let (range_id, replica_id) = (applier.descriptor.range_id, applier.replica_id);
             // A message may have created the replica before a restart.
-            let stored = self.shared.log.load(replica_id).map_err(|error| error.to_string())?;
+            let stored = self.shared.log.load(replica_id)?;
             let mut newborn = stored.is_none();
             if let Some(driver) = self.replicas.get_mut(&range_id) {
                 if driver.core.replica_id > replica_id {
@@ -87,9 +83,7 @@ impl RaftThread {
                     continue;
                 }
                 if driver.core.is_initialised() {
-                    return Err(format!(
-                        "range {range_id} existed before the split that creates it"
-                    ));
+                    return Err(StoreError::ExistedBeforeSplit(range_id));
                 }
                 // An early message has already created this replica, without entries. It may have promised a leader not
                 // to vote, so its replacement stays out of elections for a while, as after a restart.
