@@ -2,8 +2,8 @@
 //!
 //! Invariant: a number keeps its digits. It is rewritten as text, and never passes through a double.
 
-use super::excerpt;
 use super::object::json_string;
+use super::{BadRecord, excerpt};
 
 /// What programs write for a missing number or boolean. In a column of text they are text: `NA` is also Namibia.
 const MISSING: [&str; 9] = ["null", "na", "n/a", "#n/a", "nan", "none", "\\n", "-", "?"];
@@ -49,7 +49,7 @@ impl ColumnType {
         }
     }
 
-    pub(super) fn to_json(self, cell: &str) -> Result<Vec<u8>, String> {
+    pub(super) fn to_json(self, cell: &str) -> Result<Vec<u8>, BadRecord> {
         let text = cell.trim();
         let (json, expected) = match self {
             Self::Text if !text.is_empty() => return Ok(json_string(cell)),
@@ -62,7 +62,7 @@ impl ColumnType {
             Self::Text | Self::Null => (None, "null"),
         };
         json.map(String::into_bytes)
-            .ok_or_else(|| format!("`{}` is not {expected}", excerpt(text.as_bytes())))
+            .ok_or_else(|| BadRecord::CellType { expected, found: excerpt(text.as_bytes()) })
     }
 }
 

@@ -5,7 +5,7 @@
 use super::key::{self, KeyPart};
 use super::object::{TTL_NAMES, decode_base64, json_object, json_string, ttl};
 use super::rows::{Cell, Row};
-use super::{ColumnType, ReadOptions, Record, excerpt};
+use super::{BadRecord, ColumnType, ReadOptions, Record, excerpt};
 use bytes::Bytes;
 use std::collections::{HashMap, HashSet};
 
@@ -32,13 +32,11 @@ impl Field {
         self.text.into_iter().chain(self.base64)
     }
 
-    fn read(self, name: &str, cells: &[Cell], marks: &[&str]) -> Result<Bytes, String> {
+    fn read(self, name: &str, cells: &[Cell], marks: &[&str]) -> Result<Bytes, BadRecord> {
         let cell = |at: Option<usize>| at.and_then(|at| cells.get(at)).map(|cell| &cell.text[..]);
         let has_mark = |mark| marks.iter().any(|word| word.split_once(':') == Some((name, mark)));
         match (cell(self.text), cell(self.base64)) {
-            (None, None) => {
-                Err(format!("there is no cell for the {name}; is a separator missing?"))
-            }
+            (None, None) => Err(BadRecord::MissingCell(name.to_owned())),
             (Some(mut text), None | Some([])) => {
                 if has_mark("apostrophe") {
                     // A spreadsheet may have removed it already.
@@ -51,7 +49,7 @@ impl Field {
                 }
             }
             (None | Some([]), Some(text)) => decode_base64(&format!("{name}_base64"), text),
-            _ => Err(format!("use either `{name}` or `{name}_base64`")),
+            _ => Err(BadRecord::TextAndBase64(name.to_owned())),
         }
     }
 }
@@ -123,7 +121,7 @@ pub fn list<'a>(texts: impl Iterator<Item = &'a [u8]>) -> String {
 
 impl Columns {
     /// Finds the columns from the header of a table, or from a record.
-    pub fn find(first: &Row, is_header: bool, options: &ReadOptions) -> Result<Self, String> {
+    pub fn find(first: &Row, is_header: bool, options: &ReadOptions) -> Result<Self, BadRecord> {
         let width = match is_header {
             true => first.width(),
             false if options.stores_rows() => first.cells.len(),
@@ -137,7 +135,7 @@ impl Columns {
             columns.names.resize(first.cells.len(), String::new());
         }
         let cells = list(first.cells.iter().map(|cell| &cell.text[..]));
-        let with_cells = |why| format!("{why}; the row has {cells}");
+        let with_cells = |why: BadRecord| why.hint(format!("the row has {cells}"));
         let keys = columns.select_keys(options).map_err(with_cells)?;
         let value = match options.stores_rows() {
             true => None,
@@ -153,7 +151,10 @@ impl Columns {
             (Some(&[key]), None) if is_pair => (vec![key], Some(other(key))),
             (None, Some(value)) if is_pair => (vec![other(value)], Some(value)),
             (None, None) if is_pair => (vec![Field::at(0)], Some(Field::at(1))),
-            _ => return Err(format!("which of the columns {cells} are key and value? {CHOICES}")),
+            _ => {
+                let why = format!("which of the columns {cells} are key and value? {CHOICES}");
+                return Err(BadRecord::Invalid(why));
+            }
         };
         if options.stores_rows() {
             columns.name_all()?;
@@ -168,7 +169,7 @@ impl Columns {
     }
 
     /// `None` if neither the options nor the header say what the key is.
-    fn select_keys(&self, options: &ReadOptions) -> Result<Option<Vec<Field>>, String> {
+    fn select_keys(&self, options: &ReadOptions) -> Result<Option<Vec<Field>>, BadRecord> {
         if options.key_columns.is_empty() && !options.key_row_number {
             let named = self.select(None, "key")?.map(|key| vec![key]);
             return Ok(named.or_else(|| options.has_types().then(Vec::new)));
@@ -176,7 +177,7 @@ impl Columns {
         options.key_columns.iter().map(|column| self.select(Some(column), "key")).collect()
     }
 
-    fn set_types(&mut self, options: &ReadOptions) -> Result<(), String> {
+    fn set_types(&mut self, options: &ReadOptions) -> Result<(), BadRecord> {
         self.types = (0..self.names.len()).map(|at| options.inferred.get(at).copied()).collect();
         for (column, given) in &options.types {
             let at = self.selected_position(column)?;
@@ -185,7 +186,7 @@ impl Columns {
         Ok(())
     }
 
-    fn select(&self, selected: Option<&str>, name: &str) -> Result<Option<Field>, String> {
+    fn select(&self, selected: Option<&str>, name: &str) -> Result<Option<Field>, BadRecord> {
         let Some(selected) = selected else {
             let base64 = self.position(&format!("{name}_base64"))?;
             let field = Field { text: self.position(name)?, base64 };
@@ -194,7 +195,7 @@ impl Columns {
         Ok(Some(Field::at(self.selected_position(selected)?)))
     }
 
-    fn selected_position(&self, selected: &str) -> Result<usize, String> {
+    fn selected_position(&self, selected: &str) -> Result<usize, BadRecord> {
         let number =
             selected.parse::<usize>().ok().filter(|at| (1..=self.width_max()).contains(at));
         let mut exact = (0..self.names.len()).filter(|&at| self.names[at] == selected);
@@ -204,27 +205,25 @@ impl Columns {
         }
         self.position(selected)?.ok_or_else(|| {
             let hint = if selected.contains(',') { " (repeat the flag for several)" } else { "" };
-            format!("there is no column `{}`{hint}", excerpt(selected.as_bytes()))
+            let name = excerpt(selected.as_bytes());
+            BadRecord::Invalid(format!("there is no column `{name}`{hint}"))
         })
     }
 
-    fn position(&self, name: &str) -> Result<Option<usize>, String> {
+    fn position(&self, name: &str) -> Result<Option<usize>, BadRecord> {
         let mut found = (0..self.names.len()).filter(|&at| is_same_name(&self.names[at], name));
         match (found.next(), found.next()) {
             (at, None) => Ok(at),
-            _ => Err(format!(
-                "two columns are named `{}`; select columns by their numbers",
-                excerpt(name.as_bytes())
-            )),
+            _ => Err(BadRecord::DuplicateColumn(excerpt(name.as_bytes()))),
         }
     }
 
     /// Gives each column a name of its own, for a field of JSON. The first column with a name keeps it.
-    fn name_all(&mut self) -> Result<(), String> {
+    fn name_all(&mut self) -> Result<(), BadRecord> {
         if self.names.is_empty() {
-            return Err(
-                "--row-as-json needs a first row that names or fills the columns".to_owned()
-            );
+            return Err(BadRecord::invalid(
+                "--row-as-json needs a first row that names or fills the columns",
+            ));
         }
         let mut taken: HashSet<_> = self.names.iter().cloned().collect();
         let (mut kept, mut last_numbers) = (HashSet::new(), HashMap::new());
@@ -314,14 +313,14 @@ impl Columns {
     }
 
     /// `number` counts the records from 1.
-    pub fn record(&self, row: &Row, number: u64) -> Result<Record, String> {
+    pub fn record(&self, row: &Row, number: u64) -> Result<Record, BadRecord> {
         if row.width() > self.width_max() {
-            return Err(format!(
+            return Err(BadRecord::Invalid(format!(
                 "the row has {} cells, but the table has {} columns; does a value contain the separator? \
                  If the table begins with a title, use --skip-lines",
                 row.width(),
                 self.width_max()
-            ));
+            )));
         }
         let filled = |at: Option<usize>| {
             row.cells.get(at?).map(|cell| cell.text.trim_ascii()).filter(|text| !text.is_empty())
@@ -332,7 +331,8 @@ impl Columns {
             matches!(mark.split_once(':'), Some(("key" | "value", "base64" | "apostrophe")))
         };
         if let Some(mark) = marks.iter().find(|mark| !is_known(mark)) {
-            return Err(format!("unknown word `{}` in {MARKS}", excerpt(mark.as_bytes())));
+            let word = excerpt(mark.as_bytes());
+            return Err(BadRecord::Invalid(format!("unknown word `{word}` in {MARKS}")));
         }
         let key = match &self.keys[..] {
             [] => key::of_row_number(number),
@@ -349,7 +349,7 @@ impl Columns {
         Ok(Record { key, value, ttl: ttl(self.ttl.map(filled))? })
     }
 
-    fn key_part(&self, field: Field, row: &Row) -> Result<KeyPart, String> {
+    fn key_part(&self, field: Field, row: &Row) -> Result<KeyPart, BadRecord> {
         let text = field.read("key", &row.cells, &[])?;
         Ok(match field.text.filter(|&at| at < self.types.len()) {
             Some(at) => KeyPart::new(text, &self.cell_as_json(row, at)?),
@@ -357,18 +357,18 @@ impl Columns {
         })
     }
 
-    fn cell_as_json(&self, row: &Row, at: usize) -> Result<Vec<u8>, String> {
+    fn cell_as_json(&self, row: &Row, at: usize) -> Result<Vec<u8>, BadRecord> {
         let Some(cell) = row.cells.get(at) else { return Ok(b"null".to_vec()) };
         let text = std::str::from_utf8(&cell.text);
-        let text = text.map_err(|_| "a cell is not UTF-8, which JSON needs")?;
+        let text = text.map_err(|_| BadRecord::invalid("a cell is not UTF-8, which JSON needs"))?;
         let Some(column_type) = self.types[at] else { return Ok(json_string(text)) };
         column_type.to_json(text).map_err(|why| {
             let name = excerpt(self.names[at].as_bytes());
-            format!("{why}; mend the cell, or give `{name}` another --type: text, number, decimal-comma or boolean")
+            why.hint(format!("mend the cell, or give `{name}` another --type: text, number, decimal-comma or boolean"))
         })
     }
 
-    fn row_as_json(&self, row: &Row) -> Result<Vec<u8>, String> {
+    fn row_as_json(&self, row: &Row) -> Result<Vec<u8>, BadRecord> {
         let texts = (0..self.width.max(row.width())).map(|at| self.cell_as_json(row, at));
         let texts = texts.collect::<Result<Vec<_>, _>>()?;
         Ok(json_object(self.names.iter().map(String::as_str).zip(texts)))

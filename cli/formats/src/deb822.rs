@@ -4,9 +4,9 @@
 //! The key of a paragraph is `/packages/NAME/VERSION`. Invariant: the value consists of the bytes of the paragraph with
 //! a line feed for each line end, without the empty line after it, unless it is asked for as JSON.
 
-use super::lines::{NOT_UTF_8, too_long};
+use super::lines::too_long;
 use super::object::{json_object, json_string};
-use super::{COLUMNS_MAX, Lines, Parsed, RECORD_BYTES_MAX, ReadError, Record, excerpt};
+use super::{BadRecord, COLUMNS_MAX, Lines, Parsed, RECORD_BYTES_MAX, ReadError, Record, excerpt};
 
 /// The fields that become numbers in JSON. Others stay text even if they are digits, such as a version.
 const NUMBER_FIELDS: [&str; 2] = ["size", "installed_size"];
@@ -41,8 +41,8 @@ pub fn next_as_json(lines: &mut Lines) -> Parsed {
     Ok(Some((line, Record { value: value.into(), ..record })))
 }
 
-fn to_json(paragraph: &[u8]) -> Result<Vec<u8>, String> {
-    let text = std::str::from_utf8(paragraph).map_err(|_| NOT_UTF_8.to_owned())?;
+fn to_json(paragraph: &[u8]) -> Result<Vec<u8>, BadRecord> {
+    let text = std::str::from_utf8(paragraph)?;
     let mut fields: Vec<(String, String)> = Vec::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
         if let (Some(rest), Some((_, value))) = (line.strip_prefix([' ', '\t']), fields.last_mut())
@@ -51,18 +51,14 @@ fn to_json(paragraph: &[u8]) -> Result<Vec<u8>, String> {
             value.push_str(rest);
             continue;
         }
-        let (name, value) = line.split_once(':').ok_or_else(|| {
-            format!("the paragraph has a line that is no field: `{}`", excerpt(line.as_bytes()))
-        })?;
+        let (name, value) =
+            line.split_once(':').ok_or_else(|| BadRecord::NotAField(excerpt(line.as_bytes())))?;
         let name = name.trim().to_ascii_lowercase().replace('-', "_");
         if fields.iter().any(|(earlier, _)| *earlier == name) {
-            return Err(format!(
-                "the paragraph has the field `{}` twice",
-                excerpt(name.as_bytes())
-            ));
+            return Err(BadRecord::DuplicateParagraphField(excerpt(name.as_bytes())));
         }
         if fields.len() == COLUMNS_MAX {
-            return Err(format!("the paragraph has more than {COLUMNS_MAX} fields"));
+            return Err(BadRecord::TooWide { whole: "paragraph", parts: "fields" });
         }
         fields.push((name, value.trim().to_owned()));
     }
@@ -122,8 +118,8 @@ mod tests {
             json("Version: 3\nInstalled-Size: 012\nSize: big\nTag: \"a\",\n b: c\n").unwrap(),
             r#"{"version":"3","installed_size":12,"size":"big","tag":"\"a\",\nb: c"}"#
         );
-        assert!(json("Size: 1\nsize: 2\n").unwrap_err().contains("`size` twice"));
-        assert!(json("Size: 1\nmore\n").unwrap_err().contains("no field: `more`"));
+        assert!(json("Size: 1\nsize: 2\n").unwrap_err().to_string().contains("`size` twice"));
+        assert!(json("Size: 1\nmore\n").unwrap_err().to_string().contains("no field: `more`"));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
+mod bad_record;
 mod cell;
 mod columns;
 mod counts;
@@ -31,6 +32,7 @@ mod text;
 mod tsv;
 mod write;
 
+pub use bad_record::BadRecord;
 pub use cell::ColumnType;
 pub use counts::RowCounts;
 pub use inference::InferredTypes;
@@ -84,14 +86,14 @@ pub enum ReadError {
 }
 
 impl ReadError {
-    fn bad(line: u64, why: impl Into<String>) -> Self {
-        Self::Bad { line, why: why.into() }
+    fn bad(line: u64, why: impl ToString) -> Self {
+        Self::Bad { line, why: why.to_string() }
     }
 
     /// Decoders report damaged input as errors of reading.
     fn of_io(line: u64, source: io::Error) -> Self {
         match source.kind() {
-            ErrorKind::InvalidData => Self::bad(line, source.to_string()),
+            ErrorKind::InvalidData => Self::bad(line, source),
             _ => Self::Io { line, source },
         }
     }
@@ -256,7 +258,7 @@ impl Records {
         // Checked here, so that the error contains the line number.
         limits::check_key(&record.key)
             .and_then(|()| limits::check_value(&record.value))
-            .map_err(|error| ReadError::bad(line, error.to_string()))?;
+            .map_err(|error| ReadError::bad(line, error))?;
         Ok(Some(record))
     }
 }

@@ -4,7 +4,7 @@
 //! field; numbers are never rounded.
 
 use super::lines::NOT_UTF_8;
-use super::{COLUMNS_MAX, ReadError, excerpt};
+use super::{BadRecord, COLUMNS_MAX, ReadError, excerpt};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
@@ -51,13 +51,13 @@ impl Object {
     }
 
     /// The JSON text of a field. A name in exactly this letter case is preferred.
-    pub(super) fn raw(&self, name: &str) -> Result<Option<&str>, String> {
+    pub(super) fn raw(&self, name: &str) -> Result<Option<&str>, BadRecord> {
         let is_exact = self.members.iter().any(|member| member.0 == name);
         let mut found = self.members.iter().filter(|(other, _)| {
             if is_exact { other == name } else { other.eq_ignore_ascii_case(name) }
         });
         match (found.next(), found.next()) {
-            (_, Some(_)) => Err(format!("duplicate field `{}`", excerpt(name.as_bytes()))),
+            (_, Some(_)) => Err(BadRecord::DuplicateField(excerpt(name.as_bytes()))),
             (member, None) => Ok(member.map(|it| it.1.get()).filter(|&json| json != "null")),
         }
     }
@@ -67,51 +67,52 @@ impl Object {
     }
 
     /// Refuses other fields than those of a record and `others`, so that a misspelt one is not lost.
-    pub fn check_fields(&self, others: &[&str]) -> Result<(), String> {
+    pub fn check_fields(&self, others: &[&str]) -> Result<(), BadRecord> {
         let known = || Self::RECORD_FIELDS.iter().chain(others);
         for (at, (name, _)) in self.members.iter().enumerate() {
             let shown = || excerpt(name.as_bytes());
             if !known().any(|known| name.eq_ignore_ascii_case(known)) {
                 let known = known().copied().collect::<Vec<_>>().join(", ");
-                return Err(format!("unknown field `{}`, expected one of {known}", shown()));
+                let why = format!("unknown field `{}`, expected one of {known}", shown());
+                return Err(BadRecord::Invalid(why));
             }
             if self.members[..at].iter().any(|earlier| earlier.0.eq_ignore_ascii_case(name)) {
-                return Err(format!("duplicate field `{}`", shown()));
+                return Err(BadRecord::DuplicateField(shown()));
             }
         }
         Ok(())
     }
 
     /// A field that must be a string.
-    pub fn text(&self, name: &str) -> Result<Option<String>, String> {
+    pub fn text(&self, name: &str) -> Result<Option<String>, BadRecord> {
         let Some(json) = self.raw(name)? else { return Ok(None) };
         serde_json::from_str(json).map(Some).map_err(|_| {
             let (name, found) = (excerpt(name.as_bytes()), excerpt(json.as_bytes()));
-            format!("`{name}` must be a string of Unicode text, not `{found}`")
+            BadRecord::FieldType { name, expected: "a string of Unicode text", found }
         })
     }
 
     /// A field that must be a string in base64.
-    pub(super) fn base64(&self, name: &str) -> Result<Option<Bytes>, String> {
+    pub(super) fn base64(&self, name: &str) -> Result<Option<Bytes>, BadRecord> {
         self.text(name)?.map(|text| decode_base64(name, text.as_bytes())).transpose()
     }
 
     /// The bytes of the field `name`, or of `name_base64`.
-    pub fn bytes(&self, name: &str) -> Result<Option<Bytes>, String> {
+    pub fn bytes(&self, name: &str) -> Result<Option<Bytes>, BadRecord> {
         match (self.text(name)?, self.base64(&format!("{name}_base64"))?) {
-            (Some(_), Some(_)) => Err(format!("use either `{name}` or `{name}_base64`")),
+            (Some(_), Some(_)) => Err(BadRecord::TextAndBase64(name.to_owned())),
             (text, decoded) => Ok(text.map(Bytes::from).or(decoded)),
         }
     }
 
     /// The time to live under either name.
-    pub fn ttl(&self) -> Result<Option<Duration>, String> {
-        let text = |name| Ok::<_, String>(self.raw(name)?.map(|json| json.trim_matches('"')));
+    pub fn ttl(&self) -> Result<Option<Duration>, BadRecord> {
+        let text = |name| Ok::<_, BadRecord>(self.raw(name)?.map(|json| json.trim_matches('"')));
         ttl([text(TTL_NAMES[0])?.map(str::as_bytes), text(TTL_NAMES[1])?.map(str::as_bytes)])
     }
 
     /// The object as a write of a batch, which is what REST accepts but for the letter case and the form of numbers.
-    pub fn to_write(&self) -> Result<rangedb_json::Write, String> {
+    pub fn to_write(&self) -> Result<rangedb_json::Write, BadRecord> {
         self.check_fields(&["op"])?;
         let mut members = Vec::new();
         members.extend(self.raw("op")?.map(|op| ("op", op.to_ascii_lowercase())));
@@ -122,9 +123,9 @@ impl Object {
         let text = json_object(members.into_iter().map(|(name, json)| (name, json.into_bytes())));
         let write: rangedb_json::WriteJson = rangedb_json::from_slice(&text).map_err(|error| {
             // The position is not one of the file.
-            error.to_string().split(" at line ").next().unwrap_or_default().to_owned()
+            BadRecord::invalid(error.to_string().split(" at line ").next().unwrap_or_default())
         })?;
-        write.into_write().map_err(|invalid| invalid.message)
+        write.into_write().map_err(|invalid| BadRecord::Invalid(invalid.message))
     }
 
     /// The whole object without white space.
@@ -151,32 +152,32 @@ pub fn json_string(text: &str) -> Vec<u8> {
     serde_json::to_vec(text).expect("every string has a form in JSON")
 }
 
-pub fn decode_base64(name: &str, text: &[u8]) -> Result<Bytes, String> {
+pub fn decode_base64(name: &str, text: &[u8]) -> Result<Bytes, BadRecord> {
     let decoded = BASE64.decode(text).map(Bytes::from);
-    decoded.map_err(|_| format!("{name} is not valid base64: `{}`", excerpt(text)))
+    decoded.map_err(|_| BadRecord::NotBase64 { name: name.to_owned(), found: excerpt(text) })
 }
 
 /// The time to live from the texts under [`TTL_NAMES`].
-pub fn ttl(texts: [Option<&[u8]>; 2]) -> Result<Option<Duration>, String> {
+pub fn ttl(texts: [Option<&[u8]>; 2]) -> Result<Option<Duration>, BadRecord> {
     let parse = |at: usize| texts[at].map(|text| milliseconds(TTL_NAMES[at], text)).transpose();
     match (parse(0)?, parse(1)?) {
         (Some(one), Some(other)) if one != other => {
-            Err("use either `ttl_ms` or `expires_in_ms`".to_owned())
+            Err(BadRecord::invalid("use either `ttl_ms` or `expires_in_ms`"))
         }
-        (Some(0), _) => {
-            Err("`ttl_ms` must be positive; leave it out for a key that does not expire".to_owned())
-        }
+        (Some(0), _) => Err(BadRecord::invalid(
+            "`ttl_ms` must be positive; leave it out for a key that does not expire",
+        )),
         (one, other) => Ok(one.or(other).map(Duration::from_millis)),
     }
 }
 
-fn milliseconds(name: &str, text: &[u8]) -> Result<u64, String> {
+fn milliseconds(name: &str, text: &[u8]) -> Result<u64, BadRecord> {
     // Data frames write whole numbers so if the column has gaps.
     let digits = text.strip_suffix(b".0").unwrap_or(text);
     let parsed = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<u64>().ok());
     parsed.filter(|&ttl_ms| ttl_ms <= TTL_MS_MAX).ok_or_else(|| {
-        let found = excerpt(text);
-        format!("`{name}` must be a whole number of milliseconds up to ten years, not `{found}`")
+        let expected = "a whole number of milliseconds up to ten years";
+        BadRecord::FieldType { name: name.to_owned(), expected, found: excerpt(text) }
     })
 }
 

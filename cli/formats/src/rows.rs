@@ -3,7 +3,7 @@
 //! The crate `csv` accepts any input: a quote that is not closed takes the rest of the file as one cell. So each row is
 //! delimited and checked here first.
 
-use super::{COLUMNS_MAX, Lines, RECORD_BYTES_MAX, ReadError};
+use super::{BadRecord, COLUMNS_MAX, Lines, RECORD_BYTES_MAX, ReadError};
 use std::collections::VecDeque;
 
 /// How the cells of a row are written.
@@ -115,10 +115,10 @@ impl Rows {
     }
 
     /// Gives the cells of a checked row their text.
-    fn fill(&mut self, checked: &[u8], cells: &mut [Cell]) -> Result<(), String> {
+    fn fill(&mut self, checked: &[u8], cells: &mut [Cell]) -> csv::Result<()> {
         self.parser.get_mut().extend(checked);
         self.parser.get_mut().push_back(b'\n');
-        self.parser.read_byte_record(&mut self.record).map_err(|error| error.to_string())?;
+        self.parser.read_byte_record(&mut self.record)?;
         for (cell, mut text) in cells.iter_mut().zip(&self.record) {
             while let (true, [rest @ .., b' ']) = (self.dialect.trim && !cell.is_quoted, text) {
                 text = rest;
@@ -185,14 +185,14 @@ impl Rows {
         byte: u8,
         checked: &mut Vec<u8>,
         cells: &mut Vec<Cell>,
-    ) -> Result<State, String> {
+    ) -> Result<State, BadRecord> {
         let last = cells.len() - 1;
         let next = match (state, byte) {
             (State::Quoted, b'"') => State::Quote,
             (State::Quoted, _) | (State::Quote, b'"') => State::Quoted,
             _ if byte == self.dialect.separator => {
                 if cells.len() == COLUMNS_MAX {
-                    return Err(format!("the row has more than {COLUMNS_MAX} cells"));
+                    return Err(BadRecord::TooWide { whole: "row", parts: "cells" });
                 }
                 cells.push(Cell::default());
                 State::Start
@@ -208,11 +208,9 @@ impl Rows {
             (State::Start | State::Unquoted, _) => State::Unquoted,
             (State::Quote | State::Closed, b' ') => return Ok(State::Closed),
             (State::Quote | State::Closed, _) => {
-                return Err(
-                    "text follows the closing quote of a cell; write a quote inside a cell \
-                            twice, or use --quoting no"
-                        .to_owned(),
-                );
+                return Err(BadRecord::invalid(
+                    "text follows the closing quote of a cell; write a quote inside a cell twice, or use --quoting no",
+                ));
             }
         };
         checked.push(byte);

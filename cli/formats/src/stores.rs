@@ -5,7 +5,8 @@
 use super::key::{self, KeyPart};
 use super::object::compact;
 use super::{
-    Format, Lines, Notes, Object, Objects, Parsed, ReadError, ReadOptions, Record, excerpt,
+    BadRecord, Format, Lines, Notes, Object, Objects, Parsed, ReadError, ReadOptions, Record,
+    excerpt,
 };
 use bytes::Bytes;
 
@@ -76,21 +77,21 @@ impl JsonRecords {
         Ok(Some((object.line, record.map_err(|why| ReadError::bad(object.line, why))?)))
     }
 
-    fn consul_record(&mut self, object: &Object, notes: &mut Notes) -> Result<Record, String> {
+    fn consul_record(&mut self, object: &Object, notes: &mut Notes) -> Result<Record, BadRecord> {
         object.check_fields(&CONSUL_FIELDS)?;
         let namespace = [object.text("namespace")?, object.text("partition")?];
         if *self.namespace.get_or_insert_with(|| namespace.clone()) != namespace {
-            return Err("the keys of several namespaces of Consul could overwrite each other; \
-                        export one at a time"
-                .to_owned());
+            return Err(BadRecord::invalid(
+                "the keys of several namespaces of Consul could overwrite each other; export one at a time",
+            ));
         }
         if is_set(object, "flags")? {
             notes.add(object.line, "the flags of Consul are not stored");
         }
-        let key = object.text("key")?.ok_or("`key` is required")?.into();
-        let value = object.base64("value").map_err(|why| {
-            format!("{why}; if the file is not from Consul, add --value-column value")
-        })?;
+        let key =
+            object.text("key")?.ok_or_else(|| BadRecord::invalid("`key` is required"))?.into();
+        let hint = "if the file is not from Consul, add --value-column value";
+        let value = object.base64("value").map_err(|why| why.hint(hint))?;
         Ok(Record { key, value: value.unwrap_or_default(), ttl: object.ttl()? })
     }
 }
@@ -105,19 +106,16 @@ fn origin_of(object: &Object, in_response: bool) -> Origin {
     }
 }
 
-fn own_record(object: &Object) -> Result<Record, String> {
-    let hint = |why| {
-        format!(
-            "{why}; --key-row-number, or --key-column with --value-column or --row-as-json, reads any object"
-        )
-    };
+fn own_record(object: &Object) -> Result<Record, BadRecord> {
+    let hint =
+        "--key-row-number, or --key-column with --value-column or --row-as-json, reads any object";
     // `range` prints the version. It is ignored, because the importing cluster assigns new ones.
-    object.check_fields(&["version"]).map_err(hint)?;
+    object.check_fields(&["version"]).map_err(|why| why.hint(hint))?;
     Ok(Record { key: required(object, "key")?, value: own_value(object)?, ttl: object.ttl()? })
 }
 
 /// An object or array is stored as its JSON.
-fn own_value(object: &Object) -> Result<Bytes, String> {
+fn own_value(object: &Object) -> Result<Bytes, BadRecord> {
     match object.raw("value")? {
         Some(json) if json.starts_with(['{', '[']) && object.raw("value_base64")?.is_none() => {
             Ok(compact(json).into())
@@ -126,16 +124,18 @@ fn own_value(object: &Object) -> Result<Bytes, String> {
     }
 }
 
-fn required(object: &Object, name: &str) -> Result<Bytes, String> {
-    object.bytes(name)?.ok_or_else(|| format!("either `{name}` or `{name}_base64` is required"))
+fn required(object: &Object, name: &str) -> Result<Bytes, BadRecord> {
+    let missing = || BadRecord::Invalid(format!("either `{name}` or `{name}_base64` is required"));
+    object.bytes(name)?.ok_or_else(missing)
 }
 
-fn etcd_record(object: &Object, notes: &mut Notes) -> Result<Record, String> {
+fn etcd_record(object: &Object, notes: &mut Notes) -> Result<Record, BadRecord> {
     object.check_fields(&ETCD_FIELDS)?;
     if is_set(object, "lease")? {
         notes.add(object.line, "the key had a lease in etcd, and does not expire here");
     }
-    let (key, value) = (object.base64("key")?.ok_or("`key` is required")?, object.base64("value")?);
+    let key = object.base64("key")?.ok_or_else(|| BadRecord::invalid("`key` is required"))?;
+    let value = object.base64("value")?;
     if value.is_none() {
         notes.add(object.line, "the value is empty, as all are after etcdctl get --keys-only");
     }
@@ -143,21 +143,25 @@ fn etcd_record(object: &Object, notes: &mut Notes) -> Result<Record, String> {
 }
 
 /// True if the field is a number other than zero.
-fn is_set(object: &Object, name: &str) -> Result<bool, String> {
+fn is_set(object: &Object, name: &str) -> Result<bool, BadRecord> {
     Ok(object.raw(name)?.is_some_and(|json| json.trim_matches('"') != "0"))
 }
 
 /// `number` counts the objects from 1.
-fn selected_record(object: &Object, number: u64, options: &ReadOptions) -> Result<Record, String> {
+fn selected_record(
+    object: &Object,
+    number: u64,
+    options: &ReadOptions,
+) -> Result<Record, BadRecord> {
     let part = |name: &String| {
         Ok(KeyPart::new(any_value(object, name)?, object.raw(name)?.unwrap_or_default().as_bytes()))
     };
     let key = match &options.key_columns[..] {
         [] if options.key_row_number => key::of_row_number(number),
         [] => required(object, "key")
-            .map_err(|why| why + "; or give --key-column or --key-row-number")?,
+            .map_err(|why| why.hint("or give --key-column or --key-row-number"))?,
         [only] => any_value(object, only)?,
-        several => key::of_parts(&several.iter().map(part).collect::<Result<Vec<_>, String>>()?),
+        several => key::of_parts(&several.iter().map(part).collect::<Result<Vec<_>, BadRecord>>()?),
     };
     if options.stores_rows() {
         return Ok(Record { key, value: object.to_json().into(), ttl: None });
@@ -175,9 +179,9 @@ fn selected_record(object: &Object, number: u64, options: &ReadOptions) -> Resul
 }
 
 /// The text of a string, or the JSON of anything else.
-fn any_value(object: &Object, name: &str) -> Result<Bytes, String> {
+fn any_value(object: &Object, name: &str) -> Result<Bytes, BadRecord> {
     match object.raw(name)? {
-        None => Err(format!("the field `{}` is missing or null", excerpt(name.as_bytes()))),
+        None => Err(BadRecord::MissingField(excerpt(name.as_bytes()))),
         Some(json) if json.starts_with('"') => Ok(object.text(name)?.unwrap_or_default().into()),
         Some(json) => Ok(compact(json).into()),
     }

@@ -5,10 +5,10 @@
 use super::cell::is_among;
 use super::inference::{Inference, InferredTypes};
 use super::layout::{self, AMBIGUOUS_BACKSLASH, Backslashes, Layout, separator_name};
-use super::lines::NOT_UTF_8;
 use super::rows::{Cell, Row, Rows};
 use super::{
-    Format, Lines, Notes, Parsed, ReadError, ReadOptions, Record, RowCounts, excerpt, tsv,
+    BadRecord, Format, Lines, Notes, Parsed, ReadError, ReadOptions, Record, RowCounts, excerpt,
+    tsv,
 };
 
 /// Without `--infer-types`, numbers are looked for in this many rows.
@@ -106,36 +106,34 @@ impl Table {
         Ok(Some((line, record)))
     }
 
-    fn record(&self, mut row: Row) -> Result<Record, String> {
+    fn record(&self, mut row: Row) -> Result<Record, BadRecord> {
         let Layout { dialect, backslashes, columns, .. } = &self.layout;
         if self.options.header.is_none() && columns.repeats_header(&row) {
-            return Err(
-                "the header is repeated; remove it, or use --header yes if this is a record"
-                    .to_owned(),
-            );
-        }
-        if row.is_comment() && row.cells.len() == 1 && columns.width() > 1 {
-            return Err(
-                "this looks like a comment; only those above a header are skipped".to_owned()
-            );
-        }
-        if row.cells.len() == 1 && !self.options.stores_rows() {
-            return Err(format!(
-                "there is no {} between key and value",
-                separator_name(dialect.separator)
+            return Err(BadRecord::invalid(
+                "the header is repeated; remove it, or use --header yes if this is a record",
             ));
         }
+        if row.is_comment() && row.cells.len() == 1 && columns.width() > 1 {
+            return Err(BadRecord::invalid(
+                "this looks like a comment; only those above a header are skipped",
+            ));
+        }
+        if row.cells.len() == 1 && !self.options.stores_rows() {
+            return Err(BadRecord::MissingSeparator(separator_name(dialect.separator)));
+        }
         for (_, cell) in row.cells.iter_mut().enumerate().filter(|(at, _)| columns.is_used(*at)) {
-            if layout::needs_utf_8(&self.options) && std::str::from_utf8(&cell.text).is_err() {
-                return Err(NOT_UTF_8.to_owned());
+            if layout::needs_utf_8(&self.options) {
+                std::str::from_utf8(&cell.text)?;
             }
             if *backslashes == Backslashes::Text || !cell.text.contains(&b'\\') {
                 continue;
             }
             match (backslashes, tsv::unescape(&cell.text)) {
                 (Backslashes::Escapes, Ok(bytes)) => cell.text = bytes.into(),
-                (Backslashes::Escapes, Err(why)) => return Err(format!("{why}, or --escapes no")),
-                (_, Ok(_)) => return Err(AMBIGUOUS_BACKSLASH.to_owned()),
+                (Backslashes::Escapes, Err(why)) => {
+                    return Err(BadRecord::Invalid(format!("{why}, or --escapes no")));
+                }
+                (_, Ok(_)) => return Err(BadRecord::invalid(AMBIGUOUS_BACKSLASH)),
                 (_, Err(_)) => {}
             }
         }

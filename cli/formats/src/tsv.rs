@@ -1,7 +1,7 @@
 //! Parses `KEY<tab>VALUE` lines with backslash escapes, the output format of `range`. Invariant: unknown escapes are
 //! refused.
 
-use super::{Lines, Parsed, ReadError, Record, RowCounts};
+use super::{BadRecord, Lines, Parsed, ReadError, Record, RowCounts};
 use bytes::Bytes;
 
 const RETURNS_END_LINES: &str = " (the file has no line feeds, so carriage returns end its lines; write \\r for one in a value)";
@@ -16,26 +16,26 @@ pub fn next(lines: &mut Lines, counts: &mut RowCounts) -> Parsed {
         }
         if buffer.iter().any(|&byte| byte != b' ') {
             let hint = if lines.ends_with_return() { RETURNS_END_LINES } else { "" };
-            let record = parse(&buffer).map_err(|why| ReadError::bad(line, why + hint))?;
-            return Ok(Some((line, record)));
+            let bad = |why| ReadError::bad(line, format!("{why}{hint}"));
+            return Ok(Some((line, parse(&buffer).map_err(bad)?)));
         }
         counts.empty_rows += 1;
     }
 }
 
-fn parse(line: &[u8]) -> Result<Record, String> {
-    let tab = line
-        .iter()
-        .position(|&byte| byte == b'\t')
-        .ok_or("there is no tab between key and value")?;
+fn parse(line: &[u8]) -> Result<Record, BadRecord> {
+    let tab = line.iter().position(|&byte| byte == b'\t');
+    let tab = tab.ok_or_else(|| BadRecord::MissingSeparator("tab".to_owned()))?;
     let (key, value) = (&line[..tab], &line[tab + 1..]);
     if value.contains(&b'\t') {
-        return Err("there is more than one tab; write \\t for a tab in a value".to_owned());
+        return Err(BadRecord::invalid(
+            "there is more than one tab; write \\t for a tab in a value",
+        ));
     }
     Ok(Record { key: unescape(key)?, value: unescape(value)?, ttl: None })
 }
 
-pub fn unescape(text: &[u8]) -> Result<Bytes, String> {
+pub fn unescape(text: &[u8]) -> Result<Bytes, BadRecord> {
     if !text.contains(&b'\\') {
         return Ok(Bytes::copy_from_slice(text));
     }
@@ -55,10 +55,12 @@ pub fn unescape(text: &[u8]) -> Result<Bytes, String> {
                 let digits = [rest.next(), rest.next()].map(|digit| digit.and_then(hex));
                 match digits {
                     [Some(high), Some(low)] => high << 4 | low,
-                    _ => return Err("\\x needs two hexadecimal digits".to_owned()),
+                    _ => return Err(BadRecord::invalid("\\x needs two hexadecimal digits")),
                 }
             }
-            _ => return Err("invalid escape; use \\\\, \\t, \\n, \\r or \\xHH".to_owned()),
+            _ => {
+                return Err(BadRecord::invalid("invalid escape; use \\\\, \\t, \\n, \\r or \\xHH"));
+            }
         });
     }
     Ok(bytes.into())

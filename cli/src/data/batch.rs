@@ -196,7 +196,7 @@ fn parse(input: impl Read + Send + 'static) -> Result<Vec<Write>, Failure> {
 }
 
 fn write_of(object: &Object) -> Result<Write, String> {
-    let rangedb_json::Write { key, op } = object.to_write()?;
+    let rangedb_json::Write { key, op } = object.to_write().map_err(|why| why.to_string())?;
     match op {
         WriteOp::Put { value, ttl } => Ok(Write { key, value: Some(value), ttl }),
         WriteOp::Delete => Ok(Write { key, value: None, ttl: None }),
