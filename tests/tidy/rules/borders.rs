@@ -216,7 +216,7 @@ const MODULES: [ModuleBorder; 6] = [
         // Deadlines of calls.
         except: &[
             "storage-node/multiraft/src/store/mod",
-            "storage-node/multiraft/src/store/consistency_checks",
+            "storage-node/multiraft/src/store/replicas/consistency_checks",
         ],
         forbidden: &["Instant"],
         why: "it does not advance while the machine is suspended; leases use MonotonicTime",

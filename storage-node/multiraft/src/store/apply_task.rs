@@ -1,8 +1,8 @@
 //! Tasks for the apply threads.
 
-use super::handle::ReplicaHandle;
-use super::range_indexes::IndexReset;
-use super::recovery_task::{Replacement, Reply};
+use super::faults::recovery_task::{Replacement, Reply};
+use super::replicas::handle::ReplicaHandle;
+use super::replicas::range_indexes::IndexReset;
 use super::span_reservations::SpanReservation;
 use rangedb_replica::apply::{Applier, CommittedEntry};
 use rangedb_types::{RangeId, ReplicaId};

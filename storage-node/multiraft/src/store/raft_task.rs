@@ -1,6 +1,6 @@
 //! Tasks for the Raft threads, and their bounded senders.
 
-use super::recovery_task::RecoveryTask;
+use super::faults::recovery_task::RecoveryTask;
 use super::span_reservations::SpanReservation;
 use super::task_queue::TaskSender;
 use super::{IdMap, IdSet, StoreError};
@@ -147,7 +147,7 @@ pub struct RaftTaskSender {
     inbox: ByteBudget,
     /// The thread has taken no step for longer than an election timeout.
     pub(super) is_stalled: Arc<AtomicBool>,
-    pub(super) steps: super::progress::StepCounter,
+    pub(super) steps: super::faults::progress::StepCounter,
     /// The apply thread of this Raft thread has ended, so the engine may lack acknowledged writes.
     pub(super) has_apply_ended: Arc<AtomicBool>,
 }

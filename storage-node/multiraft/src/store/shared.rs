@@ -1,17 +1,17 @@
 //! State that all threads of the store share, and the ways from one thread to another.
 
 use super::apply_task::{ApplyTask, MergeRequest};
-use super::change_feeds::ChangeFeeds;
-use super::changed_ranges::ChangedRanges;
-use super::closed_lists::ClosedLists;
-use super::consistency_checks::ComputedChecksum;
-use super::damaged::DamagedReplicas;
-use super::halted::HaltedReplicas;
-use super::peers::PeerStates;
+use super::faults::damaged::DamagedReplicas;
+use super::faults::halted::HaltedReplicas;
+use super::faults::recovery_task::RecoveryPoints;
+use super::network::closed_lists::ClosedLists;
+use super::network::peers::PeerStates;
 use super::raft_task::{RaftTask, RaftTaskSender, SplitReplica};
-use super::recovery_task::RecoveryPoints;
-use super::registry::Registry;
-use super::removal_candidates::RemovalCandidates;
+use super::replicas::change_feeds::ChangeFeeds;
+use super::replicas::changed_ranges::ChangedRanges;
+use super::replicas::consistency_checks::ComputedChecksum;
+use super::replicas::registry::Registry;
+use super::replicas::removal_candidates::RemovalCandidates;
 use super::settings::StoreSettings;
 use super::span_reservations::SpanReservations;
 use super::task_queue::TaskSender;

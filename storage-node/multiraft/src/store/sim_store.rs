@@ -3,14 +3,15 @@
 //! Every step runs the code of the real threads.
 
 use super::apply_thread::ApplyThread;
-use super::closed_timestamps::ClosedTimestamp;
-use super::frames::Rounds;
+use super::disk::log_compaction;
+use super::faults::recovery_task::RecoveryTask;
+use super::network::frames::Rounds;
 use super::raft_task::RaftTask;
 use super::raft_thread::RaftThread;
-use super::recovery_task::RecoveryTask;
+use super::replicas::closed_timestamps::ClosedTimestamp;
 use super::shared::Shared;
 use super::start::{StoreParts, assemble};
-use super::{ReplicaHandle, Result, StoreOptions, log_compaction};
+use super::{ReplicaHandle, Result, StoreOptions};
 use crate::snapshot::{DeliveryDone, StagedSnapshot};
 use crate::transport::{FrameHeader, Inbound};
 use rangedb_proto::internal::v1::RangeNotice;
@@ -20,8 +21,8 @@ use rangedb_service::memory::Reservation;
 use rangedb_types::{RangeDescriptor, RangeId};
 use std::sync::Arc;
 
-pub(crate) use super::load::load_all as load_replicas;
-pub(crate) use super::range_state::{checksum, load_all as load_states};
+pub(crate) use super::disk::load::load_all as load_replicas;
+pub(crate) use super::disk::range_state::{checksum, load_all as load_states};
 
 /// A store that does nothing until one of its steps is executed.
 pub(crate) struct SimStore {

@@ -29,9 +29,10 @@
 
 use super::ApplyThread;
 use crate::store::apply_task::{ApplyTask, MergeRequest};
+use crate::store::disk::range_state;
 use crate::store::raft_task::RaftTask;
 use crate::store::span_reservations::SpanReservation;
-use crate::store::{IdMap, IdSet, Result, range_state};
+use crate::store::{IdMap, IdSet, Result};
 use rangedb_host::fault_point;
 use rangedb_replica::apply::{Applier, CommittedEntry};
 use rangedb_replica::command::MergePlan;

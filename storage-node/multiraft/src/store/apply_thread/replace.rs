@@ -4,11 +4,12 @@
 //! valid sealed replica, so that the replacement can be repeated after a crash.
 
 use super::ApplyThread;
-use crate::store::closed_timestamps::ClosedTimestamp;
-use crate::store::handle::ReplicaHandle;
+use crate::store::disk::range_state;
+use crate::store::faults::recovery_task::{RecoveryTask, Replacement, Reply};
 use crate::store::raft_task::RaftTask;
-use crate::store::recovery_task::{RecoveryTask, Replacement, Reply};
-use crate::store::{Result, StoreError, range_state};
+use crate::store::replicas::closed_timestamps::ClosedTimestamp;
+use crate::store::replicas::handle::ReplicaHandle;
+use crate::store::{Result, StoreError};
 use raft::eraftpb::Entry;
 use rangedb_engine::{Durability, Family, WriteBatch};
 use rangedb_mvcc::fence::fences_for_split;

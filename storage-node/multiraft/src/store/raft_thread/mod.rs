@@ -13,11 +13,12 @@ mod snapshots;
 mod splits;
 
 use super::apply_task::ApplyTask;
-use super::progress::{IDLE_STEP, StepCounter};
+use super::disk::retention;
+use super::faults::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
 use super::shared::Shared;
 use super::task_queue::{TaskReceiver, TaskSender};
-use super::{IdMap, IdSet, Result, StoreError, metrics, retention};
+use super::{IdMap, IdSet, Result, StoreError, metrics};
 use crate::transport::{Attachment, Outbound};
 use active_replicas::ActiveReplicas;
 use rangedb_host::fault_point;

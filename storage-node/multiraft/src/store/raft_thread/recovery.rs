@@ -3,7 +3,7 @@
 use super::RaftThread;
 use crate::store::Result;
 use crate::store::apply_task::ApplyTask;
-use crate::store::recovery_task::{RaftSurvey, RecoveryTask, Replacement};
+use crate::store::faults::recovery_task::{RaftSurvey, RecoveryTask, Replacement};
 use rangedb_engine::{Durability, Family, WriteBatch};
 use rangedb_mvcc::state::{RangeRecord as _, SealedReplica};
 use rangedb_replica::INITIAL_POSITION;

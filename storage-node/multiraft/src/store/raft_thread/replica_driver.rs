@@ -3,8 +3,8 @@
 
 use crate::snapshot::{DeliveryDone, SendJob, StagedSnapshot, set_closed_timestamp};
 use crate::store::IdMap;
-use crate::store::handle::{Leadership, ReplicaHandle};
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
+use crate::store::replicas::handle::{Leadership, ReplicaHandle};
 use crate::store::shared::Shared;
 use crate::store::span_reservations::SpanReservation;
 use crate::transport::{Attachment, Outbound};

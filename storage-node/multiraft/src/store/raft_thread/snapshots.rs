@@ -3,9 +3,10 @@
 use super::RaftThread;
 use super::lifecycle::Overlap;
 use crate::snapshot::{DeliveryDone, SnapshotError, StagedSnapshot};
-use crate::store::closed_timestamps::ClosedTimestamp;
+use crate::store::disk::range_state;
+use crate::store::replicas::closed_timestamps::ClosedTimestamp;
 use crate::store::span_reservations::SpanReservation;
-use crate::store::{Result, StoreError, range_state};
+use crate::store::{Result, StoreError};
 use rangedb_engine::Engine;
 use rangedb_mvcc::state::DamageMark;
 use rangedb_raft_log::LogWrite;

@@ -2,8 +2,9 @@
 
 use super::RaftThread;
 use super::lifecycle::log_reset;
+use crate::store::disk::range_state;
 use crate::store::raft_task::SplitReplica;
-use crate::store::{Result, StoreError, range_state};
+use crate::store::{Result, StoreError};
 use crate::transport::Inbound;
 use raft::eraftpb::{Message, MessageType};
 use rangedb_raft_log::LogWrite;

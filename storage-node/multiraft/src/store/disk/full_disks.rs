@@ -1,7 +1,7 @@
 //! How the store reacts to full disks, on this node and on others: see `docs/internals/disk-states.md`.
 
-use super::Store;
 use super::quorum_space::{QuorumSpace, is_quorum_without};
+use crate::store::Store;
 use crate::transport::Inbound;
 use raft::eraftpb::MessageType;
 use rangedb_service::disk::SharedDiskState;
@@ -50,7 +50,7 @@ impl Store {
 
     /// True if an incoming append must be dropped: this node's disk has no space left, and the other voters can commit
     /// the entries without it. The leader sends them again later.
-    pub(super) fn must_drop_entries(&self, inbound: &Inbound) -> bool {
+    pub(crate) fn must_drop_entries(&self, inbound: &Inbound) -> bool {
         let appends = inbound.message.as_ref().is_some_and(|message| {
             message.get_msg_type() == MessageType::MsgAppend && !message.entries.is_empty()
         });

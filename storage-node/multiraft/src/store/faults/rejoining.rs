@@ -1,7 +1,7 @@
 //! The store's interface for replicas whose logs may have lost entries in a power failure. See
 //! docs/internals/durability.md.
 
-use super::{Store, StoreError};
+use crate::store::{Store, StoreError};
 use rangedb_engine::{Durability, Engine, WriteBatch};
 use rangedb_mvcc::state::{RangeRecord as _, RangeState, RejoiningReplica};
 use std::sync::atomic::Ordering;

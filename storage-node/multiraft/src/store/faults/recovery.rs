@@ -1,9 +1,9 @@
 //! The store's interface for the recovery of ranges. See docs/internals/recovery.md.
 
-use super::closed_timestamps::{ClosedFloor, ClosedTimestamp};
-use super::raft_task::RaftTask;
 use super::recovery_task::{RaftSurvey, RecoveryPoints, RecoveryTask, Replacement};
-use super::{Store, StoreError};
+use crate::store::raft_task::RaftTask;
+use crate::store::replicas::closed_timestamps::{ClosedFloor, ClosedTimestamp};
+use crate::store::{Store, StoreError};
 use rangedb_proto::internal::v1::StoredPoint;
 use rangedb_replica::INITIAL_POSITION;
 use rangedb_types::{NodeId, RangeId, ReplicaId, Span, Timestamp};

@@ -1,7 +1,7 @@
 //! Answers a write when its entry is committed, and keeps its latches until it is applied
 //! (`docs/internals/decisions/078-answer-at-the-commit.md`).
 
-use super::metrics;
+use crate::store::metrics;
 use parking_lot::Mutex;
 use rangedb_replica::ProposeError;
 use rangedb_replica::proposals::CommitReply;

@@ -1,10 +1,9 @@
 //! Handles the frames of other nodes, and begins this node's support rounds (`docs/internals/leases.md`).
 
-use super::metrics;
-use super::progress::StepCounter;
-use super::raft_task::RaftTask;
-use super::shared::Shared;
-use super::{Store, thread_index};
+use crate::store::faults::progress::StepCounter;
+use crate::store::raft_task::RaftTask;
+use crate::store::shared::Shared;
+use crate::store::{Store, metrics, thread_index};
 use crate::transport::{FrameHeader, Inbound, RaftReceiver};
 use rangedb_proto::internal::v1::{ClosedTimestampUpdate, RangeNotice};
 use rangedb_replica::support::{SupportEpoch, SupportTable};
@@ -68,7 +67,7 @@ impl RaftReceiver for Store {
 }
 
 impl Shared {
-    pub(super) fn receive_header(&self, header: &FrameHeader) -> Option<SupportEpoch> {
+    pub(crate) fn receive_header(&self, header: &FrameHeader) -> Option<SupportEpoch> {
         let (from, now) = (header.from, self.clock.now());
         if !header.is_stalled {
             self.peers.record_frame(from, now);
@@ -105,7 +104,7 @@ impl Shared {
     /// Passes the commit notices and releases of leaders to the Raft threads of their followers, even if the inboxes
     /// are full. The backlog stays bounded: a node with a stalled Raft thread soon stops its support rounds, and
     /// leaders then send it only releases.
-    pub(super) fn receive_notices(&self, mut notices: Vec<RangeNotice>) {
+    pub(crate) fn receive_notices(&self, mut notices: Vec<RangeNotice>) {
         let threads = self.raft_threads.get().expect("set before the threads start");
         for (index, thread) in threads.iter().enumerate() {
             let is_ours =
@@ -130,7 +129,7 @@ pub struct Rounds {
 }
 
 impl Rounds {
-    pub(super) fn new(shared: Arc<Shared>, threads: impl Iterator<Item = StepCounter>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, threads: impl Iterator<Item = StepCounter>) -> Self {
         let now = shared.clock.now();
         let threads = threads.map(|counter| (counter, 0, now)).collect();
         Self { shared, threads, checked_at: now, waits: RecentWaits::default() }

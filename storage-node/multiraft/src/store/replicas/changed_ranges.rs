@@ -4,8 +4,7 @@
 //! shared list. The next reader that asks for changes clears the flags, and copies that list into the unread set of
 //! every reader.
 
-use super::metrics;
-use super::{IdSet, Store};
+use crate::store::{IdSet, Store, metrics};
 use parking_lot::Mutex;
 use rangedb_types::RangeId;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -82,20 +81,20 @@ impl Store {
 }
 
 /// Adds one replica's range to [`ChangedRanges`] when the replica changes.
-pub(super) struct ChangeMarker {
+pub(crate) struct ChangeMarker {
     changed_ranges: Arc<ChangedRanges>,
     range_id: RangeId,
     is_marked: Arc<AtomicBool>,
 }
 
 impl ChangeMarker {
-    pub(super) fn new(changed_ranges: Arc<ChangedRanges>, range_id: RangeId) -> Self {
+    pub(crate) fn new(changed_ranges: Arc<ChangedRanges>, range_id: RangeId) -> Self {
         Self { changed_ranges, range_id, is_marked: Arc::default() }
     }
 
     /// Call after a change became visible. The swap is a full memory barrier: a reader that takes the range and then
     /// reads the status sees every change that does not list the range again.
-    pub(super) fn mark(&self) {
+    pub(crate) fn mark(&self) {
         if !self.is_marked.swap(true, Ordering::SeqCst) {
             let entry = (self.range_id, Some(Arc::clone(&self.is_marked)));
             self.changed_ranges.listed.lock().push(entry);

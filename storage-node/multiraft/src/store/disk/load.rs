@@ -10,7 +10,8 @@
 //! 3. The replica is rejoining. A node that syncs on an interval applies entries before they are durable, so the log
 //!    may be in any state between its last sync and the power failure (docs/internals/durability.md).
 
-use super::{Result, StoreError, range_state};
+use super::range_state;
+use crate::store::{Result, StoreError};
 use raft::eraftpb::HardState;
 use rangedb_engine::Engine;
 use rangedb_mvcc::state::{RangeRecord as _, RejoiningReplica};

@@ -1,8 +1,8 @@
 //! What the threads of the store exchange for the recovery of ranges. See docs/internals/recovery.md.
 
-use super::IdMap;
-use super::closed_timestamps::{ClosedTimestamp, ClosedTimestampTracker};
-use super::span_reservations::SpanReservation;
+use crate::store::IdMap;
+use crate::store::replicas::closed_timestamps::{ClosedTimestamp, ClosedTimestampTracker};
+use crate::store::span_reservations::SpanReservation;
 use parking_lot::Mutex;
 use rangedb_mvcc::state::HistoryFloor;
 use rangedb_raft_log::LogPosition;
@@ -67,16 +67,16 @@ impl RecoveryPoints {
         }
     }
 
-    pub(super) fn get(&self, range_id: RangeId) -> Option<ClosedTimestamp> {
+    pub(crate) fn get(&self, range_id: RangeId) -> Option<ClosedTimestamp> {
         self.points.lock().get(&range_id).copied()
     }
 
-    pub(super) fn remove(&self, range_id: RangeId) {
+    pub(crate) fn remove(&self, range_id: RangeId) {
         self.points.lock().remove(&range_id);
     }
 
     /// The largest timestamp that is closed for a state with this applied index; zero if there is none.
-    pub(super) fn closed_at(
+    pub(crate) fn closed_at(
         &self,
         range_id: RangeId,
         tracker: &ClosedTimestampTracker,

@@ -3,9 +3,9 @@
 //! Invariant: a replica enters the list only before the threads
 //! start, so no split, merge or installation is in progress for it.
 
-use super::Result;
 use super::halted::{HaltedReplica, REPORTED_MAX};
-use super::load::LoadedReplica;
+use crate::store::Result;
+use crate::store::disk::load::LoadedReplica;
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
 use rangedb_mvcc::state::{DamageMark, RangeRecord as _};
@@ -18,7 +18,7 @@ pub struct DamagedReplicas(Mutex<BTreeMap<RangeId, ReplicaId>>);
 
 impl DamagedReplicas {
     /// Adds the loaded replicas that have a [`DamageMark`] in the engine.
-    pub(super) fn load(&self, engine: &dyn Engine, loaded: &[LoadedReplica]) -> Result<()> {
+    pub(crate) fn load(&self, engine: &dyn Engine, loaded: &[LoadedReplica]) -> Result<()> {
         let marks = BTreeMap::from_iter(DamageMark::load_all(&*engine.snapshot())?);
         let ids = loaded.iter().map(|it| (it.applier.descriptor.range_id, it.applier.replica_id));
         self.0.lock().extend(ids.filter(|(range_id, replica_id)| {
@@ -28,7 +28,7 @@ impl DamagedReplicas {
     }
 
     /// Call when a snapshot was installed, or the replica was removed.
-    pub(super) fn remove(&self, range_id: RangeId) {
+    pub(crate) fn remove(&self, range_id: RangeId) {
         if let Some(replica_id) = self.0.lock().remove(&range_id) {
             tracing::info!(%range_id, %replica_id, "the damaged data of a replica was discarded");
         }
@@ -43,7 +43,7 @@ impl DamagedReplicas {
     }
 
     /// Describes the damaged replicas as halted ones, so that placement transfers no leadership to them.
-    pub(super) fn as_halted(&self) -> Vec<HaltedReplica> {
+    pub(crate) fn as_halted(&self) -> Vec<HaltedReplica> {
         let halted = |(&range_id, &replica_id): (&RangeId, &ReplicaId)| {
             let why = "its data is damaged; it continues with a snapshot of the leader".to_owned();
             HaltedReplica { range_id, replica_id, why }

@@ -8,9 +8,10 @@
 //! files, the purge asks for its truncation. If it has fewer, the purge copies them to a new file, however large they
 //! are. To avoid writing bulk data twice, large logs are truncated before such a purge.
 
-use super::raft_task::{RaftTask, RaftTaskSender};
-use super::shared::Shared;
-use super::{IdMap, IdSet, Result, StoreError, retention, thread_index};
+use super::retention;
+use crate::store::raft_task::{RaftTask, RaftTaskSender};
+use crate::store::shared::Shared;
+use crate::store::{IdMap, IdSet, Result, StoreError, thread_index};
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use rangedb_host::thread::{JoinHandle, receive_within};
 use rangedb_types::{DiskState, RangeId, ReplicaId};
@@ -99,7 +100,7 @@ fn run_round(
     Ok(())
 }
 
-pub(super) fn compact_logs(shared: &Shared, raft_threads: &[RaftTaskSender]) -> Result<()> {
+pub(crate) fn compact_logs(shared: &Shared, raft_threads: &[RaftTaskSender]) -> Result<()> {
     let purged = shared.use_log(|| shared.log.purge())?;
     request_truncations(shared, raft_threads, purged, None)
 }

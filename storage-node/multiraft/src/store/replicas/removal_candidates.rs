@@ -20,13 +20,13 @@ pub struct RemovalCandidates {
 }
 
 impl RemovalCandidates {
-    pub(super) fn add(&self, range_id: RangeId) {
+    pub(crate) fn add(&self, range_id: RangeId) {
         if self.listed.lock().insert(range_id) {
             self.added.notify_one();
         }
     }
 
-    pub(super) fn add_leaderless(&self, range_id: RangeId) {
+    pub(crate) fn add_leaderless(&self, range_id: RangeId) {
         if self.leaderless.lock().insert(range_id) {
             self.added.notify_one();
         }

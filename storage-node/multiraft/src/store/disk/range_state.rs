@@ -1,6 +1,6 @@
 //! The applied state of ranges, as it is stored in the data engine.
 
-use super::{Result, StoreError};
+use crate::store::{Result, StoreError};
 use rangedb_engine::{Durability, Engine, EngineError, Family, Snapshot, WriteBatch};
 use rangedb_mvcc::fence::fences_for_split;
 use rangedb_mvcc::state::{

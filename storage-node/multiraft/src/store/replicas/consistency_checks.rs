@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 /// Maximum number of checks and of checksums that are kept.
 const RESULTS_MAX: usize = 8;
 /// Maximum number of checksums of a node that wait to be compared.
-pub(super) const UNCOMPARED_MAX: usize = 1024;
+pub(crate) const UNCOMPARED_MAX: usize = 1024;
 
 /// The checksum of one replica's contents at one log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

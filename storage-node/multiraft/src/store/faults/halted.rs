@@ -1,13 +1,13 @@
 //! The replicas of this node that have stopped applying their logs, and why (`replica::halt`).
 
-use super::metrics;
+use crate::store::metrics;
 use parking_lot::Mutex;
 use rangedb_replica::Halt;
 use rangedb_types::{RangeId, ReplicaId};
 use std::collections::BTreeMap;
 
 /// Maximum number of halted replicas in one heartbeat to placement: after a faulty upgrade all may have halted.
-pub(super) const REPORTED_MAX: usize = 100;
+pub(crate) const REPORTED_MAX: usize = 100;
 
 /// A replica that has stopped applying log entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct HaltedReplica {
 pub struct HaltedReplicas(Mutex<BTreeMap<RangeId, HaltedReplica>>);
 
 impl HaltedReplicas {
-    pub(super) fn add(&self, range_id: RangeId, replica_id: ReplicaId, halt: &Halt) {
+    pub(crate) fn add(&self, range_id: RangeId, replica_id: ReplicaId, halt: &Halt) {
         let why = halt.to_string();
         tracing::error!(%range_id, %replica_id, why, "a replica stopped applying its log; its data is kept as it is");
         let mut halted = self.0.lock();
@@ -32,7 +32,7 @@ impl HaltedReplicas {
     }
 
     /// Call when the replica was removed, or when a snapshot moved it past the entry at which it had halted.
-    pub(super) fn remove(&self, range_id: RangeId) {
+    pub(crate) fn remove(&self, range_id: RangeId) {
         let mut halted = self.0.lock();
         if halted.remove(&range_id).is_some() {
             metrics::HALTED.set(i64::try_from(halted.len()).unwrap_or(i64::MAX));

@@ -26,14 +26,14 @@ impl ClosedFloor {
         Timestamp(self.0.load(Ordering::SeqCst))
     }
 
-    pub(super) fn raise(&self, timestamp: Timestamp) {
+    pub(crate) fn raise(&self, timestamp: Timestamp) {
         self.0.fetch_max(timestamp.0, Ordering::SeqCst);
     }
 }
 
 /// A node closes one timestamp, `floor`, for a whole list of ranges that it leads. This is the entry of a range that it
 /// leads in `term`. While the range is listed, a replica that has applied `index` may read at the current `floor`.
-pub(super) struct Listing {
+pub(crate) struct Listing {
     pub floor: Arc<ClosedFloor>,
     pub term: u64,
     pub index: u64,
@@ -106,13 +106,13 @@ impl ClosedTimestampTracker {
     }
 
     /// Replaces the range's listing, unless the existing one comes from the leader of a later term.
-    pub(super) fn list(&self, listing: Listing, applied: u64) {
+    pub(crate) fn list(&self, listing: Listing, applied: u64) {
         let mut known = self.known.lock();
         known.unlist(applied, |old| old.term <= listing.term);
         known.listing.get_or_insert(listing);
     }
 
-    pub(super) fn unlist(&self, applied: u64, is_over: impl FnOnce(&mut Listing) -> bool) {
+    pub(crate) fn unlist(&self, applied: u64, is_over: impl FnOnce(&mut Listing) -> bool) {
         self.known.lock().unlist(applied, is_over);
     }
 }

@@ -4,10 +4,10 @@ use super::changed_ranges::ChangeMarker;
 use super::closed_timestamps::ClosedTimestampTracker;
 use super::commit_answer::{CommitAnswer, ReadBarrier};
 use super::consistency_checks::{ChecksumResult, ConsistencyChecks};
-use super::metrics::{self, WaitingProposal};
-use super::raft_task::{RaftTask, RaftTaskSender};
 use super::range_indexes::{IndexCursor, IndexVersions};
 use super::range_size::RangeSize;
+use crate::store::metrics::{self, WaitingProposal};
+use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use parking_lot::RwLock;
 use prost::Message as _;
 use rangedb_proto::internal::v1::WriteCommand;
@@ -58,7 +58,7 @@ pub struct ReplicaStatus {
 }
 
 /// The state that the Raft thread publishes. The apply thread writes the descriptor too.
-pub(super) struct PublishedState {
+pub(crate) struct PublishedState {
     pub descriptor: Arc<RangeDescriptor>,
     pub leader: Option<Replica>,
     pub is_leader: bool,
@@ -84,10 +84,10 @@ pub struct ReplicaHandle {
     ///
     /// No wake-up is lost: the apply thread queues its notice and then reads this flag, while the Raft thread sets this
     /// flag and then checks its queue.
-    pub(super) awaits_applied: AtomicBool,
+    pub(crate) awaits_applied: AtomicBool,
     largest_commit: Arc<AtomicU64>,
     metadata_generation: AtomicU64,
-    pub(super) indexes: IndexVersions,
+    pub(crate) indexes: IndexVersions,
     size: RangeSize,
     frozen: RwLock<Option<Freeze>>,
     checks: ConsistencyChecks,
@@ -103,7 +103,7 @@ const WRITTEN_BYTES_MAX: u64 = 32 << 20;
 const WRITTEN_PAGE_BYTES: u64 = 4 << 20;
 
 impl ReplicaHandle {
-    pub(super) fn new(
+    pub(crate) fn new(
         replica_id: ReplicaId,
         descriptor: Arc<RangeDescriptor>,
         raft_thread: RaftTaskSender,
@@ -326,7 +326,7 @@ impl ReplicaHandle {
     }
 
     /// Resets the size, so that it is measured again.
-    pub(super) fn reset_size(&self) {
+    pub(crate) fn reset_size(&self) {
         self.size.reset();
         self.change_marker.mark();
     }
@@ -344,7 +344,7 @@ impl ReplicaHandle {
     }
 
     /// Adds written bytes.
-    pub(super) fn add_bytes(&self, bytes: usize) {
+    pub(crate) fn add_bytes(&self, bytes: usize) {
         self.size.add(bytes as u64);
     }
 
@@ -388,7 +388,7 @@ impl ReplicaHandle {
     }
 
     /// Requests a change of replicas and does not wait: a stale request is dropped. False if the inbox is full.
-    pub(super) fn change_replicas(
+    pub(crate) fn change_replicas(
         &self,
         epoch: Epoch,
         changes: Vec<(ReplicaChangeKind, Replica)>,
@@ -422,7 +422,7 @@ impl ReplicaHandle {
     }
 
     /// Publishes a freeze or a thaw. Must be called before a freeze becomes visible in the engine.
-    pub(super) fn set_frozen(&self, frozen: Option<Freeze>) {
+    pub(crate) fn set_frozen(&self, frozen: Option<Freeze>) {
         *self.frozen.write() = frozen;
         self.change_marker.mark();
     }
@@ -431,18 +431,18 @@ impl ReplicaHandle {
         self.published.read().is_leader
     }
 
-    pub(super) fn transfer_leader(&self, to: ReplicaId) -> bool {
+    pub(crate) fn transfer_leader(&self, to: ReplicaId) -> bool {
         let input = Input::TransferLeader { to };
         self.raft_thread.try_send(RaftTask::Replica { range_id: self.range_id, input })
     }
 
-    pub(super) fn mark_changed(&self) {
+    pub(crate) fn mark_changed(&self) {
         self.change_marker.mark();
     }
 
     /// Marks the replica as changed once it is in the registry. Background work that saw an earlier mark could not look
     /// the replica up yet, and has skipped it.
-    pub(super) fn mark_registered(&self) {
+    pub(crate) fn mark_registered(&self) {
         self.change_marker.mark();
     }
 
@@ -466,13 +466,13 @@ impl ReplicaHandle {
 
     // ---- for the threads of the store
 
-    pub(super) fn publish(&self, change: impl FnOnce(&mut PublishedState)) {
+    pub(crate) fn publish(&self, change: impl FnOnce(&mut PublishedState)) {
         change(&mut self.published.write());
         self.change_marker.mark();
     }
 
     /// Publishes that applied entries are visible in the engine. Must be called before the proposals are settled.
-    pub(super) fn publish_applied(
+    pub(crate) fn publish_applied(
         &self,
         index: u64,
         largest_commit: Timestamp,
@@ -487,7 +487,7 @@ impl ReplicaHandle {
     }
 
     /// Call before and after a write to fences or range tombstones becomes visible.
-    pub(super) fn bump_metadata_generation(&self) {
+    pub(crate) fn bump_metadata_generation(&self) {
         self.metadata_generation.fetch_add(1, Ordering::SeqCst);
     }
 }

@@ -4,7 +4,7 @@
 //! Chooses the ranges whose logs are truncated although a follower still needs them. Pure.
 //! Invariant: entries retained for absent followers are the first to be dropped.
 
-use super::settings::StoreSettings;
+use crate::store::settings::StoreSettings;
 use rangedb_types::{DiskState, RangeId};
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ const POSTPONED_GROWTH_MAX: u64 = 3;
 
 /// True if freeing the oldest log files should wait, because it would copy some of the `live_bytes` that a follower or
 /// an apply thread still needs. A purge of raft-engine spares only about the newest quarter of the files.
-pub(super) fn postpones_purge(
+pub(crate) fn postpones_purge(
     settings: &StoreSettings,
     disk: DiskState,
     files_bytes: u64,
@@ -33,7 +33,7 @@ pub(super) fn postpones_purge(
 
 /// How many bytes of log may now be retained for absent followers. After a restart the replicas do not know how much
 /// their logs retain, so the total size of the files is checked too.
-pub(super) fn retained_bytes_max(
+pub(crate) fn retained_bytes_max(
     settings: &StoreSettings,
     disk: DiskState,
     files_bytes: u64,
@@ -45,7 +45,7 @@ pub(super) fn retained_bytes_max(
 
 /// The ranges that stop retaining entries for absent followers: those that retain the most, until the rest is within
 /// `allowed`.
-pub(super) fn ranges_to_truncate(mut kept: Vec<(u64, RangeId)>, allowed: u64) -> BTreeSet<RangeId> {
+pub(crate) fn ranges_to_truncate(mut kept: Vec<(u64, RangeId)>, allowed: u64) -> BTreeSet<RangeId> {
     let mut total: u64 = kept.iter().map(|(bytes, _)| bytes).sum();
     kept.sort_unstable();
     let mut cut = BTreeSet::new();

@@ -3,7 +3,7 @@
 //! A notification names a range that this node leads, its largest version, and the smallest and the largest key that
 //! got a new version. It costs nothing without subscribers, and ranges without changes cause none.
 
-use super::Store;
+use crate::store::Store;
 use parking_lot::{Mutex, RwLock};
 use rangedb_engine::{BatchOp, Family};
 use rangedb_mvcc::key::{decode_key, split_version};
@@ -48,7 +48,7 @@ impl RangeChange {
 
 /// The keys of a range that may have new versions.
 #[derive(Debug, Default)]
-pub(super) enum ChangedKeys {
+pub(crate) enum ChangedKeys {
     #[default]
     None,
     /// The smallest and the largest changed key, encoded as in the engine's write column family.
@@ -58,7 +58,7 @@ pub(super) enum ChangedKeys {
 
 impl ChangedKeys {
     /// Adds the changes of a log entry. Intents and the removal of old versions change no key.
-    pub(super) fn add_entry<'a>(&mut self, changes: impl Iterator<Item = BatchOp<'a>>) {
+    pub(crate) fn add_entry<'a>(&mut self, changes: impl Iterator<Item = BatchOp<'a>>) {
         for change in changes {
             match change {
                 BatchOp::Put { family: Family::Write, key, .. } => self.add_key(key),
@@ -108,7 +108,7 @@ impl ChangeFeeds {
     }
 
     /// Notifies the subscribers that `keys` have changed. Call after the changes became visible.
-    pub(super) fn mark_keys(
+    pub(crate) fn mark_keys(
         &self,
         range_id: RangeId,
         largest_commit: Timestamp,

@@ -2,7 +2,7 @@
 //! without a replica here looks up whether its keys are free.
 
 use super::handle::ReplicaHandle;
-use super::{IdMap, metrics};
+use crate::store::{IdMap, metrics};
 use rangedb_types::{RangeId, Span, is_before_end};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -76,8 +76,8 @@ impl Registry {
 #[cfg(test)]
 mod tests {
     use super::super::changed_ranges::ChangeMarker;
-    use super::super::raft_task::RaftTaskSender;
     use super::*;
+    use crate::store::raft_task::RaftTaskSender;
     use rangedb_types::{Epoch, ManualClock, RangeDescriptor, ReplicaId};
 
     fn handle(range_id: u64, start: &str, end: &str) -> Arc<ReplicaHandle> {

@@ -1,7 +1,7 @@
 //! Whether the threads of the store make progress, and the transfer of leaderships while one does not.
 
-use super::Store;
-use super::shared::Shared;
+use crate::store::Store;
+use crate::store::shared::Shared;
 use rangedb_types::slow_disk::SLOW_SYNC;
 use rangedb_types::{DiskState, NodeId, ReplicaRole};
 use std::sync::Arc;
@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// An idle thread counts a step after this time, so that it is not mistaken for a stalled one.
-pub(super) const IDLE_STEP: Duration = Duration::from_millis(250);
+pub(crate) const IDLE_STEP: Duration = Duration::from_millis(250);
 
 /// Counts the steps of one thread. Clones share the count.
 #[derive(Clone, Default)]
-pub(super) struct StepCounter(Arc<Steps>);
+pub(crate) struct StepCounter(Arc<Steps>);
 
 #[derive(Default)]
 struct Steps {
@@ -25,24 +25,24 @@ struct Steps {
 
 impl StepCounter {
     /// Counts one step. Only the owning thread calls this, so the increment need not be atomic.
-    pub(super) fn step(&self) {
+    pub(crate) fn step(&self) {
         let own = &self.0.own;
         own.store(own.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
     }
 
-    pub(super) fn set_writing_log(&self, is_writing: bool) {
+    pub(crate) fn set_writing_log(&self, is_writing: bool) {
         self.0.is_writing_log.store(is_writing, Ordering::Relaxed);
     }
 
     /// Records the end of another thread's sync of the log. The log runs one sync at a time, so this is progress for a
     /// thread that waits for its own.
-    pub(super) fn record_other_sync(&self) {
+    pub(crate) fn record_other_sync(&self) {
         if self.0.is_writing_log.load(Ordering::Relaxed) {
             self.0.awaited_syncs.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    pub(super) fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         let awaited = self.0.awaited_syncs.load(Ordering::Relaxed);
         self.0.own.load(Ordering::Relaxed).wrapping_add(awaited)
     }
@@ -51,7 +51,7 @@ impl StepCounter {
 impl Shared {
     /// Runs `work`, which may sync the Raft log. If it was slow, the Raft threads that waited behind it are credited
     /// with a step, so that they do not count as stalled.
-    pub(super) fn use_log<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn use_log<T>(&self, work: impl FnOnce() -> T) -> T {
         let began = self.clock.now();
         let result = work();
         if self.clock.now().since(began) >= SLOW_SYNC {
@@ -78,7 +78,7 @@ impl Store {
         self.shared.support.tolerated_stall(self.now())
     }
 
-    /// Records whether a Raft thread is stalled, for [`super::ReplicaHandle::is_stalled`].
+    /// Records whether a Raft thread is stalled, for [`crate::store::ReplicaHandle::is_stalled`].
     pub fn set_raft_thread_stalled(&self, index: usize, is_stalled: bool) {
         self.raft_threads[index].is_stalled.store(is_stalled, Ordering::Relaxed);
     }

@@ -6,8 +6,8 @@
 //!
 //! Invariant: an update changes the list before it raises the floor, so a range that leaves never gets the new floor.
 
-use super::Store;
-use super::closed_timestamps::{ClosedFloor, ClosedTimestamp, Listing};
+use crate::store::Store;
+use crate::store::replicas::closed_timestamps::{ClosedFloor, ClosedTimestamp, Listing};
 use crate::transport::Attachment;
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1::ClosedTimestampUpdate;
@@ -35,7 +35,7 @@ struct Lists {
 
 impl ClosedLists {
     /// Increments the counter that [`Store::closed_timestamp_changes`] returns.
-    pub(super) fn count_change(&self) {
+    pub(crate) fn count_change(&self) {
         self.changes.fetch_add(1, Ordering::SeqCst);
     }
 }
@@ -50,7 +50,7 @@ impl Store {
         }
     }
 
-    pub(super) fn update_closed_timestamps(&self, from: NodeId, update: &ClosedTimestampUpdate) {
+    pub(crate) fn update_closed_timestamps(&self, from: NodeId, update: &ClosedTimestampUpdate) {
         let (lists, timestamp) = (&self.shared.closed_lists, Timestamp(update.version));
         let Lists { present, remote } = &mut *lists.state.lock();
         if update.is_first {
@@ -75,7 +75,7 @@ impl Store {
         // Only an update from another node marks the replicas as changed. This node closes timestamps anew for its
         // changed ranges, so marking them after its own update would cause yet another update.
         let replica = |range_id: u64| self.replica(RangeId(range_id));
-        let mark = |handle: &super::ReplicaHandle| is_remote.then(|| handle.mark_changed());
+        let mark = |handle: &crate::store::ReplicaHandle| is_remote.then(|| handle.mark_changed());
         for handle in update.unlisted_range_ids.iter().copied().filter_map(replica) {
             let is_ours = |listing: &mut Listing| Arc::ptr_eq(&listing.floor, &floor);
             handle.closed_timestamps().unlist(handle.applied_index(), is_ours);

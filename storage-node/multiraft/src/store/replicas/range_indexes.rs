@@ -112,7 +112,7 @@ impl IndexCursor {
 pub struct IndexReset(Arc<IndexVersion>);
 
 /// The list of versions of one replica's indexes.
-pub(super) struct IndexVersions {
+pub(crate) struct IndexVersions {
     /// The end of the list. It is locked before `published`.
     newest: Mutex<Arc<IndexVersion>>,
     /// The version of the indexes at which new cursors start. It is never ahead of the engine: either the log entry
@@ -128,13 +128,13 @@ impl Default for IndexVersions {
 }
 
 impl IndexVersions {
-    pub(super) fn cursor(&self) -> IndexCursor {
+    pub(crate) fn cursor(&self) -> IndexCursor {
         IndexCursor(Arc::clone(&self.published.lock()))
     }
 
     /// Appends a version if a log entry changes the indexes. Call before the entry is written. The entry's changes are
     /// those of `batch` from position `first` on.
-    pub(super) fn stage(
+    pub(crate) fn stage(
         &self,
         range_id: RangeId,
         applied_index: u64,
@@ -155,7 +155,7 @@ impl IndexVersions {
     }
 
     /// Makes new readers start at the newest version. Call when all staged entries are written.
-    pub(super) fn publish(&self) {
+    pub(crate) fn publish(&self) {
         let newest = self.newest.lock();
         let replaced = std::mem::replace(&mut *self.published.lock(), Arc::clone(&newest));
         // The old versions are freed after `published` is unlocked, so that readers do not wait for that.
@@ -164,7 +164,7 @@ impl IndexVersions {
 
     /// Makes readers load the indexes from their snapshots. Call before the replica's data changes without
     /// [`Self::stage`], as in a split, a merge or the installation of a snapshot.
-    pub(super) fn reset(&self) -> IndexReset {
+    pub(crate) fn reset(&self) -> IndexReset {
         let mut newest = self.newest.lock();
         append(&mut newest, 0, None);
         *self.published.lock() = Arc::clone(&newest);
@@ -173,7 +173,7 @@ impl IndexVersions {
 
     /// Rebuilds the indexes from the engine, once the change for which `reset` was made is written. Has no effect if
     /// there was another reset since.
-    pub(super) fn load(
+    pub(crate) fn load(
         &self,
         reset: &IndexReset,
         snapshot: &dyn Snapshot,
