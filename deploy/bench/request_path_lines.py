@@ -15,7 +15,7 @@ OTHER_CALLS = (
     GATEWAY + r"api/grpc/(admin|auth|backups|diagnostics|queries|replication|transactions|watch)\.rs",
     GATEWAY + "api/(rest/|etcd|conditional|console/|inspection)",
     GATEWAY + "operations/(reclaim|verify_range|query/)",
-    GATEWAY + "transaction/commit/link",
+    GATEWAY + "transaction/commit/urgent",
     NODE + "(service|api)/(notify_changes|standalone)",
     NODE + "execution/(read/history|read/query/|write/increment/|txn/standalone|txn/guards)",
     NODE + "execution/state/(allowance|keyspaces|recency|write_pacer)",

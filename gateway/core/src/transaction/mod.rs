@@ -32,7 +32,9 @@ mod write;
 
 pub use abandoned::resolve_abandoned;
 pub use batch::{Batches, write_all};
-pub use commit::{CommitInput, commit, commit_aligned, commit_at_snapshot};
+pub use commit::{
+    CommitInput, StepContent, StepHooks, commit, commit_aligned, commit_at_snapshot, commit_urgent,
+};
 pub use conditional::{Branch, Conditional, ConditionalResult, Predicate};
 pub use contender::{Contender, Loser};
 pub use delete_range::delete_range;

@@ -61,8 +61,8 @@ impl Cursor {
         let deadline = deadline() + time_for(&content);
         let (link_id, expected) = (self.link_id, self.stored.clone());
         let chunk = Chunk { link_id, expected, position: Some(stored.clone()), content, two_way };
-        let committed = commit_chunk(&self.cluster.dispatcher, chunk, deadline).boxed().await?;
-        LOST_WRITES.inc_by(committed.lost);
+        let lost = commit_chunk(&self.cluster.dispatcher, chunk, deadline).boxed().await?;
+        LOST_WRITES.inc_by(lost);
         (self.stored, self.position) = (Some(stored), Some(position));
         Ok(())
     }

@@ -20,10 +20,10 @@
 //! now committed at 15. If the gateway crashes, a reader that meets either intent finds both, and computes 15 too.
 //! A two-phase commit is still pending at this point. After the same crash, it is rolled back once its intents expire.
 
-mod link;
 mod resolution;
+mod urgent;
 
-pub(super) use link::{LinkCommit, commit_for_link};
+pub use urgent::{StepContent, StepHooks, commit_urgent};
 
 use super::commit_window::CommitWindow;
 use super::condensed_spans::CondensedSpans;
@@ -194,8 +194,9 @@ struct Committer {
     deletion: Option<Arc<SpanDeletion>>,
     /// True if the commit timestamp must be a multiple of 4096, as the etcd API needs.
     is_aligned: bool,
-    /// Present for a chunk of a link. Its writes are not paced, because the link has to keep up with its source.
-    link: Option<Arc<LinkCommit>>,
+    /// True if the commit is not paced, and does not yield to younger transactions.
+    is_urgent: bool,
+    hooks: Option<Arc<dyn StepHooks>>,
     deadline: Instant,
 }
 
@@ -216,7 +217,8 @@ impl Committer {
             writes,
             deletion: None,
             is_aligned: false,
-            link: None,
+            is_urgent: false,
+            hooks: None,
             deadline,
         }
     }
@@ -286,7 +288,7 @@ impl Committer {
     /// True if the commit is cheap to repeat, and so waits for older transactions and yields to younger ones. Other
     /// commits do the reverse: see `intent_conflict`.
     fn waits_for_older(&self) -> bool {
-        self.is_small() && self.deletion.is_none() && self.link.is_none()
+        self.is_small() && self.deletion.is_none() && !self.is_urgent
     }
 
     async fn run(&self) -> Result<Timestamp, Failure> {
@@ -311,39 +313,38 @@ impl Committer {
         }
     }
 
-    /// The description of the transaction that its writing steps carry. `decides_version`: the timestamp that the
-    /// leader fetches for the step may become the commit timestamp.
-    fn transaction(&self, decides_version: bool) -> transaction_step::Transaction {
-        transaction_step::Transaction {
+    /// The content of a step with the writes at the indexes `part`. `decides_version`: the timestamp that the leader
+    /// fetches for the step may become the commit timestamp.
+    fn step_content(&self, part: &[usize], decides_version: bool) -> StepContent {
+        let transaction = transaction_step::Transaction {
             id: Some(self.id.into()),
             snapshot_version: self.snapshot.0,
             primary: self.primary().clone(),
             lifetime_ms: u64::try_from(self.lifetime.as_millis()).unwrap_or(u64::MAX),
             sequence: 1,
             aligned: self.is_aligned && decides_version,
-            link: self.link.as_ref().map(|link| link.wire),
-        }
-    }
-
-    fn writes_to_wire(&self, part: &[usize]) -> Vec<transaction_step::Write> {
-        let to_wire = |at: &usize| match &self.link {
-            Some(link) => link.with_origin(*at, self.writes[*at].to_wire()),
-            None => self.writes[*at].to_wire(),
+            link: None,
         };
-        part.iter().map(to_wire).collect()
+        let mut content: StepContent =
+            (transaction, part.iter().map(|at| self.writes[*at].to_wire()).collect());
+        if let Some(hooks) = &self.hooks {
+            hooks.amend(&mut content, part);
+        }
+        content
     }
 
     fn count_lost(&self, writes: u64) {
-        if let Some(link) = &self.link {
-            link.count_lost(writes);
+        if let Some(hooks) = &self.hooks {
+            hooks.count_lost(writes);
         }
     }
 
     /// One-phase commit: a single request, without intents.
     async fn one_phase(&self) -> Result<Timestamp, Failure> {
+        let (transaction, writes) = self.step_content(&self.all_writes(), true);
         let kind = Kind::OnePhaseCommit(transaction_step::OnePhaseCommit {
-            transaction: Some(self.transaction(true)),
-            writes: self.writes_to_wire(&self.all_writes()),
+            transaction: Some(transaction),
+            writes,
             reads: self.reads.as_ref().map(|reads| reads.to_wire()),
         });
         let first = self.primary().clone();
@@ -423,16 +424,17 @@ impl Committer {
         while !indexes.is_empty() {
             let commit_before = window.end().map_or(0, |end| end.0);
             let step = |part: &[usize]| {
+                let (transaction, writes) = self.step_content(part, secondaries.is_some());
                 Kind::Prewrite(transaction_step::Prewrite {
-                    transaction: Some(self.transaction(secondaries.is_some())),
-                    writes: self.writes_to_wire(part),
+                    transaction: Some(transaction),
+                    writes,
                     secondaries: secondaries.filter(|_| part[0] == 0).cloned(),
                     commit_before,
                     waits_for_older,
                 })
             };
             let wanted = std::mem::take(&mut indexes);
-            let (dispatcher, is_paced) = (&self.dispatcher, self.link.is_none());
+            let (dispatcher, is_paced) = (&self.dispatcher, !self.is_urgent);
             let done = for_each_batch_paced(
                 dispatcher,
                 &self.writes,
@@ -534,7 +536,7 @@ impl Committer {
         let Some(deletion) = &self.deletion else { return Ok(()) };
         let step = |start: &Bytes, end: &Bytes| {
             Kind::DeleteSpan(transaction_step::DeleteSpan {
-                transaction: Some(self.transaction(false)),
+                transaction: Some(self.step_content(&[], false).0),
                 start: start.clone(),
                 end: end.clone(),
                 identity: Some(deletion.identity.clone()),

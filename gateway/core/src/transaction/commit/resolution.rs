@@ -112,7 +112,7 @@ impl Committer {
             let keys = part.iter().map(|at| others[*at].key().clone()).collect();
             resolve(self.id, keys, version)
         };
-        let (dispatcher, is_paced) = (&self.dispatcher, self.link.is_none());
+        let (dispatcher, is_paced) = (&self.dispatcher, !self.is_urgent);
         let left = if others.len() <= ASYNC_KEYS_MAX {
             let parts = small_batches(dispatcher, &others, self.deadline).await?;
             let mut queued = Vec::with_capacity(parts.len());

@@ -1,11 +1,11 @@
 //! The changes that a link commits together, and the writes of their transaction.
 
-use crate::transaction::commit::LinkCommit;
-use crate::transaction::write::{Write, WriteOp};
+use crate::transaction::{StepContent, StepHooks, Write, WriteOp};
 use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step;
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp, Touching, merge_spans};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Changes of another cluster, and the position of their link before and after them.
 #[derive(Clone, Debug)]
@@ -114,7 +114,30 @@ impl Chunk {
             wins_ties: self.two_way.is_some_and(|rule| rule.wins_ties),
             sent_after_version: self.two_way.map_or(0, |rule| rule.sent_after.0),
         };
-        (writes, LinkCommit::new(link, origins))
+        (writes, LinkCommit { link, origins, lost: AtomicU64::new(0) })
+    }
+}
+
+/// One attempt to commit a chunk. Unlike other writes, those of a chunk carry their version in the source cluster
+/// (their origin), and in a two-way link they may lose against newer local writes.
+pub(super) struct LinkCommit {
+    link: transaction_step::Link,
+    /// The origin and the expiry of each write; zero if it has none.
+    origins: Vec<(Timestamp, Timestamp)>,
+    pub(super) lost: AtomicU64,
+}
+
+impl StepHooks for LinkCommit {
+    fn amend(&self, (transaction, writes): &mut StepContent, part: &[usize]) {
+        transaction.link = Some(self.link);
+        for (write, at) in writes.iter_mut().zip(part) {
+            let (origin, expiry) = self.origins[*at];
+            (write.origin_version, write.expiry_version) = (origin.0, expiry.0);
+        }
+    }
+
+    fn count_lost(&self, writes: u64) {
+        self.lost.fetch_add(writes, Ordering::Relaxed);
     }
 }
 

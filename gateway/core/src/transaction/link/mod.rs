@@ -9,10 +9,10 @@ mod guards;
 pub use chunk::{Chunk, ChunkContent, LinkWrite, TwoWay};
 pub use guards::{await_earlier_writes, await_guards, final_version};
 
-use super::commit::commit_for_link;
+use super::commit::commit_urgent;
 use super::restarts::Restarts;
 use super::write::Write;
-use crate::dispatch::{Dispatcher, ReadOptions};
+use crate::dispatch::{Dispatcher, ReadOptions, first_attempt};
 use crate::errors::Failure;
 use crate::reads::batch_get;
 use bytes::Bytes;
@@ -20,20 +20,12 @@ use chunk::position_key;
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Timestamp, invariant};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The longest pause before a chunk is tried again after a conflict.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-
-/// The result of [`commit_chunk`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CommittedChunk {
-    /// A version at which reads see the changes of the chunk.
-    pub version: Timestamp,
-    /// The writes that lost against writes of this cluster. Not all are counted if an answer was lost.
-    pub lost: u64,
-}
 
 /// The position of a link; `None` if it has committed nothing.
 pub async fn read_position(
@@ -60,13 +52,15 @@ pub async fn position_at(
 }
 
 /// Commits a chunk and its position atomically. Repeats it after conflicts and unknown outcomes, until the deadline.
+/// Returns how many writes lost against writes of this cluster; not all are counted if an answer was lost.
+///
 /// Fails with `ConditionFailed` if the position is neither the expected nor the new one. After any error,
 /// [`read_position`] tells whether the chunk was committed.
 pub async fn commit_chunk(
     dispatcher: &Arc<Dispatcher>,
     mut chunk: Chunk,
     deadline: Instant,
-) -> Result<CommittedChunk, Failure> {
+) -> Result<u64, Failure> {
     chunk.normalize();
     // A two-way chunk must commit above all of its origins. Otherwise a later local write could have a version below an
     // origin: that write would win in this cluster, and lose in the other one.
@@ -98,14 +92,14 @@ async fn try_commit(
     chunk: &Chunk,
     id: Timestamp,
     deadline: Instant,
-) -> Result<CommittedChunk, Failure> {
+) -> Result<u64, Failure> {
     let current = position_at(dispatcher, chunk.link_id, id, deadline).await?;
     let position = current.as_ref().map(|(position, _)| position);
     if position != chunk.expected.as_ref() {
         if position != chunk.position.as_ref() {
             return Err(Failure::ConditionFailed { current });
         }
-        return Ok(CommittedChunk { version: current.map_or(id, |(_, at)| at), lost: 0 });
+        return Ok(0);
     }
     if chunk.two_way.is_some() && id <= chunk.greatest_origin() {
         let message = "the oracle went back below an origin of a two-way link".to_owned();
@@ -113,9 +107,12 @@ async fn try_commit(
     }
     let (writes, link) = chunk.writes_at(id);
     assert_position(chunk.link_id, &writes);
-    let (version, lost) =
-        commit_for_link(dispatcher, id, (writes, link), chunk.deleted_spans(), deadline).await?;
-    Ok(CommittedChunk { version, lost })
+    // The link's position already keeps a deletion from being applied twice, so the request id only has to be unique.
+    let request_id = (u128::from(chunk.link_id) << 64) | u128::from(id.0);
+    let identity = first_attempt(Bytes::copy_from_slice(&request_id.to_be_bytes()), id);
+    let (deletion, link) = ((chunk.deleted_spans(), identity), Arc::new(link));
+    commit_urgent(dispatcher, id, writes, deletion, link.clone(), deadline).await?;
+    Ok(link.lost.load(Ordering::Relaxed))
 }
 
 fn assert_position(link_id: u64, writes: &[Write]) {
