@@ -15,7 +15,6 @@ mod decided_intents;
 mod delete_range;
 mod digest;
 mod intent_conflict;
-mod link;
 #[cfg(test)]
 mod model;
 mod outcome;
@@ -29,6 +28,7 @@ mod status_check;
 mod steps;
 mod token;
 mod write;
+mod write_guards;
 
 pub use abandoned::resolve_abandoned;
 pub use batch::{Batches, write_all};
@@ -40,10 +40,6 @@ pub use contender::{Contender, Loser};
 pub use delete_range::delete_range;
 pub use digest::digest;
 pub use intent_conflict::intent_resolver;
-pub use link::{
-    Chunk, ChunkContent, LinkWrite, TwoWay, await_earlier_writes, await_guards, await_oracle,
-    commit_chunk, final_version, position_at, read_position,
-};
 pub use outcome::{decide_outcome, resolve_failed_commit, roll_back};
 pub use pessimistic::{acquire, commit_pessimistic, renew, roll_back_pessimistic};
 pub use range_batches::Keyed;
@@ -55,3 +51,4 @@ pub use restarts::Restarts;
 pub use runs::{RUN_BYTES_MAX, RUN_KEYS_MAX, RunOptions, write_runs};
 pub use token::{Isolation, PessimisticState, Token, TokenSigner, sign_token_again};
 pub use write::{Write, WriteOp};
+pub use write_guards::{await_earlier_writes, await_guards, final_version};

@@ -5,7 +5,9 @@
 //! cannot change its keys.
 
 mod checksum;
+mod chunk;
 mod commands;
+mod commit;
 mod create;
 mod error;
 mod export;

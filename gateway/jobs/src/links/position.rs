@@ -1,5 +1,7 @@
 //! Reads and replaces the position of a link.
 
+use super::chunk::{Chunk, ChunkContent, TwoWay};
+use super::commit::{commit_chunk, position_at, read_position};
 use super::error::LinkError;
 use super::registry::Replication;
 use crate::metrics::LOST_WRITES;
@@ -7,9 +9,6 @@ use crate::runner::deadline;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::transaction::{
-    Chunk, ChunkContent, TwoWay, commit_chunk, position_at, read_position,
-};
 use rangedb_host::SystemRandom;
 use rangedb_jobs::links::{Link, Phase, Position, Start};
 use rangedb_types::{Random as _, Timestamp};

@@ -2,8 +2,8 @@
 //!
 //! Invariant: a chunk has whole versions of the source, in their order, so every chunk leaves keys that the source had.
 
+use crate::links::chunk::{ChunkContent, LinkWrite};
 use crate::links::error::LinkError;
-use rangedb_gateway_core::transaction::{ChunkContent, LinkWrite};
 use rangedb_proto::v1::exported_change::Kind;
 use rangedb_proto::v1::{ExportChanges, ExportedChange};
 use rangedb_types::limits::{VALUE_BYTES_MAX, check_key};

@@ -5,6 +5,7 @@
 use super::backlog::{check_change, invalid_change, to_write};
 use super::run::Run;
 use crate::closed::CLOSING_TIME;
+use crate::links::chunk::{ChunkContent, LinkWrite};
 use crate::links::error::LinkError;
 use crate::links::keys::StoredKeys;
 use crate::links::position::Cursor;
@@ -14,7 +15,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use rangedb_backup::Entry;
 use rangedb_gateway_core::nodes::BulkWrite;
-use rangedb_gateway_core::transaction::{ChunkContent, LinkWrite, final_version};
+use rangedb_gateway_core::transaction::final_version;
 use rangedb_jobs::links::{CopyProgress, Phase, Position, Start};
 use rangedb_proto::v1::ExportedChange;
 use rangedb_proto::v1::exported_change::Kind;

@@ -2,12 +2,13 @@
 
 use super::backlog::Backlog;
 use super::run::Run;
+use crate::links::chunk::{ChunkContent, TwoWay};
+use crate::links::commit::await_oracle;
 use crate::links::error::LinkError;
 use crate::links::position::Cursor;
 use crate::links::remote::Session;
 use crate::runner::deadline;
 use futures::FutureExt as _;
-use rangedb_gateway_core::transaction::{ChunkContent, TwoWay, await_oracle};
 use rangedb_jobs::links::{Phase, Position};
 use rangedb_proto::v1::replication_link::State;
 use rangedb_types::{Span, Timestamp};

@@ -1,7 +1,7 @@
 //! The changes that a link commits together, and the writes of their transaction.
 
-use crate::transaction::{StepContent, StepHooks, Write, WriteOp};
 use bytes::Bytes;
+use rangedb_gateway_core::transaction::{StepContent, StepHooks, Write, WriteOp};
 use rangedb_proto::internal::v1::transaction_step;
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp, Touching, merge_spans};

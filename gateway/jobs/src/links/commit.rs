@@ -3,20 +3,12 @@
 //! Invariants: every write of a link is in a transaction that also replaces the position that it has read, so a
 //! repeated or late chunk changes nothing; a two-way chunk commits above all of its origins.
 
-mod chunk;
-mod guards;
-
-pub use chunk::{Chunk, ChunkContent, LinkWrite, TwoWay};
-pub use guards::{await_earlier_writes, await_guards, final_version};
-
-use super::commit::commit_urgent;
-use super::restarts::Restarts;
-use super::write::Write;
-use crate::dispatch::{Dispatcher, ReadOptions, first_attempt};
-use crate::errors::Failure;
-use crate::reads::batch_get;
+use super::chunk::{Chunk, position_key};
 use bytes::Bytes;
-use chunk::position_key;
+use rangedb_gateway_core::dispatch::{Dispatcher, ReadOptions, first_attempt};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::reads::batch_get;
+use rangedb_gateway_core::transaction::{Restarts, Write, commit_urgent};
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Timestamp, invariant};
 use std::sync::Arc;
@@ -28,7 +20,7 @@ use tokio::time::{Instant, sleep};
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The position of a link; `None` if it has committed nothing.
-pub async fn read_position(
+pub(super) async fn read_position(
     dispatcher: &Arc<Dispatcher>,
     link_id: u64,
     deadline: Instant,
@@ -38,7 +30,7 @@ pub async fn read_position(
 }
 
 /// The position of a link as of `version`, and the version at which that position was written.
-pub async fn position_at(
+pub(super) async fn position_at(
     dispatcher: &Dispatcher,
     link_id: u64,
     version: Timestamp,
@@ -56,7 +48,7 @@ pub async fn position_at(
 ///
 /// Fails with `ConditionFailed` if the position is neither the expected nor the new one. After any error,
 /// [`read_position`] tells whether the chunk was committed.
-pub async fn commit_chunk(
+pub(super) async fn commit_chunk(
     dispatcher: &Arc<Dispatcher>,
     mut chunk: Chunk,
     deadline: Instant,
@@ -124,7 +116,7 @@ fn assert_position(link_id: u64, writes: &[Write]) {
 }
 
 /// Waits until the oracle has passed a version of another cluster. Returns a later timestamp.
-pub async fn await_oracle(
+pub(super) async fn await_oracle(
     dispatcher: &Dispatcher,
     version: Timestamp,
     deadline: Instant,
@@ -151,7 +143,7 @@ pub async fn await_oracle(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transaction::WriteOp;
+    use rangedb_gateway_core::transaction::WriteOp;
 
     #[test]
     #[should_panic(expected = "a chunk writes the position of its link")]
