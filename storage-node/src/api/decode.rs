@@ -9,7 +9,7 @@ use crate::execution::keyspaces::{KeyspaceAdmission, KeyspaceTable, LedRange};
 use crate::execution::read::{HistoryOptions, LogCursor, QueryOptions, ReadAt};
 use crate::execution::state::ReservedSpans;
 use crate::execution::txn::{TransactionStep, span_of_keys};
-use crate::execution::write::{WriteIdentity, WriteOperation};
+use crate::execution::write::{WriteIdentity, WriteOperation, WritePolicy};
 use bytes::Bytes;
 use rangedb_mvcc::counter::NUMBER_BYTES_MAX;
 use rangedb_mvcc::history::Position;
@@ -369,7 +369,7 @@ pub(super) fn identity(
         seen_version: Timestamp(identity.seen_version),
         retry: identity.retry,
         search_kept_only: identity.search_kept_only,
-        is_aligned: false,
+        policy: WritePolicy::DEFAULT,
     })
 }
 
@@ -377,7 +377,9 @@ fn conditional_identity(
     of: Option<wire::WriteIdentity>,
     condition: Option<wire::WriteCondition>,
 ) -> Result<WriteIdentity, RequestError> {
-    Ok(WriteIdentity { is_aligned: condition.is_some_and(|it| it.aligned), ..identity(of)? })
+    let is_aligned = condition.is_some_and(|it| it.aligned);
+    let policy = if is_aligned { WritePolicy::ALIGNED } else { WritePolicy::DEFAULT };
+    Ok(WriteIdentity { policy, ..identity(of)? })
 }
 
 fn scan_options(scan: &wire::NodeScan) -> ScanOptions {

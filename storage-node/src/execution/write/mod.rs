@@ -19,7 +19,7 @@ mod writer;
 
 pub use batch::{Batch, WriteRequest, WriteResult};
 pub use increment::{Increment, IncrementResult, Incremented, Incrementer};
-pub use request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
+pub use request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation, WritePolicy};
 pub use writer::Writer;
 
 #[cfg(test)]

@@ -74,6 +74,25 @@ impl WriteOperation {
     }
 }
 
+/// What a write asks of the node besides its operation and its condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WritePolicy {
+    /// The write gets an aligned timestamp, which no other write has.
+    pub aligns_version: bool,
+    /// The condition also fails if a span with the key may have been deleted since the write's `seen_version`.
+    pub checks_span: bool,
+    /// The check of the condition counts as a read for the version cache, as a get does.
+    pub fills_cache: bool,
+}
+
+impl WritePolicy {
+    pub const DEFAULT: Self =
+        Self { aligns_version: false, checks_span: false, fills_cache: false };
+    /// The meaning of `WriteCondition.aligned`. The etcd API needs all three: it turns versions into revisions, a late
+    /// write must not outlive the removal of its store, and it creates keys without a preceding get.
+    pub const ALIGNED: Self = Self { aligns_version: true, checks_span: true, fills_cache: true };
+}
+
 /// Identifies the logical write to which an attempt belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteIdentity {
@@ -85,14 +104,14 @@ pub struct WriteIdentity {
     /// If true, only the versions that are still kept are searched for an earlier attempt: the write goes ahead even if
     /// garbage collection may have removed one.
     pub search_kept_only: bool,
-    /// A conditional write of the etcd API, whose aligned timestamp becomes its revision.
-    pub is_aligned: bool,
+    pub policy: WritePolicy,
 }
 
 impl WriteIdentity {
     /// The identity of a first attempt.
     pub const fn first(request_id: RequestId, seen_version: Timestamp) -> Self {
-        Self { request_id, seen_version, retry: false, search_kept_only: false, is_aligned: false }
+        let policy = WritePolicy::DEFAULT;
+        Self { request_id, seen_version, retry: false, search_kept_only: false, policy }
     }
 
     /// True if an earlier attempt must be searched for. Call it under the latch of the write.
@@ -161,7 +180,7 @@ impl Write {
     ) -> Result<Proposal, RequestError> {
         let version = timestamped.version();
         self.identity.check_version(version)?;
-        if self.identity.is_aligned {
+        if self.identity.policy.aligns_version {
             metrics::ALIGNED.inc();
         }
         let mutations = self.operation.mutations(version, self.identity.request_id);
@@ -180,7 +199,7 @@ impl Evaluated for Write {
     }
 
     fn is_aligned(&self) -> bool {
-        self.identity.is_aligned && !planted!("etcd-write-not-aligned")
+        self.identity.policy.aligns_version && !planted!("etcd-write-not-aligned")
     }
 }
 

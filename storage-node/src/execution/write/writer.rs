@@ -52,7 +52,7 @@ impl Writer {
                 current
                     .filter(|it| condition.holds(it.as_ref()))
                     .and_then(|_| target.cached_metadata())
-                    .filter(|metadata| !may_outlive_store(metadata, operation, identity))
+                    .filter(|metadata| !fails_span_check(metadata, operation, identity))
             }
             _ => None,
         };
@@ -119,9 +119,7 @@ impl Writer {
         }
         self.reader.load_intents(target, *deadline).await;
         let (operation, identity) = (operation.clone(), *identity);
-        // Usually gets bring keys into the version cache. The etcd API creates keys without a preceding get, so for its
-        // writes the check of the condition counts as the read.
-        let cache = identity.is_aligned.then(|| (Arc::clone(&self.reader), target.clone()));
+        let cache = identity.policy.fills_cache.then(|| (Arc::clone(&self.reader), target.clone()));
         let evaluate = move |view: &RangeSnapshot| {
             if let Some((reader, target)) = &cache {
                 reader.report_check(target, &operation.first_key_and_size().0);
@@ -243,19 +241,18 @@ pub(super) fn is_fenced(metadata: &RangeMetadata, request_id: RequestId) -> bool
     metadata.fences.get(request_id).is_some()
 }
 
-/// True for a write of the etcd API whose etcd store may have been removed since the gateway checked that the store
-/// exists.
-fn may_outlive_store(
+/// True if the write's policy checks its span, and a span with its key may have been deleted since `seen_version`.
+fn fails_span_check(
     metadata: &RangeMetadata,
     operation: &WriteOperation,
     identity: &WriteIdentity,
 ) -> bool {
-    if !identity.is_aligned {
+    if !identity.policy.checks_span {
         return false;
     }
     let (key, _) = operation.first_key_and_size();
-    // Removing an etcd store leaves a range tombstone above `seen_version`. If the safe point has passed
-    // `seen_version`, that tombstone may have been collected, so a removal cannot be ruled out.
+    // Such a deletion leaves a range tombstone above `seen_version`. If the safe point has passed
+    // `seen_version`, that tombstone may have been collected, so a deletion cannot be ruled out.
     identity.seen_version < metadata.safe_points.highest(|span| span.contains(&key))
         || metadata.tombstones.hides(&key, identity.seen_version, Timestamp::MAX)
 }
@@ -286,7 +283,7 @@ fn evaluate_preconditions(
     now: Timestamp,
 ) -> Result<WriteDecision, RequestError> {
     let RangeSnapshot { snapshot, metadata, .. } = view;
-    if may_outlive_store(metadata, operation, identity) {
+    if fails_span_check(metadata, operation, identity) {
         // Refusing is safe even if an earlier attempt was applied: `Writer::refuse` searches for such an attempt before
         // it refuses a retry.
         return Err(RequestError::ConditionFailed { current: None });

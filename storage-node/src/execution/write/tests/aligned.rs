@@ -3,7 +3,7 @@
 use super::*;
 
 fn aligned(request_id: u128, seen_version: Timestamp) -> WriteIdentity {
-    WriteIdentity { is_aligned: true, ..first(request_id, seen_version) }
+    WriteIdentity { policy: WritePolicy::ALIGNED, ..first(request_id, seen_version) }
 }
 
 fn create(key: &str) -> WriteOperation {
