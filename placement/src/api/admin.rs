@@ -82,7 +82,7 @@ impl Services {
         }
     }
 
-    async fn add_range_job<R>(
+    pub(super) async fn add_range_job<R>(
         &self,
         leader: &LeaderState,
         request: &R,
@@ -194,8 +194,7 @@ impl PlacementAdmin for Services {
         request: Request<wire::SplitRangeRequest>,
     ) -> Result<Response<wire::RangePlan>, Status> {
         let (leader, request) = (self.confirmed_leader_state().await?, request.into_inner());
-        let add = || self.add_range_job(&leader, &request, range_requests::split, request.dry_run);
-        super::split_at_keys::after_other_splits(&leader, &request, add).await
+        self.add_split_job(&leader, &request).await
     }
 
     async fn split_at_keys(

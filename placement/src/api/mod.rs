@@ -29,7 +29,6 @@ mod recovery;
 mod replication;
 mod seats;
 mod setting_value;
-mod split_at_keys;
 mod status;
 mod timestamps;
 

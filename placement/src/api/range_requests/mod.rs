@@ -1,10 +1,12 @@
-//! Requests of administrators for single ranges: checks them, and describes their plans.
+//! Requests of administrators for ranges: checks them, and describes their plans.
+
+mod split;
 
 use super::convert;
 use crate::leader::LeaderState;
 use crate::leader::range_jobs::scatter;
 use crate::leader::view::View;
-use crate::state::{Goal, RANGE_JOBS_PER_CALL_MAX, RangeJob, SplitMethod, State, StoredKey};
+use crate::state::{Goal, RANGE_JOBS_PER_CALL_MAX, RangeJob, State};
 use rangedb_planner::{
     ClusterView, MoveRefusal, RangeView, TransferRefusal, can_move, can_transfer,
 };
@@ -107,7 +109,7 @@ fn checked(range: &RangeView, goal: Option<Goal>, steps: Vec<String>) -> Checked
     }
 }
 
-pub(super) fn check_key(key: &[u8]) -> Result<(), Status> {
+fn check_key(key: &[u8]) -> Result<(), Status> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
         return Err(Status::invalid_argument(format!(
             "a key has from 1 to {KEY_BYTES_MAX} bytes; this one has {}",
@@ -120,93 +122,6 @@ pub(super) fn check_key(key: &[u8]) -> Result<(), Status> {
         ));
     }
     Ok(())
-}
-
-pub(super) fn split(
-    leader: &LeaderState,
-    request: &wire::SplitRangeRequest,
-) -> Result<CheckedJob, Status> {
-    use wire::split_range_request::At;
-    let at = match &request.at {
-        Some(At::AtKey(key)) => {
-            check_key(key)?;
-            SplitMethod::Key(StoredKey(key.to_vec()))
-        }
-        Some(At::By(by)) => match wire::SplitBy::try_from(*by) {
-            Ok(wire::SplitBy::Size) => SplitMethod::Size,
-            Ok(wire::SplitBy::Load) => SplitMethod::Load,
-            Err(_) => return Err(Status::invalid_argument("`by` is neither size nor load")),
-        },
-        None => SplitMethod::Size,
-    };
-    leader.with_state(|state, view, now| {
-        let range_id = range_of_split(state, request, &at)?;
-        let context = RangeContext::of(state, view, now, range_id)?;
-        let range = context.range(range_id)?;
-        let how = check_split(range, &at)?;
-        let goal = Goal::Split { at, version: range.descriptor.epoch.version };
-        context.check_no_other_job(range, &goal)?;
-        check_settled(range)?;
-        let steps = vec![
-            format!(
-                "split the range {how}; the left part keeps the id, the right one gets a new one"
-            ),
-            "keep all replicas on their nodes".to_owned(),
-        ];
-        Ok(checked(range, Some(goal), steps))
-    })
-}
-
-fn range_of_split(
-    state: &State,
-    request: &wire::SplitRangeRequest,
-    at: &SplitMethod,
-) -> Result<RangeId, Status> {
-    if request.range_id != 0 {
-        return Ok(RangeId(request.range_id));
-    }
-    let key = match at {
-        SplitMethod::Key(key) if request.key.is_empty() => &key.0[..],
-        _ => &request.key[..],
-    };
-    if key.is_empty() {
-        return Err(Status::invalid_argument("name the range by its id or by one of its keys"));
-    }
-    check_key(key)?;
-    state.range_at(key).map(|range| range.range_id).ok_or_else(|| Status::not_found(NO_RANGE))
-}
-
-fn check_split(range: &RangeView, at: &SplitMethod) -> Result<String, Status> {
-    let range_id = range.descriptor.range_id;
-    let span = &range.descriptor.span;
-    match at {
-        SplitMethod::Key(key) if key.0 == span.start || key.0 == span.end => {
-            Err(Status::invalid_argument(format!(
-                "the key is a bound of range {range_id} already; name a key between its bounds"
-            )))
-        }
-        SplitMethod::Key(key) if !span.contains(&key.0) => Err(Status::invalid_argument(format!(
-            "the key is not in range {range_id}; name one between its bounds {} and {}",
-            quote_key(&span.start),
-            quote_key(&span.end)
-        ))),
-        SplitMethod::Key(key) => Ok(format!("at {}", quote_key(&key.0))),
-        SplitMethod::Size if range.size_bytes == Some(0) => {
-            Err(Status::failed_precondition(format!(
-                "range {range_id} is empty, so it has no halves of equal size; name a key instead"
-            )))
-        }
-        SplitMethod::Size => Ok("into halves of equal size".to_owned()),
-        SplitMethod::Load if !range.load_splittable => Err(Status::failed_precondition(format!(
-            "no key is known that halves the load of range {range_id}; split it by size, or at a key"
-        ))),
-        SplitMethod::Load => Ok("into halves of equal load".to_owned()),
-    }
-}
-
-/// A key or bound in readable form.
-fn quote_key(key: &[u8]) -> String {
-    if key.is_empty() { "(none)".to_owned() } else { format!("`{}`", key.escape_ascii()) }
 }
 
 pub(super) fn merge(

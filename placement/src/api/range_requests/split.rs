@@ -1,19 +1,25 @@
-//! Splits at keys, in whichever ranges contain them.
+//! The splits that administrators ask for. The two calls differ in what outlives them.
 //!
-//! `SplitAtKeys` stores no job. It sends commands to the leaders of the ranges that contain its keys, and looks the
-//! keys up again whenever the range map changes. Its caller repeats it until no key is missing, also at the next leader
-//! of placement. Every command names an epoch, so of two that race for a range one has no effect.
+//! * `SplitRange` splits one range at a key, by size or by load. It answers once it has stored a job, which survives a
+//!   change of placement's leader, and whose progress `GetRange` reports.
+//! * `SplitAtKeys` stores no job. It sends commands to the leaders of the ranges that contain its keys. Its caller
+//!   repeats it until no key is missing, also at the next leader of placement.
+//!
+//! Both look their keys up again whenever the range map changes. Every command names an epoch, so of two that race for
+//! a range one has no effect.
 
-use super::range_requests::check_key;
-use super::{Services, unexpected};
+use super::{CheckedJob, NO_RANGE, RangeContext, check_key, check_settled, checked};
+use crate::api::{Services, unexpected};
 use crate::leader::LeaderState;
 use crate::leader::view::View;
 use crate::metrics;
-use crate::state::{Command, Goal, IDS_PER_CALL_MAX, Response, State};
+use crate::state::{Command, Goal, IDS_PER_CALL_MAX, Response, SplitMethod, State, StoredKey};
+use rangedb_planner::RangeView;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::split_range::{At, Part};
 use rangedb_proto::v1::{
-    SplitAtKeysRequest, SplitAtKeysResponse, SplitRangeRequest, split_range_request,
+    RangePlan, SplitAtKeysRequest, SplitAtKeysResponse, SplitBy, SplitRangeRequest,
+    split_range_request,
 };
 use rangedb_types::limits::SPLIT_KEYS_MAX;
 use rangedb_types::{
@@ -21,6 +27,7 @@ use rangedb_types::{
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
@@ -52,7 +59,16 @@ struct Round {
 }
 
 impl Services {
-    pub(super) async fn split_at(
+    pub(in crate::api) async fn add_split_job(
+        &self,
+        leader: &LeaderState,
+        request: &SplitRangeRequest,
+    ) -> Result<tonic::Response<RangePlan>, Status> {
+        let add = || self.add_range_job(leader, request, split_job, request.dry_run);
+        after_other_splits(leader, request, add).await
+    }
+
+    pub(in crate::api) async fn split_at(
         &self,
         leader: &LeaderState,
         request: SplitAtKeysRequest,
@@ -70,8 +86,7 @@ impl Services {
                 sent.insert(split.range_id, addressee) != Some(addressee)
             });
             self.send_splits(leader, &round.splits).await?;
-            let wake_at = deadline.min(Instant::now() + ROUND_INTERVAL);
-            if matches!(timeout_at(wake_at, revisions.changed()).await, Ok(Err(_))) {
+            if !await_next_round(&mut revisions, deadline).await {
                 break;
             }
             round = next_round();
@@ -107,9 +122,15 @@ impl Services {
     }
 }
 
+/// Waits until the metadata changes or a round is due. Returns false if this member has stopped.
+async fn await_next_round(revisions: &mut watch::Receiver<u64>, deadline: Instant) -> bool {
+    let wake_at = deadline.min(Instant::now() + ROUND_INTERVAL);
+    !matches!(timeout_at(wake_at, revisions.changed()).await, Ok(Err(_)))
+}
+
 /// Adds the job of a split. If the request names only its key, `add_job` is repeated while other splits change the
 /// range that contains the key, or while that changes its leader.
-pub(super) async fn after_other_splits<T, F: Future<Output = Result<T, Status>>>(
+async fn after_other_splits<T, F: Future<Output = Result<T, Status>>>(
     leader: &LeaderState,
     request: &SplitRangeRequest,
     add_job: impl Fn() -> F,
@@ -151,8 +172,7 @@ pub(super) async fn after_other_splits<T, F: Future<Output = Result<T, Status>>>
         if !has_raced || has_waited || leader.ended().is_cancelled() || Instant::now() >= deadline {
             return Err(refusal);
         }
-        let wake_at = deadline.min(Instant::now() + ROUND_INTERVAL);
-        if matches!(timeout_at(wake_at, revisions.changed()).await, Ok(Err(_))) {
+        if !await_next_round(&mut revisions, deadline).await {
             return Err(refusal);
         }
     }
@@ -164,6 +184,91 @@ fn is_being_split(state: &State, view: &View, key: &[u8]) -> bool {
     let reported = view.range(range.range_id).map(|it| it.descriptor.epoch.version);
     reported > Some(range.epoch.version)
         || state.range_job(range.range_id).is_some_and(|job| matches!(job.goal, Goal::Split { .. }))
+}
+
+/// Checks a `SplitRange`, and describes its job.
+fn split_job(leader: &LeaderState, request: &SplitRangeRequest) -> Result<CheckedJob, Status> {
+    use split_range_request::At;
+    let at = match &request.at {
+        Some(At::AtKey(key)) => {
+            check_key(key)?;
+            SplitMethod::Key(StoredKey(key.to_vec()))
+        }
+        Some(At::By(by)) => match SplitBy::try_from(*by) {
+            Ok(SplitBy::Size) => SplitMethod::Size,
+            Ok(SplitBy::Load) => SplitMethod::Load,
+            Err(_) => return Err(Status::invalid_argument("`by` is neither size nor load")),
+        },
+        None => SplitMethod::Size,
+    };
+    leader.with_state(|state, view, now| {
+        let range_id = range_of_split(state, request, &at)?;
+        let context = RangeContext::of(state, view, now, range_id)?;
+        let range = context.range(range_id)?;
+        let how = check_split(range, &at)?;
+        let goal = Goal::Split { at, version: range.descriptor.epoch.version };
+        context.check_no_other_job(range, &goal)?;
+        check_settled(range)?;
+        let steps = vec![
+            format!(
+                "split the range {how}; the left part keeps the id, the right one gets a new one"
+            ),
+            "keep all replicas on their nodes".to_owned(),
+        ];
+        Ok(checked(range, Some(goal), steps))
+    })
+}
+
+fn range_of_split(
+    state: &State,
+    request: &SplitRangeRequest,
+    at: &SplitMethod,
+) -> Result<RangeId, Status> {
+    if request.range_id != 0 {
+        return Ok(RangeId(request.range_id));
+    }
+    let key = match at {
+        SplitMethod::Key(key) if request.key.is_empty() => &key.0[..],
+        _ => &request.key[..],
+    };
+    if key.is_empty() {
+        return Err(Status::invalid_argument("name the range by its id or by one of its keys"));
+    }
+    check_key(key)?;
+    state.range_at(key).map(|range| range.range_id).ok_or_else(|| Status::not_found(NO_RANGE))
+}
+
+fn check_split(range: &RangeView, at: &SplitMethod) -> Result<String, Status> {
+    let range_id = range.descriptor.range_id;
+    let span = &range.descriptor.span;
+    match at {
+        SplitMethod::Key(key) if key.0 == span.start || key.0 == span.end => {
+            Err(Status::invalid_argument(format!(
+                "the key is a bound of range {range_id} already; name a key between its bounds"
+            )))
+        }
+        SplitMethod::Key(key) if !span.contains(&key.0) => Err(Status::invalid_argument(format!(
+            "the key is not in range {range_id}; name one between its bounds {} and {}",
+            quote_key(&span.start),
+            quote_key(&span.end)
+        ))),
+        SplitMethod::Key(key) => Ok(format!("at {}", quote_key(&key.0))),
+        SplitMethod::Size if range.size_bytes == Some(0) => {
+            Err(Status::failed_precondition(format!(
+                "range {range_id} is empty, so it has no halves of equal size; name a key instead"
+            )))
+        }
+        SplitMethod::Size => Ok("into halves of equal size".to_owned()),
+        SplitMethod::Load if !range.load_splittable => Err(Status::failed_precondition(format!(
+            "no key is known that halves the load of range {range_id}; split it by size, or at a key"
+        ))),
+        SplitMethod::Load => Ok("into halves of equal load".to_owned()),
+    }
+}
+
+/// A key or bound in readable form.
+fn quote_key(key: &[u8]) -> String {
+    if key.is_empty() { "(none)".to_owned() } else { format!("`{}`", key.escape_ascii()) }
 }
 
 /// Checks the keys of a request. Returns them in order, each once.
