@@ -33,7 +33,7 @@ pub trait WallClock: Send + Sync {
     fn now_ms(&self) -> u64;
 }
 
-/// A clock for tests that only advances when it is set. Serves as monotonic clock and as wall clock, in milliseconds.
+/// A monotonic clock that a test advances by hand, in whole milliseconds.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     now_ms: AtomicU64,
@@ -42,11 +42,6 @@ pub struct ManualClock {
 impl ManualClock {
     pub const fn new(now_ms: u64) -> Self {
         Self { now_ms: AtomicU64::new(now_ms) }
-    }
-
-    /// Sets the clock to any time, even an earlier one, to simulate a wall clock that jumps back.
-    pub fn set_ms(&self, now_ms: u64) {
-        self.now_ms.store(now_ms, Ordering::SeqCst);
     }
 
     pub fn advance(&self, step: Duration) {
@@ -58,11 +53,5 @@ impl ManualClock {
 impl MonotonicClock for ManualClock {
     fn now(&self) -> MonotonicTime {
         MonotonicTime(Duration::from_millis(self.now_ms.load(Ordering::SeqCst)))
-    }
-}
-
-impl WallClock for ManualClock {
-    fn now_ms(&self) -> u64 {
-        self.now_ms.load(Ordering::SeqCst)
     }
 }

@@ -22,8 +22,6 @@ const LEASE_ID_BYTES: usize = 8;
 pub struct LeaseId(pub i64);
 
 impl LeaseId {
-    pub const NONE: Self = Self(0);
-
     pub const fn is_none(self) -> bool {
         self.0 == 0
     }

@@ -46,13 +46,6 @@ pub enum ProposeError {
     Stopped,
 }
 
-impl ProposeError {
-    /// True if the command has and will have no effect, so that it can be sent to another member.
-    pub const fn surely_not_applied(&self) -> bool {
-        matches!(self, Self::NotLeader { .. })
-    }
-}
-
 /// Leadership was not confirmed. Nothing was changed, so the call can always be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LeadershipError {

@@ -76,10 +76,6 @@ impl WriteBatch {
         Self { bytes: Vec::new(), ops: Vec::new(), data_bytes: 0, owns_span: false }
     }
 
-    pub fn with_capacity(bytes: usize) -> Self {
-        Self { bytes: Vec::with_capacity(bytes), ..Self::new() }
-    }
-
     /// Keys of a versioned family ([`Family::is_versioned`]) must end in a version.
     pub fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
         debug_assert!(

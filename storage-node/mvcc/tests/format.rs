@@ -10,12 +10,12 @@ use rangedb_mvcc::record::{
 };
 use rangedb_mvcc::state::{
     AppliedState, BuildId, BuildRecord, IndexDefinition, PendingInstall, RangeRecord, RangeState,
-    ReplicaTombstone, StoreRecord,
+    ReplicaTombstone,
 };
 use rangedb_mvcc::{Mutation, delete, delete_range, expire, expiry, fence, put};
 use rangedb_types::{
-    ClusterId, Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, RequestId,
-    Span, Timestamp,
+    Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, RequestId, Span,
+    Timestamp,
 };
 use std::fmt::Write as _;
 use std::path::Path;
@@ -179,13 +179,6 @@ fn time_to_live(out: &mut String, at: Timestamp) {
 }
 
 fn state(out: &mut String, at: Timestamp) {
-    let store = StoreRecord {
-        format_version: 1,
-        cluster_id: ClusterId(0xc1),
-        node_id: NodeId(1),
-        store_id: 0x51,
-    };
-    line(out, "store", &store.encode());
     let range = RangeId(7);
     line(out, "range state: key", &RangeState::key(range));
     let state = RangeState { replica_id: ReplicaId(21), descriptor: descriptor() };

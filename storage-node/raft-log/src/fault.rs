@@ -69,7 +69,6 @@ struct DiskFaults {
     sync: SyncBehaviour,
     /// The number of power failures. Handles from before the last one are invalid.
     generation: u64,
-    syncs: u64,
     /// The free space in bytes; `None`: that of the real disk.
     free_bytes: Option<u64>,
 }
@@ -110,11 +109,6 @@ impl FaultFileSystem {
     /// Sets the free space; `None`: that of the real disk.
     pub fn set_free_bytes(&self, bytes: Option<u64>) {
         self.disk.state.lock().free_bytes = bytes;
-    }
-
-    /// The number of syncs, including those without effect.
-    pub fn syncs(&self) -> u64 {
-        self.disk.state.lock().syncs
     }
 
     /// Starts a power failure: all operations fail from now on.
@@ -335,11 +329,7 @@ impl Handle for FaultHandle {
             // tidy: it simulates a disk that does not respond.
             std::thread::sleep(Duration::from_millis(10));
         }
-        let behaviour = {
-            let mut state = self.disk.state.lock();
-            state.syncs += 1;
-            state.sync
-        };
+        let behaviour = self.disk.state.lock().sync;
         match behaviour {
             SyncBehaviour::Normal | SyncBehaviour::Blocked => *undo_log = UndoLog::default(),
             SyncBehaviour::Slow(time) => {

@@ -6,7 +6,7 @@ use rangedb_engine::Family;
 use rangedb_etcd::{Envelope, LeaseRecord, Metadata};
 use rangedb_mvcc::key::{decode_key, encode_key, split_version, versioned_key};
 use rangedb_mvcc::record::{LockRecord, TombstoneRecord, WriteRecord, decode_value, encode_value};
-use rangedb_mvcc::state::{self, RangeRecord, StoreRecord};
+use rangedb_mvcc::state::{self, RangeRecord};
 use rangedb_mvcc::{MvccError, TombstoneSet, fence};
 use rangedb_types::key::is_system_key;
 use rangedb_types::{RangeId, RequestId, Span, Timestamp};
@@ -58,7 +58,6 @@ fn check(input: &[u8]) {
     round_trip(input, fence::decode, |at| {
         fence::fence(RangeId(1), RequestId(1), *at).value.expect("a record").into()
     });
-    check_sealed(input, StoreRecord::decode, StoreRecord::encode);
     check_state::<state::RangeState>(input);
     check_state::<state::AppliedState>(input);
     check_state::<state::FreezeState>(input);

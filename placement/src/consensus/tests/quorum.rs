@@ -165,7 +165,6 @@ async fn without_a_quorum_nothing_is_confirmed_and_nothing_hangs() {
     let command = Command::AllocateIds { count: 1 };
     let error = consensus.propose(command, deadline()).await.unwrap_err();
     assert_eq!(error, ProposeError::OutcomeUnknown);
-    assert!(!error.surely_not_applied());
     let error = consensus.confirm_leadership(deadline()).await.unwrap_err();
     assert!(matches!(error, LeadershipError::Timeout | LeadershipError::NotLeader { .. }));
     quorum.shutdown().await;

@@ -1,11 +1,10 @@
-//! The meta family: the state of ranges and of the store itself.
+//! The meta family: the state of ranges and of index builds.
 //!
 //! Every record except a fence consists of a format byte, its fields (`crate::codec`), and a CRC-32. Records of one
 //! range are adjacent: their keys are `02`, the range id, and one byte for the kind:
 //!
 //! | key | record |
 //! |---|---|
-//! | `01` | [`StoreRecord`] |
 //! | `02` id `01` | [`RangeState`]: written when the descriptor changes |
 //! | `02` id `02` | [`AppliedState`]: written in every batch that applies entries |
 //! | `02` id `03` request id | a [fence](crate::fence) |
@@ -29,7 +28,6 @@ mod range;
 mod rejoining;
 mod sealed;
 mod span_versions;
-mod store;
 
 pub use damage_mark::DamageMark;
 pub use gc::GcState;
@@ -41,7 +39,6 @@ pub use range::{
 };
 pub use rejoining::RejoiningReplica;
 pub use sealed::SealedReplica;
-pub use store::StoreRecord;
 
 use crate::codec::{Reader, seal, unseal};
 use crate::key::{FamilySpan, SpanBounds, bounds};
@@ -52,7 +49,6 @@ use rangedb_types::{RangeDescriptor, RangeId, RequestId};
 /// The format of new records.
 const FORMAT: u8 = 1;
 
-const STORE: u8 = 1;
 const RANGE: u8 = 2;
 const REPLICA_TOMBSTONE: u8 = 3;
 const PENDING_INSTALL: u8 = 4;
