@@ -3,16 +3,24 @@
 #   bench.sh [run]    build, measure, print the tables
 #   bench.sh serve    build, start the systems with their keys, print addresses and pids, and wait for a signal
 #   bench.sh show     print the tables of the stored results
-#   bench.sh docs     write them and the charts to docs/reference/benchmarks.md, and the chart of many ranges to the README
+#   bench.sh page     as run, with what docs/reference/benchmarks.md shows
+#   bench.sh docs     write the tables of that page and of the README
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-# This part needs no program but rangedb-cli.
-[ "${RANGEDB_BENCH_PARTS:-}" != life ] || servers=()
+if [ "${1:-}" = page ]; then
+    for setting in PARTS=contention,failover,overload,life SYSTEMS=server,etcd,postgres ROUNDS=3 \
+        CONTENTION_MANY_RANGES=10000 OVERLOAD=batches OVERLOAD_SECONDS=30 LIFE_MIB=5120 LIFE_STAGES=import,backup,restore; do
+        name=RANGEDB_BENCH_${setting%=*}
+        export "$name=${!name:-${setting#*=}}"
+    done
+fi
+# These need no program but rangedb-cli.
+[[ ${1:-} != page && ${RANGEDB_BENCH_PARTS:-} != life ]] || servers=()
 case ${1:-run} in
-    run | serve) build local ;;
+    run | page | serve) build local ;;
     show | docs) ;;
-    *) die "unknown command $1; use run, serve, show or docs" ;;
+    *) die "unknown command $1; use run, page, serve, show or docs" ;;
 esac
 RANGEDB_BIN_DIR=$binaries exec python3 -B "$repository/deploy/bench/main.py" "${1:-run}"

@@ -67,6 +67,7 @@ ROWS = [
     Row("plain-batch", "batch of 10 puts", 64, "batch", PLAIN),
     Row("plain-scan", "scan of 100 keys", 64, "scan", PLAIN),
 ]
+MANY_RANGES_ROWS = ("plain-get", "plain-put", "plain-scan")
 
 
 def run(settings: Settings, results: Results) -> None:
@@ -79,18 +80,25 @@ def run(settings: Settings, results: Results) -> None:
             say(f"starting {name}")
             with results.attempt(f"the start of {name}"):
                 system = stack.enter_context(starting)
-                for key_set in key_sets:
+                for key_set in [PLAIN] if has_many_ranges(system) else key_sets:
                     fill(system, key_set)
                 systems.append(system)
         measure_rounds(rows, systems, settings, results)
 
 
+def has_many_ranges(system: System | Postgres) -> bool:
+    return system.name == ranges.name_of(system.settings.contention_many_ranges)
+
+
 def chosen_systems(settings: Settings, key_sets: list[KeySet]) -> dict[str, AbstractContextManager[System | Postgres]]:
     chosen: dict[str, AbstractContextManager[System | Postgres]] = {}
-    for index, count in enumerate(settings.contention_ranges if "server" in settings.systems else []):
+    clusters = dict.fromkeys(settings.contention_ranges, key_sets)
+    if settings.contention_many_ranges:
+        clusters[settings.contention_many_ranges] = [PLAIN]
+    for index, count in enumerate(clusters if "server" in settings.systems else []):
         offset = settings.port_offset + index * ranges.PORT_DISTANCE
         own = replace(settings, folder=settings.folder / f"{PART}-{count}", port_offset=offset)
-        chosen[ranges.name_of(count)] = started_servers(own, count, key_sets)
+        chosen[ranges.name_of(count)] = started_servers(own, count, clusters[count])
     if "etcd" in settings.systems:
         chosen["etcd"] = started("etcd", settings)
     if settings.has_postgres:
@@ -109,6 +117,7 @@ def started_servers(settings: Settings, count: int, key_sets: list[KeySet]) -> I
         if split_keys:
             splits.split_at(system, split_keys)
             splits.wait_until_even(system)
+        if split_keys and HOT in key_sets:
             # Even nodes could still leave the few hot keys with one leader.
             system.processes.wait_until(
                 "the nodes lead the hot keys in turn", lambda: rates.deal_out_leaders(system, f"/{HOT.name}/")
@@ -130,14 +139,14 @@ def measure_rounds(rows: list[Row], systems: list[System | Postgres], settings: 
     columns = {system.name: (place, heading(system)) for place, system in enumerate(systems)}
     for number in range(settings.contention_rounds):
         for row in rows:
-            for system in rates.rotated(systems, number):
+            able = [it for it in systems if row.name in MANY_RANGES_ROWS or not has_many_ranges(it)]
+            for system in rates.rotated(able, number):
                 with results.attempt(f"{row.name} of {system.name}"):
                     rates.wait_until_quiet([it for it in systems if isinstance(it, System)], QUIET_SECONDS_MAX)
-                    report = measure(row, system, number)
+                    figures = measure(row, system, number) | conditions
                     system.processes.check_running()
-                    figures = {name: report[name] for name in FIGURES} | conditions
                     results.add(PART, row.name, system.name, round=number + 1, column=columns[system.name], **figures)
-                    say(f"round {number + 1}, {row.name}, {system.name}: {report['ops_per_second']:,.0f}/s")
+                    say(f"round {number + 1}, {row.name}, {system.name}: {figures['ops_per_second']:,.0f}/s")
 
 
 def heading(system: System | Postgres) -> str:
@@ -147,6 +156,18 @@ def heading(system: System | Postgres) -> str:
 
 
 def measure(row: Row, system: System | Postgres, round_number: int) -> Record:
+    before = sum(system.processes.cpu_seconds().values())
+    report = bench(row, system, round_number)
+    figures = {name: report[name] for name in FIGURES}
+    figures |= {f"{it}_ms": report["latency_us"][it] / 1000 for it in ("p50", "p99")}
+    # PostgreSQL works in child processes, whose time is not counted.
+    if isinstance(system, System):
+        used = sum(system.processes.cpu_seconds().values()) - before
+        figures["servers_cpu_us"] = used * 1e6 / max(1, report["operations"] + report.get("unmeasured_operations", 0))
+    return figures
+
+
+def bench(row: Row, system: System | Postgres, round_number: int) -> Record:
     settings, key_set = system.settings, row.key_set
     if isinstance(system, Postgres):
         if key_set == JOBS:

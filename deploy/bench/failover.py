@@ -1,6 +1,7 @@
 """The longest time without a write when the node of a range's leader is killed, paused or cut off.
 
-Nodes and members are behind the proxies of the black-box tests, which can hold back the data between two processes."""
+Separate nodes and members are behind proxies, which can hold back the data between two processes. A `server` has no
+proxy, and is only killed and paused."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from links import Links
 from ranges import add_figure, name_of, with_fixed_ranges
 from results import Results
 from settings import BenchError, Settings
-from systems import Layout, System, http_address, started, wait_until_ready
+from systems import Layout, System, http_address, server_addresses, started, wait_until_ready
 
 RANGES = 50
 # Behind all other keys, so that it is in the last range.
@@ -50,25 +51,40 @@ def cut_off(system: System, links: Links, name: str) -> Iterator[None]:
 FAULTS = {"killed": killed, "paused": paused, "cut off": cut_off}
 
 
+def title(what: str) -> str:
+    return f"longest time without a write when the leader's node is {what}, with {name_of(RANGES)}, s"
+
+
 def run(settings: Settings, results: Results) -> None:
     settings, links = with_fixed_ranges(settings), Links()
     layout = Layout(start_proxy=links.start_proxy, pids=links.pids)
-    with results.attempt("the failovers"), started("separate", settings, layout=layout) as system:
-        rates.fix_ranges(system)
-        splits.split(system, RANGES, rates.KEYS)
-        splits.wait_until_even(system)
-        for what, fault in FAULTS.items():
-            gaps = []
-            for _ in range((settings.rounds + 1) // 2):
-                write(system)
-                name = leader(system)
-                times = write(system, 0)[-1:]
-                with fault(system, links, name):
-                    times += write(system)
-                gaps.append(max(later - earlier for earlier, later in zip(times, times[1:])))
-                wait_until_ready(system.processes, [http_address(settings, it) for it in system.processes.running])
-            title = f"longest time without a write when the leader's node is {what}, with {name_of(RANGES)}, s"
-            add_figure(results, title, max(gaps))
+    for name in settings.rangedb_systems or ["separate"]:
+        with results.attempt(f"the failovers of {name}"), started(name, settings, layout=layout) as system:
+            rates.fix_ranges(system)
+            splits.split(system, RANGES, rates.KEYS)
+            splits.wait_until_even(system)
+            for what in FAULTS if name == "separate" else ("killed", "paused"):
+                gaps = [longest_gap(system, links, what) for _ in range((settings.rounds + 1) // 2)]
+                add_figure(results, title(what), max(gaps), name)
+
+
+def longest_gap(system: System, links: Links, what: str) -> float:
+    addresses = http_addresses(system)
+    gateways = [it for it in addresses if it.startswith(("gateway", "server"))]
+    write(addresses[gateways[0]])
+    name = leader(system)
+    gateway = next(addresses[it] for it in gateways if it != name)
+    times = write(gateway, 0)[-1:]
+    with FAULTS[what](system, links, name):
+        times += write(gateway)
+    wait_until_ready(system.processes, list(addresses.values()))
+    return max(later - earlier for earlier, later in zip(times, times[1:]))
+
+
+def http_addresses(system: System) -> dict[str, str]:
+    if system.name == "server":
+        return {it: server_addresses(system.settings, it).http for it in system.processes.running}
+    return {it: http_address(system.settings, it) for it in system.processes.running}
 
 
 def leader(system: System) -> str:
@@ -78,10 +94,10 @@ def leader(system: System) -> str:
     return next(name for name, process in system.processes.running.items() if address in process.args)
 
 
-def write(system: System, seconds: float = STEADY_SECONDS) -> list[float]:
+def write(gateway: str, seconds: float = STEADY_SECONDS) -> list[float]:
     """The times at which writes were acknowledged, from now until `seconds` after the first of them."""
     times: list[float] = []
-    began, gateway = time.monotonic(), http_address(system.settings, "gateway-1")
+    began = time.monotonic()
     while not times or times[-1] < times[0] + seconds:
         if time.monotonic() > began + GAP_SECONDS_MAX:
             raise BenchError(f"writes have not succeeded again within {GAP_SECONDS_MAX} s")

@@ -187,7 +187,7 @@ def random_text(length: int) -> str:
 
 def figures_of_log(lines: list[str], start: float, seconds: float) -> Record:
     """A line is a transaction. One that was still being repeated at the end has a word in place of its latency."""
-    commits, conflicts = [], 0
+    commits, latencies, conflicts = [], [], 0
     for line in lines:
         _client, _number, latency, _script, second, microsecond, retries = line.split()
         ended = int(second) + int(microsecond) / 1e6 - start
@@ -195,6 +195,8 @@ def figures_of_log(lines: list[str], start: float, seconds: float) -> Record:
             conflicts += int(retries)
         if 0 <= ended < seconds and latency.isdigit():
             commits.append(ended)
+            latencies.append(int(latency))
+    latencies = sorted(latencies) or [0]
     edge = min(seconds / 5, EDGE_SECONDS_MAX)
     return {
         "operations": len(commits),
@@ -202,6 +204,7 @@ def figures_of_log(lines: list[str], start: float, seconds: float) -> Record:
         # Any other error than a conflict ends pgbench.
         "errors": 0,
         "ops_per_second": len(commits) / seconds,
+        "latency_us": {f"p{it}": latencies[len(latencies) * it // 100] for it in (50, 99)},
         "start_ops_per_second": sum(it < edge for it in commits) / edge,
         "end_ops_per_second": sum(it >= seconds - edge for it in commits) / edge,
     }

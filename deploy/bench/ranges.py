@@ -35,8 +35,8 @@ def name_of(count: int) -> str:
     return "1 range" if count == 1 else f"{count:,} ranges"
 
 
-def add_figure(results: Results, title: str, figure: float) -> None:
-    results.add(FIGURES, title, "separate", figure=figure)
+def add_figure(results: Results, title: str, figure: float, system: str = "separate") -> None:
+    results.add(FIGURES, title, system, figure=figure)
     say(f"{title}: {figure:,.2f}")
 
 

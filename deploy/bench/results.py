@@ -45,6 +45,10 @@ class Results:
     def rows(self, part: str) -> list[str]:
         return list(dict.fromkeys(record["row"] for record in self.records if record["part"] == part))
 
+    def last_run(self, part: str) -> list[Record]:
+        found = [record for record in self.records if record["part"] == part]
+        return [record for record in found if record["run"] == found[-1]["run"]]
+
     def rounds(self, row: str, system: str, run: str | None = None) -> list[Record]:
         """The measurements of one run; by default of the last one that has any."""
         found = [record for record in self.records if (record["row"], record["system"]) == (row, system)]

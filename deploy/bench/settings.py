@@ -65,6 +65,8 @@ class Settings:
     contention_rounds: int
     contention_seconds: float
     contention_ranges: list[int]
+    # The ranges of a further cluster, which gets only puts, gets and scans. 0: there is none.
+    contention_many_ranges: int
     # Empty: the default.
     gc_retention: str
     query_rows: list[int]
@@ -110,6 +112,7 @@ class Settings:
                 contention_rounds=int(text("ROUNDS", "3")),
                 contention_seconds=float(text("SECONDS", "1")),
                 contention_ranges=sorted({int(word) for word in words("RANGES", "1 50")}),
+                contention_many_ranges=int(text("CONTENTION_MANY_RANGES", "0")),
                 gc_retention=text("GC_RETENTION", ""),
                 query_rows=[int(word) for word in words("QUERY_ROWS", "1000000 10000000")],
                 replication_keys=int(text("REPLICATION_KEYS", "200000")),

@@ -1,4 +1,4 @@
-"""Markdown tables of the medians of stored results."""
+"""Markdown tables of the medians of stored results, for the terminal."""
 
 from __future__ import annotations
 
@@ -175,10 +175,7 @@ def queries_section(results: Results) -> dict[str, str]:
 
 def replication_section(results: Results) -> dict[str, str]:
     rows = [[it, number(median(results.rounds(it, "server"), "figure"))] for it in results.rows(replication.PART)]
-    caption = (
-        "[Replication](../operate/replication.md) between two clusters of three `server`, "
-        "each on half of the processors:"
-    )
+    caption = "Replication between two clusters of three `server`, each on half of the processors:"
     return {caption: table(["what", "result"], rows)}
 
 
@@ -241,7 +238,7 @@ def ranges_markdown(results: Results) -> str:
             "Processor time of the busiest process of each kind for each operation, in µs. Three times the nodes have "
             "three times the gateways and clients:": table(["work", "process", *nodes.FACTORS], busiest),
             "Splits, failovers and idle ranges:": (
-                table(["what", "result"], figure_rows(results, ranges.FIGURES, ["separate"]))
+                table(["what", *COLUMNS.values()], figure_rows(results, ranges.FIGURES, COLUMNS))
             ),
         }
     )
@@ -279,11 +276,11 @@ def markdown(results: Results) -> str:
 
 def contention_markdown(results: Results) -> str:
     """Only the last run, because the figures of different runs cannot be compared."""
-    records = [it for it in results.records if it["part"] == contention.PART]
+    records = results.last_run(contention.PART)
     if not records:
         return ""
     last = records[-1]
-    columns = sorted({(*it["column"], it["system"]) for it in records if it["run"] == last["run"]})
+    columns = sorted({(*it["column"], it["system"]) for it in records})
     lines = []
     for row in contention.ROWS:
         measured = [results.rounds(row.name, system, last["run"]) for _, _, system in columns]
@@ -310,7 +307,7 @@ def contention_cell(row: contention.Row, rounds: list[Record]) -> str:
 
 def life_markdown(results: Results) -> str:
     """Only the last run, because its stages follow from each other."""
-    records = [it for it in results.records if it["part"] == life.PART]
+    records = results.last_run(life.PART)
     if not records:
         return ""
     last = records[-1]
@@ -319,7 +316,7 @@ def life_markdown(results: Results) -> str:
         f"{last['keys']:,} keys with values of {last['value_bytes']:,} bytes ({number(last['data_bytes'] / 2**30)} "
         f"GiB), on {last['processors']} processors. Latencies and failed calls are the application's.\n"
         "*Written* is the most that one server wrote, relative to the data, and *MiB* the most memory of one:\n\n"
-        + table(head, [life_row(it) for it in records if it["run"] == last["run"]])
+        + table(head, [life_row(it) for it in records])
     )
 
 

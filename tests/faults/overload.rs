@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 const GENERATOR_LIMIT: Duration = Duration::from_secs(90);
 /// The longest accepted latency of an administrative call.
 const ADMIN_CALL_MAX: Duration = Duration::from_secs(5);
-/// The share of the peak that must be served; docs/reference/benchmarks.md has the measured ones. The generator shares
+/// The share of the peak that must be served; the part `overload` of deploy/bench.sh measures it. The generator shares
 /// the processors with the cluster, and refused calls cost it as much as others.
 const SERVED_PERCENT_MIN: f64 = 25.0;
 /// How much longer a call may take after the overload than before, on a busy machine.

@@ -1,5 +1,5 @@
 //! How soon a watch at another gateway gets a change, beside the time that the write takes, and how many changes it gets
-//! a second. The figures are printed; `docs/reference/benchmarks.md` has those of one run.
+//! a second. The figures are printed.
 
 use crate::gateway::Gateway;
 use crate::streams::{OpenStream, open_now, watch};
