@@ -7,15 +7,22 @@ set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-if [ "${1:-}" = quick ]; then
+quick=
+if [[ ${1:-} =~ ^(quick|without-rocksdb)$ ]]; then
+    quick=yes
     binaries=$target_dir/quick
-    command=(deploy/cargo.sh build --profile quick -p rangedb-cli)
-    first_build="some 350 libraries: about eight minutes on two cores, and twice that without micromamba"
-elif [ "${1:-}" = without-rocksdb ]; then
-    binaries=$target_dir/quick
-    command=(env RANGEDB_ROCKSDB=bundled deploy/cargo.sh build --profile quick -p rangedb-cli --no-default-features)
-    first_build="some 350 libraries, which takes some minutes"
+    # The libraries are built in the folder of the tests and with their features; `test-util` only adds a way to pause
+    # the clock. The program goes to a folder of its own, so that it does not replace the one that tests start.
+    export CARGO_BUILD_BUILD_DIR=${CARGO_BUILD_BUILD_DIR:-$target_dir} RANGEDB_QUICK_BUILD=1
+    objects_dir=$CARGO_BUILD_BUILD_DIR/debug/build
+    command=(deploy/cargo.sh build --config .cargo/quick.toml --target-dir "$binaries" -p rangedb-cli --features tokio/test-util)
+    first_build="some 350 libraries: about ten minutes on two cores, and twice that without micromamba"
+    if [ "$1" = without-rocksdb ]; then
+        command=(env RANGEDB_ROCKSDB=bundled "${command[@]}" --no-default-features)
+        first_build="some 350 libraries, which takes some minutes"
+    fi
 else
+    objects_dir=$binaries/build
     cargo=${CARGO:-cargo}
     [ "${1:-}" != local ] || cargo=deploy/cargo.sh
     command=("$cargo" build --release -p rangedb-cli -p rangedb-placement -p rangedb-storage-node -p rangedb-gateway)
@@ -28,7 +35,7 @@ current_work() {
     { ps -e -o args= 2>/dev/null || true; } | sed -n 's/^[^ ]*rustc.* --crate-name \([^ ]*\) .*/\1/p' |
         grep -v '^build_script' | sort -u | paste -sd ' '
     if ps -e -o args= 2>/dev/null | grep -q '[c]c1plus.* rocksdb/'; then
-        objects=$(find "$binaries/build" -path '*librocksdb-sys-*' -name '*.o' -newer "$started" 2>/dev/null | wc -l)
+        objects=$(find "$objects_dir" -path '*librocksdb-sys-*' -name '*.o' -newer "$started" 2>/dev/null | wc -l)
         echo "RocksDB (C++, $objects of about 340 files)"
     fi
 }
@@ -50,3 +57,4 @@ reporter=$!
 trap 'kill "$reporter" 2>/dev/null || true; rm -f "$started"' EXIT
 cd "$repository"
 "${command[@]}" --locked --bins </dev/null
+[ -z "$quick" ] || ln -sf debug/rangedb-cli "$binaries/rangedb-cli"
