@@ -7,7 +7,12 @@ rangedb_service::use_jemalloc!();
 fn main() {
     // For invalid arguments clap exits with code 2.
     let words: Vec<_> = std::env::args_os().collect();
-    let arguments = rangedb_cli::parse(&words).unwrap_or_else(|error| error.exit());
+    let arguments = rangedb_cli::parse(&words).unwrap_or_else(|error| {
+        if process::IS_SLOW_BUILD && error.kind() == clap::error::ErrorKind::DisplayVersion {
+            eprintln!("rangedb-cli: {}", process::SLOW_BUILD_NOTICE);
+        }
+        error.exit()
+    });
     process::exit(match rangedb_cli::run(arguments) {
         Ok(()) => process::EXIT_CODE_DONE,
         Err(failure) => failure.report(),

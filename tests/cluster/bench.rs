@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use rangedb_client::RangeQuery;
+use rangedb_service::process::SLOW_BUILD_NOTICE;
 use rangedb_tests::{InProcessCluster, child, wait};
 use serde_json::Value;
 use std::time::Duration;
@@ -9,6 +10,15 @@ use std::time::Duration;
 const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 /// A run that is too short for an operation to end is repeated with the next of these lengths.
 const SECONDS: [&str; 4] = ["0.1", "0.5", "3", "20"];
+
+/// All that a successful `bench` or `--version` prints on stderr.
+fn build_notice() -> String {
+    if cfg!(debug_assertions) {
+        format!("rangedb-cli: {SLOW_BUILD_NOTICE}\n")
+    } else {
+        String::new()
+    }
+}
 
 /// Returns the number of operations and of errors, and stderr.
 async fn bench(cluster: &InProcessCluster, workload: &str) -> Result<(u64, u64, String)> {
@@ -68,13 +78,13 @@ async fn transfers_check_their_total_and_a_queue_keeps_its_backlog() -> Result<(
         Ok(output)
     })
     .await?;
-    ensure!(output.code == Some(0) && output.stderr.is_empty(), "{output:?}");
+    ensure!(output.code == Some(0) && output.stderr == build_notice(), "{output:?}");
     client.put(second_account, "999999999").await?;
     let output = run("transfer --accounts 2 --clients 1 --no-fill").await?;
     ensure!(output.code == Some(1) && output.stderr.contains("instead of 2000"), "{output:?}");
 
     let output = run("queue --backlog 7 --clients 3").await?;
-    ensure!(output.code == Some(0) && output.stderr.is_empty(), "{output:?}");
+    ensure!(output.code == Some(0) && output.stderr == build_notice(), "{output:?}");
     ensure!(client.count(RangeQuery::prefix("/bench-queues/")).await? == 7);
 
     for refused in ["transfer --accounts 1", "transfer --api stream", "queue --no-fill"] {
@@ -94,5 +104,13 @@ async fn operations_that_time_out_after_the_measured_time_are_errors() -> Result
     let output = child::run("rangedb-cli", &arguments, COMMAND_LIMIT).await?;
     let report: Value = serde_json::from_str(&output.stdout)?;
     ensure!(report["errors"] == 3 && output.code != Some(0), "{output:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_version_names_a_slow_build_only_on_stderr() -> Result<()> {
+    let output = child::run("rangedb-cli", &["--version".to_owned()], COMMAND_LIMIT).await?;
+    let version = concat!("rangedb-cli ", env!("CARGO_PKG_VERSION"), "\n");
+    ensure!(output.stdout == version && output.stderr == build_notice(), "{output:?}");
     Ok(())
 }

@@ -20,7 +20,7 @@ use crate::support::connect;
 use crate::support::exit::{Exit, Failure};
 use crate::support::options::Options;
 use keys::{Distribution, Keys, Values};
-use rangedb_service::{Bytes as Size, Period};
+use rangedb_service::{Bytes as Size, Period, process};
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use report::Report;
 use std::net::SocketAddr;
@@ -332,6 +332,9 @@ async fn measure(
     let measured = load::run(Arc::clone(&workload), &arguments).await?;
     let report = Report::new(mixture, &measured, &arguments, &endpoints);
     crate::support::output::print(options.output, &report, Report::text)?;
+    if process::IS_SLOW_BUILD {
+        eprintln!("rangedb-cli: {}", process::SLOW_BUILD_NOTICE);
+    }
     if let Some(why) = measured.first_error.as_ref().map(|error| &error.message) {
         if measured.operations() == 0 {
             let message = format!("no operation succeeded; first error: {why}");

@@ -101,6 +101,9 @@ async fn serve<S: ProcessSettings, R: Running, E>(
     });
     let Some(started) = signals.run_until_cancelled(start(settings)).await else { return Ok(()) };
     let server = started.map_err(RunError::Start)?;
+    if process::IS_SLOW_BUILD {
+        tracing::info!("{}", process::SLOW_BUILD_NOTICE);
+    }
     drain_delay.get_or_init(|| server.drain_delay());
     let failure = signals.run_until_cancelled(server.failure()).await;
     let (needs_restart, is_removed) = (server.needs_restart(), server.is_removed());
