@@ -19,13 +19,12 @@ endif
 RUN_CARGO = $(WITH_CACHE) deploy/cargo.sh
 # The operator is a workspace of its own, and needs no RocksDB.
 OPERATOR := --manifest-path deploy/operator/Cargo.toml
-OPERATOR_CARGO = CARGO_TARGET_DIR=$(TARGET_DIR) $(WITH_CACHE) $(CARGO)
 RUN_TESTS = $(WITH_CACHE) tests/run.sh
 # A script that cannot run on this machine says so and exits with 77. That fails only in continuous integration.
 OR_SKIPPED = || { code=$$?; [[ $$code -eq 77 && $${CI:-} != true ]] || exit $$code; }
 
 .PHONY: help setup setup-test setup-compose run build-quick demo check test test-long chaos sim python-test typescript-test verify fix bench \
-	cluster clean deny blackbox image operator-image up down compose-test systemd-test load-test upgrade-test package package-test reference
+	cluster clean deny blackbox image operator-image up down compose-test systemd-test load-test upgrade-test package package-test reference crate-test
 # The steps of `test` share the processors and one build.
 .NOTPARALLEL:
 
@@ -87,27 +86,17 @@ verify: setup-test ## Check format, lints and types
 	$(CARGO) fmt --check $(OPERATOR)
 	deploy/lint.sh $(OR_SKIPPED)
 	$(RUN_CARGO) clippy --workspace --all-targets --locked -- -D warnings
-	$(OPERATOR_CARGO) clippy $(OPERATOR) --profile operator --all-targets --locked -- -D warnings
 
 check: verify ## Lints, house rules, unit tests and simulations of single layers
 	@$(RUN_TESTS) unit
-	@$(RUN_TESTS) operator-unit
 
-test: verify ## Those, fixed seeds of the simulation, and the tests of whole clusters and of the Python and TypeScript clients
+test: setup-test ## Unit tests, fixed seeds of the simulation, and the tests of whole clusters and of the clients
 	@$(RUN_TESTS) short
-	@$(RUN_TESTS) reference
-	@$(RUN_TESTS) model-short
-	@$(RUN_TESTS) operator-unit
-	@$(RUN_TESTS) replication-drill
-	@$(RUN_TESTS) etcd-port $(OR_SKIPPED)
-	@$(RUN_TESTS) etcd-certificates $(OR_SKIPPED)
-	@$(RUN_TESTS) etcd-snapshots $(OR_SKIPPED)
-	@$(RUN_TESTS) etcd-logins $(OR_SKIPPED)
-	@$(RUN_TESTS) etcd-compare $(OR_SKIPPED)
-	@$(RUN_TESTS) queries-short $(OR_SKIPPED)
-	@$(RUN_TESTS) helm-values $(OR_SKIPPED)
-	@$(RUN_TESTS) python $(OR_SKIPPED)
-	@$(RUN_TESTS) typescript $(OR_SKIPPED)
+	@$(RUN_TESTS) scripts $(OR_SKIPPED)
+
+crate-test: ## Build and test one crate, such as CRATE=mvcc; ARGS selects tests by name
+	@deploy/setup.sh nextest
+	@$(RUN_TESTS) crate "$(CRATE)" $(ARGS)
 
 LONG_PARTS := sim model remaining faults load many-ranges queries replication web etcd kubernetes fuzz upgrade packages services
 test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part, or one of its steps

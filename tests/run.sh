@@ -47,6 +47,31 @@ run_steps() { # STEP…
     [ "${#skipped[@]}" -eq 0 ] || { say "SKIPPED in $part: ${skipped[*]}" && exit 77; }
 }
 
+# For steps that mostly wait. Each has the ports of its slot, and its output appears when it ends.
+run_two_at_a_time() { # STEP…
+    # shellcheck disable=SC2016 # The inner shell expands the variables.
+    printf '%s\n' "$@" | xargs --max-args=1 --max-procs=2 --process-slot-var=RANGEDB_TEST_SLOT bash -c '
+        log=$(mktemp)
+        trap "cat \"\$log\"; rm \"\$log\"" EXIT
+        tests/run.sh "$0" >"$log" 2>&1
+        case $? in
+            0) ;;
+            77) echo "SKIPPED: $0" >>"$RANGEDB_TEST_SKIPPED" ;;
+            *) echo "FAILED: $0" >>"$RANGEDB_TEST_SKIPPED"; exit 1 ;;
+        esac'
+    [ ! -s "$RANGEDB_TEST_SKIPPED" ] || exit 77
+}
+
+# The crates whose documentation has a code block, and those that give a build the features of the whole workspace, so
+# that nothing is compiled again.
+packages_for_doc_tests() {
+    {
+        git grep --no-index --exclude-standard -lE '^ *//[/!] *```' -- '*/src/*.rs' ':!deploy' | sed 's#/src/.*#/Cargo.toml#'
+        git grep --no-index --exclude-standard -l '^default = ' -- '*/Cargo.toml'
+        printf '%s\n' tests/Cargo.toml tests/sim/Cargo.toml
+    } | sort -u | xargs grep -hm 1 '^name = ' | sed 's/name = "\(.*\)"/--package=\1/'
+}
+
 # The build flags are those of `make sim SEED=N`, so that it repeats a failure with the same program.
 simulate() { # ARGUMENT…
     RANGEDB_ROCKSDB=bundled deploy/cargo.sh run --locked --profile sim -p rangedb-sim --features planted-bugs -- "$@"
@@ -80,7 +105,7 @@ case $part in
     queries) run_steps queries-long indexes ;;
     web) run_steps openapi typescript-long console ;;
     etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-closed etcd-watches etcd-connections etcd-patroni etcd-clients ;;
-    kubernetes) run_steps etcd-kubernetes helm operator ;;
+    kubernetes) run_steps operator-unit etcd-kubernetes helm operator ;;
     packages) run_steps packages-use install without-rocksdb ;;
     services) run_steps compose systemd ;;
     unit)
@@ -90,9 +115,25 @@ case $part in
     short)
         build_tests dev
         run_tests -E "not ($(listed remaining)) & $available"
-        deploy/cargo.sh test --workspace --locked --doc --quiet
+        mapfile -t packages < <(packages_for_doc_tests)
+        deploy/cargo.sh test --locked --doc --quiet "${packages[@]}"
+        ;;
+    scripts)
+        build_tests dev
+        # The longest step comes first, and the others run beside it.
+        run_two_at_a_time python typescript etcd-logins queries-short etcd-port etcd-certificates etcd-snapshots \
+            etcd-compare replication-drill reference helm-values model-short
+        ;;
+    crate)
+        [ -n "${1:-}" ] || die "name a crate, as in 'make crate-test CRATE=mvcc'"
+        package=rangedb-${1#rangedb-}
+        selection=--package=$package
+        # The tests of whole clusters start the programs of other crates.
+        [ "$package" != rangedb-tests ] || { build_tests dev; selection=--workspace; }
+        deploy/cargo.sh nextest run --locked "$selection" -E "package($package) & not ($(listed remaining)) & $available" "${@:2}"
         ;;
     operator-unit)
+        operator_cargo clippy --profile operator --all-targets -- -D warnings
         operator_cargo test --profile operator --quiet
         ;;
     reference)
