@@ -82,7 +82,7 @@ package: setup ## Write an archive, a Debian package and the Python and npm pack
 
 verify: setup-test ## Check format, lints and types
 	$(CARGO) fmt --all --check
-	$(CARGO) fmt --check --manifest-path tests/fuzz/Cargo.toml
+	$(CARGO) fmt --check --manifest-path tests/faults/fuzz/Cargo.toml
 	$(CARGO) fmt --check $(OPERATOR)
 	deploy/lint.sh $(OR_SKIPPED)
 	$(RUN_CARGO) clippy --workspace --all-targets --locked -- -D warnings

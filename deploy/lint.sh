@@ -10,7 +10,7 @@ cd "$repository"
 unchecked=(
     .ci/run deploy/build.sh deploy/cluster.sh deploy/compose/cluster.sh deploy/compose/test.sh
     deploy/cxx.sh deploy/demo.sh deploy/image.sh deploy/lib.sh deploy/setup.sh deploy/systemd/test.sh
-    tests/python/run.sh
+    tests/ecosystem/python/run.sh
 )
 scripts=()
 while IFS= read -r -d '' file; do
@@ -34,7 +34,7 @@ copy_python_source "$work/source"
 cd "$work/built"
 "$tools/mypy" --config-file "$repository/client/python/pyproject.toml" rangedb "$repository/client/python/examples"
 MYPYPATH=$repository/tests/support "$tools/mypy" --strict --follow-imports silent --untyped-calls-exclude launcher \
-    "$repository/tests/reference"
+    "$repository/tests/interface/reference"
 
 cd "$repository"
 tools=$(deploy/node-tools.sh)

@@ -169,7 +169,7 @@ if [ "$purpose" = helm ] && [ ! -x "$helm/bin/helm" ]; then
 fi
 
 clients=$cache/etcd-clients
-requirements=$(dirname "$0")/../tests/etcd/clients-requirements.txt
+requirements=$(dirname "$0")/../tests/ecosystem/etcd/clients-requirements.txt
 if [ "$purpose" = etcd-clients ] && ! cmp -s "$requirements" "$clients/installed.txt"; then
     python3 -m venv --clear "$clients"
     pip() { "$clients/bin/pip" "$@" --quiet --disable-pip-version-check </dev/null >&2; }

@@ -10,8 +10,8 @@ shift || true
 nextest_arguments=("$@")
 programs=$(realpath -m "$target_dir/debug")
 
-# The filter of nextest for the tests that a file in tests/tiers lists.
-listed() { grep -vE '^(#|$)' "tests/tiers/$1.txt" | sed 's/.*/(&)/' | paste -sd '|'; }
+# The filter of nextest for the tests that a file in tests/support/tiers lists.
+listed() { grep -vE '^(#|$)' "tests/support/tiers/$1.txt" | sed 's/.*/(&)/' | paste -sd '|'; }
 
 # Always the whole workspace with its tests: another selection has other features, and compiles much again.
 build_tests() { # PROFILE
@@ -85,7 +85,7 @@ RANGEDB_TEST_SKIPPED=$(mktemp)
 export RANGEDB_TEST_SKIPPED
 trap 'sort -u "$RANGEDB_TEST_SKIPPED" >&2; rm -f "$RANGEDB_TEST_SKIPPED"' EXIT
 
-available="not test(/^previous_release::/)"
+available="not test(/^diagnosis::previous_release::/)"
 if ! PATH=$PATH:${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/minio/bin command -v minio >/dev/null; then
     available+=" & not ($(listed s3))"
     case $part in short | remaining | load-backups)
@@ -138,23 +138,23 @@ case $part in
         ;;
     reference)
         build_tests dev
-        RANGEDB_BIN_DIR=$programs PYTHONPATH=tests/support python3 -B tests/reference/main.py "$@"
+        RANGEDB_BIN_DIR=$programs PYTHONPATH=tests/support python3 -B tests/interface/reference/main.py "$@"
         ;;
     python)
         build_tests dev
-        CARGO_TARGET_DIR=$target_dir tests/python/run.sh debug
+        CARGO_TARGET_DIR=$target_dir tests/ecosystem/python/run.sh debug
         ;;
     typescript)
         build_tests dev
-        tests/typescript/run.sh "$programs"
+        tests/ecosystem/typescript/run.sh "$programs"
         ;;
     typescript-long)
         deploy/setup.sh browser
         build_tests dev
-        tests/typescript/run.sh "$programs" cluster.long.mjs
+        tests/ecosystem/typescript/run.sh "$programs" cluster.long.mjs
         node -e 'process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)' ||
             { say "SKIPPED: the test in Chromium needs Node 20 or later" && exit 77; }
-        tests/typescript/run.sh "$programs" browser.long.mjs
+        tests/ecosystem/typescript/run.sh "$programs" browser.long.mjs
         ;;
     remaining)
         build_tests dev
@@ -171,13 +171,14 @@ case $part in
     rounds)
         build_tests dev
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-20} run_long '(binary(faults) & test(/^(kills|power)::/))
-            | (binary(faults) & test(a_copied_folder_of)) | (binary(released) & test(killed))'
+            | (binary(faults) & test(a_copied_folder_of)) | (binary(interface) & test(/^released::.*killed/))'
         RANGEDB_TEST_ROUNDS=8 run_long 'test(after_a_power_cut_of_all_nodes_the_cluster_recovers)'
         RANGEDB_TEST_ROUNDS=2 run_long 'binary(faults) & test(/^ingestion::/)'
         ;;
     engines)
         build_tests dev
-        suites='(binary(faults) & test(/^(kills|power)::/)) | (binary(transactions) & not test(/^performance::/))
+        suites='(binary(faults) & test(/^(kills|power)::/))
+            | (binary(cluster) & test(/^transactions::/) & not test(/^transactions::performance::/))
             | test(an_import_survives_a_power_cut_of_one_node)'
         RANGEDB_TEST_ENGINE=btree run_tests -E "$suites | test(disks_without_a_free_byte)"
         RANGEDB_TEST_ENGINE=memory run_tests -E "$suites"
@@ -200,12 +201,12 @@ case $part in
         RANGEDB_TEST_ROUNDS=1024 RANGEDB_TEST_SECONDS=120 run_long 'test(every_moment_under_faults)'
         ;;
     many-ranges) RANGEDB_BENCH_PARTS=many-ranges deploy/bench.sh ;;
-    helm-values) tests/kubernetes/run.sh test_values ;;
+    helm-values) tests/ecosystem/kubernetes/run.sh test_values ;;
     helm)
         RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh e2105349)
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
-        tests/kubernetes/run.sh test_chart "$programs"
+        tests/ecosystem/kubernetes/run.sh test_chart "$programs"
         ;;
     operator)
         RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh e2105349)
@@ -213,59 +214,59 @@ case $part in
         build_tests dev
         RANGEDB_TEST_ROUNDS=500 operator_cargo test --profile operator --quiet
         operator_cargo build --profile operator
-        tests/kubernetes/run.sh test_operator "$programs" --operator "$(realpath "$target_dir/operator/rangedb-operator")"
+        tests/ecosystem/kubernetes/run.sh test_operator "$programs" --operator "$(realpath "$target_dir/operator/rangedb-operator")"
         ;;
     queries-short)
         build_tests dev
-        tests/queries/run.sh short "$programs"
+        tests/cluster/queries/run.sh short "$programs"
         ;;
     queries-long)
         build_tests dev
-        tests/queries/run.sh long "$programs"
+        tests/cluster/queries/run.sh long "$programs"
         ;;
     etcd-port | etcd-certificates | etcd-maintenance | etcd-snapshots | etcd-stores | etcd-users | etcd-closed | etcd-watches | etcd-connections | etcd-patroni | etcd-clients | etcd-kubernetes)
         build_tests dev
-        tests/etcd/run.sh "${part#etcd-}" "$programs"
+        tests/ecosystem/etcd/run.sh "${part#etcd-}" "$programs"
         ;;
     replication-drill)
         build_tests dev
-        tests/replication/run.sh "$programs" test_smoke
+        tests/cluster/replication/run.sh "$programs" test_smoke
         ;;
     replication)
         build_tests dev
-        tests/replication/run.sh "$programs"
+        tests/cluster/replication/run.sh "$programs"
         ;;
     etcd-logins)
         build_tests dev
-        tests/etcd/run.sh users "$programs" Borders Leases Logins
-        tests/etcd/run.sh closed "$programs" Removal
+        tests/ecosystem/etcd/run.sh users "$programs" Borders Leases Logins
+        tests/ecosystem/etcd/run.sh closed "$programs" Removal
         ;;
     etcd-compare)
         build_tests dev
-        tests/etcd/run.sh compare "$programs" --calls 400 --seeds 2 --seed "${RANGEDB_TEST_SEED:-1}"
+        tests/ecosystem/etcd/run.sh compare "$programs" --calls 400 --seeds 2 --seed "${RANGEDB_TEST_SEED:-1}"
         ;;
     etcd-calls)
         build_tests dev
-        tests/etcd/run.sh compare "$programs"
-        tests/etcd/run.sh transactions "$programs"
+        tests/ecosystem/etcd/run.sh compare "$programs"
+        tests/ecosystem/etcd/run.sh transactions "$programs"
         ;;
     etcd-large)
         build
-        tests/etcd/run.sh large "$binaries"
+        tests/ecosystem/etcd/run.sh large "$binaries"
         ;;
     openapi)
         build_tests dev
-        tests/openapi/run.sh "$programs"
+        tests/ecosystem/openapi/run.sh "$programs"
         ;;
     console)
         deploy/setup.sh browser
         build_tests dev
-        tests/console/run.sh "$programs"
+        tests/ecosystem/console/run.sh "$programs"
         ;;
-    model-short) tests/models/run.sh short ;;
+    model-short) tests/sim/models/run.sh short ;;
     model)
         deploy/setup.sh model
-        tests/models/run.sh long
+        tests/sim/models/run.sh long
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} deploy/cargo.sh test --locked --profile model -p rangedb-gateway-core --lib transaction::model
         ;;
     chaos-transactions) fresh_seeds --work transactions ;;
@@ -289,34 +290,34 @@ case $part in
         ;;
     sim-layers)
         export RANGEDB_SIM_SEEDS=${RANGEDB_SIM_SEEDS:-1000}
-        RANGEDB_SIM_RANGES=100000 deploy/cargo.sh test --locked --release -p rangedb-planner --test simulation -- --nocapture
+        RANGEDB_SIM_RANGES=100000 deploy/cargo.sh test --locked --release -p rangedb-planner --test planner simulation:: -- --nocapture
         deploy/cargo.sh test --locked --release -p rangedb-replica -p rangedb-multiraft --lib sim::
         ;;
-    fuzz) tests/fuzz/run.sh "$@" ;;
+    fuzz) tests/faults/fuzz/run.sh "$@" ;;
     upgrade)
         RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh e2105349)
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
-        run_tests -E 'test(/^previous_release::/)'
-        tests/queries/run.sh previous "$programs"
-        tests/etcd/run.sh users "$programs" -k previous_release
-        tests/etcd/run.sh closed "$programs" -k previous_release
+        run_tests -E 'test(/^diagnosis::previous_release::/)'
+        tests/cluster/queries/run.sh previous "$programs"
+        tests/ecosystem/etcd/run.sh users "$programs" -k previous_release
+        tests/ecosystem/etcd/run.sh closed "$programs" -k previous_release
         ;;
     packages-use)
         deploy/setup.sh package
         deploy/package.sh
-        tests/packages/run.sh packages
+        tests/ecosystem/packages/run.sh packages
         ;;
-    without-rocksdb) tests/packages/without-rocksdb.sh ;;
-    install) tests/packages/run.sh install ;;
+    without-rocksdb) tests/ecosystem/packages/without-rocksdb.sh ;;
+    install) tests/ecosystem/packages/run.sh install ;;
     compose) deploy/compose/test.sh ;;
     systemd) deploy/systemd/test.sh ;;
     speed)
         build_tests speed
         RANGEDB_TEST_SPEED=1 run_long "$(listed speed)"
-        RANGEDB_TEST_SPEED=1 tests/etcd/run.sh maintenance "$target_dir/speed" -k test_check
-        RANGEDB_TEST_SPEED=1 CARGO_TARGET_DIR=$target_dir tests/python/run.sh speed -rP -k 'test_timeouts or test_sixteen_workers'
-        RANGEDB_TEST_SPEED=1 tests/typescript/run.sh "$(realpath "$target_dir/speed")" mistakes.test.mjs
+        RANGEDB_TEST_SPEED=1 tests/ecosystem/etcd/run.sh maintenance "$target_dir/speed" -k test_check
+        RANGEDB_TEST_SPEED=1 CARGO_TARGET_DIR=$target_dir tests/ecosystem/python/run.sh speed -rP -k 'test_timeouts or test_sixteen_workers'
+        RANGEDB_TEST_SPEED=1 tests/ecosystem/typescript/run.sh "$(realpath "$target_dir/speed")" mistakes.test.mjs
         ;;
     *) die "there is no part '$part'; CONTRIBUTING.md lists them" ;;
 esac

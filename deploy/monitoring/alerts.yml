@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. Each has an entry in docs/operate/alerts.md and a fault in tests/monitoring that makes it fire.
+# Alert rules for Prometheus. Each has an entry in docs/operate/alerts.md and a fault in tests/faults/monitoring that makes it fire.
 # A former leader of placement keeps its last values, so rules about the cluster select the present leader.
 # A process may be one program or a whole `server`, so rules tell the parts by their metrics, never by the job.
 groups:

@@ -1,13 +1,16 @@
-//! Clusters without faults: they form, serve, grow, restart, and refuse wrong input and settings.
+//! Whole clusters: they form, serve, grow, restart, and refuse wrong input and settings. Each larger feature has a
+//! folder; `queries` and `replication` are in Python, and have scripts of their own.
 
 #![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
 
 mod allocations;
+mod backup;
 mod bench;
 mod cli_habits;
 mod cli_live_data;
 mod cli_scripts;
 mod description;
+mod elastic;
 mod etcd;
 mod forged_messages;
 mod formation;
@@ -20,6 +23,7 @@ mod import_headers;
 mod increments;
 mod input;
 mod limits;
+mod live_data;
 mod live_data_examples;
 mod operations;
 mod query_execution;
@@ -32,3 +36,5 @@ mod rust_client_edges;
 mod scenarios;
 mod settings;
 mod shell;
+mod transactions;
+mod watch;

@@ -1,5 +1,6 @@
-//! Clusters under faults: killed processes, power cuts, missing placement, nodes that fall behind. Every test runs
-//! a workload that records acknowledged writes, and checks the cluster against the record.
+//! Clusters under faults: killed processes, power cuts, missing placement, nodes that fall behind. These tests run
+//! a workload that records acknowledged writes, and check the cluster against the record. `diagnosis` and `monitoring`
+//! test how faults are reported, `security` and `properties` how attacks and malformed input are refused.
 //!
 //! `RANGEDB_TEST_ROUNDS=20` runs the tests at full size; without it they fit continuous integration.
 
@@ -11,6 +12,7 @@ mod copied_folders;
 mod damage;
 mod damage_cluster;
 mod damage_search;
+mod diagnosis;
 mod disk_states;
 mod encryption;
 mod engines;
@@ -24,14 +26,17 @@ mod isolated_leader;
 mod kills;
 mod long_count;
 mod memory;
+mod monitoring;
 mod oracle_lease;
 mod overload;
 mod placement;
 mod power;
+mod properties;
 mod raw;
 mod recover;
 mod recover_placement;
 mod second_cluster;
+mod security;
 mod server;
 mod skipped_release;
 mod slow_disk;

@@ -1,11 +1,9 @@
-//! The checks of the fuzz targets (`tests/fuzz`), on their seeds and on random changes of these.
+//! The checks of the fuzz targets (`tests/faults/fuzz`), on their seeds and on random changes of these.
 //!
 //! `RANGEDB_TEST_SEED` repeats a run, and `RANGEDB_TEST_ROUNDS` sets the number of inputs. An input that a fuzz target has
 //! found becomes one of its seeds, or a test beside the code.
 
-#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
-
-#[path = "../fuzz/checks/mod.rs"]
+#[path = "fuzz/checks/mod.rs"]
 mod checks;
 
 use checks::Subject;

@@ -1,6 +1,7 @@
 //! Programs keep working: nothing that a release offered disappears (`docs/reference/compatibility.md`).
 //!
-//! Each module derives one part of today's interface and compares it with a list in `recorded/`.
+//! `released` opens the data of earlier releases. Each other module derives one part of today's interface and compares
+//! it with a list in `recorded/`.
 
 #![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
 
@@ -12,6 +13,7 @@ mod json;
 mod proto;
 mod python_client;
 mod record;
+mod released;
 mod rest;
 mod rust_client;
 mod settings;

@@ -119,7 +119,7 @@ fn every_dependency_is_justified() {
     for member in repository
         .texts_named("Cargo.toml")
         .into_iter()
-        .filter(|it| it.path != "tests/fuzz/Cargo.toml")
+        .filter(|it| it.path != "tests/faults/fuzz/Cargo.toml")
     {
         findings.extend(rules::dependencies::check_member(&member));
     }

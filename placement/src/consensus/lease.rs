@@ -3,7 +3,7 @@
 //! A quorum round proves that no later leader had been elected when it began (`vote_check`). The lease counts from
 //! that moment. Every leader waits for longer than a lease before its first timestamp, counted from the end of its
 //! first round, which is after its election. So all leases of earlier leaders have ended by then. Voters promise
-//! nothing, and nothing is stored. `tests/models/oracle_lease.pml` is the model, and reads the two constants.
+//! nothing, and nothing is stored. `tests/sim/models/oracle_lease.pml` is the model, and reads the two constants.
 
 use super::leadership::Term;
 use rangedb_types::{MonotonicTime, invariant};

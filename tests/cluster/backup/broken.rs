@@ -1,8 +1,8 @@
 //! Backups that are incomplete or damaged, wrong commands, and gateways that fail in the middle of a job.
 
-use crate::commands::{Administrator, JOB_ERRORS, folder_of, key_option, smallest, version};
-use crate::s3::{self, S3Server};
-use crate::state::{bulk_key, compare, fill};
+use super::commands::{Administrator, JOB_ERRORS, folder_of, key_option, smallest, version};
+use super::s3::{self, S3Server};
+use super::state::{bulk_key, compare, fill};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::RangeQuery;
 use rangedb_tests::logs::UNDER_FAULTS;

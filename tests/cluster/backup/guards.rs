@@ -1,7 +1,7 @@
 //! Storage nodes keep applications out of the target of a restore or a rewind, whatever their gateway knows.
 
-use crate::commands::{Administrator, JOB_ERRORS, folder_of, limit, smallest};
-use crate::state::compare;
+use super::commands::{Administrator, JOB_ERRORS, folder_of, limit, smallest};
+use super::state::compare;
 use anyhow::{Result, ensure};
 use rangedb_client::TransactionOptions;
 use rangedb_tests::logs::UNDER_FAULTS;

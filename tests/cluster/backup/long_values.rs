@@ -1,7 +1,7 @@
 //! Restores whose values storage nodes ingest as files, and restores that are spread over the nodes.
 
-use crate::commands::{Administrator, folder_of, smallest};
-use crate::state::{bulk_key, compare, fill};
+use super::commands::{Administrator, folder_of, smallest};
+use super::state::{bulk_key, compare, fill};
 use anyhow::{Result, ensure};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::{ProcessCluster, Topology, admin, http, wait};

@@ -1,7 +1,7 @@
 //! What a new cluster gets from a backup besides keys.
 
-use crate::commands::{Administrator, JOB_ERRORS, folder_of, key_option, smallest, start_secured};
-use crate::state::{compare, fill};
+use super::commands::{Administrator, JOB_ERRORS, folder_of, key_option, smallest, start_secured};
+use super::state::{compare, fill};
 use anyhow::{Result, ensure};
 use rangedb_client::RangeQuery;
 use rangedb_proto::internal::v1::RaiseTimestampsRequest;

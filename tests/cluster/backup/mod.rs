@@ -1,7 +1,5 @@
 //! Backups, restores and rewinds, by the commands of administrators on clusters of processes.
 
-#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
-
 mod broken;
 mod commands;
 mod guards;

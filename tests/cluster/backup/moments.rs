@@ -3,9 +3,9 @@
 //!
 //! `RANGEDB_TEST_ROUNDS` is the size of the data in MiB.
 
-use crate::commands::{Administrator, JOB_ERRORS, key_option, smallest, version};
-use crate::s3::{self, S3Server};
-use crate::state::{BRIEF, VALUE_BYTES, bulk_key, compare, fill};
+use super::commands::{Administrator, JOB_ERRORS, key_option, smallest, version};
+use super::s3::{self, S3Server};
+use super::state::{BRIEF, VALUE_BYTES, bulk_key, compare, fill};
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;

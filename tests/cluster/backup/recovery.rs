@@ -1,7 +1,7 @@
 //! Jobs and watches across the recovery of ranges, which may lose writes that they have seen. With TLS and logins.
 
-use crate::commands::{JOB_ERRORS, folder_of, limit, start_secured};
-use crate::state::{bulk_key, compare, fill};
+use super::commands::{JOB_ERRORS, folder_of, limit, start_secured};
+use super::state::{bulk_key, compare, fill};
 use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::{Error, WatchQuery};

@@ -1,7 +1,7 @@
 //! Undoing a mistake without a backup.
 
-use crate::commands::{Administrator, JOB_ERRORS, folder_of, limit, smallest};
-use crate::state::{VALUE_BYTES, bulk_key, compare, fill};
+use super::commands::{Administrator, JOB_ERRORS, folder_of, limit, smallest};
+use super::state::{VALUE_BYTES, bulk_key, compare, fill};
 use anyhow::{Result, ensure};
 use rangedb_client::TransactionOptions;
 use rangedb_tests::{ProcessCluster, admin, wait};

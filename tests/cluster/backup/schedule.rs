@@ -1,7 +1,7 @@
 //! Regular and incremental backups.
 
-use crate::commands::{Administrator, JOB_ERRORS, folder_of, limit, smallest, version};
-use crate::state::{bulk_key, compare, fill};
+use super::commands::{Administrator, JOB_ERRORS, folder_of, limit, smallest, version};
+use super::state::{bulk_key, compare, fill};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::RangeQuery;
 use rangedb_tests::{ProcessCluster, wait};

@@ -1,8 +1,8 @@
 //! Stores that refuse writes or lack features, and wrong settings for them.
 
-use crate::commands::{Administrator, folder_of, key_option, smallest};
-use crate::s3::{self, S3Server};
-use crate::state::compare;
+use super::commands::{Administrator, folder_of, key_option, smallest};
+use super::s3::{self, S3Server};
+use super::state::compare;
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
 use rangedb_tests::{ProcessCluster, Topology};

@@ -1,7 +1,7 @@
 //! A large amount of data is loaded, is split into ranges of the configured size, and leaves nothing behind when it
 //! is deleted.
 
-use crate::nodes::node_id;
+use super::nodes::node_id;
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rand::rngs::StdRng;

@@ -1,8 +1,6 @@
 //! Clusters whose ranges split, merge and move under constant writes. Every test runs a workload that records
 //! acknowledged writes, and checks the cluster against the record.
 
-#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
-
 mod bulk;
 mod hot;
 mod idle;

@@ -1,6 +1,6 @@
 //! Nodes join, drain and fail permanently under constant writes.
 
-use crate::sizes::wait_for_range_count;
+use super::sizes::wait_for_range_count;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
 use rangedb_client::proto::{DrainNodeRequest, RangeStatus, RemoveNodeRequest};

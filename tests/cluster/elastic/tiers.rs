@@ -1,6 +1,6 @@
 //! Ranges move between hot and cold nodes (`docs/internals/cold-data.md`).
 
-use crate::nodes::node_id;
+use super::nodes::node_id;
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rand::rngs::StdRng;

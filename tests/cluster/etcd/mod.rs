@@ -1,4 +1,4 @@
-//! Watches, leases, locks and elections of the etcd API. `tests/etcd` has the tests with outside programs.
+//! Watches, leases, locks and elections of the etcd API. `tests/ecosystem/etcd` has the tests with outside programs.
 
 mod endings;
 mod leases;

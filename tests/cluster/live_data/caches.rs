@@ -3,7 +3,7 @@
 //!
 //! An exact LRU cache of the same size is simulated beside it, with the same accesses in the same order.
 
-use crate::limits::set;
+use super::limits::set;
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;

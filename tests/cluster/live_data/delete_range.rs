@@ -1,7 +1,7 @@
 //! DeleteRange over ten ranges is atomic: every read sees all keys of the span or none, while gateways are killed in the
 //! middle of it and the ranges split and merge.
 
-use crate::calls::Callers;
+use super::calls::Callers;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;

@@ -3,8 +3,6 @@
 //!
 //! `RANGEDB_TEST_SECONDS=60` runs the tests with faults for longer, and the cache at its full size.
 
-#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
-
 mod caches;
 mod calls;
 mod counts;

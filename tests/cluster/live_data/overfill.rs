@@ -1,6 +1,6 @@
 //! Attempts to write more into a key space than its byte limit allows.
 
-use crate::limits::{BYTES_MAX, VALUE_BYTES, is_full, live_bytes, set};
+use super::limits::{BYTES_MAX, VALUE_BYTES, is_full, live_bytes, set};
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use rangedb_client::proto::{

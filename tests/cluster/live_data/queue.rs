@@ -3,7 +3,7 @@
 //! `RANGEDB_TEST_ROUNDS` sets the number of trims. The work is what the engines of all nodes count: seeks and steps.
 //! Garbage collection reads a range twice a minute whatever is written to it, so its steps are left out.
 
-use crate::limits;
+use super::limits;
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;

@@ -1,6 +1,6 @@
 //! Later writes renew, replace and remove a time to live, and a condition fails if its key expires during the commit.
 
-use crate::calls::{expiry, wait_until_passed};
+use super::calls::{expiry, wait_until_passed};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::{GetRequest, GetResponse, PutRequest};
 use rangedb_client::{Client, Conditional, Operations, TransactionOptions, Version};

@@ -4,7 +4,7 @@
 //! Time is that of the timestamp oracle: once a write was acknowledged at or above the expiry of a value, no read that
 //! begins later may return the value.
 
-use crate::calls::{expiry, now, wait_until_passed};
+use super::calls::{expiry, now, wait_until_passed};
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::proto::PutRequest;

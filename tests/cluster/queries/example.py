@@ -9,7 +9,7 @@ from pathlib import Path
 
 import harness
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/develop/queries.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/develop/queries.md"
 # A command with its continued lines, and what it prints.
 COMMAND = re.compile(r"^\$ (.*(?:\n {4}.*)*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 FACTS = re.compile(r'with the index \S+|^(?:index|scan)\b|"succeeded":\w+|"columns":\[.*?\]', re.MULTILINE)

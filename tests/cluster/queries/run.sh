@@ -4,7 +4,7 @@
 # `run.sh previous PROGRAMS` tests them together with the programs in RANGEDB_PREVIOUS_BIN_DIR.
 set -euo pipefail
 RANGEDB_BIN_DIR=$(realpath "$2")
-export RANGEDB_BIN_DIR PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=../support
+export RANGEDB_BIN_DIR PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=../../support
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
 case $1 in

@@ -5,5 +5,5 @@ set -euo pipefail
 RANGEDB_BIN_DIR=$(realpath "$1")
 shift
 cd "$(dirname "${BASH_SOURCE[0]}")"
-export RANGEDB_BIN_DIR PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=../support
+export RANGEDB_BIN_DIR PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=../../support
 exec python3 -m unittest --verbose "$@"

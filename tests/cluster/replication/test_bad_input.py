@@ -102,7 +102,7 @@ class BadInput(RegionsTest):
         self.assert_no_link(self.west, "part")
 
     def test_a_source_of_another_release(self):
-        script = Path(__file__).parents[2] / "deploy/build-commit.sh"
+        script = Path(__file__).parents[3] / "deploy/build-commit.sh"
         programs = Path(subprocess.check_output([script, OLD_RELEASE], text=True).splitlines()[-1])
         folder, address, http = self.east.folder, free_address(), free_address()
         own = ["--data-dir", folder / "old", "--listen", address, "--http-listen", http]

@@ -8,7 +8,7 @@ from pathlib import Path
 from launcher import ENVIRONMENT, WAIT_SECONDS
 from regions import RegionsTest
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/operate/replication.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/operate/replication.md"
 
 
 class Drill(RegionsTest):

@@ -1,4 +1,4 @@
-//! The Rust client passes the scenarios that all clients share (`tests/scenarios/README.md`).
+//! The Rust client passes the scenarios that all clients share (`tests/ecosystem/scenarios/README.md`).
 
 mod file;
 mod runner;
@@ -21,7 +21,7 @@ const NEEDS_EXACT_TIME: &str = "a held lock is renewed beyond its time";
 #[tokio::test(flavor = "multi_thread")]
 async fn the_rust_client_passes_the_scenarios() -> Result<()> {
     let mut scenarios: Vec<Scenario> =
-        serde_json::from_str(include_str!("../../scenarios/scenarios.json"))?;
+        serde_json::from_str(include_str!("../../ecosystem/scenarios/scenarios.json"))?;
     scenarios.retain(|scenario| scenario.name != NEEDS_EXACT_TIME);
     let cluster = InProcessCluster::start(1, 1, 1).await?;
     let client = cluster.client().await?.with_timeout(CALL_LIMIT);

@@ -1,7 +1,5 @@
 //! Transactions on clusters of separate processes, which are killed and whose ranges change meanwhile.
 
-#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
-
 mod abandoned;
 mod bank;
 mod booking;

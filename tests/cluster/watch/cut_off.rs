@@ -1,8 +1,8 @@
 //! Watches at a gateway that its clients reach, and that does not reach placement.
 
-use crate::commands::{LIMIT, next_change};
-use crate::gateway::Gateway;
-use crate::streams::{open_now, watch};
+use super::commands::{LIMIT, next_change};
+use super::gateway::Gateway;
+use super::streams::{open_now, watch};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::WatchRequest;
 use rangedb_client::{Client, Credentials, Options, WatchQuery};

@@ -1,7 +1,7 @@
 //! A watch leaves the ranges quiescent in which nothing changes, and costs next to no processor time.
 
-use crate::gateway::Gateway;
-use crate::streams::{open_now, watch};
+use super::gateway::Gateway;
+use super::streams::{open_now, watch};
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_client::Client;

@@ -1,8 +1,8 @@
 //! How soon a watch at another gateway gets a change, beside the time that the write takes, and how many changes it gets
 //! a second. The figures are printed.
 
-use crate::gateway::Gateway;
-use crate::streams::{OpenStream, open_now, watch};
+use super::gateway::Gateway;
+use super::streams::{OpenStream, open_now, watch};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
 use rangedb_tests::logs::PEER_LOST;

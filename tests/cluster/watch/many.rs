@@ -1,7 +1,7 @@
 //! Thousands of watches need little memory, and each gets every change of its keys.
 
-use crate::gateway::Gateway;
-use crate::streams::{OpenStream, open_now, watch};
+use super::gateway::Gateway;
+use super::streams::{OpenStream, open_now, watch};
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};

@@ -3,8 +3,6 @@
 //!
 //! `RANGEDB_TEST_ROUNDS` sets the number of watches or ranges.
 
-#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
-
 mod commands;
 mod cut_off;
 mod gateway;

@@ -1,6 +1,6 @@
 //! What happens to one prefix has no effect on the others.
 
-use crate::commands::{
+use super::commands::{
     LIMIT, administer, check_no_rewind, is_too_old, next_change, start_smallest,
 };
 use anyhow::{Context as _, Result, ensure};

@@ -1,6 +1,6 @@
 //! Versions whose history is no longer whole are refused, on whichever replica and in whichever cluster.
 
-use crate::commands::{
+use super::commands::{
     LIMIT, administer, check_no_rewind, is_too_old, next_change, start_smallest,
 };
 use anyhow::{Result, ensure};

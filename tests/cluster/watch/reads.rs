@@ -1,6 +1,6 @@
 //! How many requests to storage nodes a write causes for watches.
 
-use crate::commands::{LIMIT, next_change, start_smallest};
+use super::commands::{LIMIT, next_change, start_smallest};
 use anyhow::{Result, ensure};
 use rangedb_client::WatchQuery;
 use rangedb_tests::{ProcessCluster, admin, etcd, http, wait};

@@ -1,7 +1,7 @@
 //! A client that stops reading its watch holds little memory and delays nobody. It goes on without a loss.
 
-use crate::gateway::Gateway;
-use crate::streams::{OpenStream, check_end, open_now, watch};
+use super::gateway::Gateway;
+use super::streams::{OpenStream, check_end, open_now, watch};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
 use rangedb_tests::logs::PEER_LOST;

@@ -1,6 +1,6 @@
 //! The maximum age of a stale read is a bound: its session and the kept versions may ask for a newer state.
 
-use crate::commands::{administer, start_smallest};
+use super::commands::{administer, start_smallest};
 use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::{Condition, Consistency, Error, RangeQuery, TransactionOptions, Version};

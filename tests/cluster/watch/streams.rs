@@ -1,6 +1,6 @@
 //! One Watch call, and the record of what it has delivered.
 
-use crate::gateway::Gateway;
+use super::gateway::Gateway;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::{RetryAdvice, WatchRequest, WatchResponse};
 use rangedb_proto::error::detail_of;

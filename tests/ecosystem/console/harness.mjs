@@ -7,12 +7,12 @@ import { createRequire } from "node:module";
 import { after } from "node:test";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
-import { runCli, waitUntil } from "../support/launcher.mjs";
+import { runCli, waitUntil } from "../../support/launcher.mjs";
 
 const { chromium } = createRequire(`${process.env.RANGEDB_NODE_TOOLS}/`)("playwright-core");
 const run = promisify(execFile);
 const offset = Number(process.env.RANGEDB_CLUSTER_PORT_OFFSET);
-const CLUSTER_SCRIPT = fileURLToPath(new URL("../../deploy/cluster.sh", import.meta.url));
+const CLUSTER_SCRIPT = fileURLToPath(new URL("../../../deploy/cluster.sh", import.meta.url));
 
 export const [HTTP, GRPC, PEER] = [8080, 8081, 8281].map((port) => `127.0.0.1:${port + offset}`);
 /** The time within which a fault must be on the page. */

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { existsSync, readFileSync } from "node:fs";
 import { after, test } from "node:test";
-import { newFolder, Server } from "../support/launcher.mjs";
+import { newFolder, Server } from "../../support/launcher.mjs";
 import { cli, GRPC, HTTP, open, PEER, shows, startBrowser, until } from "./harness.mjs";
 
 const folder = newFolder();

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { after, test } from "node:test";
-import { startDatabase } from "../support/launcher.mjs";
+import { startDatabase } from "../../support/launcher.mjs";
 import { cli, open, shows, startBrowser } from "./harness.mjs";
 
 async function startDev() {

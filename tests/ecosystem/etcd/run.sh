@@ -3,12 +3,12 @@
 # further ones are for the part. Exits with 77 (skipped) if the part cannot run on this machine.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/../../deploy/lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
 part=$1
 RANGEDB_BIN_DIR=$(realpath "$2")
 export RANGEDB_BIN_DIR PYTHONDONTWRITEBYTECODE=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONPATH=$repository/tests/support
 shift 2
-here=$repository/tests/etcd
+here=$repository/tests/ecosystem/etcd
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb
 
 skip() {

@@ -24,7 +24,7 @@ from network import DOMAIN, HOST, Bridge, Services, resolver_settings
 from objects import FAILURES
 from volumes import Provisioner
 
-CHART = Path(__file__).resolve().parents[2] / "deploy/helm/rangedb"
+CHART = Path(__file__).resolve().parents[3] / "deploy/helm/rangedb"
 TOOLS = CACHE / "helm-4/bin"
 KUBECTL_IMAGE = re.search(r"kubectlImage: (\S+)", (CHART / "values.yaml").read_text())[1]
 WAIT_SECONDS = 600

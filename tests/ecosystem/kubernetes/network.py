@@ -36,7 +36,7 @@ def resolver_settings(namespace):
 
 class Bridge:
     def __init__(self):
-        assert [name for _, name in socket.if_nameindex()] == ["lo"], "tests/kubernetes/run.sh starts these tests"
+        assert [name for _, name in socket.if_nameindex()] == ["lo"], "run.sh in this folder starts these tests"
         ip(
             *["link set lo up", "link add name pods address 02:00:00:00:00:01 type bridge", "link set pods up"],
             *[f"address add {HOST}/16 dev pods", f"route add local {SERVICES} dev lo"],

@@ -4,11 +4,11 @@
 #   run.sh SCRIPT PROGRAMS [ARGUMENT…]   runs SCRIPT.py of this folder on a Kubernetes control plane; needs root
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/../../deploy/lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
 script=$1
 export PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
-export PYTHONPATH=$repository/tests/support:$repository/tests/etcd:$repository/tests/kubernetes
-[[ $script == *.py ]] || script=$repository/tests/kubernetes/$script.py
+export PYTHONPATH=$repository/tests/support:$repository/tests/ecosystem/etcd:$repository/tests/ecosystem/kubernetes
+[[ $script == *.py ]] || script=$repository/tests/ecosystem/kubernetes/$script.py
 
 skip() {
     say "$(basename "$script"): skipped: $*"

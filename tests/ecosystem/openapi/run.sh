@@ -4,7 +4,7 @@
 # programs. Exits with 77 (skipped) without npm or a package index.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/../../deploy/lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
 programs=$(realpath "$1")
 seconds=${RANGEDB_TEST_SECONDS:-300}
 
@@ -16,7 +16,7 @@ skip() {
 command -v npm >/dev/null || skip "npm is missing"
 folder=$(mktemp -d)
 trap 'end_process "$folder" dev TERM 15; rm -rf "$folder"' EXIT
-cp "$repository"/tests/openapi/* "$folder"
+cp "$repository"/tests/ecosystem/openapi/* "$folder"
 cd "$folder"
 python3 -m venv venv
 timeout 600 venv/bin/pip install --quiet --disable-pip-version-check --retries 1 --requirement requirements.txt ||

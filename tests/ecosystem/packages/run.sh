@@ -4,7 +4,7 @@
 #   install    `cargo install` and `pip install` from the git URL of this repository, at its last commit
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/../../deploy/lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
 
 dist=$(realpath -m "${RANGEDB_DIST_DIR:-$repository/dist}")
 work=$(mktemp -d)
@@ -95,7 +95,7 @@ case ${1:-} in
         python3 -m zipfile --extract "$dist"/rangedb-*.whl unpacked/wheel
         tar -xf "$dist"/rangedb-*.tar.gz -C unpacked/sdist
         tar -xf "$dist"/rangedb-*.tgz -C unpacked/npm
-        "$repository/tests/packages/links.py" archive deb unpacked/*
+        "$repository/tests/ecosystem/packages/links.py" archive deb unpacked/*
 
         cd "$repository"
         "${CARGO:-cargo}" package --locked --allow-dirty -p rangedb-types -p rangedb-host -p rangedb-proto -p rangedb-grpc -p rangedb-client

@@ -3,7 +3,7 @@
 # serves with the other engines, and refuses what needs RocksDB. With the path of such a program, only runs that.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/../../deploy/lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
 program=${1:+$(realpath "$1")}
 cd "$repository"
 

@@ -12,7 +12,7 @@ from types import ModuleType
 
 from rangedb import Client, Increment
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/develop/recipes.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/develop/recipes.md"
 JOB_SECONDS = 0.05
 
 

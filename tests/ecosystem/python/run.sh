@@ -3,7 +3,7 @@
 # database. The first argument is the profile of the binaries (debug or release); further arguments are for pytest.
 # Exits with 77 (skipped) if no package index is reachable, so that this differs from a failure.
 set -euo pipefail
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 # shellcheck source=deploy/lib.sh
 . deploy/lib.sh
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
@@ -27,9 +27,9 @@ pip wheel --quiet --no-deps --wheel-dir wheel source/client/python
 pip install --quiet wheel/*.whl
 # The package must work with its declared dependencies only.
 python -c 'import rangedb'
-pip install --quiet --requirement "$repository/tests/python/requirements.txt"
+pip install --quiet --requirement "$repository/tests/ecosystem/python/requirements.txt"
 
 # SIGINT instead of SIGTERM, so that the tests stop the processes they started. No caches are left in the
 # repository.
 RANGEDB_BIN_DIR=$target/$profile PYTHONPATH=$repository/tests/support timeout --signal INT --kill-after 60 1200 \
-    python -B -m pytest -p no:cacheprovider "$repository/tests/python" "$@"
+    python -B -m pytest -p no:cacheprovider "$repository/tests/ecosystem/python" "$@"

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from launcher import ENVIRONMENT, free_port, program, scratch_folder, wait_until
 
-REPOSITORY = Path(__file__).resolve().parents[2]
+REPOSITORY = Path(__file__).resolve().parents[3]
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 # A command with its here-document, if it has one, and its output.
 STEP = re.compile(r"^\$ (.*<<'END'\n(?:.*\n)*?END|.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
@@ -130,5 +130,5 @@ def test_other_output_is_noticed(printed):
 def test_the_manual_of_the_archive_has_no_dead_link(tmp_path):
     subprocess.run([sys.executable, REPOSITORY / "deploy/copy-documents.py", "--help"], cwd=tmp_path, check=True)
     assert not list(tmp_path.iterdir())
-    for script in ("deploy/copy-documents.py", "tests/packages/links.py"):
+    for script in ("deploy/copy-documents.py", "tests/ecosystem/packages/links.py"):
         subprocess.run([sys.executable, REPOSITORY / script, tmp_path], check=True)

@@ -9,7 +9,7 @@ from databases import STOP_SECONDS, Cluster
 from launcher import wait_until
 from rangedb import Client, Conflict, InvalidArgument, RangeDBError
 
-REPOSITORY = Path(__file__).resolve().parent.parent.parent
+REPOSITORY = Path(__file__).resolve().parents[3]
 
 
 def keys(entries, prefix):

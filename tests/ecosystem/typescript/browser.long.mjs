@@ -8,7 +8,7 @@ import { createRequire } from "node:module";
 import { delimiter, join } from "node:path";
 import { it } from "node:test";
 import { Client } from "rangedb";
-import { database, newPrefix, startGateway } from "../support/launcher.mjs";
+import { database, newPrefix, startGateway } from "../../support/launcher.mjs";
 
 const { chromium } = createRequire(`${process.env.RANGEDB_NODE_TOOLS}/`)("playwright-core");
 const PAGE = '<!doctype html><script type="importmap">{"imports": {"rangedb": "/index.js"}}</script>';

@@ -14,7 +14,7 @@ import {
   UnavailableError,
   VersionTooOldError,
 } from "rangedb";
-import { database, freeAddress, newPrefix, waitUntil } from "../support/launcher.mjs";
+import { database, freeAddress, newPrefix, waitUntil } from "../../support/launcher.mjs";
 
 async function connect(options) {
   return [new Client((await database()).url, options), newPrefix()];

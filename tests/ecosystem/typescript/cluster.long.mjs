@@ -3,7 +3,7 @@
 import { deepEqual, equal, ok } from "node:assert/strict";
 import { it } from "node:test";
 import { Client, OutcomeUnknownError } from "rangedb";
-import { cli, freeAddress, newFolder, Server, startGateway, waitUntil } from "../support/launcher.mjs";
+import { cli, freeAddress, newFolder, Server, startGateway, waitUntil } from "../../support/launcher.mjs";
 
 const CLIENTS = 64;
 /** The number of increments before and after each kill. */

@@ -3,7 +3,7 @@
 import { equal, ok, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Client, InvalidArgumentError, OutcomeUnknownError } from "rangedb";
-import { database, newPrefix, startDatabase, waitUntil } from "../support/launcher.mjs";
+import { database, newPrefix, startDatabase, waitUntil } from "../../support/launcher.mjs";
 import { losingAnswer } from "./lossy.mjs";
 
 const timeoutMs = 20_000;

@@ -3,7 +3,7 @@
 import { deepEqual, equal, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Client, ConflictError } from "rangedb";
-import { database, newPrefix } from "../support/launcher.mjs";
+import { database, newPrefix } from "../../support/launcher.mjs";
 
 /** A transaction that has read a key in every way without a conflict. Another caller has changed that key. */
 async function readOutdated() {

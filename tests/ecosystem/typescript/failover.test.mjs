@@ -3,7 +3,7 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Client, OutcomeUnknownError, UnavailableError, VersionTooOldError } from "rangedb";
-import { database, newPrefix, twoGateways } from "../support/launcher.mjs";
+import { database, newPrefix, twoGateways } from "../../support/launcher.mjs";
 import { losingAnswer, lossy } from "./lossy.mjs";
 
 const COMMIT = "POST /transactions/commit";

@@ -4,7 +4,7 @@ import { deepEqual, equal, match } from "node:assert/strict";
 import { existsSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { it } from "node:test";
-import { cli, freeAddress, newFolder, Server, startScript, waitUntil } from "../support/launcher.mjs";
+import { cli, freeAddress, newFolder, Server, startScript, waitUntil } from "../../support/launcher.mjs";
 
 /** Runs in a process of its own, because Node reads NODE_EXTRA_CA_CERTS at its start. */
 const CALLER = `

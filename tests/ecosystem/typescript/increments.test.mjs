@@ -3,7 +3,7 @@
 import { deepEqual, equal, rejects, throws } from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Client, ConflictError, InvalidArgumentError, NotANumberError, OverflowError } from "rangedb";
-import { database, newPrefix } from "../support/launcher.mjs";
+import { database, newPrefix } from "../../support/launcher.mjs";
 
 const READS = {
   get: (txn, key) => txn.get(key),

@@ -3,7 +3,7 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Client, LockLostError } from "rangedb";
-import { database, newPrefix, startScript, waitUntil } from "../support/launcher.mjs";
+import { database, newPrefix, startScript, waitUntil } from "../../support/launcher.mjs";
 import { losingAnswer, lossy } from "./lossy.mjs";
 
 async function connect(test, options) {

@@ -21,7 +21,7 @@ import {
   startGateway,
   startScript,
   waitUntil,
-} from "../support/launcher.mjs";
+} from "../../support/launcher.mjs";
 
 const HOUR_MS = 3_600_000;
 const SECOND = { timeoutMs: 1000 };

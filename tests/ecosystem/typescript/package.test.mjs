@@ -6,7 +6,7 @@ import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { describe, it } from "node:test";
 import { promisify } from "node:util";
-import { cli, database, startScript } from "../support/launcher.mjs";
+import { cli, database, startScript } from "../../support/launcher.mjs";
 
 describe("package", { concurrency: true }, () => {
   const tools = process.env.RANGEDB_NODE_TOOLS;

@@ -3,7 +3,7 @@
 import { deepEqual, equal, match, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Client, InvalidArgumentError, UnavailableError } from "rangedb";
-import { database, newPrefix } from "../support/launcher.mjs";
+import { database, newPrefix } from "../../support/launcher.mjs";
 
 const BIG = 2n ** 64n + 1n;
 const ODD = `x' OR 'a' = 'a" -- \0é😀 12345678901234567890`;

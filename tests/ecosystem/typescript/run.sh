@@ -4,7 +4,7 @@
 # (skipped) if the Node tools cannot be installed.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/../../deploy/lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
 RANGEDB_BIN_DIR=$(realpath "$1")
 RANGEDB_NODE_TOOLS=$("$repository/deploy/node-tools.sh")
 export RANGEDB_BIN_DIR RANGEDB_NODE_TOOLS
@@ -13,10 +13,11 @@ shift
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 package=$("$repository/deploy/npm-package.sh" "$folder")
-mkdir "$folder/typescript" "$folder/support"
+suite=$folder/ecosystem/typescript
+mkdir -p "$suite" "$folder/support"
 cp "$repository/tests/support/launcher.mjs" "$folder/support/"
-cp "$repository"/tests/typescript/*.{mjs,ts} "$repository/tests/scenarios/scenarios.json" "$folder/typescript/"
-cd "$folder/typescript"
+cp "$repository"/tests/ecosystem/{typescript/*.{mjs,ts},scenarios/scenarios.json} "$suite/"
+cd "$suite"
 echo '{"private": true, "type": "module"}' >package.json
 npm install --loglevel error --offline --no-audit --no-fund "$package" >/dev/null
 

@@ -1,10 +1,10 @@
-// Runs the scenarios that all clients share. tests/scenarios/README.md describes their steps.
+// Runs the scenarios that all clients share. tests/ecosystem/scenarios/README.md describes their steps.
 
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { describe, it } from "node:test";
 import * as rangedb from "rangedb";
-import { database, newPrefix } from "../support/launcher.mjs";
+import { database, newPrefix } from "../../support/launcher.mjs";
 
 class ApplicationError extends Error {}
 

@@ -3,7 +3,7 @@
 import { deepEqual, equal, ok, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Client, ConflictError } from "rangedb";
-import { database, newPrefix } from "../support/launcher.mjs";
+import { database, newPrefix } from "../../support/launcher.mjs";
 
 const KEYS = 2000;
 const WRITERS = 16;

@@ -3,7 +3,7 @@
 import { equal, ok, rejects } from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Client, LockTimeoutError } from "rangedb";
-import { database, newPrefix, waitUntil } from "../support/launcher.mjs";
+import { database, newPrefix, waitUntil } from "../../support/launcher.mjs";
 
 /** Below the time after which a waiter tries out of turn. */
 const LIMIT_MS = 50_000;

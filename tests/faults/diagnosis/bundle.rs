@@ -1,7 +1,7 @@
 //! `admin debug bundle` in a cluster with TLS and logins: who gets one, what it contains, and what it must not.
 
-use crate::cli::{Cli, LIMIT};
-use crate::conflicts::lose_transaction;
+use super::cli::{Cli, LIMIT};
+use super::conflicts::lose_transaction;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::child::run_installed;
 use rangedb_tests::logs::UNDER_FAULTS;

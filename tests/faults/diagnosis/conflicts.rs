@@ -1,6 +1,6 @@
 //! The keys with the most conflicts, in `admin doctor` and in the console's document.
 
-use crate::cli::{Cli, LIMIT};
+use super::cli::{Cli, LIMIT};
 use anyhow::{Result, ensure};
 use rangedb_client::{Client, Condition, Error, TransactionOptions};
 use rangedb_tests::logs::UNDER_FAULTS;

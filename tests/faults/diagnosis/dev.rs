@@ -1,7 +1,7 @@
 //! A fresh `rangedb-cli dev`: how much disk it takes, and what the commands of administrators say about it.
 
-use crate::cli::{Cli, LIMIT};
-use crate::doctor::wait_until_healthy;
+use super::cli::{Cli, LIMIT};
+use super::doctor::wait_until_healthy;
 use anyhow::{Result, ensure};
 use rand::RngCore as _;
 use rangedb_client::Client;

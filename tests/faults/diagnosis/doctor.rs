@@ -1,6 +1,6 @@
 //! `admin doctor` while processes are killed and frozen.
 
-use crate::cli::{Cli, LIMIT};
+use super::cli::{Cli, LIMIT};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::{ProcessCluster, Topology, admin, wait};

@@ -1,8 +1,8 @@
 //! The calls of `rangedb-cli` in the documentation: all of them parse, and the routine tasks of docs/operate work.
 
-use crate::cli::{Cli, LIMIT};
-use crate::doctor::wait_until_healthy;
-use crate::markdown::{DocumentedCommand, commands};
+use super::cli::{Cli, LIMIT};
+use super::doctor::wait_until_healthy;
+use super::markdown::{DocumentedCommand, commands};
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser as _;
 use clap::error::{ContextKind, ErrorKind};

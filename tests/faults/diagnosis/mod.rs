@@ -1,8 +1,6 @@
 //! The procedures of administrators, through `rangedb-cli` against real processes: `admin doctor`, debug bundles,
 //! rolling restarts and upgrades, and the commands in the documentation.
 
-#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
-
 mod bundle;
 mod cli;
 mod conflicts;

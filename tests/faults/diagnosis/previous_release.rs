@@ -1,9 +1,9 @@
 //! Today's programs together with the real ones of the previous release, which has feature level 3. `make upgrade-test`
 //! builds those and names their folder in `RANGEDB_PREVIOUS_BIN_DIR`; without it these tests fail.
 
-use crate::cli::{Cli, LIMIT};
-use crate::dev::Dev;
-use crate::rolling::{Load, roll};
+use super::cli::{Cli, LIMIT};
+use super::dev::Dev;
+use super::rolling::{Load, roll};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
 use rangedb_client::proto::GetUpgradeRequest;

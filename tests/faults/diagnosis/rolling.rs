@@ -1,7 +1,7 @@
 //! The procedure of docs/internals/feature-levels.md under load: the test restarts what `admin upgrade check` names,
 //! and waits for nothing else. `RANGEDB_TEST_ROUNDS` adds pairs of upgrades and rollbacks.
 
-use crate::cli::{Cli, LIMIT};
+use super::cli::{Cli, LIMIT};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::{Client, Error, Options, TransactionOptions, TransactionScope};
 use rangedb_tests::logs::PEER_LOST;

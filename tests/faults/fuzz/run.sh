@@ -3,16 +3,16 @@
 # in fuzz/inputs of the target folder. `run.sh TARGET FILE` repeats one input.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/../../deploy/lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
 input=
 [ ! -f "${2:-}" ] || input=$(realpath "$2")
 cd "$repository"
-mapfile -t targets < <(basename -s .rs tests/fuzz/targets/*.rs)
+mapfile -t targets < <(basename -s .rs tests/faults/fuzz/targets/*.rs)
 [ $# -eq 0 ] || targets=("$@")
 
 cargo fuzz --version >/dev/null 2>&1 || cargo install --locked --debug cargo-fuzz
 # The versions of the workspace. Cargo adds libFuzzer, and removes what is not needed.
-cp Cargo.lock tests/fuzz/Cargo.lock
+cp Cargo.lock tests/faults/fuzz/Cargo.lock
 CARGO_TARGET_DIR=$(realpath -m "$target_dir/fuzz")
 scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
@@ -21,7 +21,8 @@ export CARGO_TARGET_DIR
 # A sanitizer needs a nightly toolchain, and our code has no unsafe parsers. With RUSTFLAGS set, deploy/cargo.sh would
 # override the flags that instrument the code.
 fuzz() { # COMMAND ARGUMENT…
-    env -u RUSTFLAGS -u CARGO_ENCODED_RUSTFLAGS deploy/cargo.sh fuzz "$1" --dev --sanitizer none --fuzz-dir tests/fuzz "${@:2}"
+    env -u RUSTFLAGS -u CARGO_ENCODED_RUSTFLAGS deploy/cargo.sh fuzz "$1" --dev --sanitizer none \
+        --fuzz-dir tests/faults/fuzz "${@:2}"
 }
 
 if [ -n "$input" ]; then

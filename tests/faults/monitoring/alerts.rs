@@ -1,8 +1,8 @@
 //! Every alert is quiet in a healthy cluster, and fires when its fault is injected.
 
-use crate::drill::{Drill, PREFIX};
-use crate::prometheus::RULES;
-use crate::{LIMIT, dashboards, storage_states};
+use super::drill::{Drill, PREFIX};
+use super::prometheus::RULES;
+use super::{LIMIT, dashboards, storage_states};
 use anyhow::{Result, bail, ensure};
 use rand::RngCore as _;
 use rangedb_client::Client;
@@ -18,7 +18,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 use tokio_util::task::AbortOnDropHandle;
 
-const RUNBOOK: &str = include_str!("../../docs/operate/alerts.md");
+const RUNBOOK: &str = include_str!("../../../docs/operate/alerts.md");
 
 // The alerts of each test.
 const SLOW: &[&str] = &[

@@ -1,6 +1,6 @@
 //! A receiver for OTLP over gRPC, with the service that the OpenTelemetry project generates from its protocol.
 
-use crate::LIMIT;
+use super::LIMIT;
 use anyhow::{Result, ensure};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,

@@ -1,17 +1,17 @@
 //! Checks the dashboards and the rules against the metrics of a running cluster.
 
-use crate::LIMIT;
-use crate::drill::{BUSY_KEY, Drill};
-use crate::prometheus::{Prometheus, RULES, list};
+use super::LIMIT;
+use super::drill::{BUSY_KEY, Drill};
+use super::prometheus::{Prometheus, RULES, list};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::{ProcessCluster, admin, wait};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
 const DASHBOARDS: [&str; 3] = [
-    include_str!("../../deploy/monitoring/dashboards/overview.json"),
-    include_str!("../../deploy/monitoring/dashboards/storage.json"),
-    include_str!("../../deploy/monitoring/dashboards/cluster.json"),
+    include_str!("../../../deploy/monitoring/dashboards/overview.json"),
+    include_str!("../../../deploy/monitoring/dashboards/storage.json"),
+    include_str!("../../../deploy/monitoring/dashboards/cluster.json"),
 ];
 const FAMILIES_MIN: usize = 15;
 

@@ -1,8 +1,8 @@
 //! Checks alerts against a cluster under light load. Invariant: a drill passes only if each of its alerts was first
 //! quiet and then fired.
 
-use crate::LIMIT;
-use crate::prometheus::{Prometheus, list};
+use super::LIMIT;
+use super::prometheus::{Prometheus, list};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
 use rangedb_tests::{ProcessCluster, ServerProcess, wait};

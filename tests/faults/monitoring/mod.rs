@@ -1,8 +1,6 @@
 //! What an operator sees: Prometheus scrapes real clusters with the files of `deploy/monitoring`, and a receiver for
 //! OTLP gets their traces. `deploy/setup.sh test` installs Prometheus.
 
-#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
-
 mod alerts;
 mod collector;
 mod dashboards;

@@ -1,7 +1,7 @@
 //! A Prometheus server with the configuration and the rules of `deploy/monitoring`. Only addresses and times are
 //! changed: a minute of a window lasts a second, and so does every `for`. Thresholds stay as they are.
 
-use crate::LIMIT;
+use super::LIMIT;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::{ProcessCluster, http, ports, wait};
 use serde_json::Value;
@@ -9,8 +9,8 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Child, Command};
 
-pub const RULES: &str = include_str!("../../deploy/monitoring/alerts.yml");
-const CONFIGURATION: &str = include_str!("../../deploy/monitoring/prometheus.yml");
+pub const RULES: &str = include_str!("../../../deploy/monitoring/alerts.yml");
+const CONFIGURATION: &str = include_str!("../../../deploy/monitoring/prometheus.yml");
 
 /// A port of the example's machines, and the addresses that replace these.
 type Targets = (u16, Vec<String>);

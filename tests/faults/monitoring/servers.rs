@@ -1,7 +1,7 @@
 //! The same files with `rangedb-cli server`, whose three parts have one HTTP port.
 
-use crate::prometheus::Prometheus;
-use crate::{dashboards, drill};
+use super::prometheus::Prometheus;
+use super::{dashboards, drill};
 use anyhow::{Result, ensure};
 use rangedb_client::Client;
 use rangedb_tests::server::{Server, endpoints};
@@ -19,7 +19,7 @@ async fn servers_count_once_and_their_lost_majority_raises_an_alert() -> Result<
     let http: Vec<_> = servers.iter().filter_map(|server| server.http_listen.clone()).collect();
     let prometheus = Prometheus::start_for_servers(folder.path(), &http)?;
     let connect = async || Ok(Client::connect(clients.clone()).await?);
-    let client = wait::until("a server answers", crate::LIMIT, connect).await?;
+    let client = wait::until("a server answers", super::LIMIT, connect).await?;
     admin::wait_until_replicated(&client, 3).await?;
     let _load = drill::load(&client);
     prometheus.wait_until_scraped().await?;

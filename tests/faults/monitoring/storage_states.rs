@@ -1,8 +1,8 @@
 //! The states of engines, tiers, interval sync and encryption raise their alerts, and `admin doctor` names them.
 
-use crate::LIMIT;
-use crate::alerts::{fill_disk, set_variable};
-use crate::drill::Drill;
+use super::LIMIT;
+use super::alerts::{fill_disk, set_variable};
+use super::drill::Drill;
 use anyhow::{Context as _, Result, ensure};
 use rand::RngCore as _;
 use rangedb_tests::logs::{MAJORITY_LOST, UNDER_FAULTS};

@@ -1,7 +1,7 @@
 //! Traces reach from the application through gateway and storage node to placement, if they are sampled.
 
-use crate::LIMIT;
-use crate::collector::{APPLICATION_SPAN, Collector};
+use super::LIMIT;
+use super::collector::{APPLICATION_SPAN, Collector};
 use anyhow::{Result, ensure};
 use rangedb_client::{Client, Condition, with_traceparent};
 use rangedb_tests::{ProcessCluster, Topology, admin, http, logs, ports, wait};

@@ -1,6 +1,6 @@
 //! Requests whose keys are permitted only in part: they are refused as a whole, and change nothing.
 
-use crate::users::{ensure_denied, limited};
+use super::users::{ensure_denied, limited};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::stream;

@@ -1,6 +1,6 @@
 //! The audit log under logrotate, and on a named pipe.
 
-use crate::SMALL;
+use super::SMALL;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::{ProcessCluster, wait};

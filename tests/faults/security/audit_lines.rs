@@ -1,6 +1,6 @@
 //! What refusals tell their callers, and under which names they and changes are audited.
 
-use crate::{ATTACKED, Report, SMALL};
+use super::{ATTACKED, Report, SMALL};
 use anyhow::{Context as _, Result, ensure};
 use prost::Message;
 use rangedb_proto::v1::replication_source_client::ReplicationSourceClient;

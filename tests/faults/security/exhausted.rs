@@ -1,6 +1,6 @@
 //! Access control while something is used up: the disks, or the rate limit of a user.
 
-use crate::{ATTACKED, SMALL, matrix, users};
+use super::{ATTACKED, SMALL, matrix, users};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::error_detail::Kind;
 use rangedb_client::proto::{PutRequest, PutUserRequest};

@@ -1,6 +1,6 @@
 //! Two gateways that learn late, or not at all, who lost access.
 
-use crate::users::ensure_denied;
+use super::users::ensure_denied;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::{
     DeleteApiKeyRequest, GetRequest, PutRequest, RevokeTokensRequest, WhoAmIRequest,

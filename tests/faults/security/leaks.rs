@@ -2,7 +2,7 @@
 //!
 //! [`ProcessCluster::finish`] searches all logs for the secrets that a test has used.
 
-use crate::users::ensure_denied;
+use super::users::ensure_denied;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_auth::{API_KEY_PREFIX, ApiKey};
 use rangedb_client::proto::{

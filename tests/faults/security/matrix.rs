@@ -3,8 +3,8 @@
 //! The permission that each method needs is written down here a second time, apart from the gateway's own rules. The
 //! methods come from the descriptors, so a new one fails this test until it has a row.
 
-use crate::users::Needs::{self, Admin, Identity, Nothing, Read, Write};
-use crate::users::{Column, VAULT_KEY};
+use super::users::Needs::{self, Admin, Identity, Nothing, Read, Write};
+use super::users::{Column, VAULT_KEY};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use prost::Message;
@@ -178,7 +178,7 @@ fn methods() -> Result<Vec<(String, Needs)>> {
             let row = METHODS.iter().find(|(known, _)| *known == method);
             let needs = row.map(|(_, needs)| *needs).with_context(|| {
                 format!(
-                    "{method} has no row in tests/security/matrix.rs: add what an empty message needs to METHODS, and \
+                    "{method} has no row in tests/faults/security/matrix.rs: add what an empty message needs to METHODS, and \
                      a message that names {VAULT_KEY} to `messages` if it can name keys"
                 )
             })?;

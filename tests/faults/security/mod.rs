@@ -2,8 +2,6 @@
 //!
 //! Cases that need no cluster of their own share one, and all of them run even if one fails.
 
-#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
-
 mod attacks;
 mod audit_files;
 mod audit_lines;

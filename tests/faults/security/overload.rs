@@ -1,6 +1,6 @@
 //! Clients that want to learn names, or to keep others from being served.
 
-use crate::users::limited;
+use super::users::limited;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};

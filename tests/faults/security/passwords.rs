@@ -1,6 +1,6 @@
 //! Calls that are in progress while a password is replaced.
 
-use crate::{ATTACKED, SMALL};
+use super::{ATTACKED, SMALL};
 use anyhow::{Result, ensure};
 use futures::future::join_all;
 use rangedb_client::proto::{PutUserRequest, WhoAmIRequest};
@@ -63,7 +63,7 @@ async fn a_replaced_password_yields_no_token_and_no_new_password() -> Result<()>
     let cluster = ProcessCluster::start(SMALL).await?;
     let admin = cluster.caller(0).await?;
     admin.create_user(USER, OLD, &["reader"]).await?;
-    let mut report = crate::Report::default();
+    let mut report = super::Report::default();
     report.add("logins", logins(&admin).await);
     report.add("the user's own change", own_change(&admin).await);
     report.finish()?;

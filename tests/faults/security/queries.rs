@@ -1,6 +1,6 @@
 //! A query tells nothing about keys that its caller may not read: not by rows, counts, plans or errors.
 
-use crate::users::ensure_denied;
+use super::users::ensure_denied;
 use anyhow::{Result, ensure};
 use rangedb_client::proto::{PutRequest, QueryRequest};
 use rangedb_tests::ProcessCluster;

@@ -137,5 +137,5 @@ async fn certificates_and_their_authority_are_replaced_under_load() -> Result<()
     let outdated = credentials(secured, "old", &[old])?;
     let outdated = Client::connect_as(cluster.endpoints(), &outdated, Options::default()).await;
     ensure!(outdated.is_err(), "a client that trusts only the old authority was connected");
-    cluster.finish(crate::ATTACKED).await
+    cluster.finish(super::ATTACKED).await
 }

@@ -3,8 +3,8 @@
 //! The permission that each route needs is written down here a second time, apart from the gateway's own rules. The
 //! routes come from `/openapi.json`, so a new one fails this test until it has a row.
 
-use crate::users::Column;
-use crate::users::Needs::{self, Admin, Identity, Nothing, Read, Write};
+use super::users::Column;
+use super::users::Needs::{self, Admin, Identity, Nothing, Read, Write};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::ProcessCluster;
 use rangedb_tests::http::{HttpClient, Response};
@@ -125,7 +125,7 @@ async fn check_table(https: &HttpClient, address: &str) -> Result<()> {
             let route = format!("{method} {path}");
             ensure!(
                 ROWS.iter().any(|row| row.0 == route),
-                "`{route}` has no row in tests/security/routes.rs: add what it needs, and a request that names keys \
+                "`{route}` has no row in tests/faults/security/routes.rs: add what it needs, and a request that names keys \
                  below vault/ if it can name keys"
             );
         }

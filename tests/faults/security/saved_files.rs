@@ -1,6 +1,6 @@
 //! Certificates and keys as Windows saves them, and as openssl makes them.
 
-use crate::SMALL;
+use super::SMALL;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::certificates::Certificates;
 use rangedb_tests::child::{self, Child};

@@ -28,7 +28,7 @@ fn set(server: &mut ServerProcess, flag: &str, value: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_everybody_could_reach_needs_certificates() -> Result<()> {
-    let mut cluster = ProcessCluster::prepare(&Topology { secure: false, ..crate::SMALL })?;
+    let mut cluster = ProcessCluster::prepare(&Topology { secure: false, ..super::SMALL })?;
     for server in cluster.servers() {
         for flag in ["--listen", "--http-listen"] {
             let before = server.arguments.clone();
@@ -44,7 +44,7 @@ async fn a_server_that_everybody_could_reach_needs_certificates() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unusable_certificates_are_named() -> Result<()> {
-    let mut cluster = ProcessCluster::prepare(&crate::SMALL)?;
+    let mut cluster = ProcessCluster::prepare(&super::SMALL)?;
     let certificates = Certificates::create(cluster.folder().join("others"), "others")?;
     for server in cluster.servers() {
         let kind = server.kind.certified_name();

@@ -1,6 +1,6 @@
 //! Callers' text in errors, in lists and in the audit log.
 
-use crate::{ATTACKED, Report, SMALL};
+use super::{ATTACKED, Report, SMALL};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::{CreateApiKeyRequest, PutRequest, PutUserRequest, SetConfigRequest};
 use rangedb_tests::secured::Caller;

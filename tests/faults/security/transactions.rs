@@ -1,6 +1,6 @@
 //! The token of a transaction in the hands of somebody else, who may write the same keys.
 
-use crate::users::{ensure_denied, limited};
+use super::users::{ensure_denied, limited};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use futures::stream;

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import launcher
 
-REPOSITORY = Path(__file__).resolve().parents[2]
+REPOSITORY = Path(__file__).resolve().parents[3]
 
 
 def run(program: str, *arguments: str) -> str:
@@ -22,7 +22,7 @@ def find(pattern: str, path: str) -> str:
     """The first group of a pattern that a file of the repository must contain."""
     match = re.search(pattern, (REPOSITORY / path).read_text(encoding="utf-8"), re.MULTILINE)
     if not match:
-        sys.exit(f"{path} has nothing that matches {pattern}: adapt tests/reference")
+        sys.exit(f"{path} has nothing that matches {pattern}: adapt tests/interface/reference")
     return match[1]
 
 
@@ -67,4 +67,4 @@ class Notes:
 
     def check_all_used(self) -> None:
         if self.unused:
-            sys.exit(f"tests/reference/notes.tsv describes what the code lacks: {sorted(self.unused)}")
+            sys.exit(f"tests/interface/reference/notes.tsv describes what the code lacks: {sorted(self.unused)}")

@@ -90,7 +90,7 @@ def rows(process: str, running: dict[str, str], notes: Notes, shared: bool = Fal
     arguments = {it.flag: it for it in Help(*command.split()).arguments}
     declared = list(fields("Settings", path))
     if running and (differing := set(running) ^ {field.name for field in declared}):
-        sys.exit(f"{command} and {path} differ in {sorted(differing)}: rebuild it, or adapt tests/reference")
+        sys.exit(f"{command} and {path} differ in {sorted(differing)}: rebuild it, or adapt tests/interface/reference")
     for field in declared:
         if field.name.startswith(SHARED) == shared:
             flag = "--" + re.sub("[._]", "-", field.name)

@@ -123,7 +123,7 @@ pub struct Folders {
 impl Folders {
     pub fn unpack(name: &str) -> Result<Self> {
         let root = tempfile::tempdir()?;
-        let archive = format!("{}/released/{name}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+        let archive = format!("{}/interface/released/{name}.tar.gz", env!("CARGO_MANIFEST_DIR"));
         let mut tar = Command::new("tar");
         tar.args(["--no-same-owner", "-xmzf", &archive, "-C"]).arg(root.path());
         ensure!(tar.status().context("tar")?.success(), "{tar:?} failed");

@@ -1,8 +1,8 @@
 //! Compares what a running database serves with what the released programs acknowledged.
 
-use crate::archive::{Expected, Users};
-use crate::database::{Database, LIMIT};
-use crate::second_level;
+use super::archive::{Expected, Users};
+use super::database::{Database, LIMIT};
+use super::second_level;
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::{Client, Credentials, Entry, Options, RangeQuery};

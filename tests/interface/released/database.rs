@@ -1,6 +1,6 @@
 //! Runs today's programs on unpacked folders, at new addresses.
 
-use crate::archive::{Folders, MEMBERS, NODES};
+use super::archive::{Folders, MEMBERS, NODES};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::{Client, Credentials, Options};
 use rangedb_tests::child::{self, Child, Output};

@@ -1,9 +1,9 @@
 //! Folders of cc3cb9c, the release before feature levels, are recognised and converted. Those named `refused` were
 //! given to the programs of c098985 once.
 
-use crate::archive::{Folders, MEMBERS, NODES, files};
-use crate::database::{CLI, Database, LIMIT, NODE, PLACEMENT, cli, listening, words};
-use crate::{contents, stored};
+use super::archive::{Folders, MEMBERS, NODES, files};
+use super::database::{CLI, Database, LIMIT, NODE, PLACEMENT, cli, listening, words};
+use super::{contents, stored};
 use anyhow::{Result, ensure};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};

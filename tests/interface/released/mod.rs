@@ -3,8 +3,6 @@
 //! `write_folders.py` made the archives beside this file. The tests run long after that: holds have expired, and
 //! garbage collection may remove old versions as soon as a node starts.
 
-#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
-
 mod archive;
 mod contents;
 mod database;

@@ -1,8 +1,8 @@
 //! Folders and backups of the releases with feature levels, c098985, 49b7c6a0 and e2105349 (0.2.0), open unchanged.
 
-use crate::archive::Folders;
-use crate::database::{Database, LIMIT, NODE, cli, listening};
-use crate::{contents, second_level, stored};
+use super::archive::Folders;
+use super::database::{Database, LIMIT, NODE, cli, listening};
+use super::{contents, second_level, stored};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::child::{self, Child};
 use rangedb_tests::{admin, ports, wait};

@@ -1,7 +1,7 @@
 //! Checks what only folders from feature level 2 on have: an index, a counter, an etcd store and a link.
 
-use crate::archive::{EtcdStore, Expected, Index};
-use crate::database::{CLI, Database, LIMIT, cli, words};
+use super::archive::{EtcdStore, Expected, Index};
+use super::database::{CLI, Database, LIMIT, cli, words};
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::Client;

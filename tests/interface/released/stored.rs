@@ -1,6 +1,6 @@
 //! Reads the folder of a stopped node. Only there do old versions still exist, and intents before they are resolved.
 
-use crate::archive::{Expected, Folders, NODES};
+use super::archive::{Expected, Folders, NODES};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_engine::{Engine, EngineKind, EngineSettings, Family};
 use rangedb_mvcc::key::encode_key;

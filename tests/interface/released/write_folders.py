@@ -2,8 +2,8 @@
 """Writes the folders of a released commit with its real programs, and records what they must contain.
 
     deploy/build-commit.sh COMMIT
-    tests/released/write_folders.py COMMIT FOLDER_OF_ITS_PROGRAMS
-    tests/released/write_folders.py cc3cb9c FOLDER_OF_THE_PROGRAMS_OF_c098985 --refused
+    tests/interface/released/write_folders.py COMMIT FOLDER_OF_ITS_PROGRAMS
+    tests/interface/released/write_folders.py cc3cb9c FOLDER_OF_THE_PROGRAMS_OF_c098985 --refused
 
 The result is COMMIT-dev.tar.gz and COMMIT-cluster.tar.gz beside this file, each with an `expected.json`. From feature
 level 2 on there is also an archive for each other way to store data, and from level 3 on COMMIT-servers.tar.gz with
@@ -30,7 +30,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "support"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
 from launcher import ENVIRONMENT, WAIT_SECONDS, Process, wait_until  # noqa: E402
 
 # Above the ports of tests and of `dev`: the folders keep these addresses, and no other test listens there.

@@ -1,5 +1,5 @@
 /*
- * The lease of a range's leader (docs/internals/leases.md) with three replicas, for spin. tests/models/run.sh checks it.
+ * The lease of a range's leader (docs/internals/leases.md) with three replicas, for spin. tests/sim/models/run.sh checks it.
  *
  * Property: once a leader is elected, of the range or of the right part of its split, no other replica has a lease for
  * its keys.

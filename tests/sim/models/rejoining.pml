@@ -1,6 +1,6 @@
 /*
  * Deferred syncs and rejoining replicas (storage-node/replica/src/core/rejoining.rs, docs/internals/durability.md), for spin.
- * tests/models/run.sh checks it.
+ * tests/sim/models/run.sh checks it.
  *
  * Properties, for one range with three voters and up to FAILURES power failures:
  *

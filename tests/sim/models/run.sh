@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Checks the models with spin: no violation within the bounds, and one for each planted bug.
-# Usage: tests/models/run.sh [short|long]
+# Usage: tests/sim/models/run.sh [short|long]
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
-. "$(dirname "${BASH_SOURCE[0]}")/../../deploy/lib.sh"
+. "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
 form=${1:-long}
-[[ $form = short || $form = long ]] || die "usage: tests/models/run.sh [short|long]"
+[[ $form = short || $form = long ]] || die "usage: tests/sim/models/run.sh [short|long]"
 command -v spin >/dev/null || die "spin is not installed; run 'deploy/setup.sh model'"
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -29,7 +29,7 @@ compile() { # MODEL DEFINITION…
     shift
     bounds=$*
     spin -a "-DLEASE_MS=$lease_ms" "-DWAIT_MS=$wait_ms" "-DMARGIN_PARTS=$margin_parts" "${@/#/-D}" \
-        "$repository/tests/models/$model.pml"
+        "$repository/tests/sim/models/$model.pml"
     gcc -w "$optimisation" -DSAFETY -DNOREDUCE -o pan pan.c
 }
 
@@ -54,7 +54,7 @@ check() { # holds|fails MODEL DEFINITION…
 check_with_bugs() { # MODEL DEFINITION…
     check holds "$@"
     local bugs bug
-    mapfile -t bugs < <(grep -oP 'plant\(\KBUG_\w+' "$repository/tests/models/$1.pml")
+    mapfile -t bugs < <(grep -oP 'plant\(\KBUG_\w+' "$repository/tests/sim/models/$1.pml")
     [ ${#bugs[@]} -gt 0 ] || die "$1.pml plants no bug"
     for bug in "${bugs[@]}"; do verify fails "$bug"; done
 }

@@ -1,6 +1,6 @@
 /*
  * Splits and merges with epochs (storage-node/replica/src/apply.rs, storage-node/multiraft/src/merge/mod.rs,
- * docs/internals/ranges.md), for spin. tests/models/run.sh checks it.
+ * docs/internals/ranges.md), for spin. tests/sim/models/run.sh checks it.
  *
  * Property: every replica that may serve a key has its last acknowledged write, whichever range took it.
  *

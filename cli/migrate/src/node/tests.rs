@@ -1,4 +1,4 @@
-//! States that the folders in `tests/released` do not have, because a kill hardly ever meets them.
+//! States that the folders in `tests/interface/released` do not have, because a kill hardly ever meets them.
 
 use super::engine::PROGRESS_KEY;
 use super::staged::{Totals, length_of};

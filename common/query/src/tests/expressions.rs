@@ -1,4 +1,4 @@
-//! Expressions, names, and the clauses that filter and cut results. `tests/queries` compares them with SQLite.
+//! Expressions, names, and the clauses that filter and cut results. `tests/cluster/queries` compares them with SQLite.
 
 use super::{matching, paged, parse, result, result_with};
 use crate::{FieldPath, ResultError};

@@ -1,4 +1,4 @@
-//! The notices about mixed types and about `CAST`. `tests/queries/test_notices.py` has the others.
+//! The notices about mixed types and about `CAST`. `tests/cluster/queries/test_notices.py` has the others.
 
 use super::parse;
 use crate::{Collector, FieldTypes, Merger, Notices};

@@ -1,4 +1,4 @@
-//! Files with small pages. `tests/etcd/test_snapshots.py` exchanges files with etcd.
+//! Files with small pages. `tests/ecosystem/etcd/test_snapshots.py` exchanges files with etcd.
 
 use crate::page::{ELEMENT_BYTES, HEADER_BYTES, META_PAGES};
 use crate::{Error, HASH_BYTES, KeyValue, Lease, Snapshot, Writer};

@@ -1,6 +1,6 @@
 //! The examples in `docs/internals/storage-format.md` are what the code writes.
 //!
-//! `REWRITE=1 cargo test -p rangedb-mvcc --test format` rewrites them. Use it only to add examples: a changed line
+//! `REWRITE=1 cargo test -p rangedb-mvcc format::` rewrites them. Use it only to add examples: a changed line
 //! means that existing data can no longer be read.
 
 use rangedb_engine::{BatchOp, WriteBatch};

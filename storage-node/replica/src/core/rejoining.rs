@@ -1,5 +1,5 @@
 //! How a replica returns to its group after a power failure that may have cost it acknowledged entries. See
-//! docs/internals/durability.md; `tests/models/rejoining.pml` is its model.
+//! docs/internals/durability.md; `tests/sim/models/rejoining.pml` is its model.
 //!
 //! Invariant: the replica neither votes nor campaigns until its synced log has everything that a leader of its term had
 //! after the failure. Terms and votes are always synced, so this includes every entry that was or can yet be committed

@@ -1,7 +1,7 @@
 //! What must hold for any input of our parsers.
 //!
-//! The fuzz targets run these checks on the inputs of libFuzzer, and `tests/properties` on seeded changes of the same
-//! seeds. A check panics if an invariant is broken.
+//! The fuzz targets run these checks on the inputs of libFuzzer, and `tests/faults/properties.rs` on seeded changes
+//! of the same seeds. A check panics if an invariant is broken.
 
 pub mod authority;
 pub mod backup_files;

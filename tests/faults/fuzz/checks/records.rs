@@ -20,7 +20,7 @@ pub const SUBJECT: Subject = Subject {
 
 /// The examples of the specification, which a test compares with what the code writes.
 fn seeds() -> Vec<Vec<u8>> {
-    let lines = include_str!("../../../docs/internals/storage-format.md").lines();
+    let lines = include_str!("../../../../docs/internals/storage-format.md").lines();
     let bytes = |line: &str| {
         let bytes = line.strip_prefix("    ")?.split(' ').map(|it| u8::from_str_radix(it, 16).ok());
         bytes.collect::<Option<Vec<u8>>>()

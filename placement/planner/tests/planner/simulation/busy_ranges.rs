@@ -1,8 +1,8 @@
 //! Busy ranges that have all their replicas on the same three nodes, as after the splits of a hot span.
 
-use crate::invariants::{self, even, stability, zones};
-use crate::scale::ROUNDS_MAX;
-use crate::world::{ROUND, World};
+use super::invariants::{self, even, stability, zones};
+use super::scale::ROUNDS_MAX;
+use super::world::{ROUND, World};
 use rangedb_planner::{Policy, Step, plan};
 use rangedb_types::{NodeId, Random as _};
 use std::collections::BTreeMap;
@@ -59,7 +59,7 @@ fn hottest_percent(world: &World) -> u64 {
 
 #[test]
 fn a_lasting_load_moves_few_replicas_and_then_nothing_moves() {
-    crate::for_seeds(|seed| {
+    super::for_seeds(|seed| {
         let mut world = cluster(seed, [""; NODES]);
         world.load_since = Some(world.round);
         run_with_noise(&mut world, MINUTE - 1);
@@ -78,7 +78,7 @@ fn a_lasting_load_moves_few_replicas_and_then_nothing_moves() {
 
 #[test]
 fn moves_for_load_keep_one_replica_in_each_zone() {
-    crate::for_seeds(|seed| {
+    super::for_seeds(|seed| {
         let mut world = cluster(seed, ["a", "b", "c", "a", "b", "c"]);
         stability::converge(&mut world, ROUNDS_MAX).unwrap();
         let before = world.copies;

@@ -1,6 +1,6 @@
 //! Executes commands on the simulated cluster. Like a real node, it rejects a stale epoch.
 
-use crate::world::{InjectedBug, Range, World};
+use super::world::{InjectedBug, Range, World};
 use rangedb_planner::{Operator, PendingMerge, SplitAt, Step};
 use rangedb_types::{RangeId, Replica, ReplicaId, ReplicaRole};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! External events in the simulated cluster: failures, new nodes, changes of load and size.
 
-use crate::execution::majority;
-use crate::world::{DELAY_ROUNDS, DISK_BYTES, DOWN_ROUNDS, World};
+use super::execution::majority;
+use super::world::{DELAY_ROUNDS, DISK_BYTES, DOWN_ROUNDS, World};
 use rangedb_types::{NodeId, Random as _};
 
 /// With this many ranges, they stop growing.

@@ -1,8 +1,8 @@
 //! Proves that the invariants detect errors, by injecting bugs into the simulated cluster.
 
-use crate::random_faults::run_with_faults;
-use crate::scale::{full_disks, scale_out};
-use crate::world::InjectedBug;
+use super::random_faults::run_with_faults;
+use super::scale::{full_disks, scale_out};
+use super::world::InjectedBug;
 
 /// The error of the first seed that fails.
 fn detect_error(run: impl Fn(u64) -> Result<(), String>) -> String {

@@ -2,9 +2,9 @@
 
 #![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
 
-use crate::invariants::{disks, even, few_moves, stability, zones};
-use crate::scale::{ROUNDS_MAX, needed};
-use crate::world::World;
+use super::invariants::{disks, even, few_moves, stability, zones};
+use super::scale::{ROUNDS_MAX, needed};
+use super::world::World;
 use rangedb_planner::{Policy, plan};
 use rangedb_types::{NodeId, Random as _};
 use std::time::Instant;

@@ -1,7 +1,7 @@
 //! Runs random clusters with random faults, and checks that they recover.
 
-use crate::invariants::{self, CheckResult, disks, even, stability, zones};
-use crate::world::{InjectedBug, World};
+use super::invariants::{self, CheckResult, disks, even, stability, zones};
+use super::world::{InjectedBug, World};
 use rangedb_planner::Policy;
 use rangedb_types::Random as _;
 use std::hash::Hasher as _;
@@ -54,7 +54,7 @@ fn run_with_faults_and_recover(seed: u64, bug: InjectedBug) -> Result<World, Str
 
 #[test]
 fn random_faults_lose_no_data_and_the_cluster_recovers() {
-    crate::for_seeds(|seed| run_with_faults(seed, InjectedBug::None).unwrap());
+    super::for_seeds(|seed| run_with_faults(seed, InjectedBug::None).unwrap());
 }
 
 /// A seed reproduces every step of every plan, and different seeds differ.

@@ -1,7 +1,7 @@
 //! Clusters with a preferred region of leaders.
 
-use crate::invariants::{self, stability, zones};
-use crate::world::World;
+use super::invariants::{self, stability, zones};
+use super::world::World;
 use rangedb_planner::{ClusterView, Policy, Step, plan};
 use rangedb_types::{DiskState, NodeId, Random as _, Tier};
 
@@ -90,7 +90,7 @@ fn a_leader_stays_outside_while_the_region_is_unfit_or_the_leader_must_stay() {
 
 #[test]
 fn after_random_faults_and_preferences_the_region_leads_all_ranges() {
-    crate::for_seeds(|seed| {
+    super::for_seeds(|seed| {
         let regions = 2 + seed % 4;
         let mut world = world(seed, [5 + seed % 5, regions], 20);
         (world.faulty, world.load_since) = (true, Some(0));

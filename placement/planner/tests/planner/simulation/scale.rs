@@ -1,7 +1,7 @@
 //! Adds and drains nodes in a cluster without faults.
 
-use crate::invariants::{CheckResult, disks, even, few_moves, stability};
-use crate::world::{InjectedBug, World};
+use super::invariants::{CheckResult, disks, even, few_moves, stability};
+use super::world::{InjectedBug, World};
 use rangedb_planner::Policy;
 use rangedb_types::{NodeId, Random as _};
 
@@ -38,12 +38,12 @@ pub fn scale_out(seed: u64, bug: InjectedBug) -> CheckResult {
 
 #[test]
 fn growing_takes_few_copies() {
-    crate::for_seeds(|seed| scale_out(seed, InjectedBug::None).unwrap());
+    super::for_seeds(|seed| scale_out(seed, InjectedBug::None).unwrap());
 }
 
 #[test]
 fn drained_nodes_become_empty() {
-    crate::for_seeds(|seed| {
+    super::for_seeds(|seed| {
         let mut world = World::new(seed, Policy::default());
         for _ in 0..5 {
             world.add_node("");
@@ -91,12 +91,12 @@ pub fn full_disks(seed: u64, bug: InjectedBug) -> CheckResult {
 
 #[test]
 fn nearly_full_disks_give_replicas_away() {
-    crate::for_seeds(|seed| full_disks(seed, InjectedBug::None).unwrap());
+    super::for_seeds(|seed| full_disks(seed, InjectedBug::None).unwrap());
 }
 
 #[test]
 fn a_hot_span_is_split_and_spread() {
-    crate::for_seeds(|seed| {
+    super::for_seeds(|seed| {
         let mut world = World::new(seed, Policy::default());
         for _ in 0..3 {
             world.add_node("");
@@ -117,7 +117,7 @@ fn a_hot_span_is_split_and_spread() {
 
 #[test]
 fn what_was_deleted_merges_back() {
-    crate::for_seeds(|seed| {
+    super::for_seeds(|seed| {
         let mut world = World::new(seed, Policy::default());
         for _ in 0..5 {
             world.add_node("");

@@ -1,7 +1,7 @@
 //! Clusters with hot and cold nodes.
 
-use crate::invariants::{self, CheckResult, stability, tiers, zones};
-use crate::world::{InjectedBug, World};
+use super::invariants::{self, CheckResult, stability, tiers, zones};
+use super::world::{InjectedBug, World};
 use rangedb_planner::Policy;
 use rangedb_types::{NodeId, Random as _, Tier};
 use std::time::Duration;
@@ -63,7 +63,7 @@ fn run_with_faults(seed: u64, bug: InjectedBug) -> CheckResult {
 
 #[test]
 fn after_random_faults_and_changes_of_tiers_every_range_is_as_far_in_its_tier_as_zones_allow() {
-    crate::for_seeds(|seed| run_with_faults(seed, InjectedBug::None).unwrap());
+    super::for_seeds(|seed| run_with_faults(seed, InjectedBug::None).unwrap());
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn hidden_tiers_are_detected() {
 
 #[test]
 fn each_tier_is_balanced_by_itself_and_few_copies_are_wasted() {
-    crate::for_seeds(|seed| {
+    super::for_seeds(|seed| {
         let mut world = world(seed, [6, 4, 1], 60);
         for node in world.nodes.values_mut() {
             let is_cold = node.view.tier == Tier::Cold;
@@ -107,7 +107,7 @@ fn small_neighbours_of_different_tiers_are_not_merged() {
 
 #[test]
 fn repair_comes_before_the_tier_and_a_new_leader_of_placement_moves_nothing() {
-    crate::for_seeds(|seed| {
+    super::for_seeds(|seed| {
         let mut world = world(seed, [3, 3, 1], 10);
         for range in &mut world.ranges {
             (range.tier, range.reads, range.writes) = (Some(Tier::Cold), 0, 0);

@@ -1,6 +1,6 @@
 //! The simulated cluster: its real state, and the view that the planner gets.
 
-use crate::invariants::sound_plans;
+use super::invariants::sound_plans;
 use rangedb_planner::{
     BUSY_REQUESTS_MIN, ClusterView, Explanation, Liveness, NodeView, Operator, PendingMerge,
     Policy, RangeView, Step, plan,
@@ -387,7 +387,7 @@ impl World {
                 })
                 .map(|replica| replica.node_id)
                 .collect();
-            let can = crate::execution::has_quorum(self, index);
+            let can = super::execution::has_quorum(self, index);
             let leader = ready.get(self.random.below(ready.len() as u64) as usize).copied();
             self.ranges[index].leader = leader.filter(|_| can);
         }

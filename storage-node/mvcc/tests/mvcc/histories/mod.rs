@@ -1,7 +1,7 @@
 //! Runs the histories in `testdata/`: scripts of writes and reads with their expected output.
 //!
 //! A history is a text file of blocks. A block consists of commands, the line `----`, and the output up to an empty
-//! line. `REWRITE=1 cargo test -p rangedb-mvcc --test histories` replaces the expected output by the actual one: review
+//! line. `REWRITE=1 cargo test -p rangedb-mvcc histories::` replaces the expected output by the actual one: review
 //! the difference before you commit it.
 //!
 //! Commands, one a line; `ts=` is a commit or read timestamp, `id=` a request id:
@@ -55,7 +55,6 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
-#[path = "histories/transactions.rs"]
 mod transactions;
 
 const RANGE: RangeId = RangeId(1);

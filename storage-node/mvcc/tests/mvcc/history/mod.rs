@@ -1,9 +1,7 @@
 //! The history of spans against a model that keeps every change in memory: both ways to find the changes return exactly
 //! those of the model, page by page.
 
-#[path = "history/links.rs"]
 mod links;
-#[path = "history/read_through.rs"]
 mod read_through;
 
 use bytes::Bytes;

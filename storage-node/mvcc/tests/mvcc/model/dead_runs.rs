@@ -1,6 +1,6 @@
 //! Reads that skip dead runs against reads that visit every key. `RANGEDB_TEST_SEED` repeats a history.
 
-use crate::replica::{SKIPS, TestReplica, TestView};
+use super::replica::{SKIPS, TestReplica, TestView};
 use rangedb_engine::EngineKind;
 use rangedb_mvcc::history::Position;
 use rangedb_mvcc::live_size::{RangeContents, live_size};

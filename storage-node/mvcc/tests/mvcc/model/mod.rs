@@ -1,11 +1,8 @@
 //! Random histories against a model that keeps every version and tombstone in memory and searches all of them for each
 //! read.
 
-#[path = "model/dead_runs.rs"]
 mod dead_runs;
-#[path = "model/moves.rs"]
 mod moves;
-#[path = "model/replica.rs"]
 mod replica;
 
 use proptest::prelude::*;

@@ -1,6 +1,6 @@
 //! What reads cost behind dead keys and old versions: the moves of RocksDB's iterators, and the deletions that they skip.
 
-use crate::replica::TestReplica;
+use super::replica::TestReplica;
 use rangedb_engine::{EngineKind, Family};
 use rangedb_mvcc::history::Position;
 use rangedb_mvcc::key::encode_key;

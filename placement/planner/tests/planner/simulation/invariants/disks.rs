@@ -1,7 +1,7 @@
 //! After convergence no disk that holds replicas is nearly full, unless all of them are.
 
 use super::CheckResult;
-use crate::world::{DISK_BYTES, World};
+use crate::simulation::world::{DISK_BYTES, World};
 
 const FULL_PERCENT: u64 = 95;
 

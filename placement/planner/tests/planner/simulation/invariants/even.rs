@@ -2,7 +2,7 @@
 //! draining do not count: what remains there has no other place.
 
 use super::CheckResult;
-use crate::world::World;
+use crate::simulation::world::World;
 use rangedb_types::NodeId;
 use std::collections::BTreeMap;
 

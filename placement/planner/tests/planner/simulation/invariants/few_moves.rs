@@ -1,7 +1,7 @@
 //! A scale-out makes at most 1.3 times the copies that an even distribution needs.
 
 use super::CheckResult;
-use crate::world::World;
+use crate::simulation::world::World;
 
 pub fn check(world: &World, copies: usize, needed: usize) -> CheckResult {
     if copies * 10 <= needed * 13 {

@@ -1,7 +1,7 @@
 //! Every range has a replica that holds its data, on a node that is not dead.
 
 use super::CheckResult;
-use crate::world::World;
+use crate::simulation::world::World;
 
 pub fn check(world: &World) -> CheckResult {
     for range in &world.ranges {

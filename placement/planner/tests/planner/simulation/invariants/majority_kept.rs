@@ -1,8 +1,8 @@
 //! In every configuration a majority of the voters holds the data, on nodes that are not dead.
 
 use super::CheckResult;
-use crate::execution::majority;
-use crate::world::World;
+use crate::simulation::execution::majority;
+use crate::simulation::world::World;
 
 pub fn check(world: &World) -> CheckResult {
     for range in &world.ranges {

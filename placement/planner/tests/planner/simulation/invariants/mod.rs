@@ -11,7 +11,7 @@ pub mod stability;
 pub mod tiers;
 pub mod zones;
 
-use crate::world::World;
+use crate::simulation::world::World;
 
 pub type CheckResult = Result<(), String>;
 

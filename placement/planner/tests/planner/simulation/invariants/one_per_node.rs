@@ -1,7 +1,7 @@
 //! No two replicas of a range are on one node, and the ranges cover all keys once.
 
 use super::CheckResult;
-use crate::world::World;
+use crate::simulation::world::World;
 use std::collections::BTreeSet;
 
 pub fn check(world: &World) -> CheckResult {

@@ -1,7 +1,7 @@
 //! Without faults, plans converge, and then stay empty.
 
 use super::CheckResult;
-use crate::world::World;
+use crate::simulation::world::World;
 
 /// The number of consecutive rounds without an operator or a copy in progress that count as converged.
 const IDLE_ROUNDS: usize = 8;

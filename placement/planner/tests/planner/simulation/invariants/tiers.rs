@@ -2,7 +2,7 @@
 //! closer together.
 
 use super::CheckResult;
-use crate::world::World;
+use crate::simulation::world::World;
 
 pub fn check(world: &World) -> CheckResult {
     let usable =

@@ -1,7 +1,7 @@
 //! No two replicas of a range are in one zone while another zone has room.
 
 use super::CheckResult;
-use crate::world::World;
+use crate::simulation::world::World;
 use std::collections::BTreeMap;
 
 pub fn check(world: &World) -> CheckResult {

@@ -1,0 +1,5 @@
+//! The planner through its public interface: single plans, and a simulated cluster that executes them.
+
+mod changed;
+mod decisions;
+mod simulation;
