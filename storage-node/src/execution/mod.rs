@@ -7,7 +7,7 @@
 //! * [`latch`] and [`state`]: what orders the requests of one range;
 //! * [`keyspaces`]: default times to live and byte limits, which new data must pass;
 //! * `target`: the check that every request passes first;
-//! * [`pipeline`]: the stages of every write, from its latch to its proposal;
+//! * [`write_path`]: the stages of every write, from its latch to its proposal;
 //! * [`read`], [`write`], [`txn`]: the requests themselves;
 //! * [`closed_timestamps`], [`deadlock`], [`indexes`]: the tasks that follower reads, transactions and queries rely on.
 
@@ -18,7 +18,6 @@ mod error;
 pub mod indexes;
 pub mod keyspaces;
 pub mod latch;
-pub mod pipeline;
 pub mod read;
 mod replica;
 pub mod state;
@@ -26,6 +25,7 @@ mod target;
 mod timestamps;
 pub mod txn;
 pub mod write;
+pub mod write_path;
 
 pub use error::{IncrementRefusal, RequestError};
 pub use replica::{LocalReplica, LocalReplicas, walk_pause};

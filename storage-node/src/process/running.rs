@@ -17,7 +17,7 @@ use crate::execution::deadlock::Detector;
 use crate::execution::read::{ReadPool, Reader};
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::TransactionExecutor;
-use crate::execution::{LocalReplicas, TimestampSource, pipeline, read};
+use crate::execution::{LocalReplicas, TimestampSource, read, write_path};
 use crate::space::gc::{Abandoned, Reclaimer};
 use rangedb_engine::Engine;
 use rangedb_host::{Tasks, blocking, catch_panic};
@@ -152,7 +152,7 @@ fn register_metrics() {
     read::metrics::register();
     api::metrics::register();
     std::sync::LazyLock::force(&api::metrics::KINDS);
-    pipeline::metrics::register();
+    write_path::metrics::register();
 }
 
 impl SharedParts {

@@ -6,8 +6,8 @@
 use super::evaluate::Evaluation;
 use super::step::TransactionStep;
 use crate::execution::error::RequestError;
-use crate::execution::pipeline::Evaluated;
 use crate::execution::state::WriteGuards;
+use crate::execution::write_path::Evaluated;
 use rangedb_mvcc::txn::{AcquiredLock, WriteOp};
 
 impl Evaluated for (&TransactionStep, &Evaluation) {

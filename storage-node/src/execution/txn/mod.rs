@@ -1,4 +1,4 @@
-//! Evaluates the steps of transactions for the [`crate::execution::pipeline`]. One latch covers all keys of a step, and
+//! Evaluates the steps of transactions for the [`crate::execution::write_path`]. One latch covers all keys of a step, and
 //! a step that finds itself already applied proposes nothing. What a step does to records is in `rangedb_mvcc::txn`.
 //!
 //! Invariant: every answer that needs no proposal, result or error, comes from a state that is confirmed to be the

@@ -466,7 +466,7 @@ async fn a_transaction_older_than_the_safe_point_places_no_intents() {
     let id = node.oracle.now();
     let state = GcState::new(node.oracle.now());
     let record = Mutation::put(Family::Meta, GcState::key(RANGE), state.encode());
-    let command = crate::execution::pipeline::command(vec![record], Timestamp::ZERO);
+    let command = crate::execution::write_path::command(vec![record], Timestamp::ZERO);
     let leadership = node.replica.leadership().expect("it leads");
     node.replica.propose(leadership, command).await.unwrap();
     let acquire =

@@ -4,7 +4,7 @@ use super::request::{CommitStatusQuery, Write};
 use super::writer::Writer;
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
-use crate::execution::pipeline::{
+use crate::execution::write_path::{
     Group, GroupMember, Latched, PROPOSAL_TIMED_OUT, Proposal, metrics,
 };
 use futures::future::BoxFuture;

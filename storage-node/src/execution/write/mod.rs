@@ -1,4 +1,4 @@
-//! Evaluates writes outside of transactions for the [`crate::execution::pipeline`]: conditions, request ids, fences.
+//! Evaluates writes outside of transactions for the [`crate::execution::write_path`]: conditions, request ids, fences.
 //!
 //! * **Latches.** First attempts of unconditional puts and deletes share the latch: they read nothing, and each has its
 //!   own timestamp, so their order in the log does not matter. A request that reads the present state (a retry, a

@@ -2,9 +2,9 @@
 
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
-use crate::execution::pipeline::{Evaluated, Latched, Proposal, Timestamped, metrics};
 use crate::execution::state::WriteGuards;
 use crate::execution::target::Target;
+use crate::execution::write_path::{Evaluated, Latched, Proposal, Timestamped, metrics};
 use bytes::Bytes;
 use rangedb_mvcc::{Condition, Mutation};
 use rangedb_types::limits::REQUEST_ID_LIFETIME_MS;

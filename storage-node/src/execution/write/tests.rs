@@ -235,7 +235,7 @@ async fn a_first_attempt_that_arrives_after_a_merge_is_not_applied_again() {
     // The retry was applied by the leader of the range that has since been merged into this one.
     let version = node.oracle.now();
     let mutations = put("k", "1", Condition::None).mutations(version, identity.request_id);
-    let write = crate::execution::pipeline::command(mutations, version);
+    let write = crate::execution::write_path::command(mutations, version);
     node.replica.propose(node.target().leadership, write).await.unwrap();
     node.replica.change_bounds();
     node.put("k", "2").await;

@@ -3,9 +3,9 @@
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use crate::execution::error::RequestError;
 use crate::execution::latch::Latch;
-use crate::execution::pipeline::{Evaluated as _, Latched, Proposal, metrics};
 use crate::execution::read::{RangeSnapshot, Reader};
 use crate::execution::state::RangeMetadata;
+use crate::execution::write_path::{Evaluated as _, Latched, Proposal, metrics};
 use bytes::Bytes;
 use rangedb_engine::Snapshot;
 use rangedb_host::fault_point;
