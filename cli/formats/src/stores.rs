@@ -17,7 +17,7 @@ const CONSUL_FIELDS: [&str; 7] =
 
 /// The program whose objects the file contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Origin {
+enum Producer {
     RangeDb,
     Etcd,
     Consul,
@@ -28,7 +28,7 @@ enum Origin {
 pub struct JsonRecords {
     objects: Objects,
     /// `None` before the first object, unless the options decide.
-    origin: Option<Origin>,
+    producer: Option<Producer>,
     options: ReadOptions,
     objects_read: u64,
     /// The namespace and the partition of the first object of Consul.
@@ -37,19 +37,19 @@ pub struct JsonRecords {
 
 impl JsonRecords {
     pub fn new(lines: Lines, format: Format, options: &ReadOptions) -> Self {
-        let origin = match format {
-            Format::Etcd => Some(Origin::Etcd),
-            Format::Consul => Some(Origin::Consul),
-            _ => options.selects_columns().then_some(Origin::Other),
+        let producer = match format {
+            Format::Etcd => Some(Producer::Etcd),
+            Format::Consul => Some(Producer::Consul),
+            _ => options.selects_columns().then_some(Producer::Other),
         };
-        let objects = Objects::new(lines, matches!(origin, None | Some(Origin::Etcd)));
-        Self { objects, origin, options: options.clone(), objects_read: 0, namespace: None }
+        let objects = Objects::new(lines, matches!(producer, None | Some(Producer::Etcd)));
+        Self { objects, producer, options: options.clone(), objects_read: 0, namespace: None }
     }
 
     pub fn form(&self) -> String {
-        let form = match self.origin {
-            Some(Origin::Consul) => "an export of Consul, with values in base64",
-            origin if origin == Some(Origin::Etcd) || self.objects.saw_response => {
+        let form = match self.producer {
+            Some(Producer::Consul) => "an export of Consul, with values in base64",
+            producer if producer == Some(Producer::Etcd) || self.objects.saw_response => {
                 "an export of etcd, with keys and values in base64"
             }
             _ if self.objects.saw_array => "a JSON array",
@@ -68,11 +68,11 @@ impl JsonRecords {
         };
         self.objects_read += 1;
         let in_response = self.objects.saw_response;
-        let record = match *self.origin.get_or_insert_with(|| origin_of(&object, in_response)) {
-            Origin::RangeDb => own_record(&object),
-            Origin::Etcd => etcd_record(&object, notes),
-            Origin::Consul => self.consul_record(&object, notes),
-            Origin::Other => selected_record(&object, self.objects_read, &self.options),
+        let record = match *self.producer.get_or_insert_with(|| producer_of(&object, in_response)) {
+            Producer::RangeDb => own_record(&object),
+            Producer::Etcd => etcd_record(&object, notes),
+            Producer::Consul => self.consul_record(&object, notes),
+            Producer::Other => selected_record(&object, self.objects_read, &self.options),
         };
         Ok(Some((object.line, record.map_err(|why| ReadError::bad(object.line, why))?)))
     }
@@ -96,13 +96,13 @@ impl JsonRecords {
     }
 }
 
-fn origin_of(object: &Object, in_response: bool) -> Origin {
+fn producer_of(object: &Object, in_response: bool) -> Producer {
     if in_response || object.has("mod_revision") {
-        Origin::Etcd
+        Producer::Etcd
     } else if object.has("flags") {
-        Origin::Consul
+        Producer::Consul
     } else {
-        Origin::RangeDb
+        Producer::RangeDb
     }
 }
 

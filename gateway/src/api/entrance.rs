@@ -8,7 +8,7 @@ use axum::extract::Request;
 use axum::response::Response;
 use futures::StreamExt as _;
 use rangedb_gateway_core::admission::{
-    AdmittedCall, CallGate, CallPlace, CallPlaces, CountedCall, OpenCalls, Origin, Priority,
+    AdmittedCall, CallGate, CallPlace, CallPlaces, CountedCall, OpenCalls, Priority, Requester,
 };
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
@@ -104,13 +104,13 @@ impl Entrance {
         } else {
             self.admit_identified(&mut request)
         };
-        let (origin, place) = admitted?;
+        let (requester, place) = admitted?;
         let call = self.limits.begin(&mut request, interface.protocol)?;
-        let counted = self.count_call(&request, origin);
+        let counted = self.count_call(&request, requester);
         let counted = match counted {
             Ok(counted) => counted,
             Err(refusal) => {
-                REFUSED[origin.priority as usize].inc();
+                REFUSED[requester.priority as usize].inc();
                 discard(request.into_body()).await;
                 return Err(refusal.into());
             }
@@ -118,7 +118,7 @@ impl Entrance {
         let of_task = CountedCall::of(counted.as_ref());
         // Only known callers can have their calls traced.
         let mut response = CallAccount::default()
-            .scope(of_task.scope(origin.scope(traces::serve_call(request, !is_open, service))))
+            .scope(of_task.scope(requester.scope(traces::serve_call(request, !is_open, service))))
             .await;
         if let Some(counted) = counted {
             // Only an error has its status in the head.
@@ -132,14 +132,14 @@ impl Entrance {
     fn count_call(
         &self,
         request: &Request,
-        origin: Origin,
+        requester: Requester,
     ) -> Result<Option<AdmittedCall<'_>>, Failure> {
         match self.gate(request.uri().path()) {
             None => Ok(None),
             Some(gate) if request.extensions().get::<Behind>().is_some() => {
-                gate.admit_behind(origin)
+                gate.admit_behind(requester)
             }
-            Some(gate) => gate.admit(origin),
+            Some(gate) => gate.admit(requester),
         }
     }
 
@@ -157,11 +157,11 @@ impl Entrance {
     async fn admit_anonymous(
         &self,
         request: &mut Request,
-    ) -> Result<(Origin, Option<CallPlace>), Failure> {
+    ) -> Result<(Requester, Option<CallPlace>), Failure> {
         let requires_login =
             |store: &StoreAccess| store.users().is_ok_and(|it| it.requires_login());
         if self.auth.records.is_none() && !self.store.as_ref().is_some_and(requires_login) {
-            return Ok((Origin::default(), None));
+            return Ok((Requester::default(), None));
         }
         let address = request.extensions().get::<ConnectionInfo>().and_then(|it| it.address);
         let caller = BuildHasherDefault::<DefaultHasher>::new().hash_one(address.map(|it| it.ip()));
@@ -173,13 +173,13 @@ impl Entrance {
             message: format!("a request without a login has at most {ANONYMOUS_BYTES_MAX} bytes"),
         })?;
         *request.body_mut() = Body::from(body);
-        Ok((Origin::default(), Some(place)))
+        Ok((Requester::default(), Some(place)))
     }
 
     fn admit_identified(
         &self,
         request: &mut Request,
-    ) -> Result<(Origin, Option<CallPlace>), Failure> {
+    ) -> Result<(Requester, Option<CallPlace>), Failure> {
         let (connection, path) =
             (request.extensions().get::<ConnectionInfo>(), request.uri().path());
         let address = connection.and_then(|it| it.address).map(|it| it.ip());
@@ -199,17 +199,17 @@ impl Entrance {
                 self.auth.audit.record(AuditEvent::new(&caller, path, Outcome::Refused, &why));
             }
         })?;
-        let origin = Origin {
+        let requester = Requester {
             priority: Priority::of_call(request.headers()),
             caller: caller.number(address),
         };
         // Calls of administrators have memory of their own.
         let is_limited = self.auth.records.is_some()
             && !(path.starts_with(ADMINISTRATION) && caller.may_administer().is_ok());
-        let place = is_limited.then(|| self.identified.take(origin.caller));
+        let place = is_limited.then(|| self.identified.take(requester.caller));
         let place = place.map(|place| place.ok_or(Failure::Overloaded)).transpose()?;
         request.extensions_mut().insert(caller);
-        Ok((origin, place))
+        Ok((requester, place))
     }
 }
 

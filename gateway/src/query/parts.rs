@@ -87,7 +87,7 @@ pub struct Parts {
     /// Each read has a task, so that it ends by its deadline also while the client takes no rows.
     reads: JoinSet<Read>,
     last_id: u64,
-    origin: Origin,
+    requester: Requester,
 }
 
 impl Parts {
@@ -105,7 +105,7 @@ impl Parts {
             is_in_key_order: query.is_in_key_order() && !query.is_explain(),
             reads: JoinSet::new(),
             last_id: 0,
-            origin: Origin::current(),
+            requester: Requester::current(),
         };
         parts.restart(query, version);
         parts
@@ -172,7 +172,7 @@ impl Parts {
                 page.wire.walk.clone_from(&part.walk);
             }
             part.is_reading = true;
-            let execution = Execution::new(Instant::now(), deadline, true).of(self.origin);
+            let execution = Execution::new(Instant::now(), deadline, true).of(self.requester);
             let read =
                 read(Arc::clone(&self.dispatcher), page, (part.id, part.begins_range), execution);
             self.reads.spawn(traces::follow(read));

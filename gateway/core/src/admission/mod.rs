@@ -12,7 +12,7 @@ mod window;
 pub(crate) use bulk_pacer::BulkPacer;
 pub use call_places::{CallPlace, CallPlaces};
 pub use open_calls::{AdmittedCall, CallGate, CountedCall, OpenCalls, QueuedCall};
-pub use priority::{Origin, Priority};
+pub use priority::{Priority, Requester};
 pub use window::{InFlight, Window};
 
 /// Load shedding always admits this many concurrent calls, however slow they are. The exception is a client connection

@@ -1,7 +1,7 @@
-//! The origin of requests: the caller, and the priority of its call.
+//! The requester: the caller for which a task sends requests, and the priority of its call.
 //!
-//! The origin is task-local, like the span of a trace, because the functions between the interface and the connection
-//! would only pass it on. Work that moves to another task must be wrapped in [`Origin::scope`] again.
+//! The requester is task-local, like the span of a trace, because the functions between the interface and the connection
+//! would only pass it on. Work that moves to another task must be wrapped in [`Requester::scope`] again.
 
 use std::future::Future;
 use tonic::codegen::http::HeaderMap;
@@ -11,24 +11,24 @@ const PRIORITY_HEADER: &str = "rangedb-priority";
 const BATCH: &str = "batch";
 
 tokio::task_local! {
-    static CURRENT: Origin;
+    static CURRENT: Requester;
 }
 
-/// Where the requests of a task come from.
+/// The caller and the priority that the requests of a task carry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Origin {
+pub struct Requester {
     pub priority: Priority,
     /// A number for the caller. Callers take turns while a storage node is overloaded. 0: the gateway itself.
     pub caller: u64,
 }
 
-impl Origin {
-    /// The origin of the present task.
+impl Requester {
+    /// The requester of the present task.
     pub fn current() -> Self {
-        CURRENT.try_with(|origin| *origin).unwrap_or_default()
+        CURRENT.try_with(|requester| *requester).unwrap_or_default()
     }
 
-    /// Runs work with this origin.
+    /// Runs work on behalf of this requester.
     pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, work)
     }
@@ -57,7 +57,7 @@ impl Priority {
 
     /// Runs work with this priority, for the present caller.
     pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
-        Origin { priority: self, ..Origin::current() }.scope(work)
+        Requester { priority: self, ..Requester::current() }.scope(work)
     }
 }
 
@@ -71,8 +71,8 @@ mod tests {
         assert_eq!(Priority::of_call(&headers), Priority::Normal);
         headers.insert(PRIORITY_HEADER, "batch".parse().unwrap());
         let priority = Priority::of_call(&headers);
-        assert_eq!(priority.scope(async { Origin::current().priority }).await, Priority::Batch);
-        assert_eq!(Origin::current().priority, Priority::Normal);
+        assert_eq!(priority.scope(async { Requester::current().priority }).await, Priority::Batch);
+        assert_eq!(Requester::current().priority, Priority::Normal);
         // Applications cannot choose the system's priority.
         headers.insert(PRIORITY_HEADER, "system".parse().unwrap());
         assert_eq!(Priority::of_call(&headers), Priority::Normal);

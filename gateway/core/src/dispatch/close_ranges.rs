@@ -4,7 +4,7 @@
 //! unchanged, with all the rules for retries.
 
 use super::Dispatcher;
-use crate::admission::Origin;
+use crate::admission::Requester;
 use crate::nodes::{CallerId, RequestOutcome, Submission, oneshot_waiter};
 use crate::routing::Route;
 use futures::{StreamExt as _, stream};
@@ -57,7 +57,7 @@ impl Dispatcher {
     /// Sends one request to a node, and returns the log index of each range in it. Returns an empty list after a
     /// failure.
     async fn ask_to_close(&self, node: NodeId, close: NodeCloseRanges) -> Vec<u64> {
-        let (now, Origin { priority, caller }) = (Instant::now(), Origin::current());
+        let (now, Requester { priority, caller }) = (Instant::now(), Requester::current());
         let request = DataRequest {
             epoch: Some(Default::default()),
             timeout_ms: u32::try_from(self.attempt_timeout.as_millis()).unwrap_or(u32::MAX),

@@ -20,7 +20,7 @@
 
 use super::attempt_failures::AttemptFailures;
 use super::operation::Operation;
-use crate::admission::{Origin, Priority};
+use crate::admission::{Priority, Requester};
 use crate::backoff::Backoff;
 use crate::errors::Failure;
 use crate::nodes::CallerId;
@@ -190,7 +190,7 @@ impl Retry {
 impl Execution {
     /// The state of an operation that began at `began`. The caller and the priority are those of the current task.
     pub fn new(began: Instant, deadline: Instant, retry_overload: bool) -> Self {
-        let Origin { priority, caller } = Origin::current();
+        let Requester { priority, caller } = Requester::current();
         Self {
             began,
             deadline,
@@ -204,8 +204,8 @@ impl Execution {
     }
 
     /// Replaces the caller and the priority, for an operation that runs outside the task of its call.
-    pub fn of(self, origin: Origin) -> Self {
-        Self { caller: CallerId::Call(origin.caller), priority: origin.priority, ..self }
+    pub fn of(self, requester: Requester) -> Self {
+        Self { caller: CallerId::Call(requester.caller), priority: requester.priority, ..self }
     }
 
     /// True if an attempt of this execution may have been applied.

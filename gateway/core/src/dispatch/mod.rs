@@ -27,7 +27,7 @@ pub use operation::{
 pub(crate) use resolver::Resolution;
 pub use resolver::Resolvers;
 
-use crate::admission::{CountedCall, OpenCalls, Origin};
+use crate::admission::{CountedCall, OpenCalls, Requester};
 use crate::cluster::Cluster;
 use crate::errors::Failure;
 use crate::metrics;
@@ -148,7 +148,7 @@ impl Dispatcher {
         T: Send + 'static,
         F: Future<Output = Result<T, Failure>> + Send + 'static,
     {
-        let work = CallAccount::current().scope(Origin::current().scope(traces::follow(work)));
+        let work = CallAccount::current().scope(Requester::current().scope(traces::follow(work)));
         let done = self.tasks.spawn(CountedCall::current().scope(work)).await;
         done.map_err(|error| Failure::Internal { message: error.to_string() })?
     }

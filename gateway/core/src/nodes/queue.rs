@@ -8,7 +8,7 @@ const TURN_REQUESTS: usize = 32;
 /// The unit of fairness in a [`FairQueue`]: requests with the same id share one turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CallerId {
-    /// All calls of one caller. See [`crate::admission::Origin::caller`].
+    /// All calls of one caller. See [`crate::admission::Requester::caller`].
     Call(u64),
     /// A Pipeline stream.
     Stream(u64),

@@ -7,7 +7,7 @@
 use super::kept_version::NewerVersions;
 use super::range_window::RangeWindow;
 use super::read_ahead::{EARLY_PAGE_BYTES, EarlyRead, ReadAhead, size_bytes};
-use crate::admission::Origin;
+use crate::admission::Requester;
 use crate::dispatch::{Dispatcher, Execution, Operation, OperationAnswer, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
@@ -95,7 +95,7 @@ pub struct RangeReader {
     was_interrupted: bool,
     next_page_bytes: u64,
     /// The caller and its priority, saved because later pages are read outside the task of the call.
-    origin: Origin,
+    requester: Requester,
     /// True if the next page continues a range that an earlier page has begun.
     is_resuming: bool,
     /// Maximum number of ranges that the read still needs, which limits the read-ahead.
@@ -125,7 +125,7 @@ impl RangeReader {
             answered_at: None,
             was_interrupted: false,
             next_page_bytes,
-            origin: Origin::current(),
+            requester: Requester::current(),
             is_resuming: false,
             ranges_max: usize::MAX,
             ahead: None,
@@ -304,7 +304,7 @@ impl RangeReader {
         let scan = NodeScan { start, end, limit, bytes_max, ..NodeScan::default() };
         let scan =
             Operation::Scan(NodeScan { reverse, keys_only, count_only, ..scan }, self.at.clone());
-        let execution = Execution::new(Instant::now(), deadline, false).of(self.origin);
+        let execution = Execution::new(Instant::now(), deadline, false).of(self.requester);
         let answered = if self.ahead.is_some() {
             Box::pin(self.execute_ahead(&scan, execution)).await?
         } else {
@@ -390,7 +390,7 @@ impl RangeReader {
         if self.finished || self.remaining.count_only || self.at.version.is_zero() {
             self.ahead = None;
         } else if is_whole_range && size_bytes(page) as u64 <= EARLY_PAGE_BYTES {
-            let new = || Box::new(ReadAhead::new(Arc::clone(&self.dispatcher), self.origin));
+            let new = || Box::new(ReadAhead::new(Arc::clone(&self.dispatcher), self.requester));
             self.ahead.get_or_insert_with(new).widen(page.entries.len());
         } else if self.ahead.as_mut().is_some_and(|ahead| !ahead.narrow()) {
             self.ahead = None;

@@ -12,7 +12,7 @@
 //! page is there already. If a merge has moved its end to `k`, both pages are dropped, and the scan reads on from `k`.
 
 use super::range_window::{RangeWindow, bound_after};
-use crate::admission::Origin;
+use crate::admission::Requester;
 use crate::dispatch::{
     AttemptResult, Dispatcher, Execution, Operation, OperationAnswer, ReadOptions, Retry,
     RetryReason,
@@ -43,7 +43,7 @@ pub(super) enum EarlyRead {
 
 pub(super) struct ReadAhead {
     dispatcher: Arc<Dispatcher>,
-    origin: Origin,
+    requester: Requester,
     window: RangeWindow,
     /// The number of entries in the last small range. Used to estimate how many more ranges the scan needs to reach its
     /// limit.
@@ -53,9 +53,9 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    pub(super) fn new(dispatcher: Arc<Dispatcher>, origin: Origin) -> Self {
+    pub(super) fn new(dispatcher: Arc<Dispatcher>, requester: Requester) -> Self {
         let window = RangeWindow::new(Arc::clone(&dispatcher));
-        Self { dispatcher, origin, window, range_entries: 0, reads: VecDeque::new() }
+        Self { dispatcher, requester, window, range_entries: 0, reads: VecDeque::new() }
     }
 
     /// Widens the window after the scan has passed a small range, which returned `entries` entries.
@@ -134,7 +134,7 @@ impl ReadAhead {
         deadline: Instant,
     ) -> Option<AbortOnDropHandle<EarlyRead>> {
         let bytes_max = scan.bytes_max.min(EARLY_PAGE_BYTES);
-        let mut execution = Execution::new(Instant::now(), deadline, false).of(self.origin);
+        let mut execution = Execution::new(Instant::now(), deadline, false).of(self.requester);
         if !self.dispatcher.memory.try_grow_spare(&mut execution.reservation, bytes_max) {
             return None;
         }
@@ -143,7 +143,7 @@ impl ReadAhead {
         *(if scan.reverse { &mut scan.end } else { &mut scan.start }) = bound;
         let read =
             read_early(Arc::clone(&self.dispatcher), Operation::Scan(scan, at.clone()), execution);
-        let task = self.dispatcher.tasks.spawn(self.origin.scope(traces::follow(read)));
+        let task = self.dispatcher.tasks.spawn(self.requester.scope(traces::follow(read)));
         Some(AbortOnDropHandle::new(task))
     }
 }

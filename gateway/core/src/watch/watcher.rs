@@ -89,7 +89,7 @@ impl Watcher {
         deadline: Instant,
     ) -> Result<Self, Failure> {
         let now = hub.now(deadline).await?;
-        check_origin(hub, &options, now)?;
+        check_same_cluster(hub, &options, now)?;
         let version = if options.after.is_zero() { now } else { options.after };
         if version > now {
             let message = "the version is in the future; use one that was returned";
@@ -350,7 +350,7 @@ impl Drop for Watcher {
 
 /// Refuses a start version that may come from another cluster. The client's state at that version, with this cluster's
 /// later changes, would not match the keys here.
-fn check_origin(hub: &Hub, options: &WatchOptions, now: Timestamp) -> Result<(), Failure> {
+fn check_same_cluster(hub: &Hub, options: &WatchOptions, now: Timestamp) -> Result<(), Failure> {
     match options.cluster_id.as_ref().zip(hub.dispatcher.routes.cluster_id()) {
         Some((named, own)) if *named == own.to_string() || options.after.is_zero() => Ok(()),
         Some(_) => Err(Failure::VersionTooOld { oldest: now }),

@@ -13,7 +13,7 @@
 //! 1,920 in all. The excess calls that were admitted before the stall was detected stop running when their attempts
 //! time out.
 
-use super::{CALLS_MIN, CallPlace, CallPlaces, Origin, Priority};
+use super::{CALLS_MIN, CallPlace, CallPlaces, Priority, Requester};
 use crate::errors::Failure;
 use foldhash::fast::FixedState;
 use parking_lot::Mutex;
@@ -74,7 +74,7 @@ pub struct AdmittedCall<'a> {
     code: Code,
 }
 
-/// A handle to the admitted call that the current task serves, if any. Task-local, like an [`Origin`].
+/// A handle to the admitted call that the current task serves, if any. Task-local, like a [`Requester`].
 #[derive(Clone, Default)]
 pub struct CountedCall(Option<(CallGate, u64)>);
 
@@ -164,11 +164,11 @@ impl CallGate {
 
     /// Admits a call, or refuses it with `Overloaded`. Returns `None` for an admitted call of batch priority, which is
     /// not counted because it waits behind all other calls.
-    pub fn admit(&self, origin: Origin) -> Result<Option<AdmittedCall<'_>>, Failure> {
-        let (Origin { priority, caller }, began) = (origin, Instant::now());
+    pub fn admit(&self, requester: Requester) -> Result<Option<AdmittedCall<'_>>, Failure> {
+        let (Requester { priority, caller }, began) = (requester, Instant::now());
         let counts = &mut *self.0.lock();
         let limit = counts.limit.update(counts.running.len(), began);
-        if counts.has_reached(limit, origin) {
+        if counts.has_reached(limit, requester) {
             counts.overload.record(began);
             return Err(Failure::Overloaded);
         }
@@ -188,18 +188,18 @@ impl CallGate {
     /// As [`Self::admit`], with a lower limit for a call that has waited unread in its client connection. The measured
     /// latencies do not include that wait, and refusing calls clears the backlog fastest. These extra refusals do not
     /// mark the gateway as overloaded, or the overload would sustain itself.
-    pub fn admit_behind(&self, origin: Origin) -> Result<Option<AdmittedCall<'_>>, Failure> {
-        let is_full = self.0.lock().has_reached(BEHIND_CALLS_MAX, origin);
-        if is_full { Err(Failure::Overloaded) } else { self.admit(origin) }
+    pub fn admit_behind(&self, requester: Requester) -> Result<Option<AdmittedCall<'_>>, Failure> {
+        let is_full = self.0.lock().has_reached(BEHIND_CALLS_MAX, requester);
+        if is_full { Err(Failure::Overloaded) } else { self.admit(requester) }
     }
 }
 
 impl CallCounts {
-    fn has_reached(&self, limit: usize, origin: Origin) -> bool {
+    fn has_reached(&self, limit: usize, requester: Requester) -> bool {
         let callers = &self.by_caller;
         let has_share =
-            || callers.get(&origin.caller).is_some_and(|it| it * callers.len() >= limit);
-        self.running.len() >= limit && (origin.priority == Priority::Batch || has_share())
+            || callers.get(&requester.caller).is_some_and(|it| it * callers.len() >= limit);
+        self.running.len() >= limit && (requester.priority == Priority::Batch || has_share())
     }
 
     /// Returns false if a call must be refused because of a stall. The adaptive limit cannot handle stalls: it is high

@@ -4,8 +4,8 @@ use tokio::time::advance;
 const SLOW: Duration = Duration::from_secs(3);
 
 fn admit(gate: &CallGate, caller: u64, count: usize) -> Vec<AdmittedCall<'_>> {
-    let origin = Origin { caller, priority: Priority::Normal };
-    (0..count).filter_map(|_| gate.admit(origin).ok()?).collect()
+    let requester = Requester { caller, priority: Priority::Normal };
+    (0..count).filter_map(|_| gate.admit(requester).ok()?).collect()
 }
 
 fn queue(calls: &[AdmittedCall<'_>]) -> Vec<QueuedCall> {
@@ -35,7 +35,7 @@ async fn after_slow_calls(code: Code) -> CallGate {
 #[tokio::test(start_paused = true)]
 async fn late_calls_are_limited_and_each_caller_keeps_a_share() {
     let gate = after_slow_calls(Code::Ok).await;
-    let batch = Origin { caller: 3, priority: Priority::Batch };
+    let batch = Requester { caller: 3, priority: Priority::Batch };
     let (first, second) = (admit(&gate, 1, 1_000), admit(&gate, 2, 1_000));
     assert!((CALLS_MIN..300).contains(&first.len()), "{}", first.len());
     assert_eq!(second.len(), first.len() / 2);
@@ -136,7 +136,7 @@ async fn calls_that_are_behind_have_a_lower_limit_which_does_not_prolong_the_ove
     assert!(admit(&calls.writes, 1, 1_000).len() < 1_000 && calls.is_overloaded());
     advance(OVERLOADED_FOR).await;
     let behind: Vec<_> =
-        (0..100).filter_map(|_| calls.writes.admit_behind(Origin::default()).ok()).collect();
+        (0..100).filter_map(|_| calls.writes.admit_behind(Requester::default()).ok()).collect();
     assert_eq!(behind.len(), BEHIND_CALLS_MAX);
     assert!(!calls.is_overloaded());
 }

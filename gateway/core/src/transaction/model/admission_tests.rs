@@ -1,7 +1,7 @@
 //! The admission and the retries of calls together, with a test in the place of the node.
 
 use super::gateway::Gateway;
-use crate::admission::{CountedCall, Origin, Priority};
+use crate::admission::{CountedCall, Priority, Requester};
 use crate::dispatch::{Dispatcher, Execution, Operation, ReadOptions, first_attempt};
 use crate::errors::Failure;
 use crate::nodes::RequestOutcome;
@@ -36,7 +36,7 @@ async fn call(dispatcher: Arc<Dispatcher>, key: &'static str, caller: u64) -> Re
         (&dispatcher.open_calls.writes, Operation::Put(put, identity))
     };
     let admitted =
-        gate.admit(Origin { caller, priority: Priority::Normal })?.expect("it is counted");
+        gate.admit(Requester { caller, priority: Priority::Normal })?.expect("it is counted");
     let execution =
         Execution::new(Instant::now(), Instant::now() + Duration::from_secs(600), false);
     CountedCall::of(Some(&admitted)).scope(dispatcher.execute(&operation, execution)).await?;

@@ -21,7 +21,7 @@ use crate::metrics;
 use batch::RequestBatch;
 use futures::Stream;
 use futures::future::{BoxFuture, FutureExt as _};
-use rangedb_gateway_core::admission::Origin;
+use rangedb_gateway_core::admission::Requester;
 use rangedb_gateway_core::dispatch::{Dispatcher, Operation};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
@@ -113,7 +113,7 @@ impl PipelineStream {
         let context = StreamContext {
             id: SystemRandom.next_u64(),
             dispatcher,
-            priority: Origin::current().priority,
+            priority: Requester::current().priority,
             caller_trace: CallerTrace::of_call(requests.metadata().as_ref()),
             results: ResultBuffer::default(),
             tasks,
