@@ -17,7 +17,7 @@ pub enum ApplyTask {
         reset: IndexReset,
         /// Keeps the replica's keys reserved until the apply thread has the new state. Otherwise a merge could take
         /// over the outdated state from before the installation of a snapshot.
-        reservation: Option<SpanReservation>,
+        placeholder: Option<Placeholder>,
     },
     Entries {
         range_id: RangeId,
@@ -36,7 +36,7 @@ pub enum ApplyTask {
         left: RangeId,
         right: Box<Applier>,
         /// Reserves the right range's keys, so that it accepts no snapshot before the merge has written its tombstone.
-        reservation: SpanReservation,
+        placeholder: Placeholder,
     },
     /// The next entry of the range merges a range whose replica no longer exists on this node.
     MergeImpossible {

@@ -39,7 +39,7 @@ pub struct SplitReplica {
     pub applier: Applier,
     pub bytes: u64,
     /// Keeps other ranges from taking the new replica's keys until the replica is registered.
-    pub reservation: SpanReservation,
+    pub placeholder: Placeholder,
 }
 
 /// A task for a Raft thread.

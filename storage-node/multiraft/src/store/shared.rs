@@ -13,7 +13,7 @@ use super::replicas::consistency_checks::ComputedChecksum;
 use super::replicas::registry::Registry;
 use super::replicas::removal_candidates::RemovalCandidates;
 use super::settings::StoreSettings;
-use super::span_reservations::SpanReservations;
+use super::span_reservations::Placeholders;
 use super::task_queue::TaskSender;
 use super::{IdSet, thread_index};
 use crate::snapshot::Snapshots;
@@ -51,7 +51,7 @@ pub struct Shared {
     /// The ranges that were loaded or have applied entries since the last round of log compaction.
     pub applied_ranges: Mutex<IdSet<RangeId>>,
     pub registry: RwLock<Registry>,
-    pub span_reservations: Arc<SpanReservations>,
+    pub placeholders: Arc<Placeholders>,
     /// Replicas of this node that other nodes report as removed.
     pub removal_candidates: Arc<RemovalCandidates>,
     /// When each other node last sent a frame, and how full its disk is.

@@ -1,6 +1,6 @@
-//! Key spans of snapshots that have arrived but are not installed yet (CockroachDB: replica placeholders).
+//! Placeholders reserve keys for a range that does not have them yet (CockroachDB: replica placeholders).
 //!
-//! A replica that waits for its first snapshot has no bounds yet. Without a reservation, snapshots of two ranges with
+//! A replica that waits for its first snapshot has no bounds yet. Without a placeholder, snapshots of two ranges with
 //! overlapping keys, for example a range and one that was split off it later, could both find those keys free and be
 //! installed over each other.
 //!
@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use rangedb_types::{RangeDescriptor, RangeId, Span};
 use std::sync::Arc;
 
-/// All reservations of a node: at most one snapshot, one merge and one creation for each replica.
+/// All placeholders of a node: at most one snapshot, one merge and one creation for each replica.
 #[derive(Default)]
-pub struct SpanReservations {
+pub struct Placeholders {
     reserved: Mutex<ReservedSpans>,
 }
 
@@ -28,13 +28,13 @@ struct ReservedSpans {
 }
 
 /// A span that no other range can reserve until this value is dropped.
-pub struct SpanReservation {
+pub struct Placeholder {
     id: u64,
-    reservations: Arc<SpanReservations>,
+    placeholders: Arc<Placeholders>,
 }
 
-impl SpanReservations {
-    /// Reserves a span. `is_free` is called under the lock, so that no other reservation can be made in between.
+impl Placeholders {
+    /// Reserves a span. `is_free` is called under the lock, so that no other placeholder can be added in between.
     ///
     /// Fails if `is_free` fails, or if another range has reserved a part of the span.
     pub fn reserve(
@@ -46,14 +46,14 @@ impl SpanReservations {
         let mut reserved = self.reserved.lock();
         reserved.check(range_id, span)?;
         is_free()?;
-        Ok(SpanReservation { id: reserved.add(range_id, span), reservations: Arc::clone(self) })
+        Ok(Placeholder { id: reserved.add(range_id, span), placeholders: Arc::clone(self) })
     }
 
     /// Reserves the keys that a new range inherits in a split or a recovery, without checking for conflicts. The old
     /// range must still be registered with those keys, so that they are never free in between.
-    pub fn reserve_inherited(self: &Arc<Self>, range: &RangeDescriptor) -> SpanReservation {
+    pub fn reserve_inherited(self: &Arc<Self>, range: &RangeDescriptor) -> Placeholder {
         let id = self.reserved.lock().add(range.range_id, &range.span);
-        SpanReservation { id, reservations: Arc::clone(self) }
+        Placeholder { id, placeholders: Arc::clone(self) }
     }
 
     /// Fails if another range has reserved a part of the span.
@@ -78,9 +78,9 @@ impl ReservedSpans {
     }
 }
 
-impl Drop for SpanReservation {
+impl Drop for Placeholder {
     fn drop(&mut self) {
-        self.reservations.reserved.lock().spans.retain(|(id, _, _)| *id != self.id);
+        self.placeholders.reserved.lock().spans.retain(|(id, _, _)| *id != self.id);
     }
 }
 
@@ -93,19 +93,19 @@ mod tests {
     }
 
     #[test]
-    fn a_span_is_reserved_once_and_free_again_when_the_reservation_is_dropped() {
-        let reservations = Arc::new(SpanReservations::default());
-        let one = reservations.reserve(RangeId(1), &span(b"a", b"m"), || Ok(())).ok();
+    fn a_span_is_reserved_once_and_free_again_when_the_placeholder_is_dropped() {
+        let placeholders = Arc::new(Placeholders::default());
+        let one = placeholders.reserve(RangeId(1), &span(b"a", b"m"), || Ok(())).ok();
         assert!(one.is_some());
-        assert!(reservations.reserve(RangeId(2), &span(b"c", b"d"), || Ok(())).is_err());
-        assert!(reservations.check(RangeId(2), &span(b"m", b"z")).is_ok());
+        assert!(placeholders.reserve(RangeId(2), &span(b"c", b"d"), || Ok(())).is_err());
+        assert!(placeholders.check(RangeId(2), &span(b"m", b"z")).is_ok());
         // The same range may reserve again: which of its two snapshots is installed is decided later.
-        let again = reservations.reserve(RangeId(1), &span(b"a", b"c"), || Ok(())).ok();
+        let again = placeholders.reserve(RangeId(1), &span(b"a", b"c"), || Ok(())).ok();
         drop(one);
-        assert!(reservations.check(RangeId(2), &span(b"c", b"d")).is_ok());
-        assert!(reservations.check(RangeId(2), &span(b"b", b"d")).is_err());
+        assert!(placeholders.check(RangeId(2), &span(b"c", b"d")).is_ok());
+        assert!(placeholders.check(RangeId(2), &span(b"b", b"d")).is_err());
         drop(again);
-        assert!(reservations.check(RangeId(2), &span(b"a", b"z")).is_ok());
+        assert!(placeholders.check(RangeId(2), &span(b"a", b"z")).is_ok());
     }
 
     #[test]

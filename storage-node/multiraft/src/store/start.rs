@@ -104,7 +104,7 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         change_feeds: ChangeFeeds::default(),
         applied_ranges: Mutex::default(),
         registry: RwLock::default(),
-        span_reservations: Arc::default(),
+        placeholders: Arc::default(),
         removal_candidates: Arc::default(),
         peers: PeerStates::default(),
         support: options.support,

@@ -91,11 +91,11 @@ impl ApplyThread {
             return Ok(());
         }
         self.write()?;
-        for (right, left, reservation) in arrived {
+        for (right, left, placeholder) in arrived {
             self.merges.requests.remove(&right);
             if let Some(range) = self.ranges.remove(&right) {
                 let right = Box::new(range.applier);
-                self.shared.apply(left, ApplyTask::Merge { left, right, reservation });
+                self.shared.apply(left, ApplyTask::Merge { left, right, placeholder });
             }
         }
         Ok(())
@@ -103,15 +103,12 @@ impl ApplyThread {
 
     /// Reserves the keys of a merge's right range for the left range. `None` if the right replica is missing, is
     /// damaged or has not applied its freeze yet, or if the keys are already reserved, for example by a snapshot.
-    fn reserve_frozen(&self, right: RangeId, request: &MergeRequest) -> Option<SpanReservation> {
+    fn reserve_frozen(&self, right: RangeId, request: &MergeRequest) -> Option<Placeholder> {
         let applier = &self.ranges.get(&right)?.applier;
         if applier.applied.index < request.freeze || self.shared.damaged.contains(right) {
             return None;
         }
-        self.shared
-            .span_reservations
-            .reserve(request.left, &applier.descriptor.span, || Ok(()))
-            .ok()
+        self.shared.placeholders.reserve(request.left, &applier.descriptor.span, || Ok(())).ok()
     }
 
     /// Rejects the pending request for a right range if that range can never be handed over.
@@ -160,11 +157,11 @@ impl ApplyThread {
     }
 
     /// Returns a right range that is not merged to its own apply thread.
-    fn hand_back(&self, applier: Applier, reservation: SpanReservation) {
-        let (range_id, reservation) = (applier.descriptor.range_id, Some(reservation));
+    fn hand_back(&self, applier: Applier, placeholder: Placeholder) {
+        let (range_id, placeholder) = (applier.descriptor.range_id, Some(placeholder));
         let Some(handle) = self.shared.registry.read().get(range_id).cloned() else { return };
         let reset = handle.indexes.reset();
-        self.shared.apply(range_id, ApplyTask::Register { applier, handle, reset, reservation });
+        self.shared.apply(range_id, ApplyTask::Register { applier, handle, reset, placeholder });
         // While the right range was handed over, its apply thread ignored any `Destroy` task for it. So placement is
         // asked again whether the replica should be removed.
         self.shared.removal_candidates.add(range_id);
@@ -181,7 +178,7 @@ impl ApplyThread {
         self.write()?;
         let mut entries = self.merges.stalled.remove(&left).unwrap_or_default();
         let Some((merge, range)) = entries.pop_front().zip(self.ranges.get_mut(&left)) else {
-            self.hand_back(right.clone(), reservation);
+            self.hand_back(right.clone(), placeholder);
             return Ok(());
         };
         debug_assert!(merge.is_boundary(), "a stalled range waits at its merge entry");
@@ -190,7 +187,7 @@ impl ApplyThread {
         if let Err(halt) = range.applier.apply_merge(&merge.entry, right) {
             // The entries are put back, so that `halt` answers their proposers.
             self.merges.stall(left, std::iter::once(merge).chain(entries));
-            self.hand_back(right.clone(), reservation);
+            self.hand_back(right.clone(), placeholder);
             return self.halt(left, &halt);
         }
         let handle = Arc::clone(&range.handle);

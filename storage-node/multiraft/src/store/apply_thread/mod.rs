@@ -118,7 +118,7 @@ impl ApplyThread {
     pub fn run(mut self) -> Result<()> {
         loop {
             self.steps.step();
-            // A handover may have been blocked by the reservation of a snapshot. No task announces that such a snapshot
+            // A handover may have been blocked by the placeholder of a snapshot. No task announces that such a snapshot
             // was discarded, so the handovers are retried in every pass.
             self.hand_over_frozen_ranges()?;
             let mut wait = if self.runs.is_empty() { IDLE_STEP } else { Duration::ZERO };
@@ -152,7 +152,7 @@ impl ApplyThread {
     pub(super) fn handle(&mut self, task: ApplyTask) -> Result<bool> {
         self.steps.step();
         match task {
-            ApplyTask::Register { applier, handle, reset, reservation } => {
+            ApplyTask::Register { applier, handle, reset, placeholder } => {
                 self.write()?;
                 let pool = &self.shared.dead_runs;
                 handle.indexes.load(&reset, &*self.engine.snapshot(), &applier.descriptor, pool);
@@ -171,7 +171,7 @@ impl ApplyThread {
                 self.shared.halted.remove(range_id);
                 let range = AppliedRange { applier, handle, removed: false, halted: false };
                 self.ranges.insert(range_id, range);
-                drop(reservation);
+                drop(placeholder);
                 self.hand_over_frozen_ranges()?;
             }
             ApplyTask::Entries { range_id, entries } => {
@@ -186,8 +186,8 @@ impl ApplyThread {
                 self.reject_impossible_request(range_id)?;
             }
             ApplyTask::Replace(replacement, done) => self.replace(&replacement, done)?,
-            ApplyTask::Merge { left, right, reservation } => {
-                self.apply_merge(left, &right, reservation)?;
+            ApplyTask::Merge { left, right, placeholder } => {
+                self.apply_merge(left, &right, placeholder)?;
             }
             ApplyTask::MergeImpossible { range_id } => self.merge_impossible(range_id)?,
             ApplyTask::Halt { range_id, right } => {
@@ -356,8 +356,8 @@ impl ApplyThread {
         let engine = self.engine.as_ref();
         let created = range_state::split_off(engine, &mut self.batch, &range.applier, split)?;
         let reserve = |(applier, bytes): (Applier, u64)| {
-            let reservation = self.shared.span_reservations.reserve_inherited(&applier.descriptor);
-            SplitReplica { applier, bytes, reservation }
+            let placeholder = self.shared.placeholders.reserve_inherited(&applier.descriptor);
+            SplitReplica { applier, bytes, placeholder }
         };
         let created: Vec<_> = created.into_iter().map(reserve).collect();
         self.write_new_bounds(&handle)?;

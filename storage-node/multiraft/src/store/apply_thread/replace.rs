@@ -52,8 +52,8 @@ impl ApplyThread {
             let successor = applier.descriptor.range_id;
             tracing::info!(%range_id, %successor, "recovered a range from this replica");
             self.inherit_recovery_point(&range.handle, successor);
-            let reservation = self.shared.span_reservations.reserve_inherited(&applier.descriptor);
-            let adopt = RecoveryTask::Adopt(Box::new(applier), reservation);
+            let placeholder = self.shared.placeholders.reserve_inherited(&applier.descriptor);
+            let adopt = RecoveryTask::Adopt(Box::new(applier), placeholder);
             self.shared.send(successor, RaftTask::Recovery(adopt));
         }
         self.raft_thread.send(RaftTask::Destroyed { range_id, replica_id });

@@ -21,7 +21,7 @@ pub enum RecoveryTask {
     Seal(Vec<(RangeId, ReplicaId)>),
     Replace(Replacement, Reply<()>),
     /// Starts a new range that has taken over data of a sealed replica. Its state is already on disk.
-    Adopt(Box<Applier>, SpanReservation),
+    Adopt(Box<Applier>, Placeholder),
 }
 
 /// The Raft state of a replica, as far as a recovery depends on it.

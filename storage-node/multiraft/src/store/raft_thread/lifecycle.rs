@@ -22,7 +22,7 @@
 //! Invariants:
 //!
 //! 1. No replica is created over the keys of another range of this node, or over keys that are reserved for one
-//!    (`span_reservations`). The exception is an uninitialised replica that is needed for its vote: see [`Overlap`].
+//!    by a [`Placeholder`]. The exception is an uninitialised replica that is needed for its vote: see [`Overlap`].
 //! 2. A removed replica that held data never returns. Its tombstone refuses that replica id and all smaller ones of the
 //!    range.
 //! 3. A message of another node is never enough to delete data. It only makes the replica a candidate, which is checked
@@ -155,11 +155,11 @@ impl RaftThread {
         &self,
         applier: Applier,
         handle: Arc<ReplicaHandle>,
-        reservation: Option<SpanReservation>,
+        placeholder: Option<Placeholder>,
     ) {
         let reset = handle.indexes.reset();
         // The apply thread ends before this one only if the process is failing; the send error is ignored.
-        let _ = self.apply_thread.send(ApplyTask::Register { applier, handle, reset, reservation });
+        let _ = self.apply_thread.send(ApplyTask::Register { applier, handle, reset, placeholder });
     }
 
     fn new_core(&self, applier: &Applier, state: LogState, now: MonotonicTime) -> Result<Replica> {
@@ -203,7 +203,7 @@ impl RaftThread {
         self.check_without_reservations(range_id, replica_id, span, overlap)
     }
 
-    pub(super) fn check_without_reservations(
+    pub(super) fn check_without_placeholders(
         &self,
         range_id: RangeId,
         replica_id: ReplicaId,

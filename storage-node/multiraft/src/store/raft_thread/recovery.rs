@@ -23,10 +23,10 @@ impl RaftThread {
                     let _ = self.apply_thread.send(ApplyTask::Replace(replacement, done));
                 }
             }
-            RecoveryTask::Adopt(applier, reservation) => {
+            RecoveryTask::Adopt(applier, placeholder) => {
                 let state = self.reset_log(applier.replica_id, INITIAL_POSITION)?;
                 self.adopt(*applier, state, now)?;
-                drop(reservation);
+                drop(placeholder);
             }
         }
         Ok(())

@@ -6,7 +6,7 @@ use crate::store::IdMap;
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use crate::store::replicas::handle::{Leadership, ReplicaHandle};
 use crate::store::shared::Shared;
-use crate::store::span_reservations::SpanReservation;
+use crate::store::span_reservations::Placeholder;
 use crate::transport::{Attachment, Outbound};
 use raft::eraftpb::{Message, MessageType};
 use rangedb_proto::internal::v1::RangeNotice;
@@ -36,7 +36,7 @@ const SNAPSHOT_BYTES_MIN: u64 = 16 << 20;
 /// A snapshot that has arrived and is not being installed yet.
 struct PendingSnapshot {
     snapshot: StagedSnapshot,
-    reservation: SpanReservation,
+    placeholder: Placeholder,
     done: DeliveryDone,
     /// The snapshot's message was passed to raft-rs: the next `ready` shows whether Raft accepts the snapshot.
     stepped: bool,
@@ -65,7 +65,7 @@ pub struct ReplicaDriver {
     stale_checks: u8,
     pending: Option<PendingSnapshot>,
     /// The snapshot that is being installed: its reserved span, its closed timestamp, and its callback.
-    installing: Option<(SpanReservation, Timestamp, DeliveryDone)>,
+    installing: Option<(Placeholder, Timestamp, DeliveryDone)>,
     peer_nodes: IdMap<u64, NodeId>,
     /// A copy of the handle's `awaits_applied`, to skip atomic stores that change nothing: each is a memory barrier.
     awaits_applied: Option<bool>,
@@ -396,7 +396,7 @@ impl ReplicaDriver {
     pub fn accept_snapshot(
         &mut self,
         snapshot: StagedSnapshot,
-        reservation: SpanReservation,
+        placeholder: Placeholder,
         done: DeliveryDone,
         shared: &Shared,
         now: MonotonicTime,
@@ -406,7 +406,7 @@ impl ReplicaDriver {
             done(Err("another snapshot of this range is being installed".to_owned()));
             return;
         }
-        self.pending = Some(PendingSnapshot { snapshot, reservation, done, stepped: false });
+        self.pending = Some(PendingSnapshot { snapshot, placeholder, done, stepped: false });
         self.step_snapshot(now);
     }
 
@@ -440,7 +440,7 @@ impl ReplicaDriver {
         let pending = self.pending.take().expect("raft only accepts a snapshot that was stepped");
         let range_id = pending.snapshot.descriptor.range_id;
         self.installing =
-            Some((pending.reservation, pending.snapshot.closed_timestamp(), pending.done));
+            Some((pending.placeholder, pending.snapshot.closed_timestamp(), pending.done));
         let sender = sender.clone();
         let done = Box::new(move |result| {
             sender.send(RaftTask::Installed { range_id, result });
@@ -449,8 +449,8 @@ impl ReplicaDriver {
         shared.snapshots.install(pending.snapshot, done);
     }
 
-    /// Returns the reservation, the closed timestamp and the callback of the completed installation.
-    pub fn take_installing(&mut self) -> Option<(SpanReservation, Timestamp, DeliveryDone)> {
+    /// Returns the placeholder, the closed timestamp and the callback of the completed installation.
+    pub fn take_installing(&mut self) -> Option<(Placeholder, Timestamp, DeliveryDone)> {
         self.installing.take()
     }
 

@@ -82,8 +82,8 @@ impl RaftThread {
         } else {
             self.add_merged_away_candidates(range_id, span, epoch);
         }
-        let reservation = match self.prepare_replica(&staged, now) {
-            Ok(reservation) => reservation,
+        let placeholder = match self.prepare_replica(&staged, now) {
+            Ok(placeholder) => placeholder,
             Err(reason) => {
                 self.shared.snapshots.discard(staged);
                 done(Err(reason.to_string()));
@@ -92,7 +92,7 @@ impl RaftThread {
         };
         if let Some(driver) = self.replicas.get_mut(&range_id) {
             driver.record_peer_node(staged.from_replica, staged.from_node);
-            driver.accept_snapshot(staged, reservation, done, &self.shared, now);
+            driver.accept_snapshot(staged, placeholder, done, &self.shared, now);
             self.check_ready.insert(range_id);
         }
     }
@@ -111,14 +111,14 @@ impl RaftThread {
             return Err(StoreError::Refused("the snapshot is for another replica"));
         }
         // Overlaps are checked with the snapshot's bounds, which are newer than those of the replica.
-        let is_free = || self.check_without_reservations(range_id, replica_id, span, Overlap::None);
-        let reservation = self.shared.span_reservations.reserve(range_id, span, is_free)?;
+        let is_free = || self.check_without_placeholders(range_id, replica_id, span, Overlap::None);
+        let placeholder = self.shared.placeholders.reserve(range_id, span, is_free)?;
         if known.is_none()
             && !self.create_uninitialised(range_id, replica_id, span, Overlap::None, now)
         {
             return Err(StoreError::Refused("the replica cannot be created"));
         }
-        Ok(reservation)
+        Ok(placeholder)
     }
 
     /// The snapshot is durable in the data engine: truncates the log to it and resumes the replica.
@@ -131,7 +131,7 @@ impl RaftThread {
         // the installation.
         let data_bytes = result.map_err(|error| StoreError::Install(range_id, error))?;
         let Some(driver) = self.replicas.get_mut(&range_id) else { return Ok(()) };
-        let Some((reservation, timestamp, done)) = driver.take_installing() else { return Ok(()) };
+        let Some((placeholder, timestamp, done)) = driver.take_installing() else { return Ok(()) };
         let replica_id = driver.core.replica_id;
         let loaded = range_state::load(self.shared.engine.snapshot().as_ref(), range_id)?;
         let applier = loaded.ok_or(StoreError::LostState(range_id))?;
@@ -153,7 +153,7 @@ impl RaftThread {
         self.shared.recovery_points.add(range_id, closed);
         self.shared.closed_lists.count_change();
         tracing::info!(%range_id, %replica_id, index = applier.applied.index, "installed a snapshot");
-        self.register_applier(applier, handle, Some(reservation));
+        self.register_applier(applier, handle, Some(placeholder));
         self.shared.changed.notify_waiters();
         let now = self.shared.clock.now();
         self.handle_persisted(range_id, now);

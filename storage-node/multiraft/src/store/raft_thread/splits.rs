@@ -66,7 +66,7 @@ impl RaftThread {
     /// Adds new ranges of a split, whose states are already on disk. One synced write creates all their logs.
     pub(super) fn adopt_split(&mut self, created: Vec<SplitReplica>, campaign: bool) -> Result<()> {
         let (mut logs, mut starting) = (LogWrite::default(), Vec::with_capacity(created.len()));
-        for SplitReplica { applier, bytes, reservation } in created {
+        for SplitReplica { applier, bytes, placeholder } in created {
             debug_assert!(
                 applier.applied == INITIAL_POSITION && applier.frozen.is_none(),
                 "a new range has applied no entry of its own"
@@ -94,14 +94,14 @@ impl RaftThread {
             }
             let (change, state) = log_reset(replica_id, stored, INITIAL_POSITION);
             logs.changes.push(change);
-            starting.push((applier, bytes, reservation, state, newborn));
+            starting.push((applier, bytes, placeholder, state, newborn));
         }
         self.write_log(logs, true)?;
-        for (applier, bytes, reservation, state, newborn) in starting {
+        for (applier, bytes, placeholder, state, newborn) in starting {
             let (range_id, replica_id) = (applier.descriptor.range_id, applier.replica_id);
             let now = self.shared.clock.now();
             self.adopt(applier, state, now)?;
-            drop(reservation);
+            drop(placeholder);
             if let Some(driver) = self.replicas.get_mut(&range_id) {
                 driver.handle.set_size(bytes);
                 driver.core.start_after_split(newborn, campaign);
