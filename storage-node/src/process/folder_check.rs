@@ -6,7 +6,7 @@
 use super::Context;
 use super::connections::PeerConnections;
 use super::open::Opened;
-use crate::control::heartbeat::{Heartbeat, PlacementLinkError};
+use crate::control::heartbeat::{Heartbeat, SessionError};
 use crate::settings::Settings;
 use rangedb_folder_check::{FolderCheck, FolderCheckOptions, Peers};
 use rangedb_host::Tasks;
@@ -44,7 +44,7 @@ pub(super) fn start(
     connections: &PeerConnections,
     heartbeat: Heartbeat,
     background: &Tasks,
-) -> impl Future<Output = Result<(), PlacementLinkError>> + Send + use<> {
+) -> impl Future<Output = Result<(), SessionError>> + Send + use<> {
     let (book, streams) = (&connections.addresses, connections.clone());
     background.spawn(|stop| {
         let (peers, stream) = (peers(context, opened, book), move |own| present(&streams, &own));

@@ -11,7 +11,7 @@ mod readiness;
 mod running;
 mod unsynced;
 
-use crate::control::heartbeat::{NodeInfo, PlacementLink, register_first};
+use crate::control::heartbeat::{NodeInfo, PlacementConnector, register_first};
 use crate::control::recovery::generation;
 use crate::settings::{ClusterSettings, InvalidSettings, Settings};
 use futures::future::BoxFuture;
@@ -110,8 +110,8 @@ struct Context {
 }
 
 impl Context {
-    fn link(&self, opened: &Opened) -> PlacementLink {
-        PlacementLink {
+    fn connector(&self, opened: &Opened) -> PlacementConnector {
+        PlacementConnector {
             client: Arc::clone(&self.placement),
             data_dir: Arc::clone(&opened.data_dir),
             info: self.info.clone(),
@@ -236,7 +236,8 @@ async fn register_and_run(
     failed: watch::Sender<Option<String>>,
 ) {
     context.health.set_not_ready("waiting for placement to assign an id to this node");
-    let registered = context.stop.run_until_cancelled(register_first(&context.link(&opened))).await;
+    let registered =
+        context.stop.run_until_cancelled(register_first(&context.connector(&opened))).await;
     if let Some(Err(error)) = registered {
         failed.send_replace(Some(error.to_string()));
         opened.close().await;

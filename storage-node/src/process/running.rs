@@ -8,8 +8,7 @@ use super::{Context, StartError, folder_check, unsynced};
 use crate::api::{self, Admission, NodeService, RequestDispatcher, inspection};
 use crate::control::heartbeat;
 use crate::control::heartbeat::{
-    CommandHandler, Heartbeat, ManagedReplicas, Meter, PeerStatus, PlacementLinkError,
-    ReplicaManager,
+    CommandHandler, Heartbeat, ManagedReplicas, Meter, PeerStatus, ReplicaManager, SessionError,
 };
 use crate::control::recovery::RecoveryExecutor;
 use crate::control::split::Splitter;
@@ -51,7 +50,7 @@ const CONNECTIONS_LIMIT: Duration = Duration::from_secs(1);
 /// A running node.
 pub(super) struct RunningNode {
     parts: SharedParts,
-    heartbeat: Option<JoinHandle<Result<(), PlacementLinkError>>>,
+    heartbeat: Option<JoinHandle<Result<(), SessionError>>>,
     heartbeat_stop: CancellationToken,
     grpc: Option<JoinHandle<()>>,
     grpc_stop: CancellationToken,
@@ -288,7 +287,7 @@ impl SharedParts {
             reachability: Arc::clone(&connections.reachability),
             snapshots: connections.snapshots.attempts(),
         };
-        Heartbeat::new(context.link(opened), commands, meter, peers, registered, stop)
+        Heartbeat::new(context.connector(opened), commands, meter, peers, registered, stop)
     }
 }
 
@@ -375,7 +374,7 @@ impl RunningNode {
                 return failure_message(&reason, store.has_panicked(), opened.data_dir.path());
             }
             ended = ended(&mut self.heartbeat) => match ended {
-                Ok(Err(error @ PlacementLinkError::Removed(_))) => {
+                Ok(Err(error @ SessionError::Removed(_))) => {
                     self.removed.cancel();
                     error.to_string()
                 }

@@ -14,7 +14,7 @@ mod session;
 pub use commands::{CommandHandler, ManagedReplicas, ReplicaManager};
 pub use measure::Meter;
 pub use report::ReplicaStatuses;
-pub use session::{NodeInfo, PlacementLink, PlacementLinkError};
+pub use session::{NodeInfo, PlacementConnector, SessionError};
 
 use crate::health::watchdog::Stall;
 use futures::FutureExt as _;
@@ -55,7 +55,7 @@ pub struct PeerStatus {
 
 /// Sends heartbeats to placement and executes its commands.
 pub struct Heartbeat {
-    link: PlacementLink,
+    connector: PlacementConnector,
     commands: CommandHandler,
     meter: Arc<Meter>,
     peers: PeerStatus,
@@ -69,12 +69,12 @@ pub struct Heartbeat {
 enum SessionEnd {
     Cancelled,
     Broken(String),
-    Refused(PlacementLinkError),
+    Refused(SessionError),
 }
 
 impl Heartbeat {
     pub fn new(
-        link: PlacementLink,
+        connector: PlacementConnector,
         commands: CommandHandler,
         meter: Meter,
         peers: PeerStatus,
@@ -82,7 +82,7 @@ impl Heartbeat {
         cancel: CancellationToken,
     ) -> Self {
         let (_, stall) = watch::channel(None);
-        Self { link, commands, meter: Arc::new(meter), peers, registered, stall, cancel }
+        Self { connector, commands, meter: Arc::new(meter), peers, registered, stall, cancel }
     }
 
     /// Reports a stall as a slow disk, so that placement gives the node no leaderships.
@@ -96,10 +96,10 @@ impl Heartbeat {
     }
 
     /// Runs until placement refuses this node permanently, or until it is cancelled. A command that has begun is completed.
-    pub async fn run(self) -> Result<(), PlacementLinkError> {
+    pub async fn run(self) -> Result<(), SessionError> {
         let mut measurements = Measurements::default();
         loop {
-            let Some(opened) = self.cancel.run_until_cancelled(self.link.open()).await else {
+            let Some(opened) = self.cancel.run_until_cancelled(self.connector.open()).await else {
                 return Ok(());
             };
             let end = match opened {
@@ -139,7 +139,7 @@ impl Heartbeat {
         let change = changed.notified();
         tokio::pin!(change);
         let leader = session.leader.clone();
-        let mut replaced = std::pin::pin!(self.link.client.leader_replaced(&leader));
+        let mut replaced = std::pin::pin!(self.connector.client.leader_replaced(&leader));
         let mut has_changed = false;
         let mut last_heartbeat = Instant::now();
         loop {
@@ -203,14 +203,14 @@ impl Heartbeat {
         command: NodeCommand,
     ) -> Result<(), SessionEnd> {
         if let Some(Command::Nodes(nodes)) = &command.command {
-            self.link.client.set_members(&nodes.placement);
+            self.connector.client.set_members(&nodes.placement);
         }
         let report = match command.command {
             Some(Command::Levels(levels)) => {
                 metrics::COMMANDS.with_label_values(&["levels"]).inc();
                 // Placement sends write guards before the levels, if the cluster can have any.
                 self.commands.write_guards.mark_known();
-                let persisted = self.link.persist_levels(levels.into()).await;
+                let persisted = self.connector.persist_levels(levels.into()).await;
                 Some(persisted.map_err(|error| match error {
                     error if error.is_final() => SessionEnd::Refused(error),
                     error => SessionEnd::Broken(error.to_string()),
@@ -225,7 +225,7 @@ impl Heartbeat {
     }
 
     async fn send(&self, session: &PlacementSession, report: Report) -> Result<(), SessionEnd> {
-        let report = self.link.report(report);
+        let report = self.connector.report(report);
         match timeout(SEND_LIMIT, session.reports.send(report)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(SessionEnd::Broken("the stream is closed".to_owned())),
@@ -240,7 +240,7 @@ impl Heartbeat {
         measurements: &Measurements,
     ) -> Result<(), SessionEnd> {
         let halted = self.commands.replicas.halted();
-        let storage = self.link.data_dir.storage();
+        let storage = self.connector.data_dir.storage();
         let mut heartbeat = wire::Heartbeat {
             engine: storage.engine,
             encrypted: storage.is_encrypted,
@@ -263,8 +263,8 @@ impl Heartbeat {
     }
 
     fn session_failed(&self, session: &PlacementSession, status: &Status) -> SessionEnd {
-        self.link.session_failed(session, status);
-        let error = PlacementLinkError::of_status(status);
+        self.connector.session_failed(session, status);
+        let error = SessionError::of_status(status);
         if error.is_final() {
             SessionEnd::Refused(error)
         } else {
@@ -286,9 +286,9 @@ async fn pause_before_retry() {
 
 /// Registers for the first time, so that the node gets an id, and ends the stream again: there is no store yet to
 /// report about.
-pub async fn register_first(link: &PlacementLink) -> Result<(), PlacementLinkError> {
+pub async fn register_first(connector: &PlacementConnector) -> Result<(), SessionError> {
     loop {
-        match link.open().await {
+        match connector.open().await {
             Ok(_) => return Ok(()),
             Err(error) if error.is_final() => return Err(error),
             Err(error) => tracing::debug!(%error, "could not reach placement"),

@@ -46,7 +46,7 @@ pub struct NodeInfo {
 
 /// Why no stream could be opened.
 #[derive(Debug, thiserror::Error)]
-pub enum PlacementLinkError {
+pub enum SessionError {
     #[error("placement refused this node: {0}")]
     Refused(String),
     #[error("{0}")]
@@ -59,7 +59,7 @@ pub enum PlacementLinkError {
     Unreachable(String),
 }
 
-impl PlacementLinkError {
+impl SessionError {
     /// True if every further attempt would fail in the same way: the process must end.
     pub const fn is_final(&self) -> bool {
         !matches!(self, Self::Unreachable(_))
@@ -92,7 +92,7 @@ fn is_permanent_refusal(status: &Status) -> bool {
 }
 
 /// Opens streams to placement.
-pub struct PlacementLink {
+pub struct PlacementConnector {
     pub client: Arc<PlacementClient>,
     pub data_dir: Arc<DataDir>,
     pub info: NodeInfo,
@@ -111,9 +111,9 @@ impl PlacementSession {
     }
 }
 
-impl PlacementLink {
+impl PlacementConnector {
     /// Opens a stream and registers. The identity is on disk when this returns.
-    pub(super) async fn open(&self) -> Result<PlacementSession, PlacementLinkError> {
+    pub(super) async fn open(&self) -> Result<PlacementSession, SessionError> {
         let deadline = Instant::now() + OPEN_LIMIT;
         let leader =
             self.client.leader(deadline).await.map_err(|error| self.no_leader_error(&error))?;
@@ -126,11 +126,11 @@ impl PlacementLink {
                 self.client.invalidate(&leader, Some(&status));
                 return Err(self.registration_error(&status));
             }
-            Ok(Err(OpenError::PlacementLink(error))) => return Err(error),
+            Ok(Err(OpenError::Session(error))) => return Err(error),
             Err(_) => {
                 self.client.invalidate(&leader, None);
                 let why = format!("{} did not answer the registration", leader.address);
-                return Err(PlacementLinkError::Unreachable(why));
+                return Err(SessionError::Unreachable(why));
             }
         };
         Ok(PlacementSession { reports, commands, leader })
@@ -138,13 +138,13 @@ impl PlacementLink {
 
     /// If all addresses belong to other clusters when the node starts, its data folder or its list of addresses is
     /// wrong. Once it has reached its own cluster, it waits for it instead.
-    fn no_leader_error(&self, error: &PlacementError) -> PlacementLinkError {
+    fn no_leader_error(&self, error: &PlacementError) -> SessionError {
         match (self.client.foreign_clusters(), self.client.cluster_id()) {
-            (Some(owners), Some(own)) => PlacementLinkError::Refused(format!(
+            (Some(owners), Some(own)) => SessionError::Refused(format!(
                 "it belongs to cluster {own}, and the addresses in --placement belong to others ({owners}); correct --placement, or give the node another data folder and {}",
                 rangedb_service::advice::KEEP_FOLDER
             )),
-            _ => PlacementLinkError::Unreachable(error.to_string()),
+            _ => SessionError::Unreachable(error.to_string()),
         }
     }
 
@@ -157,12 +157,12 @@ impl PlacementLink {
 
     /// Placement of every release refuses a level with the same sentence, which advises another release. For a folder
     /// that needs level 2 that advice is wrong.
-    fn registration_error(&self, status: &Status) -> PlacementLinkError {
+    fn registration_error(&self, status: &Status) -> SessionError {
         match self.supported_levels().check(FeatureLevel::FIRST) {
             Err(refusal) if status.message().contains(&refusal.to_string()) => {
-                PlacementLinkError::Refused(NEEDS_SECOND_LEVEL.to_owned())
+                SessionError::Refused(NEEDS_SECOND_LEVEL.to_owned())
             }
-            _ => PlacementLinkError::of_status(status),
+            _ => SessionError::of_status(status),
         }
     }
 
@@ -190,7 +190,7 @@ impl PlacementLink {
         self.persist_identity(&registered).await?;
         let stored =
             generation::store(self.data_dir.path(), self.client.placement_generation()).await;
-        stored.map_err(|error| PlacementLinkError::Unreachable(error.to_string()))?;
+        stored.map_err(|error| SessionError::Unreachable(error.to_string()))?;
         Ok((reports, commands))
     }
 
@@ -220,17 +220,17 @@ impl PlacementLink {
     pub(super) async fn persist_levels(
         &self,
         levels: ClusterLevels,
-    ) -> Result<Report, PlacementLinkError> {
+    ) -> Result<Report, SessionError> {
         let data_dir = Arc::clone(&self.data_dir);
         let persisted = catch_panic(blocking(move || data_dir.persist_levels(levels))).await;
-        persisted.map_err(|error| PlacementLinkError::Unreachable(error.to_string()))??;
+        persisted.map_err(|error| SessionError::Unreachable(error.to_string()))??;
         let target = self.data_dir.levels().cluster().target;
         Ok(Report::PersistedLevel(PersistedLevel { target: target.get().into() }))
     }
 
-    async fn persist_identity(&self, registered: &Registered) -> Result<(), PlacementLinkError> {
+    async fn persist_identity(&self, registered: &Registered) -> Result<(), SessionError> {
         let cluster_id: ClusterId = registered.cluster_id.parse().map_err(|_| {
-            PlacementLinkError::Unreachable("placement sent an invalid cluster id".to_owned())
+            SessionError::Unreachable("placement sent an invalid cluster id".to_owned())
         })?;
         let node_id = NodeId(registered.node_id);
         if self.data_dir.cluster_id() == Some(cluster_id)
@@ -245,7 +245,7 @@ impl PlacementLink {
         }));
         match persisted.await {
             Ok(persisted) => Ok(persisted?),
-            Err(error) => Err(PlacementLinkError::Unreachable(error.to_string())),
+            Err(error) => Err(SessionError::Unreachable(error.to_string())),
         }
     }
 }
@@ -253,7 +253,7 @@ impl PlacementLink {
 /// The status is kept, because its metadata names the next leader.
 enum OpenError {
     Status(Status),
-    PlacementLink(PlacementLinkError),
+    Session(SessionError),
 }
 
 impl From<Status> for OpenError {
@@ -262,8 +262,8 @@ impl From<Status> for OpenError {
     }
 }
 
-impl From<PlacementLinkError> for OpenError {
-    fn from(error: PlacementLinkError) -> Self {
-        Self::PlacementLink(error)
+impl From<SessionError> for OpenError {
+    fn from(error: SessionError) -> Self {
+        Self::Session(error)
     }
 }

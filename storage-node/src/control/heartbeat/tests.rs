@@ -260,7 +260,7 @@ struct Fixture {
     keyspaces: Arc<KeyspaceTable>,
     members: watch::Receiver<Vec<String>>,
     cancel: CancellationToken,
-    running: JoinHandle<Result<(), PlacementLinkError>>,
+    running: JoinHandle<Result<(), SessionError>>,
     _dir: tempfile::TempDir,
 }
 
@@ -290,7 +290,7 @@ impl Fixture {
         let client = PlacementClient::new(vec![address]);
         let members = client.members();
         let heartbeat = Heartbeat::new(
-            PlacementLink {
+            PlacementConnector {
                 client,
                 data_dir: Arc::clone(&data_dir),
                 info: NodeInfo { address: "127.0.0.1:1".to_owned(), ..NodeInfo::default() },
