@@ -6,7 +6,7 @@
 use super::keys::{Distribution, Keys, Values};
 use super::measured::{Measured, Recorder};
 use super::report::Results;
-use super::target::{Answer, Target};
+use super::target::{Answer, BenchTarget};
 use super::value_size;
 use super::workload::{Caller, Done, Mixture, Operation, Workload};
 use crate::support::exit::Failure;
@@ -54,7 +54,7 @@ pub async fn run(arguments: CountedArguments, options: &Options) -> Result<(), F
     let CountedArguments { keys, prefix, value_size, clients } = arguments;
     let workload = Arc::new(Workload {
         mixture: Mixture::only("put", Operation::Put),
-        targets: vec![Target::of_client(connect::client(options).await?)],
+        targets: vec![BenchTarget::of_client(connect::client(options).await?)],
         keys: Keys::new(&prefix, keys, Distribution::Uniform),
         values: Values::new(value_size),
         value_bytes: value_size,

@@ -27,7 +27,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
-use target::{Protocol, Target};
+use target::{BenchTarget, Protocol};
 use workload::{Mixture, Operation, Workload, Ycsb};
 
 /// The default endpoint of etcd.
@@ -315,7 +315,7 @@ async fn measure(
     let (credentials, timeout) = (connect::credentials(options)?, options.timeout());
     let mut targets = Vec::new();
     for address in endpoints.iter().cycle().take(arguments.connections()) {
-        targets.push(Target::connect(protocol, address, &credentials, timeout).await?);
+        targets.push(BenchTarget::connect(protocol, address, &credentials, timeout).await?);
     }
     let distribution = arguments.distribution.unwrap_or(mixture.distribution);
     let workload = Arc::new(Workload {

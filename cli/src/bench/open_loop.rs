@@ -5,7 +5,7 @@
 //! waits in the generator is also reported apart.
 
 use super::load::Load;
-use super::target::Target;
+use super::target::BenchTarget;
 use super::workload::Caller;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
@@ -62,8 +62,8 @@ pub(super) async fn run(rate: u32, load: Arc<Load>) {
     let _all_answered = unanswered.acquire_many(UNANSWERED_MAX).await;
 }
 
-fn places(target: &Target) -> Arc<Semaphore> {
-    let is_stream = matches!(target, Target::Stream(_) | Target::EchoStream(_));
+fn places(target: &BenchTarget) -> Arc<Semaphore> {
+    let is_stream = matches!(target, BenchTarget::Stream(_) | BenchTarget::EchoStream(_));
     Arc::new(Semaphore::new(if is_stream { UNANSWERED_MAX as usize } else { CALLS_PER_CONNECTION }))
 }
 

@@ -1,7 +1,7 @@
 //! The transactions of `bench transfer` and `bench queue`. An attempt returns false if it has lost a conflict.
 
 use super::keys::Keys;
-use super::target::{Answer, OperationError, Target};
+use super::target::{Answer, BenchTarget, OperationError};
 use crate::support::exit::{Exit, Failure};
 use bytes::Bytes;
 use rand::Rng as _;
@@ -25,7 +25,7 @@ impl Transfer {
         Self { accounts, amount: random.random_range(1..=AMOUNT_MAX) }
     }
 
-    pub async fn attempt(&self, target: &Target, value_bytes: usize) -> Answer<bool> {
+    pub async fn attempt(&self, target: &BenchTarget, value_bytes: usize) -> Answer<bool> {
         let attempt = target.begin_with_keys(self.accounts.clone()).await?;
         let [from, to] = &attempt.found[..] else {
             return Err(OperationError::failed(
@@ -44,7 +44,7 @@ impl Transfer {
 }
 
 /// Fails unless the accounts have the total with which they began.
-pub async fn check_total(target: &Target, keys: &Keys) -> Result<(), Failure> {
+pub async fn check_total(target: &BenchTarget, keys: &Keys) -> Result<(), Failure> {
     let mut total = 0;
     let add = |value: &[u8]| total += i128::from(decode_balance(value).unwrap_or_default());
     target.scan(keys.name(0), keys.name(keys.existing()), add).await.map_err(|error| {
@@ -81,7 +81,7 @@ pub fn new_queue_prefix(prefix: &str) -> String {
 }
 
 /// Reads from the start of the queue, as a worker must: a job with an earlier key may commit later.
-pub async fn take_first_job(target: &Target, keys: &Keys) -> Answer<bool> {
+pub async fn take_first_job(target: &BenchTarget, keys: &Keys) -> Answer<bool> {
     let attempt = target.begin_with_first(keys.name(0), keys.end()).await?;
     let job = attempt.found.first().ok_or_else(|| OperationError::failed("the queue is empty"))?;
     let deletion = (job.key.clone(), None);

@@ -3,7 +3,7 @@
 //! Invariant: an operation with a wrong or empty answer is an error.
 
 use super::keys::{Distribution, Keys, Values};
-use super::target::{Answer, Found, OperationError, Scanned, Target, WatchedVersions};
+use super::target::{Answer, BenchTarget, Found, OperationError, Scanned, WatchedVersions};
 use super::transactions;
 use futures::StreamExt as _;
 use rand::Rng as _;
@@ -120,7 +120,7 @@ impl Mixture {
 /// What all clients share.
 pub struct Workload {
     pub mixture: Mixture,
-    pub targets: Vec<Target>,
+    pub targets: Vec<BenchTarget>,
     pub keys: Keys,
     pub values: Values,
     pub value_bytes: usize,
@@ -197,7 +197,7 @@ impl Workload {
         Ok(Done::default())
     }
 
-    fn target(&self, caller: usize) -> &Target {
+    fn target(&self, caller: usize) -> &BenchTarget {
         &self.targets[caller % self.targets.len()]
     }
 
@@ -227,7 +227,7 @@ impl Workload {
         self.check_found(self.target(caller).get(self.keys.name(number)).await?)
     }
 
-    async fn update(&self, target: &Target, random: &mut SmallRng) -> Answer<()> {
+    async fn update(&self, target: &BenchTarget, random: &mut SmallRng) -> Answer<()> {
         let (key, value) = (self.keys.name(self.keys.choose(random)), self.values.next(random));
         let attempt = || async {
             let version = self.check_found(target.get(key.clone()).await?)?;
@@ -236,7 +236,7 @@ impl Workload {
         self.until_committed(attempt).await
     }
 
-    async fn transfer(&self, target: &Target, random: &mut SmallRng) -> Answer<()> {
+    async fn transfer(&self, target: &BenchTarget, random: &mut SmallRng) -> Answer<()> {
         let transfer = transactions::Transfer::choose(&self.keys, random);
         self.until_committed(|| transfer.attempt(target, self.value_bytes)).await
     }
@@ -256,7 +256,7 @@ impl Workload {
         Err(OperationError::failed("every attempt within --timeout had a conflict"))
     }
 
-    async fn batch(&self, target: &Target, random: &mut SmallRng) -> Answer<()> {
+    async fn batch(&self, target: &BenchTarget, random: &mut SmallRng) -> Answer<()> {
         let mut writes = Vec::with_capacity(self.batch_keys);
         for number in self.keys.choose_different(self.batch_keys, random) {
             writes.push((self.keys.name(number), self.values.next(random)));
@@ -265,7 +265,7 @@ impl Workload {
     }
 
     /// The span has exactly `count` keys. With a limit and an open end, etcd would count all further keys.
-    async fn scan(&self, target: &Target, count: u64, random: &mut SmallRng) -> Answer<()> {
+    async fn scan(&self, target: &BenchTarget, count: u64, random: &mut SmallRng) -> Answer<()> {
         let first = self.keys.choose(random).min(self.keys.existing() - count);
         let (start, end) = (self.keys.name(first), self.keys.name(first + count));
         let mut scanned = Scanned::default();

@@ -5,7 +5,7 @@
 //! point and repeated.
 
 use super::source::{self, Source, UNBOUNDED};
-use super::target::{Changed, Copied, Target, Writes};
+use super::target::{Changed, Copied, ImportTarget, Writes};
 use super::{Admin, StoreOptions, read, snapshot};
 use crate::support::exit::Failure;
 use crate::support::output::escape;
@@ -71,7 +71,7 @@ struct ImportedJson {
 
 struct Import {
     source: Source,
-    target: Target,
+    target: ImportTarget,
     progress: Progress,
 }
 
@@ -90,7 +90,7 @@ pub(super) async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Fa
         None => {
             let source = Source::connect(&source, admin.timeout).await?;
             let etcd_cluster = source.header().await?.cluster_id;
-            let target = Target::claim(admin.database.clone(), keys, etcd_cluster).await?;
+            let target = ImportTarget::claim(admin.database.clone(), keys, etcd_cluster).await?;
             let progress = Progress::spinner("copying keys");
             Import { source, target, progress }.copy(follow, finish).await?
         }

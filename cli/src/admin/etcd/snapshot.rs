@@ -1,6 +1,6 @@
 //! The snapshot file from which an import reads. Invariant: the whole file is checked before the first write.
 
-use super::target::{Copied, Target, Writes, check_size};
+use super::target::{Copied, ImportTarget, Writes, check_size};
 use crate::support::exit::Failure;
 use crate::support::progress::{self, Progress};
 use crate::support::user_file::{self, try_blocking};
@@ -28,7 +28,7 @@ pub(super) async fn copy(path: PathBuf, database: Client, keys: Keys) -> Result<
     let leases: BTreeMap<_, _> =
         snapshot.leases().iter().map(|it| (LeaseId(it.id), it.ttl_seconds)).collect();
     let id = u64::from_be_bytes(*snapshot.hash().first_chunk().expect("a hash has 32 bytes"));
-    let mut target = Target::claim(database, keys.clone(), id).await?;
+    let mut target = ImportTarget::claim(database, keys.clone(), id).await?;
     let (mut rest, mut attachments) = (keys.all_keys(), Writes::new());
     let progress = Progress::spinner("copying keys");
     while !rest.is_empty() {

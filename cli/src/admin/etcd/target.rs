@@ -52,7 +52,7 @@ pub(super) struct Changed {
 }
 
 /// A prefix whose import this command continues.
-pub(super) struct Target {
+pub(super) struct ImportTarget {
     database: Client,
     pub keys: Keys,
     record: ImportRecord,
@@ -64,13 +64,13 @@ pub(super) struct Target {
 
 /// What a command has left in the prefix.
 pub(super) struct Copied {
-    pub target: Target,
+    pub target: ImportTarget,
     pub keys: u64,
     pub leases: usize,
     pub source_requires_login: bool,
 }
 
-impl Target {
+impl ImportTarget {
     /// Begins an import on an empty prefix, or takes over an unfinished one from the same etcd or file.
     pub(super) async fn claim(
         database: Client,

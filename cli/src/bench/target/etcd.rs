@@ -13,7 +13,7 @@ use std::time::Duration;
 
 pub struct Etcd {
     rpc: KvClient<AuthenticatedChannel>,
-    /// Boxed, so that the variants of `Target` have about the same size.
+    /// Boxed, so that the variants of `BenchTarget` have about the same size.
     watches: Box<WatchClient<AuthenticatedChannel>>,
     timeout: Duration,
 }

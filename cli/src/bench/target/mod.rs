@@ -100,7 +100,7 @@ pub enum Protocol {
 }
 
 /// One connection or stream, which many clients share.
-pub enum Target {
+pub enum BenchTarget {
     Unary(unary::Unary),
     Stream(stream::PipelineStream),
     Etcd(etcd::Etcd),
@@ -108,7 +108,7 @@ pub enum Target {
     EchoStream(echo::EchoStream),
 }
 
-impl Target {
+impl BenchTarget {
     pub async fn connect(
         protocol: Protocol,
         address: &str,

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 pub struct Unary {
     rpc: KeyValueClient<AuthenticatedChannel>,
-    /// Boxed, so that the variants of `Target` have about the same size.
+    /// Boxed, so that the variants of `BenchTarget` have about the same size.
     transactions: Box<TransactionsClient<AuthenticatedChannel>>,
     timeout: Duration,
 }

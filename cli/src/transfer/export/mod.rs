@@ -24,7 +24,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
-use target::Target;
+use target::ExportTarget;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -110,7 +110,7 @@ pub async fn run(arguments: ExportArguments, options: &Options) -> Result<(), Fa
         "{spinner} {msg} records, {binary_bytes}, {binary_bytes_per_sec}",
     );
     let bar = ProgressBar::no_length().with_style(style.expect("the template is a constant"));
-    let target = Target { path, format, compression, escapes_formulas };
+    let target = ExportTarget { path, format, compression, escapes_formulas };
     let result = copy(&client, &mut scan, target, &bar, stopped).await;
     bar.finish_and_clear();
     if let Some(hold) = hold {
@@ -170,7 +170,7 @@ fn stop_request(options: &Options) -> Result<impl Future<Output = Failure>, Fail
 async fn copy(
     client: &Client,
     scan: &mut Scan,
-    target: Target,
+    target: ExportTarget,
     bar: &ProgressBar,
     stopped: impl Future<Output = Failure>,
 ) -> Result<u64, Failure> {

@@ -26,14 +26,14 @@ pub struct Batch {
     pub is_last: bool,
 }
 
-pub struct Target {
+pub struct ExportTarget {
     pub path: PathBuf,
     pub format: Format,
     pub compression: Option<Compression>,
     pub escapes_formulas: bool,
 }
 
-impl Target {
+impl ExportTarget {
     /// Opens a pipe or device itself, and for a file a partial file beside it.
     pub fn open(self) -> Result<(Opened, Option<Partial>), Failure> {
         let refused =
@@ -92,7 +92,7 @@ impl Drop for Partial {
 }
 
 pub struct Opened {
-    target: Target,
+    target: ExportTarget,
     file: File,
     is_file: bool,
 }
@@ -140,7 +140,7 @@ impl Opened {
 /// Returns [`Writer::formula_records`] if the last batch was written.
 fn write(
     output: &mut dyn Write,
-    target: &Target,
+    target: &ExportTarget,
     mut batches: mpsc::Receiver<Batch>,
 ) -> Result<Option<u64>, WriteError> {
     let mut writer = Writer::new(BufWriter::with_capacity(BUFFER_BYTES, output), target.format)?;

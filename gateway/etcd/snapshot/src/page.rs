@@ -99,13 +99,13 @@ fn fnv(bytes: &[u8]) -> u64 {
 }
 
 /// What the key of an element leads to.
-pub enum Target<'a> {
+pub enum Payload<'a> {
     Child(u64),
     Value(&'a [u8]),
     Bucket(&'a [u8]),
 }
 
-impl<'a> Target<'a> {
+impl<'a> Payload<'a> {
     const fn bytes(&self) -> &'a [u8] {
         match *self {
             Self::Child(_) => &[],
@@ -116,7 +116,7 @@ impl<'a> Target<'a> {
 
 pub struct Element<'a> {
     pub key: &'a [u8],
-    pub target: Target<'a>,
+    pub payload: Payload<'a>,
 }
 
 /// The elements of a node, each with the offset of its value. They do not overlap.
@@ -132,44 +132,44 @@ pub fn decode_node(node: &[u8]) -> Result<Vec<(Element<'_>, u64)>, Error> {
         require(start >= end, "records overlap")?;
         let key = part(node, start, fields.get_u32_le() as usize)?;
         let offset = start + key.len();
-        let target = if kind == BRANCH {
-            Target::Child(fields.get_u64_le())
+        let payload = if kind == BRANCH {
+            Payload::Child(fields.get_u64_le())
         } else {
             let value = part(node, offset, fields.get_u32_le() as usize)?;
-            if is_bucket { Target::Bucket(value) } else { Target::Value(value) }
+            if is_bucket { Payload::Bucket(value) } else { Payload::Value(value) }
         };
-        end = offset + target.bytes().len();
-        Ok((Element { key, target }, offset as u64))
+        end = offset + payload.bytes().len();
+        Ok((Element { key, payload }, offset as u64))
     };
     (0..count).map(decode).collect()
 }
 
 pub fn node_bytes(elements: &[Element]) -> usize {
-    let size = |it: &Element| ELEMENT_BYTES + it.key.len() + it.target.bytes().len();
+    let size = |it: &Element| ELEMENT_BYTES + it.key.len() + it.payload.bytes().len();
     HEADER_BYTES + elements.iter().map(size).sum::<usize>()
 }
 
 /// Appends a node without padding. Either all elements are children, or none.
 pub fn encode_node(id: u64, pages: u64, elements: &[Element], out: &mut Vec<u8>) {
-    let is_branch = matches!(elements.first(), Some(Element { target: Target::Child(_), .. }));
+    let is_branch = matches!(elements.first(), Some(Element { payload: Payload::Child(_), .. }));
     let kind = if is_branch { BRANCH } else { LEAF };
     Header { id, kind, count: elements.len(), pages }.encode(out);
     let mut distance = elements.len() * ELEMENT_BYTES;
-    for Element { key, target } in elements {
+    for Element { key, payload } in elements {
         if !is_branch {
-            out.put_u32_le(matches!(target, Target::Bucket(_)).into());
+            out.put_u32_le(matches!(payload, Payload::Bucket(_)).into());
         }
         out.put_u32_le(distance as u32);
         out.put_u32_le(key.len() as u32);
-        match target {
-            Target::Child(child) => out.put_u64_le(*child),
-            _ => out.put_u32_le(target.bytes().len() as u32),
+        match payload {
+            Payload::Child(child) => out.put_u64_le(*child),
+            _ => out.put_u32_le(payload.bytes().len() as u32),
         }
-        distance = distance - ELEMENT_BYTES + key.len() + target.bytes().len();
+        distance = distance - ELEMENT_BYTES + key.len() + payload.bytes().len();
     }
-    for Element { key, target } in elements {
+    for Element { key, payload } in elements {
         out.put_slice(key);
-        out.put_slice(target.bytes());
+        out.put_slice(payload.bytes());
     }
 }
 

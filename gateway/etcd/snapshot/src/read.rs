@@ -5,7 +5,7 @@
 
 use crate::error::{Error, require};
 use crate::page::{
-    BUCKET_BYTES, Element, HEADER_BYTES, Header, META_BYTES, META_PAGES, Meta, Target,
+    BUCKET_BYTES, Element, HEADER_BYTES, Header, META_BYTES, META_PAGES, Meta, Payload,
     decode_bucket, decode_node,
 };
 use crate::records::{
@@ -114,7 +114,7 @@ struct Index {
 impl Index {
     /// The records of a bucket come in ascending order.
     fn add(&mut self, bucket: &[u8], element: &Element, offset: u64) -> Result<(), Error> {
-        let Element { key, target: Target::Value(value) } = *element else {
+        let Element { key, payload: Payload::Value(value) } = *element else {
             return Err(Error::Damaged("a bucket is nested"));
         };
         if bucket == KEYS {
@@ -178,7 +178,7 @@ impl<R: Read + Seek> Database<'_, R> {
         let (names, mut buckets) = ([AUTH, KEYS, LEASES, META], Vec::new());
         self.walk(Node::Page(self.meta.root), |element, offset| {
             if let Some(name) = names.into_iter().find(|name| *name == element.key)
-                && let Target::Bucket(value) = element.target
+                && let Payload::Bucket(value) = element.payload
             {
                 let root = decode_bucket(value)?;
                 let bytes = (value.len() - BUCKET_BYTES) as u64;
@@ -209,7 +209,7 @@ impl<R: Read + Seek> Database<'_, R> {
             };
             let (node, first_child) = (read_at(self.file, start, bytes)?, pending.len());
             for (element, offset) in decode_node(&node)? {
-                if let Target::Child(id) = element.target {
+                if let Payload::Child(id) = element.payload {
                     pending.push(Node::Page(id));
                     continue;
                 }

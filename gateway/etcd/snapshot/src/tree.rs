@@ -3,7 +3,7 @@
 //! Invariant: a branch has at least two children, or bbolt panics when it deletes below it. So a branch counts as full
 //! while it has room for one more, and the last node of a level never begins a branch.
 
-use crate::page::{ELEMENT_BYTES, Element, HEADER_BYTES, Target, encode_node, node_bytes};
+use crate::page::{ELEMENT_BYTES, Element, HEADER_BYTES, Payload, encode_node, node_bytes};
 
 /// With leaves of one page, values of just over half a page would double the file. A single record may take more.
 const LEAF_PAGES: usize = 4;
@@ -103,7 +103,7 @@ impl Tree {
         let records = std::mem::take(&mut self.leaf);
         self.leaf_bytes = HEADER_BYTES;
         let elements =
-            records.iter().map(|(key, value)| Element { key, target: Target::Value(value) });
+            records.iter().map(|(key, value)| Element { key, payload: Payload::Value(value) });
         let id = pages.append(&elements.collect::<Vec<_>>());
         (records.into_iter().next().unwrap_or_default().0, id)
     }
@@ -123,7 +123,7 @@ impl Tree {
 
 fn append_branch(pages: &mut Pages, mut children: Vec<Child>) -> Child {
     assert!(children.len() >= 2, "a branch has at least two children");
-    let elements = children.iter().map(|(key, id)| Element { key, target: Target::Child(*id) });
+    let elements = children.iter().map(|(key, id)| Element { key, payload: Payload::Child(*id) });
     let id = pages.append(&elements.collect::<Vec<_>>());
     (children.swap_remove(0).0, id)
 }

@@ -3,7 +3,7 @@
 //! The meta pages name the root and the number of pages, so the sizes of all records must be known in advance.
 
 use crate::page::{
-    Element, META_PAGES, Meta, Target, encode_bucket, encode_inline_bucket, node_bytes,
+    Element, META_PAGES, Meta, Payload, encode_bucket, encode_inline_bucket, node_bytes,
 };
 use crate::records::{
     AUTH, COMPACTIONS, HASH_BYTES, KEYS, KeyValue, LEASE_ID_BYTES, LEASES, Lease, META,
@@ -120,9 +120,9 @@ impl Writer {
 fn meta_bucket(revision: i64, requires_login: bool) -> Vec<u8> {
     let compacted = encode_revision(revision, 0);
     let mut meta =
-        Vec::from(COMPACTIONS.map(|key| Element { key, target: Target::Value(&compacted) }));
+        Vec::from(COMPACTIONS.map(|key| Element { key, payload: Payload::Value(&compacted) }));
     meta.extend(
-        requires_login.then_some(Element { key: REQUIRES_LOGIN, target: Target::Value(TRUE) }),
+        requires_login.then_some(Element { key: REQUIRES_LOGIN, payload: Payload::Value(TRUE) }),
     );
     meta.sort_unstable_by_key(|element| element.key);
     encode_inline_bucket(&meta)
@@ -140,5 +140,5 @@ fn buckets(meta: &[u8], keys_root: u64, leases_root: u64) -> [Vec<u8>; BUCKETS.l
 
 fn root_elements(buckets: &[Vec<u8>]) -> Vec<Element<'_>> {
     let named = BUCKETS.into_iter().zip(buckets);
-    named.map(|(key, bucket)| Element { key, target: Target::Bucket(bucket) }).collect()
+    named.map(|(key, bucket)| Element { key, payload: Payload::Bucket(bucket) }).collect()
 }

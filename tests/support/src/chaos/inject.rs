@@ -2,7 +2,7 @@
 
 use super::fault::{Counts, Fault};
 use super::ranges::change;
-use super::schedule::{Direction, Event, Schedule, Sizes, Target};
+use super::schedule::{Direction, Event, FaultTarget, Schedule, Sizes};
 use crate::network::{Link, Network};
 use crate::processes::{Process, ServerProcess};
 use crate::{ProcessCluster, admin, wait};
@@ -133,12 +133,12 @@ impl Run {
             }
             self.begin(event).await;
             match &event.target {
-                Target::Processes(targets) => inject_into(servers, event, targets).await?,
-                Target::Links { of, with, direction } => {
+                FaultTarget::Processes(targets) => inject_into(servers, event, targets).await?,
+                FaultTarget::Links { of, with, direction } => {
                     let _cut = self.network.cut(links(*of, with, *direction));
                     wait::let_run(event.length).await;
                 }
-                Target::Key(_) => unreachable!("ranges have a group of their own"),
+                FaultTarget::Key(_) => unreachable!("ranges have a group of their own"),
             }
             counts.add(event.fault);
         }
@@ -157,7 +157,7 @@ impl Run {
                 continue;
             }
             self.begin(event).await;
-            let Target::Key(number) = event.target else {
+            let FaultTarget::Key(number) = event.target else {
                 unreachable!("processes have groups of their own")
             };
             match change(clients, event.fault, number, keys).await {

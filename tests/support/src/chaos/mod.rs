@@ -12,4 +12,4 @@ mod schedule;
 
 pub use fault::Fault;
 pub use inject::{RECOVERY_LIMIT, inject, wait_until_recovered};
-pub use schedule::{Direction, Event, Schedule, Sizes, Target};
+pub use schedule::{Direction, Event, FaultTarget, Schedule, Sizes};

@@ -33,7 +33,7 @@ pub enum Direction {
 
 /// The target of a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum FaultTarget {
     Processes(Vec<Process>),
     Links {
         of: Process,
@@ -51,7 +51,7 @@ pub struct Event {
     pub at: Duration,
     pub length: Duration,
     pub fault: Fault,
-    pub target: Target,
+    pub target: FaultTarget,
 }
 
 /// All faults of a run. Groups run concurrently, the faults of a group one after the other.
@@ -121,15 +121,15 @@ impl Generator {
                 if outage {
                     length = length.min(OUTAGE_LONGEST);
                 }
-                Target::Processes(self.some(kind, if outage { 2 } else { 1 }))
+                FaultTarget::Processes(self.some(kind, if outage { 2 } else { 1 }))
             }
-            Fault::PauseGateway => Target::Processes(self.some(Kind::Gateway, 1)),
+            Fault::PauseGateway => FaultTarget::Processes(self.some(Kind::Gateway, 1)),
             Fault::KillNode | Fault::KillPlacement | Fault::KillGateway => {
                 // Half of them restart at once.
                 length = if self.random.random_bool(0.5) { Duration::ZERO } else { length / 2 };
-                Target::Processes(self.some(killed(fault), 1))
+                FaultTarget::Processes(self.some(killed(fault), 1))
             }
-            Fault::SlowDisk => Target::Processes(self.some(Kind::Node, 1)),
+            Fault::SlowDisk => FaultTarget::Processes(self.some(Kind::Node, 1)),
             Fault::CutNodes => {
                 let mut nodes = self.some(Kind::Node, self.sizes.nodes);
                 let of = nodes.pop().expect("a cluster has nodes");
@@ -149,7 +149,7 @@ impl Generator {
             }
             Fault::TransferLeader | Fault::Split | Fault::Merge | Fault::Move => {
                 length = Duration::ZERO;
-                Target::Key(self.random.random_range(0..KEYS))
+                FaultTarget::Key(self.random.random_range(0..KEYS))
             }
         };
         Event { at, length, fault, target }
@@ -164,13 +164,13 @@ impl Generator {
         all.choose_multiple(&mut self.random, count).copied().collect()
     }
 
-    fn links(&mut self, of: Process, with: Vec<Process>) -> Target {
+    fn links(&mut self, of: Process, with: Vec<Process>) -> FaultTarget {
         let direction = match self.random.random_range(0..4) {
             0 => Direction::Out,
             1 => Direction::In,
             _ => Direction::Both,
         };
-        Target::Links { of, with, direction }
+        FaultTarget::Links { of, with, direction }
     }
 }
 
@@ -207,7 +207,7 @@ impl fmt::Display for Event {
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for FaultTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names =
             |all: &[Process]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
@@ -260,7 +260,7 @@ mod tests {
         let events: Vec<Event> = (0..50).flat_map(|seed| events(seed, 100)).collect();
         let outages = events
             .iter()
-            .filter(|event| matches!(&event.target, Target::Processes(all) if all.len() > 1));
+            .filter(|event| matches!(&event.target, FaultTarget::Processes(all) if all.len() > 1));
         assert!(outages.clone().count() > 10);
         for outage in outages {
             assert!(outage.length <= OUTAGE_LONGEST, "{outage}");

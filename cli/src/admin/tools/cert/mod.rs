@@ -62,7 +62,7 @@ enum Command {
         #[arg(value_name = "NAME", value_parser = user_name)]
         user: String,
         #[command(flatten)]
-        target: Target,
+        issuance: Issuance,
     },
     /// Show the names and the expiry of all certificates in the folder
     Show,
@@ -78,11 +78,11 @@ struct NodeArguments {
     #[arg(long = "kind", value_enum, value_name = "KIND,…", value_delimiter = ',')]
     kinds: Vec<ProcessKind>,
     #[command(flatten)]
-    target: Target,
+    issuance: Issuance,
 }
 
 #[derive(Debug, clap::Args)]
-struct Target {
+struct Issuance {
     /// Write everything that the server or client needs into this folder [default: only the new files, beside the
     /// authorities]
     #[arg(long, value_name = "FOLDER")]
@@ -138,7 +138,7 @@ pub fn run(arguments: CertArguments, options: &Options) -> Result<(), Failure> {
         Command::CreateCa { add: true, .. } => add_authorities(dir),
         Command::RetireCa => retire_authorities(dir),
         Command::CreateNode(arguments) => create_node(dir, arguments),
-        Command::CreateClient { user, target } => create_client(dir, user, &target),
+        Command::CreateClient { user, issuance } => create_client(dir, user, &issuance),
         Command::Show => show::run(dir, options.output),
     }
 }
@@ -190,7 +190,7 @@ fn retire_authorities(dir: &Path) -> Result<(), Failure> {
 }
 
 fn create_node(dir: &Path, arguments: NodeArguments) -> Result<(), Failure> {
-    let NodeArguments { mut hosts, mut kinds, target } = arguments;
+    let NodeArguments { mut hosts, mut kinds, issuance } = arguments;
     if hosts.is_empty() {
         hosts = LOOPBACK.map(str::to_owned).to_vec();
     }
@@ -200,16 +200,16 @@ fn create_node(dir: &Path, arguments: NodeArguments) -> Result<(), Failure> {
     let authority = Authority::load(dir, PROCESSES)?;
     let uris = kinds.iter().map(|kind| format!("rangedb://{}/{}", authority.cluster, kind.name()));
     let subject = Subject { name: hosts[0].clone(), uris: uris.collect(), hosts };
-    write_signed(&authority, &subject, "node", dir, &target)?;
-    copy(dir, &target, &[PROCESSES, CLIENTS])
+    write_signed(&authority, &subject, "node", dir, &issuance)?;
+    copy(dir, &issuance, &[PROCESSES, CLIENTS])
 }
 
-fn create_client(dir: &Path, user: String, target: &Target) -> Result<(), Failure> {
+fn create_client(dir: &Path, user: String, issuance: &Issuance) -> Result<(), Failure> {
     let authority = Authority::load(dir, CLIENTS)?;
     let uris = vec![format!("rangedb://{}/client/{user}", authority.cluster)];
     let subject = Subject { name: user, uris, hosts: Vec::new() };
-    write_signed(&authority, &subject, "client", dir, target)?;
-    copy(dir, target, &[PROCESSES])
+    write_signed(&authority, &subject, "client", dir, issuance)?;
+    copy(dir, issuance, &[PROCESSES])
 }
 
 /// Creates a key and its certificate. A process that reads the files in between keeps its old ones, because the new key
@@ -219,10 +219,10 @@ fn write_signed(
     subject: &Subject,
     name: &str,
     dir: &Path,
-    target: &Target,
+    issuance: &Issuance,
 ) -> Result<(), Failure> {
-    let folder = target.out.as_deref().unwrap_or(dir);
-    let (certificate, key) = authority.sign(subject, target.days)?;
+    let folder = issuance.out.as_deref().unwrap_or(dir);
+    let (certificate, key) = authority.sign(subject, issuance.days)?;
     files::write(&key_path(folder, name), key.as_bytes(), Access::Owner)?;
     let path = certificate_path(folder, name);
     files::write(&path, certificate.as_bytes(), Access::Everyone)?;
@@ -231,8 +231,8 @@ fn write_signed(
 }
 
 /// Copies the certificates of authorities, not their keys, into the folder of `--out`.
-fn copy(dir: &Path, target: &Target, names: &[&str]) -> Result<(), Failure> {
-    let Some(out) = &target.out else { return Ok(()) };
+fn copy(dir: &Path, issuance: &Issuance, names: &[&str]) -> Result<(), Failure> {
+    let Some(out) = &issuance.out else { return Ok(()) };
     for name in names {
         let certificates = pem::read(&certificate_path(dir, name))?.concat();
         files::write(&certificate_path(out, name), certificates.as_bytes(), Access::Everyone)?;

@@ -3,13 +3,13 @@ use crate::support::exit::Exit;
 use rangedb_service::grpc::Security;
 use std::os::unix::fs::PermissionsExt as _;
 
-fn target(out: Option<&Path>) -> Target {
-    Target { out: out.map(Path::to_path_buf), days: 30 }
+fn issuance(out: Option<&Path>) -> Issuance {
+    Issuance { out: out.map(Path::to_path_buf), days: 30 }
 }
 
 fn node(hosts: &[&str], out: Option<&Path>) -> NodeArguments {
     let hosts = hosts.iter().map(|&host| host.to_owned()).collect();
-    NodeArguments { hosts, kinds: vec![ProcessKind::Gateway], target: target(out) }
+    NodeArguments { hosts, kinds: vec![ProcessKind::Gateway], issuance: issuance(out) }
 }
 
 fn names(dir: &Path, file: &str) -> Vec<String> {
@@ -30,7 +30,7 @@ fn processes_and_clients_get_complete_folders_without_the_keys_of_authorities() 
     create_node(&dir, node(&["db.example", "10.0.0.1", "::1"], Some(&server))).unwrap();
     let expected = ["db.example", "10.0.0.1", "::1", "rangedb://c1/gateway"];
     assert_eq!(names(&server, "node.crt"), expected);
-    create_client(&dir, "alice".to_owned(), &target(Some(&client))).unwrap();
+    create_client(&dir, "alice".to_owned(), &issuance(Some(&client))).unwrap();
     assert_eq!(names(&client, "client.crt"), ["rangedb://c1/client/alice"]);
 
     let files = |dir: &Path| {

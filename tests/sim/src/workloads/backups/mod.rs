@@ -14,7 +14,7 @@ use rangedb_client::proto::{
 };
 use rangedb_client::{Client, Version};
 use rangedb_sim_world::random;
-use target::Target;
+use target::RestoreTarget;
 
 const PREFIX: &str = "backups/live/";
 
@@ -139,10 +139,10 @@ impl Backups {
         Ok(Version(random::pick(&writes).0 - random::number(0..=1)))
     }
 
-    async fn restore(&self, version: Version) -> Result<Target<'_>> {
+    async fn restore(&self, version: Version) -> Result<RestoreTarget<'_>> {
         // A request without an answer may start a job at any time, so each one has its own target.
         let start = async || {
-            let target = Target::new(&self.jobs).await?;
+            let target = RestoreTarget::new(&self.jobs).await?;
             let request = RestoreRequest {
                 location: self.jobs.location(),
                 version: version.0,

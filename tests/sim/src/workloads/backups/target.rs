@@ -23,13 +23,13 @@ const MISTAKE: &str = "mistake";
 /// From this feature level on, storage nodes refuse writes to a closed target.
 const GUARD_LEVEL: u32 = 3;
 
-pub struct Target<'a> {
+pub struct RestoreTarget<'a> {
     jobs: &'a Jobs,
     pub prefix: String,
     is_guarded: bool,
 }
 
-impl<'a> Target<'a> {
+impl<'a> RestoreTarget<'a> {
     pub async fn new(jobs: &'a Jobs) -> Result<Self> {
         let prefix = format!("backups/copy-{}/", now().as_millis());
         if random::one_in(3) {
