@@ -1,5 +1,5 @@
 """The part `many-ranges` of `make test-long`: three nodes with very many ranges serve all keys, survive the kill and
-the return of one, and stay within their memory limit. Times and rates are printed, and not judged."""
+the return of one, and stay within their memory limit. Times and rates are printed, and not checked."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ const VALUE_BYTES: usize = 256;
 /// The rate of 64 clients of one stream, relative to that of one client.
 const SPEEDUP_MIN: f64 = 2.0;
 
-fn is_speed_judged() -> bool {
+fn is_speed_checked() -> bool {
     std::env::var_os("RANGEDB_TEST_SPEED").is_some_and(|value| value == "1")
 }
 
@@ -51,7 +51,7 @@ fn value(worker: usize, count: usize) -> Vec<u8> {
 /// Lets each client overwrite its key, and then read it, at least once each. Returns puts and gets per second.
 async fn rates(caller: &Caller, clients: usize) -> (f64, f64) {
     let millis = std::env::var("RANGEDB_MEASURE_MS").ok().and_then(|text| text.parse().ok());
-    let default = if is_speed_judged() { MEASURED_MS } else { SHORT_MS };
+    let default = if is_speed_checked() { MEASURED_MS } else { SHORT_MS };
     let length = Duration::from_millis(millis.unwrap_or(default));
 
     let began = Instant::now();
@@ -106,7 +106,7 @@ async fn throughput_with_a_fake_node() {
         let (puts, gets) = rates(&unary, clients).await;
         println!("unary  {clients:>5} clients: {puts:>8.0} puts/s {gets:>8.0} gets/s");
     }
-    if is_speed_judged() {
+    if is_speed_checked() {
         assert!(streamed[1] >= SPEEDUP_MIN * streamed[0], "{streamed:?} a second");
     }
     server.shutdown().await.unwrap();

@@ -172,7 +172,7 @@ const BALANCED_LIMIT: Duration = Duration::from_secs(90);
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_ranges_do_not_slow_those_in_use() -> Result<()> {
     let idle = rounds(RANGES);
-    let (turns, turn) = if speed::is_judged() { (10, 5) } else { (2, 1) };
+    let (turns, turn) = if speed::is_checked() { (10, 5) } else { (2, 1) };
     let without_idle = active(0).await?;
     let with_idle = active(idle).await?;
     let clusters = [&without_idle, &with_idle];

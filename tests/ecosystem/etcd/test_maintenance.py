@@ -7,14 +7,14 @@ from harness import STORE, Cluster
 from launcher import fetch, wait_until
 from test_port import WithSystem
 
-JUDGES_SPEED = bool(os.environ.get("RANGEDB_TEST_SPEED"))
+CHECKS_SPEED = bool(os.environ.get("RANGEDB_TEST_SPEED"))
 
 
 class Maintenance(WithSystem):
     @staticmethod
     def kind(folder):
         # `check datascale` deletes its keys without a deadline, so the default would be a bound on speed.
-        (folder / "settings.toml").write_text("" if JUDGES_SPEED else 'request_timeout = "60s"')
+        (folder / "settings.toml").write_text("" if CHECKS_SPEED else 'request_timeout = "60s"')
         return Cluster(folder, "--config", folder / "settings.toml")
 
     def hash(self, *flags):
@@ -44,7 +44,7 @@ class Maintenance(WithSystem):
     def test_check_datascale_passes(self):
         self.assertIn("PASS", self.etcdctl("check", "datascale", "--auto-compact", "--auto-defrag"))
 
-    @unittest.skipUnless(JUDGES_SPEED, "it has bounds on speed")
+    @unittest.skipUnless(CHECKS_SPEED, "it has bounds on speed")
     def test_check_perf_passes(self):
         result = self.etcdctl.run("check", "perf", "--auto-compact", "--auto-defrag")
         self.assertEqual(result.returncode, 0, result.stdout[-500:] + result.stderr)

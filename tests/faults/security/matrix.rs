@@ -156,7 +156,7 @@ pub async fn check(columns: &[Column]) -> Result<()> {
         for case in cases.iter().filter(|case| case.needs != Nothing) {
             let method = format!("rangedb.v1.{}", case.method);
             let result = column.caller.attempt(&method, case.message.clone()).await;
-            if let Err(problem) = judge(column, case.needs, result.as_ref().err()) {
+            if let Err(problem) = check_answer(column, case.needs, result.as_ref().err()) {
                 let Case { method, what, .. } = case;
                 wrong.push(format!("{} calls {method} ({what}): {problem}", column.name));
             }
@@ -190,7 +190,7 @@ fn methods() -> Result<Vec<(String, Needs)>> {
 }
 
 /// Compares an answer with what the caller may do. Other errors than refusals are right for permitted calls.
-fn judge(column: &Column, needs: Needs, error: Option<&Status>) -> Result<()> {
+fn check_answer(column: &Column, needs: Needs, error: Option<&Status>) -> Result<()> {
     let code = error.map_or(Code::Ok, Status::code);
     let kind = error.and_then(detail_of).and_then(|detail| detail.kind);
     let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);

@@ -45,7 +45,7 @@ pub async fn failed_logins(cluster: &ProcessCluster) -> Result<()> {
     for _ in 0..MEASUREMENTS_MAX {
         let [fastest, _, slowest] = login_medians(&admin.anonymous()).await?;
         medians.push((fastest, slowest));
-        if slowest < RATIO_MAX * fastest || !speed::is_judged() {
+        if slowest < RATIO_MAX * fastest || !speed::is_checked() {
             break;
         }
     }

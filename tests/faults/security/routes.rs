@@ -93,7 +93,7 @@ pub async fn check(cluster: &ProcessCluster, columns: &[Column]) -> Result<()> {
         {
             let body = body.replace("TOKEN", token).replace("WRITE", VAULT_WRITE);
             let response = column.caller.http(&https, address, request, &body).await?;
-            if let Err(problem) = judge(column, *needs, &response) {
+            if let Err(problem) = check_answer(column, *needs, &response) {
                 wrong.push(format!("{} sends {request}: {problem}", column.name));
             }
             if !column.has_identity() {
@@ -101,7 +101,7 @@ pub async fn check(cluster: &ProcessCluster, columns: &[Column]) -> Result<()> {
                 let separator = if request.contains('?') { '&' } else { '?' };
                 let request = format!("{request}{separator}nonsense=1");
                 let response = column.caller.http(&https, address, &request, "{").await?;
-                if let Err(problem) = judge(column, *needs, &response) {
+                if let Err(problem) = check_answer(column, *needs, &response) {
                     wrong.push(format!("{} sends {request}: {problem}", column.name));
                 }
             }
@@ -139,7 +139,7 @@ async fn check_table(https: &HttpClient, address: &str) -> Result<()> {
     Ok(())
 }
 
-fn judge(column: &Column, needs: Needs, response: &Response) -> Result<()> {
+fn check_answer(column: &Column, needs: Needs, response: &Response) -> Result<()> {
     let code = response.json().map_or(Value::Null, |problem| problem["code"].clone());
     let Response { status, .. } = response;
     if column.may.contains(&needs) {

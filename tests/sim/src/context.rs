@@ -1,4 +1,4 @@
-//! What the work, the faults and the administrator of a run share.
+//! What the workloads, the faults and the administrator of a run share.
 
 use crate::cluster::Cluster;
 use crate::plan::Plan;
@@ -9,30 +9,30 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// After the last fault, all work must end and the clusters must be healthy within this time.
+/// After the last fault, all workloads must end and the clusters must be healthy within this time.
 pub const HEALING_LIMIT: Duration = Duration::from_secs(180);
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(30);
 
 pub struct RunContext {
     pub plan: Plan,
-    /// One, or two if the work includes links.
+    /// One, or two if the workloads include links.
     pub clusters: Vec<Cluster>,
     /// Cancelled when no further fault and no further step of the administrator may begin.
     pub faults_end: CancellationToken,
     /// When the last fault was undone.
     pub calm_since: Cell<Option<Duration>>,
     /// Cancelled some time after `calm_since`: the clients finish, and are checked.
-    pub work_ends: CancellationToken,
+    pub workloads_end: CancellationToken,
 }
 
 impl RunContext {
-    /// The cluster on which all work runs.
+    /// The cluster on which all workloads run.
     pub fn cluster(&self) -> &Cluster {
         &self.clusters[0]
     }
 
     pub fn is_working(&self) -> bool {
-        !self.work_ends.is_cancelled()
+        !self.workloads_end.is_cancelled()
     }
 
     pub fn is_overdue(&self) -> bool {

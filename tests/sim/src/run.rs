@@ -12,17 +12,17 @@ use rangedb_sim_world::random::Generator;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// The work goes on after the faults until this many operations are checked.
+/// The workloads go on after the faults until this many operations are checked.
 pub const OPERATIONS_MIN: u64 = 1000;
-const WORK_BEFORE_FAULTS: Duration = Duration::from_secs(1);
-const WORK_AFTER_FAULTS: Duration = Duration::from_secs(1);
+const LOAD_BEFORE_FAULTS: Duration = Duration::from_secs(1);
+const LOAD_AFTER_FAULTS: Duration = Duration::from_secs(1);
 
 /// The process of the machine `driver`. It returns only if all checkers agree.
 pub async fn run(plan: Plan) {
     let clusters = or_fail("start", Cluster::start_all(&plan).await);
-    let (faults_end, calm_since, work_ends) = Default::default();
+    let (faults_end, calm_since, workloads_end) = Default::default();
     let context: &RunContext =
-        Box::leak(Box::new(RunContext { plan, clusters, faults_end, calm_since, work_ends }));
+        Box::leak(Box::new(RunContext { plan, clusters, faults_end, calm_since, workloads_end }));
     tokio::task::spawn_local(health::merges::check_each(context));
     or_fail("progress", drive(context).await);
     announce("the work has been checked");
@@ -47,7 +47,7 @@ async fn drive(context: &'static RunContext) -> Result<()> {
         "administrator",
         tokio::task::spawn_local(Generator::new("administrator").scope(steps)),
     ));
-    sleep(WORK_BEFORE_FAULTS).await;
+    sleep(LOAD_BEFORE_FAULTS).await;
     let ((), faulty) = tokio::join!(faults::run(context), async {
         sleep(context.plan.fault_time).await;
         context.faults_end.cancel();
@@ -65,13 +65,13 @@ async fn drive(context: &'static RunContext) -> Result<()> {
     pace::set_load(load);
     context.calm_since.set(Some(now()));
     announce("all faults have ended");
-    sleep(WORK_AFTER_FAULTS).await;
+    sleep(LOAD_AFTER_FAULTS).await;
     while context.plan.is_whole && journal::counters().get(journal::CHECKED) < Some(&OPERATIONS_MIN)
     {
         ensure!(!context.is_overdue(), "fewer than {OPERATIONS_MIN} operations were answered");
         sleep(Duration::from_secs(1)).await;
     }
-    context.work_ends.cancel();
+    context.workloads_end.cancel();
     pace::set_load(1);
     for (name, task) in tasks {
         // A workload that merely fails again and again ends earlier, with its cause.

@@ -29,8 +29,8 @@ fn trace_of(run: &str) -> String {
     trace.expect("a run that passes prints its trace").to_owned()
 }
 
-/// The work of the seeds from 1 on. It is given, so that a change of the plans cannot drop a kind.
-const WORK: [&str; 5] = [
+/// The workloads of the seeds from 1 on. They are given, so that a change of the plans cannot drop a kind.
+const WORKLOADS: [&str; 5] = [
     "keys,pipelines,expiry",
     "transactions,indexes",
     "watches,backups",
@@ -39,7 +39,7 @@ const WORK: [&str; 5] = [
 ];
 
 fn short_run(seed: usize) -> String {
-    format!("{seed} --work={} --nodes=3 --seconds=10 --load=6", WORK[seed - 1])
+    format!("{seed} --work={} --nodes=3 --seconds=10 --load=6", WORKLOADS[seed - 1])
 }
 
 #[test]
@@ -79,9 +79,9 @@ fn a_batch_of_a_whole_plan_passes() {
 #[test]
 fn the_seeds_have_every_workload() {
     let help = simulate("run -h");
-    let (_, from_work) = help.split_once("--work").unwrap();
-    let kinds = between(from_work, "[possible values: ", "]").next().unwrap();
-    let tested: BTreeSet<_> = WORK.iter().flat_map(|work| work.split(',')).collect();
+    let (_, from_flag) = help.split_once("--work").unwrap();
+    let kinds = between(from_flag, "[possible values: ", "]").next().unwrap();
+    let tested: BTreeSet<_> = WORKLOADS.iter().flat_map(|list| list.split(',')).collect();
     assert_eq!(tested, kinds.split(',').map(str::trim).collect());
 }
 

@@ -7,17 +7,17 @@ use anyhow::{Result, ensure};
 use std::fmt::Display;
 use std::time::Duration;
 
-/// Replaces a short limit while speed is not judged: only a hang reaches it.
+/// Replaces a short limit while speed is not checked: only a hang reaches it.
 const GENEROUS_LIMIT: Duration = Duration::from_secs(60);
 
 /// True if this run asserts bounds on speed.
-pub fn is_judged() -> bool {
+pub fn is_checked() -> bool {
     std::env::var_os("RANGEDB_TEST_SPEED").is_some_and(|value| value == "1")
 }
 
 /// Prints a figure. If this run checks speed, fails unless the figure is within its bound.
 pub fn check(is_within_bound: bool, figure: impl Display) -> Result<()> {
-    judge(is_judged(), is_within_bound, figure)
+    check_if(is_checked(), is_within_bound, figure)
 }
 
 /// Prints how long something took. If this run checks speed, fails if it took longer than `bound`.
@@ -25,14 +25,14 @@ pub fn at_most(what: impl Display, took: Duration, bound: Duration) -> Result<()
     check(took <= bound, format!("{what}: {took:?}, bound {bound:?}"))
 }
 
-/// The timeout for something that takes at most `bound` if speed is judged.
+/// The timeout for something that takes at most `bound` if speed is checked.
 pub fn limit(bound: Duration) -> Duration {
-    if is_judged() { bound } else { bound.max(GENEROUS_LIMIT) }
+    if is_checked() { bound } else { bound.max(GENEROUS_LIMIT) }
 }
 
-fn judge(is_judged: bool, is_within_bound: bool, figure: impl Display) -> Result<()> {
+fn check_if(is_checked: bool, is_within_bound: bool, figure: impl Display) -> Result<()> {
     println!("speed: {figure}{}", if is_within_bound { "" } else { " (missed)" });
-    ensure!(is_within_bound || !is_judged, "too slow: {figure}");
+    ensure!(is_within_bound || !is_checked, "too slow: {figure}");
     Ok(())
 }
 
@@ -41,8 +41,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missed_bound_fails_only_if_speed_is_judged() {
-        assert!(judge(true, false, "2 s").is_err_and(|error| error.to_string().contains("2 s")));
-        assert!(judge(true, true, "1 s").is_ok() && judge(false, false, "2 s").is_ok());
+    fn a_missed_bound_fails_only_if_speed_is_checked() {
+        assert!(check_if(true, false, "2 s").is_err_and(|error| error.to_string().contains("2 s")));
+        assert!(check_if(true, true, "1 s").is_ok() && check_if(false, false, "2 s").is_ok());
     }
 }

@@ -26,7 +26,7 @@ impl Planner<'_> {
                 let message = format!("delete pod {}, whose trial has ended", pod.id.name);
                 return step(Action::DeletePod(pod.id.clone()), "CheckingImage", message);
             }
-            Some(pod) => return self.judge(pod, level),
+            Some(pod) => return self.check_trial(pod, level),
             None if needs_trial => {
                 let message = format!("try image {} on a gateway that gets no calls", spec.image);
                 return step(Action::StartTrial, "CheckingImage", message);
@@ -53,7 +53,7 @@ impl Planner<'_> {
         self.has_new_image() && (self.state.cluster().is_some() || !may_be_broken)
     }
 
-    fn judge(&mut self, pod: &Pod, level: u32) -> Stage {
+    fn check_trial(&mut self, pod: &Pod, level: u32) -> Stage {
         let mut processes = self.state.cluster().into_iter().flat_map(|it| &it.upgrade.processes);
         let listed = processes.find(|it| it.address.split(':').next() == Some(&pod.id.name));
         let image = self.state.spec.image.clone();

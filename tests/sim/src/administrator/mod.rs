@@ -26,7 +26,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
             )
             .await?;
         }
-        context.work_ends.cancelled().await;
+        context.workloads_end.cancelled().await;
         // Waits for the replacement of a lost server.
         let _membership = cluster.membership.lock().await;
         administrator.cancel_drains().await

@@ -153,7 +153,7 @@ fn report(name: &str, victims: &str) {
     announce(format_args!("lasting {name}: {victims}"));
 }
 
-/// Returns how long that took. The keys of most ranges belong to some work, whose checker would notice a put. So each range
+/// Returns how long that took. The keys of most ranges belong to a workload, whose checker would notice a put. So each range
 /// fences a write that was never sent, which also needs a timestamp and an entry in its Raft log.
 async fn write_to_every_range(client: &Client) -> Result<Duration> {
     let (began, deadline) = (now(), now() + ROUND_LIMIT);

@@ -1,4 +1,4 @@
-//! The last checker: after the faults and the work, every cluster must come to rest in good health, without help.
+//! The last checker: after the faults and the workloads, every cluster must become healthy and idle without help.
 
 mod doctor;
 pub mod merges;

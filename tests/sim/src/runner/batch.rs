@@ -56,9 +56,9 @@ impl Batch {
             let seed = launch.seed;
             match outcome {
                 Outcome::Passed(report) => {
-                    let (trace, work) = (report.trace, report.work.join(","));
+                    let (trace, names) = (report.trace, report.work.join(","));
                     let real = real_time.as_secs_f64();
-                    println!("seed {seed} trace {trace:016x} in {real:.1} s: {report}; {work}");
+                    println!("seed {seed} trace {trace:016x} in {real:.1} s: {report}; {names}");
                     summary.add(report, real_time);
                 }
                 Outcome::Failed(violation) => {
@@ -131,8 +131,8 @@ impl Summary {
         self.real_time += real_time;
         self.operations += report.operations;
         self.faults += report.faults;
-        let work = report.work.iter().map(|kind| (format!("work: {kind}"), 1));
-        for (path, count) in report.paths.into_iter().chain(work) {
+        let workloads = report.work.iter().map(|kind| (format!("work: {kind}"), 1));
+        for (path, count) in report.paths.into_iter().chain(workloads) {
             let (seeds, times) = self.paths.entry(path).or_default();
             *seeds += u64::from(count > 0);
             *times += count;

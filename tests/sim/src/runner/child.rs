@@ -47,7 +47,7 @@ pub struct Child {
     seed: u64,
     #[command(flatten)]
     options: RunOptions,
-    /// End at once if the plan lacks this work
+    /// End at once if the plan lacks this workload
     #[arg(long, value_name = "WORK")]
     only_with: Option<Workload>,
 }
@@ -69,20 +69,20 @@ impl Child {
     /// Returns the exit code.
     async fn simulate(self) -> u8 {
         let plan = Generator::new("plan").enter(|| Plan::choose(&self.options.overrides));
-        if self.only_with.is_some_and(|work| !plan.workloads.contains(&work)) {
+        if self.only_with.is_some_and(|kind| !plan.workloads.contains(&kind)) {
             return EXIT_CODE_SKIPPED;
         }
         if self.options.print_trace {
             trace::print();
         }
-        let work = plan.workloads.clone();
+        let workloads = plan.workloads.clone();
         if let Some(scenario) = self.options.scenario {
             scenario.run(&self.options.parameters).await;
         } else {
             println!("seed {}\n{}", self.seed, plan.to_string().trim_end());
             run::run(plan).await;
         }
-        let report = Report::of_this_run(&work);
+        let report = Report::of_this_run(&workloads);
         if self.options.counters {
             report.paths.iter().for_each(|(path, count)| println!("{count:9} {path}"));
         }
@@ -120,14 +120,14 @@ pub struct Report {
 }
 
 impl Report {
-    fn of_this_run(work: &[Workload]) -> Self {
+    fn of_this_run(workloads: &[Workload]) -> Self {
         let mut paths = counters::collect();
         Self {
             trace: trace::hash(),
             simulated_seconds: now().as_secs_f64(),
             operations: paths.remove(journal::CHECKED).unwrap_or_default(),
             faults: paths.remove(journal::FAULTS).unwrap_or_default(),
-            work: work.iter().map(|kind| <&str>::from(kind).to_owned()).collect(),
+            work: workloads.iter().map(|kind| <&str>::from(kind).to_owned()).collect(),
             summary: journal::summary(),
             paths,
         }

@@ -68,7 +68,7 @@ impl Launch {
         Command::new("/proc/self/exe")
             .args(["child", &self.seed.to_string()])
             .args(&self.flags)
-            .args(self.only_with.map(|work| format!("--only-with={}", <&str>::from(work))))
+            .args(self.only_with.map(|kind| format!("--only-with={}", <&str>::from(kind))))
             .current_dir(folder)
             .env_clear()
             .envs(std::env::vars_os().filter(|(name, _)| name == "RUST_BACKTRACE"))

@@ -70,11 +70,11 @@ impl Callers {
         &random::pick(&self.all).client
     }
 
-    /// Calls in overlapping bursts until the work ends, and waits for the last call. The rate is that of a load of 1.
+    /// Calls in overlapping bursts until the workload ends, and waits for the last call. The rate is that of a load of 1.
     pub async fn run(&self, calls_per_second: u64, call: impl AsyncFn(&Caller)) {
-        let (turns, work_ends) = (Notify::new(), &self.context.work_ends);
+        let (turns, workloads_end) = (Notify::new(), &self.context.workloads_end);
         let callers = (0..OPEN_CALLS_PER_CALLER).flat_map(|_| &self.all).map(async |caller| {
-            while work_ends.run_until_cancelled(turns.notified()).await.is_some() {
+            while workloads_end.run_until_cancelled(turns.notified()).await.is_some() {
                 call(caller).await;
             }
         });

@@ -22,9 +22,9 @@ use futures::FutureExt as _;
 use rangedb_sim_world::Machine;
 use tokio::task::JoinHandle;
 
-/// The task ends when the work has been checked.
+/// The task ends when the workload has been checked.
 pub fn start(kind: Workload, context: &'static RunContext) -> JoinHandle<()> {
-    let work = match kind {
+    let workload = match kind {
         Workload::Keys => keys::run(context).boxed_local(),
         Workload::Pipelines => keys::pipelines::run(context).boxed_local(),
         Workload::Increments => increments::run(context).boxed_local(),
@@ -42,7 +42,7 @@ pub fn start(kind: Workload, context: &'static RunContext) -> JoinHandle<()> {
     let machine = Machine::new(format!("app-{name}"));
     machine.start(std::future::pending());
     machine.spawn(async move {
-        if let Err(error) = work.await {
+        if let Err(error) = workload.await {
             journal::fail(name, &[], format_args!("{error:#}"));
         }
     })

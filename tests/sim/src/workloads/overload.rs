@@ -21,7 +21,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
     context.cluster().offer_split_key(format!("{PREFIX}2"));
     sleep(context.plan.share_of_fault_time(5..=70)).await;
     let (puts, client) = (burst(context).await?, context.cluster().client());
-    context.work_ends.cancelled().await;
+    context.workloads_end.cancelled().await;
     let read = async || Ok(scan(&client, RangeQuery::prefix(PREFIX)).await?);
     let entries = context.eventually("the burst is read", read).await?;
     let stored: BTreeMap<_, _> = entries.into_iter().map(|it| (it.key, it.version.0)).collect();

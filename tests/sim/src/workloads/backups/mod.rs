@@ -26,12 +26,14 @@ struct Backups {
 
 pub async fn run(context: &'static RunContext) -> Result<()> {
     let chain = Chain::new(PREFIX, &context.clusters[..1]);
-    let (work, cluster) = (Backups { context, jobs: Jobs::new(context), chain }, context.cluster());
-    let (first, second) = (work.write(cluster.client()), work.write(random_client(cluster)));
-    if let Err(error) = tokio::try_join!(first, second, work.operate()) {
+    let (workload, cluster) =
+        (Backups { context, jobs: Jobs::new(context), chain }, context.cluster());
+    let (first, second) =
+        (workload.write(cluster.client()), workload.write(random_client(cluster)));
+    if let Err(error) = tokio::try_join!(first, second, workload.operate()) {
         journal::fail("backups", &[PREFIX.as_bytes()], format_args!("{error:#}"));
     }
-    work.jobs.end_all().await
+    workload.jobs.end_all().await
 }
 
 impl Backups {

@@ -1,4 +1,4 @@
-//! Writers with a known history, for the work that copies keys: backups and links.
+//! Writers with a known history, for the workloads that copy keys: backups and links.
 //!
 //! Each transaction reads all keys of a prefix, changes some, and stores its own number in the key `head`. The commits
 //! thus form a chain, and the head of any copy determines all its other keys, also if outcomes are unknown.

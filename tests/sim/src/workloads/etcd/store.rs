@@ -84,7 +84,7 @@ impl Store {
         self.history.borrow_mut().calls.push(call);
     }
 
-    /// Pauses for a random time. False if the work has ended.
+    /// Pauses for a random time. False if the workload has ended.
     pub async fn goes_on(&self, pause_ms_max: u64) -> bool {
         sleep(random::millis(0..=pause_ms_max)).await;
         self.context.is_working()

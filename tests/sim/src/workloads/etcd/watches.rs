@@ -17,7 +17,7 @@ use tonic::Streaming;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const SILENT_REQUESTS_MAX: usize = 10;
 
-/// Follows the store until it has all that was answered during the work. It also leaves streams that are healthy.
+/// Follows the store until it has all that was answered during the workload. It also leaves streams that are healthy.
 pub async fn watch(caller: Caller<'_>) -> Result<()> {
     let (store, mut watch) = (caller.store, Watch::new(caller));
     let responses_per_stream = *random::pick(&[10, 50, 1000]);
@@ -47,9 +47,9 @@ impl<'a> Replayer<'a> {
     /// Compacts only what it has replayed.
     pub async fn replay_and_compact(&mut self) -> Result<()> {
         let caller = self.watch.caller;
-        let (store, work_ends) = (caller.store, &caller.store.context.work_ends);
+        let (store, workloads_end) = (caller.store, &caller.store.context.workloads_end);
         let pause_ms_max = *random::pick(&[8_000, 30_000, 200_000]);
-        while work_ends.run_until_cancelled(store.goes_on(pause_ms_max)).await == Some(true) {
+        while workloads_end.run_until_cancelled(store.goes_on(pause_ms_max)).await == Some(true) {
             self.catch_up().await?;
             let (earlier, replayed) =
                 (store.maybe_compacted.get().max(store.first), self.watch.after);

@@ -68,7 +68,7 @@ async fn change_indexes(context: &RunContext) -> Result<()> {
         let (client, name) = (context.cluster().client(), *random::pick(&CHANGING_INDEXES));
         // The answers must be right whichever indexes exist.
         let _changed = timeout(CHANGE_TIMEOUT, drop_or_create(&client, name)).await;
-        context.work_ends.run_until_cancelled(sleep(random::millis(0..=pause_ms_max))).await;
+        context.workloads_end.run_until_cancelled(sleep(random::millis(0..=pause_ms_max))).await;
     }
     Ok(())
 }

@@ -39,7 +39,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         let starts = stream::repeat(()).then(async |()| {
             let _elapsed = timeout(pace::pause(BURST_PAUSE_MS), triggers::next_fault()).await;
         });
-        let starts = starts.take_until(context.work_ends.cancelled());
+        let starts = starts.take_until(context.workloads_end.cancelled());
         starts.for_each_concurrent(OPEN_BURSTS_MAX, async move |()| {
             join_all((0..random::number(BURST_CALLS)).map(|_| call(caller))).await;
         })

@@ -21,12 +21,12 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
     if let Err(error) = replicate(&chain, &shared, &own).await {
         journal::fail("links", &[PREFIX.as_bytes()], format_args!("{error:#}"));
     }
-    context.work_ends.cancelled().await;
+    context.workloads_end.cancelled().await;
     tokio::try_join!(shared.remove_link(), own.remove_link())?;
     tokio::try_join!(shared.remove_export(), own.remove_export()).map(drop)
 }
 
-/// No other work runs on the cluster `own`, so only that one may lose writes.
+/// No other workload runs on the cluster `own`, so only that one may lose writes.
 async fn replicate(chain: &Chain, shared: &Side, own: &Side) -> Result<()> {
     if random::one_in(2) {
         return back_in_time::run(&OneWay { chain, source: own, standby: shared }).await;

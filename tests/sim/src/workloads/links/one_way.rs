@@ -33,7 +33,7 @@ impl OneWay<'_> {
         Ok(())
     }
 
-    /// Takes random steps until the work ends.
+    /// Takes random steps until the workload ends.
     pub async fn operate(&mut self) -> Result<()> {
         let (chain, both) = (self.chain, [self.source, self.standby]);
         while self.source.context.is_working() {

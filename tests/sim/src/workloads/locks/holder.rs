@@ -19,7 +19,7 @@ struct Holder<'a> {
     client: Client,
 }
 
-/// Ends after the work, when it has once more acquired the lock and written through it.
+/// Ends after the workload, when it has once more acquired the lock and written through it.
 pub async fn run(context: &RunContext, history: &History) -> Result<()> {
     let holder = Holder { history, client: any_client(context) };
     while context.is_working() {

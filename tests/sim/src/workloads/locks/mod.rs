@@ -35,7 +35,7 @@ async fn compete(context: &'static RunContext, history: &'static History) -> Res
         for machine in machines.iter().filter(|machine| !machine.is_running()) {
             machine.start(async move { or_fail(holder::run(context, history).await) });
         }
-        context.work_ends.run_until_cancelled(sleep(random::millis(500..=3000))).await;
+        context.workloads_end.run_until_cancelled(sleep(random::millis(500..=3000))).await;
         if let Some(holder) = history.last_holder.get()
             && !context.faults_end.is_cancelled()
         {

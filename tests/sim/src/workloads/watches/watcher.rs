@@ -50,7 +50,8 @@ impl Watcher<'_> {
             }
             positions.push(position);
             sleep(random::millis(0..=200)).await;
-            if self.context.work_ends.run_until_cancelled(sleep(self.absence())).await.is_none() {
+            if self.context.workloads_end.run_until_cancelled(sleep(self.absence())).await.is_none()
+            {
                 continue;
             }
             position = match (self.resume, random::below(6)) {
