@@ -1,5 +1,5 @@
 # Functions shared by the scripts in this folder; sourced, never executed.
-# Owns: finding binaries, starting and stopping processes with pid files, waiting for readiness.
+# They find binaries, start and stop processes with pid files, and wait for readiness.
 # Invariant: only processes started by these functions are signalled.
 # shellcheck shell=bash
 

@@ -1,6 +1,4 @@
-//! The retry policy of one call.
-//!
-//! Owns: when the call is retried, and the error it ends with. Must not know: how attempts are made.
+//! The retry policy of one call: when it is retried, and the error that it ends with.
 
 use crate::error::{AttemptError, Error};
 use crate::retry_budget::RetryBudget;

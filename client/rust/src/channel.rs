@@ -1,7 +1,7 @@
 //! Failover for the calls that this crate does not wrap, such as those of administration.
 //!
-//! Owns: the gateway that receives such a call. Must not know: services and messages. Invariant: a request that a
-//! gateway may have accepted is not sent again, so the channel need not know which calls can be repeated.
+//! Invariant: a request that a gateway may have accepted is not sent again, so the channel need not know which calls
+//! can be repeated.
 
 use crate::client::Shared;
 use crate::cluster::endpoints_refusal;

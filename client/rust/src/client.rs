@@ -1,6 +1,6 @@
 //! The client: its connections, and the loops that retry a call at any gateway.
 //!
-//! Must not know: the calls themselves, which the modules above add to [`Client`].
+//! Other modules add the calls themselves to [`Client`].
 
 use crate::attempts::{Attempts, deadline_after};
 use crate::credentials::{AuthenticatedChannel, Credentials};

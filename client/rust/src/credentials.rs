@@ -1,7 +1,6 @@
 //! How a client authenticates, and which servers it trusts.
 //!
-//! Owns: where credentials and certificates come from, and the header of each call. Must not know: the permissions of
-//! the caller. Invariants: no secret appears in `Debug` output; API keys and tokens are only sent over TLS.
+//! Invariants: no secret appears in `Debug` output; API keys and tokens are only sent over TLS.
 
 use crate::Error;
 use parking_lot::RwLock;

@@ -22,8 +22,8 @@
 //!
 //! For a cluster with TLS and identity, pass [`Credentials`] to [`Client::connect_as`].
 //!
-//! Owns: failover, retries, request ids. Must not know: ranges, nodes, placement. Invariant: all attempts of a write
-//! have the same request id, and are marked as retries once an earlier attempt may have been applied.
+//! Invariant: all attempts of a write have the same request id, and are marked as retries once an earlier attempt may
+//! have been applied.
 
 mod attempts;
 mod channel;

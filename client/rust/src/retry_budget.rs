@@ -1,6 +1,4 @@
 //! Limits the retries of refused calls, so that the retries of many clients do not prolong an overload.
-//!
-//! Owns: the number of retries. Must not know: which errors are refusals, and the pauses between attempts.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};

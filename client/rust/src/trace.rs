@@ -1,6 +1,4 @@
-//! Makes calls a part of the application's trace.
-//!
-//! Owns: the `traceparent` header (W3C Trace Context). Must not know: the application's tracing library.
+//! Makes calls a part of the application's trace, with the `traceparent` header of W3C Trace Context.
 
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 

@@ -1,6 +1,4 @@
 //! Times to live: keys that expire.
-//!
-//! Owns: the writes that set a time to live. Must not know: when the database removes a key.
 
 use crate::{Client, Condition, Error, PutOptions, Version};
 use bytes::Bytes;

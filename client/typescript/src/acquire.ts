@@ -1,4 +1,4 @@
-// Waits for locks. Owns: when an acquisition is attempted again. Must not know: what a holder does.
+// Waits for a lock, and decides when to attempt its acquisition again.
 
 import { checkOptions, type Data, randomId, toMs, toValue } from "./data.js";
 import { InvalidArgumentError, LockTimeoutError, RangeDBError } from "./errors.js";

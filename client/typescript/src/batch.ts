@@ -1,5 +1,5 @@
-// Batches. Owns: their forms and conditions. Must not know: how they are committed. A batch is a transaction, because the
-// route `/batch` cannot be repeated safely after a lost answer.
+// Batches and their conditions. A batch is a transaction, because the route `/batch` cannot be repeated safely after a
+// lost answer.
 
 import { checkOptions, compare, type Data, toKey, toTtlMs, toValue, toVersion, type Version } from "./data.js";
 import type { Entry } from "./entry.js";

@@ -1,4 +1,4 @@
-// The client. Owns: the public methods and their arguments. Must not know: connections and retries.
+// The client's public methods and their arguments.
 
 import { type LockOptions, type TryLockOptions, tryLock, waitForLock } from "./acquire.js";
 import {

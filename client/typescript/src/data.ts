@@ -1,5 +1,5 @@
-// Keys, values, versions and spans as the application passes them. Owns: their limits and encodings. Must not know:
-// calls. Invariant: text and bytes are converted without loss, or not at all.
+// Keys, values, versions and spans as the application passes them, with their limits and encodings.
+// Invariant: text and bytes are converted without loss, or not at all.
 
 import { InvalidArgumentError } from "./errors.js";
 import { isUnset, warnOnce } from "./warnings.js";

@@ -1,4 +1,4 @@
-// Elections. Owns: who leads, as others see it. Must not know: how a lock is held. An election is a lock with a value.
+// Elections, and observing their leader. An election is a lock with a value.
 
 import { type LockOptions, waitForLock } from "./acquire.js";
 import { append, checkOptions, compare, contains, type Data, toSpan, toValue } from "./data.js";

@@ -1,4 +1,4 @@
-// What reads and watches return. Owns: the form of these objects, and their conversion from JSON. Must not know: calls.
+// The objects that reads and watches return, and their conversion from JSON.
 // Invariant: text is exact; reading bytes that are not UTF-8 as text throws.
 
 import { type Data, fromBase64, toBase64, toBytes, toText } from "./data.js";

@@ -1,4 +1,4 @@
-// The errors of this package. Owns: their classes and codes. Must not know: how calls are made.
+// The errors of this package, with their classes and codes.
 
 /** A call failed. */
 export class RangeDBError extends Error {

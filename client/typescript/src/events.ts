@@ -1,5 +1,5 @@
-// Reads server-sent events. Owns: their syntax, and the detection of a silent connection. Must not know: what they mean.
-// `EventSource` cannot send credentials, hides errors, and is missing in Node.
+// Reads server-sent events, and detects a silent connection. `EventSource` cannot send credentials, hides errors, and
+// is missing in Node.
 
 import { LineStream } from "./lines.js";
 

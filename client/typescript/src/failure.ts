@@ -1,5 +1,5 @@
-// Classifies failed attempts. Owns: the error of each problem document (docs/reference/rest.md), and whether a write
-// may have been applied. Must not know: when a call is repeated.
+// Classifies failed attempts: the error for each problem document (docs/reference/rest.md), and whether a write may
+// have been applied.
 
 import {
   ConditionFailedError,

@@ -1,6 +1,6 @@
-// Requests to the gateways of a cluster, with failover and retries. Owns: the choice of the gateway, the retry policy,
-// the token of a login. Must not know: what a call does. Invariant: if an attempt of a write may have been applied, the
-// call ends with an answer or with the result of its `ifUnknown`.
+// Requests to the gateways of a cluster, with failover, retries and the token of a login.
+// Invariant: if an attempt of a write may have been applied, the call ends with an answer or with the result of its
+// `ifUnknown`.
 
 import { Cluster, type Destination } from "./cluster.js";
 import { toMs } from "./data.js";

@@ -1,5 +1,5 @@
-// The time in which a lock is held. Owns: its renewal, loss and release. Must not know: what the lock guards. Invariant:
-// a holding that has ended stays so.
+// The time in which a lock is held: its renewal, loss and release.
+// Invariant: a holding that has ended stays so.
 
 import { LockLostError } from "./errors.js";
 import { CLOCK_MARGIN, type Grant, type Lease } from "./lease.js";

@@ -1,5 +1,5 @@
-// The two keys of a lock (docs/develop/locks.md). Owns: the requests that acquire, renew and release it. Must not know:
-// when they are sent. Invariant: each of them can be repeated blindly, so none has an unknown outcome.
+// The two keys of a lock (docs/develop/locks.md), and the requests that acquire, renew and release it.
+// Invariant: each request can be repeated blindly, so none has an unknown outcome.
 
 import { append, type Data, pathOf, toBase64, toKey, toText } from "./data.js";
 import type { EntryJson } from "./entry.js";

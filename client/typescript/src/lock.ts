@@ -1,5 +1,5 @@
-// A lock that is held. Owns: its interface, and guarded writes. Must not know: how it is acquired and renewed. Invariant:
-// a guarded write commits only if the token key still has the version of the acquisition.
+// A lock that is held, and the writes that it guards.
+// Invariant: a guarded write commits only if the token key still has the version of the acquisition.
 
 import { type BatchOptions, batchWork, type Writes } from "./batch.js";
 import { checkOptions, type Data, toValue } from "./data.js";

@@ -1,5 +1,5 @@
-// Queries. Owns: their request, and the rows of their result. Must not know: the language. Invariants: a parameter never
-// becomes a part of the text; no integer is rounded in either direction.
+// The request of a query, and the rows of its result.
+// Invariants: a parameter never becomes a part of the text; no integer is rounded in either direction.
 
 import { checkOptions, pathOf, toBase64, toBytes, toText } from "./data.js";
 import { InvalidArgumentError } from "./errors.js";

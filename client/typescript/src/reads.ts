@@ -1,5 +1,5 @@
-// Reads of keys and ranges. Owns: their requests, and the pages of a range. Must not know: transactions. Invariant: all
-// pages of a range show one version.
+// Reads of keys and ranges.
+// Invariant: all pages of a range show one version.
 
 import {
   BOUNDS,

@@ -1,5 +1,5 @@
-// The arguments of a client. Owns: their defaults and checks. Must not know: calls. Invariant: credentials are sent only
-// over TLS or to loopback.
+// The arguments of a client, with their defaults and checks.
+// Invariant: credentials are sent only over TLS or to loopback.
 
 import { checkOptions, toMs } from "./data.js";
 import { InvalidArgumentError } from "./errors.js";

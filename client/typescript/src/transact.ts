@@ -1,5 +1,5 @@
-// Runs transactions until they commit. Owns: retries after conflicts, and the outcome of a commit whose answer was lost.
-// Must not know: what they read and write. Invariant: a function runs again only if its last run can never commit.
+// Runs transactions until they commit, and determines the outcome of a commit whose answer was lost.
+// Invariant: a function runs again only if its last run can never commit.
 
 import { type Begun, begin, release } from "./begin.js";
 import type { Destination } from "./cluster.js";

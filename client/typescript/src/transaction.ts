@@ -1,5 +1,5 @@
-// One run of an optimistic transaction. Owns: its reads and writes, and the body of its commit. Must not know: when it is
-// run again. Invariant: the commit has every key and span whose content the function could observe, except through
+// One run of an optimistic transaction: its reads and writes, and the body of its commit.
+// Invariant: the commit has every key and span whose content the function could observe, except through
 // `withoutConflict`.
 
 import {

@@ -1,4 +1,4 @@
-// Pauses, deadlines and abort signals. Owns: timers and listeners, none of which outlives its wait. Must not know: calls.
+// Pauses, deadlines and abort signals. No timer or listener outlives its wait.
 
 import { OverloadedError, UnavailableError } from "./errors.js";
 

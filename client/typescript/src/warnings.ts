@@ -1,4 +1,4 @@
-// Warnings about calls that are probably mistakes, and about locks that were lost. Must not know: calls.
+// Warnings about calls that are probably mistakes, and about locks that were lost.
 
 interface Process {
   emitWarning?: (message: string, type: string) => void;

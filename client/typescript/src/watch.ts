@@ -1,5 +1,6 @@
-// Watches. Owns: continuing a watch over several streams. Must not know: how the application processes changes.
-// Invariant: every change is returned once, in the order of versions, and only after all of its transaction have arrived.
+// Watches, which continue on a new stream when theirs breaks.
+// Invariant: every change is returned once, in the order of versions, and only after all of its transaction have
+// arrived.
 
 import {
   append,

@@ -1,6 +1,5 @@
-// Writes outside of transactions. Owns: what lets servers recognise a repeated write
-// (docs/internals/life-of-a-write.md). Must not know: what is written. Invariant: all attempts of a write have the same
-// id, and the same version from before the first.
+// Writes outside of transactions, which servers recognise if they are repeated (docs/internals/life-of-a-write.md).
+// Invariant: all attempts of a write have the same id, and the same version from before the first.
 
 import type { Destination } from "./cluster.js";
 import { randomId, toVersion, type Version } from "./data.js";

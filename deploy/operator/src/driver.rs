@@ -1,4 +1,4 @@
-//! Reads a state, and carries out an action. Must not know: why.
+//! Reads a state, and carries out an action.
 
 use crate::action::Action;
 use crate::database::{Database, call};

@@ -1,7 +1,7 @@
 //! Converts between the objects of Kubernetes and the operator's state. Pure.
 //!
-//! Owns: the names of labels and annotations, and what the operator changes in the manifests of the chart. Must not
-//! know: anything else about the pods; the chart is their only description.
+//! The chart is the only description of the pods. This module names the labels and annotations, and makes the
+//! operator's changes to the chart's manifests.
 
 use crate::resource::quantity_bytes;
 use crate::state::{Claim, Leaving, Members, ObjectId, Pod, Workload};

@@ -1,7 +1,6 @@
 //! Everything that a decision depends on: the resource, the objects in Kubernetes, and a survey of the database.
 //!
-//! Must not know: how it is read. Invariant: the survey was taken after the pods were read, so it knows of every
-//! restart that they show.
+//! Invariant: the survey was taken after the pods were read, so it knows of every restart that they show.
 
 use crate::resource::{Spec, Status};
 use rangedb_diagnosis::{ClusterFacts, ServerKind, Survey, SurveyedProcess};

@@ -1,6 +1,6 @@
 """The network between two regions: TCP proxies that delay all data, and can be cut.
 
-Must not know: what is sent. Threads block on sockets and queues, so an idle link costs no processor time.
+Threads block on sockets and queues, so an idle link costs no processor time.
 """
 
 import contextlib

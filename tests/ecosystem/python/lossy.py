@@ -1,8 +1,4 @@
-"""A gateway proxy that loses messages.
-
-Owns: forwarding calls to a real gateway, and dropping the requests or responses that a test selects. Must not know: the
-content of the messages.
-"""
+"""A proxy for a real gateway, which drops the requests or responses that a test selects."""
 
 from concurrent import futures
 

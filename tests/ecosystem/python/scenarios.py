@@ -1,7 +1,7 @@
 """Runs the steps of `tests/ecosystem/scenarios` with `Client` or `AsyncClient`.
 
-Owns: the translation of steps into calls. A step is the method of its name, and its members are the arguments, so an
-unknown step or member fails. With `Client` no coroutine here suspends.
+A step is the method of its name, and its members are the arguments, so an unknown step or member fails. With `Client`
+no coroutine here suspends.
 """
 
 import asyncio

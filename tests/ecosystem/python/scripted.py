@@ -1,7 +1,4 @@
-"""A gateway whose watches follow a script.
-
-Owns: the responses and errors of its Watch calls. Must not know: what is tested.
-"""
+"""A gateway whose watches follow a script."""
 
 from concurrent import futures
 

@@ -1,7 +1,6 @@
-"""The runtime of `AsyncClient`.
+"""The runtime of `AsyncClient`: the calls of `grpc.aio`, and the tasks of a client.
 
-Owns: the calls of `grpc.aio`, and the tasks of a client. Must not know: what a call does. Invariant: a task gets
-`CancelledError` only if it was cancelled itself, and then it always gets it.
+Invariant: a task gets `CancelledError` only if it was cancelled itself, and then it always gets it.
 """
 
 from __future__ import annotations

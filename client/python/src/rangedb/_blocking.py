@@ -1,6 +1,5 @@
-"""The runtime of `Client`.
+"""The runtime of `Client`: blocking calls of gRPC, threads, and coroutines that run without an event loop.
 
-Owns: blocking calls of gRPC, threads, and running a coroutine without an event loop. Must not know: what a call does.
 Invariant: no coroutine of this runtime suspends, so one `send` runs it to its end.
 """
 

@@ -1,6 +1,6 @@
 """TLS and the credentials of connections.
 
-Owns: where certificates and API keys come from. Must not know: calls. Invariant: secrets are only sent over TLS.
+Invariant: secrets are only sent over TLS.
 """
 
 from __future__ import annotations

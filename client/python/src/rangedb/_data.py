@@ -1,4 +1,4 @@
-"""Keys, values, spans and times to live. Owns: their limits and conversions. Must not know: calls."""
+"""Keys, values, spans and times to live, with their limits and conversions."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Connections to the gateways of a cluster, with failover and retries.
 
-Owns: the connections, the choice of the gateway, the retry policy. Must not know: what a call does. Invariant: if an
-attempt may have been applied, the call ends with a response or with the result of `resolve_outcome`, and no other
-cluster accepts its further attempts.
+Invariant: if an attempt may have been applied, the call ends with a response or with the result of `resolve_outcome`,
+and no other cluster accepts its further attempts.
 """
 
 from __future__ import annotations

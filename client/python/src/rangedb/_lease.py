@@ -1,7 +1,7 @@
 """The protocol of locks, which all clients share (`docs/develop/locks.md`).
 
-Owns: the two keys of a lock, and its acquisition, renewal and release. Must not know: what the lock guards. Invariant:
-the token key is written only by an acquisition, so its version is the fencing token; a lease that has ended stays so.
+Invariant: the token key is written only by an acquisition, so its version is the fencing token; a lease that has ended
+stays so.
 """
 
 from __future__ import annotations

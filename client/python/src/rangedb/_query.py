@@ -1,7 +1,6 @@
-"""Queries.
+"""The request of a query, and the rows of its result.
 
-Owns: their request, and the rows of their result. Must not know: the language. Invariants: a parameter never becomes a
-part of the text; no integer is rounded in either direction.
+Invariants: a parameter never becomes a part of the text; no integer is rounded in either direction.
 """
 
 from __future__ import annotations

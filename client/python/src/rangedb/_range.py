@@ -1,7 +1,7 @@
-"""Reads of ranges and of lists of keys.
+"""Reads of ranges and of lists of keys. A read may continue over several streams.
 
-Owns: continuing a read over several streams. Must not know: the own writes of transactions. Invariant: all entries have
-the same read version and are in order, without gaps or duplicates, even if several gateways served them.
+Invariant: all entries have the same read version and are in order, without gaps or duplicates, even if several gateways
+served them.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The logic exists once, as coroutines that wait only through a `Runtime`. `AsyncClient` runs them on an event loop
 (`_asyncio.py`). `Client` runs them in the calling thread, with a runtime that blocks and never suspends
-(`_blocking.py`). Must not know: what a call does.
+(`_blocking.py`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Watches.
+"""Watches, which continue on a new stream when theirs breaks.
 
-Owns: continuing a watch over several streams. Must not know: how the application processes changes. Invariant: every
-change is returned once, in the order of versions, even if several gateways served the watch; a change is returned only
-after all changes of its transaction have arrived.
+Invariant: every change is returned once, in the order of versions, even if several gateways served the watch; a change
+is returned only after all changes of its transaction have arrived.
 """
 
 from __future__ import annotations

@@ -1,6 +1,5 @@
-"""Writes and transactions.
+"""Determines the outcome of a write after a lost response, and retries transactions.
 
-Owns: the outcome of writes after a lost response, and the retries of transactions. Must not know: connections.
 `docs/internals/life-of-a-write.md` describes how a retried write is applied only once.
 """
 

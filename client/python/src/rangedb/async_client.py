@@ -1,7 +1,4 @@
-"""The client for asyncio, which also does the work of `Client`.
-
-Owns: the requests of all operations. Must not know: connections, and how a lost response is resolved.
-"""
+"""The client for asyncio, which also does the work of `Client`."""
 
 from __future__ import annotations
 

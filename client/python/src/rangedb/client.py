@@ -1,7 +1,6 @@
 """The blocking client.
 
-Owns: its interface. Each method runs the one of `AsyncClient` in the calling thread (`_runtime.py`). Must not know:
-requests, retries and connections.
+Each method runs the one of `AsyncClient` in the calling thread (`_runtime.py`).
 """
 
 from __future__ import annotations

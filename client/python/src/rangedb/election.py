@@ -1,7 +1,4 @@
-"""Elections: a lock whose holder is the leader, and publishes a value.
-
-Owns: their interface, and observing the leader. Must not know: how a lock is acquired and renewed.
-"""
+"""Elections: a lock whose holder is the leader, and publishes a value."""
 
 from __future__ import annotations
 

@@ -1,6 +1,5 @@
-"""The exceptions of this package.
+"""The exceptions of this package, and the classification of failed gRPC calls.
 
-Owns: the exceptions, and the classification of failed gRPC calls. Must not know: how calls are made.
 `proto/rangedb/v1/errors.proto` describes the error details that servers send.
 """
 

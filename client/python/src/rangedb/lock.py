@@ -1,7 +1,7 @@
 """Locks, and the writes that they guard.
 
-Owns: their interface, and the guard of a transaction. Must not know: how a lock is acquired and renewed. Invariant:
-every guarded transaction has the token key among its reads, so it cannot commit after another holder's acquisition.
+Invariant: every guarded transaction has the token key among its reads, so it cannot commit after another holder's
+acquisition.
 """
 
 from __future__ import annotations

@@ -1,6 +1,5 @@
-"""Transactions.
+"""The reads and writes of a transaction, and the messages of its Commit.
 
-Owns: the reads and writes of a transaction, and the messages of its Commit. Must not know: when it is retried.
 Invariant: Commit sends every key and span whose content the function could observe, unless it was read with
 `conflict=False`.
 """

@@ -1,7 +1,7 @@
 //! The keys of a lock, and the calls that acquire, renew and release it.
 //!
-//! Owns: what each call reads and writes. Must not know: when it is made. Invariants: the lease key is created only
-//! together with the token key; every call can be repeated after an unknown outcome.
+//! Invariants: the lease key is created only together with the token key; every call can be repeated after an unknown
+//! outcome.
 
 use crate::{Client, Condition, Conditional, Error, Operations, Version, limits};
 use bytes::Bytes;

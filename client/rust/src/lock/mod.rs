@@ -1,8 +1,7 @@
-//! Locks and elections.
+//! Locks and elections, by the protocol that the clients of all languages share (`docs/develop/locks.md`).
 //!
-//! Owns: the protocol of `docs/develop/locks.md`, which the clients of all languages share. Must not know: gateways and
-//! their failures. Invariant: the version of a guarded write lies between the token of its holder and that of the next
-//! one, whatever the clocks and pauses of the clients are.
+//! Invariant: the version of a guarded write lies between the token of its holder and that of the next one, whatever
+//! the clocks and pauses of the clients are.
 
 mod acquire;
 mod claim;

@@ -1,6 +1,4 @@
-//! The queue between the callers of a pipeline and its stream.
-//!
-//! Owns: tags, the queue, the limit of open operations. Must not know: connections.
+//! The queue between the callers of a pipeline and its stream. It tags operations, and limits how many are open.
 //!
 //! Invariants:
 //! * Every operation completes exactly once.

@@ -1,7 +1,4 @@
-//! Commit messages, and the outcome of a commit.
-//!
-//! Owns: splitting a commit into messages of bounded size, and its timeout. Must not know: how transactions collect
-//! reads and writes.
+//! Splits a commit into messages of bounded size, and determines its timeout and its outcome.
 
 use super::begin::transactions;
 use crate::attempts::TimeShare;

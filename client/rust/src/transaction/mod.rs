@@ -1,7 +1,4 @@
-//! Transactions, optimistic and pessimistic.
-//!
-//! Owns: buffered writes, what was read, commits, and running a transaction again after a conflict. Must not know: which
-//! gateway serves a call.
+//! Transactions, optimistic and pessimistic, and their retries after conflicts.
 
 mod begin;
 mod commit;

@@ -1,6 +1,5 @@
 //! Reads and writes of an optimistic transaction before its commit.
 //!
-//! Owns: buffered writes, and the keys and spans that were read. Must not know: how a transaction is committed.
 //! Invariant: the commit consumes the last scope of its transaction, so that no write can follow it.
 
 use super::begin::Isolation;

@@ -1,6 +1,6 @@
 //! Combines the responses of a watch into complete versions.
 //!
-//! Owns: which changes have arrived, over all streams of the watch. Must not know: connections. Invariants:
+//! Invariants:
 //! * Each change is returned once, in the order of versions.
 //! * The changes of one version are returned together, after all of them have arrived.
 

@@ -1,6 +1,4 @@
-//! Changes as applications see them.
-//!
-//! Owns: their form, and the translation from messages. Must not know: streams.
+//! Changes as applications see them, and their conversion from messages.
 
 use crate::value::expires_in;
 use crate::{Error, Value, Version};

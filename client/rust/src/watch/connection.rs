@@ -1,6 +1,5 @@
-//! The connection of a watch.
+//! The connection of a watch: opens a stream, and continues at any gateway after it breaks.
 //!
-//! Owns: opening a stream, and continuing at any gateway after it breaks. Must not know: how applications read changes.
 //! A watch waits without a limit for a gateway, as it does for changes.
 
 use super::assembly::{Assembly, Progress};

@@ -1,7 +1,6 @@
 //! Watches: the changes of a span of keys, as they are committed.
 //!
-//! Owns: what to watch, and the streams for applications. Must not know: gateways and retries. Invariant: the `version`
-//! of a stream is below every change that the application has not received.
+//! Invariant: the `version` of a stream is below every change that the application has not received.
 
 mod assembly;
 mod change;

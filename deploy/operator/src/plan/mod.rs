@@ -1,9 +1,9 @@
 //! The next step from the present state to the one that the resource asks for. Pure.
 //!
-//! Owns: the order of the stages. Must not know: how a state is read or a step is made. Invariants: a plan depends on
-//! no memory of the operator, so a new process continues any change; a pod that serves is stopped only if no earlier
-//! stage waits for anything; a claim is deleted only after placement has removed its node or member, or if it has no
-//! volume.
+//! This module orders the stages.
+//! Invariants: a plan depends on no memory of the operator, so a new process continues any change; a pod that serves is
+//! stopped only if no earlier stage waits for anything; a claim is deleted only after placement has removed its node or
+//! member, or if it has no volume.
 
 mod image;
 mod members;
