@@ -26,10 +26,10 @@ struct Backups {
 
 pub async fn run(context: &'static RunContext) -> Result<()> {
     let chain = Chain::new(PREFIX, &context.clusters[..1]);
-    let (workload, cluster) =
-        (Backups { context, jobs: Jobs::new(context), chain }, context.cluster());
-    let (first, second) =
-        (workload.write(cluster.client()), workload.write(random_client(cluster)));
+    let workload = Backups { context, jobs: Jobs::new(context), chain };
+    let cluster = context.cluster();
+    let first = workload.write(cluster.client());
+    let second = workload.write(random_client(cluster));
     if let Err(error) = tokio::try_join!(first, second, workload.operate()) {
         journal::fail("backups", &[PREFIX.as_bytes()], format_args!("{error:#}"));
     }
