@@ -7,7 +7,7 @@
 
 use crate::metrics;
 use bytes::Bytes;
-use rangedb_gateway_core::admission::Origin;
+use rangedb_gateway_core::admission::Requester;
 use rangedb_gateway_core::dispatch::{
     Dispatcher, Execution, Operation, OperationAnswer, QueryPage,
 };

@@ -1,9 +1,9 @@
 //! Tasks for the apply threads.
 
 use super::faults::recovery_task::{Replacement, Reply};
+use super::placeholders::Placeholder;
 use super::replicas::handle::ReplicaHandle;
 use super::replicas::range_indexes::IndexReset;
-use super::span_reservations::SpanReservation;
 use rangedb_replica::apply::{Applier, CommittedEntry};
 use rangedb_types::{RangeId, ReplicaId};
 use std::sync::Arc;

@@ -11,6 +11,7 @@ mod error;
 mod faults;
 mod metrics;
 mod network;
+mod placeholders;
 mod raft_logger;
 mod raft_task;
 mod raft_thread;
@@ -19,7 +20,6 @@ pub mod settings;
 mod shared;
 #[cfg(test)]
 pub(crate) mod sim_store;
-mod span_reservations;
 mod start;
 mod task_queue;
 

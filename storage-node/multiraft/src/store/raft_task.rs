@@ -1,7 +1,7 @@
 //! Tasks for the Raft threads, and their bounded senders.
 
 use super::faults::recovery_task::RecoveryTask;
-use super::span_reservations::SpanReservation;
+use super::placeholders::Placeholder;
 use super::task_queue::TaskSender;
 use super::{IdMap, IdSet, StoreError};
 use crate::snapshot::{DeliveryDone, SnapshotError, StagedSnapshot};

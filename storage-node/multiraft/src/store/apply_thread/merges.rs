@@ -30,8 +30,8 @@
 use super::ApplyThread;
 use crate::store::apply_task::{ApplyTask, MergeRequest};
 use crate::store::disk::range_state;
+use crate::store::placeholders::Placeholder;
 use crate::store::raft_task::RaftTask;
-use crate::store::span_reservations::SpanReservation;
 use crate::store::{IdMap, IdSet, Result};
 use rangedb_host::fault_point;
 use rangedb_replica::apply::{Applier, CommittedEntry};
@@ -173,7 +173,7 @@ impl ApplyThread {
         &mut self,
         left: RangeId,
         right: &Applier,
-        reservation: SpanReservation,
+        placeholder: Placeholder,
     ) -> Result<()> {
         self.write()?;
         let mut entries = self.merges.stalled.remove(&left).unwrap_or_default();

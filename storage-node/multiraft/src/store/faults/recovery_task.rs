@@ -1,8 +1,8 @@
 //! What the threads of the store exchange for the recovery of ranges. See docs/internals/recovery.md.
 
 use crate::store::IdMap;
+use crate::store::placeholders::Placeholder;
 use crate::store::replicas::closed_timestamps::{ClosedTimestamp, ClosedTimestampTracker};
-use crate::store::span_reservations::SpanReservation;
 use parking_lot::Mutex;
 use rangedb_mvcc::state::HistoryFloor;
 use rangedb_raft_log::LogPosition;

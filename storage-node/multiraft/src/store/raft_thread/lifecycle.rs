@@ -35,12 +35,12 @@ use super::replica_driver::ReplicaDriver;
 use super::snapshots::EngineSource;
 use crate::store::apply_task::ApplyTask;
 use crate::store::disk::range_state;
+use crate::store::placeholders::Placeholder;
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use crate::store::replicas::changed_ranges::ChangeMarker;
 use crate::store::replicas::handle::ReplicaHandle;
 use crate::store::replicas::removal_candidates::proves_removal;
 use crate::store::shared::Shared;
-use crate::store::span_reservations::SpanReservation;
 use crate::store::{Result, StoreError};
 use rangedb_raft_log::{LogChange, LogPosition, LogState, LogWrite};
 use rangedb_replica::apply::Applier;
@@ -199,8 +199,8 @@ impl RaftThread {
         span: &Span,
         overlap: Overlap,
     ) -> Result<()> {
-        self.shared.span_reservations.check(range_id, span)?;
-        self.check_without_reservations(range_id, replica_id, span, overlap)
+        self.shared.placeholders.check(range_id, span)?;
+        self.check_without_placeholders(range_id, replica_id, span, overlap)
     }
 
     pub(super) fn check_without_placeholders(

@@ -3,10 +3,10 @@
 
 use crate::snapshot::{DeliveryDone, SendJob, StagedSnapshot, set_closed_timestamp};
 use crate::store::IdMap;
+use crate::store::placeholders::Placeholder;
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use crate::store::replicas::handle::{Leadership, ReplicaHandle};
 use crate::store::shared::Shared;
-use crate::store::span_reservations::Placeholder;
 use crate::transport::{Attachment, Outbound};
 use raft::eraftpb::{Message, MessageType};
 use rangedb_proto::internal::v1::RangeNotice;

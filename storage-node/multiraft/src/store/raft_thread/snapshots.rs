@@ -4,8 +4,8 @@ use super::RaftThread;
 use super::lifecycle::Overlap;
 use crate::snapshot::{DeliveryDone, SnapshotError, StagedSnapshot};
 use crate::store::disk::range_state;
+use crate::store::placeholders::Placeholder;
 use crate::store::replicas::closed_timestamps::ClosedTimestamp;
-use crate::store::span_reservations::SpanReservation;
 use crate::store::{Result, StoreError};
 use rangedb_engine::Engine;
 use rangedb_mvcc::state::DamageMark;
@@ -102,7 +102,7 @@ impl RaftThread {
         &mut self,
         staged: &StagedSnapshot,
         now: MonotonicTime,
-    ) -> Result<SpanReservation> {
+    ) -> Result<Placeholder> {
         check_members(staged)?;
         let (range_id, replica_id) = (staged.descriptor.range_id, staged.to_replica);
         let span = &staged.descriptor.span;

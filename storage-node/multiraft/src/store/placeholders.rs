@@ -42,7 +42,7 @@ impl Placeholders {
         range_id: RangeId,
         span: &Span,
         is_free: impl FnOnce() -> Result<()>,
-    ) -> Result<SpanReservation> {
+    ) -> Result<Placeholder> {
         let mut reserved = self.reserved.lock();
         reserved.check(range_id, span)?;
         is_free()?;
@@ -110,10 +110,10 @@ mod tests {
 
     #[test]
     fn a_span_that_is_not_free_is_not_reserved() {
-        let reservations = Arc::new(SpanReservations::default());
-        let refused = reservations
+        let placeholders = Arc::new(Placeholders::default());
+        let refused = placeholders
             .reserve(RangeId(1), &span(b"a", b"m"), || Err(StoreError::Refused("taken")));
         assert!(matches!(refused, Err(StoreError::Refused("taken"))));
-        assert!(reservations.check(RangeId(2), &span(b"a", b"m")).is_ok());
+        assert!(placeholders.check(RangeId(2), &span(b"a", b"m")).is_ok());
     }
 }
