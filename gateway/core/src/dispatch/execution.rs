@@ -215,7 +215,8 @@ impl Execution {
 
     /// True if failed attempts have delayed the operation for long, as during a failover.
     pub(super) fn was_interrupted(&self) -> bool {
-        self.failed.is_some() && self.began.elapsed() >= INTERRUPTION_MIN
+        self.failed.as_ref().is_some_and(|failed| failed.attempts > 0)
+            && self.began.elapsed() >= INTERRUPTION_MIN
     }
 
     fn failed(&mut self) -> &mut FailedAttempts {
