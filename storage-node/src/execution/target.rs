@@ -82,8 +82,8 @@ pub fn not_leader(replica: &dyn LocalReplica) -> RequestError {
     RequestError::NotLeader { leader: replica.leader(), range: replica.descriptor() }
 }
 
-/// The error of a request whose proposal for `span` failed. Only a proposal that never entered a log may return
-/// anything but `OutcomeUnknown`.
+/// The error of a request whose proposal for `span` failed. It is `OutcomeUnknown` unless the proposal certainly has no
+/// effect, because it never entered a log or its entry was refused when it was applied.
 pub fn propose_error(
     error: &ProposeError,
     replica: &dyn LocalReplica,

@@ -138,7 +138,8 @@ impl Feed {
         &self.handle
     }
 
-    /// Runs until the feed has had no watches for a while, or cannot serve all of them.
+    /// Runs until the feed has had no watches for `UNUSED_TIME`, its version is too old, or a read fails or stalls while
+    /// the feed covers a range that one of its watches does not need. Remaining watches then subscribe to other feeds.
     pub(super) async fn run(mut self) {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         loop {

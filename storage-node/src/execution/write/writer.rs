@@ -303,8 +303,8 @@ fn evaluate_preconditions(
     }
     check_intents(&**snapshot, &metadata.tombstones, operation)?;
     if operation.reads_value() {
-        // The condition is checked before the fence. If a failed condition has fenced off the request and its answer
-        // was lost, the retry should get the same refusal.
+        // The condition is checked before the fence. When a retry fails its condition, `refuse` writes a fence for the
+        // request. If that response is lost, the next retry should get `ConditionFailed` again, and not `Fenced`.
         let (key, _) = operation.first_key_and_size();
         match check_value(&**snapshot, &metadata.tombstones, &key, operation, now) {
             Ok(found) => decision = found,

@@ -63,7 +63,7 @@ struct ChoicePoint {
 
 enum RunEnd {
     Checked(Result<(), String>),
-    /// The state was explored before, with this many interleavings.
+    /// The state was explored before. Holds the number of interleavings that continue from it.
     Known(u128),
 }
 

@@ -256,7 +256,7 @@ mod tests {
         }
     }
 
-    /// The newest deletion and the number of fences.
+    /// The timestamp of the newest range tombstone over the key `k` (0 if none), and the number of fences.
     fn seen(cursor: &IndexCursor, snapshot: &dyn Snapshot) -> (u64, usize) {
         let indexes = cursor.at(snapshot, RANGE, &Span::all()).unwrap();
         (

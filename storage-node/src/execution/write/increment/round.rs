@@ -64,7 +64,8 @@ impl Evaluated for Round<'_> {
 }
 
 impl<'a> Round<'a> {
-    /// Executes a round and answers every member. Returns when the outcome is settled at this leader.
+    /// Executes waiting increments of one key in at most one proposal, and answers each. Returns when this replica has
+    /// applied the proposal or reported an error.
     pub(super) async fn run(
         writer: &'a Writer,
         key: Bytes,
@@ -200,8 +201,8 @@ fn add(
         return Ok(value);
     }
     identity.check_version(version)?;
-    // The sum is checked before the fence. If a refusal has fenced off the request and its answer was lost, the retry
-    // should get the same refusal.
+    // The sum is checked before the fence. Refusing a retry writes a fence for its request. If that response is lost,
+    // the next retry should get the same refusal, and not `Fenced`.
     let sum = if is_active { sums.with(*delta) } else { Err(IncrementRefusal::LevelInactive) };
     let value = sum.map_err(RequestError::IncrementRefused)?;
     if is_fenced(metadata, request_id) {
