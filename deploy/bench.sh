@@ -11,7 +11,7 @@ set -euo pipefail
 
 if [ "${1:-}" = page ]; then
     for setting in PARTS=contention,failover,overload,life SYSTEMS=server,etcd,postgres ROUNDS=3 \
-        CONTENTION_MANY_RANGES=10000 OVERLOAD=batches OVERLOAD_SECONDS=30 LIFE_MIB=5120 LIFE_STAGES=import,backup,restore; do
+        CONTENTION_MANY_RANGES=10000 OVERLOAD=batches LIFE_MIB=5120 LIFE_STAGES=import,backup,restore; do
         name=RANGEDB_BENCH_${setting%=*}
         export "$name=${!name:-${setting#*=}}"
     done
