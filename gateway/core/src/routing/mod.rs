@@ -34,6 +34,10 @@ const LOOKUPS_MAX: usize = 4096;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for refreshing a cached route, which may still work.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+/// A replica can report one part of a split before placement knows of the split. The cache then refuses placement's
+/// older route, and has none for the other part. A search repeats its lookup after pauses that double between these two.
+const LAG_PAUSE_FIRST: Duration = Duration::from_millis(5);
+const LAG_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Identifies a route lookup in flight, so that callers can share it. Holds the end of the cached range that precedes
 /// the wanted key, and whether the lookup refreshes cached routes.
@@ -106,6 +110,7 @@ impl Routes {
         if let Some(route) = self.cached(position) {
             return Ok(route);
         }
+        let mut pause = LAG_PAUSE_FIRST;
         for _ in 0..LOOKUPS_MAX {
             let from = match position {
                 KeyPosition::At(key) => key.clone(),
@@ -120,9 +125,17 @@ impl Routes {
             }
             // The lookup has not returned the wanted range. A search for the range below a bound continues, because it
             // may have to page through many uncached ranges. Otherwise placement's map does not have the range yet.
-            let walks_on = matches!(position, KeyPosition::Below(_)) && end > from;
-            if !walks_on {
+            let gap_start = self.cache.read().gap_start(position);
+            if matches!(position, KeyPosition::Below(_)) && end > from && from != gap_start {
+                continue;
+            }
+            if pause > LAG_PAUSE_MAX || Instant::now() + pause >= deadline {
                 break;
+            }
+            tokio::time::sleep(pause).await;
+            pause *= 2;
+            if let Some(route) = self.cache.read().find(position).cloned() {
+                return Ok(route);
             }
         }
         Err(PlacementError::NoLeader { reason: "placement's map has no range for the key".into() })

@@ -47,3 +47,16 @@ async fn a_caller_asks_placement_itself_if_a_shared_lookup_has_missed_its_key() 
     };
     assert!(!error.to_string().contains("has no range"), "{error}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_search_waits_until_placement_knows_of_a_split() {
+    let routes = Routes::new(PlacementClient::new(Vec::new()), 16);
+    let without_a_usable_route = async { Ok(Bytes::from("k")..Bytes::new()) };
+    routes.lookups.lock().insert((Vec::new(), false), without_a_usable_route.boxed().shared());
+    let position = KeyPosition::At("k".into());
+    let mut search = routes.find(&position, Instant::now() + LOOKUP_TIMEOUT).boxed();
+    assert!((&mut search).now_or_never().is_none());
+    let (range_id, epoch) = (RangeId(2), rangedb_types::Epoch::default());
+    routes.insert(RangeDescriptor { range_id, span: Span::all(), epoch, replicas: vec![] }, None);
+    assert_eq!(search.await.unwrap().descriptor.range_id, range_id);
+}
