@@ -324,8 +324,9 @@ impl Dispatcher {
         operation: &Operation,
         execution: &Execution,
     ) -> (AttemptResult, Option<Arc<Route>>) {
-        match self.routes.find(&operation.position(), execution.deadline).await {
-            Ok(route) => (self.attempt_on(&route, operation, execution).await, Some(route)),
+        match self.routes.try_find(&operation.position(), execution.deadline).await {
+            Ok(Some(route)) => (self.attempt_on(&route, operation, execution).await, Some(route)),
+            Ok(None) => (no_route(RangeId(0)), None),
             Err(error) => {
                 tracing::debug!(%error, "no route for an operation");
                 (no_route(RangeId(0)), None)

@@ -34,10 +34,12 @@ const LOOKUPS_MAX: usize = 4096;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for refreshing a cached route, which may still work.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
-/// A replica can report one part of a split before placement knows of the split. The cache then refuses placement's
-/// older route, and has none for the other part. A search repeats its lookup after pauses that double between these two.
+/// The pauses of [`repeat_while_missing`] double between these two.
 const LAG_PAUSE_FIRST: Duration = Duration::from_millis(5);
 const LAG_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The result of a search for a route. `None`: placement has answered, but without a usable route.
+type Search = Result<Option<Arc<Route>>, PlacementError>;
 
 /// Identifies a route lookup in flight, so that callers can share it. Holds the end of the cached range that precedes
 /// the wanted key, and whether the lookup refreshes cached routes.
@@ -101,52 +103,53 @@ impl Routes {
         found.cloned()
     }
 
-    /// The route for a position, from the cache or from placement.
+    /// The route for a position, from the cache or from placement. Waits briefly if placement's map lacks the range.
     pub async fn find(
         self: &Arc<Self>,
         position: &KeyPosition,
         deadline: Instant,
     ) -> Result<Arc<Route>, PlacementError> {
+        let found = repeat_while_missing(|| self.try_find(position, deadline), deadline).await?;
+        found.ok_or_else(|| PlacementError::NoLeader {
+            reason: "placement's map has no range for the key".into(),
+        })
+    }
+
+    /// As [`Self::find`], but returns `None` instead of waiting. For callers that have retry rules of their own.
+    pub(crate) async fn try_find(
+        self: &Arc<Self>,
+        position: &KeyPosition,
+        deadline: Instant,
+    ) -> Search {
         if let Some(route) = self.cached(position) {
-            return Ok(route);
+            return Ok(Some(route));
         }
-        let mut pause = LAG_PAUSE_FIRST;
+        let first_wanted_key = || match position {
+            KeyPosition::At(key) => key.clone(),
+            KeyPosition::Below(_) => Bytes::from(self.cache.read().gap_start(position)),
+        };
         for _ in 0..LOOKUPS_MAX {
-            let from = match position {
-                KeyPosition::At(key) => key.clone(),
-                KeyPosition::Below(_) => Bytes::from(self.cache.read().gap_start(position)),
-            };
+            let from = first_wanted_key();
             let Range { start, end } = self.lookup(from.clone(), false, deadline).await?;
             if let Some(route) = self.cache.read().find(position).cloned() {
-                return Ok(route);
+                return Ok(Some(route));
             }
-            if start != from {
-                continue; // The lookup was that of another caller, for another key of the gap.
-            }
-            // The lookup has not returned the wanted range. A search for the range below a bound continues, because it
-            // may have to page through many uncached ranges. Otherwise placement's map does not have the range yet.
-            let gap_start = self.cache.read().gap_start(position);
-            if matches!(position, KeyPosition::Below(_)) && end > from && from != gap_start {
-                continue;
-            }
-            if pause > LAG_PAUSE_MAX || Instant::now() + pause >= deadline {
+            // Another lookup helps in two cases: the shared one was for other keys of the gap, or a search for the
+            // range below a bound is paging through many uncached ranges.
+            let was_asked = start == from || (start < from && (end.is_empty() || from < end));
+            if was_asked && from == first_wanted_key() {
                 break;
             }
-            tokio::time::sleep(pause).await;
-            pause *= 2;
-            if let Some(route) = self.cache.read().find(position).cloned() {
-                return Ok(route);
-            }
         }
-        Err(PlacementError::NoLeader { reason: "placement's map has no range for the key".into() })
+        Ok(None)
     }
 
     /// The route of a range, from the cache or by scanning placement's map. `None` if there is no such range.
-    pub async fn find_range(
-        self: &Arc<Self>,
-        range: RangeId,
-        deadline: Instant,
-    ) -> Result<Option<Arc<Route>>, PlacementError> {
+    pub async fn find_range(self: &Arc<Self>, range: RangeId, deadline: Instant) -> Search {
+        repeat_while_missing(|| self.try_find_range(range, deadline), deadline).await
+    }
+
+    async fn try_find_range(self: &Arc<Self>, range: RangeId, deadline: Instant) -> Search {
         let (mut from, cached) = (Bytes::new(), || self.cached_range(range));
         for _ in 0..LOOKUPS_MAX {
             if let Some(route) = cached() {
@@ -267,5 +270,23 @@ impl Routes {
     /// Inserts a descriptor returned by a replica, unless a newer one is cached.
     pub fn insert(&self, descriptor: RangeDescriptor, leader: Option<NodeId>) {
         Self::insert_all(&mut self.cache.write(), [Route::new(descriptor, leader)]);
+    }
+}
+
+/// Repeats a search for about a second, because a route can be missing just after a split. A replica may report one
+/// part before placement knows of the split. The cache then refuses placement's older route, and has none for the other
+/// part. Placement's own map has such a gap until both parts have reported to it.
+async fn repeat_while_missing<F: Future<Output = Search>>(
+    search: impl Fn() -> F,
+    deadline: Instant,
+) -> Search {
+    let mut pause = LAG_PAUSE_FIRST;
+    loop {
+        let found = search().await?;
+        if found.is_some() || pause > LAG_PAUSE_MAX || Instant::now() + pause >= deadline {
+            return Ok(found);
+        }
+        tokio::time::sleep(pause).await;
+        pause *= 2;
     }
 }

@@ -48,15 +48,42 @@ async fn a_caller_asks_placement_itself_if_a_shared_lookup_has_missed_its_key() 
     assert!(!error.to_string().contains("has no range"), "{error}");
 }
 
+/// Routes whose next lookup covers all keys, but finds no usable route.
+fn behind_a_split(is_refresh: bool) -> Arc<Routes> {
+    let routes = Routes::new(PlacementClient::new(Vec::new()), 16);
+    let lookup = async { Ok(Bytes::new()..Bytes::new()) };
+    routes.lookups.lock().insert((Vec::new(), is_refresh), lookup.boxed().shared());
+    routes
+}
+
+fn announce(routes: &Routes, range_id: RangeId) {
+    let epoch = rangedb_types::Epoch::default();
+    routes.insert(RangeDescriptor { range_id, span: Span::all(), epoch, replicas: vec![] }, None);
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_search_waits_until_placement_knows_of_a_split() {
-    let routes = Routes::new(PlacementClient::new(Vec::new()), 16);
-    let without_a_usable_route = async { Ok(Bytes::from("k")..Bytes::new()) };
-    routes.lookups.lock().insert((Vec::new(), false), without_a_usable_route.boxed().shared());
-    let position = KeyPosition::At("k".into());
-    let mut search = routes.find(&position, Instant::now() + LOOKUP_TIMEOUT).boxed();
+    for position in [KeyPosition::At("k".into()), KeyPosition::Below("k".into())] {
+        let routes = behind_a_split(false);
+        let mut search = routes.find(&position, Instant::now() + LOOKUP_TIMEOUT).boxed();
+        assert!((&mut search).now_or_never().is_none());
+        announce(&routes, RangeId(2));
+        assert_eq!(search.await.unwrap().descriptor.range_id, RangeId(2));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_search_by_id_waits_until_placement_knows_of_a_split() {
+    let routes = behind_a_split(true);
+    let mut search = routes.find_range(RangeId(2), Instant::now() + LOOKUP_TIMEOUT).boxed();
     assert!((&mut search).now_or_never().is_none());
-    let (range_id, epoch) = (RangeId(2), rangedb_types::Epoch::default());
-    routes.insert(RangeDescriptor { range_id, span: Span::all(), epoch, replicas: vec![] }, None);
-    assert_eq!(search.await.unwrap().descriptor.range_id, range_id);
+    announce(&routes, RangeId(2));
+    assert_eq!(search.await.unwrap().unwrap().descriptor.range_id, RangeId(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shared_lookup_that_covers_the_key_is_not_repeated_at_once() {
+    let (routes, position) = (behind_a_split(false), KeyPosition::At("k".into()));
+    let found = routes.try_find(&position, Instant::now() + LOOKUP_TIMEOUT).now_or_never();
+    assert!(matches!(found, Some(Ok(None))));
 }
