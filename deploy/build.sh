@@ -16,7 +16,7 @@ if [[ ${1:-} =~ ^(quick|without-rocksdb)$ ]]; then
     export CARGO_BUILD_BUILD_DIR=${CARGO_BUILD_BUILD_DIR:-$target_dir} RANGEDB_QUICK_BUILD=1
     objects_dir=$CARGO_BUILD_BUILD_DIR/debug/build
     command=(deploy/cargo.sh build --config .cargo/quick.toml --target-dir "$binaries" -p rangedb-cli --features tokio/test-util)
-    first_build="some 350 libraries: about ten minutes on two cores, and twice that without micromamba"
+    first_build="some 350 libraries: about 15 minutes on two cores, and ten more without micromamba"
     if [ "$1" = without-rocksdb ]; then
         command=(env RANGEDB_ROCKSDB=bundled "${command[@]}" --no-default-features)
         first_build="some 350 libraries, which takes some minutes"
@@ -26,7 +26,7 @@ else
     cargo=${CARGO:-cargo}
     [ "${1:-}" != local ] || cargo=deploy/cargo.sh
     command=("$cargo" build --release -p rangedb-cli -p rangedb-placement -p rangedb-storage-node -p rangedb-gateway)
-    first_build="some 350 libraries, and RocksDB unless it is prebuilt: up to half an hour on two cores"
+    first_build="some 350 libraries, and RocksDB unless it is prebuilt: up to an hour on two cores"
 fi
 
 # The crates that rustc compiles at this moment, and how far RocksDB is.
