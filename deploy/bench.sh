@@ -10,7 +10,7 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 if [ "${1:-}" = page ]; then
-    for setting in PARTS=contention,failover,overload,life SYSTEMS=server,etcd,postgres ROUNDS=3 \
+    for setting in PARTS=contention,failover,overload,life SYSTEMS=server,etcd,postgres ROUNDS=3 SECONDS=2 \
         CONTENTION_MANY_RANGES=10000 OVERLOAD=batches LIFE_MIB=5120 LIFE_STAGES=import,backup,restore; do
         name=RANGEDB_BENCH_${setting%=*}
         export "$name=${!name:-${setting#*=}}"
