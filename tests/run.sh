@@ -285,6 +285,7 @@ case $part in
         for flags in --contenders=256 --one-range --transact; do
             simulate run 1 --scenario=contention "$flags"
         done
+        simulate run 1 --scenario=contention --contenders=256 --contended-gateways=3
         simulate planted --jobs "$(nproc)" --control
         simulate batch --jobs "$(nproc)" --seeds 20 --twice
         ;;

@@ -4,6 +4,7 @@ mod admin;
 mod auth;
 mod backups;
 mod call_timer;
+mod crowded_keys;
 mod diagnostics;
 mod key_value;
 mod pipeline;

@@ -1,6 +1,7 @@
 //! The public `Transactions` service.
 
 use super::call_timer::CallTimer;
+use super::crowded_keys::{CrowdedKeys, WrittenKeys, expected_commit_time};
 use super::request_memory::RequestMemory;
 use crate::api::read_options::own_token;
 use crate::api::transaction_buffers::{ReadBuffer, WriteBuffer};
@@ -30,7 +31,7 @@ use rangedb_proto::v1::{
 use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 /// The default timeout of a transaction, and the maximum.
@@ -44,6 +45,7 @@ pub struct TransactionsService {
     dispatcher: Arc<Dispatcher>,
     tokens: Arc<TokenSigner>,
     request_timeout: Duration,
+    crowded_keys: CrowdedKeys,
 }
 
 /// The content of all messages of a Commit.
@@ -57,12 +59,12 @@ struct ReceivedCommit {
 }
 
 impl TransactionsService {
-    pub const fn new(
+    pub fn new(
         dispatcher: Arc<Dispatcher>,
         tokens: Arc<TokenSigner>,
         request_timeout: Duration,
     ) -> Self {
-        Self { dispatcher, tokens, request_timeout }
+        Self { dispatcher, tokens, request_timeout, crowded_keys: CrowdedKeys::default() }
     }
 
     async fn handle_begin(
@@ -239,13 +241,26 @@ impl TransactionsService {
     async fn commit_or_queue(
         &self,
         token: Token,
-        now: Timestamp,
+        mut now: Timestamp,
         input: CommitInput,
         held: (RequestMemory, ReservationGuard),
         deadline: Instant,
     ) -> Result<Timestamp, Failure> {
         let (received_at, age) = (Instant::now(), now.since(token.id));
-        let expires = received_at + token.timeout.saturating_sub(age);
+        let waits_end = deadline.min(received_at + token.timeout.saturating_sub(age));
+        let keys = WrittenKeys::new(&input.writes);
+        // An owner goes ahead of all losers, and a read-committed transaction would not lose by a pause.
+        let may_pause =
+            token.reservation.is_none() && !matches!(token.isolation, Isolation::ReadCommitted);
+        let pause = if may_pause {
+            self.crowded_keys.pause_for(token.id, &keys, waits_end - received_at)
+        } else {
+            None
+        };
+        if let Some(pause) = pause {
+            sleep(pause).await;
+            now = self.estimated_now(deadline).await?;
+        }
         let id = TransactionId { start_ts: token.id, writes_digest: input.digest };
         let primary = input.writes[0].key.clone();
         let contender = Contender::new(token.id, &input.writes);
@@ -259,8 +274,13 @@ impl TransactionsService {
             Err(failure) => failure,
         };
         let Some(loser) = contender.lose(&self.dispatcher, &failure) else { return Err(failure) };
-        let (duration, deadline) = (age + received_at.elapsed(), deadline.min(expires));
-        Box::pin(loser.delay_conflict(failure, (id, primary), duration, deadline)).await
+        let duration = age + expected_commit_time(received_at.elapsed(), pause);
+        let turn = loser.delay_conflict(failure, (id, primary), duration, waits_end);
+        let result = Box::pin(self.crowded_keys.wait(&keys, turn)).await;
+        if let Err(Failure::Queued(_)) = result {
+            self.crowded_keys.leave_ticket(keys, self.dispatcher.timestamps.latest_seen());
+        }
+        result
     }
 
     /// The reads that a Commit checks. Without any, a serializable transaction is checked like one at `snapshot`.

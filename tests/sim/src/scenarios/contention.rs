@@ -2,6 +2,7 @@
 //! large transactions on the same keys commit too.
 
 use super::{conclude, setup};
+use crate::cluster::Cluster;
 use crate::counters;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use rangedb_client::proto::{BatchRequest, TransactionWrite};
 use rangedb_client::{Client, Error, RangeQuery, TransactionOptions, TransactionScope};
 use rangedb_sim_world::{now, random};
 use std::cell::Cell;
+use std::num::NonZeroUsize;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -30,6 +32,9 @@ pub struct Contenders {
     /// For contention: the number of clients
     #[arg(long, default_value = "64", requires = "scenario")]
     contenders: usize,
+    /// For contention: the number of gateways among which the clients are divided
+    #[arg(long, default_value = "1", requires = "scenario")]
+    contended_gateways: NonZeroUsize,
     /// For contention: keep all accounts in one range
     #[arg(long, requires = "scenario")]
     one_range: bool,
@@ -40,7 +45,8 @@ pub struct Contenders {
 
 /// The clients, and what they have done so far.
 struct Bank {
-    client: Client,
+    /// One for each gateway.
+    connections: Vec<Client>,
     uses_transact: bool,
     /// Of each client.
     commits: Vec<Cell<u64>>,
@@ -50,7 +56,9 @@ struct Bank {
 }
 
 pub async fn run(options: Contenders, sync_time: Option<Duration>) -> Result<()> {
-    let cluster = setup::start(&setup::plan()).await?;
+    let mut plan = setup::plan();
+    plan.shape.gateways = options.contended_gateways.get() as u64;
+    let cluster = setup::start(&plan).await?;
     let client = cluster.client();
     for number in (1..ACCOUNTS).filter(|_| !options.one_range) {
         setup::split(&client, account(number)).await?;
@@ -58,9 +66,9 @@ pub async fn run(options: Contenders, sync_time: Option<Duration>) -> Result<()>
     client.batch((0..ACCOUNTS).map(|number| (account(number), Some("0".into())))).await?;
     cluster.servers().iter().for_each(|server| server.disk().set_sync_time(sync_time));
 
-    let alone = Bank::new(&client, Contenders { contenders: 1, ..options });
+    let alone = Bank::new(&cluster, Contenders { contenders: 1, ..options });
     println!("alone: {}", alone.serve_beside(alone.measure(COMMITS_ALONE)).await?);
-    let bank = Bank::new(&client, options);
+    let bank = Bank::new(&cluster, options);
     let work = async {
         let summary = bank.measure(COMMITS).await?;
         commit_large_transactions(&client).await.context(summary.clone())?;
@@ -73,9 +81,10 @@ pub async fn run(options: Contenders, sync_time: Option<Duration>) -> Result<()>
 }
 
 impl Bank {
-    fn new(client: &Client, options: Contenders) -> Self {
+    fn new(cluster: &Cluster, options: Contenders) -> Self {
+        let gateways = 0..options.contended_gateways.get();
         Self {
-            client: client.clone(),
+            connections: gateways.map(|gateway| cluster.client_of(gateway)).collect(),
             uses_transact: options.transact,
             commits: vec![Cell::new(0); options.contenders],
             lost: Cell::default(),
@@ -86,9 +95,10 @@ impl Bank {
 
     /// Runs the clients until the work is done. Any error but a conflict fails the run.
     async fn serve_beside<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let clients = try_join_all(self.commits.iter().map(async |commits| {
+        let clients = self.commits.iter().zip(self.connections.iter().cycle());
+        let clients = try_join_all(clients.map(async |(commits, client)| {
             while !self.is_closed.get() {
-                self.transfer().await.context("a transfer")?;
+                self.transfer(client).await.context("a transfer")?;
                 commits.update(|count| count + 1);
             }
             anyhow::Ok(())
@@ -97,7 +107,7 @@ impl Bank {
         Ok(futures::try_join!(clients, Box::pin(work))?.1)
     }
 
-    async fn transfer(&self) -> Result<(), Error> {
+    async fn transfer(&self, client: &Client) -> Result<(), Error> {
         let from = random::below(ACCOUNTS);
         let accounts = [from, (from + 1 + random::below(ACCOUNTS - 1)) % ACCOUNTS];
         let (options, is_repeated) = (TransactionOptions::default(), &Cell::new(false));
@@ -107,11 +117,11 @@ impl Bank {
                 count_attempt();
                 move_money(&txn, accounts).await
             };
-            return self.client.transact(options, attempt).await;
+            return client.transact(options, attempt).await;
         }
         loop {
             count_attempt();
-            let (began, txn) = (now(), self.client.begin(options).await?);
+            let (began, txn) = (now(), client.begin(options).await?);
             move_money(&txn, accounts).await?;
             let result = txn.commit().await;
             self.longest_attempt.update(|longest| longest.max(now().saturating_sub(began)));
@@ -142,14 +152,9 @@ impl Bank {
         );
         ensure!(lost() <= lost_max, "too many lost attempts: {summary}");
         ensure!((1..=PROPOSALS_PER_COMMIT_MAX * wanted).contains(&proposals), "{summary}");
-        // First attempts defeat about half of all turns, so an unlucky client needs several. The load stays the same.
-        let waiting = commits().filter(|count| *count == 0).count();
-        while commits().any(|count| count == 0) {
-            ensure!(commits().sum::<u64>() < 3 * wanted, "a client starves: {summary}");
-            sleep(POLL_INTERVAL).await;
-        }
-        let all: u64 = commits().sum();
-        Ok(format!("{summary}; {waiting} clients had no commit then, and none after {all}"))
+        let starved = commits().filter(|count| *count == 0).count();
+        ensure!(starved == 0, "{starved} clients have no commit: {summary}");
+        Ok(format!("{summary}; each client has at least {}", commits().min().unwrap_or(0)))
     }
 }
 
