@@ -23,7 +23,15 @@ pub(super) const LOSERS_MAX: usize = 4096;
 pub(super) struct Losers {
     places: BTreeMap<Timestamp, Place>,
     /// The line of losers for each key. No line is empty.
-    lines: BTreeMap<Bytes, BTreeSet<(Stage, Timestamp)>>,
+    lines: BTreeMap<Bytes, Line>,
+}
+
+#[derive(Default)]
+struct Line {
+    losers: BTreeSet<(Stage, Timestamp)>,
+    /// How many turns in a row have timed out since the key was last written. A write between two turns must reset this
+    /// too. Otherwise turns that have become too short to be used would keep shortening each other.
+    unused_turns: u32,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,9 +43,6 @@ enum Stage {
 struct Place {
     keys: Vec<Bytes>,
     stage: Stage,
-    /// How many transactions in a row, directly ahead of this one, let their turn time out without a write. The more
-    /// there are, the shorter this one's turn is.
-    unused_before: u32,
     /// True if one of the keys was prewritten during the turn. Only then does the resolution of an intent end the turn,
     /// because an earlier intent cannot be from the loser's new attempt.
     has_new_intent: bool,
@@ -62,15 +67,15 @@ impl Losers {
         }
         let (stage, signals) = (Stage::Waiting, Arc::<Signals>::default());
         for key in &keys {
-            self.lines.entry(key.clone()).or_default().insert((stage, id));
+            self.lines.entry(key.clone()).or_default().losers.insert((stage, id));
         }
-        let place = Place { keys, stage, unused_before: 0, has_new_intent: false, signals };
+        let place = Place { keys, stage, has_new_intent: false, signals };
         Some(Arc::clone(&self.places.entry(id).or_insert(place).signals))
     }
 
     pub fn must_wait(&self, id: Timestamp, is_reserved: impl Fn(&[u8]) -> bool) -> bool {
         let Some(place) = self.places.get(&id) else { return false };
-        let is_behind = |key| self.lines[key].first().is_some_and(|(_, first)| *first != id);
+        let is_behind = |key| self.lines[key].losers.first().is_some_and(|(_, first)| *first != id);
         place.keys.iter().any(|key| is_behind(key) || is_reserved(key))
             && !planted!("losers-do-not-wait")
     }
@@ -85,13 +90,15 @@ impl Losers {
         length: Duration,
     ) -> Option<(Arc<Signals>, Duration)> {
         let place = self.places.get_mut(&id)?;
+        let mut unused_turns = 0;
         for key in &place.keys {
             let line = self.lines.get_mut(key).expect("each key of a place has a line");
-            line.remove(&(place.stage, id));
-            line.insert((Stage::InTurn, id));
+            line.losers.remove(&(place.stage, id));
+            line.losers.insert((Stage::InTurn, id));
+            unused_turns = line.unused_turns.max(unused_turns);
         }
         place.stage = Stage::InTurn;
-        Some((Arc::clone(&place.signals), length / place.unused_before.saturating_add(1)))
+        Some((Arc::clone(&place.signals), length / unused_turns.saturating_add(1)))
     }
 
     pub fn remove(&mut self, id: Timestamp, is_unused_turn: bool) {
@@ -100,15 +107,16 @@ impl Losers {
         place.signals.woken.notify_one();
         for key in &place.keys {
             let Some(line) = self.lines.get_mut(key) else { continue };
-            line.remove(&(place.stage, id));
-            let Some(next) = line.first().and_then(|(_, next)| self.places.get_mut(next)) else {
-                self.lines.remove(key);
-                continue;
-            };
-            if is_unused_turn {
-                next.unused_before = place.unused_before.saturating_add(1);
+            line.losers.remove(&(place.stage, id));
+            if place.stage == Stage::InTurn {
+                line.unused_turns =
+                    if is_unused_turn { line.unused_turns.saturating_add(1) } else { 0 };
             }
-            next.signals.woken.notify_one();
+            if let Some((_, next)) = line.losers.first() {
+                self.places[next].signals.woken.notify_one();
+            } else {
+                self.lines.remove(key);
+            }
         }
     }
 
@@ -120,7 +128,7 @@ impl Losers {
 
     pub fn wake_first_in(&self, reserved: &ReservedSpans) {
         let lines = self.lines.iter().filter(|(key, _)| reserved.contains(key));
-        for (_, first) in lines.filter_map(|(_, line)| line.first()) {
+        for (_, first) in lines.filter_map(|(_, line)| line.losers.first()) {
             self.places[first].signals.woken.notify_one();
         }
     }
@@ -134,7 +142,11 @@ impl Losers {
             return;
         }
         for mutation in mutations {
-            let Some(id) = self.turn_on(mutation) else { continue };
+            let Some(line) = self.line_of(mutation) else { continue };
+            if mutation.family == Family::Write {
+                line.unused_turns = 0;
+            }
+            let Some(&(Stage::InTurn, id)) = line.losers.first() else { continue };
             let place = self.places.get_mut(&id).expect("each id in a line has a place");
             if mutation.family == Family::Lock {
                 place.has_new_intent = true;
@@ -144,8 +156,8 @@ impl Losers {
         }
     }
 
-    /// The loser whose turn it is on the key to which the mutation adds an intent or a version.
-    fn turn_on(&self, Mutation { family, key, value }: &Mutation) -> Option<Timestamp> {
+    /// The line of the key to which the mutation adds an intent or a version.
+    fn line_of(&mut self, Mutation { family, key, value }: &Mutation) -> Option<&mut Line> {
         let encoded = match (family, value) {
             (Family::Lock, Some(_)) => &key[..],
             (Family::Write, Some(_)) => split_version(*family, key).ok()?.0,
@@ -153,7 +165,6 @@ impl Losers {
         };
         let mut key = decode_key(*family, encoded).ok()?;
         key.truncate(QUEUED_KEY_BYTES_MAX);
-        let (stage, id) = self.lines.get(&key[..])?.first()?;
-        (*stage == Stage::InTurn).then_some(*id)
+        self.lines.get_mut(&key[..])
     }
 }

@@ -73,6 +73,20 @@ async fn a_hundred_losers_that_give_up_take_the_time_of_a_few_turns() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_version_between_two_turns_restores_their_whole_length() {
+    let queue = WaitQueue::default();
+    let _losers = [1, 2, 3].map(|id| join(&queue, id, "a"));
+    let unused_turn = async |id| {
+        let began = Instant::now();
+        queue.take_turn(Timestamp(id), TURN).await;
+        began.elapsed()
+    };
+    assert_eq!([unused_turn(1).await, unused_turn(2).await], [TURN, TURN / 2]);
+    queue.record_proposal(&version("a"), false);
+    assert_eq!(unused_turn(3).await, TURN);
+}
+
+#[tokio::test(start_paused = true)]
 async fn losers_are_limited_and_stop_waiting_when_the_leadership_ends() {
     let queue = WaitQueue::default();
     let losers: Vec<_> = (0..LOSERS_MAX as u64).map(|id| join(&queue, id, "a")).collect();
