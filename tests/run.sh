@@ -203,13 +203,13 @@ case $part in
     many-ranges) RANGEDB_BENCH_PARTS=many-ranges deploy/bench.sh ;;
     helm-values) tests/ecosystem/kubernetes/run.sh test_values ;;
     helm)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh e2105349)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 62275bce)
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         tests/ecosystem/kubernetes/run.sh test_chart "$programs"
         ;;
     operator)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh e2105349)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 62275bce)
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         RANGEDB_TEST_ROUNDS=500 operator_cargo test --profile operator --quiet
@@ -296,7 +296,7 @@ case $part in
         ;;
     fuzz) tests/faults/fuzz/run.sh "$@" ;;
     upgrade)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh e2105349)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 62275bce)
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         run_tests -E 'test(/^diagnosis::previous_release::/)'
