@@ -22,10 +22,12 @@ impl FeatureLevel {
     pub const SECOND: Self = Self(2);
     /// The level of version 0.2.0.
     pub const THIRD: Self = Self(3);
-    /// Not released yet: its formats may still change.
+    /// The level of version 0.3.0.
     pub const FOURTH: Self = Self(4);
+    /// Not released yet: its formats may still change.
+    pub const FIFTH: Self = Self(5);
     /// The level of the newest release that cannot run beside this one.
-    pub const NEWEST_SKIPPED: Self = Self::SECOND;
+    pub const NEWEST_SKIPPED: Self = Self::THIRD;
 
     /// The level after this one.
     pub const fn next(self) -> Self {
@@ -65,7 +67,7 @@ pub struct SupportedLevels {
 
 impl SupportedLevels {
     /// The levels that this release supports.
-    pub const THIS_RELEASE: Self = Self { min: FeatureLevel::FIRST, max: FeatureLevel::FOURTH };
+    pub const THIS_RELEASE: Self = Self { min: FeatureLevel::FIRST, max: FeatureLevel::FIFTH };
 
     pub fn contains(self, level: FeatureLevel) -> bool {
         (self.min..=self.max).contains(&level)
@@ -81,12 +83,13 @@ impl SupportedLevels {
     }
 
     /// Checks that this release can run beside `process`, whose newest level is `max`. Fails if that process is of
-    /// `c098985` or `49b7c6a0`, and another release lies between the two.
+    /// version 0.2.0 or older, and another release lies between the two.
     pub fn check_peer(self, process: &str, max: FeatureLevel) -> Result<(), SkippedRelease> {
         if max <= FeatureLevel::NEWEST_SKIPPED && self.max > max.next() {
             let (release, steps) = match max {
-                FeatureLevel::SECOND => ("49b7c6a0", "0.2.0 first"),
-                _ => ("c098985", "49b7c6a0 first and then to 0.2.0"),
+                FeatureLevel::THIRD => ("0.2.0", "0.3.0 first"),
+                FeatureLevel::SECOND => ("49b7c6a0", "0.2.0 first and then to 0.3.0"),
+                _ => ("c098985", "49b7c6a0 first and then to 0.2.0 and 0.3.0"),
             };
             return Err(SkippedRelease { process: process.to_owned(), release, steps });
         }
@@ -238,13 +241,16 @@ mod tests {
         let this = SupportedLevels::THIS_RELEASE;
         let text = this.check_peer("node 2", FeatureLevel::FIRST).unwrap_err().to_string();
         assert!(text.starts_with("node 2 runs the release c098985"), "{text}");
-        assert!(text.contains("49b7c6a0 first and then to 0.2.0"), "{text}");
+        assert!(text.contains("49b7c6a0 first and then to 0.2.0 and 0.3.0"), "{text}");
         let text = this.check_peer("node 2", SECOND).unwrap_err().to_string();
         assert!(text.starts_with("node 2 runs the release 49b7c6a0"), "{text}");
-        assert!(text.contains("to the release 0.2.0 first, or stop"), "{text}");
-        assert_eq!(this.check_peer("node 2", FeatureLevel::THIRD), Ok(()));
-        let previous = SupportedLevels { max: FeatureLevel::THIRD, ..this };
-        assert_eq!(previous.check_peer("node 2", SECOND), Ok(()));
-        assert!(previous.check_peer("node 2", FeatureLevel::FIRST).is_err());
+        assert!(text.contains("0.2.0 first and then to 0.3.0"), "{text}");
+        let text = this.check_peer("node 2", FeatureLevel::THIRD).unwrap_err().to_string();
+        assert!(text.starts_with("node 2 runs the release 0.2.0"), "{text}");
+        assert!(text.contains("to the release 0.3.0 first, or stop"), "{text}");
+        assert_eq!(this.check_peer("node 2", FeatureLevel::FOURTH), Ok(()));
+        let previous = SupportedLevels { max: FeatureLevel::FOURTH, ..this };
+        assert_eq!(previous.check_peer("node 2", FeatureLevel::THIRD), Ok(()));
+        assert!(previous.check_peer("node 2", SECOND).is_err());
     }
 }
