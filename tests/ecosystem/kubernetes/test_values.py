@@ -18,7 +18,7 @@ REFUSALS = {
     "placement.ids={4,2}": "2 ids for 3 members",
     "placement.ids={2,2,3}": "/placement/ids",
     "operator.enabled=true,placement.replicas=7": "at most 5 members",
-    "operator.enabled=true,operator.finaliseImage=0.3.0": "name the whole image, such as rangedb:local",
+    "operator.enabled=true,operator.finaliseImage=0.4.0": "name the whole image, such as rangedb:local",
     "storage.replicas=2": "each replica of a range needs a node of its own",
     "replicationFactor=5": "storage.replicas is 3, but replicationFactor is 5",
     "storage.replicas=5,storage.drainedTo=3": "without a drain",
