@@ -1,5 +1,5 @@
-//! A rolling upgrade straight from c098985 or 49b7c6a0 is refused. `rangedb-next`, limited to the feature levels of an
-//! earlier release, stands for that release.
+//! A rolling upgrade straight from c098985, 49b7c6a0 or 0.2.0 is refused. `rangedb-next`, limited to the feature levels
+//! of an earlier release, stands for that release.
 
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::logs::PEER_LOST;
@@ -15,7 +15,8 @@ const EXPECTED: &[&str] = &[ADVICE, "no longer ready to serve", "an even number 
 enum Release {
     FirstLevel = 1,
     SecondLevel = 2,
-    Previous = 3,
+    ThirdLevel = 3,
+    Previous = 4,
     This,
 }
 
@@ -45,7 +46,8 @@ async fn expect_refusal(server: &mut ServerProcess, old: &Old) -> Result<()> {
     let last = log.lines().next_back().context("it logs the reason")?;
     let (name, next) = match old.release {
         Release::FirstLevel => ("c098985", "49b7c6a0"),
-        _ => ("49b7c6a0", "0.2.0"),
+        Release::SecondLevel => ("49b7c6a0", "0.2.0"),
+        _ => ("0.2.0", "0.3.0"),
     };
     let names = |address| last.contains(&format!("{address} runs the release {name}"));
     let advises = last.contains(&format!("to the release {next} first")) && last.contains(ADVICE);
@@ -91,10 +93,17 @@ async fn no_process_starts_beside_c098985() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_process_starts_beside_49b7c6a0_until_all_have_the_previous_release() -> Result<()> {
+async fn no_process_starts_beside_49b7c6a0() -> Result<()> {
     let (mut cluster, old) = start_skipped(Release::SecondLevel, 3).await?;
+    refuse_and_upgrade(&mut cluster, &old, Release::ThirdLevel).await?;
+    finish(cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_process_starts_beside_e2105349_until_all_have_the_previous_release() -> Result<()> {
+    let (mut cluster, old) = start_skipped(Release::ThirdLevel, 3).await?;
     refuse_and_upgrade(&mut cluster, &old, Release::Previous).await?;
-    // The cluster is still at the second level.
+    // The cluster is still at the third level.
     for server in [&mut cluster.placement[0], &mut cluster.nodes[0], &mut cluster.gateways[0]] {
         restart(server, Release::This).await?;
         server.wait_until_ready().await?;
@@ -110,6 +119,11 @@ async fn a_cluster_of_c098985_is_restarted_at_once_and_then_refuses_that_release
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_of_49b7c6a0_is_restarted_at_once_and_then_refuses_that_release() -> Result<()> {
     restart_at_once(Release::SecondLevel).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_of_e2105349_is_restarted_at_once_and_then_refuses_that_release() -> Result<()> {
+    restart_at_once(Release::ThirdLevel).await
 }
 
 async fn restart_at_once(skipped: Release) -> Result<()> {

@@ -4,6 +4,7 @@ import os
 import subprocess
 import unittest
 import unittest.mock
+from pathlib import Path
 
 from harness import STORE, Cluster, Dev, Etcd, Etcdctl, RangeDb
 from launcher import ENVIRONMENT, WAIT_SECONDS, free_address, program, wait_until
@@ -11,6 +12,7 @@ from test_certificates import AUTHORITY, CLIENT, issue
 from test_users import PREVIOUS_RELEASE, WithFolder, client, enable
 
 SECRET = "a\nsecret\n"
+THIRD_LEVEL_ARCHIVE = Path(__file__).resolve().parents[2] / "interface/released/e2105349-dev.tar.gz"
 
 
 def run_cli(system, *arguments):
@@ -128,13 +130,20 @@ class Creation(WithSecret):
         self.assert_closed(cluster)
 
     @unittest.skipUnless(PREVIOUS_RELEASE, "RANGEDB_PREVIOUS_BIN_DIR is not set")
-    def test_the_level_of_the_previous_release_forgets_a_login_with_warnings(self):
+    def test_a_login_that_the_previous_release_has_removed_closes_the_store(self) -> None:
         with unittest.mock.patch.dict(os.environ, RANGEDB_BIN_DIR=PREVIOUS_RELEASE):
             dev = self.start_with_secret(Dev(self.folder))
-        moment = self.moment(dev)
+        dev.cli("admin", "etcd", "remove", STORE)
         dev.servers[0].stop()
         dev.servers[0].command[0] = str(program("rangedb-cli"))
         dev.restart_server(0)
+        self.assert_closed(dev)
+
+    def test_level_3_forgets_a_login_with_warnings(self) -> None:
+        subprocess.run(["tar", "--no-same-owner", "-xzf", THIRD_LEVEL_ARCHIVE, "-C", self.folder, "dev"], check=True)
+        (self.folder / "dev").rename(self.folder / "data")
+        dev = self.start_with_secret(Dev(self.folder))
+        moment = self.moment(dev)
         self.assertIn("before a rewind", run_cli(dev, "admin", "etcd", "remove", STORE).stderr)
         dev.cli("admin", "etcd", "create", STORE)
         self.assertIn("requires no login", dev.cli("admin", "rewind", STORE, "--to", moment)["message"])

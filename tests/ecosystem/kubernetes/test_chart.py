@@ -159,7 +159,7 @@ def test_an_installation_serves_a_put_over_tls(bed):
 
 
 def test_harmful_changes_are_refused_and_change_nothing(bed):
-    install(bed, "held", "storage.replicas=4,image.tag=0.3.0")
+    install(bed, "held", "storage.replicas=4,image.tag=0.4.0")
 
     def state():
         kinds = ("statefulsets", "deployments", "pods", "pvc", "secrets", "configmaps")
@@ -171,8 +171,8 @@ def test_harmful_changes_are_refused_and_change_nothing(bed):
         "storage.replicas=2": "each replica of a range needs a node",
         "storage.volume.size=50Gi": "the volumes have 100Gi: a volume cannot shrink",
         "placement.volume.size=10239Mi": "a volume cannot shrink",
-        "image.tag=0.5.0": "only consecutive releases",
-        "image.tag=v0.1.9": "only consecutive releases",
+        "image.tag=0.6.0": "only consecutive releases",
+        "image.tag=v0.2.9": "only consecutive releases",
         "image.tag=2.0.0": "only consecutive releases",
         "storage.replicas=3": "drain them",
         "placement.replicas=1": "does not change the quorum",
@@ -186,18 +186,18 @@ def test_harmful_changes_are_refused_and_change_nothing(bed):
     assert state() == before
 
     # The pods of an upgrade that has not ended still have the older release.
-    upgrade(bed, "held", "image.tag=0.4.0", wait=["--no-hooks"])
-    assert "has 0.3.0: only consecutive" in upgrade(bed, "held", "image.tag=0.5.0", check=False).stderr
+    upgrade(bed, "held", "image.tag=0.5.0", wait=["--no-hooks"])
+    assert "has 0.4.0: only consecutive" in upgrade(bed, "held", "image.tag=0.6.0", check=False).stderr
     remove(bed, "held")
 
 
 def test_an_upgrade_fails_no_write(bed):
-    install(bed, "old", "image.tag=0.2.0")
+    install(bed, "old", "image.tag=0.3.0")
     wait_until_replicated(bed, "old")
     with Writer(bed, "old"):
-        upgrade(bed, "old", "image.tag=0.3.0")
+        upgrade(bed, "old", "image.tag=0.4.0")
         servers = [it for component in ("placement", "storage", "gateway") for it in pods(bed, "old", component)]
-        assert [it["spec"]["containers"][0]["image"] for it in servers] == ["rangedb:0.3.0"] * 8
+        assert [it["spec"]["containers"][0]["image"] for it in servers] == ["rangedb:0.4.0"] * 8
         # Placement still knows gateways that are stopping.
         bed.wait("the upgrade is finalised", lambda: bed.cli("old", "admin", "upgrade", "finalise", check=False))
     wait_until_healthy(bed, "old")
@@ -382,7 +382,7 @@ def main():
     tests = [test for name, test in globals().items() if name.startswith("test_")]
     tests = [test for test in tests if any(part in test.__name__ for part in sys.argv[1:] or [""])]
     assert tests, "no test has such a name"
-    images = {"rangedb:0.2.0": os.environ.get("RANGEDB_PREVIOUS_BIN_DIR", program("")), "rangedb:0.3.0": program("")}
+    images = {"rangedb:0.3.0": os.environ.get("RANGEDB_PREVIOUS_BIN_DIR", program("")), "rangedb:0.4.0": program("")}
     with scratch_folder() as folder, Bed(folder, images) as bed:
         for test in tests:
             began = time.monotonic()

@@ -19,7 +19,7 @@ from load import Writer
 from operated import OPERATOR_IMAGE, RELEASE, ClaimGuard, Cluster, Killer, RestartGuard
 
 # The newest feature level of each release, and its image.
-PREVIOUS, THIS, NEXT = 3, 4, 5
+PREVIOUS, THIS, NEXT = 4, 5, 6
 IMAGES = {PREVIOUS: "rangedb:previous", THIS: "rangedb:local", NEXT: "rangedb:next"}
 RANGES = 8
 

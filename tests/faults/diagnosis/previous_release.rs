@@ -1,4 +1,4 @@
-//! Today's programs together with the real ones of the previous release, which has feature level 3. `make upgrade-test`
+//! Today's programs together with the real ones of the previous release, which has feature level 4. `make upgrade-test`
 //! builds those and names their folder in `RANGEDB_PREVIOUS_BIN_DIR`; without it these tests fail.
 
 use super::cli::{Cli, LIMIT};
@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 
 const PREVIOUS_BIN_DIR: &str = "RANGEDB_PREVIOUS_BIN_DIR";
 /// The newest feature levels of the two releases.
-const PREVIOUS: u32 = 3;
+const PREVIOUS: u32 = 4;
 const THIS: u32 = PREVIOUS + 1;
 /// What a program of the previous release says in a cluster of today's level.
-const REFUSAL: &str = "feature level 4 is needed, and this release supports feature levels 1 to 3; start a RangeDB \
-    release that supports level 4";
+const REFUSAL: &str = "feature level 5 is needed, and this release supports feature levels 1 to 4; start a RangeDB \
+    release that supports level 5";
 /// Messages about such a program.
 const REFUSED: &[&str] = &[REFUSAL, "refused a gateway", "refused a storage node"];
 
@@ -118,7 +118,7 @@ async fn a_cluster_under_load_is_upgraded_goes_back_and_is_finalised() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_founded_by_both_releases_stays_at_level_3_while_new_processes_join() -> Result<()>
+async fn a_cluster_founded_by_both_releases_stays_at_level_4_while_new_processes_join() -> Result<()>
 {
     let programs = previous_programs()?;
     let mut cluster = ProcessCluster::prepare(&Topology { placement: 2, ..smallest() })?;
@@ -152,24 +152,24 @@ async fn a_cluster_founded_by_both_releases_stays_at_level_3_while_new_processes
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_is_still_at_level_2_is_upgraded_and_finalised() -> Result<()> {
+async fn a_cluster_that_is_still_at_level_3_is_upgraded_and_finalised() -> Result<()> {
     let programs = previous_programs()?;
     let mut cluster = ProcessCluster::prepare(&Topology::default())?;
-    // One member that ends at the second level founds the cluster at that level.
+    // One member that ends at the third level founds the cluster at that level.
     cluster.servers().for_each(|server| server.program_dir = Some(programs.clone()));
     let founder = &mut cluster.placement[0];
     (founder.program_dir, founder.is_next) = (None, true);
-    founder.environment.push(("RANGEDB_TEST_LEVEL_MAX".to_owned(), "2".to_owned()));
+    founder.environment.push(("RANGEDB_TEST_LEVEL_MAX".to_owned(), "3".to_owned()));
     let mut cluster = cluster.start_all().await?;
     cluster.placement[0].program_dir = Some(programs);
     cluster.placement[0].restart_as(false).await?;
     cluster.wait_until_replicated().await?;
     let (client, cli) = (cluster.client().await?, Cli::of(&cluster));
-    expect_levels(&client, 2, PREVIOUS).await?;
+    expect_levels(&client, 3, PREVIOUS).await?;
 
     let mut load = Load::start(cluster.endpoints()).await?;
     ensure!(roll(&mut cluster, &mut load, |it| it.program_dir = None).await? == "finalise");
-    expect_levels(&client, 2, THIS).await?;
+    expect_levels(&client, 3, THIS).await?;
     succeed(&cli, "admin upgrade finalise").await?;
     expect_levels(&client, THIS, THIS).await?;
     load.check_progress().await?;

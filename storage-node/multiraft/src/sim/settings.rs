@@ -62,7 +62,8 @@ impl Plan {
             0..2 => FeatureLevel::FIRST,
             2 => FeatureLevel::SECOND,
             3 => FeatureLevel::THIRD,
-            _ => FeatureLevel::FOURTH,
+            4 => FeatureLevel::FOURTH,
+            _ => FeatureLevel::FIFTH,
         };
         Self { level, ..Self::of_seed(seed) }
     }
