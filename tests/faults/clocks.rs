@@ -1,4 +1,4 @@
-//! Clocks of placement members that are a day ahead and are corrected.
+//! Clocks of placement members that are a day ahead and are corrected, or that step ahead after a sleep.
 
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::TransactionOptions;
@@ -12,11 +12,13 @@ use rangedb_types::{ClusterId, Timestamp, WallClock};
 use std::sync::Arc;
 use std::time::Duration;
 
+const SLEEP: Duration = Duration::from_secs(8 * 60 * 60 + 30);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// An abandoned lock expires after ten seconds, and timestamps advance at half speed.
 const LOCK_LIMIT: Duration = Duration::from_secs(60);
 const LIMIT: Duration = Duration::from_secs(30);
 const REFUSED: &str = "differs from the other members' clocks";
+const STEPPED: &str = "timestamps follow it in a minute";
 const AHEAD: &str = "timestamps are ahead of the clock";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,6 +58,63 @@ async fn doctor_and_rewind_report_a_cluster_whose_time_is_ahead() -> Result<()> 
     let rewind = run(&format!("{admin} rewind a --to now --dry-run")).await?;
     ensure!(rewind.stderr.contains("names too early a moment"), "{rewind:?}");
     cluster.finish(&[AHEAD]).await
+}
+
+/// A clock that is correct once it is set ahead by [`SLEEP`].
+struct SleepingClock(SkewedClock);
+
+impl WallClock for SleepingClock {
+    fn now_ms(&self) -> u64 {
+        self.0.now_ms() - SLEEP.as_secs() * 1_000
+    }
+}
+
+/// A sole voter that has just woken up, and the flag to reach it. The key `a` has outlived its time to live.
+async fn cluster_after_sleep() -> Result<(InProcessCluster, String)> {
+    let clock = Arc::new(SleepingClock(SkewedClock::new(Duration::ZERO)));
+    let clocks: [Arc<dyn WallClock>; 1] = [clock.clone()];
+    let cluster = InProcessCluster::start_with(&clocks, 1, 1).await?;
+    let endpoints = format!("--endpoints {}", cluster.endpoints().join(","));
+    let put = run(&format!("{endpoints} put a before --ttl 1h")).await?;
+    ensure!(put.code == Some(0), "{put:?}");
+    clock.0.set_ahead(SLEEP);
+    Ok((cluster, endpoints))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_and_commands_with_a_time_report_a_cluster_whose_time_is_behind() -> Result<()> {
+    const BEHIND: &str = "the cluster's time is 8h";
+    let ((cluster, endpoints), folder) = (cluster_after_sleep().await?, tempfile::tempdir()?);
+    let doctor = run(&format!("{endpoints} admin doctor")).await?;
+    ensure!(doctor.stdout.contains(BEHIND) && doctor.code == Some(1), "{doctor:?}");
+    let restore = format!("admin backup restore {} --to", folder.path().display());
+    for command in ["get a --at", "admin rewind a --dry-run --to", &restore] {
+        for moment in ["2020-01-01T00:00Z", "now"] {
+            let output = run(&format!("{endpoints} {command} {moment}")).await?;
+            ensure!(output.stderr.contains(BEHIND), "{command} {moment}: {output:?}");
+        }
+    }
+    let version = cluster.client().await?.put("b", "v").await?;
+    let exact = run(&format!("{endpoints} get b --at {version}")).await?;
+    ensure!(exact.code == Some(0) && exact.stderr.is_empty(), "{exact:?}");
+    cluster.finish(&[STEPPED]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_time_of_a_single_server_catches_up_after_a_sleep() -> Result<()> {
+    let (cluster, endpoints) = cluster_after_sleep().await?;
+    let client = cluster.client().await?;
+    wait::until("the key expires", Duration::from_secs(120), async || {
+        ensure!(client.get("a").await?.is_none());
+        Ok(())
+    })
+    .await?;
+    client.put("a", "after").await?;
+    let get = run(&format!("{endpoints} get a --at now")).await?;
+    ensure!(get.stdout.contains("after") && get.stderr.is_empty(), "{get:?}");
+    let doctor = run(&format!("{endpoints} admin doctor")).await?;
+    ensure!(doctor.code == Some(0), "{doctor:?}");
+    cluster.finish(&[STEPPED]).await
 }
 
 /// A state of thirty days ago is what the command sees if its clock is that far ahead.

@@ -11,6 +11,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A smaller number is a Unix time or a mistake: as a version it would lie before the year 2001.
 const VERSION_MIN: Version = Version::new(1_000_000_000_000, 0);
+/// Placement follows smaller steps of its clock at once.
+const BEHIND_MAX: Duration = Duration::from_secs(5);
+/// Elections and recoveries put the cluster's time some seconds ahead.
+const AHEAD_MAX: Duration = Duration::from_secs(60);
+/// How long a command waits for the cluster's time if it needs that only for a warning.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
 const DATE_BYTES: usize = "2026-01-31".len();
 const TIME_FORMS: &str = "a time ago like 5m, or a time with its zone like 2026-01-31T13:00+01:00 or 2026-01-31T12:00:30Z";
 
@@ -18,11 +24,13 @@ const TIME_FORMS: &str = "a time ago like 5m, or a time with its zone like 2026-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
     At(Version),
+    /// A time of day, as the first version of its millisecond.
+    Time(Version),
     Ago(Duration),
 }
 
 impl Moment {
-    /// Parses any moment. A time stands for the first version of its millisecond.
+    /// Parses any moment.
     pub fn parse(text: &str) -> Result<Self, String> {
         if let Ok(version) = text.parse() {
             return if version == 0 { Err(forms()) } else { Ok(Self::At(Version(version))) };
@@ -33,7 +41,7 @@ impl Moment {
         let since_epoch = calendar_time(text)?.ok_or_else(forms)?.duration_since(UNIX_EPOCH);
         let version = since_epoch.ok().and_then(versions_in).filter(|it| *it >= VERSION_MIN.0);
         let version = version.ok_or("no cluster has versions of that year")?;
-        Ok(Self::At(Version(version)))
+        Ok(Self::Time(Version(version)))
     }
 
     /// Like [`Self::parse`], but refuses a number that cannot be a version of any cluster.
@@ -55,7 +63,13 @@ impl Moment {
                 }
                 Ok(version)
             }
-            Self::Ago(age) => before(now(client).await?, age)
+            Self::Time(version) => {
+                // The command itself reports a cluster that does not answer.
+                let _unanswered =
+                    tokio::time::timeout(COMPARISON_TIMEOUT, compared_now(client)).await;
+                Ok(version)
+            }
+            Self::Ago(age) => before(compared_now(client).await?, age)
                 .ok_or_else(|| Failure::usage("no cluster has versions of so long ago")),
         }
     }
@@ -76,6 +90,31 @@ pub async fn version_of(
 pub async fn now(client: &Client) -> Result<Version, Failure> {
     // The id is a new timestamp. The cluster keeps nothing for a transaction that is not committed.
     Ok(client.begin(TransactionOptions::default()).await?.id())
+}
+
+/// [`now`], with a warning if that is not the time of day. The local clock is the reference: users read their times from
+/// it, it needs no permission, and it also reveals a server whose own clock has stood still.
+async fn compared_now(client: &Client) -> Result<Version, Failure> {
+    let asked = rangedb_host::wall_time();
+    let version = now(client).await?;
+    let time = UNIX_EPOCH + Duration::from_millis(version.physical_ms());
+    // The duration of the call does not count as a difference.
+    let (behind, ahead) =
+        (asked.duration_since(time), time.duration_since(rangedb_host::wall_time()));
+    let (difference, direction, effect) = match (behind, ahead) {
+        (Ok(by), _) if by > BEHIND_MAX => {
+            (by, "behind", "a time names too late a moment, and an age may name too early a one")
+        }
+        (_, Ok(by)) if by > AHEAD_MAX => {
+            (by, "ahead of", "a time or an age names too early a moment")
+        }
+        _ => return Ok(version),
+    };
+    let difference = humantime::format_duration(Duration::from_secs(difference.as_secs()));
+    eprintln!(
+        "rangedb-cli: warning: the cluster's time is {difference} {direction} this machine's clock, so {effect}; give a version"
+    );
+    Ok(version)
 }
 
 /// The time of a version as text, for example `2026-01-31T12:00:00Z`.
@@ -157,7 +196,7 @@ mod tests {
     const NOON_MS: u64 = 1_769_860_800_000;
 
     fn at(unix_ms: u64) -> Result<Moment, String> {
-        Ok(Moment::At(Version::new(unix_ms, 0)))
+        Ok(Moment::Time(Version::new(unix_ms, 0)))
     }
 
     #[test]

@@ -85,6 +85,7 @@ pub fn diagnose(survey: &Survey) -> Vec<Diagnosis> {
         if let Some((part, report)) = parts.find_map(|it| Some((it, it.report.as_ref().ok()?))) {
             rules.check_resources(server, part, report);
             rules.check_certificate(server, report);
+            rules.check_time_behind(server, report);
         }
         rules.check_clock(server);
     }
@@ -326,6 +327,18 @@ impl<'a> Diagnoses<'a> {
                 versions (docs/operate/troubleshooting.md#clocks-differ)";
             self.add(Warning, "cluster_time", problem, remedy);
         }
+    }
+
+    fn check_time_behind(&mut self, server: &SurveyedServer, report: &ProcessReport) {
+        let gauge = report.gauges.get("rangedb_placement_time_behind_seconds");
+        let Some(seconds @ 1..) = gauge.map(|seconds| *seconds as u64) else { return };
+        let behind = humantime::format_duration(Duration::from_secs(seconds));
+        let problem = format!(
+            "the cluster's time is {behind} behind the clock of {server}, which has jumped ahead: keys outlive their time to live, and a time or an age names a wrong moment"
+        );
+        let remedy = "if that clock is wrong, correct it now. Otherwise wait a minute, or restart the server if the jump is more than a day. \
+            Give `--to` and `--at` as versions (docs/operate/troubleshooting.md#clocks-differ)";
+        self.add(Warning, "cluster_time", problem, remedy);
     }
 
     /// Only the clocks of placement members matter. The time of the call does not count as a difference.

@@ -179,6 +179,7 @@ fn each_fault_is_found_by_its_rule_only() {
         ("clock", |it| it.report("p2").clock_ms += 6000),
         ("clock", |it| it.report("p2").clock_ms -= 6000),
         ("cluster_time", |it| it.facts().status.time_ahead_ms = 61_000),
+        ("cluster_time", |it| it.set_gauge("rangedb_placement_time_behind_seconds", 20)),
         ("disk_slow", |it| it.facts().status.slow_disks.push("the disk of node 1".into())),
         ("leader_region", |it| it.facts().status.leader_region_notes.push("east leads".into())),
         ("setting", |it| {

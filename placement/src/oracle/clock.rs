@@ -2,7 +2,8 @@
 //!
 //! Every reading is checked against the monotonic clock, and regularly against the clocks of the other members.
 //! Invariant: an accepted time is at most [`CLOCK_DIFFERENCE_MAX`] ahead of the last accepted time plus the time that
-//! has passed, unless most members agree on it: timestamps that were allocated cannot be taken back.
+//! has passed, unless most members agree on it, or it is a lasting step of a sole voter's clock: timestamps that were
+//! allocated cannot be taken back.
 
 use rangedb_types::MonotonicTime;
 use std::time::Duration;
@@ -10,6 +11,11 @@ use std::time::Duration;
 /// How far the wall clock may differ from the other members' clocks, and how far it may be ahead of the monotonic
 /// clock.
 pub const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(5);
+/// The largest step ahead that a sole voter follows. A virtual machine that has slept sees such a step. A wrong clock is
+/// just as steady, so this also limits the harm that one step can do.
+const STEP_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// How long the clock must run steadily after a step before it is followed.
+const STEP_WAIT: Duration = Duration::from_secs(60);
 
 /// A time of day, and the monotonic time at which it was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,12 +46,14 @@ pub struct MemberClock {
     accepted: ClockReading,
     /// True if the last comparison included clocks of other members.
     has_peers: bool,
+    /// The first reading after a step ahead that is followed if it lasts.
+    step: Option<ClockReading>,
 }
 
 impl MemberClock {
     /// Accepts the present wall clock, because there is nothing yet to compare it with.
     pub const fn new(wall_ms: u64, at: MonotonicTime) -> Self {
-        Self { accepted: ClockReading { now_ms: wall_ms, at }, has_peers: false }
+        Self { accepted: ClockReading { now_ms: wall_ms, at }, has_peers: false, step: None }
     }
 
     /// True if the last comparison was with other members' clocks.
@@ -53,21 +61,32 @@ impl MemberClock {
         self.has_peers
     }
 
+    /// True if the wall clock is rejected only until its step has lasted for [`STEP_WAIT`].
+    pub const fn has_pending_step(&self) -> bool {
+        self.step.is_some()
+    }
+
     /// Returns the wall clock's time if it is accepted, otherwise the last accepted time plus the time that has passed.
     /// A member without peers also accepts a clock that went back: it may have been corrected, and timestamps do not go
-    /// back.
+    /// back. It accepts a step ahead of up to [`STEP_MAX`] after [`STEP_WAIT`].
     pub fn check(&mut self, wall_ms: u64, at: MonotonicTime) -> CheckedTime {
         let (expected_ms, difference_max_ms) =
             (self.accepted.time_at(at), ms(CLOCK_DIFFERENCE_MAX));
         let is_ahead = wall_ms > expected_ms.saturating_add(difference_max_ms);
         let is_behind = wall_ms.saturating_add(difference_max_ms) < expected_ms;
-        if is_ahead || (is_behind && self.has_peers) {
+        let reading = ClockReading { now_ms: wall_ms, at };
+        let may_follow = is_ahead
+            && !self.has_peers
+            && wall_ms - expected_ms <= ms(STEP_MAX + CLOCK_DIFFERENCE_MAX);
+        let steady = self.step.filter(|it| it.time_at(at).abs_diff(wall_ms) <= difference_max_ms);
+        self.step = may_follow.then_some(steady.unwrap_or(reading));
+        let has_lasted = self.step.take_if(|step| at.since(step.at) >= STEP_WAIT).is_some();
+        if (is_ahead && !has_lasted) || (is_behind && self.has_peers) {
             return CheckedTime {
                 reading: ClockReading { now_ms: expected_ms, at },
                 rejected: true,
             };
         }
-        let reading = ClockReading { now_ms: wall_ms, at };
         // After a large step back the accepted time is kept, so that the step forward again is no jump.
         if !is_behind {
             self.accepted = reading;
@@ -94,7 +113,7 @@ impl MemberClock {
         let common_ms = clocks[(clocks.len() - 1) / 2];
         let is_right = wall_ms.abs_diff(common_ms) <= ms(CLOCK_DIFFERENCE_MAX);
         let now_ms = if is_right { wall_ms } else { common_ms };
-        *self = Self { accepted: ClockReading { now_ms, at }, has_peers: true };
+        *self = Self { accepted: ClockReading { now_ms, at }, has_peers: true, step: None };
         common_ms
     }
 }
@@ -125,10 +144,49 @@ mod tests {
     fn a_clock_that_jumps_far_ahead_is_rejected() {
         let mut clock = MemberClock::new(NOON, at(0));
         assert_eq!(read(&mut clock, NOON + DAY, 500), (NOON + 500, true));
-        // Also if the clock stays ahead.
+        // Also if the clock stays ahead for some seconds.
         assert_eq!(read(&mut clock, NOON + DAY + 3_000, 3_500), (NOON + 3_500, true));
         // A corrected clock is accepted again.
         assert_eq!(read(&mut clock, NOON + 4_100, 4_000), (NOON + 4_100, false));
+    }
+
+    /// Reads a clock that is so far ahead at this monotonic time.
+    fn is_followed(clock: &mut MemberClock, ahead_ms: u64, at_ms: u64) -> bool {
+        let (now_ms, rejected) = read(clock, NOON + at_ms + ahead_ms, at_ms);
+        assert_eq!(now_ms, NOON + at_ms + if rejected { 0 } else { ahead_ms });
+        !rejected
+    }
+
+    #[test]
+    fn a_sole_voter_follows_a_step_of_up_to_a_day_after_a_minute() {
+        for step_ms in [20_000, DAY / 3, DAY] {
+            let mut clock = MemberClock::new(NOON, at(0));
+            let followed = [1_000, 60_999, 61_000, 61_001].map(|at_ms| {
+                clock.compare(NOON + at_ms + step_ms, at(at_ms), &[]);
+                is_followed(&mut clock, step_ms, at_ms)
+            });
+            assert_eq!(followed, [false, false, true, true]);
+        }
+    }
+
+    #[test]
+    fn a_correction_or_another_step_begins_the_minute_again() {
+        for between_ms in [0, 40_000, 2 * DAY] {
+            let mut clock = MemberClock::new(NOON, at(0));
+            assert!(!is_followed(&mut clock, 20_000, 0));
+            assert_eq!(is_followed(&mut clock, between_ms, 30_000), between_ms == 0);
+            let followed = [40_000, 99_999, 100_000].map(|ms| is_followed(&mut clock, 20_000, ms));
+            assert_eq!(followed, [false, false, true]);
+        }
+    }
+
+    #[test]
+    fn a_step_of_more_than_a_day_or_of_one_member_among_others_is_never_followed() {
+        for (step_ms, others_ms) in [(DAY + 60_000, &[][..]), (20_000, &[NOON, NOON])] {
+            let mut clock = MemberClock::new(NOON, at(0));
+            clock.compare(NOON, at(0), others_ms);
+            assert_eq!([0, 60_000, DAY].map(|ms| is_followed(&mut clock, step_ms, ms)), [false; 3]);
+        }
     }
 
     #[test]

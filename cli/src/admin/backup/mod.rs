@@ -134,7 +134,6 @@ pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(),
     let mut backups = Backups::new(options)?;
     let prefix = arguments.prefix.into_vec();
     let to = arguments.to.version(&backups.database).await?;
-    warn_of_cluster_time(&backups.database).await;
     if arguments.dry_run {
         let plan = RewindPlan::read(&backups.database, &prefix, to).await?;
         return output::print(options.output, &plan, RewindPlan::text);
@@ -145,19 +144,6 @@ pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(),
     let message = RewindRequest { prefix: prefix.into(), version: to.0 };
     let job = written(during(STARTING, backups.rpc.rewind(request(options, message))).await)?;
     backups.follow(job, arguments.waiting.waits()).await
-}
-
-/// Warns if the cluster's time is not the time of day. The rewind reports a cluster that does not answer.
-async fn warn_of_cluster_time(database: &Client) {
-    let (mut admin, request) = (database.admin(), rangedb_proto::v1::ClusterStatusRequest {});
-    if let Ok(Ok(status)) = timeout(FIGURES_TIMEOUT, admin.cluster_status(request)).await
-        && let ahead_ms @ 1.. = status.get_ref().time_ahead_ms
-    {
-        let ahead = humantime::format_duration(std::time::Duration::from_secs(ahead_ms / 1_000));
-        eprintln!(
-            "rangedb-cli: warning: the cluster's time is {ahead} ahead of its clocks, so a time or an age in --to names too early a moment; give a version"
-        );
-    }
 }
 
 async fn confirm_rewind(backups: &Backups<'_>, prefix: &[u8], to: Version) -> Result<(), Failure> {

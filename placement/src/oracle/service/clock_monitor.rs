@@ -16,6 +16,8 @@ const DATE_SECONDS_MAX: u64 = 253_402_300_799;
 rangedb_types::metrics! {
     static CLOCK_REJECTED: IntCounter("rangedb_placement_clock_rejected_total"),
         "Readings of the wall clock that were rejected: too far from the other members' clocks, or too far ahead.";
+    static TIME_BEHIND: IntGauge("rangedb_placement_time_behind_seconds"),
+        "How far the cluster's time is behind the clock of a sole voter that has jumped ahead; otherwise 0.";
 }
 
 pub(super) struct ClockMonitor {
@@ -58,22 +60,27 @@ impl ClockMonitor {
     }
 
     fn check(&self, state: &mut MonitorState, wall_ms: u64, at: MonotonicTime) -> ClockReading {
+        let before = state.clock;
         let time = state.clock.check(wall_ms, at);
         if time.rejected {
             CLOCK_REJECTED.inc();
         }
-        if time.rejected == state.is_rejected {
+        let difference_seconds = seconds_ahead(wall_ms, time.reading.now_ms);
+        TIME_BEHIND.set(if state.clock.has_peers() { 0 } else { difference_seconds });
+        let is_pending = state.clock.has_pending_step();
+        if (time.rejected, is_pending) == (state.is_rejected, before.has_pending_step()) {
             return time.reading;
         }
         state.is_rejected = time.rejected;
-        let (member, clock) = (self.id, date(wall_ms));
+        let (member, clock, now) = (self.id, date(wall_ms), date(time.reading.now_ms));
         if !time.rejected {
             tracing::info!(%member, clock, "the clock of this placement member is accepted again");
-            return time.reading;
-        }
-        let (now, difference_seconds) =
-            (date(time.reading.now_ms), seconds_ahead(wall_ms, time.reading.now_ms));
-        if state.clock.has_peers() {
+        } else if is_pending {
+            tracing::warn!(
+                %member, clock, now, difference_seconds,
+                "the clock of this placement member jumped ahead; timestamps follow it in a minute unless it is corrected"
+            );
+        } else if state.clock.has_peers() {
             tracing::error!(
                 %member, clock, now, difference_seconds,
                 "the clock of this placement member differs from the other members' clocks; timestamps follow theirs: correct this clock"
@@ -81,7 +88,7 @@ impl ClockMonitor {
         } else {
             tracing::error!(
                 %member, clock, now, difference_seconds,
-                "the clock of this placement member jumped ahead; timestamps do not follow it: correct it, or restart the member if it is right"
+                "the clock of this placement member jumped ahead by more than a day; timestamps do not follow it: correct it, or restart the member if it is right"
             );
         }
         time.reading
