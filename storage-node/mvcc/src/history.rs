@@ -5,7 +5,7 @@
 //! There are two ways to find the changes: a scan of the spans, or the keys that the Raft log says were written. Both
 //! return the same, because what the log names is read from the snapshot.
 
-use crate::dead_runs::{PartsToRead, Skip};
+use crate::dead_runs::{GapSkipper, PartsToRead, Skip};
 use crate::key::{decode_key, encode_key, encode_version, split_version};
 use crate::read::{get_committed, long_value};
 use crate::record::{WriteKind, WriteRecord};
@@ -155,6 +155,7 @@ pub fn history_by_scan(
     // A position may lie within its version.
     let (runs, skip) = (tombstones.dead_runs(), Skip::UnchangedAfter(query.position.after.prev()));
     let parts = query.spans.iter().map(|span| PartsToRead::new(snapshot, runs, span, skip));
+    let mut gaps = GapSkipper::new(snapshot, runs);
     'search: for part in parts.collect::<Result<Vec<_>>>()?.into_iter().flatten() {
         let mut iter = snapshot.iterator(Family::Write, &part.lower, &part.upper)?;
         let mut valid = iter.seek_to_first()?;
@@ -170,10 +171,11 @@ pub fn history_by_scan(
                 _ => {}
             }
             // Most versions are older, and their keys are not decoded.
-            if version >= query.position.after
-                && version <= query.until
-                && WriteRecord::decode(iter.value())?.kind.is_version()
-            {
+            if version >= query.position.after && version <= query.until {
+                if !WriteRecord::decode(iter.value())?.kind.is_version() {
+                    valid = gaps.advance(&mut *iter)?;
+                    continue;
+                }
                 let key = decode_key(Family::Write, encoded)?;
                 if query.includes(version, &key) && !is_system_key(&key) {
                     oldest.add(Candidate { version, key, end: None });

@@ -6,7 +6,7 @@
 //!
 //! The spans must have no system keys, which a dead run may hide. Placement refuses a key space that could contain one.
 
-use crate::dead_runs::{PartsToRead, Skip};
+use crate::dead_runs::{GapSkipper, PartsToRead, Skip};
 use crate::key::{bounds, decode_key, split_version, versioned_key};
 use crate::lock_family::find_intent;
 use crate::read::{get_committed, long_value};
@@ -77,6 +77,7 @@ pub fn live_page(contents: RangeContents<'_>, span: &Span, entries_max: usize) -
     let mut page = LivePage::default();
     let keys_max = entries_max.saturating_mul(KEYS_PER_ENTRY);
     let (mut keys, mut current) = (0, Vec::new());
+    let mut gaps = GapSkipper::new(snapshot, tombstones.dead_runs());
     let skip = Skip::AbsentAt(Timestamp::MAX);
     for part in PartsToRead::new(snapshot, tombstones.dead_runs(), span, skip)? {
         let mut iter = snapshot.iterator(Family::Write, &part.lower, &part.upper)?;
@@ -93,7 +94,11 @@ pub fn live_page(contents: RangeContents<'_>, span: &Span, entries_max: usize) -
             }
             let record = WriteRecord::decode(iter.value())?;
             page.entries.extend(live_entry(tombstones, encoded, version, &record)?);
-            valid = if record.kind.is_version() { iter.next_prefix()? } else { iter.next()? };
+            valid = if record.kind.is_version() {
+                iter.next_prefix()?
+            } else {
+                gaps.advance(&mut *iter)?
+            };
         }
     }
     Ok(page)

@@ -1,6 +1,7 @@
 //! Point reads at a timestamp.
 
-use crate::key::{decode_version, encode_key, encode_version};
+use crate::dead_runs::GapSkipper;
+use crate::key::{decode_version, encode_key, encode_version, versioned_key};
 use crate::record::{LockKind, LockRecord, WriteKind, WriteRecord, decode_value};
 use crate::write::expiry_and_origin;
 use crate::{MvccError, Result, TombstoneSet};
@@ -236,54 +237,62 @@ fn visible_value(
     key: &[u8],
     read_ts: Timestamp,
     seek: &mut [u8],
-    mut found: Option<VersionEntry>,
+    found: Option<VersionEntry>,
 ) -> Result<Option<Value>> {
-    let encoded_len = seek.len() - VERSION_BYTES;
-    loop {
-        let Some(entry) = found else { return Ok(None) };
-        let version = decode_version(entry.version);
-        let record = WriteRecord::decode(&entry.value)?;
-        match record.kind {
-            WriteKind::Delete | WriteKind::Expire => return Ok(None),
-            WriteKind::Put => {
-                if record.is_expired_at(read_ts) || tombstones.hides(key, version, read_ts) {
-                    return Ok(None);
-                }
-                record.check_readable()?;
-                let bytes = match record.short_value {
-                    Some(short) => entry.value.slice_ref(short),
-                    None => long_value(snapshot, &seek[..encoded_len], record.start_ts)?,
-                };
-                return Ok(Some(Value { bytes, version, expiry: record.expiry }));
-            }
-            _ if version.is_zero() || tombstones.hides(key, version, read_ts) => return Ok(None),
-            WriteKind::Rollback | WriteKind::CommitOnly => {
-                seek[encoded_len..].copy_from_slice(&encode_version(version.prev()));
-                found = snapshot.first_version(Family::Write, seek)?;
-            }
-        }
+    let Some(entry) = visible_version(snapshot, tombstones, key, read_ts, seek, found)? else {
+        return Ok(None);
+    };
+    let record = WriteRecord::decode(&entry.value)?;
+    if record.kind.is_removal() || record.is_expired_at(read_ts) {
+        return Ok(None);
     }
+    record.check_readable()?;
+    let bytes = match record.short_value {
+        Some(short) => entry.value.slice_ref(short),
+        None => long_value(snapshot, &seek[..seek.len() - VERSION_BYTES], record.start_ts)?,
+    };
+    Ok(Some(Value { bytes, version: decode_version(entry.version), expiry: record.expiry }))
 }
 
-/// When the value expires that a read of `key` at `read_ts` returns; `None` if it does not, or if there is none. Ignores
-/// range tombstones, so it may return the expiry of a value that one of them hides.
+/// The version that [`visible_value`] reads; `None` if there is none, or a range tombstone hides it.
+fn visible_version(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    key: &[u8],
+    read_ts: Timestamp,
+    seek: &mut [u8],
+    mut found: Option<VersionEntry>,
+) -> Result<Option<VersionEntry>> {
+    let encoded_len = seek.len() - VERSION_BYTES;
+    let mut gaps = GapSkipper::new(snapshot, tombstones.dead_runs());
+    while let Some(entry) = found {
+        let version = decode_version(entry.version);
+        let is_version = WriteRecord::decode(&entry.value)?.kind.is_version();
+        let is_hidden = tombstones.hides(key, version, read_ts);
+        if is_version || is_hidden || version.is_zero() {
+            return Ok((is_version && !is_hidden).then_some(entry));
+        }
+        seek[encoded_len..].copy_from_slice(&entry.version);
+        match gaps.gap_end(seek)? {
+            Some(end) => seek.copy_from_slice(&end),
+            None => seek[encoded_len..].copy_from_slice(&encode_version(version.prev())),
+        }
+        found = snapshot.first_version(Family::Write, seek)?;
+    }
+    Ok(None)
+}
+
+/// When the value expires that a read of `key` at `read_ts` returns; `None` if it does not, or if there is none.
 pub(crate) fn expiry_at(
     snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
     key: &[u8],
     read_ts: Timestamp,
 ) -> Result<Option<Timestamp>> {
-    let mut seek = encode_key(key);
-    let encoded_len = seek.len();
-    seek.extend_from_slice(&encode_version(read_ts));
-    while let Some(entry) = snapshot.first_version(Family::Write, &seek)? {
-        let record = WriteRecord::decode(&entry.value)?;
-        let version = decode_version(entry.version);
-        if record.kind.is_version() || version.is_zero() {
-            return Ok(record.expiry);
-        }
-        seek[encoded_len..].copy_from_slice(&encode_version(version.prev()));
-    }
-    Ok(None)
+    let mut seek = versioned_key(key, read_ts);
+    let found = snapshot.first_version(Family::Write, &seek)?;
+    let visible = visible_version(snapshot, tombstones, key, read_ts, &mut seek, found)?;
+    Ok(visible.and_then(|entry| WriteRecord::expiry_of(&entry.value)))
 }
 
 /// Reads a value from the data family that a write record or an intent refers to.

@@ -19,17 +19,21 @@
 //! ```
 //!
 //! Runs say nothing about intents, which every read checks separately, nor about system keys.
+//!
+//! A second table of the same kind holds runs within the records of one key: see [`gaps`].
 
 mod finder;
+mod gaps;
 mod parts;
 mod table;
 
 pub(crate) use finder::RunFinder;
+pub(crate) use gaps::GapSkipper;
 pub(crate) use parts::{PartsToRead, Skip};
 pub(crate) use table::Deaths;
 
 use crate::Result;
-use crate::key::{SpanBounds, bounds, split_version};
+use crate::key::{SpanBounds, bounds, encode_version, split_version};
 use crate::record::{WriteKind, WriteRecord};
 use crate::state::{AppliedState, RangeRecord as _};
 use rangedb_engine::{Family, Snapshot};
@@ -38,7 +42,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use table::RunTable;
 
-/// The default of the consecutive dead keys that make a run. Skipping one costs as much as visiting several keys.
+/// The default of the consecutive dead keys that make a run, and of the records that make a version gap. Skipping one
+/// costs as much as visiting several keys.
 pub const DEAD_RUN_KEYS_MIN: usize = 64;
 const RUNS_MAX: usize = 1_024;
 const REPLICA_BYTES_MAX: usize = 256 << 10;
@@ -52,21 +57,15 @@ pub struct DeadRunPool {
     keys_min: usize,
     count_skip: fn(),
     bytes: AtomicUsize,
+    /// Version gaps have the same limits, counted separately so that they displace no dead runs.
+    gap_bytes: AtomicUsize,
 }
 
 impl DeadRunPool {
     /// `count_skip` is called whenever a read skips keys.
     pub fn new(keys_min: usize, count_skip: fn()) -> Arc<Self> {
-        Arc::new(Self { keys_min, count_skip, bytes: AtomicUsize::new(0) })
-    }
-
-    /// The memory that a replica may use which has `own_bytes` now.
-    fn allowance(&self, own_bytes: usize) -> usize {
-        let others = self.bytes.load(Ordering::Relaxed) - own_bytes;
-        if others < NODE_BYTES_MAX / 2 {
-            return REPLICA_BYTES_MAX;
-        }
-        NODE_BYTES_MAX.saturating_sub(others).min(CROWDED_REPLICA_BYTES_MAX)
+        let (bytes, gap_bytes) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        Arc::new(Self { keys_min, count_skip, bytes, gap_bytes })
     }
 }
 
@@ -76,6 +75,7 @@ pub struct DeadRuns {
     range_id: RangeId,
     pool: Arc<DeadRunPool>,
     table: Mutex<RunTable>,
+    gaps: Mutex<RunTable>,
 }
 
 impl DeadRuns {
@@ -85,15 +85,19 @@ impl DeadRuns {
         range_id: RangeId,
         pool: &Arc<DeadRunPool>,
     ) -> Result<Self> {
-        let table = Mutex::new(RunTable::new(applied_index(snapshot, range_id)?));
-        Ok(Self { range_id, pool: Arc::clone(pool), table })
+        Ok(Self::at_index(applied_index(snapshot, range_id)?, range_id, pool))
+    }
+
+    fn at_index(index: u64, range_id: RangeId, pool: &Arc<DeadRunPool>) -> Self {
+        let empty = || Mutex::new(RunTable::new(index));
+        Self { range_id, pool: Arc::clone(pool), table: empty(), gaps: empty() }
     }
 
     /// Begins to stage the entry with this index.
-    pub(crate) fn stage(&self, index: u64) -> RunUpdate<'_> {
-        let mut update = self.update();
-        update.table.staged_index = index;
-        update
+    pub(crate) fn stage(&self, index: u64) -> StagedRuns<'_> {
+        let (mut runs, mut gaps) = (self.update(), self.update_gaps());
+        (runs.table.staged_index, gaps.table.staged_index) = (index, index);
+        StagedRuns { runs, gaps, keys_min: self.pool.keys_min }
     }
 
     /// True if a run has keys within these bounds.
@@ -102,8 +106,15 @@ impl DeadRuns {
     }
 
     fn update(&self) -> RunUpdate<'_> {
-        let table = self.table();
-        RunUpdate { pool: &self.pool, bytes_before: table.bytes(), table }
+        RunUpdate::new(self.table(), &self.pool.bytes)
+    }
+
+    fn update_gaps(&self) -> RunUpdate<'_> {
+        RunUpdate::new(self.gaps(), &self.pool.gap_bytes)
+    }
+
+    fn gaps(&self) -> MutexGuard<'_, RunTable> {
+        self.gaps.lock().expect("no holder of the lock panics")
     }
 
     fn table(&self) -> MutexGuard<'_, RunTable> {
@@ -116,27 +127,37 @@ impl Drop for DeadRuns {
         if let Ok(table) = self.table.get_mut() {
             self.pool.bytes.fetch_sub(table.bytes(), Ordering::Relaxed);
         }
+        if let Ok(gaps) = self.gaps.get_mut() {
+            self.pool.gap_bytes.fetch_sub(gaps.bytes(), Ordering::Relaxed);
+        }
     }
 }
 
-/// Changes that readers see together. The limits of memory are enforced when it is dropped.
-pub(crate) struct RunUpdate<'a> {
-    pool: &'a DeadRunPool,
-    table: MutexGuard<'a, RunTable>,
-    bytes_before: usize,
+/// The tables of a replica while a log entry is staged.
+pub(crate) struct StagedRuns<'a> {
+    runs: RunUpdate<'a>,
+    gaps: RunUpdate<'a>,
+    keys_min: usize,
 }
 
-impl RunUpdate<'_> {
+impl StagedRuns<'_> {
     /// Stages a record of the write family.
     pub(crate) fn add_write(&mut self, write_key: &[u8], record: &[u8]) {
         // No read can return a key that cannot be decoded.
         let Ok((encoded, version)) = split_version(Family::Write, write_key) else { return };
-        let Some(at) = self.table.position_of(encoded) else { return };
-        match WriteRecord::decode(record).map(|record| record.kind) {
+        let kind = || WriteRecord::decode(record).map(|record| record.kind);
+        if let Some(at) = self.gaps.table.position_of(write_key)
+            && kind().map_or(true, WriteKind::is_version)
+        {
+            // Only the older part stays, so that further versions of the key change nothing here.
+            self.gaps.table.raise_lower(at, &[encoded, &encode_version(version.prev())].concat());
+        }
+        let Some(at) = self.runs.table.position_of(encoded) else { return };
+        match kind() {
             Ok(WriteKind::Rollback | WriteKind::CommitOnly) => {}
-            Ok(WriteKind::Delete | WriteKind::Expire) => self.table.add_removal(at, version),
+            Ok(WriteKind::Delete | WriteKind::Expire) => self.runs.table.add_removal(at, version),
             _ if planted!("dead-run-hides-put") => {}
-            Ok(WriteKind::Put) | Err(_) => self.table.cut(at, encoded),
+            Ok(WriteKind::Put) | Err(_) => self.runs.table.cut(at, encoded),
         }
     }
 
@@ -144,17 +165,41 @@ impl RunUpdate<'_> {
     /// of its span from before it gets its timestamp until it is applied.
     pub(crate) fn add_tombstone(&mut self, span: &Span, timestamp: Timestamp) {
         let deaths = Deaths { dead_from: timestamp, newest: timestamp.prev(), by_expiry: false };
-        let index = self.table.staged_index;
-        self.table.add(&bounds(span), deaths, self.pool.keys_min, index);
+        let index = self.runs.table.staged_index;
+        self.runs.table.add(&bounds(span), deaths, self.keys_min, index);
+    }
+}
+
+/// Changes of one table that readers see together. The limits of memory are enforced when it is dropped.
+struct RunUpdate<'a> {
+    table: MutexGuard<'a, RunTable>,
+    /// The memory of all such tables of the node.
+    node_bytes: &'a AtomicUsize,
+    bytes_before: usize,
+}
+
+impl<'a> RunUpdate<'a> {
+    fn new(table: MutexGuard<'a, RunTable>, node_bytes: &'a AtomicUsize) -> Self {
+        Self { bytes_before: table.bytes(), table, node_bytes }
+    }
+
+    /// The memory that the table may use.
+    fn allowance(&self) -> usize {
+        let others = self.node_bytes.load(Ordering::Relaxed) - self.bytes_before;
+        if others < NODE_BYTES_MAX / 2 {
+            return REPLICA_BYTES_MAX;
+        }
+        NODE_BYTES_MAX.saturating_sub(others).min(CROWDED_REPLICA_BYTES_MAX)
     }
 }
 
 impl Drop for RunUpdate<'_> {
     fn drop(&mut self) {
         if self.table.bytes() != self.bytes_before {
-            self.table.shrink_to(RUNS_MAX, self.pool.allowance(self.bytes_before));
-            self.pool.bytes.fetch_add(self.table.bytes(), Ordering::Relaxed);
-            self.pool.bytes.fetch_sub(self.bytes_before, Ordering::Relaxed);
+            let bytes_max = self.allowance();
+            self.table.shrink_to(RUNS_MAX, bytes_max);
+            self.node_bytes.fetch_add(self.table.bytes(), Ordering::Relaxed);
+            self.node_bytes.fetch_sub(self.bytes_before, Ordering::Relaxed);
         }
     }
 }
@@ -170,8 +215,7 @@ mod tests {
     use rangedb_types::RequestId;
 
     fn replica(pool: &Arc<DeadRunPool>) -> DeadRuns {
-        let table = Mutex::new(RunTable::new(0));
-        DeadRuns { range_id: RangeId(1), pool: Arc::clone(pool), table }
+        DeadRuns::at_index(0, RangeId(1), pool)
     }
 
     fn count(runs: &DeadRuns) -> usize {

@@ -4,7 +4,7 @@
 
 use crate::key::{SpanBounds, next_encoded};
 use rangedb_types::{Timestamp, planted};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 /// The runs of a *chain*, in which each begins where the last one ends. The head of a queue adds runs to its chain: one
 /// growing run would always be too new for the transactions in progress.
@@ -86,6 +86,12 @@ impl RunTable {
         (self.runs.get(at)?.bounds.lower.as_slice() <= key).then_some(at)
     }
 
+    /// The end of the confirmed run that contains `key`, and the indexes of the snapshots that may use it.
+    pub(super) fn confirmed_end(&self, key: &[u8]) -> Option<(Vec<u8>, RangeInclusive<u64>)> {
+        let run = &self.runs[self.position_of(key)?];
+        run.is_confirmed.then(|| (run.bounds.upper.clone(), run.index..=self.staged_index))
+    }
+
     /// Records that so many keys within `bounds` are all dead in the snapshot with this index. Confirmed runs stay as
     /// they are, because older reads can use them.
     pub(super) fn add(&mut self, bounds: &SpanBounds, deaths: Deaths, keys: usize, index: u64) {
@@ -124,6 +130,11 @@ impl RunTable {
             let narrowest = pieces.max_by_key(|at| self.runs[*at].narrowness());
             self.remove(narrowest.expect("there are several pieces"));
         }
+    }
+
+    /// Drops the part below `lower` of the run at this position.
+    pub(super) fn raise_lower(&mut self, at: usize, lower: &[u8]) {
+        self.split(at, &[], lower);
     }
 
     /// Frees a quarter of the runs at a time, so that a full table is rarely sorted.

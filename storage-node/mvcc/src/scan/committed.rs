@@ -1,7 +1,7 @@
 //! Scans of committed versions.
 
 use super::{COUNT_PER_PAGE, Entry, Page, ScanOptions};
-use crate::dead_runs::{Deaths, PartsToRead, RunFinder, Skip};
+use crate::dead_runs::{Deaths, GapSkipper, PartsToRead, RunFinder, Skip};
 use crate::key::{SpanBounds, decode_key, decode_key_into, encode_version, split_version};
 use crate::read::long_value;
 use crate::record::{WriteKind, WriteRecord};
@@ -100,6 +100,7 @@ fn scan_part(span: &Span, part: &SpanBounds, builder: &mut PageBuilder<'_>) -> R
 struct Cursor<'a> {
     iter: Box<dyn Iter + 'a>,
     tombstones: &'a TombstoneSet,
+    gaps: GapSkipper<'a>,
     /// The encoded current key.
     encoded: Vec<u8>,
     /// The greatest version that was met among its records. Unless that is above the read's, the key has no greater one.
@@ -125,7 +126,8 @@ impl<'a> Cursor<'a> {
             iter.seek_to_first()?;
         }
         let newest = Timestamp::ZERO;
-        Ok(Self { iter, tombstones, encoded: Vec::new(), newest, seek: Vec::new() })
+        let gaps = GapSkipper::new(snapshot, tombstones.dead_runs());
+        Ok(Self { iter, tombstones, gaps, encoded: Vec::new(), newest, seek: Vec::new() })
     }
 
     /// Makes the key at the iterator's position the current one, and returns the version there.
@@ -178,7 +180,8 @@ impl<'a> Cursor<'a> {
                 {
                     return Ok(None);
                 }
-                here = self.next_version()?;
+                self.gaps.advance(&mut *self.iter)?;
+                here = self.version_here()?;
             } else if steps < STEPS_BEFORE_SEEK {
                 steps += 1;
                 here = self.next_version()?;

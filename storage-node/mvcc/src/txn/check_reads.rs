@@ -3,7 +3,7 @@
 use super::key_status::{KeyHistory, load_key_history};
 use super::{ActionError, Result};
 use crate::TombstoneSet;
-use crate::dead_runs::{PartsToRead, Skip};
+use crate::dead_runs::{GapSkipper, PartsToRead, Skip};
 use crate::key::{bounds, decode_key, split_version};
 use crate::lock_family::find_intent;
 use crate::read::expiry_at;
@@ -67,7 +67,7 @@ pub fn check_reads(
         if newest_foreign > snapshot_ts {
             return Err(ActionError::WriteConflict { key: key.to_vec(), version: newest_foreign });
         }
-        checked.add_expiry(expiry_at(snapshot, key, snapshot_ts)?, snapshot_ts, key);
+        checked.add_expiry(expiry_at(snapshot, tombstones, key, snapshot_ts)?, snapshot_ts, key);
     }
     for span in spans {
         let timestamps = (snapshot_ts, commit_ts);
@@ -128,6 +128,7 @@ fn check_versions(
     checked: &mut CheckedReads,
 ) -> Result<Option<Vec<u8>>> {
     let (mut keys, mut current) = (0, Vec::new());
+    let mut gaps = GapSkipper::new(snapshot, tombstones.dead_runs());
     let skip = Skip::UnchangedAfter(snapshot_ts);
     for part in PartsToRead::new(snapshot, tombstones.dead_runs(), span, skip)? {
         let mut writes = snapshot.version_iterator(&part.lower, &part.upper)?;
@@ -143,21 +144,24 @@ fn check_versions(
                 encoded.clone_into(&mut current);
             }
             let record = WriteRecord::decode(writes.value())?;
-            if version > snapshot_ts {
-                if record.kind.is_version() && !record.id().matches(id) && !is_system_key(&key()?) {
-                    return Err(ActionError::WriteConflict { key: key()?, version });
-                }
-                valid = writes.next()?;
-                continue;
-            }
             let is_hidden =
                 tombstones.any_after(version) && tombstones.hides(&key()?, version, snapshot_ts);
-            if record.kind.is_version() && record.expiry.is_some() && !is_hidden {
-                checked.add_expiry(record.expiry, snapshot_ts, &key()?);
-            }
-            // Nothing below the version that the transaction has read matters.
-            let is_last = record.kind.is_version() || is_hidden;
-            valid = if is_last { writes.next_prefix()? } else { writes.next()? };
+            valid = if is_hidden {
+                writes.next_prefix()?
+            } else if !record.kind.is_version() {
+                gaps.advance(&mut *writes)?
+            } else if version > snapshot_ts {
+                if !record.id().matches(id) && !is_system_key(&key()?) {
+                    return Err(ActionError::WriteConflict { key: key()?, version });
+                }
+                writes.next()?
+            } else {
+                if record.expiry.is_some() {
+                    checked.add_expiry(record.expiry, snapshot_ts, &key()?);
+                }
+                // Nothing below the version that the transaction has read matters.
+                writes.next_prefix()?
+            };
         }
     }
     Ok(None)

@@ -137,7 +137,9 @@ pub fn prepare_write(
     let content = match (&own, origin.zip(txn.two_way())) {
         // An earlier call has prewritten the key.
         (Some(lock), _) if !lock.pessimistic => Content::Existing,
-        (_, Some((origin, rule))) if !beats_local(snapshot, &key, origin.version, rule)? => {
+        (_, Some((origin, rule)))
+            if !beats_local(snapshot, tombstones, &key, origin.version, rule)? =>
+        {
             Content::New(WriteOp::Check)
         }
         _ => Content::New(write_op),
@@ -152,7 +154,8 @@ pub fn prepare_write(
     let snapshot_expiry = if is_blind || own.as_ref().is_some_and(|own| own.pessimistic) {
         None
     } else {
-        expiry_at(snapshot, &key, txn.snapshot_ts)?.filter(|expiry| *expiry > txn.snapshot_ts)
+        expiry_at(snapshot, tombstones, &key, txn.snapshot_ts)?
+            .filter(|expiry| *expiry > txn.snapshot_ts)
     };
     Ok(PreparedWrite { key, content, own, snapshot_expiry, addition })
 }

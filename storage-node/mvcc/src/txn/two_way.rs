@@ -6,9 +6,10 @@
 //! Cluster A writes a key at version 10, and cluster B at version 12. On A the write of B beats 10, and is stored with
 //! the origin 12. On B the write of A does not beat 12. Both clusters end with the value of B.
 
-use crate::Result;
+use crate::dead_runs::GapSkipper;
 use crate::key::{split_version, versioned_key};
 use crate::record::{WriteKind, WriteRecord};
+use crate::{Result, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::Timestamp;
 
@@ -34,6 +35,7 @@ pub struct ConflictRule {
 /// may still arrive, so a key without a record has no original version that could win.
 pub(super) fn beats_local(
     snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
     key: &[u8],
     origin: Timestamp,
     rule: ConflictRule,
@@ -41,6 +43,7 @@ pub(super) fn beats_local(
     // Versions are in descending order, and the upper bound is exclusive.
     let (lower, upper) = (versioned_key(key, Timestamp::MAX), versioned_key(key, rule.sent_after));
     let mut iter = snapshot.iterator(Family::Write, &lower, &upper)?;
+    let mut gaps = GapSkipper::new(snapshot, tombstones.dead_runs());
     let mut valid = iter.seek_to_first()?;
     while valid {
         let record = WriteRecord::decode(iter.value())?;
@@ -51,7 +54,7 @@ pub(super) fn beats_local(
             let (_, version) = split_version(Family::Write, iter.key())?;
             return Ok(origin > version || (origin == version && rule.wins_ties));
         }
-        valid = iter.next()?;
+        valid = if record.kind.is_version() { iter.next()? } else { gaps.advance(&mut *iter)? };
     }
     Ok(true)
 }

@@ -281,8 +281,7 @@ fn transactions_find_an_expiry_between_snapshot_and_commit() {
                     let conflict = Err(ActionError::WriteConflict { key, version });
                     assert!(results.iter().all(|result| *result == conflict), "{results:?}");
                     conflicts += 1;
-                } else if !key.has(Event::DeleteRange) {
-                    // The expiry of a value that a range tombstone hides may be a conflict, too.
+                } else {
                     assert!(results.iter().all(Result::is_ok), "{key:?}, {commit_ts}: {results:?}");
                 }
             }

@@ -1,11 +1,11 @@
-//! Reads that skip dead runs against reads that visit every key. `RANGEDB_TEST_SEED` repeats a history.
+//! Reads that skip dead runs and version gaps against reads that visit every record. `RANGEDB_TEST_SEED` repeats a history.
 
 use super::replica::{SKIPS, TestReplica, TestView};
 use rangedb_engine::EngineKind;
 use rangedb_mvcc::history::Position;
 use rangedb_mvcc::live_size::{RangeContents, live_size};
 use rangedb_mvcc::txn::roll_back;
-use rangedb_mvcc::{ReadContext, ScanOptions, delete, delete_range, expire, put};
+use rangedb_mvcc::{ReadContext, ScanOptions, delete, delete_range, expire, get, put};
 use rangedb_types::{RequestId, Span, Timestamp, TransactionId};
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -17,6 +17,8 @@ const ID: RequestId = RequestId(1);
 struct Choices {
     state: u64,
     keys: u64,
+    /// Half of the changes are rollbacks.
+    has_gaps: bool,
 }
 
 impl Choices {
@@ -45,13 +47,13 @@ fn change(replica: &mut TestReplica, random: &mut Choices) {
     let (key, snapshot) = (random.key(), replica.engine.snapshot());
     // A version of its own, below those that are applied already, as that of a transaction may be.
     let late = Timestamp(Timestamp::new(random.below(replica.index + 1), 1).0 + replica.index);
-    match random.below(100) {
+    match random.below(if random.has_gaps { 200 } else { 100 }) {
         0 => replica.forget_runs(),
         1..3 => replica.collect_garbage(late),
         3..7 => replica.apply(|now| delete_range(&random.span(), now, ID)),
         7..12 => replica.apply(|_| put(&key, b"late", 0, late, ID)),
         12..15 => replica.apply(|_| delete(&key, late, ID)),
-        15..22 => replica
+        15..22 | 100.. => replica
             .apply(|now| roll_back(&*snapshot, TransactionId::new(now), &key).expect("no intent")),
         22..35 => replica.apply(|now| put(&key, b"v", 0, now, ID)),
         35..60 => replica.apply(|now| put(&key, b"v", 1 + random.below(TTL_MS_MAX), now, ID)),
@@ -64,7 +66,7 @@ fn change(replica: &mut TestReplica, random: &mut Choices) {
 fn compare(view: &TestView, span: &Span, at: Timestamp, random: &mut Choices) {
     let (first, key) = (random.below(2) == 0, random.key());
     let kinds = [(first, 1, false), (first, 0, false), (!first, 2, false), (!first, 0, true)];
-    let position = Position { after: at, from_key: Some(key) };
+    let position = Position { after: at, from_key: Some(key.clone()) };
     let until = Timestamp(at.0.saturating_add(Timestamp::new(random.below(20), 0).0));
     let [skipping, visiting] = [view, &view.without_runs()].map(|view| {
         let scans = kinds.map(|(reverse, limit, count_only)| {
@@ -73,7 +75,8 @@ fn compare(view: &TestView, span: &Span, at: Timestamp, random: &mut Choices) {
         });
         let contents = RangeContents { snapshot: &*view.snapshot, tombstones: &view.tombstones };
         let history = view.history(span, &position, until);
-        (scans, view.check(span, at), history, live_size(contents, span))
+        let value = get(&*view.snapshot, &view.tombstones, &key, ReadContext::at(at));
+        (value, scans, view.check(span, at), history, live_size(contents, span))
     });
     assert_eq!(skipping, visiting, "{span:?} at {at}");
 }
@@ -81,7 +84,8 @@ fn compare(view: &TestView, span: &Span, at: Timestamp, random: &mut Choices) {
 fn run_history(seed: u64) {
     println!("seed {seed}");
     let kind = [EngineKind::RocksDb, EngineKind::BTree, EngineKind::Memory][(seed % 3) as usize];
-    let mut random = Choices { state: seed, keys: [4, 12, 30, 80][(seed % 4) as usize] };
+    let keys = [4, 12, 30, 80][(seed % 4) as usize];
+    let mut random = Choices { state: seed, keys, has_gaps: seed % 8 < 3 };
     let mut replica = TestReplica::new(kind, 1 + random.below(3) as usize);
     let mut views = Vec::new();
     for step in 1..=STEPS {

@@ -1,11 +1,18 @@
 //! What reads cost behind dead keys and old versions: the moves of RocksDB's iterators, and the deletions that they skip.
 
-use super::replica::TestReplica;
+use super::replica::{TestReplica, TestView};
 use rangedb_engine::{EngineKind, Family};
 use rangedb_mvcc::history::Position;
 use rangedb_mvcc::key::encode_key;
-use rangedb_mvcc::txn::{Transaction, WriteOp, prepare_write};
-use rangedb_mvcc::{DEAD_RUN_KEYS_MIN, Mutation, ReadContext, ScanOptions, delete, expire, put};
+use rangedb_mvcc::live_size::{RangeContents, live_size};
+use rangedb_mvcc::record::Origin;
+use rangedb_mvcc::txn::{
+    ActionError, ConflictRule, Link, Transaction, WriteOp, acquire, check_reads,
+    prepare_checked_write, prepare_write, roll_back,
+};
+use rangedb_mvcc::{
+    DEAD_RUN_KEYS_MIN, Mutation, ReadContext, ScanOptions, delete, expire, get, multi_get, put,
+};
 use rangedb_types::key::next_key;
 use rangedb_types::{RequestId, Span, Timestamp, TransactionId};
 use std::ops::Range;
@@ -18,6 +25,18 @@ fn job(number: u64) -> Vec<u8> {
 
 fn queue() -> Span {
     Span::of_prefix(b"q/")
+}
+
+fn transaction(start_ts: Timestamp, primary: &[u8]) -> Transaction {
+    Transaction {
+        id: TransactionId::new(start_ts),
+        snapshot_ts: start_ts,
+        primary: primary.to_vec(),
+        lifetime_ms: 1,
+        sequence: 0,
+        is_aligned: false,
+        link: None,
+    }
 }
 
 impl TestReplica {
@@ -38,6 +57,17 @@ impl TestReplica {
         self.write_jobs(jobs, |key, now| {
             [delete(key, now, ID), vec![Mutation::remove(Family::Lock, encode_key(key))]].concat()
         });
+    }
+
+    /// Ends so many transactions that change nothing: every other one commits a check, and the rest roll back.
+    fn check_job(&mut self, transactions: u64) {
+        for number in 0..transactions {
+            let (txn, view) = (transaction(self.now().next(), &job(0)), self.view());
+            self.apply(|now| match number % 2 {
+                0 => prepare_checked_write(job(0).into(), WriteOp::Check).into_version(&txn, now),
+                _ => roll_back(&*view.snapshot, txn.id, &job(0)).expect("not committed"),
+            });
+        }
     }
 
     fn moves_of<T>(&self, read: impl FnOnce() -> T) -> u64 {
@@ -61,15 +91,7 @@ impl TestReplica {
     /// The moves of a transaction that reads the first job, and of the checks of its commit, which deletes the job.
     fn moves_to_take(&self, number: u64, reverse: bool) -> u64 {
         let (view, now, key) = (self.view(), self.now().next(), job(number));
-        let transaction = Transaction {
-            id: TransactionId::new(now),
-            snapshot_ts: now,
-            primary: key.clone(),
-            lifetime_ms: 1,
-            sequence: 0,
-            is_aligned: false,
-            link: None,
-        };
+        let transaction = transaction(now, &key);
         let read_span = match reverse {
             true => Span { start: key.clone(), ..queue() },
             false => Span { end: next_key(&key), ..queue() },
@@ -191,4 +213,76 @@ fn checks_scans_and_histories_cost_no_more_at_5_000_versions_a_key_than_at_50() 
         ]
     });
     assert_at_most_twice(&few, &many);
+}
+
+/// Everything that looks for the version of the first job. Each returns whether it has succeeded.
+const JOB_READS: [fn(&TestView, &Transaction) -> bool; 11] = [
+    |it, txn| get(&*it.snapshot, &it.tombstones, &job(0), ReadContext::at(txn.snapshot_ts)).is_ok(),
+    |it, _| multi_get(&*it.snapshot, &it.tombstones, &[&job(0)], ReadContext::LATEST).is_ok(),
+    |it, _| it.scan(&queue(), ReadContext::LATEST, ScanOptions::default()).1 > 0,
+    |it, _| {
+        let options = ScanOptions { reverse: true, ..ScanOptions::default() };
+        it.scan(&queue(), ReadContext::LATEST, options).1 > 0
+    },
+    |it, txn| it.check(&queue(), txn.snapshot_ts).is_ok(),
+    |it, txn| {
+        let times = (txn.snapshot_ts, Timestamp::MAX);
+        check_reads(&*it.snapshot, &it.tombstones, txn.id, times, &[job(0)], &[], 1).is_ok()
+    },
+    |it, txn| {
+        prepare_write(&*it.snapshot, &it.tombstones, txn, job(0).into(), WriteOp::Check).is_ok()
+    },
+    |it, txn| acquire(&*it.snapshot, &it.tombstones, txn, job(0).into(), WriteOp::Check).is_ok(),
+    |it, txn| {
+        let two_way = Some(ConflictRule { wins_ties: true, sent_after: Timestamp(1) });
+        let txn = Transaction { link: Some(Link { id: 1, two_way }), ..txn.clone() };
+        let origin = Origin { version: Timestamp(2), expiry: None };
+        let write = WriteOp::Replicated { value: None, origin };
+        prepare_write(&*it.snapshot, &it.tombstones, &txn, job(0).into(), write).is_ok()
+    },
+    |it, txn| !it.history(&queue(), &Position::default(), txn.snapshot_ts).changes.is_empty(),
+    |it, _| {
+        let contents = RangeContents { snapshot: &*it.snapshot, tombstones: &it.tombstones };
+        live_size(contents, &queue()).is_ok()
+    },
+];
+
+#[test]
+fn a_key_costs_no_more_after_2_000_checks_and_rollbacks_than_after_100() {
+    // The key is absent, present or deleted.
+    for (put_jobs, deleted_jobs) in [(1..2, 0..0), (0..2, 0..0), (0..2, 0..1)] {
+        let [few, many] = [100, 2_000].map(|checks| {
+            let mut replica = TestReplica::on_rocksdb();
+            replica.put_jobs(put_jobs.clone(), 0);
+            replica.delete_jobs(deleted_jobs.clone());
+            replica.check_job(checks);
+            JOB_READS.map(|read| {
+                replica.forget_runs();
+                // Further checks overtake each read, so that only the second one confirms the gap.
+                let [_, _, third] = [(); 3].map(|()| {
+                    let (view, txn) = (replica.view(), transaction(replica.now().next(), &job(0)));
+                    replica.check_job(2);
+                    replica.moves_of(|| assert!(read(&view, &txn)))
+                });
+                third
+            })
+        });
+        assert_at_most_twice(&few, &many);
+    }
+}
+
+#[test]
+fn repeated_commits_find_their_outcomes_among_records_that_reads_skip() {
+    let mut replica = TestReplica::on_rocksdb();
+    replica.check_job(200);
+    let TestView { snapshot, tombstones } = replica.view();
+    let read = || assert_eq!(get(&*snapshot, &tombstones, &job(0), ReadContext::LATEST), Ok(None));
+    read();
+    assert!(replica.moves_of(read) < 5);
+    let [committed, rolled_back] = [100, 101].map(|start_ms| {
+        let txn = transaction(Timestamp::new(start_ms, 1), &job(0));
+        prepare_write(&*snapshot, &tombstones, &txn, job(0).into(), WriteOp::Check)
+    });
+    assert_eq!(committed, Err(ActionError::Committed { version: Timestamp::new(101, 0) }));
+    assert_eq!(rolled_back, Err(ActionError::Aborted { key: job(0) }));
 }
