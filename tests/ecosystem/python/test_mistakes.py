@@ -91,6 +91,11 @@ def test_the_lock_of_a_thread_that_has_ended_expires(client, prefix):
     assert ["dropped without a release" in str(it.message) for it in caught] == [True]
 
 
+def test_a_dropped_lock_warns_at_its_line(client, prefix):
+    with warns("dropped without a release, and is held until the thread"):
+        client.lock(prefix)
+
+
 def test_none_as_a_version_warns(client, prefix):
     client.put(prefix, "1", if_absent=True, if_version=None)
     for write in (

@@ -19,6 +19,7 @@ from rangedb._gateways import Gateway
 from rangedb._limit import Limit, to_wait
 from rangedb._line import Line, deletions
 from rangedb._misuse import warn
+from rangedb._process import ThreadLife
 from rangedb._writer import Writer
 from rangedb.errors import ConditionFailed, InvalidArgument, LockTimeout, RangeDBError, Unavailable
 from rangedb.v1 import key_value_pb2 as wire
@@ -99,6 +100,8 @@ class Lease:
         self._was_broken = False
         # The application has asked for the release, or has dropped the lock.
         self._is_given_up = False
+        # The thread that has acquired the lock. It may rely on the lock without keeping the object.
+        self._taker: ThreadLife | None = None
         self.ended = self._runtime.event()
 
     @property
@@ -178,10 +181,13 @@ class Lease:
                 )
 
     def drop(self) -> None:
-        """Ends the renewals. The garbage collector calls it in any thread, so it must not set an event."""
+        """Lets the renewals end with the taker. The garbage collector calls it anywhere, so it must set no event."""
         is_first, self._is_given_up = not self._is_given_up, True
         if is_first and self in self._leases.renewed and not self.ended.is_set() and not self._gateways.is_inherited:
-            warn(f"the lock {self._label} was dropped without a release, and expires; use `with`, or keep the object")
+            warn(
+                f"the lock {self._label} was dropped without a release, and is held until the thread that took it "
+                "ends or the client closes; use `with`, or keep the object"
+            )
 
     async def _release(self, timeout: float) -> None:
         request = self._deletion(wire.KeyCondition(key=self.keys.token, version_is=self.token))
@@ -206,6 +212,7 @@ class Lease:
             if time.monotonic() < self._valid_until:
                 self._leases.renewed.add(self)
                 self._runtime.spawn(self._keep_renewed(), "rangedb-lock-renewal")
+                self._taker = ThreadLife()
                 return None
         raise Unavailable("acquiring the lock takes longer than its time to live")
 
@@ -250,7 +257,7 @@ class Lease:
                 due = self._valid_until - self._ttl * (2 / 3 - _CLOCK_MARGIN)
                 if await self.ended.wait(max(due - time.monotonic(), 0)):
                     return
-                if self._is_given_up:
+                if self._is_given_up and not (self._taker and self._taker.is_running):
                     return
                 try:
                     await self._renew()

@@ -9,6 +9,7 @@ import logging
 import os
 import re
 import sys
+import threading
 import weakref
 from typing import Any
 
@@ -42,6 +43,26 @@ class Usage:
                 "this watch, range, lock, election or transaction began before the process forked; "
                 "begin it again in this process"
             )
+
+
+class ThreadLife:
+    """Tells whether the thread or green thread that created it still runs. The main thread lasts until the exit.
+
+    `Thread.is_alive` is false for a main thread that waits for other threads at the end of the program, and stays true
+    for a greenlet. Thread-local values are dropped at the right time in both cases.
+    """
+
+    class _Marker:
+        pass
+
+    def __init__(self) -> None:
+        self._local = threading.local()
+        self._local.marker = self._Marker()
+        self._marker = weakref.ref(self._local.marker)
+
+    @property
+    def is_running(self) -> bool:
+        return self._marker() is not None
 
 
 # The channels of this process and of its ancestors, as long as they exist.

@@ -426,8 +426,10 @@ class Client:
     ) -> Lock:
         """Waits until it holds the lock with this name, and returns it. Use the result in a `with` statement.
 
-        A thread renews the lock until it is released. If this process dies or hangs, or drops the result, the lock
-        expires after `ttl` seconds. After `timeout` seconds the call raises `LockTimeout`. `value` describes the holder
+        A thread renews the lock until it is released. If this process dies or hangs, or if the result is dropped and
+        the calling thread has ended, the lock expires after `ttl` seconds.
+
+        After `timeout` seconds the call raises `LockTimeout`. `value` describes the holder
         to others. A lock is not re-entrant, and waiting callers get it in any order. Its keys begin with
         `NAME/.lock/`, so choose a name apart from the data, such as "locks/reports".
         """

@@ -51,7 +51,8 @@ class Lock(_State):
     Its writes are guarded: they are applied only if no other holder has acquired the lock since, and raise `LockLost`
     otherwise. The end of a `with` statement releases it, with a warning if it was lost before.
 
-    The object stands for one acquisition, so a second `with` raises. If it is dropped, the lock expires.
+    The object stands for one acquisition, so a second `with` raises. If it is dropped, the lock is renewed until the
+    thread that took it ends, with a warning.
     """
 
     def __init__(self, lock: AsyncLock) -> None:
