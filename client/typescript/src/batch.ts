@@ -21,8 +21,12 @@ export interface Increment {
 
 /** `Writes` that may also increment keys. */
 export type BatchWrites =
-  | Readonly<Record<string, Data | Increment | null>>
-  | Iterable<readonly [Data, Data | Increment | null]>;
+  | (Readonly<Record<string, Unchecked>> & Readonly<Record<string, Data | Increment | null>>)
+  | (Iterable<readonly [Data, Unchecked]> & Iterable<readonly [Data, Data | Increment | null]>);
+
+/** Lets a fake of `batch` treat its argument as `Writes`. The other half of each intersection checks the callers. */
+// biome-ignore lint/suspicious/noExplicitAny: No other type both accepts an increment and is assignable to `Data`.
+type Unchecked = any;
 
 export type Condition = { key: Data; version: Version } | { key: Data; value: Data } | { key: Data; exists: boolean };
 

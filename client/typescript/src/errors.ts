@@ -1,5 +1,7 @@
 // The errors of this package, with their classes and codes.
 
+import { type CallbackArgument, optionsAmong } from "./callbacks.js";
+
 /** A call failed. */
 export class RangeDBError extends Error {
   override readonly name: string = "RangeDBError";
@@ -136,8 +138,11 @@ export class OutcomeUnknownError<Result = unknown> extends RangeDBError {
   }
 
   /** Sends the same write again. It is applied once in all, and has the result of the original call. */
-  resolve({ timeoutMs, signal }: ResolveOptions = {}): Promise<Result> {
-    return this.#repeat({ timeoutMs, signal });
+  resolve(options?: ResolveOptions): Promise<Result>;
+  /** As a callback, it ignores its argument. */
+  resolve(ignored?: CallbackArgument): Promise<Result>;
+  resolve(argument?: unknown): Promise<Result> {
+    return this.#repeat(optionsAmong(argument));
   }
 }
 

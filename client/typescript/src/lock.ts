@@ -2,6 +2,7 @@
 // Invariant: a guarded write commits only if the token key still has the version of the acquisition.
 
 import { type BatchOptions, batchWork, type Writes } from "./batch.js";
+import { type CallbackArgument, optionsUnlessForeign } from "./callbacks.js";
 import { checkOptions, type Data, toValue } from "./data.js";
 import { InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions } from "./gateways.js";
@@ -33,12 +34,16 @@ export interface Lock extends AsyncDisposable {
   ): Promise<Result>;
   /** Lets the next holder in. If this fails, the lock expires. Further calls do nothing. */
   release(options?: CallOptions): Promise<void>;
+  /** As a callback, it ignores its argument. */
+  release(ignored?: CallbackArgument): Promise<void>;
 }
 
 /** The lock of an election. */
 export interface Leadership extends Lock {
   /** The same as `release`. */
   resign(options?: CallOptions): Promise<void>;
+  /** As a callback, it ignores its argument. */
+  resign(ignored?: CallbackArgument): Promise<void>;
 }
 
 /**
@@ -92,16 +97,16 @@ export class HeldLock implements Leadership {
     return this.#guarded(workOf(run), options);
   }
 
-  async release(options: CallOptions = {}): Promise<void> {
-    checkOptions(options, CALL_OPTIONS);
+  async release(argument?: unknown): Promise<void> {
+    const options = optionsUnlessForeign(argument);
     if (this.#released) return this.#released.catch(() => {});
     this.#released = this.#holding.release(this.#holding.lease.gateways.limit(options));
     this.#holding.end("it was released");
     return this.#released;
   }
 
-  resign(options?: CallOptions): Promise<void> {
-    return this.release(options);
+  resign(argument?: unknown): Promise<void> {
+    return this.release(argument);
   }
 
   /** `await using` reads this member at the beginning of its block. */

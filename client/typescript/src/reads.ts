@@ -1,6 +1,7 @@
 // Reads of keys and ranges.
 // Invariant: all pages of a range show one version.
 
+import type { RangeAdditions } from "./additions.js";
 import {
   BOUNDS,
   type Bounds,
@@ -38,14 +39,12 @@ export interface Entries extends AsyncIterable<Entry> {
   toArray(): Promise<Entry[]>;
 }
 
-/** The entries of `Client.range`. Each iteration is a new read. */
-export interface VersionedEntries extends Entries {
-  /**
-   * The version of the last read, also if it has no entry. A watch `after` it has all later changes. Throws until a loop
-   * has begun, or `toArray` has returned.
-   */
-  readonly version: bigint;
-  toArray(): Promise<Entry[] & { readonly version: bigint }>;
+/**
+ * The entries of `Client.range`. Each iteration is a new read. `version` is that of the last one, and throws until a loop
+ * has begun, or `toArray` has returned.
+ */
+export interface VersionedEntries extends Entries, RangeAdditions {
+  toArray(): Promise<Entry[] & RangeAdditions>;
 }
 
 interface PageJson {
@@ -177,7 +176,7 @@ export function versionedEntries(gateways: Gateways, span: Span, options: RangeQ
     return last;
   };
   // It is not enumerable, so that logging and copying the object never throw.
-  return Object.defineProperty<Entries>(entries, "version", { get }) as VersionedEntries;
+  return Object.defineProperty<Entries>(entries, "version", { get });
 }
 
 export function entriesOf(iterate: () => AsyncGenerator<Entry>): Entries {

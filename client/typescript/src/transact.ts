@@ -2,11 +2,12 @@
 // Invariant: a function runs again only if its last run can never commit.
 
 import { type Begun, begin, release } from "./begin.js";
+import { type CallbackArgument, optionsUnlessForeign } from "./callbacks.js";
 import type { Destination } from "./cluster.js";
-import { checkOptions, type Span, toMs } from "./data.js";
+import { type Span, toMs } from "./data.js";
 import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
 import { queuedConflicts } from "./failure.js";
-import { CALL_OPTIONS, type CallOptions, type Gateways, readVersion, type StepOptions } from "./gateways.js";
+import { type CallOptions, type Gateways, readVersion, type StepOptions } from "./gateways.js";
 import { withExactDeltas } from "./increments.js";
 import { type Commit, type Content, type Transaction, TransactionRun, type TransactionScope } from "./transaction.js";
 import { between, now, pause, TIMER_MS_MAX } from "./waiting.js";
@@ -25,6 +26,8 @@ export interface TransactOptions extends CallOptions {
 export interface OpenTransaction extends Transaction {
   /** Ends the transaction, and returns its version. After a `ConflictError`, begin another one. */
   commit(options?: CallOptions): Promise<bigint>;
+  /** As a callback, it ignores its argument. */
+  commit(ignored?: CallbackArgument): Promise<bigint>;
   /** Ends the transaction in this process, and returns its state for `Client.resume`. */
   save(): string;
 }
@@ -102,9 +105,8 @@ function openFrom(gateways: Gateways, saved: Saved, options: CallOptions): OpenT
     // Version 0.2.0 would take increments for checks. It refuses the nested form.
     return JSON.stringify(state.writes.some(({ by }) => by) ? { withIncrements: state } : state);
   };
-  const end = async (own: CallOptions = {}): Promise<bigint> => {
-    checkOptions(own, CALL_OPTIONS);
-    const { timeoutMs = options.timeoutMs, signal = options.signal } = own;
+  const end = async (argument?: unknown): Promise<bigint> => {
+    const { timeoutMs = options.timeoutMs, signal = options.signal } = optionsUnlessForeign(argument);
     const steps = { timeoutMs, ...gateways.limit({ timeoutMs, signal }) };
     transaction.close();
     const content = transaction.toCommit(isolation === "serializable");

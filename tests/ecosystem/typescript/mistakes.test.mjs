@@ -98,6 +98,13 @@ function callsOf(db, p) {
 }
 
 describe("mistakes", () => {
+  it("warns if a release ignores a misspelt time limit", async () => {
+    const statements = `
+      await (await db.lock(p)).release({ timeout: 1 });
+      await (await db.tryLock(p)).release();`;
+    checkWarnings(await warningsOf(statements), [/ignore an argument/]);
+  });
+
   it("keeps the timeout of every call at a frozen server", { timeout: 120_000 }, async (test) => {
     const gateway = await startGateway((await database()).placement);
     const [db, p] = [new Client(gateway.url, { timeoutMs: HOUR_MS }), newPrefix()];

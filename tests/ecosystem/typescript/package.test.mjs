@@ -2,7 +2,7 @@
 
 import { equal, ok } from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { readFileSync, writeFileSync } from "node:fs";
+import { readdirSync, readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { describe, it } from "node:test";
 import { promisify } from "node:util";
@@ -10,13 +10,14 @@ import { cli, database, startScript } from "../../support/launcher.mjs";
 
 describe("package", { concurrency: true }, () => {
   const tools = process.env.RANGEDB_NODE_TOOLS;
+  const programs = readdirSync(".").filter((name) => name.endsWith(".ts"));
 
   for (const [place, options] of [
     ["browsers", ["--lib", "es2022,dom", "--types", ""]],
     ["Node", ["--lib", "es2022", "--typeRoots", join(tools, "@types"), "--types", "node", "--skipLibCheck"]],
   ]) {
     it(`keeps its interface, with strict types for ${place}`, async () => {
-      const args = ["--noEmit", "--strict", "--target", "es2022", "--module", "nodenext", ...options, "interface.ts"];
+      const args = ["--noEmit", "--strict", "--target", "es2022", "--module", "nodenext", ...options, ...programs];
       const { stdout, code } = await promisify(execFile)(join(tools, ".bin/tsc"), args).catch((error) => error);
       equal(code, undefined, stdout);
     });
