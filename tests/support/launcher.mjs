@@ -2,7 +2,7 @@
 
 import { ok } from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
-import { randomUUID } from "node:crypto";
+import { randomInt, randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { mkdtempSync, openSync, readFileSync } from "node:fs";
 import { createServer } from "node:net";
@@ -33,12 +33,20 @@ export async function waitUntil(what, condition, { limitMs = WAIT_MS_MAX, pauseM
   }
 }
 
-export async function freeAddress() {
-  const probe = createServer().listen(0, "127.0.0.1");
-  await once(probe, "listening");
-  const { port } = probe.address();
-  await once(probe.close(), "close");
-  return `127.0.0.1:${port}`;
+// The ports of launcher.py. They are below those that the system gives out, which another process could get before the
+// server has started.
+const PORTS = 4000;
+const FIRST_PORT = 12_000 + PORTS * Number(process.env.RANGEDB_TEST_SLOT ?? 0);
+let portOffset = randomInt(PORTS);
+
+export function freeAddress() {
+  return waitUntil("a free port", async () => {
+    const port = FIRST_PORT + (portOffset++ % PORTS);
+    const probe = createServer().listen(port, "127.0.0.1");
+    if (!(await once(probe, "listening").catch(() => false))) return undefined;
+    await once(probe.close(), "close");
+    return `127.0.0.1:${port}`;
+  });
 }
 
 /** The output of `rangedb-cli`. */
