@@ -35,6 +35,7 @@ cd "$work/built"
 "$tools/mypy" --config-file "$repository/client/python/pyproject.toml" rangedb "$repository/client/python/examples"
 MYPYPATH=$repository/tests/support "$tools/mypy" --strict --follow-imports silent --untyped-calls-exclude launcher \
     "$repository/tests/interface/reference"
+"$tools/mypy" --strict "$repository/tests/interface/programs"
 
 cd "$repository"
 tools=$(deploy/node-tools.sh)

@@ -81,6 +81,13 @@ fresh_seeds() { # ARGUMENT…
     simulate batch --jobs "$(nproc)" --minutes "$(((${RANGEDB_TEST_SECONDS:-1200} + 59) / 60))" "$@"
 }
 
+# Not 77, which fails in continuous integration: its clone may be shallow.
+skip_without_history() {
+    git cat-file -e 'cc3cb9c^{commit}' 2>/dev/null && return
+    say "SKIPPED: $part needs the released commits, which this clone lacks; 'git fetch --unshallow' gets them"
+    exit 0
+}
+
 RANGEDB_TEST_SKIPPED=$(mktemp)
 export RANGEDB_TEST_SKIPPED
 trap 'sort -u "$RANGEDB_TEST_SKIPPED" >&2; rm -f "$RANGEDB_TEST_SKIPPED"' EXIT
@@ -106,6 +113,7 @@ case $part in
     web) run_steps openapi typescript-long console ;;
     etcd) run_steps etcd-calls etcd-maintenance etcd-stores etcd-users etcd-closed etcd-watches etcd-connections etcd-patroni etcd-clients ;;
     kubernetes) run_steps operator-unit etcd-kubernetes helm operator ;;
+    upgrade) run_steps upgrade-servers released-planted released-tests released-clients ;;
     packages) run_steps packages-use install without-rocksdb ;;
     services) run_steps compose systemd ;;
     unit)
@@ -122,7 +130,7 @@ case $part in
         build_tests dev
         # The longest step comes first, and the others run beside it.
         run_two_at_a_time python typescript etcd-logins queries-short etcd-port etcd-certificates etcd-snapshots \
-            etcd-compare replication-drill reference helm-values model-short
+            etcd-compare replication-drill reference released-compile helm-values model-short
         ;;
     crate)
         [ -n "${1:-}" ] || die "name a crate, as in 'make crate-test CRATE=mvcc'"
@@ -295,7 +303,13 @@ case $part in
         deploy/cargo.sh test --locked --release -p rangedb-replica -p rangedb-multiraft --lib sim::
         ;;
     fuzz) tests/faults/fuzz/run.sh "$@" ;;
-    upgrade)
+    released-compile | released-planted | released-tests | released-clients)
+        skip_without_history
+        build_tests dev
+        tests/interface/programs/run.sh "${part#released-}" "$programs"
+        ;;
+    upgrade-servers)
+        skip_without_history
         RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 62275bce)
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
