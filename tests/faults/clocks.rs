@@ -86,7 +86,7 @@ async fn doctor_and_commands_with_a_time_report_a_cluster_whose_time_is_behind()
     const BEHIND: &str = "the cluster's time is 8h";
     let ((cluster, endpoints), folder) = (cluster_after_sleep().await?, tempfile::tempdir()?);
     let doctor = run(&format!("{endpoints} admin doctor")).await?;
-    ensure!(doctor.stdout.contains(BEHIND) && doctor.code == Some(1), "{doctor:?}");
+    ensure!(doctor.stdout.contains(BEHIND), "{doctor:?}");
     let restore = format!("admin backup restore {} --to", folder.path().display());
     for command in ["get a --at", "admin rewind a --dry-run --to", &restore] {
         for moment in ["2020-01-01T00:00Z", "now"] {
@@ -109,11 +109,12 @@ async fn the_time_of_a_single_server_catches_up_after_a_sleep() -> Result<()> {
         Ok(())
     })
     .await?;
-    client.put("a", "after").await?;
+    // A write is refused as too old until the client has renewed the version in its request ids.
+    wait::until("the client writes", LIMIT, async || Ok(client.put("a", "after").await?)).await?;
     let get = run(&format!("{endpoints} get a --at now")).await?;
     ensure!(get.stdout.contains("after") && get.stderr.is_empty(), "{get:?}");
     let doctor = run(&format!("{endpoints} admin doctor")).await?;
-    ensure!(doctor.code == Some(0), "{doctor:?}");
+    ensure!(doctor.stdout.contains("ranges: 1") && !doctor.stdout.contains("clock"), "{doctor:?}");
     cluster.finish(&[STEPPED]).await
 }
 

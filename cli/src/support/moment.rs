@@ -201,13 +201,13 @@ mod tests {
 
     #[test]
     fn a_moment_is_a_version_or_a_time_with_its_zone() {
-        let version = Version::new(NOON_MS + 250, 0).to_string();
+        let version = Version::new(NOON_MS + 250, 0);
+        assert_eq!(Moment::parse_plausible(&version.to_string()), Ok(Moment::At(version)));
         for text in [
             "2026-01-31T12:00:00.25Z",
             "2026-01-31T13:30:00.25+01:30",
             "2026-01-31 07:00:00.25-05:00",
             "2026-01-31T12:00:00,250000000+00:00",
-            version.as_str(),
         ] {
             assert_eq!(Moment::parse_plausible(text), at(NOON_MS + 250), "{text}");
         }
