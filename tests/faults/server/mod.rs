@@ -2,6 +2,7 @@
 
 mod broken_links;
 mod diagnosis;
+mod new_address;
 mod recovery;
 mod regions;
 mod seats;

@@ -15,9 +15,10 @@ pub const FORMER_PLACEMENT_DIR: &str = "placement-removed";
 /// Exists until the present member has caught up. Meanwhile the former one may have the only state on this server.
 const CATCHING_UP_FILE: &str = "placement-catching-up";
 const MEMBERSHIP_FILE: &str = "server.json";
+const LOCK_FILE: &str = "server.lock";
 /// The file that marks a data folder, for each program.
 const MARKS: [(&str, &str); 3] = [
-    ("server.lock", "`rangedb-cli server`"),
+    (LOCK_FILE, "`rangedb-cli server`"),
     ("dev.lock", "`rangedb-cli dev`"),
     (IDENTITY_FILE, "a separate storage node or placement member"),
 ];
@@ -30,13 +31,13 @@ pub struct ServerFolder {
 
 impl ServerFolder {
     pub fn open(path: PathBuf) -> Result<Self, ServerError> {
-        let folder = Self { _lock: lock(&path, MARKS[0].0)?, path };
+        let folder = Self { _lock: lock(&path, LOCK_FILE)?, path };
         super::recovered::complete(&folder)?;
         Ok(folder)
     }
 
     pub fn has_member_data(&self) -> bool {
-        self.path.join(PLACEMENT_DIR).join(IDENTITY_FILE).exists()
+        has_member_data(&self.path)
     }
 
     /// The member whose data the folder has, whether it still has a seat or not.
@@ -113,6 +114,16 @@ pub fn has_cluster(path: &Path) -> bool {
     path.join(MEMBERSHIP_FILE).exists()
 }
 
+pub fn has_member_data(path: &Path) -> bool {
+    path.join(PLACEMENT_DIR).join(IDENTITY_FILE).exists()
+}
+
+/// True if a server runs with this folder.
+pub fn is_in_use(path: &Path) -> bool {
+    File::open(path.join(LOCK_FILE))
+        .is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
 /// Creates a data folder if necessary, and locks the file of this name in it.
 /// Refuses the folder of another program.
 pub fn lock(path: &Path, name: &str) -> Result<File, ServerError> {
@@ -138,6 +149,11 @@ pub fn lock(path: &Path, name: &str) -> Result<File, ServerError> {
     let file = File::create(path.join(name)).map_err(unusable)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
+        // A shared lock is that of `is_in_use` in another process, which releases it at once.
+        Err(TryLockError::WouldBlock) if name == LOCK_FILE && !is_in_use(path) => {
+            file.lock().map_err(unusable)?;
+            Ok(file)
+        }
         Err(TryLockError::WouldBlock) => Err(refused("is in use by another process; stop it or")),
         Err(TryLockError::Error(error)) => Err(unusable(error)),
     }

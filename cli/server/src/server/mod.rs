@@ -8,6 +8,7 @@ mod recovered;
 mod role;
 mod seat;
 mod settings;
+mod siblings;
 
 pub(crate) use folder::lock as lock_folder;
 pub use recovered::StoppedServer;
@@ -125,6 +126,7 @@ pub fn run(arguments: &ServerArguments, certs_dir: Option<&Path>) -> Result<(), 
         && settings.join.is_empty()
         && !folder::has_cluster(&settings.data_dir())
     {
+        siblings::check(&settings)?;
         return Err(ServerError::Usage(format!(
             "the data folder {} belongs to no cluster; found one with --cluster-init, or join one with --join HOST:PORT,…",
             settings.data_dir().display()

@@ -8,6 +8,7 @@ use super::listeners::{InternalPorts, Listeners};
 use super::role::{Applicant, Members, Membership, Role};
 use super::seat::Seat;
 use super::settings::Settings;
+use super::siblings;
 use crate::error::ServerError;
 use crate::parts::memory_shares::MemoryShares;
 use crate::parts::{CHECK_INTERVAL, Composition, Parts, check_engine};
@@ -49,6 +50,7 @@ impl ServerProcess {
         let memory = MemoryShares::of(settings.memory_limit, 1)?;
         let Listeners { peer, gateway, early_http, internal } =
             Listeners::open(&settings).map_err(|error| ServerError::Other(error_chain(&error)))?;
+        siblings::check(&settings)?;
         let folder = Arc::new(ServerFolder::open(settings.data_dir())?);
         let (peer_port, security) = (Tasks::default(), internal.security.clone());
         let (shared, stop) = (Arc::new(internal.shared.clone()), peer_port.cancel.clone());

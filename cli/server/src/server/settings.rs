@@ -13,6 +13,9 @@ use std::path::PathBuf;
 
 /// That of `rangedb-placement`, which the other programs connect to by default.
 const PEER_ADDRESS: &str = "127.0.0.1:8281";
+pub const DEFAULT_PARENT: &str = "data";
+/// The name of a default data folder, up to its peer address.
+pub const DEFAULT_FOLDER: &str = "server";
 
 /// All settings; the flags describe them. `server` sets the addresses, data folders, certificates and log settings of
 /// the parts itself and ignores values for them, except `gateway.advertise`. The member has the region of the node.
@@ -93,10 +96,7 @@ impl Settings {
     }
 
     pub fn data_dir(&self) -> PathBuf {
-        let name = self.peer_address.as_ref().map_or("server".to_owned(), |address| {
-            format!("server-{}", address.replace(['[', ']'], "").replace(':', "-"))
-        });
-        self.data_dir.clone().unwrap_or_else(|| PathBuf::from("data").join(name))
+        self.data_dir.clone().unwrap_or_else(|| default_data_dir(self.peer_address.as_deref()))
     }
 
     pub fn locality(&self) -> String {
@@ -157,6 +157,13 @@ impl Settings {
         };
         Err(ServerError::Usage(problem))
     }
+}
+
+pub fn default_data_dir(peer_address: Option<&str>) -> PathBuf {
+    let name = peer_address.map_or(DEFAULT_FOLDER.to_owned(), |address| {
+        format!("{DEFAULT_FOLDER}-{}", address.replace(['[', ']'], "").replace(':', "-"))
+    });
+    PathBuf::from(DEFAULT_PARENT).join(name)
 }
 
 fn check_reachable(flag: &str, address: &str) -> Result<(), ServerError> {
