@@ -38,6 +38,8 @@ pub struct Expected {
     pub index: Option<Index>,
     pub counter: Option<Counter>,
     pub etcd: Option<EtcdStore>,
+    /// The prefix of a second etcd store, which is closed. From feature level 4 on.
+    pub closed_store: Option<String>,
     pub link: Option<Link>,
     /// The peer addresses of the folders `server-1` to `server-3`.
     #[serde(default)]

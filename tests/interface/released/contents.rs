@@ -44,8 +44,8 @@ pub async fn check(database: Database, expected: &Expected, replicas: usize) -> 
 pub async fn all_entries(client: &Client, expected: &Expected) -> Result<Vec<Entry>> {
     let read = async || Ok(client.range(RangeQuery::all()).await?.try_collect().await?);
     let mut entries: Vec<Entry> = wait::until("all keys are read", LIMIT, read).await?;
-    if let Some(store) = &expected.etcd {
-        entries.retain(|entry| !entry.key.starts_with(store.prefix.as_bytes()));
+    for prefix in expected.etcd.iter().map(|store| &store.prefix).chain(&expected.closed_store) {
+        entries.retain(|entry| !entry.key.starts_with(prefix.as_bytes()));
     }
     Ok(entries)
 }

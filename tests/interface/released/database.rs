@@ -114,7 +114,8 @@ impl Database {
         Self::connect(folders, address, credentials, processes).await
     }
 
-    /// Starts three servers with their first command lines. A seat keeps its peer address, so only one test may call this.
+    /// Starts three servers with their first command lines. A seat keeps its peer address, so only one test may call this
+    /// for an archive.
     pub async fn servers(folders: &Folders) -> Result<Self> {
         let (peers, mut processes) = (&folders.expected.peers, Processes::default());
         let mut address = String::new();

@@ -1,4 +1,5 @@
-//! Folders and backups of the releases with feature levels, c098985, 49b7c6a0 and e2105349 (0.2.0), open unchanged.
+//! Folders and backups of the releases with feature levels open unchanged: c098985, 49b7c6a0, e2105349 (0.2.0) and
+//! 62275bce (0.3.0).
 
 use super::archive::Folders;
 use super::database::{Database, LIMIT, NODE, cli, listening};
@@ -46,11 +47,7 @@ async fn another_engine_joins_a_cluster_of_c098985_only_after_it_is_finalised() 
 
 #[tokio::test]
 async fn the_killed_cluster_of_c098985_opens_whole() -> Result<()> {
-    let copy = Folders::unpack("c098985-cluster")?;
-    stored::check_versions(&copy.path("node-1"), &copy.expected)?;
-    stored::check_open_work(&copy)?;
-    let folders = Folders::unpack("c098985-cluster")?;
-    contents::check(Database::cluster(&folders).await?, &folders.expected, 3).await
+    check_cluster("c098985-cluster").await
 }
 
 #[tokio::test]
@@ -78,11 +75,7 @@ async fn the_encrypted_folders_of_49b7c6a0_open_whole() -> Result<()> {
 
 #[tokio::test]
 async fn the_killed_cluster_of_49b7c6a0_opens_whole() -> Result<()> {
-    let copy = Folders::unpack("49b7c6a0-cluster")?;
-    stored::check_versions(&copy.path("node-1"), &copy.expected)?;
-    stored::check_open_work(&copy)?;
-    let folders = Folders::unpack("49b7c6a0-cluster")?;
-    contents::check(Database::cluster(&folders).await?, &folders.expected, 3).await
+    check_cluster("49b7c6a0-cluster").await
 }
 
 #[tokio::test]
@@ -111,26 +104,76 @@ async fn the_encrypted_folders_of_e2105349_open_whole() -> Result<()> {
 
 #[tokio::test]
 async fn the_killed_cluster_of_e2105349_opens_whole() -> Result<()> {
-    let copy = Folders::unpack("e2105349-cluster")?;
-    stored::check_versions(&copy.path("node-1"), &copy.expected)?;
-    stored::check_open_work(&copy)?;
-    let folders = Folders::unpack("e2105349-cluster")?;
-    contents::check(Database::cluster(&folders).await?, &folders.expected, 3).await
+    check_cluster("e2105349-cluster").await
 }
 
 #[tokio::test]
 async fn the_killed_servers_of_e2105349_open_whole_and_keep_their_seats() -> Result<()> {
-    let folders = Folders::unpack("e2105349-servers")?;
-    let database = Database::servers(&folders).await?;
-    let list = ["--endpoints", &database.address, "admin", "placement", "list"];
-    let members = wait::until("the members are listed", LIMIT, async || cli(&list).await).await?;
-    ensure!(folders.expected.peers.iter().all(|it| members.stdout.contains(it)), "{members:?}");
-    contents::check(database, &folders.expected, 3).await
+    check_servers("e2105349-servers").await
 }
 
 #[tokio::test]
 async fn the_encrypted_backups_of_e2105349_restore_with_their_change_logs() -> Result<()> {
     tokio::try_join!(check_restore("e2105349-cluster"), check_restore("e2105349-dev")).map(drop)
+}
+
+#[tokio::test]
+async fn the_dev_folder_of_62275bce_opens_whole() -> Result<()> {
+    let copy = Folders::unpack("62275bce-dev")?;
+    stored::check_versions(&copy.path("dev/node-1"), &copy.expected)?;
+    stored::check_collected(&copy.path("dev/node-1"), &copy.expected)?;
+    stored::check_window(&copy.path("dev/placement"), &copy.expected)?;
+    check_dev("62275bce-dev").await
+}
+
+#[tokio::test]
+async fn the_folders_of_62275bce_with_other_engines_open_whole() -> Result<()> {
+    tokio::try_join!(check_dev("62275bce-btree"), check_dev("62275bce-memory")).map(drop)
+}
+
+#[tokio::test]
+async fn the_encrypted_folders_of_62275bce_open_whole() -> Result<()> {
+    tokio::try_join!(check_dev("62275bce-encrypted"), check_dev("62275bce-encrypted-btree"))
+        .map(drop)
+}
+
+#[tokio::test]
+async fn the_killed_cluster_of_62275bce_opens_whole() -> Result<()> {
+    check_cluster("62275bce-cluster").await
+}
+
+#[tokio::test]
+async fn the_killed_servers_of_62275bce_open_whole_and_keep_their_seats() -> Result<()> {
+    check_servers("62275bce-servers").await
+}
+
+#[tokio::test]
+async fn the_encrypted_backups_of_62275bce_restore_with_their_change_logs() -> Result<()> {
+    tokio::try_join!(check_restore("62275bce-cluster"), check_restore("62275bce-dev")).map(drop)
+}
+
+#[tokio::test]
+async fn the_unfinished_ingestion_of_62275bce_is_undone_and_repeated() -> Result<()> {
+    let copy = Folders::unpack("62275bce-ingestion")?;
+    stored::check_ingestion_is_undone(&copy.path("dev/node-1"), &copy.expected)?;
+    check_dev("62275bce-ingestion").await
+}
+
+async fn check_cluster(archive: &str) -> Result<()> {
+    let copy = Folders::unpack(archive)?;
+    stored::check_versions(&copy.path("node-1"), &copy.expected)?;
+    stored::check_open_work(&copy)?;
+    let folders = Folders::unpack(archive)?;
+    contents::check(Database::cluster(&folders).await?, &folders.expected, 3).await
+}
+
+async fn check_servers(archive: &str) -> Result<()> {
+    let folders = Folders::unpack(archive)?;
+    let database = Database::servers(&folders).await?;
+    let list = ["--endpoints", &database.address, "admin", "placement", "list"];
+    let members = wait::until("the members are listed", LIMIT, async || cli(&list).await).await?;
+    ensure!(folders.expected.peers.iter().all(|it| members.stdout.contains(it)), "{members:?}");
+    contents::check(database, &folders.expected, 3).await
 }
 
 async fn check_dev(archive: &str) -> Result<()> {

@@ -1,10 +1,11 @@
-//! Checks what only folders from feature level 2 on have: an index, a counter, an etcd store and a link.
+//! Checks what only folders from feature level 2 on have: an index, a counter, etcd stores and a link.
 
 use super::archive::{EtcdStore, Expected, Index};
 use super::database::{CLI, Database, LIMIT, cli, words};
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::Client;
+use rangedb_proto::v1::ListEtcdStoresRequest;
 use rangedb_tests::{child, http, wait};
 use serde_json::{Value, json};
 
@@ -21,6 +22,12 @@ pub async fn check_reads(database: &Database, expected: &Expected) -> Result<()>
             let refused = refused.context("the store serves a client without a login")?;
             ensure!(refused.to_string().contains("user name is empty"), "{refused}");
         }
+    }
+    if let Some(prefix) = &expected.closed_store {
+        let listed = database.client.admin().list_etcd_stores(ListEtcdStoresRequest {}).await?;
+        let stores = listed.into_inner().stores;
+        let store = stores.iter().find(|store| store.prefix == prefix.as_bytes());
+        ensure!(store.is_some_and(|it| it.requires_login && it.awaits_users), "{stores:?}");
     }
     Ok(())
 }

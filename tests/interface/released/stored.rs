@@ -1,4 +1,4 @@
-//! Reads the folder of a stopped node. Only there do old versions still exist, and intents before they are resolved.
+//! Reads the folder of a stopped server. Only there do old versions still exist, and intents before they are resolved.
 
 use super::archive::{Expected, Folders, NODES};
 use anyhow::{Context as _, Result, ensure};
@@ -7,8 +7,10 @@ use rangedb_mvcc::key::encode_key;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::state::{AppliedState, GcCounts, GcState, RangeRecord as _, RangeState};
 use rangedb_mvcc::{ReadContext, TombstoneSet};
+use rangedb_placement::process::recovery::SurvivingState;
 use rangedb_raft_log::{EngineLog, RaftLog as _, RaftLogSettings};
-use rangedb_types::{Span, Timestamp};
+use rangedb_service::encryption::EncryptionSettings;
+use rangedb_types::{FeatureLevel, Span, Timestamp};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -56,6 +58,28 @@ pub fn check_collected(node: &Path, expected: &Expected) -> Result<()> {
     Ok(())
 }
 
+/// Checks what an oracle that has ended in order stores from feature level 4 on.
+pub fn check_window(member: &Path, expected: &Expected) -> Result<()> {
+    let window = SurvivingState::open(member, EncryptionSettings::default())?.state.stored_window();
+    let newest = Timestamp(expected.writes.last().context("there are writes")?.version);
+    ensure!(window.lead_ms.is_some() && window.unused_from > Some(newest), "{window:?}");
+    Ok(())
+}
+
+/// Checks that opening the engine removes the keys of an unfinished ingestion, which are in one of its table files.
+pub fn check_ingestion_is_undone(node: &Path, expected: &Expected) -> Result<()> {
+    let engine = engine(node)?;
+    let (data, tombstones) = (engine.snapshot(), TombstoneSet::empty());
+    let before = expected.only_in_logs_after.context("there is an ingestion")?;
+    let ingested: Vec<_> = expected.writes.iter().filter(|it| it.version > before).collect();
+    ensure!(!ingested.is_empty());
+    for key in ingested.into_iter().map(|write| &write.key) {
+        let read = rangedb_mvcc::get(&*data, &tombstones, key.as_bytes(), ReadContext::LATEST)?;
+        assert_eq!(read, None, "{key}");
+    }
+    Ok(())
+}
+
 /// Checks that the nodes were killed in the states that `write_folders.py` aims at.
 pub fn check_open_work(folders: &Folders) -> Result<()> {
     for name in NODES {
@@ -67,6 +91,9 @@ pub fn check_open_work(folders: &Folders) -> Result<()> {
         // The first node was stopped during this prewrite, and has not applied it.
         if name != "node-1" {
             assert_eq!(intent("m/committed")?.primary, b"a/committed");
+            if folders.expected.level >= FeatureLevel::FOURTH {
+                assert_eq!(intent("m/sum")?.sum.context("no expiring sum")?.value, b"42");
+            }
         }
         assert!(intent("t/locked")?.pessimistic);
         let data = engine.snapshot();

@@ -7,8 +7,10 @@
 
 The result is COMMIT-dev.tar.gz and COMMIT-cluster.tar.gz beside this file, each with an `expected.json`. From feature
 level 2 on there is also an archive for each other way to store data, and from level 3 on COMMIT-servers.tar.gz with
-the folders of `rangedb-cli server`. The archives of a commit are written once: they stand for the data that its users
-have. The keys and passwords in them protect nothing else.
+the folders of `rangedb-cli server`. From level 4 on there is COMMIT-ingestion.tar.gz, which needs gdb.
+
+The archives of a commit are written once: they stand for the data that its users have.
+The keys and passwords in them protect nothing else.
 """
 
 import argparse
@@ -18,6 +20,7 @@ import json
 import secrets
 import shutil
 import signal
+import ssl
 import subprocess
 import sys
 import tarfile
@@ -26,6 +29,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -48,6 +52,9 @@ STORAGES = {
     "encrypted-btree": ("btree", True),
 }
 ETCD_STORE = "w/etcd/"
+CLOSED_STORE = "w/closed/"
+# With values of 1,000 bytes, these are two runs, and the second is large enough for a table file.
+INGESTED_KEYS = 3600
 # Garbage collection stores its counts for ranges with more than 256 records.
 COUNTED_KEYS = 300
 # The fields that etcd's JSON has in base64.
@@ -67,6 +74,7 @@ class Database:
         self.has_levels = "login" in self.run("--help")
         self.has_second_level = "incr" in self.run("--help")
         self.has_third_level = "servers" in self.run("admin", "--help").split()
+        self.has_fourth_level = self.has_third_level and "--open" in self.run("admin", "etcd", "create", "--help")
 
     def start(self, name: str, program: str, *arguments: str) -> None:
         self.processes[name] = Process(self.work, name, self.programs / program, *arguments, env=self.environment)
@@ -98,6 +106,14 @@ class Database:
     def put(self, key: str, value: str, ttl_seconds: int | None = None) -> None:
         ttl = ["--ttl", f"{ttl_seconds}s"] if ttl_seconds else []
         self.record({key: value}, self.json("put", key, value, *ttl), ttl_seconds)
+
+    def post(self, path: str, body: object) -> Any:
+        """Calls the REST API of a cluster with TLS."""
+        context = ssl.create_default_context(cafile=self.work / "certs/ca.crt")
+        headers = {"Authorization": f"Bearer {self.environment['RANGEDB_API_KEY']}", "Content-Type": "application/json"}
+        request = urllib.request.Request(f"https://{address(100)}/{path}", json.dumps(body).encode(), headers)
+        with urllib.request.urlopen(request, context=context) as answer:
+            return json.load(answer)
 
     def batch(self, changes: dict[str, str]) -> None:
         self.record(dict(changes), self.json("batch", "put", *(it for pair in changes.items() for it in pair)))
@@ -181,6 +197,23 @@ def call_etcd(path: str, **fields: object) -> Any:
         return json.load(answer)
 
 
+def require_etcd_login() -> None:
+    call_etcd("auth/user/add", name="root", password=PASSWORD)
+    call_etcd("auth/user/grant", user="root", role="root")
+    call_etcd("auth/enable")
+
+
+def write_closed_store(db: Database, flags: list[str]) -> None:
+    """A store on the prefix of a removed one that required a login. `dev` serves one store, so it runs for this one."""
+    start_dev(db, 0, *(CLOSED_STORE if it == ETCD_STORE else it for it in flags))
+    require_etcd_login()
+    db.run("admin", "etcd", "remove", CLOSED_STORE)
+    db.run("admin", "etcd", "create", CLOSED_STORE)
+    db.expected["closed_store"] = CLOSED_STORE
+    db.processes["dev"].stop()
+    db.processes["dev"].log.unlink()
+
+
 def write_etcd_store(db: Database) -> None:
     lease = int(call_etcd("lease/grant", TTL=TEN_YEARS_SECONDS)["ID"])
     for key, value in (("changed", "first"), ("deleted", "soon gone"), ("changed", "second")):
@@ -189,9 +222,7 @@ def write_etcd_store(db: Database) -> None:
     call_etcd("kv/deleterange", key="deleted")
     db.expected["etcd"] = {"prefix": ETCD_STORE, "kvs": call_etcd("kv/range", key="\0", range_end="\0")["kvs"]}
     if db.has_third_level:
-        call_etcd("auth/user/add", name="root", password=PASSWORD)
-        call_etcd("auth/user/grant", user="root", role="root")
-        call_etcd("auth/enable")
+        require_etcd_login()
         db.expected["etcd"]["root_password"] = PASSWORD
 
 
@@ -260,6 +291,8 @@ def write_dev(db: Database, engine: str = "rocksdb", is_encrypted: bool = False)
         (db.data / "master.keys").touch(0o600)
         (db.data / "master.keys").write_text(secrets.token_hex(32) + "\n")
         flags += ["--encryption-key-file", str(db.data / "master.keys")]
+    if db.has_fourth_level:
+        write_closed_store(db, flags)
     start_dev(db, 0, *flags)
     is_default = engine == "rocksdb" and not is_encrypted
     if db.has_third_level and is_default:
@@ -275,6 +308,34 @@ def write_dev(db: Database, engine: str = "rocksdb", is_encrypted: bool = False)
     lock_without_commit(db, "a/one", "t/locked")
     db.signal("dev", signal.SIGTERM)
     db.processes["dev"].process.wait(WAIT_SECONDS)
+
+
+def write_ingestion(db: Database) -> None:
+    """gdb kills `dev` after the ingestion of an import's table file, and before the rest of its batch is written."""
+    # The engine calls this function between the two steps, and nowhere else.
+    steps = ("rbreak rangedb_engine.*WriteBatch.*without", "handle SIGPIPE nostop", "run", "kill")
+    gdb = ["gdb", "-batch", "-iex=set debuginfod enabled off", *(f"-ex={it}" for it in steps), "--args"]
+    dev = [db.programs / "rangedb-cli", "dev", "--data-dir", db.data / "dev", *listen(0)]
+    db.processes["dev"] = Process(db.work, "dev", *gdb, *dev, env=db.environment)
+    db.processes["dev"].wait_for_ready_line()
+    write_history(db)
+    rows, file = {f"z/{number:04}": "ingested, " * 100 for number in range(INGESTED_KEYS)}, db.work / "rows.jsonl"
+    file.write_text("".join(json.dumps({"key": key, "value": value}) + "\n" for key, value in rows.items()))
+    db.start("import", "rangedb-cli", "import", str(file))
+    db.processes["dev"].process.wait(WAIT_SECONDS)
+    db.kill()
+
+    # The import got no answer, so the released program tells its versions from a copy of the folder.
+    copy = Database(db.programs, db.work / "copy")
+    shutil.copytree(db.data / "dev", copy.data / "dev", ignore=shutil.ignore_patterns(*LEFT_OUT))
+    try:
+        start_dev(copy, 0)
+        entries = [json.loads(it) for it in copy.run("--output", "json", "range", "--prefix", "z/").splitlines()]
+    finally:
+        copy.kill()
+    for (key, value), entry in zip(rows.items(), entries, strict=True):
+        db.record({key: value}, entry)
+    db.expected["only_in_logs_after"] = int(entries[0]["version"])
 
 
 def start_cluster(db: Database) -> None:
@@ -333,6 +394,18 @@ def write_backup(db: Database) -> None:
         db.run("admin", "backup", "cancel", job["job_id"])
 
 
+def commit_in_two_ranges(db: Database) -> None:
+    puts = {"a/committed": "primary", "m/committed": "only an intent " * 100}
+    if not db.has_fourth_level:
+        db.batch(puts)
+        return
+    # The increment of a key that expires has an intent with a format of its own.
+    writes = [{"op": "put", "key": key, "value": value} for key, value in puts.items()]
+    answer = db.post("batch", {"writes": [*writes, {"op": "increment", "key": "m/sum", "by": 2}]})
+    db.record(dict(puts), answer)
+    db.record({"m/sum": "42"}, answer, TEN_YEARS_SECONDS)
+
+
 def leave_open_intents(db: Database) -> None:
     """Stops nodes at chosen moments of transactions. Node N leads range N."""
     for number, listed in zip(itertools.cycle((1, 2, 3)), db.ranges()):
@@ -340,16 +413,16 @@ def leave_open_intents(db: Database) -> None:
             transfer = ["admin", "ranges", "transfer-leader", listed["range_id"], "--to", number, "--wait"]
             db.run("--timeout", "60s", *transfer)
     db.batch({"a/route": "known", "m/route": "known", "t/route": "known"})
+    if db.has_fourth_level:
+        db.put("m/sum", "40", TEN_YEARS_SECONDS)
     lock_without_commit(db, "a/one", "t/locked")
     if [it["leader_node_id"] for it in db.ranges()[:3]] != [1, 2, 3]:
         raise RuntimeError("a leader has changed; run the script again")
 
     # The second key is prewritten while the primary waits. Its leader is stopped before the commit reaches it.
     db.signal("node-1", signal.SIGSTOP)
-    committed = {"a/committed": "primary", "m/committed": "only an intent " * 100}
-    words = [it for pair in committed.items() for it in pair]
-    command = [db.programs / "rangedb-cli", "--output", "json", "batch", "put", *words]
-    with subprocess.Popen(command, env=db.environment, stdout=subprocess.PIPE) as batch:
+    with ThreadPoolExecutor() as threads:
+        batch = threads.submit(commit_in_two_ranges, db)
         time.sleep(1)
         if db.has_third_level:
             # A follower learns that the intent is committed with the next append. The stopped node gets neither.
@@ -357,7 +430,7 @@ def leave_open_intents(db: Database) -> None:
             db.expected["undecided"].append("m/carrier")
         db.signal("node-2", signal.SIGSTOP)
         db.signal("node-1", signal.SIGCONT)
-        db.record(dict(committed), json.loads(batch.communicate()[0]))
+        batch.result()
     # The primary is prewritten, and the second key never is.
     fail(db, "batch", "put", "a/abandoned", "never committed", "m/abandoned", "never committed")
 
@@ -401,7 +474,9 @@ def write_cluster(db: Database) -> None:
 
 def write_servers(db: Database) -> None:
     """A single server that has grown to three seats, with a preferred region. All are killed."""
-    peers = [address(40 + number) for number in range(3)]
+    # Seats keep their addresses, and the tests of two releases may run at the same time.
+    first = 50 if db.has_fourth_level else 40
+    peers = [address(first + number) for number in range(3)]
     for number, peer in enumerate(peers):
         name, role = f"server-{number + 1}", ["--join", peers[0]] if number else ["--cluster-init"]
         own = ["--peer-address", peer, "--client-address", address(number), "--http-listen", address(100 + number)]
@@ -457,6 +532,8 @@ def main() -> None:
     probe = Database(arguments.programs.resolve(), work / "probe")
     if not arguments.refused and probe.has_third_level:
         writers["servers"] = write_servers
+    if not arguments.refused and probe.has_fourth_level:
+        writers["ingestion"] = write_ingestion
     if not arguments.refused and probe.has_second_level:
         writers |= {kind: partial(write_dev, engine=it[0], is_encrypted=it[1]) for kind, it in STORAGES.items()}
     for kind, write in writers.items():
