@@ -192,6 +192,28 @@ async fn status_and_doctor_name_a_slow_disk() -> Result<()> {
     Ok(())
 }
 
+/// The stall begins after the survivor has measured its disk, and before it campaigns.
+#[tokio::test(flavor = "multi_thread")]
+async fn placement_elects_a_leader_although_a_survivor_stalls_in_the_election() -> Result<()> {
+    for round in 0..rangedb_tests::rounds(1) {
+        let folder = tempfile::tempdir()?;
+        let (mut servers, delays, client) = start_servers(folder.path()).await?;
+        let leader = admin::placement_leader(&client).await?;
+        servers.sort_by_key(|server| server.peer == leader);
+        servers[2].child()?.kill()?;
+        wait::let_run(Duration::from_millis(850)).await;
+        let survivor = servers[round % 2].child()?.id();
+        delays.set(survivor, Duration::from_millis(440))?;
+        wait::let_run(Duration::from_secs(2)).await;
+        delays.set(survivor, Duration::ZERO)?;
+        let ended = Instant::now();
+        client.put("a", "v").await.with_context(|| format!("round {round}"))?;
+        speed::at_most("the first write after the stall", ended.elapsed(), TAKEOVER_TIME_MAX)?;
+        servers[..2].iter().try_for_each(|server| server.check_log(UNDER_FAULTS))?;
+    }
+    Ok(())
+}
+
 /// Waits until the server or node at this address leads nothing, and both ranges accept writes.
 async fn expect_takeover(client: &Client, address: &str) -> Result<()> {
     let began = Instant::now();

@@ -3,6 +3,9 @@
 //! That timeout cannot exceed the leader's lease, and each new election asks for another sync. So with slow disks the
 //! member first sends the request of its next term itself, and waits until a majority has stored the vote. openraft's
 //! own request then needs no sync. Only the answers to that one count, so safety does not depend on this module.
+//!
+//! Invariant: a member begins no campaign while its own election is open. The early request for the next term would
+//! depose it if it won.
 
 use super::core::Core;
 use super::types::Vote;
@@ -11,8 +14,8 @@ use futures::stream::FuturesUnordered;
 use openraft::error::Fatal;
 use openraft::network::{RPCOption, RaftNetwork as _, RaftNetworkFactory as _};
 use openraft::raft::VoteRequest;
-use rangedb_types::PlacementId;
 use rangedb_types::slow_disk::{SLOW_SYNC, STALL_MAX};
+use rangedb_types::{PlacementId, planted};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -20,14 +23,18 @@ use tokio::time::{Instant, sleep, timeout};
 /// A voter may have to finish another write before it stores its vote.
 const VOTES_TIMEOUT: Duration = STALL_MAX.saturating_mul(2);
 
-/// Campaigns. `voters` are the others that have just answered. With slow disks it returns only when the election has
-/// ended, and other members do not campaign meanwhile.
+/// Campaigns. `voters` are the others that have just answered. Returns when the election has ended. With slow
+/// disks, other members do not campaign meanwhile.
 pub(super) async fn campaign(
     core: &Core,
     voters: BTreeSet<PlacementId>,
 ) -> Result<(), Fatal<PlacementId>> {
     if voters.is_empty() || core.sync_time() < SLOW_SYNC {
-        return core.raft.trigger().elect().await;
+        core.raft.trigger().elect().await?;
+        if planted!("campaigns-overlap") {
+            return Ok(());
+        }
+        return is_elected(core).await.map(drop);
     }
     let _campaigning = core.slow_elections.token();
     let (before, _) = core.vote_and_membership().await?;
@@ -39,7 +46,7 @@ pub(super) async fn campaign(
     }
     // Also without a majority, because openraft learns of higher terms only from the answers to its own requests.
     core.raft.trigger().elect().await?;
-    if is_elected(core, vote).await? {
+    if is_elected(core).await? {
         // The leader and then its followers each store the committed vote and the first entry of the term.
         let deadline = Instant::now() + core.tuning.election_timeout_max + core.disk_delay() * 2;
         while !core.has_live_leader() && core.newest_vote.is(&vote) && Instant::now() < deadline {
@@ -78,12 +85,12 @@ async fn request_votes(core: &Core, vote: Vote, voters: BTreeSet<PlacementId>) -
 }
 
 /// Waits for the answers to openraft's requests, which it sends when it has stored its own vote.
-async fn is_elected(core: &Core, vote: Vote) -> Result<bool, Fatal<PlacementId>> {
+async fn is_elected(core: &Core) -> Result<bool, Fatal<PlacementId>> {
     let mut deadline = None;
     loop {
         let (own, _) = core.vote_and_membership().await?;
         let deadline = *deadline.get_or_insert(Instant::now() + core.tuning.election_timeout_min);
-        if own.leader_id != vote.leader_id {
+        if own.leader_id.voted_for() != Some(core.own.id) {
             return Ok(false);
         }
         if own.committed || Instant::now() >= deadline {

@@ -3,7 +3,7 @@
 use super::callers::{Callers, MEMBER_KEPT};
 use super::contacts::Contacts;
 use super::identity::Identity;
-use super::types::{LogId, Member, RaftError, TypeConfig};
+use super::types::{LogId, Member, RaftError, TypeConfig, Vote};
 use super::watchdog::Watchdog;
 use super::write_times::WriteTimes;
 use crate::state::StoreId;
@@ -18,7 +18,7 @@ use rangedb_folder_check::FolderCheck;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::consensus_client::ConsensusClient;
 use rangedb_service::grpc::{self, PeerChannel, ProcessKind, Security};
-use rangedb_types::PlacementId;
+use rangedb_types::{PlacementId, planted};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::HashMap;
@@ -307,6 +307,19 @@ impl Peer {
     }
 }
 
+/// Turns a vote for the sender in a later term than `sent`, which `election` has requested early, into a vote for no
+/// member. openraft steps down for that one, and the member campaigns again. It would adopt a vote for itself without
+/// stepping down, and then neither have followers nor accept the command to campaign.
+fn without_early_vote(answered: Vote, sent: &Vote) -> Vote {
+    let (theirs, own) = (answered.leader_id, sent.leader_id);
+    let is_early = theirs.term > own.term && theirs.voted_for() == own.voted_for();
+    if is_early && !planted!("campaigns-overlap") {
+        Vote::new(theirs.term, PlacementId(0))
+    } else {
+        answered
+    }
+}
+
 impl RaftNetwork<TypeConfig> for Peer {
     /// openraft cancels an append after one heartbeat interval, and repeats it with all entries that it has by then. A
     /// member with a slow disk would never answer in time. So the repetition has no further entries, and needs no sync.
@@ -325,6 +338,9 @@ impl RaftNetwork<TypeConfig> for Peer {
         self.unanswered = None;
         Ok(match answer {
             AppendEntriesResponse::Success if is_cut => AppendEntriesResponse::PartialSuccess(last),
+            AppendEntriesResponse::HigherVote(vote) => {
+                AppendEntriesResponse::HigherVote(without_early_vote(vote, &rpc.vote))
+            }
             answer => answer,
         })
     }
@@ -334,7 +350,8 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: InstallSnapshotRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<InstallSnapshotResponse<PlacementId>, CallError<InstallSnapshotError>> {
-        self.call(Call::Snapshot, &rpc).await
+        let InstallSnapshotResponse { vote } = self.call(Call::Snapshot, &rpc).await?;
+        Ok(InstallSnapshotResponse { vote: without_early_vote(vote, &rpc.vote) })
     }
 
     async fn vote(
@@ -342,7 +359,8 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: VoteRequest<PlacementId>,
         _option: RPCOption,
     ) -> Result<VoteResponse<PlacementId>, CallError<openraft::error::Infallible>> {
-        self.call(Call::Vote, &rpc).await
+        let answer: VoteResponse<_> = self.call(Call::Vote, &rpc).await?;
+        Ok(VoteResponse { vote: without_early_vote(answer.vote, &rpc.vote), ..answer })
     }
 
     fn backoff(&self) -> Backoff {

@@ -33,6 +33,18 @@ fn may_campaign(
     configs.iter().all(quorum) && !answers.values().any(|has_live_leader| *has_live_leader)
 }
 
+/// True if every quorum of the members that have answered has a longer log than this member's. Its campaign would
+/// probably fail, and its higher term would spoil that of a member which can win. A longer log may be of an older term,
+/// so this only delays a campaign, by one election timeout.
+fn is_behind(
+    (own, last_log_index): (PlacementId, u64),
+    configs: &[BTreeSet<PlacementId>],
+    answers: &BTreeMap<PlacementId, ProbeResponse>,
+) -> bool {
+    let granting = answers.iter().filter(|(_, answer)| answer.last_log_index <= last_log_index);
+    !may_campaign(own, configs, &granting.map(|(id, _)| (*id, false)).collect())
+}
+
 /// The voter sets, while this member is a voter and does not lead.
 fn voters(core: &Core) -> Option<Vec<BTreeSet<PlacementId>>> {
     let metrics = core.raft.server_metrics();
@@ -76,11 +88,16 @@ pub(super) async fn run(core: Arc<Core>) {
         let unreached_delay = tuning.election_timeout_max * UNREACHED_TIMEOUTS;
         let has_leader = answers.iter().map(|(id, answer)| (*id, answer.leader_alive)).collect();
         let could_win = still_no_leader && may_campaign(core.own.id, &configs, &has_leader);
+        let waited = quorum_since.map_or(Duration::ZERO, |since: Instant| since.elapsed());
+        let log = (core.own.id, core.raft.metrics().borrow().last_log_index.unwrap_or_default());
         let defers = could_win
             && !others.is_empty()
-            && quorum_since.is_none_or(|since: Instant| since.elapsed() < unreached_delay)
-            && (!core.network.is_reached() || !core.better_called(&answers).await.is_empty());
+            && waited < unreached_delay
+            && ((waited < tuning.election_timeout_max && is_behind(log, &configs, &answers))
+                || !core.network.is_reached()
+                || !core.better_called(&answers).await.is_empty());
         quorum_since = could_win.then(|| quorum_since.unwrap_or_else(Instant::now));
+        let began = Instant::now();
         let pause = if could_win && !defers {
             tracing::info!(reachable = answers.len() + 1, "no leader; starting an election");
             CAMPAIGNS.inc();
@@ -92,7 +109,7 @@ pub(super) async fn run(core: Arc<Core>) {
             tuning.heartbeat
         };
         jitter = SystemRandom.jitter(spread);
-        not_before = Instant::now() + pause + jitter;
+        not_before = Instant::now().max(began + pause) + jitter;
     }
 }
 
@@ -128,6 +145,17 @@ mod tests {
         assert!(campaigns_with(&[&[1, 2, 3]], &[(2, false)]));
         assert!(campaigns_with(&[&[1, 2, 3]], &[(2, false), (3, false)]));
         assert!(!campaigns_with(&[&[1, 2, 3]], &[(2, false), (3, true)]), "one has a live leader");
+    }
+
+    #[test]
+    fn a_member_is_behind_only_if_it_needs_the_vote_of_a_longer_log() {
+        let is_behind_of = |indexes: &[u64]| {
+            let answer = |&last_log_index| ProbeResponse { last_log_index, ..Default::default() };
+            let answers = (2..).map(PlacementId).zip(indexes.iter().map(answer)).collect();
+            is_behind((PlacementId(1), 7), &[set(&[1, 2, 3])], &answers)
+        };
+        assert!(is_behind_of(&[8]) && is_behind_of(&[8, 9]));
+        assert!(!is_behind_of(&[7]) && !is_behind_of(&[8, 6]));
     }
 
     #[test]

@@ -1,7 +1,10 @@
 //! A leader that is alive but makes no progress is replaced, and catches up afterwards.
 
-use super::harness::{LIMIT, Quorum, soon, until};
+use super::harness::{LIMIT, Quorum, pause, soon, until};
+use crate::consensus::types::{LogId, Vote};
 use crate::state::Command;
+use openraft::raft::VoteRequest;
+use rangedb_types::PlacementId;
 use std::sync::{Arc, mpsc};
 
 async fn expect_replacement(quorum: Quorum, stalled: u64, release: mpsc::Sender<()>) {
@@ -46,4 +49,28 @@ async fn a_leader_that_cannot_apply_is_replaced() {
     is_blocked.await.unwrap();
     tokio::spawn(async move { member.propose(Command::AllocateIds { count: 1 }, soon()).await });
     expect_replacement(quorum, leader, release).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_meets_its_own_early_vote_steps_down() {
+    let quorum = Quorum::formed(1..=2).await;
+    let id = quorum.leader().await;
+    let [leader, follower] = [id, 3 - id].map(|id| quorum.consensus(id).core.raft.clone());
+    let early = Vote::new(1000, PlacementId(id));
+    // The follower grants the vote when the lease of its leader has ended.
+    leader.runtime_config().heartbeat(false);
+    follower.runtime_config().heartbeat(false);
+    let last_log_id = Some(LogId::new(early.leader_id, 1000));
+    let deadline = soon();
+    while !follower.vote(VoteRequest::new(early, last_log_id)).await.unwrap().vote_granted {
+        assert!(tokio::time::Instant::now() < deadline, "the vote is not granted");
+        pause().await;
+    }
+    leader.runtime_config().heartbeat(true);
+    follower.runtime_config().heartbeat(true);
+    let learned = || Some(leader.metrics().borrow().clone()).filter(|it| it.current_term >= 1000);
+    let metrics = until("the leader learns of the term", learned).await;
+    assert!(metrics.vote.committed || !metrics.state.is_leader(), "{metrics}");
+    quorum.allocate().await;
+    quorum.shutdown().await;
 }
