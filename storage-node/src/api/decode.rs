@@ -4,12 +4,12 @@ use super::fields::{invalid, key, span};
 use super::metrics::Kind;
 use super::reservations::{ReserveStep, excludes_step};
 use super::turns::TurnStep;
-use crate::execution::RequestError;
 use crate::execution::keyspaces::{KeyspaceAdmission, KeyspaceTable, LedRange};
 use crate::execution::read::{HistoryOptions, LogCursor, QueryOptions, ReadAt};
 use crate::execution::state::ReservedSpans;
 use crate::execution::txn::{TransactionStep, span_of_keys};
 use crate::execution::write::{WriteIdentity, WriteOperation, WritePolicy};
+use crate::execution::{RequestError, Target};
 use bytes::Bytes;
 use rangedb_mvcc::counter::NUMBER_BYTES_MAX;
 use rangedb_mvcc::history::Position;
@@ -91,17 +91,29 @@ impl DataOperation {
         }
     }
 
+    /// Refuses new data while the disks are full. A write that may be applied already is refused later, after the search
+    /// for it.
+    pub(super) fn check_disk_space(&self, target: &Target) -> Result<(), RequestError> {
+        match target.check_disk_space() {
+            Err(_) if self.write_identity().is_some_and(|it| it.needs_lookup(target)) => Ok(()),
+            checked => checked,
+        }
+    }
+
+    const fn write_identity(&self) -> Option<&WriteIdentity> {
+        match self {
+            Self::Write { identity, .. } | Self::Increment { identity, .. } => Some(identity),
+            _ => None,
+        }
+    }
+
     /// Applies the rules of key spaces to all puts: sets the default time to live, and reserves space for new data.
     pub(super) fn apply_keyspaces(
         &mut self,
         keyspaces: &KeyspaceTable,
         range: LedRange,
     ) -> Result<Option<Arc<KeyspaceAdmission>>, RequestError> {
-        let is_retry = matches!(
-            self,
-            Self::Write { identity, .. } | Self::Increment { identity, .. } if identity.retry
-        );
-        keyspaces.admit(range, is_retry, |data| match self {
+        keyspaces.admit(range, self.write_identity().is_some(), |data| match self {
             Self::Write { operation: WriteOperation::Put { key, value, ttl_ms, .. }, .. } => {
                 match value {
                     Some(value) => data.put(key, value, ttl_ms),

@@ -316,7 +316,7 @@ impl RequestDispatcher {
             return Err(RESERVED);
         }
         if operation.adds_data() {
-            target.check_disk_space()?;
+            operation.check_disk_space(&target)?;
             target.keyspaces =
                 operation.apply_keyspaces(&self.states.keyspaces, target.led_range())?;
         }

@@ -175,6 +175,13 @@ impl Target {
         }
     }
 
+    /// Refuses new data for which the disks or its key space have no room. Call it once no applied attempt of the write
+    /// was found. `renewed_bytes` is the size of a value that is stored again.
+    pub fn confirm_room(&self, renewed_bytes: u64) -> Result<(), RequestError> {
+        self.check_disk_space()?;
+        self.keyspaces.as_ref().map_or(Ok(()), |admission| admission.confirm(renewed_bytes))
+    }
+
     /// The error that carries the current descriptors of `span`.
     pub fn epoch_mismatch(&self, span: &Span) -> RequestError {
         RequestError::EpochMismatch { ranges: self.parts.replicas.overlapping(span) }

@@ -41,7 +41,7 @@ impl NewData<'_> {
 
 /// The bytes that a request has reserved in key spaces. Keep this value until the request is applied or has failed.
 pub struct KeyspaceAdmission {
-    /// The bytes reserved in each key space. `None` if a key space is full but the request is a retry, whose refusal is
+    /// The bytes reserved in each key space. `None` if a key space is full but the request has an id. Its refusal is
     /// left to [`Self::confirm`].
     reservations: Option<Vec<KeyspaceReservation>>,
     /// If the request renews a time to live: the key's key space. The renewal writes the present value again, whose
@@ -50,10 +50,14 @@ pub struct KeyspaceAdmission {
 }
 
 impl KeyspaceAdmission {
-    /// Completes the admission once no earlier attempt of the write was found: a retry into a full key space is refused
+    pub const fn has_room(&self) -> bool {
+        self.reservations.is_some()
+    }
+
+    /// Completes the admission once no earlier attempt of the write was found: a write into a full key space is refused
     /// here. `renewed_bytes` is the size of a value that is stored again.
     pub fn confirm(&self, renewed_bytes: u64) -> Result<(), RequestError> {
-        if self.reservations.is_none() {
+        if !self.has_room() {
             return Err(RequestError::KeyspaceFull);
         }
         self.renewed.as_ref().map_or(Ok(()), |keyspace| keyspace.admit_renewal(renewed_bytes))
@@ -63,12 +67,12 @@ impl KeyspaceAdmission {
 impl KeyspaceTable {
     /// Reserves room in key spaces for the puts that `collect` adds.
     ///
-    /// Returns `None` if no byte limit applies to those puts. A retry into a full key space is refused later, by
+    /// Returns `None` if no byte limit applies to those puts. A full key space refuses a write with an id later, in
     /// [`KeyspaceAdmission::confirm`], because an earlier attempt may have been applied.
     pub fn admit(
         &self,
         range: LedRange,
-        is_retry: bool,
+        has_request_id: bool,
         collect: impl FnOnce(&mut NewData<'_>),
     ) -> Result<Option<Arc<KeyspaceAdmission>>, RequestError> {
         if self.is_empty() {
@@ -83,7 +87,7 @@ impl KeyspaceTable {
         let reserved: Result<Vec<_>, _> =
             added.iter().map(|(keyspace, bytes)| self.reserve(keyspace, range, *bytes)).collect();
         let reservations = match reserved {
-            Err(RequestError::KeyspaceFull) if is_retry => None,
+            Err(RequestError::KeyspaceFull) if has_request_id => None,
             reserved => Some(reserved?),
         };
         Ok(Some(Arc::new(KeyspaceAdmission { reservations, renewed })))

@@ -7,6 +7,7 @@
 //! * Two overlapping latches are held at the same time only if both are shared or both are read latches.
 //! * A latch waits only for overlapping latches that were requested earlier. A request takes one latch, of any number
 //!   of parts. So there is neither deadlock nor starvation, in any mode.
+//! * Two copies of one request never hold their latches at the same time.
 //! * Dropping a latch releases it, whether it is held or still waits.
 //! * Reads take no latch. They wait for [`Writers`], which delays no write.
 
@@ -18,7 +19,7 @@ pub use scope::{Mode, Part, ReadKeys, Scope};
 use super::error::RequestError;
 use parking_lot::Mutex;
 use rangedb_service::traces::TraceSpan;
-use rangedb_types::invariant;
+use rangedb_types::{RequestId, invariant, planted};
 use smallvec::SmallVec;
 use std::sync::Arc;
 use table::{LatchTable, Ticket};
@@ -56,7 +57,19 @@ impl Latches {
         let parts = parts.into();
         let queued = self.table.lock().enqueue(parts.as_slice(), WAITING_MAX);
         let (ticket, granted) = queued.ok_or(TOO_MANY_WAITING)?;
-        Ok(Latch { ticket, parts, granted, table: Arc::clone(&self.table) })
+        Ok(Latch { ticket, parts, granted, sharing: None, table: Arc::clone(&self.table) })
+    }
+
+    /// Adds a shared latch for a request. While a copy of the request has one, it adds an exclusive latch instead, which
+    /// waits for the outcome of that copy.
+    pub fn enqueue_shared(&self, scope: Scope, id: RequestId) -> Result<Latch, RequestError> {
+        let mut table = self.table.lock();
+        let is_alone = !table.sharing.contains(&id) || planted!("copies-share-a-latch");
+        let mode = if is_alone { Mode::Shared } else { Mode::Exclusive };
+        let (parts, sharing) = (Parts::from([Part { scope, mode }]), is_alone.then_some(id));
+        let (ticket, granted) = table.enqueue(&parts, WAITING_MAX).ok_or(TOO_MANY_WAITING)?;
+        table.sharing.extend(sharing);
+        Ok(Latch { ticket, parts, granted, sharing, table: Arc::clone(&self.table) })
     }
 
     /// The requests that may be writing these keys now.
@@ -120,6 +133,8 @@ pub struct Latch {
     parts: Parts,
     /// Resolves when the latch is granted; `None` once it is held.
     granted: Option<oneshot::Receiver<()>>,
+    /// The request that this latch has added to `LatchTable::sharing`.
+    sharing: Option<RequestId>,
     table: Arc<Mutex<LatchTable>>,
 }
 
@@ -148,7 +163,12 @@ impl Latch {
 
 impl Drop for Latch {
     fn drop(&mut self) {
-        let freed = self.table.lock().release(self.ticket, self.parts.as_slice());
+        let mut table = self.table.lock();
+        if let Some(id) = &self.sharing {
+            table.sharing.remove(id);
+        }
+        let freed = table.release(self.ticket, self.parts.as_slice());
+        drop(table);
         // Waiters are woken outside the table's lock, because a woken task may drop its latch on this thread.
         for waiter in freed {
             // The waiter may have been dropped meanwhile; it releases its latch itself.

@@ -7,9 +7,9 @@
 
 use super::scope::{Mode, Part, ReadKeys, Scope};
 use bytes::Bytes;
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use futures::future::{FutureExt as _, Shared};
-use rangedb_types::Span;
+use rangedb_types::{RequestId, Span};
 use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::oneshot;
 
@@ -95,6 +95,8 @@ pub(super) struct LatchTable {
     awaited: HashMap<Ticket, (oneshot::Sender<()>, Release)>,
     /// How many latches were granted so far.
     grants: u64,
+    /// The requests that have a shared latch, held or waiting.
+    pub(super) sharing: HashSet<RequestId>,
 }
 
 type Enqueued = (Ticket, Option<oneshot::Receiver<()>>);
@@ -104,6 +106,7 @@ impl LatchTable {
         self.keys.shrink_to_fit();
         self.waiting.shrink_to_fit();
         self.awaited.shrink_to_fit();
+        self.sharing.shrink_to_fit();
     }
 
     #[cfg(test)]

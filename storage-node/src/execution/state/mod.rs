@@ -6,6 +6,7 @@ mod conflict_counts;
 mod intent_table;
 mod lock_waits;
 mod range_metadata;
+mod recent_requests;
 mod recent_transactions;
 mod timestamp_gate;
 mod traffic;
@@ -18,6 +19,7 @@ pub use conflict_counts::ConflictCounts;
 pub use intent_table::{IntentChange, IntentLoad, IntentTable};
 pub use lock_waits::{LockWaitGuard, LockWaitQueues};
 pub use range_metadata::{RangeMetadata, RangeMetadataCache};
+pub use recent_requests::RecentRequests;
 pub use recent_transactions::RecentTransactions;
 pub use timestamp_gate::{InFlightWrite, TimestampGate, TimestampGateError};
 pub use traffic::{Traffic, TrafficTotals};
@@ -58,6 +60,8 @@ pub struct ExecutionState {
     pub write_guards: Arc<WriteGuards>,
     /// The node's conflict counts, which all replicas share.
     pub conflicts: Arc<ConflictCounts>,
+    /// The node's latest request ids, which all replicas share.
+    pub recent_requests: Arc<RecentRequests>,
     /// Set by requests, cleared by [`ExecutionStates::trim`].
     is_used: AtomicBool,
 }
@@ -87,6 +91,7 @@ impl ExecutionState {
             settled: Mutex::default(),
             write_guards: Arc::clone(&node.write_guards),
             conflicts: Arc::clone(&node.conflicts),
+            recent_requests: Arc::clone(&node.recent_requests),
             is_used: AtomicBool::new(false),
         }
     }
@@ -106,6 +111,7 @@ pub struct ExecutionStates {
     used: Mutex<HashSet<RangeId, FixedState>>,
     /// The size of all intent tables.
     intent_bytes: Arc<AtomicUsize>,
+    recent_requests: Arc<RecentRequests>,
     pub keyspaces: Arc<KeyspaceTable>,
     pub indexes: Arc<Indexes>,
     pub write_floor: Arc<WriteFloor>,

@@ -8,13 +8,11 @@
 //! before this leadership began, and its timestamp is older still. Every write of an earlier term is either applied (a
 //! leadership begins when the first entry of its term is applied) or never will be.
 //!
-//! **The lookup floor.** The first attempt of a write may be delayed and arrive after a retry of the same write was
-//! applied. A retry therefore raises the floor to its commit timestamp, and an attempt whose `seen_version` is below
-//! the floor is looked up like a retry. A `seen_version` that was chosen before the retry was applied is always below
-//! it, whatever the retry's own was. The floor belongs to one leadership and one version of the range's bounds. It
-//! begins at the timestamp of the first write under them; until then every attempt is looked up. That timestamp was
-//! fetched after the leader had applied everything before it: the writes of earlier terms and, after a merge, those of
-//! the right range. So it is above the commit timestamp of every retry that was applied there.
+//! **The lookup floor.** Another attempt of a write may have been applied by an earlier leader or, before a merge, by
+//! the right range. This node's memory does not show that, so a write whose `seen_version` is below the floor searches
+//! the engine. The floor belongs to one leadership and one version of the range's bounds. It is the timestamp of the
+//! first write under them; until then every write searches. That timestamp was fetched after the leader had applied
+//! everything before it, so it is above the `seen_version` of every write that others have applied.
 
 use super::WriteFloor;
 use parking_lot::Mutex;
@@ -175,8 +173,7 @@ impl TimestampGate {
         !state.is_reported
     }
 
-    /// True if a write with this `seen_version` must first search for an applied attempt of the same request. The
-    /// caller holds the write's latch.
+    /// True if a write with this `seen_version` may have been applied before this leadership.
     pub fn needs_lookup(&self, leadership: Leadership, seen_version: Timestamp) -> bool {
         let state = self.state.lock();
         let floor = state.lookup_floor.as_ref().filter(|floor| {
@@ -185,25 +182,15 @@ impl TimestampGate {
         floor.is_none_or(|floor| seen_version < floor.at)
     }
 
-    /// Records the timestamp of a write that has searched for other attempts of its request.
-    ///
-    /// A retry raises the lookup floor to `version`, so that its delayed first attempt searches too and is not applied
-    /// again. Any write sets a missing floor. Call this under the write's latch.
-    pub fn raise_lookup_floor(&self, leadership: Leadership, version: Timestamp, is_retry: bool) {
+    /// Sets the lookup floor, unless the leadership has one. `version` must have been fetched under that leadership.
+    pub fn init_lookup_floor(&self, leadership: Leadership, version: Timestamp) {
         let mut state = self.state.lock();
         if !state.enter_term(leadership.term) {
             return;
         }
         let bounds_version = leadership.epoch.version;
-        match &mut state.lookup_floor {
-            Some(floor) if floor.bounds_version == bounds_version => {
-                if is_retry {
-                    floor.at = floor.at.max(version);
-                }
-            }
-            // The write was made for older bounds, so its proposal will be refused.
-            Some(floor) if floor.bounds_version > bounds_version => {}
-            floor => *floor = Some(LookupFloor { bounds_version, at: version }),
+        if state.lookup_floor.as_ref().is_none_or(|floor| floor.bounds_version < bounds_version) {
+            state.lookup_floor = Some(LookupFloor { bounds_version, at: version });
         }
     }
 
@@ -339,21 +326,19 @@ mod tests {
     }
 
     #[test]
-    fn a_late_first_attempt_is_looked_up_after_its_retry() {
+    fn a_write_from_before_the_leadership_is_looked_up() {
         let gate = gate();
         let under = |term, version| Leadership { term, epoch: Epoch { version, conf_version: 1 } };
         let now = under(TERM, 3);
         assert!(gate.needs_lookup(now, at(1_000)), "the floor is unknown");
-        gate.raise_lookup_floor(now, at(100), false);
+        gate.init_lookup_floor(now, at(100));
         assert!(gate.needs_lookup(now, at(99)) && !gate.needs_lookup(now, at(100)));
-        gate.raise_lookup_floor(now, at(150), true);
-        assert!(gate.needs_lookup(now, at(149)) && !gate.needs_lookup(now, at(150)));
-        gate.raise_lookup_floor(now, at(200), false);
-        assert!(!gate.needs_lookup(now, at(150)), "only retries raise it");
+        gate.init_lookup_floor(now, at(200));
+        assert!(!gate.needs_lookup(now, at(150)), "only the first write sets it");
         for next in [under(TERM, 4), under(TERM + 1, 4)] {
             assert!(gate.needs_lookup(next, at(1_000)), "{next:?}");
-            gate.raise_lookup_floor(next, at(300), false);
-            gate.raise_lookup_floor(now, at(1_000), true);
+            gate.init_lookup_floor(next, at(300));
+            gate.init_lookup_floor(now, at(1_000));
             assert!(gate.needs_lookup(next, at(299)) && !gate.needs_lookup(next, at(300)));
         }
     }

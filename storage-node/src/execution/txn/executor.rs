@@ -436,6 +436,10 @@ async fn propose(
 ) -> Result<(), RequestError> {
     fault_point!(task "before a step is proposed");
     record_proposal(latched.target(), &mutations);
+    if let (TransactionStep::DeleteSpan { identity, .. }, Some(at)) = (step, &timestamped) {
+        // A gateway with other routes may send a copy of the deletion as a single write.
+        latched.target().state().recent_requests.add(identity.request_id, at.version());
+    }
     let proposal = match timestamped {
         Some(timestamped) => Proposal::new(latched, timestamped, mutations)?,
         None => Proposal::without_timestamp(latched, mutations, version)?,

@@ -72,16 +72,14 @@ impl<Id: Copy> Batch<Id> {
     }
 
     fn add(&mut self, id: Id, request: WriteRequest) {
-        let (target, scope, mode, deadline) = match &request {
-            WriteRequest::Write(write) => {
-                (&write.target, write.operation.scope(), write.mode(), write.deadline)
-            }
+        let (latch, deadline) = match &request {
+            WriteRequest::Write(write) => (write.enqueue_latch(), write.deadline),
             WriteRequest::CommitStatus(query) => {
                 let scope = Scope::Key(query.key.clone());
-                (&query.target, scope, Mode::Exclusive, query.deadline)
+                (query.target.state().latches.enqueue(scope, Mode::Exclusive), query.deadline)
             }
         };
-        let latch = match target.state().latches.enqueue(scope, mode) {
+        let latch = match latch {
             Ok(latch) => latch,
             Err(error) => return self.answers.push((id, Err(error))),
         };

@@ -3,9 +3,10 @@
 //! * **Latches.** First attempts of unconditional puts and deletes share the latch: they read nothing, and each has its
 //!   own timestamp, so their order in the log does not matter. A request that reads the present state (a retry, a
 //!   condition, a transaction, a commit status) holds the latch exclusively and finds all earlier writes settled.
+//!   So does a copy of a write that has a shared latch.
 //! * **Plain writes** are first attempts that read nothing from the engine: they have no condition, or one that holds
 //!   for the value in the version cache. Those of one message share a timestamp, and those of one range a proposal.
-//! * **Preconditions.** A retry, and a first attempt that may arrive after its retry, is looked up by its request id.
+//! * **Preconditions.** A write is looked up by its request id, unless memory shows that no attempt was proposed.
 //!   Then fences and the condition are checked. A result that leads to a proposal may come from an unconfirmed state,
 //!   because consensus checks it. Every answer without a proposal needs a confirmed leader, as a read does.
 //! * **Fences.** Before a retry is answered that its condition does not hold, the request is fenced off, because an

@@ -1,7 +1,7 @@
 //! The requests that the writer executes.
 
 use crate::execution::error::RequestError;
-use crate::execution::latch::{Mode, Scope};
+use crate::execution::latch::{Latch, Mode, Scope};
 use crate::execution::state::WriteGuards;
 use crate::execution::target::Target;
 use crate::execution::write_path::{Evaluated, Latched, Proposal, Timestamped, metrics};
@@ -99,7 +99,8 @@ pub struct WriteIdentity {
     pub request_id: RequestId,
     /// A timestamp of the oracle from before the first attempt.
     pub seen_version: Timestamp,
-    /// True if an earlier attempt may have been applied.
+    /// True if the caller knows of an earlier attempt that may have been applied. False proves nothing, because a proxy
+    /// repeats requests unchanged.
     pub retry: bool,
     /// If true, only the versions that are still kept are searched for an earlier attempt: the write goes ahead even if
     /// garbage collection may have removed one.
@@ -114,13 +115,16 @@ impl WriteIdentity {
         Self { request_id, seen_version, retry: false, search_kept_only: false, policy }
     }
 
-    /// True if an earlier attempt must be searched for. Call it under the latch of the write.
-    pub(super) fn needs_lookup(&self, target: &Target) -> bool {
+    /// True if an earlier attempt must be searched for. False is final only under the latch of the write.
+    pub fn needs_lookup(&self, target: &Target) -> bool {
         if planted!("retry-overwrites-later-write") {
             return self.retry;
         }
+        let state = target.state();
         self.retry
-            || target.state().timestamp_gate.needs_lookup(target.leadership, self.seen_version)
+            || state.timestamp_gate.needs_lookup(target.leadership, self.seen_version)
+            || (state.recent_requests.may_contain(self.request_id, self.seen_version)
+                && !planted!("copy-is-applied-again"))
     }
 
     /// True if the request is so old at `now` that a fence for it may have expired. All its attempts are then refused.
@@ -165,11 +169,13 @@ pub struct Write {
 
 impl Write {
     /// Unconditional first attempts share their latch: they read nothing, and each gets its own timestamp.
-    pub(super) fn mode(&self) -> Mode {
-        let asks = self.identity.retry || self.operation.reads_value();
-        match self.operation {
-            WriteOperation::Put { .. } | WriteOperation::Delete { .. } if !asks => Mode::Shared,
-            _ => Mode::Exclusive,
+    pub(super) fn enqueue_latch(&self) -> Result<Latch, RequestError> {
+        let latches = &self.target.state().latches;
+        match self.operation.scope() {
+            scope @ Scope::Key(_) if !self.identity.retry && !self.operation.reads_value() => {
+                latches.enqueue_shared(scope, self.identity.request_id)
+            }
+            scope => latches.enqueue(scope, Mode::Exclusive),
         }
     }
 
@@ -183,6 +189,7 @@ impl Write {
         if self.identity.policy.aligns_version {
             metrics::ALIGNED.inc();
         }
+        self.target.state().recent_requests.add(self.identity.request_id, version);
         let mutations = self.operation.mutations(version, self.identity.request_id);
         Proposal::new(latched, timestamped, mutations)
     }

@@ -1,5 +1,6 @@
 mod aligned;
 mod cached_conditions;
+mod copies;
 mod guards;
 mod increments;
 mod latest_reads;

@@ -35,6 +35,7 @@ impl Writer {
     /// True if the write, whose latch is held, needs nothing but a timestamp.
     pub(super) fn is_plain(&self, write: &Write) -> bool {
         !matches!(write.operation, WriteOperation::DeleteRange { .. })
+            && write.target.keyspaces.as_ref().is_none_or(|it| it.has_room())
             && self.passes_in_memory(write)
     }
 
@@ -66,14 +67,6 @@ impl Writer {
         latch: Latch,
     ) -> Result<Timestamp, RequestError> {
         let latched = Latched::wait(&mut write.target, latch, write.deadline).await?;
-        if !write.identity.retry
-            && let Err(error @ RequestError::ReadOnly(_)) =
-                write.check_guards(&write.target.state().write_guards)
-        {
-            // Reports a read-only key before a failed condition. The binding check is repeated after the timestamp
-            // is fetched.
-            return Err(error);
-        }
         let mut decision = self.check_preconditions(&write, Timestamp::ZERO).await;
         if let Ok(WriteDecision::TimeNeeded) = decision {
             let now = self.reader.timestamps.get(write.deadline).await?;
@@ -97,10 +90,13 @@ impl Writer {
                 metrics::ALREADY_APPLIED.inc();
                 return Ok(version);
             }
-            Err(error) => return self.refuse(write, latched, error).await,
+            Err(error) => {
+                let error = read_only_first(&write, error);
+                return self.refuse(write, latched, error).await;
+            }
         }
-        if let Some(admission) = &write.target.keyspaces {
-            admission.confirm(renewed_bytes)?;
+        if let WriteOperation::Put { .. } = write.operation {
+            write.target.confirm_room(renewed_bytes)?;
         }
         self.timestamp_and_propose(write, latched, expires).await
     }
@@ -189,9 +185,8 @@ impl Writer {
             Ok(timestamped) => timestamped,
             Err(error) => return self.refuse(write, latched, error).await,
         };
-        let Write { target, identity, .. } = &write;
-        let gate = &target.state().timestamp_gate;
-        gate.raise_lookup_floor(target.leadership, timestamped.version(), identity.retry);
+        let target = &write.target;
+        target.state().timestamp_gate.init_lookup_floor(target.leadership, timestamped.version());
         fault_point!(task "before a write is proposed");
         write.into_proposal(latched, timestamped)?.send_until_committed().await
     }
@@ -234,6 +229,17 @@ impl Writer {
         fault_point!(task "before a fence");
         Proposal::without_timestamp(latched, mutations, Timestamp::ZERO)?.send().await?;
         Ok(None)
+    }
+}
+
+/// Reports a read-only key before a failed condition or an intent.
+fn read_only_first(write: &Write, error: RequestError) -> RequestError {
+    match (write.check_guards(&write.target.state().write_guards), &error) {
+        (
+            Err(read_only @ RequestError::ReadOnly(_)),
+            RequestError::ConditionFailed { .. } | RequestError::KeyLocked { .. },
+        ) if !write.identity.retry => read_only,
+        _ => error,
     }
 }
 

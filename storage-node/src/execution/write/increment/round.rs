@@ -141,8 +141,7 @@ impl<'a> Round<'a> {
             .collect();
         let mut outcome = Ok(());
         if let Some(mutation) = sums.mutation(&key) {
-            let has_retry = members.iter().any(|it| it.increment.identity.retry);
-            target.state().timestamp_gate.raise_lookup_floor(target.leadership, version, has_retry);
+            target.state().timestamp_gate.init_lookup_floor(target.leadership, version);
             let proposal = Proposal::new(latched, timestamped, vec![mutation])
                 .expect("a key and the receipts of a round are far smaller than an entry");
             metrics::INCREMENT_ROUNDS.inc();
@@ -208,9 +207,8 @@ fn add(
     if is_fenced(metadata, request_id) {
         return Err(RequestError::Fenced);
     }
-    if let Some(admission) = &target.keyspaces {
-        admission.confirm(0)?;
-    }
+    target.confirm_room(0)?;
+    target.state().recent_requests.add(request_id, version);
     sums.push(Receipt { request_id, value }, *ttl_ms);
     Ok(value)
 }
