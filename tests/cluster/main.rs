@@ -9,6 +9,7 @@ mod bench;
 mod cli_habits;
 mod cli_live_data;
 mod cli_scripts;
+mod copies;
 mod description;
 mod elastic;
 mod etcd;

@@ -90,7 +90,7 @@ pub fn write_identity(
         (false, _) => Ok(WriteIdentity { request_id, seen_version, retry, search_kept_only }),
         (true, true) => Err(Failure::OutcomeUnknown { request_id, seen }),
         (true, false) => {
-            let message = "the seen version is more than ten minutes old; nothing was written. Use a newer \
+            let message = "the seen version is more than ten minutes old; this attempt wrote nothing. Use a newer \
                          one, as BatchGet returns it";
             Err(Failure::invalid("context.seen_version", message))
         }

@@ -40,7 +40,7 @@ pub use contender::{Contender, Loser};
 pub use delete_range::delete_range;
 pub use digest::digest;
 pub use intent_conflict::intent_resolver;
-pub use outcome::{decide_outcome, resolve_failed_commit, roll_back};
+pub use outcome::{confirm_refusal, decide_outcome, resolve_failed_commit, roll_back};
 pub use pessimistic::{acquire, commit_pessimistic, renew, roll_back_pessimistic};
 pub use range_batches::Keyed;
 pub use read_set::ReadSet;

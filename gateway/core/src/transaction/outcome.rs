@@ -6,7 +6,7 @@ use super::steps::roll_back_key;
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use bytes::Bytes;
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Timestamp, TransactionId, planted};
 use tokio::time::Instant;
 
 /// The version at which a transaction was committed, or `None` if it was not and never will be. A pending transaction
@@ -63,6 +63,44 @@ pub async fn resolve_failed_commit(
         Err(_) => {
             Err(Failure::TransactionOutcomeUnknown { id: id.start_ts, primary: primary.clone() })
         }
+    }
+}
+
+/// The result of a refused Commit that the client has sent only once. A proxy may have repeated it, so another copy may
+/// have succeeded, or may be about to.
+///
+/// Unlike [`resolve_failed_commit`], it takes a primary without records for one that has not committed, also below the
+/// safe point. That is wrong only for a copy that is delayed until the committed version was collected.
+pub async fn confirm_refusal(
+    dispatcher: &Dispatcher,
+    id: TransactionId,
+    primary: &Bytes,
+    refusal: Failure,
+    deadline: Instant,
+) -> Result<Timestamp, Failure> {
+    let (rollback, needs_proof) = match refusal {
+        _ if planted!("first-commit-has-no-copies") => return Err(refusal),
+        // The caller will run the transaction again.
+        Failure::WriteConflict { .. } | Failure::Expired | Failure::TransactionTooOld => {
+            (RollbackPolicy::Always, true)
+        }
+        // The wait for the key may have left no time for the check.
+        Failure::KeyLocked { .. } => (RollbackPolicy::Always, false),
+        // The same Commit may succeed once there is room.
+        Failure::StorageFull { .. } | Failure::KeyspaceFull { .. } => {
+            (RollbackPolicy::IfExpired { now: Timestamp::ZERO, intent_expired: false }, false)
+        }
+        _ => return Err(refusal),
+    };
+    let (push_above, without_intent) = (Timestamp::ZERO, false);
+    let check =
+        StatusCheck { dispatcher, id, primary, push_above, rollback, without_intent, deadline };
+    match Box::pin(check.run()).await {
+        Ok(TransactionOutcome::Committed(version)) => Ok(version),
+        Ok(TransactionOutcome::Pending { .. }) | Err(_) if needs_proof => {
+            Err(Failure::TransactionOutcomeUnknown { id: id.start_ts, primary: primary.clone() })
+        }
+        _ => Err(refusal),
     }
 }
 

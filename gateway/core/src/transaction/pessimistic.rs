@@ -4,11 +4,11 @@
 
 use super::Keyed as _;
 use super::commit::{CLEAN_UP_TIMEOUT, INTENT_LIFETIME};
-use super::outcome::resolve_failed_commit;
+use super::outcome::{confirm_refusal, resolve_failed_commit};
 use super::range_batches::{for_each_batch, for_each_range};
 use super::read_set::{ReadCheck, ReadSet};
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use super::steps::{commit_primary, execute_step, mark_in_background, single_key_step};
+use super::steps::{commit_primary, execute_step, mark_in_background, single_key_step, undecided};
 use super::token::{PessimisticState, Token};
 use super::write::Write;
 use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
@@ -173,6 +173,10 @@ pub async fn commit_pessimistic(
             resolve_failed_commit(dispatcher, commit.id(), &commit.state.primary, failure, deadline)
                 .await
         }
+        // A copy of this Commit with an earlier timestamp may pass the check of reads that this one has failed.
+        Err(failure) if !is_whole => {
+            confirm_refusal(dispatcher, commit.id(), &commit.state.primary, failure, deadline).await
+        }
         done => done,
     };
     match &done {
@@ -299,13 +303,6 @@ impl PessimisticCommitter<'_> {
     }
 
     async fn two_phase(&self, reads: Option<&ReadSet>) -> Result<Timestamp, Failure> {
-        let undecided = |failure| match failure {
-            Failure::OutcomeUnknown { .. } => Failure::RangeUnavailable {
-                range_id: rangedb_types::RangeId(0),
-                why: "its keys could not be prewritten in time".to_owned(),
-            },
-            failure => failure,
-        };
         let prewrite =
             |start: &Bytes, end: &Bytes| Kind::PrewriteSpan(self.locked_span(start, end));
         let spans = self.state.spans.as_slice();

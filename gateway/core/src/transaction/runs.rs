@@ -68,7 +68,9 @@ pub async fn write_runs(
                 regroupings += 1;
                 undivided.push(run);
             }
-            Err(Failure::OutcomeUnknown { .. }) => {
+            // The token is refused if a copy of this call has written a key of the run. That copy may have divided the
+            // keys differently, so the other keys are in doubt.
+            Err(Failure::OutcomeUnknown { .. } | Failure::Invalid { field: "token", .. }) => {
                 let primary = run[0].key.clone();
                 return Err(Failure::TransactionOutcomeUnknown { id: snapshot, primary });
             }

@@ -233,3 +233,15 @@ pub(super) fn mark(id: TransactionId, primary: &Bytes, version: Timestamp) -> Re
 pub(super) fn transaction_of(intent: &Intent) -> TransactionId {
     intent.id.unwrap_or_default().into()
 }
+
+/// Makes the unknown outcome of a prewrite or a check of reads a definite failure. With two phases, only the commit of
+/// the primary decides.
+pub(super) fn undecided(failure: Failure) -> Failure {
+    match failure {
+        Failure::OutcomeUnknown { .. } => Failure::RangeUnavailable {
+            range_id: rangedb_types::RangeId(0),
+            why: "its writes could not be prewritten in time".to_owned(),
+        },
+        failure => failure,
+    }
+}

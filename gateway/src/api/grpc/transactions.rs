@@ -19,7 +19,8 @@ use rangedb_gateway_core::nodes::BulkWrite;
 use rangedb_gateway_core::transaction::{
     CommitInput, Contender, Isolation, PessimisticState, ReadSet, ReservationGuard,
     ReservationPlan, RunOptions, Token, TokenSigner, Write, acquire, begin_attempt, commit,
-    commit_pessimistic, renew, resolve_failed_commit, roll_back, roll_back_pessimistic, write_runs,
+    commit_pessimistic, confirm_refusal, renew, resolve_failed_commit, roll_back,
+    roll_back_pessimistic, write_runs,
 };
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::v1::transactions_server::Transactions;
@@ -52,7 +53,7 @@ pub struct TransactionsService {
 #[derive(Default)]
 struct ReceivedCommit {
     token: Bytes,
-    /// The client has not called Commit with this token before.
+    /// The client has not called Commit with this token before. A proxy may still have repeated the call.
     is_first: bool,
     writes: WriteBuffer,
     reads: Option<ReadBuffer>,
@@ -345,12 +346,11 @@ impl TransactionsService {
         is_first: bool,
         deadline: Instant,
     ) -> Result<CommitResponse, Failure> {
-        if is_first {
-            return Err(Failure::Expired);
-        }
-        let version =
-            resolve_failed_commit(&self.dispatcher, id, primary, Failure::Expired, deadline)
-                .await?;
+        let version = if is_first {
+            confirm_refusal(&self.dispatcher, id, primary, Failure::Expired, deadline).await?
+        } else {
+            resolve_failed_commit(&self.dispatcher, id, primary, Failure::Expired, deadline).await?
+        };
         Ok(CommitResponse { version: version.0 })
     }
 

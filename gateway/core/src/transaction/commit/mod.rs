@@ -27,10 +27,10 @@ pub use urgent::{StepContent, StepHooks, commit_urgent};
 
 use super::commit_window::CommitWindow;
 use super::condensed_spans::CondensedSpans;
-use super::outcome::resolve_failed_commit;
+use super::outcome::{confirm_refusal, resolve_failed_commit};
 use super::range_batches::{first_batch, for_each_batch_paced, for_each_range, is_large};
 use super::read_set::{ReadCheck, ReadSet};
-use super::steps::{commit_primary, execute_step, single_key_step};
+use super::steps::{commit_primary, execute_step, single_key_step, undecided};
 use super::token::Token;
 use super::write::{Write, WriteOp};
 use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
@@ -144,7 +144,7 @@ pub struct CommitInput {
     pub digest: u64,
     /// The reads of a serializable transaction.
     pub reads: Option<ReadSet>,
-    /// The caller states that this is the first Commit with its token.
+    /// The caller states that this is the first Commit with its token. A proxy may still repeat it.
     pub is_first: bool,
 }
 
@@ -157,10 +157,9 @@ pub async fn commit(
     input: CommitInput,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    let is_first = input.is_first;
     let committer = Committer::new(dispatcher, token, now, input, deadline);
     let done = committer.run().await;
-    committer.final_result(done, is_first).await
+    committer.final_result(done).await
 }
 
 /// Commits in two phases regardless of the size. The model checker has too few keys to reach that protocol by size.
@@ -172,10 +171,9 @@ pub(super) async fn commit_two_phase(
     input: CommitInput,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    let is_first = input.is_first;
     let committer = Committer::new(dispatcher, token, now, input, deadline);
     let done = committer.two_phase().await;
-    committer.final_result(done, is_first).await
+    committer.final_result(done).await
 }
 
 /// The commit of one transaction.
@@ -196,6 +194,8 @@ struct Committer {
     is_aligned: bool,
     /// True if the commit is not paced, and does not yield to younger transactions.
     is_urgent: bool,
+    /// True for a client's first Commit, of which a proxy may have sent copies.
+    is_first_commit: bool,
     hooks: Option<Arc<dyn StepHooks>>,
     deadline: Instant,
 }
@@ -218,6 +218,7 @@ impl Committer {
             deletion: None,
             is_aligned: false,
             is_urgent: false,
+            is_first_commit: false,
             hooks: None,
             deadline,
         }
@@ -230,7 +231,7 @@ impl Committer {
         input: CommitInput,
         deadline: Instant,
     ) -> Self {
-        let CommitInput { mut writes, digest, reads, .. } = input;
+        let CommitInput { mut writes, digest, reads, is_first } = input;
         // Keys that are also written need no check as reads: their intents protect them.
         let reads =
             reads.map(|reads| reads.without_written(&mut writes)).filter(|reads| !reads.is_empty());
@@ -239,28 +240,26 @@ impl Committer {
             snapshot: token.read_version(),
             lifetime: now.since(token.id) + INTENT_LIFETIME,
             reads: reads.map(Arc::new),
+            is_first_commit: is_first,
             ..Self::blind(dispatcher, token.id, Arc::new(writes), deadline)
         }
     }
 
     /// The result for the client. Unless this is the first Commit of the transaction, another Commit may have
     /// succeeded, so a failure is reported only after the outcome was decided at the primary.
-    async fn final_result(
-        &self,
-        done: Result<Timestamp, Failure>,
-        is_first: bool,
-    ) -> Result<Timestamp, Failure> {
+    async fn final_result(&self, done: Result<Timestamp, Failure>) -> Result<Timestamp, Failure> {
+        let Self { dispatcher, id, deadline, .. } = self;
         match done {
-            Err(failure) if !is_first => {
-                resolve_failed_commit(
-                    &self.dispatcher,
-                    self.id,
-                    self.primary(),
-                    failure,
-                    self.deadline,
-                )
-                .await
+            Err(failure) if !self.is_first_commit => {
+                resolve_failed_commit(dispatcher, *id, self.primary(), failure, *deadline).await
             }
+            // A node refuses for lack of room before it reads the records of the transaction, and another key than the
+            // primary may have lost its record to garbage collection.
+            Err(
+                refusal @ (Failure::TransactionTooOld
+                | Failure::StorageFull { .. }
+                | Failure::KeyspaceFull { .. }),
+            ) => confirm_refusal(dispatcher, *id, self.primary(), refusal, *deadline).await,
             done => done,
         }
     }
@@ -482,19 +481,23 @@ impl Committer {
         // The primary's intent is written first, so that a status check caused by any other intent finds the primary.
         let first = first_batch(&self.dispatcher, &self.writes, self.deadline).await?;
         let (first, rest) = ((0..first).collect(), (first..self.writes.len()).collect());
-        // A prewrite or read check with an unknown outcome is a definite failure: only the commit of the primary
-        // decides.
-        let undecided = |failure| match failure {
-            Failure::OutcomeUnknown { .. } => Failure::RangeUnavailable {
-                range_id: rangedb_types::RangeId(0),
-                why: "its writes could not be prewritten in time".to_owned(),
-            },
-            failure => failure,
-        };
         let mut window = CommitWindow::default();
         self.prewrite(first, None, &mut window).await.map_err(undecided)?;
         self.prewrite(rest, None, &mut window).await.map_err(undecided)?;
         self.prewrite_deletion().await.map_err(undecided)?;
+        match self.commit_prewritten(&window).await {
+            // A conflict of a prewrite stops every copy of the Commit. From here on, a copy with an earlier timestamp
+            // may pass the checks that this one fails.
+            Err(failure) if self.is_first_commit => {
+                let Self { dispatcher, id, deadline, .. } = self;
+                confirm_refusal(dispatcher, *id, self.primary(), failure, *deadline).await
+            }
+            done => done,
+        }
+    }
+
+    /// Fetches the commit timestamp, checks the reads at it, and commits the primary.
+    async fn commit_prewritten(&self, window: &CommitWindow) -> Result<Timestamp, Failure> {
         loop {
             let version = if self.is_aligned {
                 self.dispatcher.aligned_timestamp(self.deadline).await?

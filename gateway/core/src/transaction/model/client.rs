@@ -297,16 +297,16 @@ impl Client {
         }
     }
 
-    /// Sends the same Commit twice. A client that retries does not see the first answer; if that reports success, it
-    /// must still be correct.
+    /// Sends the same Commit twice. Behind a proxy the client may get either answer, so a success or a conflict of
+    /// the first must be correct too.
     pub(super) async fn commit_twice(
         &self,
         first: impl Future<Output = Result<Timestamp, Failure>>,
         second: impl Future<Output = Result<Timestamp, Failure>>,
     ) {
         let first = async {
-            if let Ok(version) = first.await {
-                self.record(Event::Committed(Ok(version)));
+            if let done @ (Ok(_) | Err(Failure::WriteConflict { .. })) = first.await {
+                self.record(Event::Committed(done));
             }
         };
         let second = async { self.record(Event::Committed(second.await)) };
