@@ -180,6 +180,7 @@ case $part in
         build_tests dev
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-20} run_long '(binary(faults) & test(/^(kills|power)::/))
             | (binary(faults) & test(a_copied_folder_of)) | (binary(interface) & test(/^released::.*killed/))'
+        RANGEDB_TEST_ROUNDS=40 run_long 'test(a_survivor_stalls_in_the_election)'
         RANGEDB_TEST_ROUNDS=8 run_long 'test(after_a_power_cut_of_all_nodes_the_cluster_recovers)'
         RANGEDB_TEST_ROUNDS=2 run_long 'binary(faults) & test(/^ingestion::/)'
         ;;
@@ -287,6 +288,9 @@ case $part in
         for scenario in slow-disks hung-disk; do
             simulate batch --jobs "$(nproc)" --seeds 4 --scenario "$scenario"
             simulate batch --jobs "$(nproc)" --seeds 4 --scenario "$scenario" --separate
+        done
+        for stall in 150:1000 440:500 440:2000 900:2000 1500:5000; do
+            simulate run 1 --scenario elections --sync-ms "${stall%:*}" --stall-ms "${stall#*:}"
         done
         ;;
     sim-checks)

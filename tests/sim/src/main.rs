@@ -33,6 +33,8 @@ mod plan;
 #[cfg(target_os = "linux")]
 mod planted;
 #[cfg(target_os = "linux")]
+mod proxy;
+#[cfg(target_os = "linux")]
 mod run;
 #[cfg(target_os = "linux")]
 mod runner;

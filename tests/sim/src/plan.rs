@@ -73,6 +73,7 @@ pub enum FaultKind {
     LostFolder,
     MovedFolder,
     CopiedFolder,
+    StalledElection,
 }
 
 /// Flags that replace choices of the seed.
@@ -90,6 +91,9 @@ pub struct Overrides {
     /// End the faults with some that last, which one seed in eight does by itself
     #[arg(long, conflicts_with = "no_faults")]
     pub lasting: bool,
+    /// Send writes through a proxy that repeats them, which one seed in three does by itself
+    #[arg(long)]
+    pub proxy: bool,
     /// Request no changes of ranges, servers or the feature level
     #[arg(long)]
     pub no_administrator: bool,
@@ -156,6 +160,8 @@ pub struct Plan {
     pub first_level: u16,
     /// The servers of each role are in so many regions in turn; 0: they have none.
     pub regions: u64,
+    /// See [`crate::proxy`].
+    pub has_proxy: bool,
 }
 
 impl Plan {
@@ -199,6 +205,7 @@ impl Plan {
             retention: Duration::from_secs(*random::pick(&[10, 10, 10, 15])),
             first_level: NEWEST_LEVEL - u16::from(is_upgraded),
             regions: *random::pick(&[0, 0, 0, 0, 0, 0, 2, 3, 4]),
+            has_proxy: random::one_in(3) || overrides.proxy,
         }
     }
 
@@ -262,7 +269,8 @@ impl fmt::Display for Plan {
             "servers: members {members}, nodes {nodes}, gateways {gateways}, regions {regions}, replicas {replicas}"
         )?;
         writeln!(formatter, "settings: level {first_level}, retention {retention:?}, {limits:?}")?;
-        writeln!(formatter, "workloads at load {}: {}", self.load, names(&self.workloads))?;
+        let proxy = if self.has_proxy { ", behind a proxy" } else { "" };
+        writeln!(formatter, "workloads at load {}{proxy}: {}", self.load, names(&self.workloads))?;
         let lasting = if self.has_lasting_faults { ", then lasting ones" } else { "" };
         write!(formatter, "faults for {fault_time:?}: {}{lasting}", names(&self.faults))
     }

@@ -30,6 +30,7 @@ const ALL_DATA: &[&str] = &[
     "etcd",
     "overload",
     "health",
+    "proxy",
 ];
 
 /// The first five are wider forms of real bugs, which more interleavings expose.
@@ -45,7 +46,7 @@ pub const BUGS: &[Bug] = &[
         name: "retry-overwrites-later-write",
         description: "a delayed attempt of a retried write is applied again, over later writes",
         workload: Workload::Keys,
-        checkers: &["keys"],
+        checkers: &["keys", "proxy"],
         flags: "--work=keys --faults=one-way --nodes=3 --members=1 --no-administrator --load=6",
     },
     Bug {
@@ -314,6 +315,34 @@ pub const BUGS: &[Bug] = &[
         workload: Workload::Keys,
         checkers: ALL_DATA,
         flags: "",
+    },
+    Bug {
+        name: "campaigns-overlap",
+        description: "a member requests the votes of its next term while its election is open, and adopts them",
+        workload: Workload::Pipelines,
+        checkers: &["scenario"],
+        flags: "--scenario=elections",
+    },
+    Bug {
+        name: "copy-is-applied-again",
+        description: "a leader does not remember the request ids of its own writes",
+        workload: Workload::Keys,
+        checkers: &["keys", "proxy"],
+        flags: "--work=keys --proxy --no-faults --nodes=3 --members=1 --seconds=5",
+    },
+    Bug {
+        name: "copies-share-a-latch",
+        description: "a copy does not wait for the outcome of a write in flight",
+        workload: Workload::Keys,
+        checkers: &["keys", "proxy"],
+        flags: "--work=keys --proxy --no-faults --nodes=3 --members=1 --seconds=5",
+    },
+    Bug {
+        name: "first-commit-has-no-copies",
+        description: "a first Commit reports a conflict without asking whether a copy has committed",
+        workload: Workload::Transactions,
+        checkers: &["proxy"],
+        flags: "--work=transactions --proxy --faults=delay,stall --nodes=3 --members=1",
     },
     Bug {
         name: "losers-do-not-wait",

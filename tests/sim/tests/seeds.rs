@@ -198,6 +198,21 @@ fn a_server_whose_disk_hangs_loses_its_leaderships() {
     trace_of("1 --scenario=hung-disk");
 }
 
+/// The long tests sweep more moments, and other lengths.
+#[test]
+fn placement_elects_a_leader_whenever_a_survivor_stalls() {
+    trace_of("1 --scenario=elections --step-ms=1000");
+}
+
+#[test]
+fn writes_count_once_behind_a_proxy_that_repeats_them() {
+    let work = "--work=keys,increments,transactions --faults=crash,stalled-election";
+    let output = simulate(&format!(
+        "run 1 {work} --proxy --nodes=3 --members=3 --seconds=6 --load=3 --counters"
+    ));
+    assert!(output.contains("proxy: a copy got the result"), "{output}");
+}
+
 /// The bugs that the product once had. `make sim` looks for all planted ones.
 #[test]
 fn planted_bugs_are_found_by_their_checkers() {

@@ -196,7 +196,7 @@ async fn until_started(check: impl AsyncFn() -> Result<()>) -> Result<()> {
     }
 }
 
-fn connect(endpoints: Vec<String>) -> Client {
+pub fn connect(endpoints: Vec<String>) -> Client {
     Client::connect_lazy(endpoints, &Credentials::default(), Options::default())
         .expect("the endpoints are valid")
 }

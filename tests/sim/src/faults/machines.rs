@@ -59,6 +59,27 @@ pub async fn pause(fault: &Fault) {
     inject(fault, fault.claim_victims(), pause).await;
 }
 
+/// Kills a member, mostly the leader, and slows the disk of another one at about the time of the election.
+pub async fn stall_election(fault: &Fault) {
+    let mut others = fault.cluster.servers_of(Role::Member);
+    let Some(victim) = fault.victim_of(Role::Member).try_claim().filter(|_| others.len() >= 3)
+    else {
+        return;
+    };
+    others.retain(|member| member.machine != victim.machine);
+    let (survivor, sync_time) = (random::pick(&others), random::millis(100..=900));
+    let effect = async {
+        victim.kill();
+        fault.wait(random::millis(600..=1400)).await;
+        survivor.disk().set_sync_time(Some(sync_time));
+        fault.wait(random::millis(300..=2500)).await;
+        survivor.disk().set_sync_time(None);
+        fault.outage().await;
+        victim.start();
+    };
+    fault.during(format!("{}, and {survivor} by {sync_time:?}", victim.machine), effect).await;
+}
+
 /// The victim's clocks drift against those of all other servers.
 pub async fn drift_clocks(fault: &Fault) {
     let (victim, servers) = (fault.victim().machine, fault.cluster.servers());

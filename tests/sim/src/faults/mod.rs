@@ -63,7 +63,10 @@ const fn weight(kind: FaultKind) -> usize {
         FaultKind::Cut => 8,
         FaultKind::OneWay | FaultKind::Stall => 6,
         FaultKind::Crash | FaultKind::PowerCut | FaultKind::Pause => 4,
-        FaultKind::LostFolder | FaultKind::MovedFolder | FaultKind::CopiedFolder => 1,
+        FaultKind::LostFolder
+        | FaultKind::MovedFolder
+        | FaultKind::CopiedFolder
+        | FaultKind::StalledElection => 1,
         _ => 2,
     }
 }
@@ -85,6 +88,7 @@ async fn inject(fault: Fault, overlap: Rc<RwLock<()>>) {
         }
         FaultKind::Pause | FaultKind::Suspension => machines::pause(&fault).await,
         FaultKind::Stall => points::stall(&fault).await,
+        FaultKind::StalledElection => machines::stall_election(&fault).await,
         FaultKind::ClockDrift => machines::drift_clocks(&fault).await,
         FaultKind::ClockJump => machines::jump_clock(&fault).await,
         FaultKind::SlowDisk => machines::slow_disks(&fault).await,

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 /// Each point, with the number of passes in which it fires once if it is on. Rare steps have small numbers.
-pub const POINTS: [(&str, u64); 21] = [
+pub const POINTS: [(&str, u64); 22] = [
     ("between commit and apply", 40),
     ("between apply and publish", 40),
     ("between sending entries and writing them", 60),
@@ -22,6 +22,7 @@ pub const POINTS: [(&str, u64); 21] = [
     ("between the handover of a range and its merge", 2),
     ("a merge is aborted", 3),
     ("before a fence", 2),
+    ("request ids are forgotten", 2),
     ("between a timestamp and the guards", 20),
     ("before a write is proposed", 10),
     ("before a step is proposed", 20),

@@ -3,6 +3,7 @@
 
 mod contention;
 mod disks;
+mod elections;
 mod holders;
 mod idle;
 pub mod links;
@@ -48,6 +49,7 @@ pub enum Scenario {
     StartBehindClosedPort,
     SlowDisks,
     HungDisk,
+    Elections,
 }
 
 /// Flags that single scenarios read.
@@ -59,11 +61,13 @@ pub struct Parameters {
     /// For links: how they fail
     #[arg(long, default_value = "drop", value_parser = BARRIERS, requires = "scenario")]
     barrier: String,
-    /// For slow-disks (by default 700) and contention: the time of every sync
+    /// For slow-disks (by default 700), elections (440) and contention: the time of every sync
     #[arg(long, requires = "scenario")]
     sync_ms: Option<u64>,
     #[command(flatten)]
     contenders: contention::Contenders,
+    #[command(flatten)]
+    sweep: elections::Sweep,
     /// For slow-disks and hung-disk: run separate services instead of whole servers
     #[arg(long, requires = "scenario")]
     separate: bool,
@@ -119,6 +123,7 @@ impl Scenario {
             Self::SlowDisks => {
                 disks::slow(parameters.layout(), sync_time.unwrap_or(disks::SLOW_SYNC)).await
             }
+            Self::Elections => elections::run(parameters.sweep, sync_time).await,
             Self::HungDisk => disks::hung(parameters.layout()).await,
         };
         if let Err(error) = result {

@@ -1,8 +1,9 @@
 //! The clients of keys, increments and transactions: when they call, and what their errors mean.
 
+use crate::cluster::connect;
 use crate::context::RunContext;
 use crate::excuses::{is_excused, is_refusal, is_unanswered, is_unknown, may_be_collected};
-use crate::{journal, pace};
+use crate::{journal, pace, proxy};
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -54,11 +55,15 @@ impl Callers {
 
     /// One impatient caller for each gateway, and some that fail over between all gateways.
     fn with_pipeline_percent(context: &'static RunContext, pipeline_percent: u64) -> Self {
-        let cluster = context.cluster();
-        let fixed = (0..cluster.endpoints().len())
-            .map(|gateway| cluster.client_of(gateway).with_timeout(pace::timeout(300..=2500)));
+        let mut endpoints = context.cluster().endpoints();
+        if context.plan.has_proxy {
+            endpoints = proxy::start(&endpoints).expect("the machine has free ports");
+        }
+        let fixed = endpoints
+            .iter()
+            .map(|it| connect(vec![it.clone()]).with_timeout(pace::timeout(300..=2500)));
         let roaming = (0..random::number(1..=3))
-            .map(|_| cluster.client().with_timeout(pace::timeout(1500..=8000)));
+            .map(|_| connect(endpoints.clone()).with_timeout(pace::timeout(1500..=8000)));
         let all = fixed
             .chain(roaming)
             .zip(0..)

@@ -28,7 +28,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         if random::one_in(4) {
             counter.read(&caller.client).await;
         } else if random::one_in(3) {
-            counter.or_fail(transactions::increment(context, &callers, caller, &series).await);
+            counter.or_fail(transactions::increment(&callers, caller, &series).await);
         } else {
             counter.or_fail(counter.increment(&callers, caller).await);
         }

@@ -1,7 +1,6 @@
 //! Transactions that increment several counters, and read some of them.
 
 use super::{Counter, Series};
-use crate::context::RunContext;
 use crate::journal;
 use crate::workloads::callers::{Caller, Callers, Outcome};
 use anyhow::{Result, ensure};
@@ -27,12 +26,7 @@ struct Part {
     read: Option<Bytes>,
 }
 
-pub(super) async fn increment(
-    context: &RunContext,
-    callers: &Callers,
-    caller: &Caller,
-    series: &[Series],
-) -> Result<()> {
+pub(super) async fn increment(callers: &Callers, caller: &Caller, series: &[Series]) -> Result<()> {
     let counters = series[random::below(series.len())..].iter().map(Series::current);
     let mut parts: Vec<_> =
         counters.map(|counter| Part { delta: counter.next_delta(), counter, read: None }).collect();
@@ -43,7 +37,6 @@ pub(super) async fn increment(
             journal::reached("increments: a refusal aborted a transaction");
             Outcome::Refused
         }
-        Err(Error::NotImplemented { .. }) if context.plan.first_level < 4 => Outcome::Refused,
         Err(error) => callers.outcome_after(&parts[0].counter.key, error).await?,
     };
     ensure!(!must_fail || !matches!(outcome, Outcome::Applied(_)), "text was incremented");

@@ -1,0 +1,117 @@
+//! gRPC calls as bytes, which can be sent any number of times.
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use prost::Message;
+use rangedb_proto::v1;
+use rangedb_types::Timestamp;
+use std::fmt::Display;
+use std::future::{poll_fn, ready};
+use tonic::codegen::Service as _;
+use tonic::codegen::http::{HeaderMap, Request, Response, request, response};
+use tonic::service::AxumBody as Body;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+const WRITES: [&str; 8] =
+    ["Put", "Delete", "Increment", "DeleteRange", "Commit", "Acquire", "Renew", "Rollback"];
+/// A flag and a length precede each message.
+const PREFIX_BYTES: usize = 5;
+
+pub struct Call {
+    head: request::Parts,
+    body: Bytes,
+}
+
+/// What lets the servers recognise a copy.
+#[derive(PartialEq, Eq)]
+pub enum Identity {
+    None,
+    Request {
+        seen: Timestamp,
+    },
+    Commit,
+    /// Another call with the token of a transaction. Its answer changes as the transaction goes on.
+    Step,
+}
+
+/// The answer of a call that has succeeded.
+#[derive(Clone)]
+pub struct Answer {
+    head: response::Parts,
+    pub message: Bytes,
+    trailers: HeaderMap,
+}
+
+impl Call {
+    pub fn is_write(request: &Request<Body>) -> bool {
+        request.uri().path().rsplit('/').next().is_some_and(|method| WRITES.contains(&method))
+    }
+
+    pub async fn read(request: Request<Body>) -> Result<Self, Status> {
+        let (head, body) = request.into_parts();
+        Ok(Self { head, body: body.collect().await.map_err(broken)?.to_bytes() })
+    }
+
+    pub fn method(&self) -> &str {
+        self.head.uri.path().rsplit('/').next().unwrap_or_default()
+    }
+
+    pub fn identity(&self) -> Identity {
+        let context = match self.method() {
+            "Put" => decode::<v1::PutRequest>(&self.body).context,
+            "Delete" => decode::<v1::DeleteRequest>(&self.body).context,
+            "Increment" => decode::<v1::IncrementRequest>(&self.body).context,
+            "DeleteRange" => decode::<v1::DeleteRangeRequest>(&self.body).context,
+            "Commit" if !self.head.headers.contains_key("rangedb-non-atomic") => {
+                return Identity::Commit;
+            }
+            _ => return Identity::Step,
+        };
+        let context = context.filter(|it| !it.request_id.is_empty());
+        context.map_or(Identity::None, |it| Identity::Request { seen: Timestamp(it.seen_version) })
+    }
+
+    pub fn version_in(&self, answer: &Answer) -> Timestamp {
+        Timestamp(match self.method() {
+            "Increment" => decode::<v1::IncrementResponse>(&answer.message).version,
+            // The answers of deletions and commits have the same field.
+            _ => decode::<v1::PutResponse>(&answer.message).version,
+        })
+    }
+
+    pub async fn send(&self, gateway: &Channel) -> Result<Answer, Status> {
+        let request = Request::from_parts(self.head.clone(), Body::from(self.body.clone()));
+        let (head, body) = forward(gateway, request).await?.into_parts();
+        let body = body.collect().await.map_err(broken)?;
+        let trailers = body.trailers().unwrap_or(&head.headers).clone();
+        match Status::from_header_map(&trailers).ok_or_else(|| broken("no status"))? {
+            status if status.code() != Code::Ok => Err(status),
+            _ => Ok(Answer { head, message: body.to_bytes(), trailers }),
+        }
+    }
+}
+
+impl Answer {
+    pub fn into_response(self) -> Response<Body> {
+        let body = Full::new(self.message).with_trailers(ready(Some(Ok(self.trailers))));
+        Response::from_parts(self.head, Body::new(body))
+    }
+}
+
+/// Passes a call on, with its streams.
+pub async fn forward(gateway: &Channel, request: Request<Body>) -> Result<Response<Body>, Status> {
+    let mut gateway = gateway.clone();
+    poll_fn(|context| gateway.poll_ready(context)).await.map_err(broken)?;
+    let response = gateway.call(request.map(tonic::body::Body::new)).await.map_err(broken)?;
+    Ok(response.map(Body::new))
+}
+
+/// A request that its client has cancelled may be incomplete, and counts as empty.
+fn decode<M: Message + Default>(body: &Bytes) -> M {
+    body.get(PREFIX_BYTES..).and_then(|message| M::decode(message).ok()).unwrap_or_default()
+}
+
+fn broken(error: impl Display) -> Status {
+    Status::unknown(format!("the proxy has lost a connection: {error}"))
+}

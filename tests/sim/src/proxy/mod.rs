@@ -1,0 +1,143 @@
+//! A proxy beside an application, which sends every write that has an id twice and unchanged: at once or much later, to
+//! the same gateway or another one. It checks the answers of the copies; the workloads check that none is applied again.
+//!
+//! The manual lets a late copy of a refused write apply, and lets a copy fail although another one was applied. The
+//! workloads accept neither, so only applied writes are repeated later, and the client gets the more successful answer.
+
+mod calls;
+
+use crate::excuses::{calls_may_fail, may_be_collected};
+use crate::journal;
+use anyhow::Result;
+use calls::{Answer, Call, Identity, forward};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use rangedb_proto::error::{detail_of, retry_advice};
+use rangedb_proto::v1::RetryAdvice;
+use rangedb_proto::v1::error_detail::Kind;
+use rangedb_service::grpc::{Port, PortService, Security, serve_port};
+use rangedb_sim_world::random;
+use std::sync::Arc;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tonic::codegen::http::{Request, Response};
+use tonic::service::AxumBody as Body;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+/// The longest one exceeds the retention.
+const LONGEST_DELAYS_MS: [u64; 4] = [0, 100, 3000, 20_000];
+
+/// The port that stands for one gateway.
+struct Proxy {
+    own: Channel,
+    gateways: Vec<Channel>,
+}
+
+/// Starts the proxy on the calling machine, and returns an address for each gateway.
+pub fn start(endpoints: &[String]) -> Result<Vec<String>> {
+    let connect = |address: &String| Ok(rangedb_grpc::endpoint(address)?.connect_lazy());
+    let gateways: Vec<_> = endpoints.iter().map(connect).collect::<Result<_>>()?;
+    let listen = |own: &Channel| {
+        let listener = rangedb_host::net::listen("0.0.0.0:0")?;
+        let address = listener.local_addr()?.to_string();
+        let proxy = Arc::new(Proxy { own: own.clone(), gateways: gateways.clone() });
+        let (security, stop) = (Security::default(), CancellationToken::new());
+        tokio::spawn(serve_port(proxy, listener, Port::Internal, security, stop));
+        Ok(address)
+    };
+    gateways.iter().map(listen).collect()
+}
+
+impl PortService for Proxy {
+    fn serve(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+        let served = async move {
+            if !Call::is_write(&request) {
+                return forward(&self.own, request).await;
+            }
+            self.repeat(Call::read(request).await?).await.map(Answer::into_response)
+        };
+        served.map(|it| it.unwrap_or_else(Status::into_http)).boxed()
+    }
+}
+
+impl Proxy {
+    async fn repeat(&self, call: Call) -> Result<Answer, Status> {
+        let other = random::pick(&self.gateways).clone();
+        if call.identity() == Identity::None {
+            return call.send(&self.own).await;
+        }
+        if random::one_in(2) {
+            return send_together(&call, &self.own, &other).await;
+        }
+        let answer = call.send(&self.own).await?;
+        let (first, delay) =
+            (answer.clone(), random::millis(0..=*random::pick(&LONGEST_DELAYS_MS)));
+        tokio::spawn(async move {
+            sleep(delay).await;
+            compare(&call, &first, &call.send(&other).await);
+        });
+        Ok(answer)
+    }
+}
+
+async fn send_together(call: &Call, one: &Channel, other: &Channel) -> Result<Answer, Status> {
+    let copy = async {
+        sleep(random::millis(0..=*random::pick(&[0, 5]))).await;
+        call.send(other).await
+    };
+    match tokio::join!(call.send(one), copy) {
+        (Ok(applied), copy) | (copy, Ok(applied)) => {
+            if !copy.as_ref().is_err_and(|it| is_refused_before(it, call, &applied)) {
+                compare(call, &applied, &copy);
+            }
+            Ok(applied)
+        }
+        (_, Err(unknown)) if retry_advice(&unknown) == RetryAdvice::OutcomeUnknown => Err(unknown),
+        (failed, _) => failed,
+    }
+}
+
+/// True if the refusal may be due to the value that the key had before the write was applied.
+fn is_refused_before(refusal: &Status, call: &Call, applied: &Answer) -> bool {
+    match detail_of(refusal).and_then(|detail| detail.kind) {
+        Some(Kind::ConditionFailed(current)) => current.version < call.version_in(applied).0,
+        kind => matches!(kind, Some(Kind::IncrementRefused(_))),
+    }
+}
+
+/// Fails the run unless the copy of an applied write has got its result, or could not ask for it.
+fn compare(call: &Call, applied: &Answer, copy: &Result<Answer, Status>) {
+    let oldest_needed = match call.identity() {
+        Identity::Request { seen } => seen,
+        Identity::Commit => call.version_in(applied),
+        Identity::Step | Identity::None => return,
+    };
+    let is_right = match copy {
+        Ok(copy) => {
+            journal::reached("proxy: a copy got the result of its write");
+            copy.message == applied.message
+        }
+        Err(status) => match (detail_of(status).and_then(|detail| detail.kind), status.code()) {
+            (Some(Kind::KeyLocked(_)), _) => true,
+            (Some(Kind::OutcomeUnknown(_) | Kind::TransactionExpired(_)), _)
+                if may_be_collected(oldest_needed) =>
+            {
+                true
+            }
+            (_, Code::Unavailable | Code::ResourceExhausted | Code::Unknown) => calls_may_fail(),
+            (None, Code::Cancelled | Code::DeadlineExceeded) => calls_may_fail(),
+            _ => false,
+        },
+    };
+    if !is_right {
+        let (version, copy) =
+            (call.version_in(applied), copy.as_ref().map(|it| call.version_in(it)));
+        let method = call.method();
+        journal::fail(
+            "proxy",
+            &[],
+            format_args!("{method} was applied at {version}; its copy got {copy:?}"),
+        );
+    }
+}
