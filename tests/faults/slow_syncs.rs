@@ -242,6 +242,13 @@ async fn a_server_whose_disk_hangs_loses_its_leaderships_and_is_removed() -> Res
     delays.set(hung.child()?.id(), HUNG)?;
     let client = Client::connect([&successor.client]).await?;
     expect_takeover(&client, &leader).await?;
+    wait::until("the successor has reported to the new leader", LIMIT, async || {
+        let line = format!("servers remove {leader} --dry-run");
+        let (code, text) = administer(&successor.client, &line).await?;
+        ensure!(code == Some(0), "{text}");
+        Ok(())
+    })
+    .await?;
     let line = format!("servers remove {leader} --wait");
     let (code, text) = administer(&successor.client, &line).await?;
     ensure!(code == Some(0), "{text}");
