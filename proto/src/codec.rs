@@ -5,8 +5,9 @@
 //!
 //! Most requests of clients have stricter limits, which are checked later with better error messages.
 
+use bytes::{Buf as _, Bytes};
 use prost::encoding::{WireType, decode_key, decode_varint};
-use prost::{Message, Name, decode_length_delimiter};
+use prost::{DecodeError, Message, Name, decode_length_delimiter};
 use std::marker::PhantomData;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -86,7 +87,7 @@ where
 }
 
 /// Buffers start small, because each unary call has two of them. A stream sends when it has collected 32 KiB.
-fn buffer_settings() -> BufferSettings {
+pub(crate) fn buffer_settings() -> BufferSettings {
     BufferSettings::new(512, 32 << 10)
 }
 
@@ -118,15 +119,26 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        if let Some(limits) = list_limits(U::NAME) {
-            limits.check(bytes::Buf::chunk(bytes))?;
-        }
+        check_lists(U::NAME, bytes.chunk())?;
         self.0.decode(bytes)
     }
 
     fn buffer_settings(&self) -> BufferSettings {
         buffer_settings()
     }
+}
+
+/// Decodes a whole message, with the limits and errors of [`BoundedCodec`].
+pub(crate) fn decode_into<U: Name>(message: &mut U, encoded: Bytes) -> Result<(), Status> {
+    fn malformed(error: DecodeError) -> Status {
+        Status::internal(error.to_string())
+    }
+    check_lists(U::NAME, &encoded)?;
+    message.merge(encoded).map_err(malformed)
+}
+
+fn check_lists(name: &str, message: &[u8]) -> Result<(), Status> {
+    list_limits(name).map_or(Ok(()), |limits| limits.check(message))
 }
 
 impl ListLimits {

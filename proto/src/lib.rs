@@ -17,6 +17,8 @@ pub mod coverage;
 pub mod destination;
 pub mod error;
 mod secrets;
+#[doc(hidden)]
+pub mod stubs;
 
 /// The public API.
 pub mod v1 {
@@ -29,6 +31,11 @@ pub mod v1 {
 /// Messages between the processes of a cluster.
 #[cfg(feature = "server")]
 pub mod internal {
+    /// The servers of the public API that gateways use. They compile faster than those in [`crate::v1`].
+    pub mod gateway {
+        include!(concat!(env!("OUT_DIR"), "/gateway_servers.rs"));
+    }
+
     pub mod v1 {
         tonic::include_proto!("rangedb.internal.v1");
 

@@ -10,6 +10,7 @@ use crate::support::exit::{Exit, Failure};
 use indicatif::ProgressBar;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
+use rangedb_host::boxed;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -49,10 +50,10 @@ pub(super) async fn run(
     let load = Arc::new(Load { workload, recorder: Recorder::default(), start, end });
     let mut clients = JoinSet::new();
     if let Some(rate) = arguments.rate {
-        clients.spawn(open_loop::run(rate, Arc::clone(&load)));
+        clients.spawn(boxed(open_loop::run(rate, Arc::clone(&load))));
     }
     for number in 0..arguments.closed_loop_clients() {
-        clients.spawn(one_client(number, Arc::clone(&load)));
+        clients.spawn(boxed(one_client(number, Arc::clone(&load))));
     }
     progress.set_message("warming up");
     tokio::time::sleep_until(start).await;

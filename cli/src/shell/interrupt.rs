@@ -1,6 +1,7 @@
 //! Ctrl-C. While the shell runs, the signal cancels a statement and never ends the process.
 
 use crate::support::exit::Failure;
+use rangedb_host::boxed;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -17,10 +18,10 @@ impl Interrupt {
         let mut signals = signal(SignalKind::interrupt())?;
         let token = CancellationToken::new();
         let cancelled = token.clone();
-        let listener = tokio::spawn(async move {
+        let listener = tokio::spawn(boxed(async move {
             signals.recv().await;
             cancelled.cancel();
-        });
+        }));
         Ok(Self { token, _listener: AbortOnDropHandle::new(listener) })
     }
 }

@@ -5,6 +5,7 @@
 use nix::fcntl::OFlag;
 use nix::sys::termios::{SetArg, Termios, tcgetattr, tcsetattr};
 use nix::unistd::{getpgrp, tcgetpgrp};
+use rangedb_host::boxed;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::fd::AsRawFd as _;
@@ -34,14 +35,14 @@ pub fn restore_terminal_at_end() -> io::Result<()> {
     for kind in fatal() {
         let (mut signals, mode) = (signal(kind)?, mode.clone());
         // The task has no owner: a handler cannot be removed, so the signal would be lost after the task had ended.
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             if signals.recv().await.is_some() {
                 // The terminal may be gone.
                 let _ = restore(&mode);
                 // The parent sees the signal as the cause. This fails only for an unknown signal.
                 let _ = signal_hook::low_level::emulate_default_handler(kind.as_raw_value());
             }
-        });
+        }));
     }
     Ok(())
 }

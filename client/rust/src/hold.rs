@@ -2,6 +2,7 @@
 
 use crate::error::{Error, classify_status};
 use crate::{Client, Version};
+use rangedb_host::boxed;
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::{HoldVersionRequest, ReleaseVersionRequest, VersionHold};
 use std::time::Duration;
@@ -58,7 +59,7 @@ impl Client {
     ) -> Result<HeldVersion, Error> {
         let request = HoldVersionRequest { purpose: purpose.into(), ..request(0, version) };
         let hold = send_hold(self, request).await?;
-        let renewal = tokio::spawn(renew(self.clone(), hold.hold_id));
+        let renewal = tokio::spawn(boxed(renew(self.clone(), hold.hold_id)));
         let (hold_id, version) = (hold.hold_id, Version(hold.version));
         Ok(HeldVersion { client: self.clone(), hold_id, version, renewal })
     }

@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use rangedb_host::boxed;
 use rangedb_host::net::Listener;
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -67,7 +68,7 @@ pub fn serve_port(
                 serve_connection(io, port, Arc::clone(&service), busy.clone(), end.child_token())
             };
             tokio::select! {
-                () = acceptor.run(|io| drop(connections.spawn(serve(io)))) => {}
+                () = acceptor.run(|io| drop(connections.spawn(boxed(serve(io))))) => {}
                 // After the removal of a certificate authority, all clients must connect again.
                 () = security.wait_for_removal(&mut removals) => {}
                 () = stop.cancelled() => {}

@@ -3,6 +3,8 @@
 use crate::host::current;
 use crate::tasks::owner_token;
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use tokio::sync::oneshot;
 
@@ -15,16 +17,28 @@ where
     T: Send + 'static,
     Work: FnOnce() -> T + Send + 'static,
 {
+    downcast(run(Box::new(move || Box::new(work()))))
+}
+
+/// The result of any work, so that its channel is compiled once.
+type Output = Box<dyn Any + Send>;
+
+async fn downcast<T: 'static>(output: BoxFuture<'static, Output>) -> T {
+    let Ok(output) = output.await.downcast() else { unreachable!("the work returns a `T`") };
+    *output
+}
+
+fn run(work: Box<dyn FnOnce() -> Output + Send>) -> BoxFuture<'static, Output> {
     let (sender, result) = oneshot::channel();
     start(Box::new(move || drop(sender.send(catch_unwind(AssertUnwindSafe(work))))));
-    async move {
+    Box::pin(async move {
         match result.await {
             Ok(Ok(value)) => value,
             Ok(Err(panic)) => resume_unwind(panic),
             // The runtime is shutting down, and drops the caller next.
             Err(_) => std::future::pending().await,
         }
-    }
+    })
 }
 
 fn start(work: Box<dyn FnOnce() + Send>) {

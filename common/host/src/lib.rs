@@ -22,5 +22,5 @@ pub use clock::{SkewedClock, SystemClock, wall_time};
 pub use host::{Host, enter, supplied_store};
 pub use random::{Backoff, SystemRandom};
 pub use resources::{disk_space, proc_path, processors};
-pub use tasks::{Periodic, Tasks};
+pub use tasks::{Periodic, Tasks, boxed};
 pub use thread::spawn_thread;

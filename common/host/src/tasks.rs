@@ -19,6 +19,12 @@ pub(crate) fn owner_token() -> Option<TaskTrackerToken> {
     BLOCKING_WORK.try_with(TaskTracker::token).ok()
 }
 
+/// Erases the type of a task before it is spawned, at the cost of an allocation. tokio compiles to some 200 functions
+/// for each type of task.
+pub fn boxed<T>(task: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
+    Box::pin(task)
+}
+
 /// Work that [`Tasks::every`] repeats: a closure, or a type with state between its rounds.
 pub trait Periodic: Send + 'static {
     fn round(&mut self) -> impl Future<Output = ()> + Send;
@@ -61,7 +67,7 @@ impl Tasks {
 
     fn run_boxed(&self, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
         let (cancel, work) = (self.cancel.clone(), TaskTracker::new());
-        self.tracker.spawn(async move {
+        self.tracker.spawn(boxed(async move {
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => {}
@@ -69,7 +75,7 @@ impl Tasks {
             }
             work.close();
             work.wait().await;
-        })
+        }))
     }
 
     /// Starts a task that has something to finish after cancellation, and so watches the token itself.
@@ -77,7 +83,7 @@ impl Tasks {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.tracker.spawn(task(self.cancel.clone()));
+        self.tracker.spawn(boxed(task(self.cancel.clone())));
     }
 
     /// Cancels the tasks and waits for the last of them. May be called again after a timeout.

@@ -1,5 +1,6 @@
 //! Turns shutdown signals into a cancellation, and limits the time that a process has to stop.
 
+use rangedb_host::boxed;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -29,7 +30,7 @@ pub fn signals() -> CancellationToken {
     }
     let token = CancellationToken::new();
     let cancelled = token.clone();
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         let mut next = async || {
             tokio::select! {
                 _ = terminate.recv() => "SIGTERM",
@@ -42,7 +43,7 @@ pub fn signals() -> CancellationToken {
         let name = next().await;
         tracing::warn!(signal = name, "received a second signal, exiting immediately");
         crate::process::exit(EXIT_CODE_FORCED);
-    });
+    }));
     token
 }
 

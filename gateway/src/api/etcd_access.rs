@@ -18,7 +18,7 @@ use rangedb_auth::{
 use rangedb_etcd::api::{AccessControl, Client, Handler, STREAMS};
 use rangedb_etcd::{Access, Error, KeySpan};
 use rangedb_gateway_core::errors::Failure;
-use rangedb_proto::v1::auth_server::Auth as _;
+use rangedb_proto::internal::gateway::auth_server::Auth as _;
 use rangedb_proto::v1::{LoginRequest, LoginResponse};
 use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::ConnectionInfo;
@@ -138,7 +138,7 @@ impl AccessControl for EtcdAccess {
         &self,
         request: tonic::Request<LoginRequest>,
     ) -> BoxFuture<'_, Result<tonic::Response<LoginResponse>, Status>> {
-        self.logins.login(request)
+        Box::pin(self.logins.login(request))
     }
 
     fn log_in_with_api_key(&self, name: &str, headers: &HeaderMap) -> Result<(), Failure> {

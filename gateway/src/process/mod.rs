@@ -26,16 +26,16 @@ use rangedb_gateway_core::watch::Hub;
 use rangedb_gateway_jobs::LocalCluster;
 use rangedb_gateway_jobs::backup::Jobs;
 use rangedb_gateway_jobs::links::Replication;
-use rangedb_host::Tasks;
+use rangedb_host::{Tasks, boxed};
 use rangedb_placement_client::{PlacementClient, TimestampClient};
+use rangedb_proto::internal::gateway::admin_server::AdminServer;
+use rangedb_proto::internal::gateway::auth_server::AuthServer;
+use rangedb_proto::internal::gateway::backups_server::BackupsServer;
+use rangedb_proto::internal::gateway::queries_server::QueriesServer;
+use rangedb_proto::internal::gateway::replication_server::ReplicationServer;
+use rangedb_proto::internal::gateway::replication_source_server::ReplicationSourceServer;
+use rangedb_proto::internal::gateway::transactions_server::TransactionsServer;
 use rangedb_proto::v1::FILE_DESCRIPTOR_SET;
-use rangedb_proto::v1::admin_server::AdminServer;
-use rangedb_proto::v1::auth_server::AuthServer;
-use rangedb_proto::v1::backups_server::BackupsServer;
-use rangedb_proto::v1::queries_server::QueriesServer;
-use rangedb_proto::v1::replication_server::ReplicationServer;
-use rangedb_proto::v1::replication_source_server::ReplicationSourceServer;
-use rangedb_proto::v1::transactions_server::TransactionsServer;
 use rangedb_service::calls::{CallLimits, CallMemory};
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_service::inspection::Inspector;
@@ -302,7 +302,7 @@ async fn start_server(
         security.clone(),
         stop.clone(),
     );
-    let grpc = tokio::spawn(grpc);
+    let grpc = tokio::spawn(boxed(grpc));
     let open_http_calls = http_calls.open.clone();
     let clients = http::ClientKind::Applications { calls_max: http_calls.entrance.calls_max() };
     let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());

@@ -16,8 +16,7 @@ use rangedb_gateway_core::admission::Priority;
 use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation};
 use rangedb_gateway_core::routing::Route;
 use rangedb_host::Tasks;
-use rangedb_proto::v1::admin_server::AdminServer;
-use rangedb_proto::v1::key_value_server::KeyValueServer;
+use rangedb_proto::v1::{admin_server, key_value_server};
 use rangedb_service::http::ReadinessChange;
 use rangedb_service::{Health, Readiness};
 use rangedb_types::Timestamp;
@@ -86,10 +85,7 @@ pub async fn watch(
 /// Sets the status of gRPC health. A new reporter says `Serving`, so this is also called before the server starts.
 pub async fn report(reporter: &HealthReporter, status: ServingStatus) {
     reporter.set_service_status("", status).await;
-    let named = [
-        <KeyValueServer<()> as tonic::server::NamedService>::NAME,
-        <AdminServer<()> as tonic::server::NamedService>::NAME,
-    ];
+    let named = [key_value_server::SERVICE_NAME, admin_server::SERVICE_NAME];
     for service in named {
         reporter.set_service_status(service, status).await;
     }

@@ -116,7 +116,6 @@ impl Services {
     }
 }
 
-#[tonic::async_trait]
 impl PlacementAdmin for Services {
     type WatchMetaStream = ResponseStream<wire::MetaEvent>;
 

@@ -19,7 +19,6 @@ use tonic::{Request, Response, Status};
 /// Size of one message of an export.
 const CHUNK_BYTES: usize = 1 << 20;
 
-#[tonic::async_trait]
 impl PlacementBackups for Services {
     type ExportMetadataStream = ResponseStream<wire::MetadataBytes>;
 

@@ -5,6 +5,7 @@ use super::{ResponseSender, ResponseStream, Services, not_leader};
 use crate::leader::LeaderState;
 use crate::metrics::OpenStream;
 use crate::state::State;
+use rangedb_host::boxed;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -89,12 +90,12 @@ impl Services {
     {
         let (outgoing, responses) = mpsc::channel(queued_max);
         let (open, serving) = (OpenStream::new(kind), serve(outgoing.clone()));
-        self.tasks.spawn(async move {
+        self.tasks.spawn(boxed(async move {
             if let Err(status) = serving.await {
                 let _disconnected = outgoing.send_timeout(Err(status), LAST_MESSAGE_TIMEOUT).await;
             }
             drop(open);
-        });
+        }));
         Response::new(Box::pin(ReceiverStream::new(responses)))
     }
 

@@ -21,7 +21,6 @@ pub(crate) fn server(
     InspectionServer::new(InspectionService { inspector, consensus })
 }
 
-#[tonic::async_trait]
 impl Inspection for InspectionService {
     async fn inspect(
         &self,

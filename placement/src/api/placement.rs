@@ -72,7 +72,6 @@ impl Services {
     }
 }
 
-#[tonic::async_trait]
 impl Placement for Services {
     type NodeSessionStream = ResponseStream<wire::NodeCommand>;
     type TimestampsStream = ResponseStream<wire::TimestampBatch>;

@@ -25,7 +25,6 @@ const POLL_PAUSE: Duration = Duration::from_millis(50);
 /// A server that has just become ready has reported within this time.
 const REPORT_WAIT: Duration = Duration::from_millis(2_500);
 
-#[tonic::async_trait]
 impl Servers for Services {
     async fn sync_seat(
         &self,

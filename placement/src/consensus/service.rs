@@ -156,7 +156,6 @@ fn contiguous(previous: Option<u64>, entries: &[Entry]) -> bool {
     })
 }
 
-#[tonic::async_trait]
 impl ConsensusService for Service {
     type VoteCheckStream = BoxStream<'static, Result<wire::VoteCheckResponse, Status>>;
 

@@ -9,6 +9,7 @@ use super::core::Core;
 use super::types::{Membership, Vote};
 use crate::state::StoreId;
 use futures::StreamExt as _;
+use rangedb_host::boxed;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::PlacementId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -166,7 +167,7 @@ impl VoteChecker {
         let outgoing = self.core.network.request(outgoing);
         let (responses, folder_check) =
             (self.responses.clone(), Arc::clone(&self.core.network.folder_check));
-        self.readers.spawn(async move {
+        self.readers.spawn(boxed(async move {
             let (metadata, stream, _) = match client.vote_check(outgoing).await {
                 Ok(response) => response.into_parts(),
                 Err(status) => {
@@ -179,7 +180,7 @@ impl VoteChecker {
                 _ = folder_check.sender_superseded(&metadata) => {}
                 () = forward(id, stream, &responses) => {}
             }
-        });
+        }));
         let opened_at = Instant::now();
         self.streams.insert(id, MemberStream { address, store_id, requests, opened_at });
     }

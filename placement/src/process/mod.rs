@@ -19,7 +19,7 @@ use crate::oracle::TimestampService;
 use crate::settings::{Deployment, InvalidSettings, Settings};
 use disk::Disk;
 use futures::future::{BoxFuture, join_all};
-use rangedb_host::{SystemClock, Tasks, blocking};
+use rangedb_host::{SystemClock, Tasks, blocking, boxed};
 use rangedb_placement_client::LocalOracle;
 use rangedb_service::calls::{self, CallLimits, CallMemory};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
@@ -210,7 +210,7 @@ async fn start_member(
     let (deployment, stop) = (settings.deployment, tasks.cancel.clone());
     let terms =
         leader::run(consensus.clone(), timestamps.clone(), clock, deployment, leader_state, stop);
-    let leading = tokio::spawn(terms);
+    let leading = tokio::spawn(boxed(terms));
     tasks.run(disk.watch());
     if let Some(keys) = keys {
         tasks.spawn(|stop| keys.maintain(NAME, stop));
@@ -234,7 +234,7 @@ async fn start_member(
     let routes = grpc_services(&services, &consensus, memory)
         .add_service(inspection::server(inspector, Arc::clone(&consensus)));
     let serving = grpc.serve(ProcessKind::Placement, routes, security.clone(), listening.clone());
-    let grpc = tokio::spawn(serving);
+    let grpc = tokio::spawn(boxed(serving));
     let (routes, clients) = (http::router(health.clone()), http::ClientKind::Servers);
     let http =
         http.map(|port| http::serve_clients(port, routes, clients, security, listening.clone()));

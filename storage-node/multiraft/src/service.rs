@@ -30,7 +30,6 @@ pub fn raft_transport_service(
     RaftTransportServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-#[tonic::async_trait]
 impl RaftTransport for RaftTransportService {
     async fn raft(
         &self,

@@ -24,6 +24,7 @@ use crate::execution::{LocalReplicas, RequestError, Target, resolve_target};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
+use rangedb_host::boxed;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{DataRequests, DataResponse, node_close_ranges};
 use rangedb_service::traces;
@@ -126,7 +127,7 @@ impl RequestDispatcher {
         S: Stream<Item = Result<DataRequests, Status>> + Send + Unpin + 'static,
     {
         let (answers, stream) = channel(this.admission.clone());
-        this.tasks.spawn(Arc::clone(this).run(requests, answers));
+        this.tasks.spawn(boxed(Arc::clone(this).run(requests, answers)));
         stream
     }
 
@@ -190,7 +191,7 @@ impl RequestDispatcher {
         }
         let deferred = self.start(routed, &message);
         if !deferred.is_empty() {
-            self.spawn(Arc::clone(self).retry_deferred(deferred, message));
+            self.spawn(boxed(Arc::clone(self).retry_deferred(deferred, message)));
         }
     }
 
@@ -252,11 +253,11 @@ impl RequestDispatcher {
         let count @ 1.. = requests.len() else { return };
         let mut ended = requests.collect::<FuturesUnordered<_>>().ready_chunks(count);
         let message = message.clone();
-        self.spawn(async move {
+        self.spawn(boxed(async move {
             while let Some(results) = ended.next().await {
                 message.answer_all(results, kind, encode);
             }
-        });
+        }));
     }
 
     /// Finds the target of a request after this many retries, and routes it.
@@ -490,7 +491,7 @@ impl RequestDispatcher {
             drop(owed);
         };
         let step = step.execute(target, deadline, answer);
-        self.spawn(self.stop.clone().run_until_cancelled_owned(step).map(drop));
+        self.spawn(boxed(self.stop.clone().run_until_cancelled_owned(step).map(drop)));
     }
 
     /// Executes a read in a task of its own, and sends its answer.
@@ -499,7 +500,7 @@ impl RequestDispatcher {
         F: Future<Output = Result<Answer, RequestError>> + Send + 'static,
     {
         let (message, answer) = (message.clone(), read(Arc::clone(&self.reader)));
-        self.spawn(answer.map(move |it| message.send(vec![message.answer(tag, kind, it)])));
+        self.spawn(boxed(answer.map(move |it| message.send(vec![message.answer(tag, kind, it)]))));
     }
 }
 

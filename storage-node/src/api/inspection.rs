@@ -23,7 +23,6 @@ pub(crate) fn server(
     InspectionServer::new(InspectionService { inspector, conflicts, destination })
 }
 
-#[tonic::async_trait]
 impl Inspection for InspectionService {
     async fn inspect(
         &self,

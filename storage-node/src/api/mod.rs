@@ -103,7 +103,6 @@ impl NodeService {
     }
 }
 
-#[tonic::async_trait]
 impl Node for NodeService {
     type DataStream = ResponseStream;
     type NotifyChangesStream = BoxStream<'static, Result<wire::ChangedSpans, Status>>;

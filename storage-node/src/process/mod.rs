@@ -18,6 +18,7 @@ use futures::future::BoxFuture;
 use open::{Opened, open};
 use rangedb_engine::EngineError;
 use rangedb_folder_check::FolderCheck;
+use rangedb_host::boxed;
 use rangedb_multiraft::snapshot::RecoverError;
 use rangedb_multiraft::store::StoreError;
 use rangedb_placement_client::PlacementClient;
@@ -205,9 +206,9 @@ async fn start_node(
         // Started here, so that `start` returns every error in the data on disk.
         Some(_) => {
             let running = start_parts(&context, opened, grpc).await?;
-            tokio::spawn(run_until_stopped(context, running, failed))
+            tokio::spawn(boxed(run_until_stopped(context, running, failed)))
         }
-        None => tokio::spawn(register_and_run(context, opened, grpc, failed)),
+        None => tokio::spawn(boxed(register_and_run(context, opened, grpc, failed))),
     };
     let (routes, clients) = (http::router(&health), http::ClientKind::Servers);
     let http =

@@ -19,7 +19,7 @@ use crate::execution::txn::TransactionExecutor;
 use crate::execution::{LocalReplicas, TimestampSource, read, write_path};
 use crate::space::gc::{Abandoned, Reclaimer};
 use rangedb_engine::Engine;
-use rangedb_host::{Tasks, blocking, catch_panic};
+use rangedb_host::{Tasks, blocking, boxed, catch_panic};
 use rangedb_multiraft::merge::Merger;
 use rangedb_multiraft::service::raft_transport_service;
 use rangedb_multiraft::snapshot::{self, SnapshotInbox};
@@ -119,7 +119,8 @@ pub(super) async fn start_parts(
     let direct = offer_data(context, parts.connections.identity, &dispatcher);
     let services = parts.services(context, dispatcher, &grpc_stop).add_service(health_service);
     let (security, stop) = (context.security.clone(), grpc_stop.clone());
-    let grpc = Some(tokio::spawn(port.serve(ProcessKind::StorageNode, services, security, stop)));
+    let grpc =
+        Some(tokio::spawn(boxed(port.serve(ProcessKind::StorageNode, services, security, stop))));
 
     let (registered, is_registered) = watch::channel(false);
     let heartbeat = parts.heartbeat(context, manager, registered, heartbeat_stop.clone());
@@ -131,7 +132,7 @@ pub(super) async fn start_parts(
         heartbeat,
         &parts.background,
     );
-    let heartbeat = Some(tokio::spawn(heartbeat));
+    let heartbeat = Some(tokio::spawn(boxed(heartbeat)));
     context.health.set_not_ready("waiting for placement");
     let progress = LocalReplicaProgress {
         store: parts.store.clone(),

@@ -12,8 +12,8 @@ use super::siblings;
 use crate::error::ServerError;
 use crate::parts::memory_shares::MemoryShares;
 use crate::parts::{CHECK_INTERVAL, Composition, Parts, check_engine};
-use rangedb_host::Tasks;
 use rangedb_host::net::Listener;
+use rangedb_host::{Tasks, boxed};
 use rangedb_placement::Deployment;
 use rangedb_placement::process::founding::former_cluster;
 use rangedb_service::grpc::{Port, ProcessKind, serve_port};
@@ -54,7 +54,7 @@ impl ServerProcess {
         let folder = Arc::new(ServerFolder::open(settings.data_dir())?);
         let (peer_port, security) = (Tasks::default(), internal.security.clone());
         let (shared, stop) = (Arc::new(internal.shared.clone()), peer_port.cancel.clone());
-        peer_port.tracker.spawn(serve_port(shared, peer, Port::Internal, security, stop));
+        peer_port.tracker.spawn(boxed(serve_port(shared, peer, Port::Internal, security, stop)));
         let role = settle_role(&settings, &folder, &internal, early_http).await?;
         let founding = Health::new();
         match role {

@@ -11,6 +11,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use indicatif::ProgressBar;
 use rangedb_cli_formats::Record;
 use rangedb_client::{Client, Entries, Entry, Error, RangeQuery, Version};
+use rangedb_host::boxed;
 use rangedb_proto::v1::ListRangesRequest;
 use rangedb_types::is_before_end;
 use std::collections::VecDeque;
@@ -53,7 +54,7 @@ impl Scan {
         loop {
             for later in parts.by_ref().take(PARTS_AHEAD_MAX - ahead.len()) {
                 let (reading, handle) = later.read_ahead().remote_handle();
-                tokio::spawn(reading);
+                tokio::spawn(boxed(reading));
                 ahead.push_back(handle);
             }
             while let Some(records) = part.next_batch().await? {

@@ -5,7 +5,7 @@ use super::error::LockError;
 use super::validity::Validity;
 use crate::{Error, PutOptions, Transaction, TransactionOptions, TransactionScope, Version};
 use bytes::Bytes;
-use rangedb_host::Backoff;
+use rangedb_host::{Backoff, boxed};
 use rangedb_types::text::excerpt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -57,13 +57,13 @@ impl Lock {
         let is_over = AtomicBool::new(false);
         let holder = Arc::new(Holder { claim, token: lease.token, validity, is_over });
         let renewed = Arc::clone(&holder);
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             tokio::select! {
                 () = renewed.validity.ended() => {}
                 () = renewed.renew_until_lost(lease) => renewed.validity.end(),
             }
             renewed.give_up();
-        });
+        }));
         Self { holder, is_released: AtomicBool::new(false) }
     }
 
@@ -241,11 +241,11 @@ impl Drop for Lock {
             && let Ok(runtime) = Handle::try_current()
         {
             let holder = Arc::clone(&self.holder);
-            runtime.spawn(async move {
+            runtime.spawn(boxed(async move {
                 if let Err(error) = holder.release(was_held).await {
                     tracing::debug!(%error, "a lock that was dropped is left to expire");
                 }
-            });
+            }));
         }
     }
 }

@@ -12,6 +12,7 @@ use super::claim::{Claim, LockKeys, Standing};
 use crate::{Change, ChangeKind, Entry, Error, RangeQuery, Version, WatchQuery, limits};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
+use rangedb_host::boxed;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -148,7 +149,7 @@ impl Drop for Line<'_> {
         if self.place.is_some()
             && let Ok(runtime) = Handle::try_current()
         {
-            runtime.spawn(self.leave());
+            runtime.spawn(boxed(self.leave()));
         }
     }
 }

@@ -7,6 +7,7 @@ use crate::attempts::Attempts;
 use crate::error::{AttemptError, Error, classify_operation_error, classify_status};
 use crate::{Client, Condition, PutOptions, Value, Version, WriteId};
 use bytes::Bytes;
+use rangedb_host::boxed;
 use rangedb_proto::v1::pipeline_operation::Operation;
 use rangedb_proto::v1::pipeline_result::Result as OperationResult;
 use rangedb_proto::v1::{BatchGetRequest, DeleteRequest, GetRequest, PutRequest};
@@ -62,7 +63,7 @@ impl Pipeline {
         let options = client.options();
         let state = State::new(options.pipeline_operations_max);
         // `close` wakes the task, which then ends.
-        tokio::spawn(driver::run(Arc::clone(&state), client.shared()));
+        tokio::spawn(boxed(driver::run(Arc::clone(&state), client.shared())));
         Self { handle: Arc::new(Handle { state, client }), timeout: options.timeout }
     }
 

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use prost::Message as _;
+use rangedb_host::boxed;
 use rangedb_proto::v1::transaction_write::{self, WriteOp};
 use rangedb_proto::v1::{
     AcquireRequest, RenewRequest, RequestContext, RollbackRequest, TakeSnapshotRequest,
@@ -171,7 +172,7 @@ impl Client {
     ) -> PessimisticTransaction {
         let end = deadline_after(time_left);
         let shared = Arc::new(Mutex::new(state));
-        let renewal = tokio::spawn(keep_alive(self.clone(), Arc::clone(&shared)));
+        let renewal = tokio::spawn(boxed(keep_alive(self.clone(), Arc::clone(&shared))));
         let token_lock = tokio::sync::Mutex::default();
         PessimisticTransaction {
             client: self.clone(),

@@ -120,7 +120,6 @@ struct Recorder {
     is_expected: AtomicBool,
 }
 
-#[tonic::async_trait]
 impl Incarnations for Recorder {
     async fn exchange(
         &self,

@@ -32,7 +32,6 @@ fn certified_kinds<T>(request: &Request<T>) -> ProcessKinds {
     }
 }
 
-#[tonic::async_trait]
 impl Incarnations for Service {
     async fn exchange(
         &self,

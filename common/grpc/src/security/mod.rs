@@ -39,7 +39,7 @@ pub use stream::Stream;
 use files::Files;
 use loaded::{Loaded, Role};
 use parking_lot::{Mutex, RwLock};
-use rangedb_host::blocking;
+use rangedb_host::{blocking, boxed};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -167,13 +167,13 @@ impl Security {
     pub(crate) fn refresh(&self) {
         let Some(shared) = self.0.as_ref().filter(|shared| shared.is_check_due()) else { return };
         let shared = Arc::clone(shared);
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             let again = Arc::clone(&shared);
             if blocking(move || shared.reload()).await {
                 sleep(CONFIRMATION_DELAY).await;
                 blocking(move || again.reload()).await;
             }
-        });
+        }));
     }
 
     /// Reads the files every few seconds, for ever.

@@ -12,7 +12,7 @@ use fetcher::Fetcher;
 use pace::Pace;
 use parking_lot::Mutex;
 use queue::{Batch, Queue, Waiter};
-use rangedb_host::SystemClock;
+use rangedb_host::{SystemClock, boxed};
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::{MonotonicClock, MonotonicTime, Timestamp};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -91,7 +91,7 @@ impl TimestampClient {
         cancel: CancellationToken,
     ) -> Arc<Self> {
         let this = Self::manual();
-        this.task.spawn(Fetcher { client: this.clone(), placement, local }.run(cancel));
+        this.task.spawn(boxed(Fetcher { client: this.clone(), placement, local }.run(cancel)));
         this
     }
 

@@ -119,7 +119,6 @@ impl Member {
     }
 }
 
-#[tonic::async_trait]
 impl Placement for Member {
     type NodeSessionStream = Answers<wire::NodeCommand>;
     type TimestampsStream = Answers<wire::TimestampBatch>;

@@ -12,6 +12,7 @@ use axum::http::Request;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
+use rangedb_host::boxed;
 use rangedb_host::net::{Listener, Socket};
 use std::pin::pin;
 use std::task::{Context, Poll};
@@ -52,13 +53,13 @@ pub fn serve_clients(
         ClientKind::Servers => 0,
     };
     let streams_max = calls_max.saturating_add(SPARE_STREAMS);
-    tokio::spawn(run(
+    tokio::spawn(boxed(run(
         BoundedListener::new(listener, clients),
         router,
         streams_max,
         security,
         cancel,
-    ))
+    )))
 }
 
 async fn run(
@@ -71,13 +72,13 @@ async fn run(
     let connections = TaskTracker::new();
     while let Some((io, slot)) = cancel.run_until_cancelled(listener.accept()).await {
         let (router, security, cancel) = (router.clone(), security.clone(), cancel.clone());
-        connections.spawn(async move {
+        connections.spawn(boxed(async move {
             let accepted = cancel.run_until_cancelled(accept(&security, io, slot)).await;
             if let Some(Some((io, peer))) = accepted {
                 let router = PeerRouter { router, peer };
                 serve_connection(io, router, streams_max, &security, cancel).await;
             }
-        });
+        }));
     }
     drop(listener);
     connections.close();

@@ -7,6 +7,7 @@
 use crate::logging::{self, LogSettings, LoggingError};
 use crate::settings::{self, SettingsError};
 use crate::{process, shutdown};
+use rangedb_host::boxed;
 use serde::Serialize;
 use std::error::Error;
 use std::os::unix::process::CommandExt as _;
@@ -95,10 +96,10 @@ async fn serve<S: ProcessSettings, R: Running, E>(
     let signals = shutdown::signals();
     let drain_delay = Arc::new(OnceLock::new());
     let (signalled, delay) = (signals.clone(), Arc::clone(&drain_delay));
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         signalled.cancelled().await;
         shutdown::exit_in_time(delay.get().copied().unwrap_or_default());
-    });
+    }));
     let Some(started) = signals.run_until_cancelled(start(settings)).await else { return Ok(()) };
     let server = started.map_err(RunError::Start)?;
     if process::IS_SLOW_BUILD {

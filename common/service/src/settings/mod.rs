@@ -87,9 +87,15 @@ where
     // The sources are applied one at a time, so that an error can name the responsible source.
     for (source, values) in layers {
         figment = figment.merge(Serialized::defaults(values));
-        figment.extract::<T>().map_err(|error| SettingsError::invalid(source, error))?;
+        decode::<T>(&figment).map_err(|error| SettingsError::invalid(source, error))?;
     }
-    figment.extract().map_err(|error| SettingsError::invalid("built-in defaults".to_owned(), error))
+    decode(&figment).map_err(|error| SettingsError::invalid("built-in defaults".to_owned(), error))
+}
+
+/// As `Figment::extract`, which compiles the decoder of every struct six times, for special types that we do not use.
+#[expect(clippy::result_large_err, reason = "figment's error, at the start of a process")]
+fn decode<T: DeserializeOwned>(figment: &Figment) -> Result<T, figment::Error> {
+    T::deserialize(&figment.find_value("")?)
 }
 
 #[cfg(test)]

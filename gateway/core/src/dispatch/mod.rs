@@ -137,8 +137,8 @@ fn timestamp_failure(error: PlacementError) -> Failure {
 impl Dispatcher {
     /// Runs work in the background, until it is done or the gateway stops.
     pub fn spawn_background(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let (end, work) = (self.cancel.clone(), traces::follow(work));
-        self.tasks.spawn(async move { end.run_until_cancelled(work).await });
+        let work = traces::follow(rangedb_host::boxed(work));
+        self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(work));
     }
 
     /// Runs work to completion, even if the caller is cancelled.

@@ -18,7 +18,7 @@ pub use waiter::{RequestOutcome, RequestWaiter, StreamWaiter, Wakes, oneshot_wai
 
 use connection::ConnectionTarget;
 use parking_lot::RwLock;
-use rangedb_host::Tasks;
+use rangedb_host::{Tasks, boxed};
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::NodeAddresses;
 use rangedb_service::grpc::{self, InvalidAddress, PeerChannel, ProcessKind, Security};
@@ -174,7 +174,9 @@ impl Nodes {
         };
         let start_connection = |_| {
             let connection = Connection::new(self.stall_timeout);
-            self.tasks.tracker.spawn(Arc::clone(&connection).run(to.clone(), cancel.clone()));
+            self.tasks
+                .tracker
+                .spawn(boxed(Arc::clone(&connection).run(to.clone(), cancel.clone())));
             connection
         };
         let connections = (0..self.connections_per_node).map(start_connection).collect();

@@ -9,7 +9,7 @@ use crate::backoff::Backoff;
 use crate::nodes::Nodes;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use rangedb_host::Tasks;
+use rangedb_host::{Tasks, boxed};
 use rangedb_proto::internal::v1::NotifyChangesRequest;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_types::{NodeId, Span, Timestamp};
@@ -96,10 +96,10 @@ impl Notifier {
                 running.entry(node).or_insert_with(|| {
                     let end = tasks.cancel.child_token();
                     let (notifier, ended) = (Arc::clone(&self), end.clone());
-                    tasks.tracker.spawn(async move {
+                    tasks.tracker.spawn(boxed(async move {
                         ended.run_until_cancelled(notifier.follow(node)).await;
                         notifier.state.lock().streams.remove(&node);
-                    });
+                    }));
                     end
                 });
             }

@@ -18,6 +18,7 @@ use crate::wire::{
     RequestOp, ResponseOp, TxnRequest,
 };
 use bytes::Bytes;
+use rangedb_host::boxed;
 use rangedb_types::key::prefix_end;
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,7 +89,7 @@ impl Drop for Withdrawal {
     fn drop(&mut self) {
         // The attempts are limited, and the lease removes the key of a gateway that stops before them.
         if let (Some(candidate), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
-            runtime.spawn(candidate.withdraw());
+            runtime.spawn(boxed(candidate.withdraw()));
         }
     }
 }

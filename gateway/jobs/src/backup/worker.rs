@@ -8,6 +8,7 @@ use crate::runner::{JobError, Leased, Runner, while_leased};
 use futures::FutureExt as _;
 use rangedb_backup::{Entry, Verifier};
 use rangedb_gateway_core::admission::Priority;
+use rangedb_host::boxed;
 use rangedb_jobs::backup::{Job, JobState, Location, Task};
 use rangedb_jobs::lease::{LEASE, Lease};
 use std::collections::HashMap;
@@ -41,7 +42,7 @@ pub(crate) async fn execute_jobs(jobs: Jobs, address: String, tasks: TaskTracker
             let (metadata, _) = followers.entry(url.clone()).or_insert_with(|| {
                 let metadata = MetadataLog::default();
                 metadata.prepare(stored, listed.encrypted_job_ids.contains(&job.id));
-                let task = tasks.spawn(metadata.clone().follow(jobs.clone()));
+                let task = tasks.spawn(boxed(metadata.clone().follow(jobs.clone())));
                 (metadata, AbortOnDropHandle::new(task))
             });
             metadata.release(stored);

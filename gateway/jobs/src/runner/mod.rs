@@ -11,7 +11,7 @@ pub use error::{ErrorStreak, JobError, Retries};
 pub use local_cluster::{Listing, LocalCluster, deadline, decode};
 
 use futures::future::BoxFuture;
-use rangedb_host::SystemRandom;
+use rangedb_host::{SystemRandom, boxed};
 use rangedb_jobs::lease::Lease;
 use rangedb_types::{Random as _, Timestamp};
 use std::collections::BTreeMap;
@@ -53,7 +53,7 @@ impl<Job: Leased> Runner<Job> {
         self.running
             .retain(|key, task| !task.is_finished() && wanted().any(|(job, _)| job.key() == *key));
         for (job, _) in wanted().filter(|(_, lease)| lease.expires <= now) {
-            let start = || AbortOnDropHandle::new(self.tasks.spawn(claim_and_execute(job)));
+            let start = || AbortOnDropHandle::new(self.tasks.spawn(boxed(claim_and_execute(job))));
             self.running.entry(job.key()).or_insert_with(start);
         }
     }

@@ -5,7 +5,6 @@
 //! unknown outcome.
 
 use crate::auth::{Authorized, OpenCall, Protected, caller_of};
-use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_etcd::stores::Stores;
 use rangedb_gateway_core::admission::deadline;
@@ -15,7 +14,7 @@ use rangedb_gateway_core::maintenance::{reclaim, verify_range};
 use rangedb_placement_client::{
     AdminRpc, PlacementClient, PlacementError, admin_client, is_misdirected,
 };
-use rangedb_proto::v1::admin_server::Admin;
+use rangedb_proto::internal::gateway::admin_server::Admin;
 use rangedb_proto::v1::*;
 use rangedb_types::RangeId;
 use std::fmt::Debug;
@@ -114,20 +113,18 @@ fn unknown_change() -> Status {
     )
 }
 
-/// Writes the methods that only forward their request by `read` or `change`. `async_trait` does not look into macros, so
-/// they have the signature that it would give them.
+/// Writes the methods that only forward their request by `read` or `change`.
 macro_rules! forward {
     ($($kind:ident $method:ident($request:ty) -> $response:ty;)+) => {$(
-        fn $method<'service: 'call, 'call>(
-            &'service self,
+        fn $method(
+            &self,
             request: Request<$request>,
-        ) -> BoxFuture<'call, Result<Response<$response>, Status>> {
-            Box::pin(self.$kind(request, |mut rpc, it| async move { rpc.$method(it).await }))
+        ) -> impl Future<Output = Result<Response<$response>, Status>> {
+            self.$kind(request, |mut rpc, it| async move { rpc.$method(it).await })
         }
     )+};
 }
 
-#[tonic::async_trait]
 impl Admin for AdminService {
     type WatchMetaStream = BoxStream<'static, Result<MetaEvent, Status>>;
 

@@ -279,8 +279,7 @@ fn change_failure(status: Status) -> Failure {
     }
 }
 
-#[tonic::async_trait]
-impl v1::auth_server::Auth for AuthService {
+impl rangedb_proto::internal::gateway::auth_server::Auth for AuthService {
     async fn login(
         &self,
         request: Request<v1::LoginRequest>,

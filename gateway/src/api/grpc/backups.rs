@@ -5,8 +5,8 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_jobs::JobError;
 use rangedb_gateway_jobs::backup::Jobs;
 use rangedb_jobs::backup::{Job, JobState, Task, last_restorable, warnings};
+use rangedb_proto::internal::gateway::backups_server::Backups;
 use rangedb_proto::v1::backup_job::State;
-use rangedb_proto::v1::backups_server::Backups;
 use rangedb_proto::v1::{
     BackupJob, BackupStatus, CancelBackupJobRequest, CreateBackupRequest, DeleteBackupRequest,
     DeleteBackupResponse, GetBackupStatusRequest, ListBackupsRequest, ListBackupsResponse,
@@ -61,7 +61,6 @@ fn respond(job: Result<Job, JobError>) -> JobResult {
     Ok(Response::new(to_wire(job?)))
 }
 
-#[tonic::async_trait]
 impl Backups for BackupsService {
     async fn create_backup(&self, request: Request<CreateBackupRequest>) -> JobResult {
         respond(self.0.create(audited(request).await?).await)

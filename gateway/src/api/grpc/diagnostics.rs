@@ -3,7 +3,7 @@
 use crate::api::inspection::KnownProcesses;
 use crate::auth::Authorized;
 use rangedb_gateway_core::admission::deadline;
-use rangedb_proto::v1::diagnostics_server::{Diagnostics, DiagnosticsServer};
+use rangedb_proto::internal::gateway::diagnostics_server::{Diagnostics, DiagnosticsServer};
 use rangedb_proto::v1::{
     InspectProcessRequest, InspectProcessResponse, ListContendedKeysRequest,
     ListContendedKeysResponse, ListProcessesRequest, ListProcessesResponse,
@@ -24,7 +24,6 @@ impl DiagnosticsService {
     }
 }
 
-#[tonic::async_trait]
 impl Diagnostics for DiagnosticsService {
     async fn list_processes(
         &self,

@@ -29,9 +29,9 @@ use rangedb_gateway_core::transaction::{
     Batches, TokenSigner, decide_outcome, delete_range, write_all,
 };
 use rangedb_gateway_core::watch::{Hub, WatchOptions, Watcher};
+use rangedb_proto::internal::gateway::key_value_server::KeyValue;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeCommitStatus, WriteIdentity};
-use rangedb_proto::v1::key_value_server::KeyValue;
 use rangedb_proto::v1::{
     BatchGetRequest, BatchGetResponse, BatchRequest, BatchResponse, CommitStatusRequest,
     CommitStatusResponse, ConditionalRequest, ConditionalResponse, DeleteRangeRequest,
@@ -219,7 +219,6 @@ impl KeyValueService {
     }
 }
 
-#[tonic::async_trait]
 impl KeyValue for KeyValueService {
     type RangeStream = BoxStream<'static, Result<RangeResponse, Status>>;
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;

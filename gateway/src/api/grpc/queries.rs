@@ -14,9 +14,9 @@ use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_gateway_core::dispatch::QueryPage;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::Method;
+use rangedb_proto::internal::gateway::queries_server::Queries;
 use rangedb_proto::internal::v1::NodeQuery;
 use rangedb_proto::v1::consistency::Level;
-use rangedb_proto::v1::queries_server::Queries;
 use rangedb_proto::v1::{
     ExecuteRequest, ExecuteResponse, QueryRequest, QueryResponse, QueryRow, QueryStatistics,
     RequestContext,
@@ -246,7 +246,6 @@ fn unless_ended(
     None
 }
 
-#[tonic::async_trait]
 impl Queries for QueryService {
     type QueryStream = BoxStream<'static, Result<QueryResponse, Status>>;
     type ExecuteStream = Responses;

@@ -5,8 +5,8 @@ use crate::auth::{Authorized, OpenCall};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_jobs::links::{ExportCall, ExportCaller, LinkError, Replication};
-use rangedb_proto::v1::replication_server::Replication as ReplicationCalls;
-use rangedb_proto::v1::replication_source_server::ReplicationSource;
+use rangedb_proto::internal::gateway::replication_server::Replication as ReplicationCalls;
+use rangedb_proto::internal::gateway::replication_source_server::ReplicationSource;
 use rangedb_proto::v1::{
     AllowReplicationRequest, ChecksumExportRequest, ChecksumExportResponse, CreateLinkRequest,
     DescribeExportRequest, DescribeExportResponse, ExportChanges, ExportPage, FreezeExportRequest,
@@ -78,7 +78,6 @@ impl ReplicationService {
     }
 }
 
-#[tonic::async_trait]
 impl ReplicationCalls for ReplicationService {
     async fn allow_replication(
         &self,
@@ -140,7 +139,6 @@ impl ReplicationCalls for ReplicationService {
     }
 }
 
-#[tonic::async_trait]
 impl ReplicationSource for ReplicationService {
     type ReadExportPagesStream = Messages<ExportPage>;
     type ReadExportChangesStream = Messages<ExportChanges>;

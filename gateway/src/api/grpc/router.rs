@@ -9,7 +9,7 @@ use axum::body::Body;
 use axum::http::{Request, Response};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either};
-use rangedb_proto::v1::key_value_server::KeyValueServer;
+use rangedb_proto::internal::gateway::key_value_server::KeyValueServer;
 use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::PortService;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;

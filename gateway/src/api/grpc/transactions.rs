@@ -22,8 +22,8 @@ use rangedb_gateway_core::transaction::{
     commit_pessimistic, confirm_refusal, renew, resolve_failed_commit, roll_back,
     roll_back_pessimistic, write_runs,
 };
+use rangedb_proto::internal::gateway::transactions_server::Transactions;
 use rangedb_proto::internal::v1::NodeValue;
-use rangedb_proto::v1::transactions_server::Transactions;
 use rangedb_proto::v1::{
     self, AcquireRequest, AcquireResponse, AcquiredValue, BeginAgainRequest, BeginAgainResponse,
     BeginRequest, BeginResponse, CommitRequest, CommitResponse, RenewRequest, RenewResponse,
@@ -519,7 +519,6 @@ fn stream_failure(status: &Status) -> Failure {
     Failure::invalid("writes", format!("the stream of writes broke: {}", status.message()))
 }
 
-#[tonic::async_trait]
 impl Transactions for TransactionsService {
     async fn begin(
         &self,

@@ -13,8 +13,8 @@ use rangedb_auth::{
     ROLES_OF_ONE_MAX,
 };
 use rangedb_gateway_core::errors::Failure;
+use rangedb_proto::internal::gateway::auth_server::Auth as _;
 use rangedb_proto::v1;
-use rangedb_proto::v1::auth_server::Auth as _;
 use rangedb_types::text::excerpt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -13,8 +13,8 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_json::{
     Batch, BatchJson, ConditionalJson, ENTRY_BYTES, VersionJson, VersionNumber, string_bytes_max,
 };
+use rangedb_proto::internal::gateway::key_value_server::KeyValue as _;
 use rangedb_proto::v1::conditional_operation::Operation;
-use rangedb_proto::v1::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{
     BatchRequest, ConditionalOperation, ConditionalRequest, ConditionalResponse, GetResponse,
 };

@@ -18,9 +18,9 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use rangedb_diagnosis::Survey;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_proto::v1::admin_server::Admin as _;
-use rangedb_proto::v1::backups_server::Backups as _;
-use rangedb_proto::v1::replication_server::Replication as _;
+use rangedb_proto::internal::gateway::admin_server::Admin as _;
+use rangedb_proto::internal::gateway::backups_server::Backups as _;
+use rangedb_proto::internal::gateway::replication_server::Replication as _;
 use rangedb_proto::v1::{
     ClusterStatusRequest, GetBackupStatusRequest, GetReplicationStatusRequest,
     ListContendedKeysRequest, ListIndexesRequest,

@@ -9,8 +9,8 @@ use axum::Json;
 use axum::extract::{Request, State};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::IncrementJson;
+use rangedb_proto::internal::gateway::key_value_server::KeyValue as _;
 use rangedb_proto::v1::IncrementRequest;
-use rangedb_proto::v1::key_value_server::KeyValue as _;
 use std::sync::Arc;
 
 /// Adds to the decimal number in the key, atomically, and returns the sum. A key that does not exist counts as 0.

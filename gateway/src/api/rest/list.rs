@@ -18,7 +18,7 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::VersionJson;
-use rangedb_proto::v1::key_value_server::KeyValue as _;
+use rangedb_proto::internal::gateway::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{DeleteRangeRequest, RangeRequest, RequestContext};
 use rangedb_service::calls::ResponseReservation;
 use rangedb_types::is_before_end;

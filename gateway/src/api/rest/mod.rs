@@ -48,7 +48,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, delete, get, post, put};
 use call::Call;
 use problem::Problem;
-use rangedb_proto::v1::key_value_server::KeyValue as _;
+use rangedb_proto::internal::gateway::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{BatchGetRequest, RequestContext};
 use rangedb_service::calls::{CallMemory, Protocol};
 use rangedb_service::http::AllowedHosts;

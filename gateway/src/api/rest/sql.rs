@@ -15,7 +15,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_json::{ENTRY_BYTES, QueryJson, StatisticsJson, VersionNumber, string_bytes_max};
-use rangedb_proto::v1::queries_server::Queries as _;
+use rangedb_proto::internal::gateway::queries_server::Queries as _;
 use rangedb_proto::v1::{
     ExecuteRequest, ExecuteResponse, QueryRequest, QueryResponse, QueryRow, QueryStatistics,
 };

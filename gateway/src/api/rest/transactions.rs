@@ -16,7 +16,7 @@ use rangedb_json::schema::{BASE64_PATTERN, Choice, KEY, restrict};
 use rangedb_json::{
     VersionJson, VersionNumber, WriteJson, decode_base64, encode_base64, one_of, required_key,
 };
-use rangedb_proto::v1::transactions_server::Transactions as _;
+use rangedb_proto::internal::gateway::transactions_server::Transactions as _;
 use rangedb_proto::v1::{
     BeginAgainRequest, BeginRequest, CommitRequest, Isolation, ReadSpan, RollbackRequest,
     TransactionReads,

@@ -14,6 +14,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
+use rangedb_host::boxed;
 use rangedb_service::http::{LINGER_PAUSE_MAX, LINGER_TIMEOUT};
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -90,9 +91,9 @@ pub async fn receive_rest(
         return response;
     }
     let Receivers { tasks, stop } = receivers;
-    tasks.spawn(async move {
+    tasks.spawn(boxed(async move {
         stop.run_until_cancelled(timeout(LINGER_TIMEOUT, discard(&mut body, u64::MAX))).await
-    });
+    }));
     response
 }
 

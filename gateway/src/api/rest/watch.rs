@@ -18,7 +18,7 @@ use axum::http::{HeaderName, HeaderValue};
 use axum::response::Response;
 use bytes::Bytes;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_proto::v1::key_value_server::KeyValue as _;
+use rangedb_proto::internal::gateway::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{ChangeKind, WatchRequest};
 use rangedb_service::calls::ResponseReservation;
 use rangedb_types::key::next_key;

@@ -47,7 +47,6 @@ fn answer(store: &Store, node: u64, request: DataRequest) -> Result<Option<DataR
     Ok(Some(DataResponse { tag, result: Some(result) }))
 }
 
-#[tonic::async_trait]
 impl Node for FakeNode {
     type NotifyChangesStream = BoxStream<'static, Result<ChangedSpans, Status>>;
     type DetectDeadlocksStream = BoxStream<'static, Result<DeadlockFound, Status>>;

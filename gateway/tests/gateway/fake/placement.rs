@@ -39,7 +39,6 @@ impl FakePlacement {
     }
 }
 
-#[tonic::async_trait]
 impl Placement for FakePlacement {
     type NodeSessionStream = BoxStream<'static, Result<NodeCommand, Status>>;
     type TimestampsStream = BoxStream<'static, Result<TimestampBatch, Status>>;

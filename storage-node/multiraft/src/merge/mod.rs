@@ -6,7 +6,7 @@
 
 use crate::store::{ProposeError, ReplicaHandle, ReplicaStatus, Store};
 use MergeFailure::Abandoned;
-use rangedb_host::fault_point;
+use rangedb_host::{boxed, fault_point};
 use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::{BoundaryChange, MergeId, MergePlan};
 use rangedb_replica::merge::{MergeError, merge};
@@ -70,18 +70,18 @@ impl Merger {
             return;
         };
         let merger = self.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn(boxed(async move {
             if let Err(reason) = merger.run(&command).await {
                 tracing::info!(%left, %right, reason = reason.to_string(), "a merge failed");
             }
             drop(slot);
-        });
+        }));
     }
 
     /// Aborts a merge: raises the left range's version, so that the merge prepared for `version` can never be applied.
     pub fn abort(&self, left: RangeId, version: u64) {
         let merger = self.clone();
-        self.tasks.spawn(async move { merger.raise_version(left, version).await });
+        self.tasks.spawn(boxed(async move { merger.raise_version(left, version).await }));
     }
 
     async fn raise_version(&self, left: RangeId, version: u64) {

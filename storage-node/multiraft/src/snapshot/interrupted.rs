@@ -6,7 +6,7 @@
 use super::StagedSnapshot;
 use super::stage::Staging;
 use parking_lot::Mutex;
-use rangedb_host::blocking;
+use rangedb_host::{blocking, boxed};
 use rangedb_types::NodeId;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -92,7 +92,7 @@ impl InterruptedTransfers {
         let (key, since) = ((transfer.metadata.from_node, transfer_id), Instant::now());
         let replaced = self.transfers.lock().insert(key, (since, transfer));
         let this = Arc::clone(self);
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             drop_blocking(replaced.map(|(_, transfer)| transfer));
             sleep(this.limit).await;
             let mut all = this.transfers.lock();
@@ -100,7 +100,7 @@ impl InterruptedTransfers {
             let old = if is_same { all.remove(&key) } else { None };
             drop(all);
             drop_blocking(old.map(|(_, transfer)| transfer));
-        });
+        }));
     }
 
     /// Drops the oldest interrupted transfer to free its slot.

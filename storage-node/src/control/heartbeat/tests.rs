@@ -36,7 +36,6 @@ struct FakePlacement {
 
 type Answers<T> = ReceiverStream<Result<T, Status>>;
 
-#[tonic::async_trait]
 impl Placement for FakePlacement {
     type NodeSessionStream = Answers<wire::NodeCommand>;
     type TimestampsStream = Answers<wire::TimestampBatch>;

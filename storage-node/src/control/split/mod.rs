@@ -7,7 +7,7 @@ pub use split_point::{SplitPoint, part_sizes, split_by_size};
 use crate::execution::state::ExecutionStates;
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::{blocking, boxed, catch_panic};
 use rangedb_multiraft::store::Store;
 use rangedb_replica::command::{SplitPart, SplitPlan};
 use rangedb_types::{Epoch, RangeDescriptor, RangeId, ReplicaId};
@@ -72,14 +72,14 @@ impl Splitter {
             return;
         }
         let splitter = self.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn(boxed(async move {
             // The semaphore is never closed.
             let _permit = splitter.running.acquire().await;
             if let Err(reason) = splitter.run(command.clone()).await {
                 tracing::info!(%range_id, reason, "a split failed");
             }
             splitter.accepted.lock().retain(|other| *other != command);
-        });
+        }));
     }
 
     async fn run(&self, command: SplitCommand) -> Result<(), String> {

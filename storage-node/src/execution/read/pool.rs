@@ -105,8 +105,12 @@ impl ReadPool {
 
     /// Queues a job. Fails if the queue is full or the pool is stopped.
     pub fn submit(&self, job: impl FnOnce() + Send + 'static) -> Result<(), RequestError> {
+        self.enqueue(Box::new(job))
+    }
+
+    fn enqueue(&self, job: Job) -> Result<(), RequestError> {
         let (trace, waiting) = (TraceContext::current(), TraceSpan::step("read_queue"));
-        let queued = Queued { job: Box::new(job), since: Instant::now(), trace, waiting };
+        let queued = Queued { job, since: Instant::now(), trace, waiting };
         // The lock is held only for a `try_send`, which never blocks.
         let queue = self.queue.lock();
         let queue = queue.as_ref().ok_or(RequestError::NotReady("the node is stopping"))?;

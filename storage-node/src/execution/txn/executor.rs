@@ -38,7 +38,7 @@ use crate::execution::target::Target;
 use crate::execution::write_path::{Latched, PROPOSAL_TIMED_OUT, Proposal, Timestamped};
 use bytes::Bytes;
 use futures::FutureExt as _;
-use rangedb_host::fault_point;
+use rangedb_host::{boxed, fault_point};
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
 use rangedb_types::limits::AWAITED_AGE_MAX;
@@ -93,10 +93,10 @@ impl Drop for WaitForEdgeGuard {
 }
 
 fn drop_after(time: Duration, edge: WaitForEdgeGuard) {
-    tokio::spawn(async move {
+    tokio::spawn(boxed(async move {
         tokio::time::sleep(time).await;
         drop(edge);
-    });
+    }));
 }
 
 impl TransactionExecutor {

@@ -7,6 +7,7 @@ use crate::execution::target::Target;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_engine::Family;
+use rangedb_host::boxed;
 use rangedb_multiraft::store::ProposeError;
 use rangedb_mvcc::Mutation;
 use rangedb_proto::internal::v1 as wire;
@@ -186,7 +187,7 @@ impl Drop for Proposed {
         if let Some((outcome, held)) = self.unsettled.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            runtime.spawn(outcome.map(|outcome| held.settle(outcome)));
+            runtime.spawn(boxed(outcome.map(|outcome| held.settle(outcome))));
         }
     }
 }

@@ -36,7 +36,7 @@ use super::write::{Write, WriteOp};
 use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
 use crate::errors::Failure;
 use bytes::Bytes;
-use rangedb_host::fault_point;
+use rangedb_host::{boxed, fault_point};
 use rangedb_proto::internal::v1::WriteIdentity;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
 use rangedb_types::{Span, Timestamp, TransactionId, planted};
@@ -468,7 +468,7 @@ impl Committer {
             let renewed = self.clone();
             // Dropping the handle at the end of this block stops the renewal of the primary's intent.
             let _renewal =
-                AbortOnDropHandle::new(tokio::spawn(async move { renewed.renew().await }));
+                AbortOnDropHandle::new(tokio::spawn(boxed(async move { renewed.renew().await })));
             self.prewrite_and_commit().await
         };
         self.resolve_in_background(

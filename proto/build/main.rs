@@ -1,6 +1,9 @@
 //! Compiles the .proto files. Does not need protoc.
 
+mod services;
+
 use prost::Message as _;
+use std::rc::Rc;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let public = [
@@ -29,7 +32,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(format!("{out}/public.bin"), public_set.encode_to_vec())?;
     let all = protox::compile(public.iter().chain(&internal), ["."])?;
     std::fs::write(format!("{out}/internal.bin"), all.encode_to_vec())?;
-    let mut config = tonic_prost_build::Config::new();
+    let mut config = prost_build::Config::new();
     // The codec looks up its limits by message name.
     config.enable_type_names();
     // They contain secrets; `src/secrets.rs` implements Debug without them.
@@ -52,13 +55,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "rangedb.internal.v1.ChangeAuthRequest",
         "rangedb.internal.v1.TokenKeyResponse",
     ]);
-    tonic_prost_build::configure()
-        .build_server(std::env::var_os("CARGO_FEATURE_SERVER").is_some())
-        .bytes(".")
+    let gateway_servers = Rc::default();
+    let generator = services::Generator { gateway_servers: Rc::clone(&gateway_servers) };
+    config
+        .service_generator(Box::new(generator))
+        .bytes(["."])
         // Rare and large, so they would set the size of every request and response.
         .boxed(".rangedb.internal.v1.DataRequest.operation.query")
         .boxed(".rangedb.internal.v1.DataResponse.result.query")
-        .codec_path("crate::codec::BoundedCodec")
-        .compile_fds_with_config(all, config)?;
+        .compile_fds(all)?;
+    std::fs::write(format!("{out}/gateway_servers.rs"), gateway_servers.take())?;
     Ok(())
 }
