@@ -11,15 +11,9 @@ DATA_DIR ?= ./data
 ENGINE ?= rocksdb
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),$(CARGO_BUILD_TARGET_DIR),target)
 
-# A compiler cache, only where it is installed and nothing else was chosen. Recursive on purpose:
-# it is looked for when a recipe starts, thus after `setup` may have installed it.
-ifeq ($(origin RUSTC_WRAPPER),undefined)
-WITH_CACHE = $(if $(shell command -v sccache 2>/dev/null),env RUSTC_WRAPPER=sccache)
-endif
-RUN_CARGO = $(WITH_CACHE) deploy/cargo.sh
 # The operator is a workspace of its own, and needs no RocksDB.
 OPERATOR := --manifest-path deploy/operator/Cargo.toml
-RUN_TESTS = $(WITH_CACHE) tests/run.sh
+RUN_TESTS := tests/run.sh
 # A script that cannot run on this machine says so and exits with 77. That fails only in continuous integration.
 OR_SKIPPED = || { code=$$?; [[ $$code -eq 77 && $${CI:-} != true ]] || exit $$code; }
 
@@ -31,7 +25,7 @@ OR_SKIPPED = || { code=$$?; [[ $$code -eq 77 && $${CI:-} != true ]] || exit $$co
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-setup: ## Install what a build needs and this machine lacks (Debian, Ubuntu)
+setup: ## Install what a build needs and this machine lacks (Debian, Ubuntu), and configure cargo
 	@deploy/setup.sh build
 
 setup-test:
@@ -46,53 +40,51 @@ run: ## Build and serve the whole database in one process, data in ./data; ENGIN
 	@$(MAKE) --no-print-directory build-quick
 	@exec $(TARGET_DIR)/quick/rangedb-cli dev --data-dir $(DATA_DIR) $(if $(filter-out rocksdb,$(ENGINE)),--engine $(ENGINE))
 
-# A target of its own, so that a compiler cache which was just installed is found.
 build-quick:
-	@$(WITH_CACHE) deploy/build.sh $(if $(filter rocksdb,$(ENGINE)),quick,without-rocksdb)
+	@deploy/build.sh $(if $(filter rocksdb,$(ENGINE)),quick,without-rocksdb)
 
 cluster: setup ## Start 3 placement, 3 storage-node and 2 gateway processes on loopback
-	@exec $(WITH_CACHE) deploy/cluster.sh
+	@exec deploy/cluster.sh
 
 image: setup-compose ## Build container images without pulling anything
-	@exec $(WITH_CACHE) deploy/image.sh
+	@exec deploy/image.sh
 
 operator-image: setup-compose ## Build the image of the operator for Kubernetes
-	@exec $(WITH_CACHE) deploy/image.sh operator
+	@exec deploy/image.sh operator
 
 up: setup-compose ## Start a cluster with TLS, login and a load balancer in containers (Docker)
-	@exec $(WITH_CACHE) deploy/compose/cluster.sh up
+	@exec deploy/compose/cluster.sh up
 
 down: ## Stop it and keep its data; DATA=delete deletes them
 	@exec deploy/compose/cluster.sh down $(DATA)
 
 demo: setup ## Import a real data set into a cluster while a node is killed, and check every byte
-	@exec $(WITH_CACHE) deploy/demo.sh
+	@exec deploy/demo.sh
 
 bench: setup-test ## Measure speed beside etcd, then run the tests that have bounds on speed; PART=etcd, ranges, contention, life or bounds
 	@[[ "$(PART)" =~ ^(|etcd|ranges|contention|life|bounds)$$ ]] || { echo "PART must be etcd, ranges, contention, life or bounds" >&2; exit 2; }
 	@[[ "$(PART)" =~ ranges|contention|life|bounds ]] || deploy/setup.sh bench
 	@[ "$(PART)" != ranges ] || export RANGEDB_BENCH_PARTS="ranges nodes failover"; \
 		[[ ! "$(PART)" =~ contention|life ]] || export RANGEDB_BENCH_PARTS=$(PART); \
-		[ "$(PART)" = bounds ] || $(WITH_CACHE) deploy/bench.sh
+		[ "$(PART)" = bounds ] || deploy/bench.sh
 	@[[ "$(PART)" =~ etcd|ranges|contention|life ]] || $(RUN_TESTS) speed
 
 package: setup ## Write an archive, a Debian package and the Python and npm packages to dist/
 	@deploy/setup.sh package
-	@exec $(WITH_CACHE) deploy/package.sh
+	@exec deploy/package.sh
 
 verify: setup-test ## Check format, lints and types
 	$(CARGO) fmt --all --check
 	$(CARGO) fmt --check --manifest-path tests/faults/fuzz/Cargo.toml
 	$(CARGO) fmt --check $(OPERATOR)
 	deploy/lint.sh $(OR_SKIPPED)
-	$(RUN_CARGO) clippy --workspace --all-targets --locked -- -D warnings
+	$(CARGO) clippy --workspace --all-targets --locked -- -D warnings
 
 check: verify ## Lints, house rules, unit tests and simulations of single layers
 	@$(RUN_TESTS) unit
 
 test: setup-test ## Unit tests, fixed seeds of the simulation, and the tests of whole clusters and of the clients
-	@$(RUN_TESTS) short
-	@$(RUN_TESTS) scripts $(OR_SKIPPED)
+	@$(RUN_TESTS) test $(OR_SKIPPED)
 
 crate-test: ## Build and test one crate, such as CRATE=mvcc; ARGS selects tests by name
 	@deploy/setup.sh nextest
@@ -122,7 +114,7 @@ ifeq ($(SEED)$(ARGS),)
 	@$(MAKE) --no-print-directory test-long PART=sim
 else
 	@deploy/setup.sh without-rocksdb
-	@RANGEDB_ROCKSDB=bundled $(RUN_CARGO) run --locked --profile sim -p rangedb-sim --features planted-bugs -- $(if $(SEED),run $(SEED)) $(ARGS)
+	@$(CARGO) run --locked --profile checked -p rangedb-sim --features planted-bugs -- $(if $(SEED),run $(SEED)) $(ARGS)
 endif
 
 python-test: setup-test ## Build the Python package, and test it against a real database
@@ -139,7 +131,7 @@ systemd-test: setup ## Run the systemd units under a systemd of their own (root)
 
 fix: setup ## Format, and apply what the linter can mend by itself
 	$(CARGO) fmt --all
-	$(RUN_CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 	$(CARGO) fmt $(OPERATOR)
 

@@ -22,9 +22,13 @@ if [ ! -d "$programs" ]; then
     mkdir -p "$source" "$programs.partial"
     # Cargo compares times of files, so these get the present time and not that of the commit.
     git -C "$repository" archive "$commit" | tar -x -m -C "$source"
+    "$repository/deploy/configure-cargo.sh" 9>&-
+    # Earlier commits choose jemalloc's settings while they compile it.
+    grep -v JEMALLOC_OVERRIDE "$repository/.cargo/local.toml" >"$releases/local.toml"
     (
         cd "$source"
-        CARGO_TARGET_DIR=$releases/target CARGO_INCREMENTAL=0 "$repository/deploy/cargo.sh" build --locked --bins \
+        CARGO_TARGET_DIR=$releases/target CARGO_INCREMENTAL=0 "${CARGO:-cargo}" build --locked --bins \
+            --config "$releases/local.toml" \
             --config 'profile.dev.opt-level=0' --config 'profile.dev.debug=false' \
             --config 'profile.dev.package."*".opt-level=0' \
             --config 'profile.dev.package.argon2.opt-level=1' \

@@ -1,5 +1,5 @@
 #!/bin/sh
-# The C++ compiler that `.cargo/config.toml` gives to build scripts. It compiles RocksDB's sources in
+# The C++ compiler that `.cargo/portable.toml` gives to build scripts. It compiles RocksDB's sources in
 # groups: most of the time of a single file goes into the same headers, so a group takes half as long as
 # its files one by one. (RocksDB supports this: its own Makefile has it as `unity.a`.) The first file of a
 # group stands for all, the others become empty objects. Every other call goes to the compiler unchanged.

@@ -64,14 +64,15 @@ image() { # NAME PROGRAM…
 }
 
 if [ "${1:-}" = operator ]; then
-    operator_cargo build --release
+    portable_cargo deploy/operator/Cargo.toml build --release --locked
+    require_portable "$target_dir/release/rangedb-operator"
     image rangedb-operator "$target_dir/release/rangedb-operator"
     docker run --rm --network none rangedb-operator:local rangedb-operator --version >/dev/null ||
         die "the program does not run in the image rangedb-operator:local"
     exit
 fi
 
-build
+build_portable
 image rangedb "${servers[@]/#/$binaries/}" "$binaries/rangedb-cli"
 docker run --rm --network none rangedb:local rangedb-cli --version >/dev/null ||
     die "the programs do not run in the image rangedb:local"

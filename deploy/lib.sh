@@ -28,6 +28,35 @@ build() { # [local]
     "$repository/deploy/build.sh" "$@"
 }
 
+# Cargo without `.cargo/local.toml`, for programs that run on other machines. Cargo and rustup look for their
+# configuration from the working directory upwards, so cargo runs outside the checkout and is given what it needs.
+portable_cargo() ( # MANIFEST COMMAND ARGUMENT…
+    cd "$repository" || exit
+    [[ $target_dir == /* ]] || target_dir=$PWD/$target_dir
+    if toolchain=$(rustup show active-toolchain 2>/dev/null); then export RUSTUP_TOOLCHAIN=${toolchain%% *}; fi
+    if command -v sccache >/dev/null; then export RUSTC_WRAPPER=${RUSTC_WRAPPER-sccache}; fi
+    cd -P .. || exit
+    "${CARGO:-cargo}" "$2" --config "$repository/.cargo/portable.toml" --manifest-path "$repository/$1" \
+        --target-dir "$target_dir" "${@:3}"
+)
+
+# Exits if a program depends on the libraries or folders of this machine.
+require_portable() { # PROGRAM…
+    local program dynamic found
+    for program; do
+        dynamic=$(readelf --dynamic "$program") || die "readelf cannot read $program"
+        found=$(grep -oE 'RPATH|RUNPATH|lib(rocksdb|jemalloc|zstd)\.so' <<<"$dynamic" | paste -sd ' ') || true
+        [ -z "$found" ] || die "$program depends on this machine ($found); build it with deploy/build.sh"
+    done
+}
+
+# Builds the release binaries for packages and images, and checks them.
+build_portable() {
+    unset ROCKSDB_LIB_DIR JEMALLOC_OVERRIDE ZSTD_SYS_USE_PKG_CONFIG
+    build
+    require_portable "${servers[@]/#/$binaries/}" "$binaries/rangedb-cli"
+}
+
 # Cargo in the workspace of the operator.
 operator_cargo() { # COMMAND ARGUMENT…
     "${CARGO:-cargo}" "$1" --manifest-path "$repository/deploy/operator/Cargo.toml" --target-dir "$target_dir" --locked "${@:2}"

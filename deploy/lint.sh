@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Lints the shell, Python, TypeScript, JavaScript and CSS files, and checks the types of the clients and the console.
-# Exits with 77 (skipped) if the Python or Node tools cannot be installed.
+# Lints the shell, Python, TypeScript, JavaScript and CSS files and the workflows, and checks the types of the clients
+# and the console. Exits with 77 (skipped) if the Python or Node tools cannot be installed.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -20,6 +20,12 @@ while IFS= read -r -d '' file; do
     if [[ $file == *.sh || $first_line == '#!'*sh ]]; then scripts+=("$file"); fi
 done < <(git ls-files -z --cached --others --exclude-standard)
 shellcheck --external-sources "${scripts[@]}"
+
+if actionlint=$(PATH=$PATH:${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/actionlint/bin command -v actionlint); then
+    "$actionlint" .github/workflows/*.yml
+else
+    say "SKIPPED: the workflows were not linted. Install actionlint, or micromamba"
+fi
 
 tools=$(deploy/python-tools.sh)
 "$tools/ruff" check --quiet --no-cache

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Writes the packages to dist/ (or RANGEDB_DIST_DIR): an archive of the programs, a Debian package, the Python wheel
 # and source package, the npm package, and their checksums.
-# The programs are fully optimised and contain RocksDB.
+# The programs are fully optimised and contain RocksDB, jemalloc and zstd.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -19,9 +19,6 @@ mkdir -p "$tree/bin" "$work/out"
 copy_programs() {
     local program
     for program in rangedb-cli "${servers[@]}"; do
-        if [[ $(readelf --dynamic "$binaries/$program") == *librocksdb* ]]; then
-            die "$binaries/$program loads RocksDB from this machine; packages need programs that contain it"
-        fi
         strip --remove-section=.comment -o "$tree/bin/$program" "$binaries/$program"
     done
     ln -s rangedb-cli "$tree/bin/rangedb"
@@ -98,8 +95,7 @@ write_python_packages() {
         die "the Python packages could not be built: $(tail -n 20 "$work/python.log")"
 }
 
-unset ROCKSDB_LIB_DIR
-build
+build_portable
 # Only after the build: cargo compiles RocksDB and all other C libraries again when this variable changes.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$repository" log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH

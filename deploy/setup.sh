@@ -3,7 +3,7 @@
 # "compose" for container images, with "model" for the model checker, with "bench" for benchmarks, with "browser"
 # for tests in Chromium, with "etcd", "etcd-clients", "patroni" or "kubernetes" for tests of the etcd API, with
 # "helm" for tests of the chart, with "nextest" for the tests of one crate, with "without-rocksdb" for a build that
-# needs neither C++ nor libclang).
+# needs neither C++ nor libclang). Then `deploy/configure-cargo.sh` tells cargo which libraries it need not compile.
 # Prints nothing and takes a moment if nothing is missing. Supports apt (Debian, Ubuntu); on
 # other systems it names the packages to install.
 set -euo pipefail
@@ -118,6 +118,18 @@ if [ ${#missing[@]} -gt 0 ] || [ "$need_clang" = yes ]; then
     fi
 fi
 
+# Cargo compiles these two if they are missing. So only the first set-up of a checkout tries, and asks for no password.
+if [ ! -e "$(dirname "$0")/../.cargo/local.toml" ] && command -v apt-get >/dev/null 2>&1 &&
+    [[ ! -e /usr/include/jemalloc/jemalloc.h || ! -e /usr/include/zstd.h ]] &&
+    { [ "$(id -u)" -eq 0 ] || sudo -n true 2>/dev/null; }; then
+    install_libraries() { apt install -y -qq --no-install-recommends libjemalloc-dev libzstd-dev; }
+    { install_libraries 2>/dev/null || { apt update -qq && install_libraries; }; } >&2 ||
+        echo "setup: jemalloc and zstd could not be installed, so cargo will compile them" >&2
+fi
+case $purpose in build | without-rocksdb | test | nextest)
+    "$(dirname "$0")/configure-cargo.sh" "$purpose" ;;
+esac
+
 install_prebuilt_nextest() {
     local programs=${CARGO_HOME:-$HOME/.cargo}/bin
     command -v micromamba >/dev/null 2>&1 &&
@@ -180,15 +192,14 @@ if [ "$purpose" = etcd-clients ] && ! cmp -s "$requirements" "$clients/installed
     cp "$requirements" "$clients/installed.txt"
 fi
 
-# The tests of backups in S3 start MinIO and `rclone serve s3`, which Debian does not have. Without them `tests/run.sh`
-# leaves these tests out.
-install_s3_server() { # PROGRAM PACKAGE
-    local prefix=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/$1
-    [ -x "$prefix/bin/$1" ] || { command -v micromamba >/dev/null 2>&1 &&
-        micromamba create -q -y -p "$prefix" --override-channels -c conda-forge "$2" </dev/null >&2; } ||
-        echo "setup: $1 is not installed, so backups are not tested with it; install micromamba" >&2
+# Programs that Debian does not have. The checks that need a missing one are left out.
+install_optional() { # PROGRAM PACKAGE CONSEQUENCE
+    [ -x "$cache/$1/bin/$1" ] || { command -v micromamba >/dev/null 2>&1 &&
+        micromamba create -q -y -p "$cache/$1" --override-channels -c conda-forge "$2" </dev/null >&2; } ||
+        echo "setup: $1 is not installed, so $3; install micromamba" >&2
 }
 if [ "$purpose" = test ]; then
-    command -v minio >/dev/null 2>&1 || install_s3_server minio minio-server
-    install_s3_server rclone rclone
+    command -v minio >/dev/null 2>&1 || install_optional minio minio-server "backups are not tested with it"
+    install_optional rclone rclone "backups are not tested with it"
+    command -v actionlint >/dev/null 2>&1 || install_optional actionlint actionlint "the workflows are not linted"
 fi

@@ -102,7 +102,7 @@ for kind in placement storage-node gateway; do
 done
 sed -E '/^join/d; s/^# (cluster_init|peers)/\1/; s/b:8281/b:8282/; s/c:8281/c:8283/' "$here/server.toml" \
     >"$work/settings/server.toml"
-# Programs of `deploy/cargo.sh` load RocksDB from a home folder, which the container and the units do not see.
+# Programs in RANGEDB_BIN_DIR may load RocksDB from a home folder, which the container and the units do not see.
 ldd "$binaries/rangedb-cli" | awk '$3 ~ /^\// && $3 !~ /^\/(usr|lib)/ { print $3 }' | xargs -r cp -L -t "$work/libraries"
 printf '[Service]\nEnvironment=LD_LIBRARY_PATH=/run/libraries\n' >"$work/units/rangedb-.service.d/libraries.conf"
 cli --certs-dir "$work/authority" cert create-ca

@@ -3,6 +3,7 @@
 //! Invariants: a rule reports file and line of every finding, names the remedy, and has a test that proves that it
 //! detects violations. The rules use only the standard library, read the repository and write nothing.
 
+mod features;
 mod lexer;
 mod markdown;
 mod modules;
@@ -44,6 +45,11 @@ fn nothing_is_left_unfinished_or_unchecked() {
 #[test]
 fn tests_do_not_sleep() {
     check_every_source(rules::sleeps::check);
+}
+
+#[test]
+fn only_tests_switch_on_faults_and_planted_bugs() {
+    check_every_source(rules::hooks::check);
 }
 
 #[test]

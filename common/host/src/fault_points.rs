@@ -1,13 +1,13 @@
 //! Named points at which the simulation delays or refuses work, as with FoundationDB's `BUGGIFY`. A point may only cause
 //! what can also happen in production, such as a thread that loses its processor, or a queue that is full.
 //!
-//! Without the cargo feature `fault-points`, which only the simulation enables, the macros expand to no code.
-//! `tests/sim/src/faults/points.rs` lists the points.
+//! The macros expand to code only with the cargo feature `fault-points` and debug assertions, so never in a release.
+//! Only the simulation installs a policy. `tests/sim/src/faults/points.rs` lists the points.
 
-#[cfg(feature = "fault-points")]
+#[cfg(all(feature = "fault-points", debug_assertions))]
 pub use enabled::{fire, install, sleep_task};
 
-#[cfg(feature = "fault-points")]
+#[cfg(all(feature = "fault-points", debug_assertions))]
 mod enabled {
     use std::sync::OnceLock;
     use std::time::Duration;
@@ -37,12 +37,12 @@ mod enabled {
 }
 
 /// Does nothing, because this build has no fault points.
-#[cfg(not(feature = "fault-points"))]
+#[cfg(not(all(feature = "fault-points", debug_assertions)))]
 pub fn install(_policy: fn(&'static str) -> Option<std::time::Duration>) {}
 
 /// `task "name"` may delay an async task, `thread "name"` may delay a thread, and `refuse "name"` is true if the caller
 /// should refuse its work.
-#[cfg(feature = "fault-points")]
+#[cfg(all(feature = "fault-points", debug_assertions))]
 #[macro_export]
 macro_rules! fault_point {
     (task $name:literal) => {
@@ -60,8 +60,8 @@ macro_rules! fault_point {
     };
 }
 
-/// Never fires: only the simulation is built with the feature `fault-points`.
-#[cfg(not(feature = "fault-points"))]
+/// Never fires, because this build has no fault points.
+#[cfg(not(all(feature = "fault-points", debug_assertions)))]
 #[macro_export]
 macro_rules! fault_point {
     (refuse $name:literal) => {

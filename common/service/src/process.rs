@@ -12,8 +12,7 @@ pub const EXIT_CODE_FAILED: u8 = 1;
 pub const EXIT_CODE_REMOVED: u8 = 7;
 
 /// True in the programs of the tests and of `make run`, whose speed says little about that of a release.
-pub const IS_SLOW_BUILD: bool =
-    cfg!(debug_assertions) || option_env!("RANGEDB_QUICK_BUILD").is_some();
+pub const IS_SLOW_BUILD: bool = cfg!(debug_assertions);
 pub const SLOW_BUILD_NOTICE: &str = "this build is not fully optimised, and several times slower than a release; \
                                      `make cluster` serves an optimised one";
 

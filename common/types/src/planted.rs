@@ -1,23 +1,25 @@
 //! Bugs that the simulation switches on, to prove that it finds them. `tests/sim/src/planted.rs` describes each.
+//!
+//! They are compiled only with the cargo feature `planted-bugs` and debug assertions, so never into a release.
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(all(feature = "planted-bugs", debug_assertions))]
 static PLANTED: std::sync::OnceLock<&str> = std::sync::OnceLock::new();
 
 /// Switches a bug on for the whole process. False if this build has no bugs, or if one is on already.
 pub fn plant(_bug: &'static str) -> bool {
-    #[cfg(feature = "planted-bugs")]
+    #[cfg(all(feature = "planted-bugs", debug_assertions))]
     return PLANTED.set(_bug).is_ok();
-    #[cfg(not(feature = "planted-bugs"))]
+    #[cfg(not(all(feature = "planted-bugs", debug_assertions)))]
     false
 }
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(all(feature = "planted-bugs", debug_assertions))]
 pub fn is_planted(bug: &str) -> bool {
     PLANTED.get().is_some_and(|planted| *planted == bug)
 }
 
 /// True if the simulation has switched on the bug with this name.
-#[cfg(feature = "planted-bugs")]
+#[cfg(all(feature = "planted-bugs", debug_assertions))]
 #[macro_export]
 macro_rules! planted {
     ($bug:literal) => {
@@ -25,8 +27,8 @@ macro_rules! planted {
     };
 }
 
-/// Always false: only the simulation is built with the feature `planted-bugs`.
-#[cfg(not(feature = "planted-bugs"))]
+/// Always false, because this build has no planted bugs.
+#[cfg(not(all(feature = "planted-bugs", debug_assertions)))]
 #[macro_export]
 macro_rules! planted {
     ($bug:literal) => {

@@ -14,7 +14,7 @@ if grep -E '^(librocksdb-sys|rocksdb|rangedb-rocksdb-env|bindgen|clang-sys) ' <<
 fi
 if [ -z "$program" ]; then
     CXX=false deploy/build.sh without-rocksdb
-    CXX=false RANGEDB_ROCKSDB=bundled deploy/cargo.sh clippy "${packages[@]}" -- -D warnings
+    CXX=false "${CARGO:-cargo}" clippy "${packages[@]}" -- -D warnings
     program=$(realpath "$target_dir/quick/rangedb-cli")
 fi
 

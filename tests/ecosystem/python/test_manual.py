@@ -31,7 +31,7 @@ exec "$PROGRAMS/rangedb-cli" "$@"
 # Commands that would compile run the programs that are already built.
 PREBUILT = {
     r"^make run .*": "rangedb-cli dev --data-dir ./data 2>dev.log &",
-    r"^cargo run -q -p rangedb-client --example ": '"$PROGRAMS"/examples/',
+    r"^cargo run -q --example ": '"$PROGRAMS"/examples/',
 }
 
 

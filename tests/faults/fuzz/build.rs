@@ -1,4 +1,4 @@
-//! Lets the targets find the prebuilt RocksDB. `cargo fuzz` replaces the flags with which `deploy/cargo.sh` does that.
+//! Lets the targets find the prebuilt RocksDB. `cargo fuzz` replaces the flags with which `.cargo/local.toml` does that.
 
 fn main() {
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");

@@ -18,10 +18,10 @@ scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 export CARGO_TARGET_DIR
 
-# A sanitizer needs a nightly toolchain, and our code has no unsafe parsers. With RUSTFLAGS set, deploy/cargo.sh would
+# A sanitizer needs a nightly toolchain, and our code has no unsafe parsers. CARGO_ENCODED_RUSTFLAGS would
 # override the flags that instrument the code.
 fuzz() { # COMMAND ARGUMENT…
-    env -u RUSTFLAGS -u CARGO_ENCODED_RUSTFLAGS deploy/cargo.sh fuzz "$1" --dev --sanitizer none \
+    env -u RUSTFLAGS -u CARGO_ENCODED_RUSTFLAGS "${CARGO:-cargo}" fuzz "$1" --dev --sanitizer none \
         --fuzz-dir tests/faults/fuzz "${@:2}"
 }
 

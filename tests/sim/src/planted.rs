@@ -427,7 +427,7 @@ pub fn find(name: &str) -> Result<&'static Bug> {
 pub fn plant(name: &str) -> Result<()> {
     ensure!(
         rangedb_types::planted::plant(find(name)?.name),
-        "this program has no planted bugs; build it with `--features planted-bugs`"
+        "this program has no planted bugs; build it with `--profile checked --features planted-bugs`"
     );
     Ok(())
 }

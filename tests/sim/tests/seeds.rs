@@ -261,27 +261,6 @@ fn the_product_has_the_metrics_and_messages_of_the_rare_paths() {
     }
 }
 
-#[test]
-fn release_programs_contain_nothing_of_the_simulation() {
-    let script = include_str!("../../../deploy/build.sh");
-    let released = dependencies(between(script, "build --release ", ")").next().unwrap());
-    let simulation = dependencies("-p rangedb-sim --features=planted-bugs");
-    for part in ["rangedb-sim", "corosensei", "planted-bugs", "fault-points"] {
-        assert!(simulation.contains(part), "{part} has another name now");
-        assert!(!released.contains(part), "a release contains {part}");
-    }
-    let workspace = dependencies("--workspace");
-    assert!(!workspace.contains("planted-bugs"), "`cargo build --workspace` plants the bugs");
-}
-
-/// The crates that `cargo build` compiles for these packages, with their features.
-fn dependencies(packages: &str) -> String {
-    let tree = "tree --offline --locked --edges=no-dev --prefix=none --format={p},{f}";
-    let repository = fs::canonicalize(REPOSITORY).expect("the repository exists");
-    output_of(env!("CARGO"), &format!("{tree} {packages}"))
-        .replace(&*repository.to_string_lossy(), "")
-}
-
 fn between<'a>(text: &'a str, start: &'a str, end: &'a str) -> impl Iterator<Item = &'a str> {
     text.split(start).skip(1).filter_map(move |rest| Some(rest.split_once(end)?.0))
 }

@@ -3,6 +3,7 @@
 pub mod borders;
 pub mod dependencies;
 pub mod docs;
+pub mod hooks;
 pub mod metrics;
 pub mod module_cycles;
 pub mod references;
