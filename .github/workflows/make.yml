@@ -1,0 +1,30 @@
+# Runs make on a new machine, for the other workflows. The targets install what else they need.
+name: make
+
+on:
+  workflow_call:
+    inputs:
+      arguments:
+        type: string
+        required: true
+
+jobs:
+  make:
+    runs-on: ubuntu-24.04
+    env:
+      ARGUMENTS: ${{ inputs.arguments }}
+      CARGO_INCREMENTAL: "0"
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # Tests take released programs from the history.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: rustup toolchain install
+      - name: make ${{ inputs.arguments }}
+        run: |
+          read -r -a arguments <<<"$ARGUMENTS"
+          make "${arguments[@]}"

@@ -1,0 +1,24 @@
+# The targets of `.ci/run`, side by side, and the check of licences.
+name: test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  make:
+    strategy:
+      fail-fast: false
+      matrix:
+        arguments: [verify, test, test-long PART=operator-unit, deny]
+    uses: ./.github/workflows/make.yml
+    with:
+      arguments: ${{ matrix.arguments }}
