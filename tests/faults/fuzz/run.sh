@@ -10,6 +10,7 @@ cd "$repository"
 mapfile -t targets < <(basename -s .rs tests/faults/fuzz/targets/*.rs)
 [ $# -eq 0 ] || targets=("$@")
 
+deploy/configure-cargo.sh
 cargo fuzz --version >/dev/null 2>&1 || cargo install --locked --debug cargo-fuzz
 # The versions of the workspace. Cargo adds libFuzzer, and removes what is not needed.
 cp Cargo.lock tests/faults/fuzz/Cargo.lock
