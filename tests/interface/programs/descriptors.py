@@ -23,7 +23,7 @@ def check(release: str, tree: Path) -> None:
         problems += [f"{name} has gained {it}" for it in new if it not in old]
         problems += [f"{name} has lost or changed {it}" for it in old if old[it] != new.get(it)]
     if problems:
-        raise Failure("\n".join([*problems, 'See "Extend an interface" in CONTRIBUTING.md.']))
+        raise Failure("\n".join([*problems, 'See "Extend an interface" in docs/internals/extending.md.']))
 
 
 def definitions(tree: Path) -> Iterator[tuple[str, Members]]:
