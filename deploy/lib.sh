@@ -32,12 +32,13 @@ build() { # [local]
 # configuration from the working directory upwards, so cargo runs outside the checkout and is given what it needs.
 portable_cargo() ( # MANIFEST COMMAND ARGUMENT…
     cd "$repository" || exit
-    [[ $target_dir == /* ]] || target_dir=$PWD/$target_dir
+    local absolute_target_dir=$target_dir
+    [[ $target_dir == /* ]] || absolute_target_dir=$PWD/$target_dir
     if toolchain=$(rustup show active-toolchain 2>/dev/null); then export RUSTUP_TOOLCHAIN=${toolchain%% *}; fi
     if command -v sccache >/dev/null; then export RUSTC_WRAPPER=${RUSTC_WRAPPER-sccache}; fi
     cd -P .. || exit
     "${CARGO:-cargo}" "$2" --config "$repository/.cargo/portable.toml" --manifest-path "$repository/$1" \
-        --target-dir "$target_dir" "${@:3}"
+        --target-dir "$absolute_target_dir" "${@:3}"
 )
 
 # Exits if a program depends on the libraries or folders of this machine.

@@ -11,6 +11,8 @@ fn tree(arguments: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the root folder");
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--offline", "--locked", "--color=never", "--format={p} [{f}]"])
+        // Without a target, the tree merges a crate of build scripts with the same crate of programs.
+        .arg("--target=host-tuple")
         .args(arguments.split(' '))
         .current_dir(root)
         .output()
