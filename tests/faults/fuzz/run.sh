@@ -10,6 +10,7 @@ cd "$repository"
 mapfile -t targets < <(basename -s .rs tests/faults/fuzz/targets/*.rs)
 [ $# -eq 0 ] || targets=("$@")
 
+deploy/configure-cargo.sh
 cargo fuzz --version >/dev/null 2>&1 || cargo install --locked --debug cargo-fuzz
 # The versions of the workspace. Cargo adds libFuzzer, and removes what is not needed.
 cp Cargo.lock tests/faults/fuzz/Cargo.lock
@@ -18,10 +19,10 @@ scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 export CARGO_TARGET_DIR
 
-# A sanitizer needs a nightly toolchain, and our code has no unsafe parsers. With RUSTFLAGS set, deploy/cargo.sh would
+# A sanitizer needs a nightly toolchain, and our code has no unsafe parsers. CARGO_ENCODED_RUSTFLAGS would
 # override the flags that instrument the code.
 fuzz() { # COMMAND ARGUMENT…
-    env -u RUSTFLAGS -u CARGO_ENCODED_RUSTFLAGS deploy/cargo.sh fuzz "$1" --dev --sanitizer none \
+    env -u RUSTFLAGS -u CARGO_ENCODED_RUSTFLAGS "${CARGO:-cargo}" fuzz "$1" --dev --sanitizer none \
         --fuzz-dir tests/faults/fuzz "${@:2}"
 }
 
