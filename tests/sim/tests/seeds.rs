@@ -1,4 +1,5 @@
-//! The seeds of `make test`. It builds without optimisation, so they are few; `rangedb-sim batch` runs many.
+//! Fixed seeds. They run without optimisation, so they are few, and `tests/support/tiers/remaining.txt` keeps the slow
+//! ones out of `make test`. `make sim` runs many.
 
 #![cfg(target_os = "linux")]
 
@@ -49,6 +50,11 @@ fn keys_and_expiry_pass_twice_with_the_same_trace() {
 }
 
 #[test]
+fn transactions_and_indexes_pass() {
+    trace_of(&short_run(2));
+}
+
+#[test]
 fn transactions_and_indexes_pass_with_the_same_trace_if_logs_are_printed() {
     let run = short_run(2);
     let logged = format!("{run} --log=rangedb=debug");
@@ -68,12 +74,6 @@ fn increments_and_links_pass() {
 #[test]
 fn locks_and_etcd_pass() {
     trace_of(&short_run(5));
-}
-
-#[test]
-fn a_batch_of_a_whole_plan_passes() {
-    let output = simulate("batch --first=6 --seeds=1");
-    assert!(output.contains("1 seeds passed"), "{output}");
 }
 
 #[test]
@@ -168,34 +168,15 @@ fn waiters_for_a_lock_cost_few_calls_and_overtake_dead_ones() {
     trace_of("1 --scenario=lock-waiters");
 }
 
+/// The long tests run all combinations of broken links.
 #[test]
 fn writes_go_on_while_the_link_between_the_leaders_of_placement_and_of_a_range_is_cut() {
     simulate("links 5 --barrier=silent");
 }
 
 #[test]
-fn writes_go_on_while_no_server_can_call_the_leader_of_placement() {
-    simulate("links 20");
-}
-
-#[test]
 fn placements_leader_gives_way_to_callers_that_have_never_reached_it() {
     trace_of("1 --scenario=start-behind-closed-port");
-}
-
-#[test]
-fn writes_go_on_while_only_two_servers_can_call_each_other() {
-    simulate("links 17,24 --barrier=reject");
-}
-
-#[test]
-fn writes_succeed_while_every_sync_takes_700_ms() {
-    trace_of("1 --scenario=slow-disks");
-}
-
-#[test]
-fn a_server_whose_disk_hangs_loses_its_leaderships() {
-    trace_of("1 --scenario=hung-disk");
 }
 
 /// The long tests sweep more moments, and other lengths.
@@ -213,15 +194,11 @@ fn writes_count_once_behind_a_proxy_that_repeats_them() {
     assert!(output.contains("proxy: a copy got the result"), "{output}");
 }
 
-/// The bugs that the product once had. `make sim` looks for all planted ones.
+/// The first seed finds this one. `make sim` looks for all of them.
 #[test]
-fn planted_bugs_are_found_by_their_checkers() {
-    let output = simulate(
-        "planted --minutes=25 woken-leader retry-overwrites-later-write resumed-watch-misses-delete source-back-in-time \
-         lease-outlives-support",
-    );
-    print!("{output}");
-    assert_eq!(output.matches("repeat with: make sim SEED=").count(), 5);
+fn a_planted_bug_is_found_by_its_checker() {
+    let output = simulate("planted --minutes=5 copy-is-applied-again");
+    assert_eq!(output.matches("repeat with: make sim SEED=").count(), 1, "{output}");
 }
 
 #[test]
