@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds and runs one tier, part or step of the tests; CONTRIBUTING.md lists them. Further arguments are for nextest.
-# Exits with 77 if it, or one of its steps, cannot run on this machine.
+# Builds and runs one tier, part or step of the tests; docs/internals/testing.md lists them. Further arguments are for
+# nextest. Exits with 77 if it, or one of its steps, cannot run on this machine.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
@@ -10,17 +10,27 @@ shift || true
 nextest_arguments=("$@")
 programs=$(realpath -m "$target_dir/debug")
 
+# The steps of `make test` besides nextest. The first five judge no timing, and run while the seeds and unit tests keep
+# the processors busy. The others follow by their length, so that no long one is left for the end.
+scripts=(model-short released-compile reference helm-values queries-short
+    python etcd-logins typescript etcd-port etcd-certificates replication-drill etcd-snapshots etcd-compare)
+
+cargo() { command "${CARGO:-cargo}" "$@"; }
+
 # The filter of nextest for the tests that a file in tests/support/tiers lists.
 listed() { grep -vE '^(#|$)' "tests/support/tiers/$1.txt" | sed 's/.*/(&)/' | paste -sd '|'; }
 
 # Always the whole workspace with its tests: another selection has other features, and compiles much again.
 build_tests() { # PROFILE
     profile=$1
-    deploy/cargo.sh build --workspace --locked --profile "$profile" --bins --examples --tests
+    [ "${RANGEDB_TEST_BUILT:-}" != "$profile" ] || return 0
+    cargo build --workspace --locked --profile "$profile" --bins --examples --tests
+    # The steps of this run neither wait for cargo's lock nor replace programs that are in use.
+    export RANGEDB_TEST_BUILT=$profile
 }
 
 run_tests() { # NEXTEST_ARGUMENT…
-    deploy/cargo.sh nextest run --workspace --locked --cargo-profile "${profile:-dev}" "$@" "${nextest_arguments[@]}"
+    cargo nextest run --workspace --locked --cargo-profile "${profile:-dev}" "$@" "${nextest_arguments[@]}"
 }
 
 # One test at a time, with its output, and for up to half an hour.
@@ -47,34 +57,32 @@ run_steps() { # STEP…
     [ "${#skipped[@]}" -eq 0 ] || { say "SKIPPED in $part: ${skipped[*]}" && exit 77; }
 }
 
-# For steps that mostly wait. Each has the ports of its slot, and its output appears when it ends.
+# Each step has the ports of its slot. Its output appears when it ends, and only that of nextest at once.
 run_two_at_a_time() { # STEP…
     # shellcheck disable=SC2016 # The inner shell expands the variables.
-    printf '%s\n' "$@" | xargs --max-args=1 --max-procs=2 --process-slot-var=RANGEDB_TEST_SLOT bash -c '
+    printf '%s\n' "$@" | xargs --replace=%STEP% --max-procs=2 --process-slot-var=RANGEDB_TEST_SLOT bash -c '
         log=$(mktemp)
         trap "cat \"\$log\"; rm \"\$log\"" EXIT
-        tests/run.sh "$0" >"$log" 2>&1
+        if [ "$0" = short ]; then tests/run.sh short "$@"; else tests/run.sh "$0" >"$log" 2>&1; fi
         case $? in
             0) ;;
             77) echo "SKIPPED: $0" >>"$RANGEDB_TEST_SKIPPED" ;;
             *) echo "FAILED: $0" >>"$RANGEDB_TEST_SKIPPED"; exit 1 ;;
-        esac'
+        esac' %STEP% "${nextest_arguments[@]}"
     [ ! -s "$RANGEDB_TEST_SKIPPED" ] || exit 77
 }
 
-# The crates whose documentation has a code block, and those that give a build the features of the whole workspace, so
-# that nothing is compiled again.
-packages_for_doc_tests() {
-    {
-        git grep --no-index --exclude-standard -lE '^ *//[/!] *```' -- '*/src/*.rs' ':!deploy' | sed 's#/src/.*#/Cargo.toml#'
-        git grep --no-index --exclude-standard -l '^default = ' -- '*/Cargo.toml'
-        printf '%s\n' tests/Cargo.toml tests/sim/Cargo.toml
-    } | sort -u | xargs grep -hm 1 '^name = ' | sed 's/name = "\(.*\)"/--package=\1/'
+# nextest writes its report below `target`, wherever cargo builds.
+list_slowest() { # COUNT
+    local report=target/nextest/default/junit.xml
+    [ -f "$report" ] || die "no durations are recorded; run 'make test' first"
+    sed -nE 's/.*<testcase name="([^"]*)" classname="([^"]*)".* time="([^"]*)".*/\3 s \2 \1/p' "$report" |
+        LC_ALL=C sort -rn | sed -n "1,$1p"
 }
 
 # The build flags are those of `make sim SEED=N`, so that it repeats a failure with the same program.
 simulate() { # ARGUMENT…
-    RANGEDB_ROCKSDB=bundled deploy/cargo.sh run --locked --profile sim -p rangedb-sim --features planted-bugs -- "$@"
+    cargo run --locked --profile checked -p rangedb-sim --features planted-bugs -- "$@"
 }
 
 fresh_seeds() { # ARGUMENT…
@@ -123,22 +131,25 @@ case $part in
     short)
         build_tests dev
         run_tests -E "not ($(listed remaining)) & $available"
-        mapfile -t packages < <(packages_for_doc_tests)
-        deploy/cargo.sh test --locked --doc --quiet "${packages[@]}"
+        cargo test --workspace --locked --doc --quiet
         ;;
     scripts)
         build_tests dev
-        # The longest step comes first, and the others run beside it.
-        run_two_at_a_time python typescript etcd-logins queries-short etcd-port etcd-certificates etcd-snapshots \
-            etcd-compare replication-drill reference released-compile helm-values model-short
+        run_two_at_a_time "${scripts[@]}"
         ;;
+    test)
+        build_tests dev
+        # Only one script runs beside nextest: with more, the servers of the tests would wait too long for a processor.
+        run_two_at_a_time short "${scripts[@]}"
+        ;;
+    slowest) list_slowest "${1:-30}"; exit ;;
     crate)
         [ -n "${1:-}" ] || die "name a crate, as in 'make crate-test CRATE=mvcc'"
         package=rangedb-${1#rangedb-}
         selection=--package=$package
         # The tests of whole clusters start the programs of other crates.
         [ "$package" != rangedb-tests ] || { build_tests dev; selection=--workspace; }
-        deploy/cargo.sh nextest run --locked "$selection" -E "package($package) & not ($(listed remaining)) & $available" "${@:2}"
+        cargo nextest run --locked "$selection" -E "package($package) & not ($(listed remaining)) & $available" "${@:2}"
         ;;
     operator-unit)
         operator_cargo clippy --profile operator --all-targets -- -D warnings
@@ -276,7 +287,7 @@ case $part in
     model)
         deploy/setup.sh model
         tests/sim/models/run.sh long
-        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} deploy/cargo.sh test --locked --profile model -p rangedb-gateway-core --lib transaction::model
+        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} cargo test --locked --profile model -p rangedb-gateway-core --lib transaction::model
         ;;
     chaos-transactions) fresh_seeds --work transactions ;;
     chaos-keys) fresh_seeds --work keys,increments,watches ;;
@@ -303,8 +314,8 @@ case $part in
         ;;
     sim-layers)
         export RANGEDB_SIM_SEEDS=${RANGEDB_SIM_SEEDS:-1000}
-        RANGEDB_SIM_RANGES=100000 deploy/cargo.sh test --locked --release -p rangedb-planner --test planner simulation:: -- --nocapture
-        deploy/cargo.sh test --locked --release -p rangedb-replica -p rangedb-multiraft --lib sim::
+        RANGEDB_SIM_RANGES=100000 cargo test --locked --release -p rangedb-planner --test planner simulation:: -- --nocapture
+        cargo test --locked --release -p rangedb-replica -p rangedb-multiraft --lib sim::
         ;;
     fuzz) tests/faults/fuzz/run.sh "$@" ;;
     released-compile | released-planted | released-tests | released-clients)
@@ -338,6 +349,6 @@ case $part in
         RANGEDB_TEST_SPEED=1 CARGO_TARGET_DIR=$target_dir tests/ecosystem/python/run.sh speed -rP -k 'test_timeouts or test_sixteen_workers'
         RANGEDB_TEST_SPEED=1 tests/ecosystem/typescript/run.sh "$(realpath "$target_dir/speed")" mistakes.test.mjs
         ;;
-    *) die "there is no part '$part'; CONTRIBUTING.md lists them" ;;
+    *) die "there is no part '$part'; docs/internals/testing.md lists them" ;;
 esac
 say "=== tests: $part passed after $((SECONDS / 60)) min $((SECONDS % 60)) s"

@@ -35,8 +35,8 @@ export async function waitUntil(what, condition, { limitMs = WAIT_MS_MAX, pauseM
 
 // The ports of launcher.py. They are below those that the system gives out, which another process could get before the
 // server has started.
-const PORTS = 4000;
-const FIRST_PORT = 12_000 + PORTS * Number(process.env.RANGEDB_TEST_SLOT ?? 0);
+const PORTS = 2500;
+const FIRST_PORT = 15_000 + PORTS * Number(process.env.RANGEDB_TEST_SLOT ?? 0);
 let portOffset = randomInt(PORTS);
 
 export function freeAddress() {

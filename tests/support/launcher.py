@@ -24,9 +24,9 @@ ENVIRONMENT = {
     if not name.startswith(("RANGEDB_", "ETCD", "PATRONI", "PG")) and not name.lower().endswith("_proxy")
 }
 # Below the ports that the system gives to clients, so that a restarted process finds its port free.
-# Two suites that run side by side have different slots.
-_FIRST_PORT = 12000 + 4000 * int(os.environ.get("RANGEDB_TEST_SLOT", "0"))
-_PORTS = iter(random.sample(range(_FIRST_PORT, _FIRST_PORT + 4000), 2000))
+# Two suites that run side by side have different slots, and the tests in Rust have lower ports (src/ports.rs).
+_FIRST_PORT = 15000 + 2500 * int(os.environ.get("RANGEDB_TEST_SLOT", "0"))
+_PORTS = iter(random.sample(range(_FIRST_PORT, _FIRST_PORT + 2500), 2000))
 # As after Ctrl-C, the tests then end the processes that they have started.
 signal.signal(signal.SIGTERM, signal.default_int_handler)
 

@@ -8,8 +8,9 @@ use std::net::TcpListener;
 use std::ops::Range;
 
 /// Below the ports that the kernel assigns to outgoing connections, so that a port stays free while its process is
-/// down.
-const PORTS: Range<u16> = 10_000..20_000;
+/// down. The scripts that run meanwhile have those from 15,000 (`tests/support/launcher.py`), and `rangedb-cli dev`
+/// those from 20,000.
+const PORTS: Range<u16> = 10_000..15_000;
 /// At least as many as tests run at the same time (`.config/nextest.toml`).
 const SLOTS: u16 = 4;
 const ATTEMPTS_MAX: usize = 1000;
