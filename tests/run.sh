@@ -89,6 +89,10 @@ fresh_seeds() { # ARGUMENT…
     simulate batch --jobs "$(nproc)" --minutes "$(((${RANGEDB_TEST_SECONDS:-1200} + 59) / 60))" "$@"
 }
 
+search_transactions() { # ARGUMENT_OF_CARGO_TEST…
+    RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} cargo test --locked --profile checked -p rangedb-gateway-core --lib "$@"
+}
+
 # Not 77, which fails in continuous integration: its clone may be shallow.
 skip_without_history() {
     git cat-file -e 'cc3cb9c^{commit}' 2>/dev/null && return
@@ -284,10 +288,23 @@ case $part in
         tests/ecosystem/console/run.sh "$programs"
         ;;
     model-short) tests/sim/models/run.sh short ;;
-    model)
+    model) run_steps model-spin model-transactions ;;
+    model-spin)
         deploy/setup.sh model
         tests/sim/models/run.sh long
-        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} cargo test --locked --profile model -p rangedb-gateway-core --lib transaction::model
+        ;;
+    model-oracle-lease | model-node-support | model-range-lease | model-split-merge | model-rejoining)
+        deploy/setup.sh model
+        model=${part#model-}
+        tests/sim/models/run.sh long "${model//-/_}"
+        ;;
+    model-transactions) search_transactions transaction::model ;;
+    model-transactions-?*)
+        words=${part#model-transactions-}
+        search=$(sed -nE '/^#\[test\]/{n;s/^fn (\w+).*/\1/p}' gateway/core/src/transaction/model/tests.rs |
+            grep -F -- "${words//-/_}") || true
+        [ "$(wc -w <<<"$search")" -eq 1 ] || die "'$part' does not name one search; docs/internals/models.md lists them"
+        search_transactions "transaction::model::tests::$search" -- --exact --nocapture
         ;;
     chaos-transactions) fresh_seeds --work transactions ;;
     chaos-keys) fresh_seeds --work keys,increments,watches ;;

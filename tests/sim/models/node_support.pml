@@ -1,6 +1,11 @@
 /*
- * The support of node B for node A, and the binding of a follower on B to its leader on A (docs/internals/leases.md), for spin.
- * tests/sim/models/run.sh checks it. range_lease.pml builds the lease of a whole range on these properties:
+ * The support of node B for node A, and the binding of a follower on B to its leader on A (docs/internals/leases.md).
+ * `make test-long PART=model-node-support` checks it with spin. It stands for:
+ *
+ *   storage-node/replica/src/support.rs
+ *   storage-node/replica/src/core/binding.rs
+ *
+ * range_lease.pml builds the lease of a whole range on these properties:
  *
  * 1. After the follower has voted for a successor, the leader never counts it for its lease.
  * 2. No follower stays bound for ever: if it is bound to an epoch that A's rounds can still extend, its leader is in

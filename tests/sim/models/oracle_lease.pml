@@ -1,5 +1,9 @@
 /*
- * The lease of the timestamp oracle (placement/src/consensus/lease.rs), for spin. tests/sim/models/run.sh checks it.
+ * The lease of the timestamp oracle (docs/internals/placement.md).
+ * `make test-long PART=model-oracle-lease` checks it with spin. It stands for:
+ *
+ *   placement/src/consensus/lease.rs
+ *   placement/src/consensus/lease_keeper.rs
  *
  * Property: a request that begins after a timestamp was received gets no timestamp of an earlier leader. A leader
  * begins above the timestamps of earlier ones, also where it goes on in a window that was ended (tested in

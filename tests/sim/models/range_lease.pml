@@ -1,5 +1,12 @@
 /*
- * The lease of a range's leader (docs/internals/leases.md) with three replicas, for spin. tests/sim/models/run.sh checks it.
+ * The lease of a range's leader with three replicas (docs/internals/leases.md).
+ * `make test-long PART=model-range-lease` checks it with spin. It stands for:
+ *
+ *   storage-node/replica/src/lease.rs
+ *   storage-node/replica/src/core/binding.rs
+ *   storage-node/replica/src/core/elections.rs
+ *   storage-node/replica/src/core/leader_transfer.rs
+ *   storage-node/replica/src/split.rs
  *
  * Property: once a leader is elected, of the range or of the right part of its split, no other replica has a lease for
  * its keys.

@@ -1,6 +1,8 @@
 /*
- * Deferred syncs and rejoining replicas (storage-node/replica/src/core/rejoining.rs, docs/internals/durability.md), for spin.
- * tests/sim/models/run.sh checks it.
+ * Deferred syncs and rejoining replicas (docs/internals/durability.md).
+ * `make test-long PART=model-rejoining` checks it with spin. It stands for:
+ *
+ *   storage-node/replica/src/core/rejoining.rs
  *
  * Properties, for one range with three voters and up to FAILURES power failures:
  *

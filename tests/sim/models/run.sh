@@ -1,11 +1,14 @@
 #!/usr/bin/env bash
 # Checks the models with spin: no violation within the bounds, and one for each planted bug.
-# Usage: tests/sim/models/run.sh [short|long]
+# Usage: tests/sim/models/run.sh [short|long] [MODEL]
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/../../../deploy/lib.sh"
 form=${1:-long}
-[[ $form = short || $form = long ]] || die "usage: tests/sim/models/run.sh [short|long]"
+[[ $form = short || $form = long ]] || die "usage: tests/sim/models/run.sh [short|long] [MODEL]"
+only=${2:-}
+[ -z "$only" ] || grep -qE "^check holds $only " "${BASH_SOURCE[0]}" ||
+    die "there is no model '$only'; docs/internals/models.md lists them"
 command -v spin >/dev/null || die "spin is not installed; run 'deploy/setup.sh model'"
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
@@ -45,13 +48,17 @@ verify() { # holds|fails [PLANTED_BUG]
     say "$what: $found, $(awk '/states, stored/ { print $1 }' result) states"
 }
 
+is_selected() { [[ -z $only || $only = "$1" ]]; }
+
 check() { # holds|fails MODEL DEFINITION…
+    is_selected "$2" || return 0
     compile "${@:2}"
     verify "$1"
 }
 
 # For a model whose bugs are planted when its verifier starts (planted.pml).
 check_with_bugs() { # MODEL DEFINITION…
+    is_selected "$1" || return 0
     check holds "$@"
     local bugs bug
     mapfile -t bugs < <(grep -oP 'plant\(\KBUG_\w+' "$repository/tests/sim/models/$1.pml")

@@ -1,6 +1,11 @@
 /*
- * Splits and merges with epochs (storage-node/replica/src/apply.rs, storage-node/multiraft/src/merge/mod.rs,
- * docs/internals/ranges.md), for spin. tests/sim/models/run.sh checks it.
+ * Splits and merges with epochs (docs/internals/ranges.md).
+ * `make test-long PART=model-split-merge` checks it with spin. It stands for:
+ *
+ *   storage-node/replica/src/apply.rs
+ *   storage-node/replica/src/split.rs
+ *   storage-node/replica/src/merge.rs
+ *   storage-node/multiraft/src/merge/mod.rs
  *
  * Property: every replica that may serve a key has its last acknowledged write, whichever range took it.
  *
