@@ -47,6 +47,14 @@ fn tests_do_not_sleep() {
 }
 
 #[test]
+fn no_test_lies_where_cargo_builds_none() {
+    use rules::skipped_tests::{check, untested_paths};
+    let manifests = Repository::open().texts_named("Cargo.toml");
+    let untested: Vec<String> = manifests.iter().flat_map(untested_paths).collect();
+    check_every_source(|source| check(source, &untested));
+}
+
+#[test]
 fn metric_names_have_component_thing_and_unit() {
     check_every_source(rules::metrics::check);
 }

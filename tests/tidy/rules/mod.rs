@@ -8,6 +8,7 @@ pub mod module_cycles;
 pub mod references;
 pub mod retired_names;
 pub mod size;
+pub mod skipped_tests;
 pub mod sleeps;
 pub mod words;
 
