@@ -21,9 +21,9 @@ fn report(findings: Vec<Finding>) {
 }
 
 fn check_every_source(check: impl Fn(&source::Source) -> Vec<Finding>) {
-    let repository = Repository::open();
-    assert!(repository.sources().len() > 20, "the sources were not found");
-    report(repository.sources().iter().flat_map(check).collect());
+    let sources = Repository::open().sources();
+    assert!(sources.len() > 20, "the sources were not found");
+    report(sources.iter().flat_map(check).collect());
 }
 
 #[test]
@@ -44,14 +44,6 @@ fn nothing_is_left_unfinished_or_unchecked() {
 #[test]
 fn tests_do_not_sleep() {
     check_every_source(rules::sleeps::check);
-}
-
-#[test]
-fn no_test_lies_where_cargo_builds_none() {
-    use rules::skipped_tests::{check, untested_paths};
-    let manifests = Repository::open().texts_named("Cargo.toml");
-    let untested: Vec<String> = manifests.iter().flat_map(untested_paths).collect();
-    check_every_source(|source| check(source, &untested));
 }
 
 #[test]
@@ -90,6 +82,14 @@ fn modules_are_only_imported_where_allowed() {
 #[test]
 fn every_border_is_for_an_existing_place() {
     report(rules::borders::check_places(&Repository::open().sources()));
+}
+
+#[test]
+fn no_test_lies_where_cargo_builds_none() {
+    use rules::skipped_tests::{check, untested_paths};
+    let manifests = Repository::open().texts_named("Cargo.toml");
+    let untested: Vec<String> = manifests.iter().flat_map(untested_paths).collect();
+    check_every_source(|source| check(source, &untested));
 }
 
 #[test]
