@@ -55,15 +55,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "rangedb.internal.v1.ChangeAuthRequest",
         "rangedb.internal.v1.TokenKeyResponse",
     ]);
-    let gateway_servers = Rc::default();
-    let generator = services::Generator { gateway_servers: Rc::clone(&gateway_servers) };
+    let shared = Rc::default();
     config
-        .service_generator(Box::new(generator))
+        .service_generator(Box::new(services::Generator(Rc::clone(&shared))))
         .bytes(["."])
         // Rare and large, so they would set the size of every request and response.
         .boxed(".rangedb.internal.v1.DataRequest.operation.query")
         .boxed(".rangedb.internal.v1.DataResponse.result.query")
         .compile_fds(all)?;
-    std::fs::write(format!("{out}/gateway_servers.rs"), gateway_servers.take())?;
+    let services::Shared { gateway_servers, messages } = shared.take();
+    std::fs::write(format!("{out}/gateway_servers.rs"), gateway_servers)?;
+    std::fs::write(format!("{out}/messages.rs"), String::from_iter(messages))?;
     Ok(())
 }

@@ -2,27 +2,36 @@
 
 use prost_build::{Method, Service, ServiceGenerator};
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 const PUBLIC_PACKAGE: &str = "rangedb.v1";
-/// The services on the path of a request. Their messages are encoded without a copy.
-const REQUEST_PATH: [&str; 2] = ["KeyValue", "Transactions"];
 
-pub struct Generator {
+/// What is generated beside the modules of the packages.
+#[derive(Default)]
+pub struct Shared {
     /// The servers that gateways use for the public API. They cannot stand beside tonic's, which have the same names.
-    pub gateway_servers: Rc<RefCell<String>>,
+    pub gateway_servers: String,
+    /// A call of `message!` for each request and response.
+    pub messages: BTreeSet<String>,
 }
+
+pub struct Generator(pub Rc<RefCell<Shared>>);
 
 impl ServiceGenerator for Generator {
     fn generate(&mut self, service: Service, code: &mut String) {
         let is_public = service.package == PUBLIC_PACKAGE;
+        let has_servers = std::env::var_os("CARGO_FEATURE_SERVER").is_some();
+        if !is_public && !has_servers {
+            return;
+        }
         let mut generated = String::new();
         tonic_prost_build::configure()
-            .build_server(is_public && std::env::var_os("CARGO_FEATURE_SERVER").is_some())
-            .codec_path("crate::codec::BoundedCodec")
+            .build_server(is_public && has_servers)
+            .codec_path("crate::stubs::StubCodec")
             .service_generator()
             .generate(service.clone(), &mut generated);
-        for method in service.methods.iter().filter(|method| uses_bytes(&service, method)) {
+        for method in service.methods.iter().filter(|method| kind(method) == "unary") {
             // A later tonic may write the method in another way. It then stays as it is, and works as well.
             if let Some(body) = body_of(&generated, &format!("pub async fn {}(", method.name)) {
                 let path = path(&service, method);
@@ -31,15 +40,27 @@ impl ServiceGenerator for Generator {
             }
         }
         code.push_str(&generated);
-        match is_public {
-            true => self.gateway_servers.borrow_mut().push_str(&server(&service, "crate::v1")),
-            false => code.push_str(&server(&service, "super")),
-        }
+        let shared = &mut *self.0.borrow_mut();
+        (if is_public { &mut shared.gateway_servers } else { code }).push_str(&server(&service));
+        let messages = service.methods.iter().flat_map(messages);
+        shared.messages.extend(messages.map(|message| format!("message!({message});\n")));
     }
 }
 
-fn uses_bytes(service: &Service, method: &Method) -> bool {
-    !method.client_streaming && !method.server_streaming && !REQUEST_PATH.contains(&&*service.name)
+/// The name of the function of `Call` that serves the method.
+fn kind(method: &Method) -> &'static str {
+    match (method.client_streaming, method.server_streaming) {
+        (false, false) => "unary",
+        (false, true) => "server_streaming",
+        (true, false) => "client_streaming",
+        (true, true) => "streaming",
+    }
+}
+
+/// The paths of the request's and the response's types.
+fn messages(method: &Method) -> [String; 2] {
+    [&method.input_proto_type, &method.output_proto_type]
+        .map(|name| name.replacen(".rangedb", "crate", 1).replace('.', "::"))
 }
 
 fn path(service: &Service, method: &Method) -> String {
@@ -58,12 +79,12 @@ fn body_of(code: &str, signature: &str) -> Option<std::ops::Range<usize>> {
     Some(start..start + length)
 }
 
-/// The module with the trait of a service and its server. `messages` is the module of the service's package.
-fn server(service: &Service, messages: &str) -> String {
+/// The module with the trait of a service and its server.
+fn server(service: &Service) -> String {
     let Service { name, package, proto_name, .. } = service;
     let module = heck::AsSnakeCase(name);
     let methods = service.methods.iter();
-    let declarations: String = methods.clone().map(|it| declaration(it, messages)).collect();
+    let declarations: String = methods.clone().map(declaration).collect();
     let routes: String = methods.map(|method| route(service, method)).collect();
     format!(
         r#"pub mod {module}_server {{
@@ -88,10 +109,9 @@ fn server(service: &Service, messages: &str) -> String {
     )
 }
 
-fn declaration(method: &Method, messages: &str) -> String {
-    let Method { name, proto_name, input_type, output_type, .. } = method;
-    let mut request = format!("{messages}::{input_type}");
-    let mut response = format!("{messages}::{output_type}");
+fn declaration(method: &Method) -> String {
+    let Method { name, proto_name, .. } = method;
+    let [mut request, mut response] = messages(method);
     let mut stream = String::new();
     if method.client_streaming {
         request = format!("tonic::Streaming<{request}>");
@@ -107,14 +127,8 @@ fn declaration(method: &Method, messages: &str) -> String {
 }
 
 fn route(service: &Service, method: &Method) -> String {
-    let kind = match (method.client_streaming, method.server_streaming) {
-        _ if uses_bytes(service, method) => "unary_over_bytes",
-        (false, false) => "unary",
-        (false, true) => "server_streaming",
-        (true, false) => "client_streaming",
-        (true, true) => "streaming",
-    };
-    let (path, name) = (path(service, method), &method.name);
-    let answer = format!("Box::pin(T::{name}(service, request))");
-    format!("{path:?} => call.{kind}(service, |service, request| {answer}),\n")
+    let (path, kind, name) = (path(service, method), kind(method), &method.name);
+    format!(
+        "{path:?} => call.{kind}(|request| async move {{ T::{name}(&service, request).await }}),\n"
+    )
 }

@@ -11,7 +11,6 @@ use prost::{DecodeError, Message, Name, decode_length_delimiter};
 use std::marker::PhantomData;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
-use tonic_prost::ProstDecoder;
 
 /// The limits for one kind of request.
 struct ListLimits {
@@ -82,7 +81,7 @@ where
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        BoundedDecoder(ProstDecoder::default())
+        BoundedDecoder(PhantomData)
     }
 }
 
@@ -91,7 +90,7 @@ pub(crate) fn buffer_settings() -> BufferSettings {
     BufferSettings::new(512, 32 << 10)
 }
 
-/// The encoder of [`BoundedCodec`]. It grows the buffer once for a message, so that large ones are not copied again.
+/// The encoder of [`BoundedCodec`].
 #[derive(Clone, Debug)]
 pub struct ReservingEncoder<T>(PhantomData<T>);
 
@@ -100,8 +99,7 @@ impl<T: Message> Encoder for ReservingEncoder<T> {
     type Error = Status;
 
     fn encode(&mut self, message: T, bytes: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        bytes.reserve(message.encoded_len());
-        message.encode_raw(bytes);
+        encode(&message, bytes);
         Ok(())
     }
 
@@ -112,15 +110,14 @@ impl<T: Message> Encoder for ReservingEncoder<T> {
 
 /// The decoder of [`BoundedCodec`].
 #[derive(Clone, Debug)]
-pub struct BoundedDecoder<U>(ProstDecoder<U>);
+pub struct BoundedDecoder<U>(PhantomData<U>);
 
 impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
     type Item = U;
     type Error = Status;
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        check_lists(U::NAME, bytes.chunk())?;
-        self.0.decode(bytes)
+        decode(bytes.copy_to_bytes(bytes.remaining())).map(Some)
     }
 
     fn buffer_settings(&self) -> BufferSettings {
@@ -128,13 +125,19 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
     }
 }
 
-/// Decodes a whole message, with the limits and errors of [`BoundedCodec`].
-pub(crate) fn decode_into<U: Name>(message: &mut U, encoded: Bytes) -> Result<(), Status> {
+/// Grows the buffer once, so that a large message is not copied again.
+pub(crate) fn encode(message: &impl Message, buffer: &mut EncodeBuf<'_>) {
+    buffer.reserve(message.encoded_len());
+    message.encode_raw(buffer);
+}
+
+pub(crate) fn decode<U: Name + Default>(encoded: Bytes) -> Result<U, Status> {
+    #[inline(never)]
     fn malformed(error: DecodeError) -> Status {
         Status::internal(error.to_string())
     }
     check_lists(U::NAME, &encoded)?;
-    message.merge(encoded).map_err(malformed)
+    U::decode(encoded).map_err(malformed)
 }
 
 fn check_lists(name: &str, message: &[u8]) -> Result<(), Status> {

@@ -15,6 +15,7 @@ use crate::support::progress::Progress;
 use crate::support::{connect, output};
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
+use rangedb_host::boxed;
 use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -90,7 +91,7 @@ async fn each_key(
     let mut tasks: JoinSet<Answer<()>> = JoinSet::new();
     for number in 0..clients {
         let (workload, recorder) = (Arc::clone(workload), Arc::clone(&recorder));
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             let mut caller = Caller::new(number, SmallRng::from_os_rng());
             for key in (number as u64..workload.keys.existing()).step_by(clients) {
                 let sent = Instant::now();
@@ -101,7 +102,7 @@ async fn each_key(
                 recorder.part(number).record(operation, Ok(Done::default()), sent.elapsed());
             }
             Ok(())
-        });
+        }));
     }
     let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
     loop {

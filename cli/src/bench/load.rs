@@ -117,7 +117,7 @@ async fn one_client(number: usize, load: Arc<Load>) {
 async fn write_keys(workload: &Arc<Workload>) -> Result<(), Failure> {
     let mut writers = JoinSet::new();
     for number in 0..PREPARING_CLIENTS {
-        writers.spawn(write_share(number, Arc::clone(workload)));
+        writers.spawn(boxed(write_share(number, Arc::clone(workload))));
     }
     while let Some(result) = writers.join_next().await {
         result.unwrap_or_else(|error| Err(error.to_string())).map_err(|why| {

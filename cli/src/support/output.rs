@@ -115,6 +115,10 @@ pub fn duration_text(duration: Duration) -> String {
 
 /// Formats aligned columns below a header line. Each row is one line.
 pub fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    format_table(head, &mut rows.into_iter())
+}
+
+fn format_table(head: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) -> String {
     let mut table = comfy_table::Table::new();
     table.load_preset(comfy_table::presets::NOTHING).set_header(head.iter().copied());
     for row in rows {

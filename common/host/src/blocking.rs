@@ -1,34 +1,41 @@
 //! Work that must not run on the threads of the async runtime.
 
+use crate::Erased;
 use crate::host::current;
 use crate::tasks::owner_token;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use std::any::Any;
+use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use tokio::sync::oneshot;
 
 /// Starts work that uses the disk or computes for long. It begins at once, and continues if the future is dropped.
 ///
 /// A panic of the work continues in the caller, as after a direct call. A caller that must survive it uses
 /// [`catch_panic`].
-pub fn blocking<T, Work>(work: Work) -> impl Future<Output = T> + Send + 'static
+pub fn blocking<T, Work>(work: Work) -> Blocking<T>
 where
     T: Send + 'static,
     Work: FnOnce() -> T + Send + 'static,
 {
-    downcast(run(Box::new(move || Box::new(work()))))
+    Blocking(run(Box::new(move || Erased::new(work()))), PhantomData)
 }
 
-/// The result of any work, so that its channel is compiled once.
-type Output = Box<dyn Any + Send>;
+/// The result of [`blocking`] work. Its type does not depend on the work, so code that waits for it is shared.
+#[must_use = "await the result, or drop it explicitly"]
+pub struct Blocking<T>(BoxFuture<'static, Erased>, PhantomData<fn() -> T>);
 
-async fn downcast<T: 'static>(output: BoxFuture<'static, Output>) -> T {
-    let Ok(output) = output.await.downcast() else { unreachable!("the work returns a `T`") };
-    *output
+impl<T: 'static> Future for Blocking<T> {
+    type Output = T;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        Poll::Ready(ready!(self.get_mut().0.as_mut().poll(context)).restore())
+    }
 }
 
-fn run(work: Box<dyn FnOnce() -> Output + Send>) -> BoxFuture<'static, Output> {
+fn run(work: Box<dyn FnOnce() -> Erased + Send>) -> BoxFuture<'static, Erased> {
     let (sender, result) = oneshot::channel();
     start(Box::new(move || drop(sender.send(catch_unwind(AssertUnwindSafe(work))))));
     Box::pin(async move {

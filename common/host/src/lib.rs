@@ -8,8 +8,10 @@
 
 mod blocking;
 mod clock;
+mod erased;
 pub mod fault_points;
 mod host;
+mod join;
 pub mod net;
 mod random;
 mod resources;
@@ -17,10 +19,12 @@ mod socket;
 mod tasks;
 pub mod thread;
 
-pub use blocking::{Panicked, blocking, catch_panic};
+pub use blocking::{Blocking, Panicked, blocking, catch_panic};
 pub use clock::{SkewedClock, SystemClock, wall_time};
+pub use erased::{Erased, boxed, detached};
 pub use host::{Host, enter, supplied_store};
+pub use join::{JoinFew, join_few};
 pub use random::{Backoff, SystemRandom};
 pub use resources::{disk_space, proc_path, processors};
-pub use tasks::{Periodic, Tasks, boxed};
+pub use tasks::{Periodic, Tasks};
 pub use thread::spawn_thread;

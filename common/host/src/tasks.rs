@@ -1,5 +1,6 @@
 //! Groups of tasks that stop together.
 
+use crate::boxed;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::panic::AssertUnwindSafe;
@@ -17,12 +18,6 @@ tokio::task_local! {
 /// Keeps the calling task alive after its cancellation, until the token is dropped.
 pub(crate) fn owner_token() -> Option<TaskTrackerToken> {
     BLOCKING_WORK.try_with(TaskTracker::token).ok()
-}
-
-/// Erases the type of a task before it is spawned, at the cost of an allocation. tokio compiles to some 200 functions
-/// for each type of task.
-pub fn boxed<T>(task: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
-    Box::pin(task)
 }
 
 /// Work that [`Tasks::every`] repeats: a closure, or a type with state between its rounds.

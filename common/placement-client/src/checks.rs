@@ -8,8 +8,7 @@ use crate::TimestampClient;
 use crate::check_result::CheckResult;
 use crate::client::{Leader, PlacementClient};
 use crate::discovery::{claims_leadership, cluster_of};
-use futures::future::join_all;
-use rangedb_host::SystemRandom;
+use rangedb_host::{SystemRandom, join_few};
 use rangedb_proto::internal::v1::{CallerReport, HelloResponse};
 use rangedb_types::{ClusterId, NodeId, Random as _};
 use std::sync::Arc;
@@ -50,7 +49,7 @@ impl PlacementClient {
         let is_own = |hello: &HelloResponse| {
             cluster_of(hello) == Some(cluster_id) && hello.generation >= self.placement_generation()
         };
-        let answers = join_all(calls).await;
+        let answers = join_few(calls).await;
         let leader_reached_at = self.last_check.borrow().leader_reached_at;
         let mut result = CheckResult { leader_reached_at, ..CheckResult::default() };
         for (address, answer) in answers {

@@ -90,9 +90,17 @@ impl Computations {
 
 #[expect(clippy::disallowed_methods, reason = "the work borrows from its call")]
 fn run_in_place<T>(work: impl FnOnce() -> T) -> T {
+    let (mut work, mut result) = (Some(work), None);
+    // Through `dyn`, tokio's code is compiled once.
+    let work: &mut dyn FnMut() = &mut || {
+        if let Some(work) = work.take() {
+            result = Some(work());
+        }
+    };
     // Only tests and simulations have a runtime that cannot hand its tasks over.
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::CurrentThread => work(),
         _ => block_in_place(work),
     }
+    result.expect("the work has run")
 }

@@ -4,7 +4,7 @@ use super::{Caller, Protected};
 use rangedb_gateway_core::errors::Failure;
 use std::ops::Deref;
 use std::time::Duration;
-use tonic::Request;
+use tonic::{Extensions, Request};
 
 /// Only [`Authorized::check`] makes one. The functions that serve calls take this type, so a new call cannot forget its
 /// permission.
@@ -15,7 +15,11 @@ pub struct Authorized<T> {
 
 /// The caller of a request, which is audited as `call`. Streams check their messages one by one with it.
 pub fn caller_of<T>(request: &Request<T>, call: &'static str) -> Result<Caller, Failure> {
-    let caller = request.extensions().get::<Caller>().map(|it| it.clone().in_call(call));
+    caller_in(request.extensions(), call)
+}
+
+fn caller_in(extensions: &Extensions, call: &'static str) -> Result<Caller, Failure> {
+    let caller = extensions.get::<Caller>().map(|it| it.clone().in_call(call));
     caller.ok_or_else(|| Failure::Internal { message: "the caller was not checked".to_owned() })
 }
 

@@ -5,7 +5,7 @@
 
 use parking_lot::Mutex;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::{blocking, boxed, catch_panic};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -74,12 +74,12 @@ impl Passwords {
         let hashing = hashing.ok().and_then(Result::ok).ok_or(Failure::Overloaded)?;
         // A task of its own keeps the places until the work is done, even if the caller has gone.
         let (sender, result) = oneshot::channel();
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             let began = Instant::now();
             drop(sender.send(catch_panic(blocking(hash)).await));
             tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
             drop((waiting, hashing, place));
-        });
+        }));
         let result = timeout_at(deadline, result).await.ok().and_then(Result::ok);
         result
             .ok_or(Failure::Overloaded)?

@@ -6,9 +6,9 @@
 
 use super::core::Core;
 use super::handle::Consensus;
-use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
+use rangedb_host::join_few;
 use rangedb_proto::internal::v1::{CallerReport, ProbeResponse};
 use rangedb_types::PlacementId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,7 +95,7 @@ impl Core {
         let own = self.network.callers.count();
         let better = answers.iter().filter(|(_, answer)| answer.callers > Some(own));
         let checks: Vec<_> = better.map(|(id, _)| self.callers_if_electable(*id)).collect();
-        let counts: Vec<_> = join_all(checks).await.into_iter().flatten().collect();
+        let counts: Vec<_> = join_few(checks).await.into_iter().flatten().collect();
         let most = counts.iter().map(|(_, count)| *count).max().filter(|most| *most > own);
         counts.into_iter().filter(|(_, count)| Some(*count) == most).map(|(id, _)| id).collect()
     }

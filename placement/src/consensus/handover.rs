@@ -11,6 +11,7 @@
 use super::core::Core;
 use super::handle::Consensus;
 use super::types::Campaign;
+use rangedb_host::detached;
 use rangedb_types::PlacementId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ impl Consensus {
         let (successors, others): (Vec<_>, Vec<_>) =
             followers.partition(|id| successors.contains(id));
         // The caller may be cancelled when this member stops leading, which the first candidate already causes.
-        let handing = tokio::spawn(async move {
+        let handing = detached(async move {
             let _call = call;
             hand_over(&core, &successors, &others, needed).await;
         });

@@ -2,7 +2,7 @@
 
 use super::core::Core;
 use super::handle::Consensus;
-use futures::future::join_all;
+use rangedb_host::join_few;
 use rangedb_types::PlacementId;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +22,7 @@ impl Consensus {
             metrics.membership_config.membership().voter_ids().collect()
         };
         let others = voters.iter().filter(|id| **id != core.own.id);
-        let answers = join_all(others.map(|id| read(core, *id))).await;
+        let answers = join_few(others.map(|id| read(core, *id))).await;
         let clocks: Vec<u64> = answers.into_iter().flatten().map(Reading::now_ms).collect();
         (!voters.is_empty() && 2 * (clocks.len() + 1) > voters.len()).then_some(clocks)
     }

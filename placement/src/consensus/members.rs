@@ -8,6 +8,7 @@ use crate::state::State;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
 use openraft::{ChangeMembers, ServerState};
+use rangedb_host::detached;
 use rangedb_service::grpc;
 use rangedb_types::{FeatureLevel, PlacementId, SupportedLevels};
 use std::collections::{BTreeMap, BTreeSet};
@@ -243,7 +244,7 @@ impl Consensus {
         // The task outlives a cancelled caller, which would leave openraft in a joint membership.
         let (raft, call) = (self.core.raft.clone(), self.core.begin_call());
         let call = call.map_err(|_| ProposeError::Stopped)?;
-        let changing = tokio::spawn(async move {
+        let changing = detached(async move {
             let _call = call;
             tokio::time::timeout_at(deadline, raft.change_membership(change, false)).await
         });

@@ -15,6 +15,7 @@ use openraft::raft::{
 };
 use parking_lot::Mutex;
 use rangedb_folder_check::FolderCheck;
+use rangedb_host::join_few;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::consensus_client::ConsensusClient;
 use rangedb_service::grpc::{self, PeerChannel, ProcessKind, Security};
@@ -207,7 +208,7 @@ impl Network {
         let probes = members.into_iter().map(|(id, address)| async move {
             (id, self.probe_member(id, &address, timeout).await)
         });
-        futures::future::join_all(probes).await
+        join_few(probes).await
     }
 }
 

@@ -6,6 +6,7 @@ use super::leadership::Term;
 use super::metrics;
 use crate::state::{Command, LoggedCommand, Response};
 use openraft::error::{ClientWriteError, RaftError};
+use rangedb_host::detached;
 use tokio::time::Instant;
 
 /// Proposes a command. Returns its response, and the term in which it was appended to the log.
@@ -20,7 +21,7 @@ pub(super) async fn propose(
     let logged = LoggedCommand::new(core.own.levels().active(), command);
     let (raft, deadline) = (core.raft.clone(), deadline + core.disk_delay());
     // The task outlives a cancelled caller, so that shutdown waits for the write, and openraft can deliver its answer.
-    let writing = tokio::spawn(async move {
+    let writing = detached(async move {
         let _call = call;
         // openraft can hang in rare cases, so every wait for it has a limit.
         tokio::time::timeout_at(deadline, raft.client_write(logged)).await

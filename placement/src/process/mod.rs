@@ -18,8 +18,8 @@ use crate::leader;
 use crate::oracle::TimestampService;
 use crate::settings::{Deployment, InvalidSettings, Settings};
 use disk::Disk;
-use futures::future::{BoxFuture, join_all};
-use rangedb_host::{SystemClock, Tasks, blocking, boxed};
+use futures::future::BoxFuture;
+use rangedb_host::{SystemClock, Tasks, blocking, boxed, join_few};
 use rangedb_placement_client::LocalOracle;
 use rangedb_service::calls::{self, CallLimits, CallMemory};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
@@ -361,7 +361,7 @@ impl Server {
         self.listening.cancel();
         let listeners =
             self.http.map(|http| (http, "http")).into_iter().chain([(self.grpc, "grpc")]);
-        join_all(listeners.map(|(task, name)| close_listener(task, name))).await;
+        join_few(listeners.map(|(task, name)| close_listener(task, name))).await;
         if drained { Ok(()) } else { Err(ShutdownError::StillOpen) }
     }
 }

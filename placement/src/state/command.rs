@@ -16,7 +16,9 @@ use rangedb_types::{
     ClusterId, FeatureLevel, NodeId, PlacementId, RangeDescriptor, RangeId, SupportedLevels, Tier,
     Timestamp, UnsupportedLevel,
 };
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
 
 /// Maximum number of ids in one `AllocateIds`.
 pub const IDS_PER_CALL_MAX: u32 = 10_000;
@@ -31,12 +33,23 @@ pub struct LoggedCommand {
 }
 
 /// A command, if this program knows it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 pub enum CommandBody {
     Known(Command),
     /// A command of another release, unchanged.
     Unknown(serde_json::Value),
+}
+
+// A derived implementation would compile the decoders of all commands and records a second time, for serde's buffer.
+impl<'de> Deserialize<'de> for CommandBody {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = Box::<RawValue>::deserialize(deserializer)?;
+        match Command::from_json(json.get()) {
+            Ok(command) => Ok(Self::Known(command)),
+            Err(_) => json.get().parse().map(Self::Unknown).map_err(D::Error::custom),
+        }
+    }
 }
 
 /// Why a member cannot apply a log entry.
@@ -48,7 +61,18 @@ pub enum UnsupportedCommand {
     Unknown,
 }
 
+impl Command {
+    /// Other crates call this and [`LoggedCommand::to_json`], because the code of serde is compiled in its caller.
+    pub fn from_json(json: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(json)
+    }
+}
+
 impl LoggedCommand {
+    pub fn to_json(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("plain records serialise")
+    }
+
     pub const fn new(level: FeatureLevel, command: Command) -> Self {
         Self { level, command: CommandBody::Known(command) }
     }

@@ -1,15 +1,13 @@
-//! The client's side of a unary call over bytes.
+//! The client's side of a unary call.
 
-use super::BytesCodec;
-use crate::codec::decode_into;
+use super::{AnyMessage, Decode, Encode, SharedCodec, erase};
 use bytes::Bytes;
-use prost::{Message, Name};
 use tonic::client::{Grpc, GrpcService};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::codegen::{Body, StdError};
 use tonic::{GrpcMethod, Request, Response, Status};
 
-pub(crate) async fn call<T, Q: Message, R: Name + Default>(
+pub(crate) async fn call<T, Q: Encode, R: Decode>(
     grpc: &mut Grpc<T>,
     path: &'static str,
     request: Request<Q>,
@@ -21,18 +19,16 @@ where
 {
     let request = {
         let (metadata, extensions, message) = request.into_parts();
-        Request::from_parts(metadata, extensions, message.encode_to_vec())
+        Request::from_parts(metadata, extensions, erase(message))
     };
     let (metadata, encoded, extensions) = send(grpc, path, request).await?.into_parts();
-    let mut message = R::default();
-    decode_into(&mut message, encoded)?;
-    Ok(Response::from_parts(metadata, message, extensions))
+    Ok(Response::from_parts(metadata, R::decode_from(encoded)?, extensions))
 }
 
 async fn send<T>(
     grpc: &mut Grpc<T>,
     path: &'static str,
-    mut request: Request<Vec<u8>>,
+    mut request: Request<AnyMessage>,
 ) -> Result<Response<Bytes>, Status>
 where
     T: GrpcService<tonic::body::Body>,
@@ -44,5 +40,5 @@ where
     }
     let (service, method) = path[1..].split_once('/').expect("a path is /service/method");
     request.extensions_mut().insert(GrpcMethod::new(service, method));
-    grpc.unary(request, PathAndQuery::from_static(path), BytesCodec).await
+    grpc.unary(request, PathAndQuery::from_static(path), SharedCodec::default()).await
 }

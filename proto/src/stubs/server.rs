@@ -1,9 +1,7 @@
 //! The server of a generated service.
 
-use super::BytesCodec;
-use crate::codec::{BoundedCodec, decode_into};
+use super::{AnyMessage, Decode, Encode, SharedCodec, StubCodec, erase};
 use bytes::Bytes;
-use prost::{Message, Name};
 use std::convert::Infallible;
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -11,15 +9,22 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::codec::Codec;
-use tonic::codegen::tokio_stream::Stream;
+use tonic::codegen::tokio_stream::{Stream, StreamExt as _};
 use tonic::codegen::{BoxFuture, Service, StdError, http};
 use tonic::server::{Grpc, NamedService};
 use tonic::{Request, Response, Status, Streaming};
 
 pub type Served = BoxFuture<http::Response<Body>, Infallible>;
-type Answer<'a, R> = Pin<Box<dyn Future<Output = Result<Response<R>, Status>> + Send + 'a>>;
-type Method<T, Q, R> = for<'a> fn(&'a T, Request<Q>) -> Answer<'a, R>;
-type BytesHandler = Box<dyn FnOnce(Request<Bytes>) -> Answer<'static, Vec<u8>> + Send>;
+type Handler<R> = Box<dyn FnOnce(Request<Bytes>) -> BoxFuture<Response<R>, Status> + Send>;
+type AnyStream = Pin<Box<dyn Stream<Item = Result<AnyMessage, Status>> + Send>>;
+
+/// The future of a method.
+pub(crate) trait Answer<R>:
+    Future<Output = Result<Response<R>, Status>> + Send + 'static
+{
+}
+
+impl<R, F: Future<Output = Result<Response<R>, Status>> + Send + 'static> Answer<R> for F {}
 
 pub trait RequestBody:
     tonic::codegen::Body<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static
@@ -113,27 +118,6 @@ pub struct Call<B> {
     limits: Limits,
 }
 
-/// Writes the function for a kind of call that has its own instance of tonic.
-macro_rules! typed {
-    ($kind:ident($request:ty) -> $response:ty) => {
-        pub(crate) fn $kind<T, Q, R>(
-            self,
-            service: Arc<T>,
-            method: Method<T, $request, $response>,
-        ) -> Served
-        where
-            T: Send + Sync + 'static,
-            Q: Name + Default + 'static,
-            R: Message + 'static,
-        {
-            let handler =
-                move |request: Request<$request>| async move { method(&service, request).await };
-            let mut grpc = self.limits.grpc(BoundedCodec::<R, Q>::default());
-            Box::pin(async move { Ok(grpc.$kind(Once(Some(handler)), self.request).await) })
-        }
-    };
-}
-
 impl<B: RequestBody> Call<B> {
     pub(crate) fn path(&self) -> &str {
         self.request.uri().path()
@@ -143,37 +127,67 @@ impl<B: RequestBody> Call<B> {
         Box::pin(async { Ok(Status::unimplemented("").into_http()) })
     }
 
-    typed!(unary(Q) -> R);
-    typed!(client_streaming(Streaming<Q>) -> R);
-    typed!(server_streaming(Q) -> impl Stream<Item = Result<R, Status>> + Send + 'static);
-    typed!(streaming(Streaming<Q>) -> impl Stream<Item = Result<R, Status>> + Send + 'static);
-
-    pub(crate) fn unary_over_bytes<T, Q, R>(
+    pub(crate) fn unary<Q: Decode, R: Encode, A: Answer<R>>(
         self,
-        service: Arc<T>,
-        method: Method<T, Q, R>,
+        method: impl FnOnce(Request<Q>) -> A + Send + 'static,
+    ) -> Served {
+        self.shared_unary(handler(method, erase))
+    }
+
+    fn shared_unary(self, handler: Handler<AnyMessage>) -> Served {
+        let mut grpc = self.limits.grpc(SharedCodec::default());
+        Box::pin(async move { Ok(grpc.unary(Once(Some(handler)), self.request).await) })
+    }
+
+    pub(crate) fn server_streaming<Q: Decode, R: Encode, S, A: Answer<S>>(
+        self,
+        method: impl FnOnce(Request<Q>) -> A + Send + 'static,
     ) -> Served
     where
-        T: Send + Sync + 'static,
-        Q: Name + Default + 'static,
-        R: Message + 'static,
+        S: Stream<Item = Result<R, Status>> + Send + 'static,
     {
-        let handler: BytesHandler = Box::new(move |request| {
-            Box::pin(async move {
-                let (metadata, extensions, encoded) = request.into_parts();
-                let mut message = Q::default();
-                decode_into(&mut message, encoded)?;
-                let request = Request::from_parts(metadata, extensions, message);
-                let (metadata, message, extensions) = method(&service, request).await?.into_parts();
-                Ok(Response::from_parts(metadata, message.encode_to_vec(), extensions))
-            })
-        });
-        serve_bytes(self.request.map(Body::new), self.limits, handler)
+        let erase_all = |messages: S| Box::pin(messages.map(|it| it.map(erase))) as AnyStream;
+        self.shared_server_streaming(handler(method, erase_all))
+    }
+
+    fn shared_server_streaming(self, handler: Handler<AnyStream>) -> Served {
+        let mut grpc = self.limits.grpc(SharedCodec::default());
+        Box::pin(async move { Ok(grpc.server_streaming(Once(Some(handler)), self.request).await) })
+    }
+
+    pub(crate) fn client_streaming<Q: Decode, R: Encode, A: Answer<R>>(
+        self,
+        method: impl FnOnce(Request<Streaming<Q>>) -> A + Send + 'static,
+    ) -> Served {
+        let mut grpc = self.limits.grpc(StubCodec::<R, Q>::default());
+        let handler = Once(Some(|request| Box::pin(method(request))));
+        Box::pin(async move { Ok(grpc.client_streaming(handler, self.request).await) })
+    }
+
+    pub(crate) fn streaming<Q: Decode, R: Encode, S, A: Answer<S>>(
+        self,
+        method: impl FnOnce(Request<Streaming<Q>>) -> A + Send + 'static,
+    ) -> Served
+    where
+        S: Stream<Item = Result<R, Status>> + Send + 'static,
+    {
+        let mut grpc = self.limits.grpc(StubCodec::<R, Q>::default());
+        Box::pin(async move { Ok(grpc.streaming(Once(Some(method)), self.request).await) })
     }
 }
 
-fn serve_bytes(request: http::Request<Body>, limits: Limits, handler: BytesHandler) -> Served {
-    Box::pin(async move { Ok(limits.grpc(BytesCodec).unary(Once(Some(handler)), request).await) })
+/// Decodes the request of a method, and erases the type of its response.
+fn handler<Q: Decode, R: 'static, E: 'static, A: Answer<R>>(
+    method: impl FnOnce(Request<Q>) -> A + Send + 'static,
+    erase: fn(R) -> E,
+) -> Handler<E> {
+    Box::new(move |request| {
+        Box::pin(async move {
+            let (metadata, extensions, encoded) = request.into_parts();
+            let request = Request::from_parts(metadata, extensions, Q::decode_from(encoded)?);
+            Ok(method(request).await?.map(erase))
+        })
+    })
 }
 
 /// The handler of one call, in the form that tonic takes.

@@ -1,17 +1,29 @@
 use super::server::{Call, RequestBody, Router, Served, Server};
+use super::{Encode, StubCodec};
 use crate::codec::BoundedCodec;
 use crate::v1::admin_client::AdminClient;
 use crate::v1::{ListNodesRequest, SplitAtKeysRequest};
-use bytes::Bytes;
+use bytes::{BufMut as _, Bytes};
 use futures::executor::block_on;
 use prost::Message as _;
 use std::sync::Arc;
 use tonic::client::Grpc;
+use tonic::codec::EncodeBuf;
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::{Code, GrpcMethod, Request, Response, Status};
+use tonic::codegen::tokio_stream::once;
+use tonic::{Code, GrpcMethod, Request, Response, Status, Streaming};
 
-const TYPED: &str = "/test/Typed";
-const OVER_BYTES: &str = "/test/OverBytes";
+const UNARY: &str = "/test/Unary";
+const PATHS: [&str; 4] =
+    [UNARY, "/test/ServerStreaming", "/test/ClientStreaming", "/test/Streaming"];
+
+type Keys = SplitAtKeysRequest;
+
+impl Encode for Vec<u8> {
+    fn encode_to(&self, buffer: &mut EncodeBuf<'_>) {
+        buffer.put_slice(self);
+    }
+}
 
 /// Returns the message and the metadata of a request.
 struct Echo;
@@ -24,12 +36,19 @@ async fn echo<M>(request: Request<M>) -> Result<Response<M>, Status> {
 impl Router<()> for Echo {
     const NAME: &'static str = "test";
 
-    fn route(service: Arc<()>, call: Call<impl RequestBody>) -> Served {
+    fn route(_: Arc<()>, call: Call<impl RequestBody>) -> Served {
         match call.path() {
-            TYPED => call.unary(service, |(), it| Box::pin(echo::<SplitAtKeysRequest>(it))),
-            OVER_BYTES => {
-                call.unary_over_bytes(service, |(), it| Box::pin(echo::<SplitAtKeysRequest>(it)))
+            UNARY => call.unary(echo::<Keys>),
+            "/test/ServerStreaming" => {
+                call.server_streaming(|it: Request<Keys>| echo(it.map(|keys| once(Ok(keys)))))
             }
+            "/test/ClientStreaming" => {
+                call.client_streaming(|mut it: Request<Streaming<Keys>>| async move {
+                    let keys = it.get_mut().message().await?.unwrap();
+                    echo(it.map(|_| keys)).await
+                })
+            }
+            "/test/Streaming" => call.streaming(echo::<Streaming<Keys>>),
             _ => call.unimplemented(),
         }
     }
@@ -44,18 +63,18 @@ fn keys(count: usize, bytes: usize) -> SplitAtKeysRequest {
 }
 
 #[test]
-fn both_kinds_of_client_and_server_exchange_messages_and_metadata() {
+fn every_kind_of_call_carries_messages_and_metadata() {
     let request = || {
         let mut request = Request::new(keys(3, 1000));
         request.metadata_mut().insert("colour", "blue".parse().unwrap());
         request
     };
     let mut grpc = Grpc::new(server());
-    for path in [TYPED, OVER_BYTES] {
+    for path in PATHS {
         let codec = BoundedCodec::<_, SplitAtKeysRequest>::default();
         let typed = block_on(grpc.unary(request(), PathAndQuery::from_static(path), codec));
-        let over_bytes = block_on(super::client::call(&mut grpc, path, request()));
-        for response in [typed.unwrap(), over_bytes.unwrap()] {
+        let shared = block_on(super::client::call(&mut grpc, path, request()));
+        for response in [typed.unwrap(), shared.unwrap()] {
             assert_eq!(response.metadata().get("colour").unwrap(), "blue");
             assert_eq!(response.into_inner(), keys(3, 1000));
         }
@@ -63,7 +82,7 @@ fn both_kinds_of_client_and_server_exchange_messages_and_metadata() {
 }
 
 #[test]
-fn a_call_over_bytes_has_the_limits_and_errors_of_a_typed_one() {
+fn every_kind_of_call_refuses_long_lists_and_large_or_malformed_messages() {
     let cases = [
         (server(), keys(20_001, 0).encode_to_vec(), Code::InvalidArgument),
         (server(), vec![0xff; 3], Code::Internal),
@@ -73,12 +92,13 @@ fn a_call_over_bytes_has_the_limits_and_errors_of_a_typed_one() {
     ];
     for (server, message, code) in cases {
         let mut grpc = Grpc::new(server);
-        let [typed, over_bytes] = [TYPED, OVER_BYTES].map(|path| {
-            let (request, path) = (Request::new(message.clone()), PathAndQuery::from_static(path));
-            block_on(grpc.unary(request, path, super::BytesCodec)).unwrap_err()
-        });
-        assert_eq!((typed.code(), over_bytes.code()), (code, code), "{typed}");
-        assert_eq!(typed.message(), over_bytes.message());
+        for path in PATHS {
+            let (request, codec) =
+                (Request::new(message.clone()), StubCodec::<_, Bytes>::default());
+            let refusal =
+                block_on(grpc.unary(request, PathAndQuery::from_static(path), codec)).unwrap_err();
+            assert_eq!(refusal.code(), code, "{path}: {refusal}");
+        }
     }
 }
 
@@ -96,10 +116,9 @@ fn an_interceptor_sees_the_method_and_an_unknown_one_is_unimplemented() {
 }
 
 #[test]
-fn generated_clients_use_bytes_except_on_the_request_path() {
+fn no_generated_unary_call_has_its_own_instance_of_tonic() {
     let code = include_str!(concat!(env!("OUT_DIR"), "/rangedb.v1.rs"));
     let code: String = code.split_whitespace().collect();
-    let uses_bytes = |path| code.contains(&format!("call(&mutself.inner,\"/rangedb.v1.{path}\""));
-    assert!(uses_bytes("Admin/ListNodes"));
-    assert!(!uses_bytes("KeyValue/Get"));
+    assert!(code.contains("stubs::client::call("));
+    assert!(!code.contains("self.inner.unary("));
 }

@@ -31,7 +31,7 @@ pub(super) fn convert_entry(entry: &[u8]) -> Result<Vec<u8>, Unreadable> {
         && command.get("level").is_none()
     {
         let logged = LoggedCommand::new(FeatureLevel::FIRST, convert_command(command.take())?);
-        *command = serde_json::to_value(logged)?;
+        *command = serde_json::from_slice(&logged.to_json())?;
     }
     Ok(serde_json::to_vec(&entry)?)
 }
@@ -46,7 +46,7 @@ fn convert_command(mut command: Value) -> Result<Command, Unreadable> {
     if let Some(hold) = command.pointer_mut("/put_hold/hold") {
         rename(hold, "what", "purpose")?;
     }
-    Ok(serde_json::from_value(command)?)
+    Ok(Command::from_json(&command.to_string())?)
 }
 
 /// Converts an entry of the metadata. Its revision stays.

@@ -7,9 +7,10 @@ pub mod memory_shares;
 pub mod settings;
 
 use crate::error::ServerError;
-use futures::future::{FutureExt as _, LocalBoxFuture, join_all, select_all};
+use futures::future::{FutureExt as _, LocalBoxFuture, select_all};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use memory_shares::MemoryShares;
+use rangedb_host::join_few;
 use rangedb_service::data_dir::{DataDirError, StorageFormat};
 use rangedb_service::server::{DirectCalls, Ports, Running, SharedProcess};
 use rangedb_service::shutdown::STOP_LIMIT;
@@ -173,7 +174,7 @@ impl Parts {
 type Stop = (&'static str, LocalBoxFuture<'static, ()>);
 
 fn stop_all<R: Running + 'static>(name: &'static str, parts: impl IntoIterator<Item = R>) -> Stop {
-    let stops = join_all(parts.into_iter().map(|part| stop_part(name, part)));
+    let stops = join_few(parts.into_iter().map(|part| stop_part(name, part)));
     (name, stops.map(drop).boxed_local())
 }
 

@@ -2,7 +2,7 @@
 
 use super::role::{Applicant, MemberReply, NoRole, Role};
 use crate::error::ServerError;
-use futures::future::join_all;
+use rangedb_host::join_few;
 use rangedb_proto::internal::v1::placement_client::PlacementClient;
 use rangedb_proto::internal::v1::servers_client::ServersClient;
 use rangedb_proto::internal::v1::{HelloRequest, ServerAddresses};
@@ -41,7 +41,7 @@ pub async fn find_role(
     let mut logged = (String::new(), Instant::now());
     loop {
         let ask_all = async |addresses: &BTreeSet<&String>| {
-            join_all(addresses.iter().map(|address| ask(address, own, security))).await
+            join_few(addresses.iter().map(|address| ask(address, own, security))).await
         };
         let (mut replies, mut silent) = (Vec::new(), Vec::new());
         for answer in ask_all(&addresses).await {

@@ -15,9 +15,9 @@ use crate::support::progress::Progress;
 use crate::support::{clock, files, output};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use futures::future::{join, join_all};
+use futures::future::join;
 use rangedb_diagnosis::{ClusterFacts, Survey, SurveyedProcess};
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::{blocking, catch_panic, join_few};
 use rangedb_proto::v1::RangeStatus;
 use rangedb_service::encryption::{EncryptionArgs, EncryptionSettings};
 use rangedb_service::redaction::{redact_json, redact_text};
@@ -60,7 +60,7 @@ pub async fn run(command: &Command, options: &Options) -> Result<(), Failure> {
     let progress = Progress::spinner("collecting from all processes");
     let surveying = Collector::new(options, Scope::Details)?.survey();
     let (survey, folders) =
-        join(surveying, join_all(data_dir.iter().map(|it| read_folder(it, encryption.into()))))
+        join(surveying, join_few(data_dir.iter().map(|it| read_folder(it, encryption.into()))))
             .await;
     let (survey, mut bundle) = (survey?, Bundle::default());
     let has_folder = folders.iter().any(Result::is_ok);

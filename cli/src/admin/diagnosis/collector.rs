@@ -5,13 +5,13 @@ use crate::support::connect;
 use crate::support::connect::{RESPONSE_BYTES_MAX, read};
 use crate::support::exit::{ENDPOINTS_HINT, Exit, Failure};
 use crate::support::options::Options;
-use futures::future::{join_all, select_ok};
+use futures::future::select_ok;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_client::{AuthenticatedChannel, Credentials};
 use rangedb_diagnosis::{
     Addressee, ClusterFacts, CutOff, ServerKind, Survey, SurveyedProcess, cluster_facts,
 };
-use rangedb_host::wall_time;
+use rangedb_host::{join_few, wall_time};
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::diagnostics_client::DiagnosticsClient;
 use rangedb_proto::v1::{
@@ -76,7 +76,7 @@ impl Collector {
         let mut processes = self.inspect_all(given.collect(), None).await?;
         remove_duplicates(&mut processes);
         if processes.len() > 1 {
-            join_all(processes.iter_mut().map(|gateway| self.add_cluster_id(gateway))).await;
+            join_few(processes.iter_mut().map(|gateway| self.add_cluster_id(gateway))).await;
         }
         let mut gateways: Vec<_> = processes.iter().filter(|it| it.report.is_ok()).collect();
         gateways.sort_by_key(|gateway| gateway.unavailability().is_some());
@@ -157,7 +157,7 @@ impl Collector {
             let call = timeout_at(self.began + PLACEMENT_LIMIT, rpc.list_placement(request));
             read(call.await.map_err(|_| timed_out())?).map(drop)
         };
-        let mut answers = join_all(gateways.iter().map(ask)).await;
+        let mut answers = join_few(gateways.iter().map(ask)).await;
         let Some(main) = answers.iter().position(Result::is_ok) else {
             return Err(answers.swap_remove(0).expect_err("no gateway has succeeded"));
         };

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use rangedb_client::AuthenticatedChannel;
-use rangedb_host::net;
+use rangedb_host::{boxed, net};
 use rangedb_service::grpc::{self, PortService, Security};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -103,7 +103,7 @@ impl EchoStream {
         let mut rpc = EchoClient::new(channel);
         let answers = rpc.each(request(messages(to_send, sent), timeout)).await?.into_inner();
         let mut reader = JoinSet::new();
-        reader.spawn(wake_in_order(answers, unanswered));
+        reader.spawn(boxed(wake_in_order(answers, unanswered)));
         Ok(Self { unsent, _reader: reader })
     }
 

@@ -38,15 +38,18 @@ pub fn router(health: impl Into<Health>) -> Router {
 
 /// Like [`router`], for a process that browsers may reach by host names.
 pub fn router_for(health: impl Into<Health>, hosts: &AllowedHosts) -> Router {
+    hosts.protect(routes(health.into()))
+}
+
+fn routes(health: Health) -> Router {
     crate::process_metrics::register();
     crate::connection_metrics::register();
-    let routes = Router::new()
+    Router::new()
         .route("/metrics", get(metrics))
         .route("/health/live", get(live))
         .route("/health/ready", get(ready))
         .route("/log", get(log::show).put(log::change))
-        .with_state(health.into());
-    hosts.protect(routes)
+        .with_state(health)
 }
 
 /// Liveness: any response means that the process is alive.

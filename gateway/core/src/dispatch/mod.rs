@@ -34,7 +34,8 @@ use crate::metrics;
 use crate::nodes::{Nodes, RequestOutcome, oneshot_waiter};
 use crate::routing::{KeyPosition, Route, Routes};
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _};
+use rangedb_host::{Erased, boxed};
 use rangedb_placement_client::{PlacementError, TimestampClient};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{Intent, ReplicaRead};
@@ -47,6 +48,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -137,7 +139,7 @@ fn timestamp_failure(error: PlacementError) -> Failure {
 impl Dispatcher {
     /// Runs work in the background, until it is done or the gateway stops.
     pub fn spawn_background(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let work = traces::follow(rangedb_host::boxed(work));
+        let work = traces::follow(boxed(work));
         self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(work));
     }
 
@@ -148,9 +150,13 @@ impl Dispatcher {
         T: Send + 'static,
         F: Future<Output = Result<T, Failure>> + Send + 'static,
     {
+        let done = self.spawn_in_call(Box::pin(work.map(Erased::new))).await;
+        done.map_err(|error| Failure::Internal { message: error.to_string() })?.restore()
+    }
+
+    fn spawn_in_call(&self, work: BoxFuture<'static, Erased>) -> JoinHandle<Erased> {
         let work = CallAccount::current().scope(Requester::current().scope(traces::follow(work)));
-        let done = self.tasks.spawn(CountedCall::current().scope(work)).await;
-        done.map_err(|error| Failure::Internal { message: error.to_string() })?
+        self.tasks.spawn(CountedCall::current().scope(work))
     }
 
     /// Fetches a new timestamp from the oracle.

@@ -9,8 +9,7 @@ use crate::errors::Failure;
 use crate::nodes::RequestOutcome;
 use crate::routing::Route;
 use bytes::Bytes;
-use futures::future::join_all;
-use rangedb_host::SystemRandom;
+use rangedb_host::{SystemRandom, join_few};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{ReplicaChecksumRequest, StartConsistencyCheckRequest};
@@ -30,7 +29,7 @@ pub async fn verify_range(
     let (descriptor, index) = start(dispatcher, range, check_id, deadline).await?;
     let check = ConsistencyCheck { dispatcher, range, check_id, index, deadline };
     let asked = descriptor.replicas.iter().map(|replica| check.checksum(*replica));
-    let replicas = join_all(asked).await;
+    let replicas = join_few(asked).await;
     let consistent = replicas.iter().all(|replica| {
         replica.error.is_empty()
             && replica.checksum == replicas[0].checksum

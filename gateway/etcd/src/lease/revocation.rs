@@ -15,7 +15,7 @@ use crate::keys::LeaseId;
 use crate::records::LeaseRecord;
 use crate::store::{Store, until_no_conflict};
 use crate::wire::{LeaseRevokeRequest, LeaseRevokeResponse};
-use rangedb_host::Backoff;
+use rangedb_host::{Backoff, detached};
 use rangedb_types::Timestamp;
 use rangedb_types::key::next_key;
 use std::convert::Infallible;
@@ -69,7 +69,7 @@ impl Store {
         .await?;
         // The task outlasts the call. It ends at its first failure, and then a reaper continues.
         let store = Arc::clone(self);
-        let deletion = tokio::spawn(async move { store.delete_lease(id).await });
+        let deletion = detached(async move { store.delete_lease(id).await });
         let deleted = timeout_at(call.deadline, deletion).await.map_err(|_| Error::Timeout)?;
         let deleted = deleted.map_err(|error| Error::other(Code::Internal, error))?;
         let revision = revisions.revision(deleted.map_err(|_| Error::Timeout)?);

@@ -92,7 +92,7 @@ pub async fn receive_rest(
     }
     let Receivers { tasks, stop } = receivers;
     tasks.spawn(boxed(async move {
-        stop.run_until_cancelled(timeout(LINGER_TIMEOUT, discard(&mut body, u64::MAX))).await
+        stop.run_until_cancelled(timeout(LINGER_TIMEOUT, discard(&mut body, u64::MAX))).await;
     }));
     response
 }

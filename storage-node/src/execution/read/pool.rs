@@ -8,6 +8,7 @@ use crate::execution::error::RequestError;
 use crossbeam_channel::{Receiver, Sender};
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntGauge};
+use rangedb_host::Erased;
 use rangedb_host::thread::{JoinHandle, receive};
 use rangedb_service::traces::{self, TraceContext, TraceSpan};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -105,12 +106,8 @@ impl ReadPool {
 
     /// Queues a job. Fails if the queue is full or the pool is stopped.
     pub fn submit(&self, job: impl FnOnce() + Send + 'static) -> Result<(), RequestError> {
-        self.enqueue(Box::new(job))
-    }
-
-    fn enqueue(&self, job: Job) -> Result<(), RequestError> {
         let (trace, waiting) = (TraceContext::current(), TraceSpan::step("read_queue"));
-        let queued = Queued { job, since: Instant::now(), trace, waiting };
+        let queued = Queued { job: Box::new(job), since: Instant::now(), trace, waiting };
         // The lock is held only for a `try_send`, which never blocks.
         let queue = self.queue.lock();
         let queue = queue.as_ref().ok_or(RequestError::NotReady("the node is stopping"))?;
@@ -125,6 +122,14 @@ impl ReadPool {
         &self,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, RequestError> {
+        self.run_erased(Box::new(move || Erased::new(job()))).await.map(Erased::restore)
+    }
+
+    /// As [`Self::run`], compiled once for all jobs.
+    pub(super) async fn run_erased(
+        &self,
+        job: Box<dyn FnOnce() -> Erased + Send>,
+    ) -> Result<Erased, RequestError> {
         let (sender, receiver) = oneshot::channel();
         self.submit(move || {
             // The job of a caller that has timed out is skipped: it would only delay that caller's retry.

@@ -14,6 +14,7 @@ use crate::execution::target::{Target, not_leader};
 use crate::execution::timestamps::TimestampSource;
 use bytes::Bytes;
 use rangedb_engine::Engine;
+use rangedb_host::Erased;
 use rangedb_multiraft::store::ReadError;
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_mvcc::{Page, ReadContext, ScanOptions};
@@ -410,8 +411,8 @@ impl Reader {
         job: impl FnOnce(&dyn Engine) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
         let engine = Arc::clone(&self.engine);
-        let job = self.pool.run(move || job(&*engine));
-        timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)?
+        let job = self.pool.run_erased(Box::new(move || Erased::new(job(&*engine))));
+        timeout_at(deadline, job).await.unwrap_or(Err(DEADLINE_PASSED)).map(Erased::restore)
     }
 }
 

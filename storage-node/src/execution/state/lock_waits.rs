@@ -9,6 +9,7 @@
 use crate::execution::latch::Scope;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rangedb_host::boxed;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_types::Timestamp;
 use std::collections::{HashMap, VecDeque};
@@ -144,10 +145,10 @@ impl LockWaitGuard {
     /// Keeps the position until the next call of the transaction takes it over, for at most `time`. If it were kept beyond
     /// that call, it would block the queue after the transaction has had its turn.
     pub fn hand_over(self, time: Duration) {
-        tokio::spawn(async move {
+        tokio::spawn(boxed(async move {
             let _elapsed = timeout(time, self.waiter.taken_over.notified()).await;
             drop(self);
-        });
+        }));
     }
 }
 

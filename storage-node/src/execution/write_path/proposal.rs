@@ -187,7 +187,7 @@ impl Drop for Proposed {
         if let Some((outcome, held)) = self.unsettled.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            runtime.spawn(boxed(outcome.map(|outcome| held.settle(outcome))));
+            runtime.spawn(boxed(outcome.map(|outcome| drop(held.settle(outcome)))));
         }
     }
 }

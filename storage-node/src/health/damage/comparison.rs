@@ -4,9 +4,9 @@
 
 use super::majority::{Agreement, agreement};
 use futures::StreamExt as _;
-use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use rangedb_host::join_few;
 use rangedb_multiraft::store::consistency_checks::ComputedChecksum;
 use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_proto::internal::v1::ReplicaChecksumRequest;
@@ -68,7 +68,7 @@ impl Comparer {
     async fn compare(&self, own: ComputedChecksum) -> Compared {
         let voters = own.range.replicas.iter().filter(|it| it.role != ReplicaRole::Learner);
         let calls: Vec<_> = voters.map(|voter| self.checksum_of(*voter, &own)).collect();
-        let agreement = agreement(own.result.checksum, &join_all(calls).await);
+        let agreement = agreement(own.result.checksum, &join_few(calls).await);
         (own, agreement)
     }
 

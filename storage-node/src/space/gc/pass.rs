@@ -5,7 +5,7 @@ use crate::execution::latch::{Latch, Latches, Mode, Scope};
 use crate::execution::state::ExecutionState;
 use crate::execution::txn::mark_latch;
 use rangedb_engine::{Engine, Family};
-use rangedb_host::{Panicked, blocking, boxed, catch_panic};
+use rangedb_host::{Panicked, blocking, catch_panic, detached};
 use rangedb_multiraft::store::{Leadership, ProposeError, ReplicaHandle};
 use rangedb_mvcc::gc::{GarbagePage, GcLimits, find_garbage, obsolete_tombstones, remaining_span};
 use rangedb_mvcc::key::{decode_key, split_version};
@@ -313,11 +313,11 @@ impl Pass<'_> {
         let proposed = self.handle.propose(self.leadership, command(mutations, freed_bytes));
         let Some(latch) = latch else { return Ok(proposed.await?) };
         // The latch is held until the outcome is known, also if the pass is cancelled.
-        let settled = tokio::spawn(boxed(async move {
+        let settled = detached(async move {
             let outcome = proposed.await;
             drop(latch);
             outcome
-        }));
+        });
         Ok(settled.await.map_err(|_| PassError::WritesInFlight)??)
     }
 }

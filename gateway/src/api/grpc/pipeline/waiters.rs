@@ -7,6 +7,7 @@ use super::results::ResultBuffer;
 use super::ticket::OperationTicket;
 use crate::api::values::{get_response, get_responses};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use rangedb_gateway_core::admission::Priority;
 use rangedb_gateway_core::dispatch::{
     AttemptResult, Dispatcher, Execution, Operation, ReadOptions, detached, interpret,
@@ -101,11 +102,20 @@ impl StreamContext {
     }
 
     /// Runs an operation in a task.
-    fn run<F>(self: &Arc<Self>, ticket: OperationTicket, operation: F)
-    where
-        F: Future<Output = OperationResult> + Send + 'static,
-    {
-        let (context, operation) = (Arc::clone(self), Box::pin(operation));
+    fn run(
+        self: &Arc<Self>,
+        ticket: OperationTicket,
+        operation: impl Future<Output = OperationResult> + Send + 'static,
+    ) {
+        self.run_boxed(ticket, Box::pin(operation));
+    }
+
+    fn run_boxed(
+        self: &Arc<Self>,
+        ticket: OperationTicket,
+        operation: BoxFuture<'static, OperationResult>,
+    ) {
+        let context = Arc::clone(self);
         self.tasks.spawn(async move {
             let mut span = TraceSpan::default();
             if ticket.is_traced {
