@@ -4,7 +4,7 @@ use crate::support::exit::Failure;
 use clap::builder::{OsStringValueParser, PathBufValueParser, TypedValueParser as _};
 use clap::{Arg, Command};
 use rangedb_cli_formats::printable;
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use std::any::TypeId;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -145,5 +145,5 @@ fn variable(name: &str) -> Option<PathBuf> {
 pub async fn try_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    catch_panic(blocking(work)).await.map_err(|error| Failure::other(error.to_string()))?
+    blocking(work).catch_panic().await.map_err(|error| Failure::other(error.to_string()))?
 }

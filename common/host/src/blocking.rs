@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 /// Starts work that uses the disk or computes for long. It begins at once, and continues if the future is dropped.
 ///
 /// A panic of the work continues in the caller, as after a direct call. A caller that must survive it uses
-/// [`catch_panic`].
+/// [`Blocking::catch_panic`].
 pub fn blocking<T, Work>(work: Work) -> Blocking<T>
 where
     T: Send + 'static,
@@ -26,6 +26,13 @@ where
 /// The result of [`blocking`] work. Its type does not depend on the work, so code that waits for it is shared.
 #[must_use = "await the result, or drop it explicitly"]
 pub struct Blocking<T>(BoxFuture<'static, Erased>, PhantomData<fn() -> T>);
+
+impl<T: 'static> Blocking<T> {
+    /// As [`catch_panic`], which is then compiled once for all results.
+    pub async fn catch_panic(self) -> Result<T, Panicked> {
+        catch_panic(self.0).await.map(Erased::restore)
+    }
+}
 
 impl<T: 'static> Future for Blocking<T> {
     type Output = T;
@@ -76,8 +83,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_of_the_work_continues_in_the_caller() {
-        assert_eq!(catch_panic(blocking(|| 7)).await, Ok(7));
+        assert_eq!(blocking(|| 7).catch_panic().await, Ok(7));
         assert_eq!(catch_panic(blocking(|| panic!("planted"))).await, Err::<(), _>(Panicked));
+        assert_eq!(blocking(|| panic!("planted")).catch_panic().await, Err::<(), _>(Panicked));
     }
 
     #[tokio::test]

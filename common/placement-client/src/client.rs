@@ -4,6 +4,7 @@ use crate::check_result::CheckResult;
 use crate::cluster_selection::SelectionError;
 use crate::outage_log::OutageLog;
 use crate::{LEADER_METADATA, PlacementError};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rangedb_host::Backoff;
 use rangedb_proto::destination::{Destination, refusing_cluster};
@@ -223,34 +224,36 @@ impl PlacementClient {
     }
 
     /// Returns the known leader, or searches for it until the deadline.
-    pub async fn leader(&self, deadline: Instant) -> Result<Leader, PlacementError> {
-        if let Some(leader) = self.known_leader() {
-            return Ok(leader);
-        }
-        let no_leader = |reason: &str| PlacementError::NoLeader { reason: reason.to_owned() };
-        let Ok(_searching) = timeout_at(deadline, self.search.lock()).await else {
-            return Err(no_leader("no leader was found before the deadline"));
-        };
-        let began = Instant::now();
-        let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
-        let mut reason = String::from("no member responded before the deadline");
-        loop {
+    pub fn leader(&self, deadline: Instant) -> BoxFuture<'_, Result<Leader, PlacementError>> {
+        Box::pin(async move {
             if let Some(leader) = self.known_leader() {
                 return Ok(leader);
             }
-            match timeout_at(deadline, self.search_once()).await {
-                Ok(Ok(leader)) => return Ok(leader),
-                Ok(Err(why)) => reason = why,
-                Err(_) => {
-                    if began.elapsed() >= SEARCH_SHORTEST {
-                        self.log_no_leader(&reason);
-                    }
-                    return Err(no_leader(&reason));
+            let no_leader = |reason: &str| PlacementError::NoLeader { reason: reason.to_owned() };
+            let Ok(_searching) = timeout_at(deadline, self.search.lock()).await else {
+                return Err(no_leader("no leader was found before the deadline"));
+            };
+            let began = Instant::now();
+            let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
+            let mut reason = String::from("no member responded before the deadline");
+            loop {
+                if let Some(leader) = self.known_leader() {
+                    return Ok(leader);
                 }
+                match timeout_at(deadline, self.search_once()).await {
+                    Ok(Ok(leader)) => return Ok(leader),
+                    Ok(Err(why)) => reason = why,
+                    Err(_) => {
+                        if began.elapsed() >= SEARCH_SHORTEST {
+                            self.log_no_leader(&reason);
+                        }
+                        return Err(no_leader(&reason));
+                    }
+                }
+                self.log_no_leader(&reason);
+                pause(&mut backoff, deadline).await.map_err(|()| no_leader(&reason))?;
             }
-            self.log_no_leader(&reason);
-            pause(&mut backoff, deadline).await.map_err(|()| no_leader(&reason))?;
-        }
+        })
     }
 
     /// Returns a connection to the leader.

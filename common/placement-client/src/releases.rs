@@ -3,6 +3,7 @@
 //! process asks.
 
 use crate::{Leader, PlacementClient, admin_client};
+use futures::future::BoxFuture;
 use rangedb_proto::v1::GetUpgradeRequest;
 use rangedb_types::{FeatureGate, FeatureLevel, SkippedRelease};
 use std::sync::atomic::Ordering;
@@ -16,25 +17,27 @@ impl PlacementClient {
     /// Checks the releases of all running processes, until that has succeeded once. A cluster above the levels of the
     /// skipped releases has no such process. If the leader does not answer, the check passes, and the next call repeats
     /// it. After an error, this process must end.
-    pub async fn check_releases(
-        &self,
-        leader: &Leader,
-        levels: &FeatureGate,
-    ) -> Result<(), SkippedRelease> {
-        if levels.cluster().target > FeatureLevel::NEWEST_SKIPPED
-            || self.has_checked_releases.load(Ordering::Relaxed)
-        {
-            return Ok(());
-        }
-        let mut admin = admin_client(leader.channel.clone());
-        let answer = timeout(ANSWER_TIMEOUT, admin.get_upgrade(GetUpgradeRequest {})).await;
-        let Ok(Ok(upgrade)) = answer else { return Ok(()) };
-        // A stopped node is listed with the release that it ran last, and without a persisted level.
-        for process in upgrade.get_ref().processes.iter().filter(|it| it.persisted_level != 0) {
-            let name = format!("the {} process at {}", process.kind, process.address);
-            levels.supported().check_peer(&name, FeatureLevel::from_wire(process.level_max))?;
-        }
-        self.has_checked_releases.store(true, Ordering::Relaxed);
-        Ok(())
+    pub fn check_releases<'a>(
+        &'a self,
+        leader: &'a Leader,
+        levels: &'a FeatureGate,
+    ) -> BoxFuture<'a, Result<(), SkippedRelease>> {
+        Box::pin(async move {
+            if levels.cluster().target > FeatureLevel::NEWEST_SKIPPED
+                || self.has_checked_releases.load(Ordering::Relaxed)
+            {
+                return Ok(());
+            }
+            let mut admin = admin_client(leader.channel.clone());
+            let answer = timeout(ANSWER_TIMEOUT, admin.get_upgrade(GetUpgradeRequest {})).await;
+            let Ok(Ok(upgrade)) = answer else { return Ok(()) };
+            // A stopped node is listed with the release that it ran last, and without a persisted level.
+            for process in upgrade.get_ref().processes.iter().filter(|it| it.persisted_level != 0) {
+                let name = format!("the {} process at {}", process.kind, process.address);
+                levels.supported().check_peer(&name, FeatureLevel::from_wire(process.level_max))?;
+            }
+            self.has_checked_releases.store(true, Ordering::Relaxed);
+            Ok(())
+        })
     }
 }

@@ -4,7 +4,7 @@ use super::validation;
 use bytes::Bytes;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::transaction::{Keyed as _, ReadSet, Write, WriteOp, digest};
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_proto::v1;
 use rangedb_proto::v1::transaction_write::WriteOp as WireWriteOp;
 use rangedb_types::Span;
@@ -82,7 +82,7 @@ impl WriteBuffer {
         if self.writes.len() <= SORT_INLINE_MAX {
             return self.sorted();
         }
-        let sorting = catch_panic(blocking(move || self.sorted()));
+        let sorting = blocking(move || self.sorted()).catch_panic();
         sorting.await.map_err(|error| Failure::Internal { message: error.to_string() })?
     }
 
@@ -112,7 +112,7 @@ impl WriteBuffer {
         if is_small {
             return digested(self);
         }
-        let working = catch_panic(blocking(move || digested(self)));
+        let working = blocking(move || digested(self)).catch_panic();
         working.await.map_err(|error| Failure::Internal { message: error.to_string() })?
     }
 

@@ -5,7 +5,7 @@
 
 use parking_lot::Mutex;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_host::{blocking, boxed, catch_panic};
+use rangedb_host::{blocking, boxed};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -76,7 +76,7 @@ impl Passwords {
         let (sender, result) = oneshot::channel();
         tokio::spawn(boxed(async move {
             let began = Instant::now();
-            drop(sender.send(catch_panic(blocking(hash)).await));
+            drop(sender.send(blocking(hash).catch_panic().await));
             tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
             drop((waiting, hashing, place));
         }));

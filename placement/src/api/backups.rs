@@ -7,7 +7,7 @@ use crate::state::{
     BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, Keyspace, LINKS, Response as CommandResponse,
     State, settings,
 };
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_jobs::backup::Change;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_server::PlacementBackups;
@@ -205,7 +205,7 @@ impl PlacementBackups for Services {
 }
 
 async fn export(state: State, with_secrets: bool, portable: bool) -> Result<Vec<u8>, Status> {
-    let snapshot = catch_panic(blocking(move || state.export(with_secrets, portable)));
+    let snapshot = blocking(move || state.export(with_secrets, portable)).catch_panic();
     snapshot.await.map_err(|error| Status::internal(error.to_string()))
 }
 

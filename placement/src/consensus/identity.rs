@@ -5,7 +5,7 @@
 
 use super::error::Failure;
 use crate::state::StoreId;
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::DataDir;
 use rangedb_types::{
@@ -89,7 +89,7 @@ impl Identity {
     /// Persists the cluster's feature levels.
     pub(super) async fn persist_levels(&self, levels: ClusterLevels) -> Result<(), Failure> {
         let data_dir = Arc::clone(&self.data_dir);
-        match catch_panic(blocking(move || data_dir.persist_levels(levels))).await {
+        match blocking(move || data_dir.persist_levels(levels)).catch_panic().await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(Failure(error.to_string())),
             Err(error) => Err(Failure(error.to_string())),
@@ -99,7 +99,7 @@ impl Identity {
     /// Binds the data folder to a cluster, durably.
     pub(super) async fn join_cluster(&self, cluster_id: ClusterId) -> Result<(), Failure> {
         let data_dir = Arc::clone(&self.data_dir);
-        match catch_panic(blocking(move || data_dir.set_cluster_id(cluster_id))).await {
+        match blocking(move || data_dir.set_cluster_id(cluster_id)).catch_panic().await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(Failure(error.to_string())),
             Err(error) => Err(Failure(error.to_string())),

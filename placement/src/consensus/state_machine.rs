@@ -16,7 +16,7 @@ use crate::state::{MetaEntry, MetaEvent, Response, SnapshotError, State};
 use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
 use parking_lot::{Mutex, RwLock};
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_types::SupportedLevels;
 use serde::{Deserialize, Serialize};
 use std::io::Cursor;
@@ -324,7 +324,8 @@ pub(super) struct SnapshotBuilder {
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
         let applied = self.applied.clone();
-        let data = catch_panic(blocking(move || applied.state.to_snapshot()))
+        let data = blocking(move || applied.state.to_snapshot())
+            .catch_panic()
             .await
             .map_err(|error| StorageIOError::read_state_machine(AnyError::new(&error)))?;
         let number = self.snapshots.fetch_add(1, Ordering::Relaxed);

@@ -1,7 +1,7 @@
 //! Watches the disk of this member (`docs/internals/disk-states.md`).
 
 use crate::consensus::{DATABASE_DIR, WRITE_BUFFER_BYTES};
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_service::disk::{self, DiskGuard, Reserve};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ impl Disk {
     pub async fn watch(self) {
         loop {
             let (guard, folder) = (Arc::clone(&self.guard), self.folder.clone());
-            let checking = catch_panic(blocking(move || check(&guard, &folder)));
+            let checking = blocking(move || check(&guard, &folder)).catch_panic();
             if let Err(error) = checking.await {
                 tracing::error!(%error, "the disk cannot be checked");
             }

@@ -184,8 +184,15 @@ fn handler<Q: Decode, R: 'static, E: 'static, A: Answer<R>>(
     Box::new(move |request| {
         Box::pin(async move {
             let (metadata, extensions, encoded) = request.into_parts();
-            let request = Request::from_parts(metadata, extensions, Q::decode_from(encoded)?);
-            Ok(method(request).await?.map(erase))
+            // Each `?` would be two more functions for each method.
+            let request = match Q::decode_from(encoded) {
+                Ok(message) => Request::from_parts(metadata, extensions, message),
+                Err(status) => return Err(status),
+            };
+            match method(request).await {
+                Ok(response) => Ok(response.map(erase)),
+                Err(status) => Err(status),
+            }
         })
     })
 }

@@ -4,6 +4,7 @@
 //! stays, and serves nothing.
 
 use crate::store::{Store, may_await_merge, proves_removal};
+use futures::future::BoxFuture;
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::LookupRangesRequest;
 use rangedb_types::{RangeDescriptor, RangeId};
@@ -22,8 +23,14 @@ const LOOKUPS_MAX: usize = 64;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Looks up the store's removal candidates in placement's range map, until `stop` is cancelled.
-pub async fn confirm(store: Store, placement: Arc<PlacementClient>, stop: CancellationToken) {
-    stop.run_until_cancelled(check_candidates(&store, &placement)).await;
+pub fn confirm(
+    store: Store,
+    placement: Arc<PlacementClient>,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        stop.run_until_cancelled(check_candidates(&store, &placement)).await;
+    })
 }
 
 async fn check_candidates(store: &Store, placement: &PlacementClient) {

@@ -105,6 +105,14 @@ impl EngineLog<DefaultFileSystem> {
         let fatal = Arc::new(|reason: &str| rangedb_service::process::fatal(reason));
         Self::open_with(path, settings, Arc::new(DefaultFileSystem), fatal)
     }
+
+    /// As [`Self::open`]. raft-engine is generic, and is compiled where the `dyn` is made.
+    pub fn open_shared(
+        path: &Path,
+        settings: &RaftLogSettings,
+    ) -> Result<Arc<dyn RaftLog>, LogError> {
+        Ok(Arc::new(Self::open(path, settings)?))
+    }
 }
 
 impl<F: FileSystem> EngineLog<F> {

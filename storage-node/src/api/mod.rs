@@ -29,7 +29,7 @@ use crate::execution::deadlock::Detector;
 use crate::execution::{RequestError, not_leader, propose_error};
 use crate::space::gc::{Abandoned, Reclaimer};
 use futures::stream::BoxStream;
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_multiraft::store::consistency_checks::ChecksumResult;
 use rangedb_multiraft::store::{ProposeError, ReplicaHandle, Store};
 use rangedb_proto::internal::v1 as wire;
@@ -170,7 +170,7 @@ impl Node for NodeService {
         let indexes = request.applied_indexes.into_iter().map(|(id, index)| (RangeId(id), index));
         let is_applied = self.reclaimer.wait_until_applied(indexes).await;
         let reclaimer = Arc::clone(&self.reclaimer);
-        let compacting = catch_panic(blocking(move || reclaimer.compact(&span)));
+        let compacting = blocking(move || reclaimer.compact(&span)).catch_panic();
         match compacting.await {
             Ok(Ok(())) if is_applied => Ok(Response::new(wire::CompactResponse {})),
             Ok(Ok(())) => Err(Status::unavailable("a replica has not applied the removals yet")),

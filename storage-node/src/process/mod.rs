@@ -131,8 +131,7 @@ pub async fn start_within(
     settings: Settings,
     process: SharedProcess,
 ) -> Result<Server, StartError> {
-    let open_log: OpenLog =
-        Box::new(|path, settings| Ok(Arc::new(EngineLog::open(path, settings)?)));
+    let open_log: OpenLog = Box::new(EngineLog::open_shared);
     start_boxed(settings, SupportedLevels::THIS_RELEASE, open_log, process).await
 }
 

@@ -5,7 +5,7 @@ use crate::health::damage;
 use crate::settings::Settings;
 use crate::space::disk_monitor;
 use rangedb_engine::{Engine, EngineError, EngineKind, EngineSettings};
-use rangedb_host::{blocking, catch_panic, supplied_store};
+use rangedb_host::{blocking, supplied_store};
 use rangedb_index::{IndexedEngine, Indexes};
 use rangedb_multiraft::transport::known_addresses::{self, KnownAddresses};
 use rangedb_mvcc::MvccError;
@@ -46,7 +46,7 @@ pub(super) async fn open(
     open_log: OpenLog,
 ) -> Result<Opened, StartError> {
     let settings = settings.clone();
-    let opening = catch_panic(blocking(move || open_blocking(&settings, supported, open_log)));
+    let opening = blocking(move || open_blocking(&settings, supported, open_log)).catch_panic();
     opening.await.map_err(|panic| StartError::Thread(std::io::Error::other(panic)))?
 }
 
@@ -133,7 +133,7 @@ impl Opened {
     /// Syncs what was deferred. Call after the store has stopped.
     pub(super) async fn sync_log(&self) {
         let (data_dir, log) = (Arc::clone(&self.data_dir), Arc::clone(&self.log));
-        let syncing = catch_panic(blocking(move || unsynced::end(data_dir.path(), &*log)));
+        let syncing = blocking(move || unsynced::end(data_dir.path(), &*log)).catch_panic();
         if let Err(error) = syncing.await {
             tracing::error!(%error, "syncing the raft log panicked");
         }
@@ -141,7 +141,7 @@ impl Opened {
 
     /// Closes the engine. The other parts close when they are dropped.
     pub(super) async fn close(self) {
-        let closing = catch_panic(blocking(move || self.engine.close()));
+        let closing = blocking(move || self.engine.close()).catch_panic();
         match closing.await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!(%error, "could not close the engine"),

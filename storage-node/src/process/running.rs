@@ -19,7 +19,7 @@ use crate::execution::txn::TransactionExecutor;
 use crate::execution::{LocalReplicas, TimestampSource, read, write_path};
 use crate::space::gc::{Abandoned, Reclaimer};
 use rangedb_engine::Engine;
-use rangedb_host::{Tasks, blocking, boxed, catch_panic};
+use rangedb_host::{Tasks, blocking, boxed};
 use rangedb_multiraft::merge::Merger;
 use rangedb_multiraft::service::raft_transport_service;
 use rangedb_multiraft::snapshot::{self, SnapshotInbox};
@@ -334,7 +334,7 @@ async fn start_store(
     let levels = opened.data_dir.levels().clone();
     let (clock, support) = (Arc::clone(&connections.clock), Arc::clone(&connections.support));
     let node_settings = context.settings.clone();
-    let starting = catch_panic(blocking(move || {
+    let starting = blocking(move || {
         let installed = snapshot::recover(&*engine, &staged)?;
         unsynced::begin(&node_settings, &*engine, &*log)?;
         let recovered: Vec<_> = installed.keys().copied().collect();
@@ -353,7 +353,8 @@ async fn start_store(
         .map_err(|source| StartError::Store { path, source })?;
         snapshot::finish_recovery(&*engine, recovered)?;
         Ok(store)
-    }));
+    })
+    .catch_panic();
     let store: Result<Store, StartError> =
         starting.await.map_err(|panic| StartError::Thread(std::io::Error::other(panic)))?;
     store.inspect(|store| {
@@ -432,7 +433,7 @@ impl RunningNode {
         background.stop().await;
         timestamps.stopped().await;
         let stop_pools = move || [pool, query_pool].iter().for_each(|pool| pool.stop());
-        if let Err(error) = catch_panic(blocking(stop_pools)).await {
+        if let Err(error) = blocking(stop_pools).catch_panic().await {
             tracing::error!(%error, "stopping the read pool panicked");
         }
         opened.close().await;

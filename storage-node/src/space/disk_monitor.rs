@@ -1,7 +1,7 @@
 //! Monitors the free space on this node's disks: see `docs/internals/disk-states.md`.
 
 use rangedb_engine::{DiskUsage, Engine};
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_multiraft::store::Store;
 use rangedb_multiraft::transport::Outbox;
 use rangedb_raft_log::RaftLog;
@@ -49,7 +49,7 @@ impl DiskMonitor {
     pub async fn run(self: Arc<Self>) {
         loop {
             let monitor = Arc::clone(&self);
-            if let Err(error) = catch_panic(blocking(move || monitor.check())).await {
+            if let Err(error) = blocking(move || monitor.check()).catch_panic().await {
                 tracing::error!(%error, "could not check the disk");
             }
             tokio::time::sleep(self.guard.interval()).await;

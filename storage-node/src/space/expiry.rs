@@ -169,7 +169,7 @@ impl ExpirySweeper {
             }
             Ok(())
         };
-        if let Ok(Err(error)) = catch_panic(blocking(clean_up)).await {
+        if let Ok(Err(error)) = blocking(clean_up).catch_panic().await {
             tracing::debug!(%error, "could not clean up the index of expiring keys");
         }
     }

@@ -17,7 +17,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::future::join;
 use rangedb_diagnosis::{ClusterFacts, Survey, SurveyedProcess};
-use rangedb_host::{blocking, catch_panic, join_few};
+use rangedb_host::{blocking, join_few};
 use rangedb_proto::v1::RangeStatus;
 use rangedb_service::encryption::{EncryptionArgs, EncryptionSettings};
 use rangedb_service::redaction::{redact_json, redact_text};
@@ -111,7 +111,7 @@ async fn read_folder(
     keys: EncryptionSettings,
 ) -> Result<Vec<data_folder::Part>, String> {
     let path = folder.to_owned();
-    let reading = catch_panic(blocking(move || data_folder::read(&path, &keys)));
+    let reading = blocking(move || data_folder::read(&path, &keys)).catch_panic();
     let read =
         async { tokio::time::timeout(FOLDER_TIMEOUT, reading).await?.map_err(io::Error::other)? };
     read.await.map_err(|error: io::Error| {

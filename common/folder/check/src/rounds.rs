@@ -7,7 +7,7 @@ use crate::check::{FolderCheck, Phase};
 use crate::incarnation::{FolderProcess, SeenIncarnation};
 use crate::refusal::Refusal;
 use crate::seen::{RANK_FIRST, Rival};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::incarnations_client::IncarnationsClient;
 use rangedb_service::grpc::{self, PeerChannel, ProcessKind, ProcessKinds};
@@ -200,39 +200,42 @@ impl Rounds {
         }
     }
 
-    async fn call_all(
-        &mut self,
-        addresses: &BTreeSet<Callee>,
+    fn call_all<'a>(
+        &'a mut self,
+        addresses: &'a BTreeSet<Callee>,
         claims: bool,
         limit: Duration,
-    ) -> RoundResult {
-        self.channels.retain(|address, _| addresses.contains(address));
-        let mut calls = Vec::new();
-        for address in addresses {
-            let Some(channel) = self.channel(address) else { continue };
-            let limit = if self.slow.contains(address) { SHORT_TIMEOUT } else { limit };
-            let (check, address) = (Arc::clone(&self.check), address.clone());
-            calls.push(async move {
-                let answer = timeout(limit, call(&check, channel, &address, claims)).await;
-                (address, answer.unwrap_or(Answer::TimedOut))
-            });
-        }
-        let mut result = RoundResult::default();
-        for (address, answer) in join_all(calls).await {
-            match answer {
-                Answer::Accepted => result.accepted += 1,
-                Answer::Rival(rival) => {
-                    result.rival = result.rival.into_iter().chain([rival]).min_by_key(|it| it.rank);
-                }
-                Answer::Own => {}
-                Answer::Failed(why) => result.failure = Some(format!("{}: {why}", address.0)),
-                Answer::TimedOut => {
-                    result.failure = Some(format!("{} does not answer", address.0));
-                    self.slow.insert(address);
+    ) -> BoxFuture<'a, RoundResult> {
+        Box::pin(async move {
+            self.channels.retain(|address, _| addresses.contains(address));
+            let mut calls = Vec::new();
+            for address in addresses {
+                let Some(channel) = self.channel(address) else { continue };
+                let limit = if self.slow.contains(address) { SHORT_TIMEOUT } else { limit };
+                let (check, address) = (Arc::clone(&self.check), address.clone());
+                calls.push(async move {
+                    let answer = timeout(limit, call(&check, channel, &address, claims)).await;
+                    (address, answer.unwrap_or(Answer::TimedOut))
+                });
+            }
+            let mut result = RoundResult::default();
+            for (address, answer) in join_all(calls).await {
+                match answer {
+                    Answer::Accepted => result.accepted += 1,
+                    Answer::Rival(rival) => {
+                        result.rival =
+                            result.rival.into_iter().chain([rival]).min_by_key(|it| it.rank);
+                    }
+                    Answer::Own => {}
+                    Answer::Failed(why) => result.failure = Some(format!("{}: {why}", address.0)),
+                    Answer::TimedOut => {
+                        result.failure = Some(format!("{} does not answer", address.0));
+                        self.slow.insert(address);
+                    }
                 }
             }
-        }
-        result
+            result
+        })
     }
 
     /// `None` if the text is no address.

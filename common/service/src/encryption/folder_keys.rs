@@ -7,9 +7,10 @@
 use super::metrics::Metrics;
 use super::supplied_keys::store;
 use super::{EncryptionSettings, KEYS_FILE, KeyError, SuppliedKeys, key_check};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rangedb_encryption::{Keyring, WrappedKeys};
-use rangedb_host::{SystemClock, blocking, catch_panic};
+use rangedb_host::{SystemClock, blocking};
 use rangedb_report::EncryptionStatus;
 use rangedb_types::{FeatureGate, FeatureLevel, WallClock as _};
 use std::fs::File;
@@ -100,25 +101,31 @@ impl FolderKeys {
 
     /// Rotates when the master keys or the age of the data key ask for it, until `stop` is cancelled. `kind` is the
     /// label of the metrics.
-    pub async fn maintain(self: Arc<Self>, kind: &'static str, stop: CancellationToken) {
-        let metrics = Metrics::of(kind);
-        let rounds = async {
-            // The first round has the master keys of the start.
-            let mut reloads = false;
-            loop {
-                let keys = Arc::clone(&self);
-                let refreshed =
-                    catch_panic(blocking(move || keys.refresh(reloads, now_seconds()))).await;
-                metrics.rotations.inc_by(refreshed.unwrap_or_default().into());
-                let status = self.status();
-                metrics.failing.set(status.last_error.is_some().into());
-                metrics.data_key_age.set(status.data_key_age_seconds.cast_signed());
-                reloads = true;
-                tokio::time::sleep(self.settings.reload_interval()).await;
-            }
-        };
-        // A key command that hangs must not delay the shutdown.
-        let _: Option<()> = stop.run_until_cancelled(rounds).await;
+    pub fn maintain(
+        self: Arc<Self>,
+        kind: &'static str,
+        stop: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let metrics = Metrics::of(kind);
+            let rounds = async {
+                // The first round has the master keys of the start.
+                let mut reloads = false;
+                loop {
+                    let keys = Arc::clone(&self);
+                    let refreshed =
+                        blocking(move || keys.refresh(reloads, now_seconds())).catch_panic().await;
+                    metrics.rotations.inc_by(refreshed.unwrap_or_default().into());
+                    let status = self.status();
+                    metrics.failing.set(status.last_error.is_some().into());
+                    metrics.data_key_age.set(status.data_key_age_seconds.cast_signed());
+                    reloads = true;
+                    tokio::time::sleep(self.settings.reload_interval()).await;
+                }
+            };
+            // A key command that hangs must not delay the shutdown.
+            let _: Option<()> = stop.run_until_cancelled(rounds).await;
+        })
     }
 
     /// One round. Returns true after a rotation. Blocks on the disk, or on the key command.

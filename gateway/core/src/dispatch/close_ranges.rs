@@ -7,6 +7,7 @@ use super::Dispatcher;
 use crate::admission::Requester;
 use crate::nodes::{CallerId, RequestOutcome, Submission, oneshot_waiter};
 use crate::routing::Route;
+use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
 use rangedb_proto::internal::v1::data_request::Operation as WireOperation;
@@ -27,31 +28,33 @@ impl Dispatcher {
     ///
     /// Returns one number for each range, in order: a log index if the range has no such change and will never get one,
     /// and otherwise zero.
-    pub async fn close_ranges(
-        &self,
-        ranges: &[(&Route, Timestamp)],
+    pub fn close_ranges<'a>(
+        &'a self,
+        ranges: &'a [(&'a Route, Timestamp)],
         version: Timestamp,
-    ) -> Vec<u64> {
-        let mut by_leader: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        for (at, (route, _)) in ranges.iter().enumerate() {
-            if let Some(leader) = route.leader() {
-                by_leader.entry(leader).or_default().push(at);
+    ) -> BoxFuture<'a, Vec<u64>> {
+        Box::pin(async move {
+            let mut by_leader: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+            for (at, (route, _)) in ranges.iter().enumerate() {
+                if let Some(leader) = route.leader() {
+                    by_leader.entry(leader).or_default().push(at);
+                }
             }
-        }
-        let mut requests = Vec::new();
-        for (node, led) in &by_leader {
-            for chunk in led.chunks(RANGES_MAX) {
-                let ranges = chunk.iter().map(|at| on_wire(ranges[*at])).collect();
-                let close = NodeCloseRanges { version: version.0, ranges };
-                requests.push(async move { (chunk, self.ask_to_close(*node, close).await) });
+            let mut requests = Vec::new();
+            for (node, led) in &by_leader {
+                for chunk in led.chunks(RANGES_MAX) {
+                    let ranges = chunk.iter().map(|at| on_wire(ranges[*at])).collect();
+                    let close = NodeCloseRanges { version: version.0, ranges };
+                    requests.push(async move { (chunk, self.ask_to_close(*node, close).await) });
+                }
             }
-        }
-        let mut answers = stream::iter(requests).buffer_unordered(CONCURRENT_MAX);
-        let mut log_indexes = vec![0; ranges.len()];
-        while let Some((chunk, proven)) = answers.next().await {
-            chunk.iter().zip(proven).for_each(|(at, index)| log_indexes[*at] = index);
-        }
-        log_indexes
+            let mut answers = stream::iter(requests).buffer_unordered(CONCURRENT_MAX);
+            let mut log_indexes = vec![0; ranges.len()];
+            while let Some((chunk, proven)) = answers.next().await {
+                chunk.iter().zip(proven).for_each(|(at, index)| log_indexes[*at] = index);
+            }
+            log_indexes
+        })
     }
 
     /// Sends one request to a node, and returns the log index of each range in it. Returns an empty list after a

@@ -10,7 +10,7 @@ use crate::errors::Failure;
 use crate::nodes::RequestOutcome;
 use crate::routing::Route;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use rangedb_placement_client::{AdminRpc, PlacementClient};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_client::NodeClient;
@@ -31,59 +31,61 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Reclaims the space of a prefix; an empty prefix means all keys.
-pub async fn reclaim(
-    placement: &PlacementClient,
-    dispatcher: &Dispatcher,
-    prefix: &[u8],
+pub fn reclaim<'a>(
+    placement: &'a PlacementClient,
+    dispatcher: &'a Dispatcher,
+    prefix: &'a [u8],
     deadline: Instant,
-) -> Result<public::ReclaimResponse, Failure> {
-    if prefix.len() > KEY_BYTES_MAX {
-        let message =
-            format!("the prefix is longer than a key, which has {KEY_BYTES_MAX} bytes at most");
-        return Err(Failure::invalid("prefix", message));
-    }
-    let request = &ReclaimVersionRequest { prefix: Bytes::copy_from_slice(prefix) };
-    let ask = |mut rpc: AdminRpc| async move { rpc.reclaim_version(request.clone()).await };
-    let within = |time: Duration| deadline.min(Instant::now() + time);
-    let oldest = placement.call_admin(ask, within(STEP_TIMEOUT)).await;
-    let oldest =
-        oldest.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
-    let span = Span::of_prefix(prefix);
-    let mut answer = public::ReclaimResponse {
-        version: oldest.version,
-        holds: oldest.holds,
-        ..public::ReclaimResponse::default()
-    };
-    let mut rest = span.clone();
-    let mut compactions = BTreeMap::<NodeId, CompactRequest>::new();
-    loop {
-        let removed = remove(dispatcher, &rest, oldest.version, within(STEP_TIMEOUT)).await;
-        let (range, removed) = removed?;
-        answer.ranges += 1;
-        answer.versions += removed.versions;
-        answer.bytes += removed.bytes;
-        for replica in &range.replicas {
-            let indexes = &mut compactions.entry(replica.node_id).or_default().applied_indexes;
-            indexes.insert(range.range_id.get(), removed.applied_index);
+) -> BoxFuture<'a, Result<public::ReclaimResponse, Failure>> {
+    Box::pin(async move {
+        if prefix.len() > KEY_BYTES_MAX {
+            let message =
+                format!("the prefix is longer than a key, which has {KEY_BYTES_MAX} bytes at most");
+            return Err(Failure::invalid("prefix", message));
         }
-        let end = range.span.end;
-        if reaches(&end, &span.end) {
-            break;
+        let request = &ReclaimVersionRequest { prefix: Bytes::copy_from_slice(prefix) };
+        let ask = |mut rpc: AdminRpc| async move { rpc.reclaim_version(request.clone()).await };
+        let within = |time: Duration| deadline.min(Instant::now() + time);
+        let oldest = placement.call_admin(ask, within(STEP_TIMEOUT)).await;
+        let oldest =
+            oldest.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
+        let span = Span::of_prefix(prefix);
+        let mut answer = public::ReclaimResponse {
+            version: oldest.version,
+            holds: oldest.holds,
+            ..public::ReclaimResponse::default()
+        };
+        let mut rest = span.clone();
+        let mut compactions = BTreeMap::<NodeId, CompactRequest>::new();
+        loop {
+            let removed = remove(dispatcher, &rest, oldest.version, within(STEP_TIMEOUT)).await;
+            let (range, removed) = removed?;
+            answer.ranges += 1;
+            answer.versions += removed.versions;
+            answer.bytes += removed.bytes;
+            for replica in &range.replicas {
+                let indexes = &mut compactions.entry(replica.node_id).or_default().applied_indexes;
+                indexes.insert(range.range_id.get(), removed.applied_index);
+            }
+            let end = range.span.end;
+            if reaches(&end, &span.end) {
+                break;
+            }
+            rest.start = end;
         }
-        rest.start = end;
-    }
-    let compacting = compactions.into_iter().map(|(node_id, request)| {
-        let (start, end) = (span.start.clone().into(), span.end.clone().into());
-        compact(
-            dispatcher,
-            node_id,
-            CompactRequest { start, end, ..request },
-            within(COMPACTION_TIMEOUT),
-        )
-    });
-    answer.unreachable_node_ids =
-        join_all(compacting).await.into_iter().flatten().map(NodeId::get).collect();
-    Ok(answer)
+        let compacting = compactions.into_iter().map(|(node_id, request)| {
+            let (start, end) = (span.start.clone().into(), span.end.clone().into());
+            compact(
+                dispatcher,
+                node_id,
+                CompactRequest { start, end, ..request },
+                within(COMPACTION_TIMEOUT),
+            )
+        });
+        answer.unreachable_node_ids =
+            join_all(compacting).await.into_iter().flatten().map(NodeId::get).collect();
+        Ok(answer)
+    })
 }
 
 /// Removes old versions in the range in which the span `rest` begins. Returns that range's descriptor at the time of

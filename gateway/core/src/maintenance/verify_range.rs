@@ -9,6 +9,7 @@ use crate::errors::Failure;
 use crate::nodes::RequestOutcome;
 use crate::routing::Route;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use rangedb_host::{SystemRandom, join_few};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_client::NodeClient;
@@ -20,22 +21,24 @@ use tokio::time::{Instant, timeout_at};
 
 /// Compares the checksums of all replicas at the same log index.
 /// A replica that does not answer is reported in its own entry.
-pub async fn verify_range(
+pub fn verify_range(
     dispatcher: &Dispatcher,
     range: RangeId,
     deadline: Instant,
-) -> Result<VerifyRangeResponse, Failure> {
-    let check_id = SystemRandom.next_u64();
-    let (descriptor, index) = start(dispatcher, range, check_id, deadline).await?;
-    let check = ConsistencyCheck { dispatcher, range, check_id, index, deadline };
-    let asked = descriptor.replicas.iter().map(|replica| check.checksum(*replica));
-    let replicas = join_few(asked).await;
-    let consistent = replicas.iter().all(|replica| {
-        replica.error.is_empty()
-            && replica.checksum == replicas[0].checksum
-            && replica.applied_index == replicas[0].applied_index
-    });
-    Ok(VerifyRangeResponse { consistent: consistent && !replicas.is_empty(), replicas })
+) -> BoxFuture<'_, Result<VerifyRangeResponse, Failure>> {
+    Box::pin(async move {
+        let check_id = SystemRandom.next_u64();
+        let (descriptor, index) = start(dispatcher, range, check_id, deadline).await?;
+        let check = ConsistencyCheck { dispatcher, range, check_id, index, deadline };
+        let asked = descriptor.replicas.iter().map(|replica| check.checksum(*replica));
+        let replicas = join_few(asked).await;
+        let consistent = replicas.iter().all(|replica| {
+            replica.error.is_empty()
+                && replica.checksum == replicas[0].checksum
+                && replica.applied_index == replicas[0].applied_index
+        });
+        Ok(VerifyRangeResponse { consistent: consistent && !replicas.is_empty(), replicas })
+    })
 }
 
 /// A consistency check that the leader has started, and whose checksums remain to be collected.

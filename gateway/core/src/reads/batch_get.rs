@@ -9,6 +9,7 @@ use crate::dispatch::{
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -60,116 +61,123 @@ impl Progress {
 /// `lent_bytes` for the first round of answers.
 /// Fails with `TooLarge` if the values do not fit in one answer.
 // tidy: long because it is one loop that handles every result of a round.
-pub async fn batch_get(
-    dispatcher: &Dispatcher,
-    keys: &[Bytes],
+pub fn batch_get<'a>(
+    dispatcher: &'a Dispatcher,
+    keys: &'a [Bytes],
     mut at: ReadOptions,
     deadline: Instant,
     retry_overload: bool,
     lent_bytes: u64,
-) -> Result<(Vec<NodeValue>, CallReservation), Failure> {
-    let (mut found, mut reservation) = (Progress::nothing(keys.len()), CallReservation::default());
-    let mut round_bytes = match lent_bytes {
-        0 => ROUND_BYTES_MIN.max(keys.len() as u64 * KEY_ANSWER_BYTES),
-        lent_bytes => lent_bytes,
-    };
-    // True if the last round of requests returned no value because too little memory was reserved. The next round then
-    // sends only one request.
-    let mut is_too_small = false;
-    let fresh = || Execution::new(Instant::now(), deadline, retry_overload);
-    let mut execution = fresh();
-    let mut resolver = None;
-    while !found.missing.is_empty() {
-        let needed = found.bytes as u64 + round_bytes;
-        if needed > lent_bytes && dispatcher.memory.try_grow(&mut reservation, needed).is_err() {
-            // Drop the values and read them again later: calls that hold memory while they wait for more could
-            // deadlock.
-            found = Progress::nothing(keys.len());
-            let deadline = deadline.min(Instant::now() + RESERVATION_TIMEOUT);
-            dispatcher.memory.grow(&mut reservation, needed, deadline).await?;
-        }
-        let (mut groups, unrouted) =
-            group_by_range(dispatcher, keys, &found.missing, deadline).await;
-        if at.version.is_zero() && (groups.len() > 1 || found.missing.len() < keys.len()) {
-            // Several answers show a consistent state only if they are read at the same version.
-            at.version = dispatcher.timestamp(deadline).await?;
-            found = Progress::nothing(keys.len());
-            continue;
-        }
-        if is_too_small {
-            groups.truncate(1);
-        }
-        let free_bytes = reservation.bytes().max(lent_bytes).saturating_sub(found.bytes as u64);
-        let share = free_bytes / groups.len().max(1) as u64;
-        let attempts = groups.into_iter().map(|group| async {
-            let keys = group.iter().map(|i| keys[*i].clone()).collect();
-            let operation = Operation::Get { keys, at: at.clone() };
-            let mut execution = fresh();
-            execution.answer_bytes_max = share;
-            let result = match dispatcher.read_from_replica(&operation, &mut execution).await {
-                Some((answer, _)) => AttemptResult::Done(answer),
-                None => dispatcher.attempt(&operation, &execution).await.0,
-            };
-            (group, operation, result, execution.reservation)
-        });
-        let attempts = stream::iter(attempts.collect::<Vec<_>>()).buffered(CONCURRENT_GROUPS_MAX);
-        let attempts: Vec<_> = attempts.collect().await;
-        let (mut retry, mut locked) = (unrouted, None);
-        let (mut cut_short, mut lacking) = (false, 0);
-        for (group, operation, result, own_reservation) in attempts {
-            reservation.merge(own_reservation);
-            match result {
-                AttemptResult::Done(Answer::Get(page)) => {
-                    cut_short |= page.values.len() < group.len();
-                    found.add(group, page.values);
+) -> BoxFuture<'a, Result<(Vec<NodeValue>, CallReservation), Failure>> {
+    Box::pin(async move {
+        let (mut found, mut reservation) =
+            (Progress::nothing(keys.len()), CallReservation::default());
+        let mut round_bytes = match lent_bytes {
+            0 => ROUND_BYTES_MIN.max(keys.len() as u64 * KEY_ANSWER_BYTES),
+            lent_bytes => lent_bytes,
+        };
+        // True if the last round of requests returned no value because too little memory was reserved. The next round then
+        // sends only one request.
+        let mut is_too_small = false;
+        let fresh = || Execution::new(Instant::now(), deadline, retry_overload);
+        let mut execution = fresh();
+        let mut resolver = None;
+        while !found.missing.is_empty() {
+            let needed = found.bytes as u64 + round_bytes;
+            if needed > lent_bytes && dispatcher.memory.try_grow(&mut reservation, needed).is_err()
+            {
+                // Drop the values and read them again later: calls that hold memory while they wait for more could
+                // deadlock.
+                found = Progress::nothing(keys.len());
+                let deadline = deadline.min(Instant::now() + RESERVATION_TIMEOUT);
+                dispatcher.memory.grow(&mut reservation, needed, deadline).await?;
+            }
+            let (mut groups, unrouted) =
+                group_by_range(dispatcher, keys, &found.missing, deadline).await;
+            if at.version.is_zero() && (groups.len() > 1 || found.missing.len() < keys.len()) {
+                // Several answers show a consistent state only if they are read at the same version.
+                at.version = dispatcher.timestamp(deadline).await?;
+                found = Progress::nothing(keys.len());
+                continue;
+            }
+            if is_too_small {
+                groups.truncate(1);
+            }
+            let free_bytes = reservation.bytes().max(lent_bytes).saturating_sub(found.bytes as u64);
+            let share = free_bytes / groups.len().max(1) as u64;
+            let attempts = groups.into_iter().map(|group| async {
+                let keys = group.iter().map(|i| keys[*i].clone()).collect();
+                let operation = Operation::Get { keys, at: at.clone() };
+                let mut execution = fresh();
+                execution.answer_bytes_max = share;
+                let result = match dispatcher.read_from_replica(&operation, &mut execution).await {
+                    Some((answer, _)) => AttemptResult::Done(answer),
+                    None => dispatcher.attempt(&operation, &execution).await.0,
+                };
+                (group, operation, result, execution.reservation)
+            });
+            let attempts =
+                stream::iter(attempts.collect::<Vec<_>>()).buffered(CONCURRENT_GROUPS_MAX);
+            let attempts: Vec<_> = attempts.collect().await;
+            let (mut retry, mut locked) = (unrouted, None);
+            let (mut cut_short, mut lacking) = (false, 0);
+            for (group, operation, result, own_reservation) in attempts {
+                reservation.merge(own_reservation);
+                match result {
+                    AttemptResult::Done(Answer::Get(page)) => {
+                        cut_short |= page.values.len() < group.len();
+                        found.add(group, page.values);
+                    }
+                    AttemptResult::Done(_) => return Err(Failure::unexpected_answer()),
+                    AttemptResult::Failed(failure) => return Err(failure),
+                    AttemptResult::Retry(again) => retry = Some((operation, again)),
+                    AttemptResult::KeyLocked(intent) => locked = Some((operation, intent)),
+                    AttemptResult::AnswerTooLarge(bytes) => lacking = lacking.max(bytes),
                 }
-                AttemptResult::Done(_) => return Err(Failure::unexpected_answer()),
-                AttemptResult::Failed(failure) => return Err(failure),
-                AttemptResult::Retry(again) => retry = Some((operation, again)),
-                AttemptResult::KeyLocked(intent) => locked = Some((operation, intent)),
-                AttemptResult::AnswerTooLarge(bytes) => lacking = lacking.max(bytes),
             }
-        }
-        if found.bytes as u64 + lacking > MESSAGE_BYTES_MAX as u64 {
-            let most = MESSAGE_BYTES_MAX >> 20;
-            let message =
-                format!("the values of these keys exceed {most} MiB in total; request fewer keys");
-            return Err(Failure::TooLarge { message });
-        }
-        if cut_short || lacking > 0 {
-            round_bytes = (round_bytes * ROUND_GROWTH).min(MESSAGE_BYTES_MAX as u64).max(lacking);
-        }
-        let before = found.missing.len();
-        found.missing.retain(|index| found.values[*index].is_none());
-        is_too_small = lacking > 0 && found.missing.len() == before;
-        if let Some((mut operation, intent)) = locked {
-            let resolver =
-                resolver.get_or_insert_with(|| (dispatcher.new_intent_resolver)(deadline));
-            resolver.resolve(dispatcher, &mut operation, &intent).await?;
-            if let Some(options) = operation.read_options_mut() {
-                if options.version != at.version {
-                    // Resolving the intent has fixed the read to a version. The values found so far were read without
-                    // that version, so they must be read again.
-                    found = Progress::nothing(keys.len());
+            if found.bytes as u64 + lacking > MESSAGE_BYTES_MAX as u64 {
+                let most = MESSAGE_BYTES_MAX >> 20;
+                let message = format!(
+                    "the values of these keys exceed {most} MiB in total; request fewer keys"
+                );
+                return Err(Failure::TooLarge { message });
+            }
+            if cut_short || lacking > 0 {
+                round_bytes =
+                    (round_bytes * ROUND_GROWTH).min(MESSAGE_BYTES_MAX as u64).max(lacking);
+            }
+            let before = found.missing.len();
+            found.missing.retain(|index| found.values[*index].is_none());
+            is_too_small = lacking > 0 && found.missing.len() == before;
+            if let Some((mut operation, intent)) = locked {
+                let resolver =
+                    resolver.get_or_insert_with(|| (dispatcher.new_intent_resolver)(deadline));
+                resolver.resolve(dispatcher, &mut operation, &intent).await?;
+                if let Some(options) = operation.read_options_mut() {
+                    if options.version != at.version {
+                        // Resolving the intent has fixed the read to a version. The values found so far were read without
+                        // that version, so they must be read again.
+                        found = Progress::nothing(keys.len());
+                    }
+                    at = std::mem::take(options);
                 }
-                at = std::mem::take(options);
+                continue;
             }
-            continue;
+            match retry {
+                Some((operation, again)) => {
+                    dispatcher.prepare_retry(&operation, &mut execution, again).await?
+                }
+                None if cut_short && found.missing.len() == before => {
+                    return Err(Failure::unexpected_answer());
+                }
+                None => {}
+            }
         }
-        match retry {
-            Some((operation, again)) => {
-                dispatcher.prepare_retry(&operation, &mut execution, again).await?
-            }
-            None if cut_short && found.missing.len() == before => {
-                return Err(Failure::unexpected_answer());
-            }
-            None => {}
-        }
-    }
-    reservation.shrink_to(found.bytes as u64);
-    let values: Vec<_> = found.values.into_iter().flatten().collect();
-    invariant!(values.len() == keys.len(), "each value has the position of its key");
-    Ok((values, reservation))
+        reservation.shrink_to(found.bytes as u64);
+        let values: Vec<_> = found.values.into_iter().flatten().collect();
+        invariant!(values.len() == keys.len(), "each value has the position of its key");
+        Ok((values, reservation))
+    })
 }
 
 /// Groups keys by range. Also returns a key whose route is unavailable, if there is one.

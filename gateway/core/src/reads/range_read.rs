@@ -12,6 +12,7 @@ use crate::dispatch::{Dispatcher, Execution, Operation, OperationAnswer, ReadOpt
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeScan, NodeScanResult};
@@ -151,26 +152,30 @@ impl RangeReader {
 
     /// Reads the first page. If the read's version is no longer kept and the client accepts a newer one, the read
     /// starts again at a newer version.
-    pub async fn first_page(&mut self) -> Result<Option<RangePage>, Failure> {
-        let (unread, mut versions) = (self.fork(), NewerVersions::new(true));
-        loop {
-            let failure = match self.next_page().await {
-                Ok(page) if self.at.accepts_newer && self.at.policy == ReadPolicy::StaleRead => {
-                    match Box::pin(self.fork().check_kept()).await {
-                        Err(failure @ Failure::VersionTooOld { .. }) => failure,
-                        // Other failures of the check are ignored: the read may end before it reaches the range that
-                        // failed.
-                        _ => return Ok(page),
+    pub fn first_page(&mut self) -> BoxFuture<'_, Result<Option<RangePage>, Failure>> {
+        Box::pin(async move {
+            let (unread, mut versions) = (self.fork(), NewerVersions::new(true));
+            loop {
+                let failure = match self.next_page().await {
+                    Ok(page)
+                        if self.at.accepts_newer && self.at.policy == ReadPolicy::StaleRead =>
+                    {
+                        match Box::pin(self.fork().check_kept()).await {
+                            Err(failure @ Failure::VersionTooOld { .. }) => failure,
+                            // Other failures of the check are ignored: the read may end before it reaches the range that
+                            // failed.
+                            _ => return Ok(page),
+                        }
                     }
-                }
-                Err(failure) if self.at.accepts_newer => failure,
-                page => return page,
-            };
-            let deadline = self.page_deadline.deadline();
-            let version = versions.after(&self.dispatcher, failure, deadline).await?;
-            *self = unread.fork();
-            self.at.version = version;
-        }
+                    Err(failure) if self.at.accepts_newer => failure,
+                    page => return page,
+                };
+                let deadline = self.page_deadline.deadline();
+                let version = versions.after(&self.dispatcher, failure, deadline).await?;
+                *self = unread.fork();
+                self.at.version = version;
+            }
+        })
     }
 
     /// Turns an "unavailable" failure into `DeadlineExceeded` if nodes kept answering until shortly before the
@@ -217,23 +222,26 @@ impl RangeReader {
 
     /// The next page with its memory; `None` after the last one. An empty read has one page, which contains the
     /// version.
-    pub async fn next_page(&mut self) -> Result<Option<RangePage>, Failure> {
-        if self.remaining.count_only && !self.finished {
-            Box::pin(self.count_ranges()).await?;
-            let (count, read_version) = (self.counted, self.at.version.0);
-            let page = NodeScanResult { count, read_version, ..NodeScanResult::default() };
-            return Ok(Some((page, CallReservation::default())));
-        }
-        while !self.finished {
-            let (mut page, range, reservation) = self.read(self.page_deadline.deadline()).await?;
-            self.advance(&mut page, &range);
-            if !page.entries.is_empty() || (self.finished && !self.sent_any) {
-                self.sent_any = true;
-                (page.count, page.read_version) = (0, self.at.version.0);
-                return Ok(Some((page, reservation)));
+    pub fn next_page(&mut self) -> BoxFuture<'_, Result<Option<RangePage>, Failure>> {
+        Box::pin(async move {
+            if self.remaining.count_only && !self.finished {
+                Box::pin(self.count_ranges()).await?;
+                let (count, read_version) = (self.counted, self.at.version.0);
+                let page = NodeScanResult { count, read_version, ..NodeScanResult::default() };
+                return Ok(Some((page, CallReservation::default())));
             }
-        }
-        Ok(None)
+            while !self.finished {
+                let (mut page, range, reservation) =
+                    self.read(self.page_deadline.deadline()).await?;
+                self.advance(&mut page, &range);
+                if !page.entries.is_empty() || (self.finished && !self.sent_any) {
+                    self.sent_any = true;
+                    (page.count, page.read_version) = (0, self.at.version.0);
+                    return Ok(Some((page, reservation)));
+                }
+            }
+            Ok(None)
+        })
     }
 
     /// Counts the keys of the remaining span, several ranges at a time. A failure keeps the count of the preceding

@@ -12,6 +12,7 @@ use crate::errors::Failure;
 use crate::metrics;
 use crate::nodes::Node;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
 use rangedb_proto::internal::v1::{
@@ -35,16 +36,18 @@ const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 const FAILURES_MAX: usize = 8;
 
 /// Resolves abandoned transactions, one at a time.
-pub async fn resolve_abandoned(dispatcher: Arc<Dispatcher>) {
-    let mut ticks = interval(PERIOD);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        for node in dispatcher.nodes.all() {
-            let Some(found) = fetch(&node).await else { continue };
-            resolve_found(&dispatcher, found).await;
+pub fn resolve_abandoned(dispatcher: Arc<Dispatcher>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut ticks = interval(PERIOD);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            for node in dispatcher.nodes.all() {
+                let Some(found) = fetch(&node).await else { continue };
+                resolve_found(&dispatcher, found).await;
+            }
         }
-    }
+    })
 }
 
 async fn fetch(node: &Node) -> Option<TakeAbandonedIntentsResponse> {

@@ -7,7 +7,7 @@ use super::restarts::Restarts;
 use super::write::Write;
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join_all};
 use parking_lot::Mutex;
 use rangedb_service::traces::TraceContext;
 use rangedb_types::Timestamp;
@@ -82,43 +82,45 @@ impl BatchIds {
 /// Writes all keys at one version, regardless of their current values. `writes` must be sorted by key, without
 /// duplicates, and not empty.
 /// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
-pub async fn write_all(
-    dispatcher: &Arc<Dispatcher>,
-    batches: &Arc<Batches>,
+pub fn write_all<'a>(
+    dispatcher: &'a Arc<Dispatcher>,
+    batches: &'a Arc<Batches>,
     writes: Vec<Write>,
-    may_write: MayWrite<'_>,
+    may_write: MayWrite<'a>,
     deadline: Instant,
-) -> Result<Timestamp, Failure> {
-    let writes = Arc::new(writes);
-    let mut restarts = Restarts::new(deadline);
-    // A traced call fetches its own id, or its trace would show the fetches of ids for other calls.
-    let mut uses_stock = TraceContext::current().is_none();
-    loop {
-        let is_from_stock = std::mem::take(&mut uses_stock);
-        let begun = if is_from_stock {
-            let id = batches.ids.take(|| dispatcher.timestamp(deadline)).await;
-            id.map(|id| (id, ReservationGuard::default()))
-        } else {
-            let spans = || writes.iter().map(Write::span).collect();
-            let plan = ReservationPlan::after(restarts.losses, spans, may_write);
-            let begun = begin_attempt(dispatcher, plan, deadline).await;
-            begun.inspect(|(id, _)| batches.ids.drop_older_than(*id))
-        };
-        let (id, reserved) = begun.map_err(|failure| restarts.failure(failure))?;
-        let done = commit_batch(dispatcher, id, Arc::clone(&writes), deadline).await;
-        drop(reserved);
-        match done {
-            // A safe point has passed the prefetched transaction id, so try again at once with a fresh id.
-            Err(Failure::TransactionTooOld) if is_from_stock => restarts.at_once(),
-            // The transaction yielded to another one to avoid a deadlock, or was rolled back as abandoned. A new one
-            // can replace it, because nothing depends on its id.
-            Err(failure @ (Failure::KeyLocked { .. } | Failure::Aborted)) => {
-                let loser = Contender::new(id, &writes).lose(dispatcher, &failure);
-                restarts.after(failure, loser).await?;
+) -> BoxFuture<'a, Result<Timestamp, Failure>> {
+    Box::pin(async move {
+        let writes = Arc::new(writes);
+        let mut restarts = Restarts::new(deadline);
+        // A traced call fetches its own id, or its trace would show the fetches of ids for other calls.
+        let mut uses_stock = TraceContext::current().is_none();
+        loop {
+            let is_from_stock = std::mem::take(&mut uses_stock);
+            let begun = if is_from_stock {
+                let id = batches.ids.take(|| dispatcher.timestamp(deadline)).await;
+                id.map(|id| (id, ReservationGuard::default()))
+            } else {
+                let spans = || writes.iter().map(Write::span).collect();
+                let plan = ReservationPlan::after(restarts.losses, spans, may_write);
+                let begun = begin_attempt(dispatcher, plan, deadline).await;
+                begun.inspect(|(id, _)| batches.ids.drop_older_than(*id))
+            };
+            let (id, reserved) = begun.map_err(|failure| restarts.failure(failure))?;
+            let done = commit_batch(dispatcher, id, Arc::clone(&writes), deadline).await;
+            drop(reserved);
+            match done {
+                // A safe point has passed the prefetched transaction id, so try again at once with a fresh id.
+                Err(Failure::TransactionTooOld) if is_from_stock => restarts.at_once(),
+                // The transaction yielded to another one to avoid a deadlock, or was rolled back as abandoned. A new one
+                // can replace it, because nothing depends on its id.
+                Err(failure @ (Failure::KeyLocked { .. } | Failure::Aborted)) => {
+                    let loser = Contender::new(id, &writes).lose(dispatcher, &failure);
+                    restarts.after(failure, loser).await?;
+                }
+                done => return done.map_err(|failure| restarts.failure(failure)),
             }
-            done => return done.map_err(|failure| restarts.failure(failure)),
         }
-    }
+    })
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use crate::dispatch::{Dispatcher, ReadOptions};
 use crate::errors::Failure;
 use crate::reads::batch_get;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
@@ -77,29 +78,31 @@ pub struct ConditionalResult {
 impl Conditional {
     /// Evaluates the conditions, and executes the list that follows from them.
     /// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
-    pub async fn run(
+    pub fn run<'a>(
         self,
-        dispatcher: &Arc<Dispatcher>,
-        may_write: MayWrite<'_>,
+        dispatcher: &'a Arc<Dispatcher>,
+        may_write: MayWrite<'a>,
         deadline: Instant,
-    ) -> Result<ConditionalResult, Failure> {
-        let mut restarts = Restarts::new(deadline);
-        loop {
-            let plan = ReservationPlan::after(restarts.losses, || self.spans(), may_write);
-            let mut contender = None;
-            match self.try_once(dispatcher, plan, &mut contender, deadline).await {
-                // Another transaction committed first.
-                Err(
-                    failure @ (Failure::WriteConflict { .. }
-                    | Failure::KeyLocked { .. }
-                    | Failure::Aborted),
-                ) => {
-                    let loser = contender.and_then(|it| it.lose(dispatcher, &failure));
-                    restarts.after(failure, loser).await?;
+    ) -> BoxFuture<'a, Result<ConditionalResult, Failure>> {
+        Box::pin(async move {
+            let mut restarts = Restarts::new(deadline);
+            loop {
+                let plan = ReservationPlan::after(restarts.losses, || self.spans(), may_write);
+                let mut contender = None;
+                match self.try_once(dispatcher, plan, &mut contender, deadline).await {
+                    // Another transaction committed first.
+                    Err(
+                        failure @ (Failure::WriteConflict { .. }
+                        | Failure::KeyLocked { .. }
+                        | Failure::Aborted),
+                    ) => {
+                        let loser = contender.and_then(|it| it.lose(dispatcher, &failure));
+                        restarts.after(failure, loser).await?;
+                    }
+                    done => return done.map_err(|failure| restarts.failure(failure)),
                 }
-                done => return done.map_err(|failure| restarts.failure(failure)),
             }
-        }
+        })
     }
 
     /// Makes one attempt: reads, chooses the branch, and commits its writes. Sets `contender` before the commit, so

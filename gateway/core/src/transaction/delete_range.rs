@@ -10,6 +10,7 @@ use crate::dispatch::{Dispatcher, Execution, Operation};
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeDeleteRange, WriteIdentity};
 use rangedb_types::{Span, Timestamp, reaches};
@@ -18,57 +19,62 @@ use tokio::time::Instant;
 
 /// Deletes every key of `[start, end)`; an empty `end` is unbounded.
 /// After `OutcomeUnknown` the deletion may have been applied; after any other failure it was not.
-pub async fn delete_range(
+pub fn delete_range(
     dispatcher: &Arc<Dispatcher>,
     start: Bytes,
     end: Bytes,
     mut identity: WriteIdentity,
     deadline: Instant,
-) -> Result<Timestamp, Failure> {
-    let mut restarts = Restarts::new(deadline);
-    loop {
-        let range_end = dispatcher.range_end(&KeyPosition::At(start.clone()), deadline).await;
-        let range_end = match range_end {
-            Ok(range_end) => range_end,
-            Err(failure) => return Err(final_failure(identity, restarts.failure(failure))),
-        };
-        let is_in_one = reaches(&range_end, &end);
-        let span = Span { start: start.clone(), end: end.clone() };
-        let deleted = if is_in_one {
-            delete_in_one(dispatcher, span, identity.clone(), deadline).await
-        } else {
-            delete_in_several(dispatcher, span, identity.clone(), restarts.losses, deadline).await
-        };
-        match deleted {
-            // The ranges have changed, or another transaction was in the way. Nothing was deleted.
-            Err(
-                failure @ (Failure::SeveralRanges | Failure::KeyLocked { .. } | Failure::Aborted),
-            ) => {
-                // A turn in the wait queue of one key is of no use for a span. The deletion pauses instead, and
-                // reserves the span after several lost attempts.
-                restarts
-                    .after(failure, None)
+) -> BoxFuture<'_, Result<Timestamp, Failure>> {
+    Box::pin(async move {
+        let mut restarts = Restarts::new(deadline);
+        loop {
+            let range_end = dispatcher.range_end(&KeyPosition::At(start.clone()), deadline).await;
+            let range_end = match range_end {
+                Ok(range_end) => range_end,
+                Err(failure) => return Err(final_failure(identity, restarts.failure(failure))),
+            };
+            let is_in_one = reaches(&range_end, &end);
+            let span = Span { start: start.clone(), end: end.clone() };
+            let deleted = if is_in_one {
+                delete_in_one(dispatcher, span, identity.clone(), deadline).await
+            } else {
+                delete_in_several(dispatcher, span, identity.clone(), restarts.losses, deadline)
                     .await
-                    .map_err(|it| final_failure(identity.clone(), it))?;
-            }
-            // The next attempt has the same request id, and so learns the outcome.
-            Err(failure @ Failure::OutcomeUnknown { .. }) => {
-                if Instant::now() + PAUSE_MAX >= deadline {
+            };
+            match deleted {
+                // The ranges have changed, or another transaction was in the way. Nothing was deleted.
+                Err(
+                    failure @ (Failure::SeveralRanges
+                    | Failure::KeyLocked { .. }
+                    | Failure::Aborted),
+                ) => {
+                    // A turn in the wait queue of one key is of no use for a span. The deletion pauses instead, and
+                    // reserves the span after several lost attempts.
+                    restarts
+                        .after(failure, None)
+                        .await
+                        .map_err(|it| final_failure(identity.clone(), it))?;
+                }
+                // The next attempt has the same request id, and so learns the outcome.
+                Err(failure @ Failure::OutcomeUnknown { .. }) => {
+                    if Instant::now() + PAUSE_MAX >= deadline {
+                        return Err(failure);
+                    }
+                    identity.retry = true;
+                    restarts.at_once();
+                }
+                Ok(version) => return Ok(version),
+                // Within one range these refusals are definite: the node has first fenced off all earlier attempts.
+                Err(failure @ (Failure::ReadOnly { .. } | Failure::PrefixClosed { .. }))
+                    if is_in_one =>
+                {
                     return Err(failure);
                 }
-                identity.retry = true;
-                restarts.at_once();
+                Err(failure) => return Err(final_failure(identity, restarts.failure(failure))),
             }
-            Ok(version) => return Ok(version),
-            // Within one range these refusals are definite: the node has first fenced off all earlier attempts.
-            Err(failure @ (Failure::ReadOnly { .. } | Failure::PrefixClosed { .. }))
-                if is_in_one =>
-            {
-                return Err(failure);
-            }
-            Err(failure) => return Err(final_failure(identity, restarts.failure(failure))),
         }
-    }
+    })
 }
 
 /// The failure to report after the last attempt: `OutcomeUnknown` if an earlier attempt may have been applied and was

@@ -6,6 +6,7 @@ use super::steps::roll_back_key;
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use rangedb_types::{Timestamp, TransactionId, planted};
 use tokio::time::Instant;
 
@@ -13,35 +14,37 @@ use tokio::time::Instant;
 /// is rolled back.
 /// Fails with `KeyLocked` if the transaction is still pending, and with `TransactionOutcomeUnknown` if its state could
 /// not be determined.
-pub async fn decide_outcome(
-    dispatcher: &Dispatcher,
+pub fn decide_outcome<'a>(
+    dispatcher: &'a Dispatcher,
     id: TransactionId,
-    primary: &Bytes,
+    primary: &'a Bytes,
     deadline: Instant,
-) -> Result<Option<Timestamp>, Failure> {
-    let push_above = Timestamp::ZERO;
-    let check = StatusCheck {
-        dispatcher,
-        id,
-        primary,
-        push_above,
-        rollback: RollbackPolicy::Always,
-        without_intent: true,
-        deadline,
-    };
-    let unknown = |failure| match failure {
-        Failure::OutcomeUnknown { .. } => {
-            Failure::TransactionOutcomeUnknown { id: id.start_ts, primary: primary.clone() }
+) -> BoxFuture<'a, Result<Option<Timestamp>, Failure>> {
+    Box::pin(async move {
+        let push_above = Timestamp::ZERO;
+        let check = StatusCheck {
+            dispatcher,
+            id,
+            primary,
+            push_above,
+            rollback: RollbackPolicy::Always,
+            without_intent: true,
+            deadline,
+        };
+        let unknown = |failure| match failure {
+            Failure::OutcomeUnknown { .. } => {
+                Failure::TransactionOutcomeUnknown { id: id.start_ts, primary: primary.clone() }
+            }
+            failure => failure,
+        };
+        match check.run().await.map_err(unknown)? {
+            TransactionOutcome::Committed(version) => Ok(Some(version)),
+            TransactionOutcome::RolledBack => Ok(None),
+            TransactionOutcome::Pending { .. } => {
+                Err(Failure::KeyLocked { key: primary.clone(), id: id.start_ts })
+            }
         }
-        failure => failure,
-    };
-    match check.run().await.map_err(unknown)? {
-        TransactionOutcome::Committed(version) => Ok(Some(version)),
-        TransactionOutcome::RolledBack => Ok(None),
-        TransactionOutcome::Pending { .. } => {
-            Err(Failure::KeyLocked { key: primary.clone(), id: id.start_ts })
-        }
-    }
+    })
 }
 
 /// The result of a failed Commit if there may have been another Commit of the same transaction, which may have
@@ -105,14 +108,16 @@ pub async fn confirm_refusal(
 }
 
 /// Ensures that a transaction never commits. Fails with `AlreadyCommitted` if the transaction has committed.
-pub async fn roll_back(
-    dispatcher: &Dispatcher,
+pub fn roll_back<'a>(
+    dispatcher: &'a Dispatcher,
     id: TransactionId,
-    primary: &Bytes,
+    primary: &'a Bytes,
     deadline: Instant,
-) -> Result<(), Failure> {
-    match decide_outcome(dispatcher, id, primary, deadline).await? {
-        Some(version) => Err(Failure::AlreadyCommitted { version }),
-        None => roll_back_key(dispatcher, id, primary, deadline).await,
-    }
+) -> BoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        match decide_outcome(dispatcher, id, primary, deadline).await? {
+            Some(version) => Err(Failure::AlreadyCommitted { version }),
+            None => roll_back_key(dispatcher, id, primary, deadline).await,
+        }
+    })
 }

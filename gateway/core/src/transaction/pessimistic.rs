@@ -14,6 +14,7 @@ use super::write::Write;
 use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
 use crate::errors::Failure;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind, LockedSpan};
 use rangedb_types::limits::BATCH_BYTES_MAX;
@@ -35,90 +36,94 @@ const ONE_PHASE_KEYS_MAX: u32 = 256;
 /// by the transaction.
 /// After `WriteConflict`, `Aborted` or `KeyLocked` some of the intents may have been written. After `Deadlock` the
 /// transaction is rolled back, and after `TooLarge` nothing was written.
-pub async fn acquire(
-    dispatcher: &Arc<Dispatcher>,
-    token: &Token,
+pub fn acquire<'a>(
+    dispatcher: &'a Arc<Dispatcher>,
+    token: &'a Token,
     now: Timestamp,
     (writes, read): (Vec<Write>, bool),
     deadline: Instant,
-) -> Result<(Vec<NodeValue>, Token), Failure> {
-    let began = Instant::now();
-    let mut token = token.clone();
-    let Some(state) = &mut token.pessimistic else { return Err(not_pessimistic()) };
-    let first = state.primary.is_empty();
-    if first {
-        state.primary = writes[0].key.clone();
-        if state.primary.len() > PRIMARY_BYTES_MAX {
-            let message = format!(
-                "the first key of a pessimistic transaction may have at most {PRIMARY_BYTES_MAX} bytes"
-            );
-            return Err(Failure::invalid("writes.key", message));
-        }
-    }
-    record_call(state, &writes)?;
-    let transaction = wire(&token, now);
-    let step = |part: &[usize]| {
-        Kind::Acquire(transaction_step::Acquire {
-            transaction: Some(transaction.clone()),
-            writes: part.iter().map(|at| writes[*at].to_wire()).collect(),
-        })
-    };
-    // The primary's intent is written first, so that a status check caused by any other intent finds the primary.
-    let (before, after) = if first { (vec![0], 1) } else { (Vec::new(), 0) };
-    let mut values = vec![NodeValue::default(); writes.len()];
-    let mut version = Timestamp::ZERO;
-    for wanted in [before, (after..writes.len()).collect()] {
-        let done = for_each_batch(dispatcher, &writes, wanted, deadline, &step).await;
-        if let Some(failure) = done.failure {
-            if let Failure::Deadlock { .. } = failure {
-                // Roll back here: only the updated token covers the locks of this call, and the client never receives
-                // it.
-                roll_back_in_background(dispatcher, &token);
-            }
-            return Err(failure);
-        }
-        for (part, result) in done.results {
-            version = version.max(Timestamp(result.version));
-            for (at, value) in part.into_iter().zip(result.values) {
-                values[at] = value;
+) -> BoxFuture<'a, Result<(Vec<NodeValue>, Token), Failure>> {
+    Box::pin(async move {
+        let began = Instant::now();
+        let mut token = token.clone();
+        let Some(state) = &mut token.pessimistic else { return Err(not_pessimistic()) };
+        let first = state.primary.is_empty();
+        if first {
+            state.primary = writes[0].key.clone();
+            if state.primary.len() > PRIMARY_BYTES_MAX {
+                let message = format!(
+                    "the first key of a pessimistic transaction may have at most {PRIMARY_BYTES_MAX} bytes"
+                );
+                return Err(Failure::invalid("writes.key", message));
             }
         }
-    }
-    if began.elapsed() >= PESSIMISTIC_LIFETIME / 2 {
-        // While the call waited for some keys, its locks on others may have expired. All locks are valid as long as the
-        // primary's is, so renew the primary.
-        let waited = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let now = Timestamp::new(now.physical_ms().saturating_add(waited), 0);
-        renew(dispatcher, &token, now, deadline).await?;
-    }
-    if let Some(state) = &mut token.pessimistic
-        && read
-        && state.snapshot.is_zero()
-    {
-        // All keys are locked, so at the largest read version all values are still the latest.
-        state.snapshot = version;
-    }
-    Ok((values, token))
+        record_call(state, &writes)?;
+        let transaction = wire(&token, now);
+        let step = |part: &[usize]| {
+            Kind::Acquire(transaction_step::Acquire {
+                transaction: Some(transaction.clone()),
+                writes: part.iter().map(|at| writes[*at].to_wire()).collect(),
+            })
+        };
+        // The primary's intent is written first, so that a status check caused by any other intent finds the primary.
+        let (before, after) = if first { (vec![0], 1) } else { (Vec::new(), 0) };
+        let mut values = vec![NodeValue::default(); writes.len()];
+        let mut version = Timestamp::ZERO;
+        for wanted in [before, (after..writes.len()).collect()] {
+            let done = for_each_batch(dispatcher, &writes, wanted, deadline, &step).await;
+            if let Some(failure) = done.failure {
+                if let Failure::Deadlock { .. } = failure {
+                    // Roll back here: only the updated token covers the locks of this call, and the client never receives
+                    // it.
+                    roll_back_in_background(dispatcher, &token);
+                }
+                return Err(failure);
+            }
+            for (part, result) in done.results {
+                version = version.max(Timestamp(result.version));
+                for (at, value) in part.into_iter().zip(result.values) {
+                    values[at] = value;
+                }
+            }
+        }
+        if began.elapsed() >= PESSIMISTIC_LIFETIME / 2 {
+            // While the call waited for some keys, its locks on others may have expired. All locks are valid as long as the
+            // primary's is, so renew the primary.
+            let waited = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let now = Timestamp::new(now.physical_ms().saturating_add(waited), 0);
+            renew(dispatcher, &token, now, deadline).await?;
+        }
+        if let Some(state) = &mut token.pessimistic
+            && read
+            && state.snapshot.is_zero()
+        {
+            // All keys are locked, so at the largest read version all values are still the latest.
+            state.snapshot = version;
+        }
+        Ok((values, token))
+    })
 }
 
 /// Extends the lifetime of a running transaction.
 /// Fails with `Aborted` or `AlreadyCommitted` if the transaction has ended.
-pub async fn renew(
-    dispatcher: &Dispatcher,
-    token: &Token,
+pub fn renew<'a>(
+    dispatcher: &'a Dispatcher,
+    token: &'a Token,
     now: Timestamp,
     deadline: Instant,
-) -> Result<(), Failure> {
-    let state = token.pessimistic.as_ref().ok_or_else(not_pessimistic)?;
-    if state.primary.is_empty() {
-        return Ok(());
-    }
-    let kind = Kind::Renew(transaction_step::Renew {
-        id: Some(TransactionId::new(token.id).into()),
-        primary: state.primary.clone(),
-        lifetime_ms: lifetime_ms(token, now),
-    });
-    execute_step(dispatcher, single_key_step(&state.primary, kind), deadline).await.map(|_| ())
+) -> BoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        let state = token.pessimistic.as_ref().ok_or_else(not_pessimistic)?;
+        if state.primary.is_empty() {
+            return Ok(());
+        }
+        let kind = Kind::Renew(transaction_step::Renew {
+            id: Some(TransactionId::new(token.id).into()),
+            primary: state.primary.clone(),
+            lifetime_ms: lifetime_ms(token, now),
+        });
+        execute_step(dispatcher, single_key_step(&state.primary, kind), deadline).await.map(|_| ())
+    })
 }
 
 fn lifetime_ms(token: &Token, now: Timestamp) -> u64 {
@@ -146,57 +151,71 @@ fn not_pessimistic() -> Failure {
 /// Commits a pessimistic transaction. `reads` is the read set to check, if the transaction is serializable. `is_first`
 /// means that the client has sent no earlier Commit for this transaction.
 /// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
-pub async fn commit_pessimistic(
-    dispatcher: &Arc<Dispatcher>,
-    token: &Token,
+pub fn commit_pessimistic<'a>(
+    dispatcher: &'a Arc<Dispatcher>,
+    token: &'a Token,
     now: Timestamp,
     (reads, is_first): (Option<ReadSet>, bool),
     deadline: Instant,
-) -> Result<Timestamp, Failure> {
-    let state = token.pessimistic.clone().ok_or_else(not_pessimistic)?;
-    if state.primary.is_empty() {
-        return Ok(token.id);
-    }
-    let reads = reads.filter(|reads| !reads.is_empty());
-    let commit =
-        PessimisticCommitter { dispatcher, token, state, transaction: wire(token, now), deadline };
-    let few_reads = reads.as_ref().is_none_or(ReadSet::fit_in_one_request);
-    let one_phase = if few_reads && commit.state.keys <= ONE_PHASE_KEYS_MAX {
-        commit.one_phase(reads.as_ref()).await
-    } else {
-        Err(Failure::SeveralRanges)
-    };
-    let is_whole = !matches!(one_phase, Err(Failure::SeveralRanges));
-    let done = if is_whole { one_phase } else { commit.two_phase(reads.as_ref()).await };
-    let done = match done.or_else(|failure| commit.result_after(failure)) {
-        Err(failure) if !is_first => {
-            resolve_failed_commit(dispatcher, commit.id(), &commit.state.primary, failure, deadline)
+) -> BoxFuture<'a, Result<Timestamp, Failure>> {
+    Box::pin(async move {
+        let state = token.pessimistic.clone().ok_or_else(not_pessimistic)?;
+        if state.primary.is_empty() {
+            return Ok(token.id);
+        }
+        let reads = reads.filter(|reads| !reads.is_empty());
+        let commit = PessimisticCommitter {
+            dispatcher,
+            token,
+            state,
+            transaction: wire(token, now),
+            deadline,
+        };
+        let few_reads = reads.as_ref().is_none_or(ReadSet::fit_in_one_request);
+        let one_phase = if few_reads && commit.state.keys <= ONE_PHASE_KEYS_MAX {
+            commit.one_phase(reads.as_ref()).await
+        } else {
+            Err(Failure::SeveralRanges)
+        };
+        let is_whole = !matches!(one_phase, Err(Failure::SeveralRanges));
+        let done = if is_whole { one_phase } else { commit.two_phase(reads.as_ref()).await };
+        let done = match done.or_else(|failure| commit.result_after(failure)) {
+            Err(failure) if !is_first => {
+                resolve_failed_commit(
+                    dispatcher,
+                    commit.id(),
+                    &commit.state.primary,
+                    failure,
+                    deadline,
+                )
                 .await
+            }
+            // A copy of this Commit with an earlier timestamp may pass the check of reads that this one has failed.
+            Err(failure) if !is_whole => {
+                confirm_refusal(dispatcher, commit.id(), &commit.state.primary, failure, deadline)
+                    .await
+            }
+            done => done,
+        };
+        match &done {
+            Ok(_) if is_whole => {}
+            Ok(version) => commit.resolve_in_background(Some(*version)),
+            // A read has changed, the transaction yields to another one, or its keys cannot be written. Release its locks,
+            // which would only make other transactions wait.
+            Err(
+                Failure::WriteConflict { .. }
+                | Failure::KeyLocked { .. }
+                | Failure::ReadOnly { .. }
+                | Failure::PrefixClosed { .. },
+            ) => {
+                roll_back_in_background(dispatcher, token);
+            }
+            Err(Failure::TransactionOutcomeUnknown { .. }) => {}
+            // The locks stay: the client may roll the transaction back, or try again.
+            Err(_) => {}
         }
-        // A copy of this Commit with an earlier timestamp may pass the check of reads that this one has failed.
-        Err(failure) if !is_whole => {
-            confirm_refusal(dispatcher, commit.id(), &commit.state.primary, failure, deadline).await
-        }
-        done => done,
-    };
-    match &done {
-        Ok(_) if is_whole => {}
-        Ok(version) => commit.resolve_in_background(Some(*version)),
-        // A read has changed, the transaction yields to another one, or its keys cannot be written. Release its locks,
-        // which would only make other transactions wait.
-        Err(
-            Failure::WriteConflict { .. }
-            | Failure::KeyLocked { .. }
-            | Failure::ReadOnly { .. }
-            | Failure::PrefixClosed { .. },
-        ) => {
-            roll_back_in_background(dispatcher, token);
-        }
-        Err(Failure::TransactionOutcomeUnknown { .. }) => {}
-        // The locks stay: the client may roll the transaction back, or try again.
-        Err(_) => {}
-    }
-    done
+        done
+    })
 }
 
 /// Adds the writes of one call to the state of a transaction.
@@ -226,33 +245,35 @@ fn roll_back_in_background(dispatcher: &Arc<Dispatcher>, token: &Token) {
 }
 
 /// Rolls a transaction back, and removes its locks. Fails with `AlreadyCommitted` if the transaction has committed.
-pub async fn roll_back_pessimistic(
-    dispatcher: &Arc<Dispatcher>,
-    token: &Token,
+pub fn roll_back_pessimistic<'a>(
+    dispatcher: &'a Arc<Dispatcher>,
+    token: &'a Token,
     deadline: Instant,
-) -> Result<(), Failure> {
-    let state = token.pessimistic.clone().ok_or_else(not_pessimistic)?;
-    if state.primary.is_empty() {
-        return Ok(());
-    }
-    let check = StatusCheck {
-        dispatcher,
-        id: TransactionId::new(token.id),
-        primary: &state.primary,
-        push_above: Timestamp::ZERO,
-        rollback: RollbackPolicy::Always,
-        without_intent: false,
-        deadline,
-    };
-    match check.run().await? {
-        TransactionOutcome::Committed(version) => {
-            return Err(Failure::AlreadyCommitted { version });
+) -> BoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        let state = token.pessimistic.clone().ok_or_else(not_pessimistic)?;
+        if state.primary.is_empty() {
+            return Ok(());
         }
-        TransactionOutcome::RolledBack | TransactionOutcome::Pending { .. } => {}
-    }
-    let transaction = wire(token, token.id);
-    let commit = PessimisticCommitter { dispatcher, token, state, transaction, deadline };
-    commit.resolve_spans(None).await
+        let check = StatusCheck {
+            dispatcher,
+            id: TransactionId::new(token.id),
+            primary: &state.primary,
+            push_above: Timestamp::ZERO,
+            rollback: RollbackPolicy::Always,
+            without_intent: false,
+            deadline,
+        };
+        match check.run().await? {
+            TransactionOutcome::Committed(version) => {
+                return Err(Failure::AlreadyCommitted { version });
+            }
+            TransactionOutcome::RolledBack | TransactionOutcome::Pending { .. } => {}
+        }
+        let transaction = wire(token, token.id);
+        let commit = PessimisticCommitter { dispatcher, token, state, transaction, deadline };
+        commit.resolve_spans(None).await
+    })
 }
 
 struct PessimisticCommitter<'a> {

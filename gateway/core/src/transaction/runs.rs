@@ -10,6 +10,7 @@ use super::write::Write;
 use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
@@ -39,44 +40,50 @@ pub struct RunOptions {
 /// `snapshot` is a timestamp that no other call uses. A run fails if one of its keys has a newer version, so a run that
 /// arrives late never replaces what its caller has written since.
 /// After a failure, some runs may be written.
-pub async fn write_runs(
-    dispatcher: &Dispatcher,
+pub fn write_runs<'a>(
+    dispatcher: &'a Dispatcher,
     snapshot: Timestamp,
-    writes: &[Write],
+    writes: &'a [Write],
     options: RunOptions,
     deadline: Instant,
-) -> Result<Timestamp, Failure> {
-    // The digest only has to differ from that of another call with this snapshot.
-    let id = TransactionId { start_ts: snapshot, writes_digest: SystemRandom.next_u64().max(1) };
-    let mut undivided = vec![writes];
-    let mut running = FuturesUnordered::new();
-    let (mut version, mut regroupings) = (snapshot, 0);
-    loop {
-        while running.len() < CONCURRENT_RUNS_MAX
-            && let Some(part) = undivided.pop()
-        {
-            let Some(first) = part.first() else { continue };
-            let end = dispatcher.range_end(&KeyPosition::At(first.key.clone()), deadline).await?;
-            let (run, rest) = part.split_at(run_length(part, &end));
-            undivided.push(rest);
-            running.push(commit_run(dispatcher, id, run, options, deadline));
-        }
-        let Some((run, committed)) = running.next().await else { return Ok(version) };
-        match committed {
-            Ok(at) | Err(Failure::AlreadyCommitted { version: at }) => version = version.max(at),
-            Err(Failure::SeveralRanges) if regroupings < REGROUPINGS_MAX => {
-                regroupings += 1;
-                undivided.push(run);
+) -> BoxFuture<'a, Result<Timestamp, Failure>> {
+    Box::pin(async move {
+        // The digest only has to differ from that of another call with this snapshot.
+        let id =
+            TransactionId { start_ts: snapshot, writes_digest: SystemRandom.next_u64().max(1) };
+        let mut undivided = vec![writes];
+        let mut running = FuturesUnordered::new();
+        let (mut version, mut regroupings) = (snapshot, 0);
+        loop {
+            while running.len() < CONCURRENT_RUNS_MAX
+                && let Some(part) = undivided.pop()
+            {
+                let Some(first) = part.first() else { continue };
+                let end =
+                    dispatcher.range_end(&KeyPosition::At(first.key.clone()), deadline).await?;
+                let (run, rest) = part.split_at(run_length(part, &end));
+                undivided.push(rest);
+                running.push(commit_run(dispatcher, id, run, options, deadline));
             }
-            // The token is refused if a copy of this call has written a key of the run. That copy may have divided the
-            // keys differently, so the other keys are in doubt.
-            Err(Failure::OutcomeUnknown { .. } | Failure::Invalid { field: "token", .. }) => {
-                let primary = run[0].key.clone();
-                return Err(Failure::TransactionOutcomeUnknown { id: snapshot, primary });
+            let Some((run, committed)) = running.next().await else { return Ok(version) };
+            match committed {
+                Ok(at) | Err(Failure::AlreadyCommitted { version: at }) => {
+                    version = version.max(at)
+                }
+                Err(Failure::SeveralRanges) if regroupings < REGROUPINGS_MAX => {
+                    regroupings += 1;
+                    undivided.push(run);
+                }
+                // The token is refused if a copy of this call has written a key of the run. That copy may have divided the
+                // keys differently, so the other keys are in doubt.
+                Err(Failure::OutcomeUnknown { .. } | Failure::Invalid { field: "token", .. }) => {
+                    let primary = run[0].key.clone();
+                    return Err(Failure::TransactionOutcomeUnknown { id: snapshot, primary });
+                }
+                Err(failure) => return Err(failure),
             }
-            Err(failure) => return Err(failure),
         }
-    }
+    })
 }
 
 /// How many of the writes form the first run, in a range that ends at `end`.

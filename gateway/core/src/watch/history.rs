@@ -15,6 +15,7 @@ use crate::dispatch::{Dispatcher, Execution, Operation, ReadOptions, ReadPolicy}
 use crate::errors::Failure;
 use crate::routing::{KeyPosition, Route};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_change::Kind;
@@ -147,57 +148,60 @@ impl HistoryReader {
 
     /// Reads the next pages towards `until`, and returns the changes up to [`Self::reached`]. Call it again while that
     /// version is below `until`. After a failure, the pages that were read stay buffered.
-    pub async fn advance(
-        &mut self,
+    pub fn advance<'a>(
+        &'a mut self,
         mut until: Timestamp,
-        filter: HistoryFilter<'_>,
-    ) -> Result<Vec<NodeChange>, Failure> {
-        // `skip_unchanged` may contact every range. A reader that catches up omits it on the first call, and reads one
-        // range only, so that its first page arrives in time however many ranges there are.
-        if std::mem::replace(&mut self.has_read, true) || self.follows {
-            self.skip_unchanged(until).await;
-        }
-        let (mut floors, slowest) = (HashMap::new(), self.reached());
-        if self.follows && filter.policy == ReadPolicy::Leader {
-            floors = self
-                .log_floors(|part| {
-                    part.log.is_none()
-                        && part.is_due(slowest, until)
-                        && !part.spans(filter.spans).is_empty()
-                })
-                .await?;
-        }
-        let due: Vec<bool> = self.parts.iter().map(|part| part.is_due(slowest, until)).collect();
-        if !floors.is_empty() {
-            // Read up to a new timestamp. It is above every change up to the fetched log indexes (`floors`), so the
-            // next read can search the logs from there.
-            until = until.max(self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?);
-        }
-        let due_count = due.iter().filter(|is_due| **is_due).count().max(1) as u64;
-        // Parts of the span that still buffer a page count when the byte budget is divided. A new reader discovers its
-        // ranges one at a time, and each would otherwise get the whole budget.
-        let waiting = self.parts.iter().filter(|part| !part.changes.is_empty()).count() as u64;
-        let bytes_max = (self.page_bytes / due_count.max(waiting)).max(PART_BYTES_MIN);
-        let (parts, reader) = (std::mem::take(&mut self.parts), &*self);
-        let (mut next, mut reads) = (Vec::with_capacity(parts.len()), Vec::new());
-        for (at, part) in parts.into_iter().enumerate() {
-            if due[at] { reads.push((part, floors.remove(&at))) } else { next.push(part) }
-        }
-        let reads = stream::iter(reads)
-            .map(|(part, floor)| reader.read(part, floor, (until, bytes_max), filter));
-        let read: Vec<_> = reads.buffer_unordered(CONCURRENT_MAX).collect().await;
-        let mut failure = Ok(());
-        for (parts, done) in read {
-            next.extend(parts);
-            failure = failure.and(done);
-        }
-        next.sort_by(|a, b| a.span.start.cmp(&b.span.start));
-        self.parts = next;
-        failure?;
-        check_coverage(&self.span, self.parts.iter().map(|part| &part.span))?;
-        let changes = self.take_complete();
-        join_parts(&mut self.parts);
-        Ok(changes)
+        filter: HistoryFilter<'a>,
+    ) -> BoxFuture<'a, Result<Vec<NodeChange>, Failure>> {
+        Box::pin(async move {
+            // `skip_unchanged` may contact every range. A reader that catches up omits it on the first call, and reads one
+            // range only, so that its first page arrives in time however many ranges there are.
+            if std::mem::replace(&mut self.has_read, true) || self.follows {
+                self.skip_unchanged(until).await;
+            }
+            let (mut floors, slowest) = (HashMap::new(), self.reached());
+            if self.follows && filter.policy == ReadPolicy::Leader {
+                floors = self
+                    .log_floors(|part| {
+                        part.log.is_none()
+                            && part.is_due(slowest, until)
+                            && !part.spans(filter.spans).is_empty()
+                    })
+                    .await?;
+            }
+            let due: Vec<bool> =
+                self.parts.iter().map(|part| part.is_due(slowest, until)).collect();
+            if !floors.is_empty() {
+                // Read up to a new timestamp. It is above every change up to the fetched log indexes (`floors`), so the
+                // next read can search the logs from there.
+                until = until.max(self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?);
+            }
+            let due_count = due.iter().filter(|is_due| **is_due).count().max(1) as u64;
+            // Parts of the span that still buffer a page count when the byte budget is divided. A new reader discovers its
+            // ranges one at a time, and each would otherwise get the whole budget.
+            let waiting = self.parts.iter().filter(|part| !part.changes.is_empty()).count() as u64;
+            let bytes_max = (self.page_bytes / due_count.max(waiting)).max(PART_BYTES_MIN);
+            let (parts, reader) = (std::mem::take(&mut self.parts), &*self);
+            let (mut next, mut reads) = (Vec::with_capacity(parts.len()), Vec::new());
+            for (at, part) in parts.into_iter().enumerate() {
+                if due[at] { reads.push((part, floors.remove(&at))) } else { next.push(part) }
+            }
+            let reads = stream::iter(reads)
+                .map(|(part, floor)| reader.read(part, floor, (until, bytes_max), filter));
+            let read: Vec<_> = reads.buffer_unordered(CONCURRENT_MAX).collect().await;
+            let mut failure = Ok(());
+            for (parts, done) in read {
+                next.extend(parts);
+                failure = failure.and(done);
+            }
+            next.sort_by(|a, b| a.span.start.cmp(&b.span.start));
+            self.parts = next;
+            failure?;
+            check_coverage(&self.span, self.parts.iter().map(|part| &part.span))?;
+            let changes = self.take_complete();
+            join_parts(&mut self.parts);
+            Ok(changes)
+        })
     }
 
     /// Divides the parts at the bounds of the known ranges, and advances those whose ranges have no change up to `until`.
@@ -233,17 +237,20 @@ impl HistoryReader {
 
     /// Fetches log cursors from the leaders of the parts that have none, so that later reads need not scan those parts.
     /// For a reader that stays behind the present. After a failure, the parts are simply scanned again.
-    pub async fn find_log_cursors(&mut self) -> Result<(), Failure> {
-        let floors = self.log_floors(|part| part.log.is_none() && part.next_log.is_none()).await?;
-        let now = self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?;
-        for (at, floor) in floors {
-            self.parts[at].next_log = Some((floor, now));
-        }
-        for part in &mut self.parts {
-            let usable = part.next_log.take_if(|(_, from)| *from <= part.reached);
-            part.log = part.log.or(usable.map(|(floor, _)| floor));
-        }
-        Ok(())
+    pub fn find_log_cursors(&mut self) -> BoxFuture<'_, Result<(), Failure>> {
+        Box::pin(async move {
+            let floors =
+                self.log_floors(|part| part.log.is_none() && part.next_log.is_none()).await?;
+            let now = self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?;
+            for (at, floor) in floors {
+                self.parts[at].next_log = Some((floor, now));
+            }
+            for part in &mut self.parts {
+                let usable = part.next_log.take_if(|(_, from)| *from <= part.reached);
+                part.log = part.log.or(usable.map(|(floor, _)| floor));
+            }
+            Ok(())
+        })
     }
 
     /// Removes and returns the buffered changes up to the version that every part has reached, in order.

@@ -14,6 +14,7 @@ use crate::dispatch::ReadPolicy;
 use crate::errors::Failure;
 use crate::metrics;
 use crate::reads::ttl_ms;
+use futures::future::BoxFuture;
 use prost::Message as _;
 use rangedb_proto::internal::v1::NodeChange;
 use rangedb_proto::internal::v1::node_change::Kind;
@@ -83,46 +84,49 @@ pub struct Watcher {
 impl Watcher {
     /// Begins a watch. The first response comes at once.
     /// Fails for a version that is in the future or no longer kept.
-    pub async fn start(
+    pub fn start(
         hub: &Arc<Hub>,
         options: WatchOptions,
         deadline: Instant,
-    ) -> Result<Self, Failure> {
-        let now = hub.now(deadline).await?;
-        check_same_cluster(hub, &options, now)?;
-        let version = if options.after.is_zero() { now } else { options.after };
-        if version > now {
-            let message = "the version is in the future; use one that was returned";
-            return Err(Failure::invalid("after_version", message));
-        }
-        let progress = WatchProgress::default();
-        let (feed, (subscriber, reached)) =
-            hub.subscribe(&options.span, options.previous_values, &progress.wake, deadline).await?;
-        let mut watcher = Self {
-            hub: Arc::clone(hub),
-            options,
-            version,
-            responses: VecDeque::new(),
-            sent: 0,
-            sent_at: Instant::now(),
-            feed,
-            subscriber,
-            catch_up: None,
-            memory: CallReservation::default(),
-            is_live: false,
-            is_counted: false,
-            progress,
-        };
-        watcher.catch_up_to(reached);
-        watcher.read_past(deadline).await?;
-        watcher.read_other_ranges(version, deadline).await?;
-        // The first response has only the start version, so that the client can resume even if the stream breaks before
-        // any change.
-        let first = WatchResponse { changes: Vec::new(), version: version.0 };
-        watcher.responses.push_front(first);
-        metrics::WATCHES.inc();
-        watcher.is_counted = true;
-        Ok(watcher)
+    ) -> BoxFuture<'_, Result<Self, Failure>> {
+        Box::pin(async move {
+            let now = hub.now(deadline).await?;
+            check_same_cluster(hub, &options, now)?;
+            let version = if options.after.is_zero() { now } else { options.after };
+            if version > now {
+                let message = "the version is in the future; use one that was returned";
+                return Err(Failure::invalid("after_version", message));
+            }
+            let progress = WatchProgress::default();
+            let (feed, (subscriber, reached)) = hub
+                .subscribe(&options.span, options.previous_values, &progress.wake, deadline)
+                .await?;
+            let mut watcher = Self {
+                hub: Arc::clone(hub),
+                options,
+                version,
+                responses: VecDeque::new(),
+                sent: 0,
+                sent_at: Instant::now(),
+                feed,
+                subscriber,
+                catch_up: None,
+                memory: CallReservation::default(),
+                is_live: false,
+                is_counted: false,
+                progress,
+            };
+            watcher.catch_up_to(reached);
+            watcher.read_past(deadline).await?;
+            watcher.read_other_ranges(version, deadline).await?;
+            // The first response has only the start version, so that the client can resume even if the stream breaks before
+            // any change.
+            let first = WatchResponse { changes: Vec::new(), version: version.0 };
+            watcher.responses.push_front(first);
+            metrics::WATCHES.inc();
+            watcher.is_counted = true;
+            Ok(watcher)
+        })
     }
 
     /// The handle that asks this watch for progress while [`Self::next`] waits.
@@ -199,34 +203,36 @@ impl Watcher {
 
     /// The next response, and the memory that is reserved for it so far. Waits until there is one.
     /// Fails with `WatchTooSlow`, or with `VersionTooOld` after a very long interruption.
-    pub async fn next(&mut self) -> Result<(WatchResponse, CallReservation), Failure> {
-        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
-        loop {
-            if let Some(response) = self.responses.pop_front() {
-                self.sent = self.sent.max(response.version);
-                self.sent_at = Instant::now();
-                metrics::WATCH_CHANGES.inc_by(response.changes.len() as u64);
-                // Each response takes its share of the reservation, and the last one takes the rest. So a watch holds
-                // no memory when it next waits for some.
-                let rest = self.memory.bytes().saturating_sub(response.encoded_len() as u64);
-                let memory =
-                    self.memory.split_surplus(if self.responses.is_empty() { 0 } else { rest });
-                return Ok((response, memory));
-            }
-            let step = if self.catch_up.is_some() {
-                self.read_page().await
-            } else {
-                self.take_changes().await
-            };
-            match step {
-                Ok(()) => backoff.reset(),
-                Err(failure) if is_temporary(&failure) => {
-                    tracing::debug!(%failure, "a watch waits for a range");
-                    tokio::time::sleep(backoff.pause()).await;
+    pub fn next(&mut self) -> BoxFuture<'_, Result<(WatchResponse, CallReservation), Failure>> {
+        Box::pin(async move {
+            let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+            loop {
+                if let Some(response) = self.responses.pop_front() {
+                    self.sent = self.sent.max(response.version);
+                    self.sent_at = Instant::now();
+                    metrics::WATCH_CHANGES.inc_by(response.changes.len() as u64);
+                    // Each response takes its share of the reservation, and the last one takes the rest. So a watch holds
+                    // no memory when it next waits for some.
+                    let rest = self.memory.bytes().saturating_sub(response.encoded_len() as u64);
+                    let memory =
+                        self.memory.split_surplus(if self.responses.is_empty() { 0 } else { rest });
+                    return Ok((response, memory));
                 }
-                Err(failure) => return Err(failure),
+                let step = if self.catch_up.is_some() {
+                    self.read_page().await
+                } else {
+                    self.take_changes().await
+                };
+                match step {
+                    Ok(()) => backoff.reset(),
+                    Err(failure) if is_temporary(&failure) => {
+                        tracing::debug!(%failure, "a watch waits for a range");
+                        tokio::time::sleep(backoff.pause()).await;
+                    }
+                    Err(failure) => return Err(failure),
+                }
             }
-        }
+        })
     }
 
     /// Reads one page of the history while the watch catches up, and queues the responses for it.

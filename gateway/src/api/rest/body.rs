@@ -11,7 +11,7 @@ use axum::http::{StatusCode, header};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_service::calls::{CALL_BYTES, CallMemory, RESERVATION_TIMEOUT};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use serde::de::DeserializeOwned;
@@ -136,7 +136,7 @@ async fn decode_off_thread<T: DeserializeOwned + Send + 'static>(
     if text.len() <= DECODE_INLINE_BYTES_MAX {
         return Ok(decode(&text)?);
     }
-    let decoded = catch_panic(blocking(move || decode(&text))).await;
+    let decoded = blocking(move || decode(&text)).catch_panic().await;
     Ok(decoded.map_err(|error| Failure::Internal { message: error.to_string() })??)
 }
 

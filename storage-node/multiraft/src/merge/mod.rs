@@ -6,6 +6,7 @@
 
 use crate::store::{ProposeError, ReplicaHandle, ReplicaStatus, Store};
 use MergeFailure::Abandoned;
+use futures::future::BoxFuture;
 use rangedb_host::{boxed, fault_point};
 use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::{BoundaryChange, MergeId, MergePlan};
@@ -128,21 +129,28 @@ impl Merger {
     }
 
     /// Thaws ranges whose merge is no longer possible, until `stop` is cancelled.
-    pub async fn thaw_abandoned(self, stop: CancellationToken) {
-        let (changes, mut frozen) = (self.store.replica_changes(), Vec::new());
-        let mut ticks = interval(THAW_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            let candidates: BTreeSet<RangeId> = frozen.drain(..).chain(changes.take()).collect();
-            for handle in candidates.into_iter().filter_map(|it| self.store.replica(it)) {
-                let Some(freeze) = handle.frozen().filter(|_| handle.is_leader()) else { continue };
-                frozen.push(handle.range_id());
-                let (range, mut here) = (handle.descriptor(), self.store.replicas().into_iter());
-                if here.any(|it| is_merge_impossible(&it.descriptor(), &range, freeze.merge_id)) {
-                    self.thaw(&range, freeze).await;
+    pub fn thaw_abandoned(self, stop: CancellationToken) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (changes, mut frozen) = (self.store.replica_changes(), Vec::new());
+            let mut ticks = interval(THAW_INTERVAL);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+                let candidates: BTreeSet<RangeId> =
+                    frozen.drain(..).chain(changes.take()).collect();
+                for handle in candidates.into_iter().filter_map(|it| self.store.replica(it)) {
+                    let Some(freeze) = handle.frozen().filter(|_| handle.is_leader()) else {
+                        continue;
+                    };
+                    frozen.push(handle.range_id());
+                    let (range, mut here) =
+                        (handle.descriptor(), self.store.replicas().into_iter());
+                    if here.any(|it| is_merge_impossible(&it.descriptor(), &range, freeze.merge_id))
+                    {
+                        self.thaw(&range, freeze).await;
+                    }
                 }
             }
-        }
+        })
     }
 
     async fn thaw(&self, range: &RangeDescriptor, freeze: Freeze) {

@@ -5,7 +5,7 @@
 //! sends the addresses again.
 
 use super::AddressBook;
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_placement_client::Members;
 use rangedb_service::atomic_file::replace_json;
 use rangedb_types::NodeId;
@@ -72,7 +72,7 @@ async fn follow(
             placement: members.borrow_and_update().clone(),
         };
         let folder = folder.clone();
-        let written = catch_panic(blocking(move || write(&folder, known))).await;
+        let written = blocking(move || write(&folder, known)).catch_panic().await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
             tracing::warn!(%error, "the addresses of other nodes cannot be kept on disk");
         }

@@ -6,7 +6,7 @@
 use super::connection::error_text;
 use super::wire::hello;
 use super::{AddressBook, NodeIdentity};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
@@ -45,13 +45,15 @@ impl ReachabilityChecker {
     }
 
     /// Pings until `stop` is cancelled.
-    pub async fn run(
+    pub fn run(
         self: Arc<Self>,
         own: NodeIdentity,
         addresses: Arc<AddressBook>,
         stop: CancellationToken,
-    ) {
-        stop.run_until_cancelled(self.ping_in_rounds(own, &addresses)).await;
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            stop.run_until_cancelled(self.ping_in_rounds(own, &addresses)).await;
+        })
     }
 
     async fn ping_in_rounds(&self, own: NodeIdentity, addresses: &AddressBook) {

@@ -1,7 +1,7 @@
 //! Opens the stream to placement: finds the leader, registers the node, and persists the identity it gets.
 
 use crate::control::recovery::generation;
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_placement_client::{
     Leader, PlacementClient, PlacementError, is_misdirected, placement_client,
 };
@@ -222,7 +222,7 @@ impl PlacementConnector {
         levels: ClusterLevels,
     ) -> Result<Report, SessionError> {
         let data_dir = Arc::clone(&self.data_dir);
-        let persisted = catch_panic(blocking(move || data_dir.persist_levels(levels))).await;
+        let persisted = blocking(move || data_dir.persist_levels(levels)).catch_panic().await;
         persisted.map_err(|error| SessionError::Unreachable(error.to_string()))??;
         let target = self.data_dir.levels().cluster().target;
         Ok(Report::PersistedLevel(PersistedLevel { target: target.get().into() }))
@@ -239,10 +239,11 @@ impl PlacementConnector {
             return Ok(());
         }
         let data_dir = Arc::clone(&self.data_dir);
-        let persisted = catch_panic(blocking(move || {
+        let persisted = blocking(move || {
             data_dir.set_cluster_id(cluster_id)?;
             data_dir.set_node_id(node_id)
-        }));
+        })
+        .catch_panic();
         match persisted.await {
             Ok(persisted) => Ok(persisted?),
             Err(error) => Err(SessionError::Unreachable(error.to_string())),

@@ -1,7 +1,7 @@
 //! The newest generation of placement that this node has registered with, on disk. After a restart the node ignores
 //! members from before a recovery of placement, whose timestamps and ids would collide with those of the new ones.
 
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_service::atomic_file::replace_json;
 use std::io;
 use std::path::Path;
@@ -20,7 +20,7 @@ pub async fn store(folder: &Path, generation: u64) -> io::Result<()> {
         return Ok(());
     }
     let folder = folder.to_owned();
-    catch_panic(blocking(move || raise(&folder, generation))).await.map_err(io::Error::other)?
+    blocking(move || raise(&folder, generation)).catch_panic().await.map_err(io::Error::other)?
 }
 
 /// As [`store`], but blocks on the disk.

@@ -8,7 +8,7 @@ pub mod points;
 
 use crate::execution::state::ExecutionStates;
 use rangedb_engine::{Durability, Engine, Snapshot, WriteBatch};
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_multiraft::store::Store;
 use rangedb_multiraft::store::recovery_task::{RaftSurvey, Replacement};
 use rangedb_mvcc::TombstoneSet;
@@ -89,11 +89,11 @@ impl RecoveryExecutor {
         for range in &round.create {
             let (engine, mut batch) = (Arc::clone(&self.engine), WriteBatch::new());
             history_floor.put(&mut batch, RangeId(range.range_id));
-            catch_panic(blocking(move || engine.write(&batch, Durability::Synced))).await??;
+            blocking(move || engine.write(&batch, Durability::Synced)).catch_panic().await??;
             self.store.bootstrap(range.try_into()?).await?;
         }
         let (raft, executor) = (self.store.survey().await?, self.clone());
-        Ok(catch_panic(blocking(move || executor.survey(&raft))).await??)
+        Ok(blocking(move || executor.survey(&raft)).catch_panic().await??)
     }
 
     /// Blocks on the engine.

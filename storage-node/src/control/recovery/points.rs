@@ -6,7 +6,7 @@
 //! While only the floors of closed timestamps rise, the points stay as they are, and a small second file has the floors.
 
 use prost::Message;
-use rangedb_host::{SystemRandom, blocking, catch_panic};
+use rangedb_host::{SystemRandom, blocking};
 use rangedb_multiraft::store::{PointsSnapshot, Store};
 use rangedb_proto::internal::v1::{StoredFloors, StoredPoint, StoredPoints};
 use rangedb_service::atomic_file;
@@ -39,7 +39,7 @@ pub fn keep(
         loop {
             let is_last = tokio::time::timeout(WRITE_INTERVAL, stop.cancelled()).await.is_ok();
             let (store, files, before) = (store.clone(), files.clone(), written.take());
-            match catch_panic(blocking(move || update(&store, &files, before))).await {
+            match blocking(move || update(&store, &files, before)).catch_panic().await {
                 Ok(Ok(now)) => written = now,
                 Ok(Err(error)) => tracing::debug!(%error, "could not write the recovery points"),
                 Err(_) => {}

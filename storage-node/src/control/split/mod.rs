@@ -7,7 +7,7 @@ pub use split_point::{SplitPoint, part_sizes, split_by_size};
 use crate::execution::state::ExecutionStates;
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
-use rangedb_host::{blocking, boxed, catch_panic};
+use rangedb_host::{blocking, boxed};
 use rangedb_multiraft::store::Store;
 use rangedb_replica::command::{SplitPart, SplitPlan};
 use rangedb_types::{Epoch, RangeDescriptor, RangeId, ReplicaId};
@@ -94,7 +94,7 @@ impl Splitter {
         }
         let splitter = self.clone();
         let at = command.at;
-        let choosing = catch_panic(blocking(move || splitter.choose_keys(&range, at)));
+        let choosing = blocking(move || splitter.choose_keys(&range, at)).catch_panic();
         let (keys, sizes) = choosing.await.map_err(|error| error.to_string())??;
         let parts = keys.into_iter().zip(command.new_ids).zip(&sizes[1..]).map(
             |((key, (new_range_id, new_replica_ids)), bytes)| SplitPart {

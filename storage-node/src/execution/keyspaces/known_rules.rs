@@ -4,7 +4,7 @@
 //! Invariant: nothing else depends on the file; an unreadable file is treated as missing.
 
 use crate::execution::keyspaces::{KeyspaceRule, KeyspaceTable};
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_service::data_dir::FolderFiles;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind};
@@ -45,7 +45,7 @@ impl KnownRules {
         let files = self.files.clone();
         let write =
             move || files.replace_json(FILE, &RulesFile { format: FORMAT, keyspaces: rules });
-        let written = catch_panic(blocking(write)).await;
+        let written = blocking(write).catch_panic().await;
         if let Err(error) = written.map_err(io::Error::other).flatten() {
             tracing::warn!(%error, "the rules of key spaces cannot be kept on disk");
         }

@@ -15,7 +15,7 @@ use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
 use crate::execution::latch::{ReadKeys, Writers};
 use crate::execution::target::Target;
-use rangedb_host::fault_point;
+use rangedb_host::{boxed, fault_point};
 use rangedb_mvcc::ReadContext;
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_service::traces;
@@ -174,7 +174,7 @@ impl Reader {
                 result => answer(vec![(get.tag, result)]),
             }
         };
-        self.tasks.spawn_on(traces::follow(read), &self.runtime);
+        self.tasks.spawn_on(traces::follow(boxed(read)), &self.runtime);
     }
 
     async fn read_after_writers(&self, get: &Get, writers: Writers) -> GetResult {
@@ -220,7 +220,7 @@ impl Reader {
                 .await;
                 answer(vec![(tag, result)]);
             };
-            self.tasks.spawn_on(traces::follow(read), &self.runtime);
+            self.tasks.spawn_on(traces::follow(boxed(read)), &self.runtime);
         }
     }
 
@@ -242,7 +242,7 @@ impl Reader {
                     }
                 }
             };
-            self.tasks.spawn_on(traces::follow(read), &self.runtime);
+            self.tasks.spawn_on(traces::follow(boxed(read)), &self.runtime);
         }
     }
 }

@@ -9,7 +9,7 @@ use super::journal::DamageJournal;
 use super::majority::Agreement;
 use super::{DamageTasks, unix_time};
 use rangedb_engine::{DamagedFile, Durability, WriteBatch};
-use rangedb_host::{SystemRandom, blocking, catch_panic};
+use rangedb_host::{SystemRandom, blocking};
 use rangedb_multiraft::snapshot;
 use rangedb_multiraft::store::ReplicaStatus;
 use rangedb_mvcc::state::{DamageMark, RangeRecord as _};
@@ -155,7 +155,7 @@ impl DamageMonitor {
             return;
         }
         let (journal, folder) = (self.journal.clone(), self.node.folder.clone());
-        match catch_panic(blocking(move || journal.store(&folder))).await {
+        match blocking(move || journal.store(&folder)).catch_panic().await {
             Ok(Ok(())) => self.stored = self.journal.clone(),
             // The next check tries again. The disk monitor reports a full disk.
             failure => tracing::debug!(?failure, "could not store the journal of damage"),
@@ -251,7 +251,7 @@ impl DamageMonitor {
                 self.store_journal().await;
                 let (engine, mut batch) = (Arc::clone(&self.node.engine), WriteBatch::new());
                 DamageMark { replica_id }.put(&mut batch, range_id);
-                match catch_panic(blocking(move || engine.write(&batch, Durability::Synced))).await
+                match blocking(move || engine.write(&batch, Durability::Synced)).catch_panic().await
                 {
                     Ok(Ok(())) => self.node.restart.cancel(),
                     // The store detects a failed engine at its next write.

@@ -11,7 +11,7 @@ use crate::execution::{ExecutionStates, LocalReplicas, resolve_target};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use rangedb_engine::Engine;
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_mvcc::live_size::{LiveEntry, RangeContents, live_page};
 use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp};
 use std::collections::HashMap;
@@ -136,7 +136,7 @@ impl Evictor {
             });
             read.collect::<Vec<_>>()
         };
-        let read = catch_panic(blocking(read)).await.unwrap_or_default();
+        let read = blocking(read).catch_panic().await.unwrap_or_default();
         let mut visited = Vec::new();
         for (range_id, result) in read {
             let cursor = self.cursors.entry(range_id).or_default();

@@ -20,7 +20,7 @@ use futures::future::join_all;
 use live_sizes::{LiveSizes, MeasuredPart};
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::blocking;
 use rangedb_multiraft::store::Store;
 use rangedb_proto::coverage::coverage;
 use rangedb_types::{RangeDescriptor, Timestamp};
@@ -128,7 +128,7 @@ async fn measure(
             has_new_ranges |= keyspace.begin_measurement();
         }
         let (sizes, all) = (Arc::clone(sizes), keyspaces.to_vec());
-        catch_panic(blocking(move || sizes.lock().update(&all, has_new_ranges))).await.ok()?;
+        blocking(move || sizes.lock().update(&all, has_new_ranges)).catch_panic().await.ok()?;
     }
     let is_lru = |keyspace: &&Arc<Keyspace>| keyspace.rule.eviction == Eviction::Lru;
     let slots_max = SLOTS_TOTAL_MAX / keyspaces.iter().filter(is_lru).count().max(1);

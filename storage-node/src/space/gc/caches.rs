@@ -8,7 +8,7 @@ use super::{GarbageCollector, Policy, Visit};
 use crate::execution::keyspaces::{Keyspace, metrics};
 use parking_lot::Mutex;
 use rangedb_engine::DiskUsage;
-use rangedb_host::{Tasks, blocking, catch_panic};
+use rangedb_host::{Tasks, blocking};
 use rangedb_multiraft::store::{ReplicaHandle, Store};
 use rangedb_proto::internal::v1::SafePointResponse;
 use rangedb_raft_log::RaftLogSettings;
@@ -149,7 +149,7 @@ impl CacheDisk {
         if !caches.is_empty() {
             let (this, is_held) = (Arc::clone(&self), self.is_held.load(Ordering::Relaxed));
             let work = move || measure(&this.collector, &caches, this.raft_log_bytes, is_held);
-            replicas = catch_panic(blocking(work)).await.unwrap_or_default();
+            replicas = blocking(work).catch_panic().await.unwrap_or_default();
         }
         let file_bytes: u64 = replicas.iter().map(|replica| replica.file_bytes).sum();
         metrics::CACHE_DISK_BYTES.set(i64::try_from(file_bytes).unwrap_or(i64::MAX));
@@ -172,7 +172,7 @@ impl CacheDisk {
                 if spaces.iter().any(|space| space.needs_flush()) { engine.flush() } else { Ok(()) }
             };
             is_limited = bytes_max.is_some();
-            if let Ok(Err(error)) = catch_panic(blocking(limit)).await {
+            if let Ok(Err(error)) = blocking(limit).catch_panic().await {
                 tracing::debug!(%error, "could not limit the disk space of the engine");
                 is_limited = true;
             }
@@ -196,7 +196,7 @@ impl CacheDisk {
             let bounds = rangedb_mvcc::bounds(&replica.handle.descriptor().span);
             let (engine, begun) = (Arc::clone(&self.collector.engine), Instant::now());
             let compact = move || engine.compact(&bounds.lower, &bounds.upper);
-            if let Ok(Err(error)) = catch_panic(blocking(compact)).await {
+            if let Ok(Err(error)) = blocking(compact).catch_panic().await {
                 tracing::debug!(%error, "could not compact a range");
             }
             turn += 1;

@@ -5,7 +5,7 @@ use crate::execution::latch::{Latch, Latches, Mode, Scope};
 use crate::execution::state::ExecutionState;
 use crate::execution::txn::mark_latch;
 use rangedb_engine::{Engine, Family};
-use rangedb_host::{Panicked, blocking, catch_panic, detached};
+use rangedb_host::{Panicked, blocking, detached};
 use rangedb_multiraft::store::{Leadership, ProposeError, ReplicaHandle};
 use rangedb_mvcc::gc::{GarbagePage, GcLimits, find_garbage, obsolete_tombstones, remaining_span};
 use rangedb_mvcc::key::{decode_key, split_version};
@@ -147,7 +147,7 @@ impl Pass<'_> {
     pub(super) async fn load_counts(&self) -> Option<GcCounts> {
         let (engine, range_id) = (Arc::clone(self.engine), self.handle.range_id());
         let load = move || GcCounts::load(&*engine.snapshot(), range_id);
-        catch_panic(blocking(load)).await.ok()?.ok()?
+        blocking(load).catch_panic().await.ok()?.ok()?
     }
 
     /// Replicates the counts of a pass. Needs feature level 3.

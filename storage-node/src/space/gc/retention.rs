@@ -5,7 +5,7 @@ use super::last_pass::{DOUBT_DELAYS, LastPass, NextPass, RangeProgress, Wait};
 use super::pass::{Pass, PassError};
 use super::schedule::Schedule;
 use super::{GarbageCollector, Policy, Visit};
-use rangedb_host::{SystemRandom, blocking, catch_panic};
+use rangedb_host::{SystemRandom, blocking};
 use rangedb_multiraft::store::{ReplicaChanges, Store};
 use rangedb_proto::internal::v1::SafePointResponse;
 use rangedb_types::{FeatureLevel, Random as _, RangeId, Span, Timestamp};
@@ -61,7 +61,7 @@ impl RetentionPolicy {
         }
         self.flushed_bytes = self.freed_bytes;
         let engine = Arc::clone(&self.node.engine);
-        let flushed = catch_panic(blocking(move || engine.flush())).await;
+        let flushed = blocking(move || engine.flush()).catch_panic().await;
         if let Ok(Err(error)) = flushed {
             tracing::warn!(%error, "could not flush the engine");
         }

@@ -36,6 +36,7 @@ use super::write::{Write, WriteOp};
 use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
 use crate::errors::Failure;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use rangedb_host::{boxed, fault_point};
 use rangedb_proto::internal::v1::WriteIdentity;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
@@ -71,15 +72,19 @@ pub(super) async fn commit_batch(
 ///
 /// `writes` must be sorted by key, without duplicates, and not empty. After `WriteConflict`, `KeyLocked` or `Aborted`
 /// the caller may read and try again.
-pub async fn commit_at_snapshot(
+pub fn commit_at_snapshot(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
     writes: Vec<Write>,
     deadline: Instant,
-) -> Result<Timestamp, Failure> {
-    let committer =
-        Committer { snapshot: id, ..Committer::blind(dispatcher, id, Arc::new(writes), deadline) };
-    committer.run().await
+) -> BoxFuture<'_, Result<Timestamp, Failure>> {
+    Box::pin(async move {
+        let committer = Committer {
+            snapshot: id,
+            ..Committer::blind(dispatcher, id, Arc::new(writes), deadline)
+        };
+        committer.run().await
+    })
 }
 
 /// As [`commit_at_snapshot`], but serializable over `reads`, and at an aligned timestamp that no other commit has.
@@ -87,45 +92,52 @@ pub async fn commit_at_snapshot(
 ///
 /// In all three protocols, the timestamp is fetched for this transaction alone: by the leader for a one-phase commit,
 /// by one of the leaders for the prewrites of an async commit, which no reader pushes, and here for a two-phase commit.
-pub async fn commit_aligned(
+pub fn commit_aligned(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
     mut writes: Vec<Write>,
     reads: ReadSet,
     deadline: Instant,
-) -> Result<Timestamp, Failure> {
-    let reads = reads.without_written(&mut writes);
-    let committer = Committer {
-        snapshot: id,
-        // The lifetime of intents counts from the start timestamp `id`, so add the time that has passed since.
-        lifetime: dispatcher.timestamps.latest_seen().since(id) + INTENT_LIFETIME,
-        reads: (!reads.is_empty()).then(|| Arc::new(reads)),
-        is_aligned: true,
-        ..Committer::blind(dispatcher, id, Arc::new(writes), deadline)
-    };
-    committer.run().await
+) -> BoxFuture<'_, Result<Timestamp, Failure>> {
+    Box::pin(async move {
+        let reads = reads.without_written(&mut writes);
+        let committer = Committer {
+            snapshot: id,
+            // The lifetime of intents counts from the start timestamp `id`, so add the time that has passed since.
+            lifetime: dispatcher.timestamps.latest_seen().since(id) + INTENT_LIFETIME,
+            reads: (!reads.is_empty()).then(|| Arc::new(reads)),
+            is_aligned: true,
+            ..Committer::blind(dispatcher, id, Arc::new(writes), deadline)
+        };
+        committer.run().await
+    })
 }
 
 /// Deletes every key of a span that lies in several ranges, atomically. Makes a single attempt.
 /// After `OutcomeUnknown` the deletion may have been applied; after any other failure it was not.
-pub async fn delete_span(
+pub fn delete_span(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
     span: Span<Bytes>,
     identity: WriteIdentity,
     deadline: Instant,
-) -> Result<Timestamp, Failure> {
-    // The start of the span serves as the transaction's primary. An empty start is not a valid key, so the smallest
-    // valid key replaces it.
-    let key = if span.start.is_empty() { Bytes::from_static(&[0]) } else { span.start.clone() };
-    let writes = Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]);
-    let committer = Committer {
-        deletion: Some(Arc::new(SpanDeletion { spans: vec![span], identity: identity.clone() })),
-        ..Committer::blind(dispatcher, id, writes, deadline)
-    };
-    committer.two_phase().await.map_err(|failure| match failure {
-        Failure::TransactionOutcomeUnknown { .. } => Failure::outcome_unknown(identity),
-        failure => failure,
+) -> BoxFuture<'_, Result<Timestamp, Failure>> {
+    Box::pin(async move {
+        // The start of the span serves as the transaction's primary. An empty start is not a valid key, so the smallest
+        // valid key replaces it.
+        let key = if span.start.is_empty() { Bytes::from_static(&[0]) } else { span.start.clone() };
+        let writes = Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]);
+        let committer = Committer {
+            deletion: Some(Arc::new(SpanDeletion {
+                spans: vec![span],
+                identity: identity.clone(),
+            })),
+            ..Committer::blind(dispatcher, id, writes, deadline)
+        };
+        committer.two_phase().await.map_err(|failure| match failure {
+            Failure::TransactionOutcomeUnknown { .. } => Failure::outcome_unknown(identity),
+            failure => failure,
+        })
     })
 }
 
@@ -150,16 +162,18 @@ pub struct CommitInput {
 
 /// Commits an optimistic transaction. `now` is the estimated time of the oracle.
 /// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
-pub async fn commit(
-    dispatcher: &Arc<Dispatcher>,
-    token: &Token,
+pub fn commit<'a>(
+    dispatcher: &'a Arc<Dispatcher>,
+    token: &'a Token,
     now: Timestamp,
     input: CommitInput,
     deadline: Instant,
-) -> Result<Timestamp, Failure> {
-    let committer = Committer::new(dispatcher, token, now, input, deadline);
-    let done = committer.run().await;
-    committer.final_result(done).await
+) -> BoxFuture<'a, Result<Timestamp, Failure>> {
+    Box::pin(async move {
+        let committer = Committer::new(dispatcher, token, now, input, deadline);
+        let done = committer.run().await;
+        committer.final_result(done).await
+    })
 }
 
 /// Commits in two phases regardless of the size. The model checker has too few keys to reach that protocol by size.

@@ -5,6 +5,7 @@ use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use crate::transaction::write::Write;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::{WriteIdentity, transaction_step};
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
@@ -23,25 +24,27 @@ pub trait StepHooks: Send + Sync {
 
 /// As [`super::commit_at_snapshot`], but the commit is not paced and does not yield to younger transactions. It also
 /// deletes the disjoint `spans`, as the request `identity`.
-pub async fn commit_urgent(
+pub fn commit_urgent(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
     writes: Vec<Write>,
     (spans, identity): (Vec<Span<Bytes>>, WriteIdentity),
     hooks: Arc<dyn StepHooks>,
     deadline: Instant,
-) -> Result<Timestamp, Failure> {
-    let committer = Committer {
-        snapshot: id,
-        lifetime: dispatcher.timestamps.latest_seen().since(id) + INTENT_LIFETIME,
-        deletion: (!spans.is_empty()).then(|| Arc::new(SpanDeletion { spans, identity })),
-        is_urgent: true,
-        hooks: Some(hooks),
-        ..Committer::blind(dispatcher, id, Arc::new(writes), deadline)
-    };
-    if committer.deletion.is_some() {
-        Box::pin(committer.two_phase()).await
-    } else {
-        Box::pin(committer.run()).await
-    }
+) -> BoxFuture<'_, Result<Timestamp, Failure>> {
+    Box::pin(async move {
+        let committer = Committer {
+            snapshot: id,
+            lifetime: dispatcher.timestamps.latest_seen().since(id) + INTENT_LIFETIME,
+            deletion: (!spans.is_empty()).then(|| Arc::new(SpanDeletion { spans, identity })),
+            is_urgent: true,
+            hooks: Some(hooks),
+            ..Committer::blind(dispatcher, id, Arc::new(writes), deadline)
+        };
+        if committer.deletion.is_some() {
+            Box::pin(committer.two_phase()).await
+        } else {
+            Box::pin(committer.run()).await
+        }
+    })
 }

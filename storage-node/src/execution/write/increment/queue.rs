@@ -11,6 +11,7 @@ use crate::execution::write::writer::Writer;
 use crate::execution::write_path::{Latched, PROPOSAL_TIMED_OUT};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rangedb_host::boxed;
 use rangedb_service::traces;
 use rangedb_types::{RangeId, ReplicaId};
 use std::collections::HashMap;
@@ -113,7 +114,7 @@ impl Incrementer {
         drop((joined, open));
         if let Some((latch, target)) = latch {
             let round = Arc::clone(self).run_round(key, Arc::clone(&members), target, latch);
-            self.tasks.spawn(traces::follow(round));
+            self.tasks.spawn(traces::follow(boxed(round)));
         }
         Ok(Place { members, at, result })
     }
