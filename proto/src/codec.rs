@@ -126,11 +126,13 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
 }
 
 /// Grows the buffer once, so that a large message is not copied again.
+#[inline]
 pub(crate) fn encode(message: &impl Message, buffer: &mut EncodeBuf<'_>) {
     buffer.reserve(message.encoded_len());
     message.encode_raw(buffer);
 }
 
+#[inline]
 pub(crate) fn decode<U: Name + Default>(encoded: Bytes) -> Result<U, Status> {
     #[inline(never)]
     fn malformed(error: DecodeError) -> Status {

@@ -42,7 +42,7 @@ pub use security::{
 #[cfg(feature = "server")]
 pub use server::{serve, serve_port};
 #[cfg(feature = "server")]
-pub use services::{PortService, parse_timeout};
+pub use services::{AnyService, PortService, add_services, parse_timeout};
 #[cfg(feature = "server")]
 pub use turn::Behind;
 

@@ -2,11 +2,15 @@
 
 use futures::future::{BoxFuture, FutureExt as _};
 use hyper::{Request, Response};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
+use tonic::body::Body as GrpcBody;
+use tonic::server::NamedService;
 use tonic::service::{AxumBody as Body, Routes};
-use tower::Service as _;
+use tower::util::BoxCloneSyncService;
+use tower::{Service, ServiceExt as _};
 
 /// Answers the requests of a port. Each has the [`ConnectionInfo`](crate::ConnectionInfo) in its extensions.
 pub trait PortService: Send + Sync {
@@ -36,6 +40,34 @@ impl PortService for Routes {
             Err(_elapsed) => Status::cancelled("Timeout expired").into_http(),
         }))
     }
+}
+
+/// A gRPC service without its type. `Routes::add_service` compiles some 100 functions of axum for each type, and this
+/// allocates a little more for each call.
+pub struct AnyService(
+    &'static str,
+    BoxCloneSyncService<Request<GrpcBody>, Response<GrpcBody>, Infallible>,
+);
+
+impl<S> From<S> for AnyService
+where
+    S: Service<Request<GrpcBody>, Response = Response<GrpcBody>, Error = Infallible>,
+    S: NamedService + Clone + Send + Sync + 'static,
+    S::Future: Send + 'static,
+{
+    fn from(service: S) -> Self {
+        Self(S::NAME, BoxCloneSyncService::new(service))
+    }
+}
+
+/// Adds services that are not on the path of a request.
+pub fn add_services(routes: Routes, services: Vec<AnyService>) -> Routes {
+    let mut router = routes.into_axum_router();
+    for AnyService(name, service) in services {
+        let service = service.map_request(|request: Request<Body>| request.map(GrpcBody::new));
+        router = router.route_service(&format!("/{name}/{{*rest}}"), service);
+    }
+    router.into()
 }
 
 /// Parses `grpc-timeout`: at most eight digits and a unit (gRPC over HTTP/2, "Timeout").

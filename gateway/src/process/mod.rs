@@ -251,20 +251,21 @@ async fn start_server(
         ),
         memory: memory.clone(),
     };
-    let services = TonicRoutes::default()
-        .add_service(
-            TransactionsServer::from_arc(transactions).max_decoding_message_size(MESSAGE_BYTES_MAX),
-        )
-        .add_service(QueriesServer::new(QueryService::new(Arc::clone(&key_value))))
-        .add_service(AdminServer::from_arc(Arc::clone(&rest.admin)))
-        .add_service(AuthServer::from_arc(Arc::clone(&users)))
-        .add_service(BackupsServer::new(BackupsService(Jobs(jobs.clone()))))
-        .add_service(ReplicationServer::new(replication.clone()))
-        .add_service(ReplicationSourceServer::new(replication))
-        .add_service(health_service.clone())
-        .add_service(diagnostics)
-        .add_service(reflection()?.build_v1().map_err(StartError::Reflection)?)
-        .add_service(reflection()?.build_v1alpha().map_err(StartError::Reflection)?);
+    let transactions =
+        TransactionsServer::from_arc(transactions).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let services = vec![
+        QueriesServer::new(QueryService::new(Arc::clone(&key_value))).into(),
+        AdminServer::from_arc(Arc::clone(&rest.admin)).into(),
+        AuthServer::from_arc(Arc::clone(&users)).into(),
+        BackupsServer::new(BackupsService(Jobs(jobs.clone()))).into(),
+        ReplicationServer::new(replication.clone()).into(),
+        ReplicationSourceServer::new(replication).into(),
+        health_service.clone().into(),
+        diagnostics.into(),
+        reflection()?.build_v1().map_err(StartError::Reflection)?.into(),
+        reflection()?.build_v1alpha().map_err(StartError::Reflection)?.into(),
+    ];
+    let services = grpc::add_services(TonicRoutes::new(transactions), services);
 
     let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory.clone()), &dispatcher);
     let services = Arc::new(GrpcRouter::new(entrance.clone(), key_value, services));

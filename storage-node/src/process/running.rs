@@ -117,7 +117,8 @@ pub(super) async fn start_parts(
     readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
     let [grpc_stop, heartbeat_stop] = std::array::from_fn(|_| CancellationToken::new());
     let direct = offer_data(context, parts.connections.identity, &dispatcher);
-    let services = parts.services(context, dispatcher, &grpc_stop).add_service(health_service);
+    let services = parts.services(context, dispatcher, &grpc_stop);
+    let services = grpc::add_services(services, vec![health_service.into()]);
     let (security, stop) = (context.security.clone(), grpc_stop.clone());
     let grpc =
         Some(tokio::spawn(boxed(port.serve(ProcessKind::StorageNode, services, security, stop))));
@@ -251,11 +252,11 @@ impl SharedParts {
             Inspector::with_keys(address, &context.settings, context.health.clone(), keys);
         let conflicts = Arc::clone(&self.states.conflicts);
         let guarded = context.folder_check.guard(Routes::new(node).add_service(raft));
-        guarded.add_service(context.folder_check.grpc_service()).add_service(inspection::server(
-            inspector,
-            conflicts,
-            identity.destination(),
-        ))
+        let inspection = inspection::server(inspector, conflicts, identity.destination());
+        grpc::add_services(
+            guarded,
+            vec![context.folder_check.grpc_service().into(), inspection.into()],
+        )
     }
 
     fn heartbeat(

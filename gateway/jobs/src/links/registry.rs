@@ -7,8 +7,8 @@ use rangedb_jobs::links::{Change, Credentials, Records};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::v1::{Eviction, Keyspace};
 use rangedb_types::Span;
-use serde::de::DeserializeOwned;
 use std::ops::Deref;
+use std::str::FromStr;
 
 /// The cluster as links and exports see it.
 #[derive(Clone)]
@@ -32,10 +32,10 @@ pub(super) struct Stored {
     pub credentials: Credentials,
 }
 
-fn decode<T: DeserializeOwned>(json: &str) -> Result<T, Failure> {
+fn decode<T: FromStr>(json: &str) -> Result<T, Failure> {
     // Without the error of the parser, which may quote credentials.
     let message = "a record of replication cannot be read";
-    serde_json::from_str(json).map_err(|_| Failure::Internal { message: message.to_owned() })
+    json.parse().map_err(|_| Failure::Internal { message: message.to_owned() })
 }
 
 impl Stored {

@@ -53,9 +53,9 @@ impl Listing {
     }
 }
 
-pub fn decode<T: serde::de::DeserializeOwned>(json: &str) -> Result<T, Failure> {
+pub fn decode<T: std::str::FromStr<Err = serde_json::Error>>(json: &str) -> Result<T, Failure> {
     let unknown = |error| Failure::Internal { message: format!("a job cannot be read: {error}") };
-    serde_json::from_str(json).map_err(unknown)
+    json.parse().map_err(unknown)
 }
 
 impl LocalCluster {
