@@ -60,7 +60,7 @@ where
     }
 }
 
-/// Adds services that are not on the path of a request.
+/// Adds services that are not on the path of a get, a put or a transaction.
 pub fn add_services(routes: Routes, services: Vec<AnyService>) -> Routes {
     let mut router = routes.into_axum_router();
     for AnyService(name, service) in services {

@@ -2,47 +2,57 @@
 //! with [`BoundedCodec`](crate::codec::BoundedCodec), but far less is compiled:
 //!
 //! * tonic is generic over the messages of a call, and takes some 300 functions for each side of each method. So calls
-//!   share one instance, which sends a boxed message and receives bytes. Neither is copied. Only a side that receives
-//!   or a client that sends a stream has its own instance.
-//! * prost is generic over its buffer, so each crate would compile the encoders and decoders that it uses. [`Encode`]
-//!   and [`Decode`] are compiled here, once.
+//!   share one instance, which carries boxed messages. Only clients of streaming methods, and servers that receive a
+//!   stream, have their own.
+//! * prost is generic over its buffer, so each crate would compile the encoders and decoders that it uses. Those behind
+//!   `Wire` are compiled here, once.
 //! * The traits of the servers have native `async fn`. With `#[async_trait]` the compiler proves again for each method
 //!   that all futures below it are `Send`. The traits in [`crate::v1`] remain tonic's, because programs implement them.
 
 pub(crate) mod client;
 #[cfg(feature = "server")]
 pub mod server;
-#[cfg(all(test, feature = "server"))]
+#[cfg(test)]
+#[cfg(feature = "server")]
 mod tests;
 
 use crate::codec::buffer_settings;
 use bytes::{Buf as _, Bytes};
-use std::marker::PhantomData;
+use std::any::Any;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-pub(crate) trait Encode: Send + Sync + 'static {
+/// A request or a response.
+pub(crate) trait Wire: Any + Send + Sync {
     fn encode_to(&self, buffer: &mut EncodeBuf<'_>);
+
+    fn decode_from(encoded: Bytes) -> Result<AnyMessage, Status>
+    where
+        Self: Sized;
+
+    /// Takes what `decode_from` of the same type has returned.
+    fn restore(decoded: AnyMessage) -> Self
+    where
+        Self: Sized;
 }
 
-pub(crate) trait Decode: Sized + Send + 'static {
-    fn decode_from(encoded: Bytes) -> Result<Self, Status>;
-}
-
-/// Implements both traits for a request or a response.
 macro_rules! message {
     ($message:ty) => {
-        impl Encode for $message {
+        impl Wire for $message {
             #[inline(never)]
             fn encode_to(&self, buffer: &mut EncodeBuf<'_>) {
                 crate::codec::encode(self, buffer);
             }
-        }
 
-        impl Decode for $message {
             #[inline(never)]
-            fn decode_from(encoded: Bytes) -> Result<Self, Status> {
-                crate::codec::decode(encoded)
+            fn decode_from(encoded: Bytes) -> Result<AnyMessage, Status> {
+                Ok(erase(crate::codec::decode::<Self>(encoded)?))
+            }
+
+            #[inline(never)]
+            fn restore(decoded: AnyMessage) -> Self {
+                let decoded: Box<dyn Any> = decoded.0;
+                *decoded.downcast().expect("a message is restored as the type that was decoded")
             }
         }
     };
@@ -51,56 +61,58 @@ macro_rules! message {
 include!(concat!(env!("OUT_DIR"), "/messages.rs"));
 
 /// Not an alias: the compiler cannot prove that tonic's futures are `Send` if one of their parameters is a `dyn`.
-struct AnyMessage(Box<dyn Encode>);
+pub(crate) struct AnyMessage(Box<dyn Wire>);
 
-fn erase(message: impl Encode) -> AnyMessage {
+fn erase(message: impl Wire) -> AnyMessage {
     AnyMessage(Box::new(message))
 }
 
-impl Encode for AnyMessage {
-    fn encode_to(&self, buffer: &mut EncodeBuf<'_>) {
-        self.0.encode_to(buffer);
-    }
-}
-
-impl Decode for Bytes {
-    fn decode_from(encoded: Bytes) -> Result<Self, Status> {
-        Ok(encoded)
-    }
-}
-
 /// Sends `E` and receives `D`.
-pub(crate) struct StubCodec<E, D>(PhantomData<(E, D)>);
+pub(crate) struct StubCodec<E, D> {
+    encoder: StubEncoder<E>,
+    decoder: StubDecoder<D>,
+}
 
-type SharedCodec = StubCodec<AnyMessage, Bytes>;
+type Decode = fn(Bytes) -> Result<AnyMessage, Status>;
 
-impl<E, D> Default for StubCodec<E, D> {
-    fn default() -> Self {
-        Self(PhantomData)
+/// The codec of the shared instance.
+fn shared_codec(decode: Decode) -> StubCodec<AnyMessage, AnyMessage> {
+    StubCodec {
+        encoder: StubEncoder(|message: &AnyMessage, buffer| message.0.encode_to(buffer)),
+        decoder: StubDecoder { decode, restore: |message| message },
     }
 }
 
-impl<E: Encode, D: Decode> Codec for StubCodec<E, D> {
+impl<E: Wire, D: Wire> Default for StubCodec<E, D> {
+    fn default() -> Self {
+        let decoder = StubDecoder { decode: D::decode_from, restore: D::restore };
+        Self { encoder: StubEncoder(E::encode_to), decoder }
+    }
+}
+
+impl<E: Send + 'static, D: Send + 'static> Codec for StubCodec<E, D> {
     type Encode = E;
     type Decode = D;
-    type Encoder = StubCodec<E, ()>;
-    type Decoder = StubCodec<(), D>;
+    type Encoder = StubEncoder<E>;
+    type Decoder = StubDecoder<D>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        StubCodec(PhantomData)
+        StubEncoder(self.encoder.0)
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        StubCodec(PhantomData)
+        StubDecoder { ..self.decoder }
     }
 }
 
-impl<E: Encode> Encoder for StubCodec<E, ()> {
+pub(crate) struct StubEncoder<E>(fn(&E, &mut EncodeBuf<'_>));
+
+impl<E> Encoder for StubEncoder<E> {
     type Item = E;
     type Error = Status;
 
     fn encode(&mut self, message: E, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        message.encode_to(buffer);
+        (self.0)(&message, buffer);
         Ok(())
     }
 
@@ -109,12 +121,18 @@ impl<E: Encode> Encoder for StubCodec<E, ()> {
     }
 }
 
-impl<D: Decode> Decoder for StubCodec<(), D> {
+pub(crate) struct StubDecoder<D> {
+    decode: Decode,
+    restore: fn(AnyMessage) -> D,
+}
+
+impl<D> Decoder for StubDecoder<D> {
     type Item = D;
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<D>, Status> {
-        D::decode_from(buffer.copy_to_bytes(buffer.remaining())).map(Some)
+        let decoded = (self.decode)(buffer.copy_to_bytes(buffer.remaining()))?;
+        Ok(Some((self.restore)(decoded)))
     }
 
     fn buffer_settings(&self) -> BufferSettings {

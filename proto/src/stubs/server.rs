@@ -1,6 +1,6 @@
 //! The server of a generated service.
 
-use super::{AnyMessage, Decode, Encode, SharedCodec, StubCodec, erase};
+use super::{AnyMessage, Decode, StubCodec, Wire, erase, shared_codec};
 use bytes::Bytes;
 use std::convert::Infallible;
 use std::marker::PhantomData;
@@ -15,7 +15,7 @@ use tonic::server::{Grpc, NamedService};
 use tonic::{Request, Response, Status, Streaming};
 
 pub type Served = BoxFuture<http::Response<Body>, Infallible>;
-type Handler<R> = Box<dyn FnOnce(Request<Bytes>) -> BoxFuture<Response<R>, Status> + Send>;
+type Handler<R> = Box<dyn FnOnce(Request<AnyMessage>) -> BoxFuture<Response<R>, Status> + Send>;
 type AnyStream = Pin<Box<dyn Stream<Item = Result<AnyMessage, Status>> + Send>>;
 
 /// The future of a method.
@@ -127,19 +127,19 @@ impl<B: RequestBody> Call<B> {
         Box::pin(async { Ok(Status::unimplemented("").into_http()) })
     }
 
-    pub(crate) fn unary<Q: Decode, R: Encode, A: Answer<R>>(
+    pub(crate) fn unary<Q: Wire, R: Wire, A: Answer<R>>(
         self,
         method: impl FnOnce(Request<Q>) -> A + Send + 'static,
     ) -> Served {
-        self.shared_unary(handler(method, erase))
+        self.shared_unary(Q::decode_from, handler(method, erase))
     }
 
-    fn shared_unary(self, handler: Handler<AnyMessage>) -> Served {
-        let mut grpc = self.limits.grpc(SharedCodec::default());
+    fn shared_unary(self, decode: Decode, handler: Handler<AnyMessage>) -> Served {
+        let mut grpc = self.limits.grpc(shared_codec(decode));
         Box::pin(async move { Ok(grpc.unary(Once(Some(handler)), self.request).await) })
     }
 
-    pub(crate) fn server_streaming<Q: Decode, R: Encode, S, A: Answer<S>>(
+    pub(crate) fn server_streaming<Q: Wire, R: Wire, S, A: Answer<S>>(
         self,
         method: impl FnOnce(Request<Q>) -> A + Send + 'static,
     ) -> Served
@@ -147,15 +147,15 @@ impl<B: RequestBody> Call<B> {
         S: Stream<Item = Result<R, Status>> + Send + 'static,
     {
         let erase_all = |messages: S| Box::pin(messages.map(|it| it.map(erase))) as AnyStream;
-        self.shared_server_streaming(handler(method, erase_all))
+        self.shared_server_streaming(Q::decode_from, handler(method, erase_all))
     }
 
-    fn shared_server_streaming(self, handler: Handler<AnyStream>) -> Served {
-        let mut grpc = self.limits.grpc(SharedCodec::default());
+    fn shared_server_streaming(self, decode: Decode, handler: Handler<AnyStream>) -> Served {
+        let mut grpc = self.limits.grpc(shared_codec(decode));
         Box::pin(async move { Ok(grpc.server_streaming(Once(Some(handler)), self.request).await) })
     }
 
-    pub(crate) fn client_streaming<Q: Decode, R: Encode, A: Answer<R>>(
+    pub(crate) fn client_streaming<Q: Wire, R: Wire, A: Answer<R>>(
         self,
         method: impl FnOnce(Request<Streaming<Q>>) -> A + Send + 'static,
     ) -> Served {
@@ -164,7 +164,7 @@ impl<B: RequestBody> Call<B> {
         Box::pin(async move { Ok(grpc.client_streaming(handler, self.request).await) })
     }
 
-    pub(crate) fn streaming<Q: Decode, R: Encode, S, A: Answer<S>>(
+    pub(crate) fn streaming<Q: Wire, R: Wire, S, A: Answer<S>>(
         self,
         method: impl FnOnce(Request<Streaming<Q>>) -> A + Send + 'static,
     ) -> Served
@@ -176,19 +176,16 @@ impl<B: RequestBody> Call<B> {
     }
 }
 
-/// Decodes the request of a method, and erases the type of its response.
-fn handler<Q: Decode, R: 'static, E: 'static, A: Answer<R>>(
+/// Restores the type of a method's request, and erases that of its response.
+fn handler<Q: Wire, R: 'static, E: 'static, A: Answer<R>>(
     method: impl FnOnce(Request<Q>) -> A + Send + 'static,
     erase: fn(R) -> E,
 ) -> Handler<E> {
     Box::new(move |request| {
         Box::pin(async move {
-            let (metadata, extensions, encoded) = request.into_parts();
-            // Each `?` would be two more functions for each method.
-            let request = match Q::decode_from(encoded) {
-                Ok(message) => Request::from_parts(metadata, extensions, message),
-                Err(status) => return Err(status),
-            };
+            let (metadata, extensions, message) = request.into_parts();
+            let request = Request::from_parts(metadata, extensions, Q::restore(message));
+            // A `?` would be two more functions for each method.
             match method(request).await {
                 Ok(response) => Ok(response.map(erase)),
                 Err(status) => Err(status),

@@ -1,5 +1,5 @@
 use super::server::{Call, RequestBody, Router, Served, Server};
-use super::{Encode, StubCodec};
+use super::{StubCodec, StubEncoder};
 use crate::codec::BoundedCodec;
 use crate::v1::admin_client::AdminClient;
 use crate::v1::{ListNodesRequest, SplitAtKeysRequest};
@@ -8,9 +8,8 @@ use futures::executor::block_on;
 use prost::Message as _;
 use std::sync::Arc;
 use tonic::client::Grpc;
-use tonic::codec::EncodeBuf;
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::codegen::tokio_stream::once;
+use tonic::codegen::tokio_stream::{iter, once};
 use tonic::{Code, GrpcMethod, Request, Response, Status, Streaming};
 
 const UNARY: &str = "/test/Unary";
@@ -19,10 +18,10 @@ const PATHS: [&str; 4] =
 
 type Keys = SplitAtKeysRequest;
 
-impl Encode for Vec<u8> {
-    fn encode_to(&self, buffer: &mut EncodeBuf<'_>) {
-        buffer.put_slice(self);
-    }
+/// Sends bytes as they are.
+fn raw_codec() -> StubCodec<Vec<u8>, Keys> {
+    let decoder = StubCodec::<Keys, Keys>::default().decoder;
+    StubCodec { encoder: StubEncoder(|bytes: &Vec<u8>, buffer| buffer.put_slice(bytes)), decoder }
 }
 
 /// Returns the message and the metadata of a request.
@@ -93,13 +92,20 @@ fn every_kind_of_call_refuses_long_lists_and_large_or_malformed_messages() {
     for (server, message, code) in cases {
         let mut grpc = Grpc::new(server);
         for path in PATHS {
-            let (request, codec) =
-                (Request::new(message.clone()), StubCodec::<_, Bytes>::default());
+            let (request, codec) = (Request::new(message.clone()), raw_codec());
             let refusal =
                 block_on(grpc.unary(request, PathAndQuery::from_static(path), codec)).unwrap_err();
             assert_eq!(refusal.code(), code, "{path}: {refusal}");
         }
     }
+}
+
+#[test]
+fn a_malformed_second_message_fails_a_unary_call() {
+    let messages = Request::new(iter([keys(1, 1).encode_to_vec(), vec![0xff; 3]]));
+    let mut grpc = Grpc::new(server());
+    let called = grpc.client_streaming(messages, PathAndQuery::from_static(UNARY), raw_codec());
+    assert_eq!(block_on(called).unwrap_err().code(), Code::Internal);
 }
 
 #[test]

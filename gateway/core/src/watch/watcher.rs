@@ -203,6 +203,7 @@ impl Watcher {
 
     /// The next response, and the memory that is reserved for it so far. Waits until there is one.
     /// Fails with `WatchTooSlow`, or with `VersionTooOld` after a very long interruption.
+    #[expect(clippy::should_implement_trait, reason = "it returns a future")]
     pub fn next(&mut self) -> BoxFuture<'_, Result<(WatchResponse, CallReservation), Failure>> {
         Box::pin(async move {
             let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);

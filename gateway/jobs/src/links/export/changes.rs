@@ -2,7 +2,6 @@
 
 use super::ExportCall;
 use crate::links::error::LinkError;
-use futures::FutureExt as _;
 use rangedb_gateway_core::dispatch::ReadPolicy;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::watch::{HistoryFilter, HistoryReader};
@@ -77,7 +76,7 @@ impl ChangeReader {
         }
         let spans = &self.call.stored.replicated_spans(&self.call.export.prefix, b"");
         let filter = HistoryFilter { spans, previous_values: false, policy: ReadPolicy::Leader };
-        let changes = match self.history.advance(self.until, filter).boxed().await {
+        let changes = match self.history.advance(self.until, filter).await {
             Ok(changes) => changes,
             Err(failure) => {
                 let has_lasted = self.failing_since.get_or_insert(began).elapsed() >= OUTAGE_MAX;
