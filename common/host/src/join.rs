@@ -47,6 +47,7 @@ mod tests {
     async fn futures_run_together_and_results_keep_their_order() {
         let began = Instant::now();
         let wait = |seconds| async move {
+            // tidy: the clock is paused.
             sleep(Duration::from_secs(seconds)).await;
             began.elapsed().as_secs()
         };
