@@ -4,6 +4,7 @@
 //! count if they end within the measured time, or fail after it.
 
 use super::measured::{Measured, Recorder};
+use super::target::Answer;
 use super::workload::{Caller, Workload};
 use super::{LoadArguments, cpu, open_loop};
 use crate::support::exit::{Exit, Failure};
@@ -120,6 +121,7 @@ async fn write_keys(workload: &Arc<Workload>) -> Result<(), Failure> {
         writers.spawn(boxed(write_share(number, Arc::clone(workload))));
     }
     while let Some(result) = writers.join_next().await {
+        let result = result.map(|written| written.map_err(|error| error.message));
         result.unwrap_or_else(|error| Err(error.to_string())).map_err(|why| {
             let message = format!("could not write the keys for the benchmark: {why}");
             Failure::new(Exit::Unavailable, message)
@@ -128,10 +130,10 @@ async fn write_keys(workload: &Arc<Workload>) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn write_share(number: usize, workload: Arc<Workload>) -> Result<(), String> {
+async fn write_share(number: usize, workload: Arc<Workload>) -> Answer<()> {
     let mut caller = Caller::new(number, SmallRng::from_os_rng());
     for key in (number as u64..workload.keys.existing()).step_by(PREPARING_CLIENTS) {
-        workload.fill(key, &mut caller).await.map_err(|error| error.message)?;
+        workload.fill(key, &mut caller).await?;
     }
     Ok(())
 }

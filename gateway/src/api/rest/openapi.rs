@@ -53,7 +53,7 @@ pub async fn describe() -> Response {
 
 /// The whole description.
 pub fn document() -> Value {
-    let mut document = json!(Handlers::openapi());
+    let mut document = parse(Handlers::openapi().to_json());
     document["info"] = json!({
         "title": "RangeDB",
         "version": env!("CARGO_PKG_VERSION"),
@@ -78,6 +78,11 @@ pub fn document() -> Value {
     document
 }
 
+/// `utoipa` has compiled the code that writes its types as text. `json!` would compile it again, for values.
+fn parse(text: serde_json::Result<String>) -> Value {
+    text.and_then(|text| text.parse()).expect("the description of the API is JSON")
+}
+
 fn complete(path: &str, operation: &mut Value) {
     if let Some(members) = operation.as_object_mut() {
         // They would be the names of our modules, of which generators make classes.
@@ -89,7 +94,8 @@ fn complete(path: &str, operation: &mut Value) {
     if path != "/openapi.json" {
         let own = operation["parameters"].as_array().cloned().unwrap_or_default();
         let common = [TimeoutMs::into_params(|| None), TimeoutHeader::into_params(|| None)];
-        let common = common.into_iter().flatten().map(|parameter| json!(parameter));
+        let common =
+            common.into_iter().flatten().map(|parameter| parse(serde_json::to_string(&parameter)));
         operation["parameters"] = own.into_iter().chain(common).collect();
     }
     for body in ["/requestBody", "/responses/200"] {
