@@ -8,19 +8,21 @@ mod connection;
 mod liveness;
 mod pending;
 mod queue;
+mod round_trip;
 mod waiter;
 
 pub use bulk_write::BulkWrite;
 pub use connection::Connection;
 pub use pending::{SMALL_ANSWER_BYTES_MAX, Submission};
 pub use queue::CallerId;
+pub use round_trip::is_as_near;
 pub use waiter::{RequestOutcome, RequestWaiter, StreamWaiter, Wakes, oneshot_waiter};
 
 use connection::ConnectionTarget;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rangedb_host::{Tasks, boxed};
 use rangedb_proto::destination::Destination;
-use rangedb_proto::internal::v1::NodeAddresses;
+use rangedb_proto::internal::v1::{DataRequests, DataResponses, NodeAddresses};
 use rangedb_service::grpc::{self, InvalidAddress, PeerChannel, ProcessKind, Security};
 use rangedb_service::server::DirectCalls;
 use rangedb_types::{ClusterId, NodeId};
@@ -42,6 +44,7 @@ pub struct Node {
     next: AtomicUsize,
     /// For rare unary calls; connects on first use.
     channel: NodeChannel,
+    round_trip: Mutex<Option<Duration>>,
     cancel: CancellationToken,
 }
 
@@ -147,7 +150,7 @@ impl Nodes {
             match self.start_node(address, Destination::node(cluster_id, id), direct) {
                 Ok(node) => {
                     tracing::info!(node_id = %id, address, "storage node listed");
-                    by_id.insert(id, Arc::new(node));
+                    by_id.insert(id, node);
                 }
                 Err(error) => {
                     tracing::warn!(node_id = %id, address, %error, "invalid node address")
@@ -161,7 +164,7 @@ impl Nodes {
         address: &str,
         destination: Destination,
         direct: &DirectCalls,
-    ) -> Result<Node, InvalidAddress> {
+    ) -> Result<Arc<Node>, InvalidAddress> {
         let endpoint =
             grpc::endpoint(address)?.with_security(&self.security, ProcessKind::StorageNode);
         let cancel = self.tasks.cancel.child_token();
@@ -180,6 +183,19 @@ impl Nodes {
             connection
         };
         let connections = (0..self.connections_per_node).map(start_connection).collect();
-        Ok(Node { address: to.address, connections, next: AtomicUsize::new(0), channel, cancel })
+        let is_local = direct.method::<DataRequests, DataResponses>(address).is_some();
+        let node = Arc::new(Node {
+            address: to.address,
+            connections,
+            next: AtomicUsize::new(0),
+            channel,
+            round_trip: Mutex::new(is_local.then_some(Duration::ZERO)),
+            cancel: cancel.clone(),
+        });
+        if !is_local {
+            let measuring = boxed(round_trip::measure(Arc::clone(&node)));
+            self.tasks.tracker.spawn(cancel.run_until_cancelled_owned(measuring));
+        }
+        Ok(node)
     }
 }

@@ -47,6 +47,7 @@ impl Nodes {
                 connections: vec![Arc::clone(connection)],
                 next: AtomicUsize::new(0),
                 channel: InterceptedService::new(channel.clone(), Destination::default()),
+                round_trip: parking_lot::Mutex::new(None),
                 cancel: CancellationToken::new(),
             };
             (node, Arc::new(listed))

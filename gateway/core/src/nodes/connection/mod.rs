@@ -138,6 +138,12 @@ impl Connection {
         self.state.lock().up
     }
 
+    /// True if the stream is open, and the node is not silent.
+    pub(super) fn is_answering(&self, now: Instant) -> bool {
+        let state = self.state.lock();
+        state.up && !state.liveness.is_silent(now)
+    }
+
     /// Applies the node's rate limit for bulk writes: see [`BulkPacer::try_admit`].
     pub(super) fn try_admit_bulk(&self, bytes: u64, now: Instant) -> Result<(), Duration> {
         self.state.lock().bulk.try_admit(bytes, now)

@@ -1,0 +1,105 @@
+//! Measures the network's round trip to each node.
+//!
+//! A probe is a call that the node answers at once. It does not use the data stream, so it waits behind no request.
+//! Busy processors and links still delay some probes, so the round trip is the minimum of the latest ones.
+
+use super::{Node, NodeChannel, Nodes};
+use rangedb_proto::internal::v1::ReplicaChecksumRequest;
+use rangedb_proto::internal::v1::node_client::NodeClient;
+use rangedb_types::NodeId;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Code;
+
+/// The round trip rises only after this many slower probes in a row.
+const SAMPLES_MAX: usize = 32;
+/// The pause after a probe that confirms the round trip, and after any other.
+const PAUSE_STEADY: Duration = Duration::from_secs(2);
+const PAUSE_UNSURE: Duration = Duration::from_millis(100);
+/// Leaves time to connect, with TLS, over the longest links.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Scheduling alone causes differences of this size.
+const NOISE: Duration = Duration::from_millis(1);
+
+impl Nodes {
+    /// The network's round trip to a node, without queues and execution; zero for the node of this process. `None`
+    /// while the node is down or silent, and until it is measured.
+    pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
+        let (by_id, now) = (self.by_id.read(), Instant::now());
+        let node = by_id.get(&node)?;
+        let measured = *node.round_trip.lock();
+        measured.filter(|_| node.connections.iter().any(|it| it.is_answering(now)))
+    }
+}
+
+/// True if `round_trip` is not clearly longer than `nearest`.
+pub fn is_as_near(round_trip: Duration, nearest: Duration) -> bool {
+    round_trip <= nearest + NOISE.max(nearest / 4)
+}
+
+/// Keeps the round trip of a node in another process current. Never returns.
+pub(super) async fn measure(node: Arc<Node>) {
+    let mut samples = Samples::default();
+    loop {
+        let is_up = node.connections.iter().any(|it| it.is_up());
+        let sample = if is_up { probe(node.channel()).await } else { None };
+        let is_steady = sample.is_some_and(|it| samples.record(it));
+        *node.round_trip.lock() = sample.and_then(|_| samples.round_trip());
+        sleep(if is_steady { PAUSE_STEADY } else { PAUSE_UNSURE }).await;
+    }
+}
+
+/// Asks for the checksum of range 0, which does not exist. Nodes of every release answer that from memory, whereas
+/// they close the connection after a call that they do not know.
+async fn probe(channel: NodeChannel) -> Option<Duration> {
+    let (mut client, began) = (NodeClient::new(channel), Instant::now());
+    let call = client.replica_checksum(ReplicaChecksumRequest::default());
+    let failure = timeout(PROBE_TIMEOUT, call).await.ok()?.err();
+    failure.is_none_or(|it| it.code() == Code::NotFound).then(|| began.elapsed())
+}
+
+/// The durations of the latest probes, oldest first.
+#[derive(Default)]
+struct Samples(VecDeque<Duration>);
+
+impl Samples {
+    /// Returns true if the sample confirms the round trip.
+    fn record(&mut self, sample: Duration) -> bool {
+        let known = self.round_trip();
+        if self.0.len() == SAMPLES_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(sample);
+        known.is_some_and(|known| is_as_near(sample.max(known), sample.min(known)))
+    }
+
+    /// The first probe is not enough, because it also opens the connection.
+    fn round_trip(&self) -> Option<Duration> {
+        self.0.iter().min().copied().filter(|_| self.0.len() > 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_round_trip_falls_at_once_and_rises_only_if_all_probes_are_slower() {
+        let mut samples = Samples::default();
+        let mut record = |millis| {
+            let is_steady = samples.record(Duration::from_millis(millis));
+            (samples.round_trip().map(|it| it.as_millis()), is_steady)
+        };
+        assert_eq!(record(120), (None, false));
+        assert_eq!(record(40), (Some(40), false));
+        assert_eq!(record(45), (Some(40), true));
+        assert_eq!(record(2), (Some(2), false));
+        for _ in 1..SAMPLES_MAX {
+            assert_eq!(record(80), (Some(2), false));
+        }
+        assert_eq!(record(80), (Some(80), false));
+        assert_eq!(record(80), (Some(80), true));
+    }
+}
