@@ -127,8 +127,8 @@ pub async fn start_within(
     settings: Settings,
     process: SharedProcess,
 ) -> Result<Server, StartError> {
-    start_boxed(settings, Arc::new(SystemClock::new()), SupportedLevels::THIS_RELEASE, process)
-        .await
+    let supported = process.release.unwrap_or(SupportedLevels::THIS_RELEASE);
+    start_boxed(settings, Arc::new(SystemClock::new()), supported, process).await
 }
 
 /// An `async fn` is compiled in every crate that awaits it, with all that it calls; a boxed one only here.

@@ -132,7 +132,8 @@ pub async fn start_within(
     process: SharedProcess,
 ) -> Result<Server, StartError> {
     let open_log: OpenLog = Box::new(EngineLog::open_shared);
-    start_boxed(settings, SupportedLevels::THIS_RELEASE, open_log, process).await
+    let supported = process.release.unwrap_or(SupportedLevels::THIS_RELEASE);
+    start_boxed(settings, supported, open_log, process).await
 }
 
 /// As [`start`], with a Raft log that the caller opens.

@@ -15,6 +15,8 @@ mod context;
 #[cfg(target_os = "linux")]
 mod counters;
 #[cfg(target_os = "linux")]
+mod distances;
+#[cfg(target_os = "linux")]
 mod excuses;
 #[cfg(target_os = "linux")]
 mod faults;

@@ -1,6 +1,7 @@
 //! What the seed chooses before a run. Each run has only some workloads and kinds of faults, so that no kind always hides
 //! what another would find (swarm testing).
 
+use crate::distances::Distances;
 use clap::ValueEnum;
 use rangedb_sim_world::random;
 use rangedb_types::SupportedLevels;
@@ -94,6 +95,9 @@ pub struct Overrides {
     /// Send writes through a proxy that repeats them, which one seed in three does by itself
     #[arg(long)]
     pub proxy: bool,
+    /// Run at least three whole servers, each with a member, a node and a gateway
+    #[arg(long)]
+    pub whole: bool,
     /// Request no changes of ranges, servers or the feature level
     #[arg(long)]
     pub no_administrator: bool,
@@ -141,8 +145,11 @@ pub struct Limits {
 pub struct Plan {
     /// Of the first cluster.
     pub shape: Shape,
-    /// Each member shares its process and its disk with a node and a gateway. Only scenarios have that.
+    /// Each member shares its process and its disk with a node and a gateway. Further nodes run alone.
     pub has_whole_servers: bool,
+    pub distances: Distances,
+    /// The servers ignore `limits` and `retention`. Only scenarios have that.
+    pub has_default_settings: bool,
     pub limits: Limits,
     pub workloads: Vec<Workload>,
     pub faults: Vec<FaultKind>,
@@ -194,6 +201,8 @@ impl Plan {
                 gateways: random::number(2..=3),
             },
             has_whole_servers: false,
+            distances: Distances::default(),
+            has_default_settings: false,
             limits: Limits::choose(),
             workloads,
             faults: if is_calm { Vec::new() } else { faults },
@@ -207,6 +216,29 @@ impl Plan {
             regions: *random::pick(&[0, 0, 0, 0, 0, 0, 2, 3, 4]),
             has_proxy: random::one_in(3) || overrides.proxy,
         }
+    }
+
+    /// Adds distance and whole servers, mostly both or neither: only then do gateways hand calls to each other. If the
+    /// number of nodes is given, the seed adds neither, so that narrow plans stay fast.
+    pub fn spread(mut self, overrides: &Overrides, given: &Distances) -> Self {
+        let (is_distant, are_whole) = match random::below(10) {
+            _ if overrides.nodes.is_some() => (false, false),
+            0..3 => (true, true),
+            3 => (true, false),
+            4 => (false, true),
+            _ => (false, false),
+        };
+        self.distances =
+            given.or(if is_distant { Distances::choose() } else { Distances::default() });
+        self.is_whole &= *given == Distances::default();
+        let Shape { members, nodes, replicas, .. } = self.shape;
+        if overrides.whole || (are_whole && replicas >= 3 && overrides.members.is_none()) {
+            // The cluster must be able to do without one of them.
+            let (members, replicas) = (members.max(3), replicas.max(3));
+            self.shape = Shape { members, nodes: nodes.max(members), gateways: members, replicas };
+            self.has_whole_servers = true;
+        }
+        self
     }
 
     /// A random time, in percent of the time with faults.
@@ -268,6 +300,8 @@ impl fmt::Display for Plan {
             formatter,
             "servers: members {members}, nodes {nodes}, gateways {gateways}, regions {regions}, replicas {replicas}"
         )?;
+        let layout = if self.has_whole_servers { "whole servers" } else { "separate services" };
+        writeln!(formatter, "sites: {layout}, {}", self.distances)?;
         writeln!(formatter, "settings: level {first_level}, retention {retention:?}, {limits:?}")?;
         let proxy = if self.has_proxy { ", behind a proxy" } else { "" };
         writeln!(formatter, "workloads at load {}{proxy}: {}", self.load, names(&self.workloads))?;

@@ -77,7 +77,7 @@ impl Parts {
         nodes.iter().try_for_each(|(settings, _)| check_engine(settings))?;
         let process = |ports| {
             let (usage, direct) = (Some(memory.usage.clone()), direct.clone());
-            SharedProcess { ports, usage, direct, cluster_id, others: Vec::new() }
+            SharedProcess { ports, usage, direct, cluster_id, ..SharedProcess::default() }
         };
         if let Some((mut settings, ports)) = placement {
             settings.memory_limit = settings.memory_limit.or(memory.placement);

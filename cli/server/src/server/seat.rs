@@ -79,7 +79,7 @@ impl Seat {
             usage: Some(self.memory.usage.clone()),
             direct: self.direct.clone(),
             cluster_id,
-            others: Vec::new(),
+            ..SharedProcess::default()
         };
         let started = rangedb_placement::start_within(settings, process).await;
         let server = started.map_err(|error| failed_to_start("placement", &error))?;

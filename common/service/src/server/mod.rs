@@ -11,7 +11,7 @@ pub use run::{ProcessSettings, RunError, Running, main, run};
 pub use shared_port::{CALLEE_METADATA, SharedPort};
 
 use crate::{Health, MemoryUsage};
-use rangedb_types::ClusterId;
+use rangedb_types::{ClusterId, SupportedLevels};
 
 /// What a process with several servers gives to one of them. The default is that of a server that runs alone.
 #[derive(Default)]
@@ -20,6 +20,8 @@ pub struct SharedProcess {
     pub ports: Option<Ports>,
     /// The memory of the whole process.
     pub usage: Option<MemoryUsage>,
+    /// For tests of upgrades: the feature levels of an older release.
+    pub release: Option<SupportedLevels>,
     pub direct: DirectCalls,
     /// The cluster of the process, for a server without a data folder.
     pub cluster_id: Option<ClusterId>,

@@ -46,9 +46,12 @@ impl Administrator {
             let may_shrink =
                 nodes.len() > NODES_MIN.max(self.cluster.replicas) && nodes.len() >= nodes_at_start;
             match random::below(8) {
+                // The simulation lacks the seats by which whole servers are replaced.
+                0 | 1 if member.role == Role::Whole => {}
                 0 | 1 => self.replace_member(member).await?,
                 2 if may_shrink => self.drain_briefly(node).await?,
                 3 if nodes.len() <= nodes_at_start => self.add_node().await?,
+                _ if may_shrink && node.role == Role::Whole => self.drain_briefly(node).await?,
                 _ if may_shrink => self.drain_and_remove(node).await?,
                 _ => self.add_node().await?,
             }

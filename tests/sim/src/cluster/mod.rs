@@ -9,6 +9,7 @@ mod whole;
 pub use copies::Copies;
 pub use server::{Claim, Exit, Role, Server};
 
+use crate::distances;
 use crate::journal::announce;
 use crate::plan::{Plan, Shape, Workload};
 use anyhow::{Context as _, Result, ensure};
@@ -44,15 +45,18 @@ pub struct Cluster {
 impl Cluster {
     /// Returns when all servers are ready, and the first range has its replicas.
     pub async fn start_all(plan: &Plan) -> Result<Vec<Self>> {
-        let mut clusters = vec![Self::new("a", plan.shape, plan)];
+        plan.distances.apply();
+        let mut clusters = vec![Self::new("a", plan)];
         if plan.workloads.contains(&Workload::Links) {
-            clusters.push(Self::new("b", SECOND_CLUSTER, plan));
+            let plan = Plan { shape: SECOND_CLUSTER, has_whole_servers: false, ..plan.clone() };
+            clusters.push(Self::new("b", &plan));
         }
         try_join_all(clusters.iter().map(Self::found)).await?;
         Ok(clusters)
     }
 
-    fn new(name: &'static str, shape: Shape, plan: &Plan) -> Self {
+    fn new(name: &'static str, plan: &Plan) -> Self {
+        let shape = plan.shape;
         let (membership, servers, split_keys) = Default::default();
         let installation = Rc::new(Installation::new(plan));
         let cluster = Self {
@@ -68,11 +72,8 @@ impl Cluster {
                 cluster.add(if plan.has_whole_servers { Role::Whole } else { Role::Member });
             cluster.installation.members.borrow_mut().insert(member.number, member.address());
         }
-        if plan.has_whole_servers {
-            return cluster;
-        }
         for (role, count) in [(Role::Node, shape.nodes), (Role::Gateway, shape.gateways)] {
-            for _ in 0..count {
+            for _ in cluster.servers_of(role).len() as u64..count {
                 cluster.add(role);
             }
         }
@@ -129,7 +130,9 @@ impl Cluster {
     fn new_machine(&self, role: Role) -> (Machine, u64) {
         let prefix = format!("{}-{}-", self.name, <&str>::from(role));
         let number = Machine::all().filter(|it| it.name().starts_with(&prefix)).count() as u64 + 1;
-        (Machine::new(format!("{prefix}{number}")), number)
+        let machine = Machine::new(format!("{prefix}{number}"));
+        distances::place(machine, number);
+        (machine, number)
     }
 
     pub fn adopt(&self, server: Server) -> Rc<Server> {

@@ -54,7 +54,8 @@ impl Installation {
             region: self.plan.region_of(id).unwrap_or_default(),
             insecure: true,
             memory_limit: MEMORY_LIMIT,
-            entries_per_snapshot: Some(self.plan.limits.entries_per_snapshot),
+            entries_per_snapshot: (!self.plan.has_default_settings)
+                .then_some(self.plan.limits.entries_per_snapshot),
             ..Default::default()
         }
     }
@@ -65,7 +66,7 @@ impl Installation {
         address: String,
         folder: &str,
     ) -> rangedb_storage_node::Settings {
-        rangedb_storage_node::Settings {
+        let defaults = rangedb_storage_node::Settings {
             data_dir: folder.into(),
             engine: "btree".to_owned(),
             listen: listen(PEER_PORT),
@@ -82,18 +83,24 @@ impl Installation {
             // The reserve file, which is a real one, has at least this size.
             write_buffer: Some(Bytes(1 << 20)),
             read_threads: 2,
+            ..Default::default()
+        };
+        if self.plan.has_default_settings {
+            return defaults;
+        }
+        rangedb_storage_node::Settings {
             // The workloads have few keys.
             dead_run_keys_min: 1,
             raft_threads: self.plan.limits.raft_threads,
             raft_retain_entries: self.plan.limits.raft_retain_entries,
             raft_retain_total: Some(Bytes(0)),
             comparison_interval: Period(self.plan.limits.comparison_interval),
-            ..Default::default()
+            ..defaults
         }
     }
 
     pub(super) fn gateway(&self, host: &str) -> rangedb_gateway::Settings {
-        rangedb_gateway::Settings {
+        let defaults = rangedb_gateway::Settings {
             listen: listen(CLIENT_PORT),
             http_listen: listen(HTTP_PORT),
             advertise: Some(format!("{host}:{CLIENT_PORT}")),
@@ -101,17 +108,26 @@ impl Installation {
             placement: self.placement(),
             insecure: true,
             memory_limit: MEMORY_LIMIT,
+            ..Default::default()
+        };
+        if self.plan.has_default_settings {
+            return defaults;
+        }
+        rangedb_gateway::Settings {
             page_bytes: Bytes(self.plan.limits.page_bytes),
             links_per_node: self.plan.limits.links_per_node,
             drain_delay: Some(Period(Duration::from_millis(*random::pick(&[0, 200])))),
-            ..Default::default()
+            ..defaults
         }
     }
 
     /// For `admin config set`, in this order.
-    pub(super) fn cluster_settings(&self) -> [(&'static str, String); 6] {
+    pub(super) fn cluster_settings(&self) -> Vec<(&'static str, String)> {
+        if self.plan.has_default_settings {
+            return Vec::new();
+        }
         let Plan { limits, retention, .. } = &self.plan;
-        [
+        vec![
             ("transaction_lifetime_max", format!("{}s", retention.as_secs())),
             ("gc_retention", format!("{}s", retention.as_secs())),
             ("node_dead_after", format!("{}s", limits.node_dead_after.as_secs())),

@@ -24,6 +24,7 @@ impl WholeServer {
         folder: &str,
     ) -> Result<Self> {
         std::fs::create_dir_all(folder)?;
+        let release = Some(installed.release.get());
         let address = format!("{host}:{PEER_PORT}");
         let listener = rangedb_host::net::listen(&address)?;
         let (grpc_address, shared) = (listener.local_addr()?, SharedPort::default());
@@ -40,7 +41,12 @@ impl WholeServer {
             let (grpc, security) = (GrpcPort::Shared(shared.clone()), Security::default());
             let ports =
                 Ports { grpc, grpc_address, http: None, http_address: grpc_address, security };
-            SharedProcess { ports: Some(ports), direct: direct.clone(), ..Default::default() }
+            SharedProcess {
+                ports: Some(ports),
+                direct: direct.clone(),
+                release,
+                ..Default::default()
+            }
         };
         let mut settings = installed.member(id, address.clone(), &format!("{folder}/placement"));
         settings.advertise = Some(address.clone());
@@ -48,7 +54,7 @@ impl WholeServer {
         let settings = installed.node(id, address, &format!("{folder}/node"));
         let node = rangedb_storage_node::start_within(settings, behind_peer_port()).await?;
         let others = vec![member.health(), node.health()];
-        let process = SharedProcess { direct, others, ..Default::default() };
+        let process = SharedProcess { direct, others, release, ..Default::default() };
         let gateway = rangedb_gateway::start_within(installed.gateway(host), process).await?;
         Ok(Self { member, node, gateway, peer_port })
     }

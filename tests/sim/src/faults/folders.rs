@@ -5,6 +5,7 @@ use crate::administrator::Administrator;
 use crate::cluster::{Claim, Exit, Role, Server, admin};
 use crate::excuses::Cause;
 use crate::journal;
+use crate::plan::FaultKind;
 use rangedb_sim_world::{network, random};
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,7 +24,9 @@ async fn claim(fault: &Fault) -> Option<(MutexGuard<'static, ()>, Claim)> {
     let membership = fault.context.faults_end.run_until_cancelled(locking).await?.ok()?;
     let is_member = fault.machines_of(Role::Member).len() >= 3 && random::one_in(3);
     let victim = fault.victim_of(if is_member { Role::Member } else { Role::Node }).try_claim()?;
-    victim.is_ready().then_some((membership, victim))
+    // The simulation lacks the seats by which whole servers are replaced.
+    let is_possible = victim.role != Role::Whole || fault.kind != FaultKind::LostFolder;
+    (is_possible && victim.is_ready()).then_some((membership, victim))
 }
 
 /// The administrator replaces the server, which may take until after the end of the faults.
@@ -65,7 +68,7 @@ pub async fn relocate(fault: &Fault) {
         }
         fault.wait(random::millis(0..=1000)).await;
         let mut moved = fault.cluster.copy(&original);
-        if moved.role == Role::Member || random::one_in(2) {
+        if moved.role != Role::Node || random::one_in(2) {
             moved.host = original.host;
             network::set_name(moved.host, Some(moved.machine));
         }

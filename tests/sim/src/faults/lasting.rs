@@ -77,6 +77,10 @@ fn choose_outsiders(cluster: &Cluster, faulty: &[Rc<Server>]) -> Vec<Rc<Server>>
             outsiders.push(servers.remove(first.unwrap_or_else(|| random::below(servers.len()))));
         }
     }
+    if outsiders[0].role == Role::Whole {
+        // It counts for every role.
+        outsiders.truncate(1);
+    }
     outsiders
 }
 

@@ -44,7 +44,8 @@ async fn schedule(context: &'static RunContext, faults: &mut Vec<(FaultKind, Joi
         let cluster = if random::one_in(2) { 0 } else { random::below(surveys.len()) };
         let survey = &mut surveys[cluster];
         let may_recover = !random::one_in(4);
-        if survey.refresh().await.is_err() && may_recover {
+        if survey.refresh(context.plan.distances.longest_round_trip()).await.is_err() && may_recover
+        {
             sleep(RECOVERY_PAUSE).await;
         }
         let kind = *random::pick(&kinds);

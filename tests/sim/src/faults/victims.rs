@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 const OPERATION_WAIT_MAX: Duration = Duration::from_millis(500);
 const STEP_WAIT_MAX: Duration = Duration::from_millis(600);
+/// Beyond the round trips to placement's leader, and from there to its followers.
 const SURVEY_LIMIT: Duration = Duration::from_millis(300);
 
 /// What servers log while a range changes.
@@ -59,10 +60,11 @@ impl Survey {
         Self { cluster, client: cluster.client(), members, nodes, ranges }
     }
 
-    pub async fn refresh(&mut self) -> Result<()> {
+    pub async fn refresh(&mut self, round_trip: Duration) -> Result<()> {
         let client = &self.client;
         let lists = try_join3(admin::members(client), admin::nodes(client), admin::ranges(client));
-        (self.members, self.nodes, self.ranges) = timeout(SURVEY_LIMIT, lists).await??;
+        (self.members, self.nodes, self.ranges) =
+            timeout(SURVEY_LIMIT + 2 * round_trip, lists).await??;
         Ok(())
     }
 

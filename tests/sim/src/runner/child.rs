@@ -1,5 +1,6 @@
 //! The process in which one seed runs.
 
+use crate::distances::Distances;
 use crate::plan::{Overrides, Plan, Workload};
 use crate::scenarios::{Parameters, Scenario};
 use crate::{counters, journal, logs, planted, run};
@@ -23,6 +24,8 @@ pub const EXIT_CODE_SKIPPED: u8 = 3;
 pub struct RunOptions {
     #[command(flatten)]
     overrides: Overrides,
+    #[command(flatten)]
+    distances: Distances,
     /// Run a fixed scenario instead of a plan
     #[arg(long, conflicts_with = "Overrides")]
     scenario: Option<Scenario>,
@@ -68,7 +71,9 @@ impl Child {
 
     /// Returns the exit code.
     async fn simulate(self) -> u8 {
-        let plan = Generator::new("plan").enter(|| Plan::choose(&self.options.overrides));
+        let RunOptions { overrides, distances, .. } = &self.options;
+        let plan =
+            Generator::new("plan").enter(|| Plan::choose(overrides).spread(overrides, distances));
         if self.only_with.is_some_and(|kind| !plan.workloads.contains(&kind)) {
             return EXIT_CODE_SKIPPED;
         }
@@ -77,7 +82,7 @@ impl Child {
         }
         let workloads = plan.workloads.clone();
         if let Some(scenario) = self.options.scenario {
-            scenario.run(&self.options.parameters).await;
+            scenario.run(&self.options.parameters, distances).await;
         } else {
             println!("seed {}\n{}", self.seed, plan.to_string().trim_end());
             run::run(plan).await;

@@ -3,6 +3,7 @@
 
 mod contention;
 mod disks;
+mod distance;
 mod elections;
 mod holders;
 mod idle;
@@ -17,6 +18,7 @@ mod unresolved;
 mod waiters;
 mod writes;
 
+use crate::distances::Distances;
 use crate::excuses::Cause;
 use crate::journal;
 use crate::plan::NEWEST_LEVEL;
@@ -35,6 +37,8 @@ pub enum Scenario {
     RoundTripsAtSecondLevel,
     Proposals,
     WideBatch,
+    Distance,
+    Far,
     Contention,
     Regions,
     Overload,
@@ -68,6 +72,8 @@ pub struct Parameters {
     contenders: contention::Contenders,
     #[command(flatten)]
     sweep: elections::Sweep,
+    #[command(flatten)]
+    selection: distance::table::Selection,
     /// For slow-disks and hung-disk: run separate services instead of whole servers
     #[arg(long, requires = "scenario")]
     separate: bool,
@@ -89,13 +95,14 @@ impl Parameters {
 
 impl Scenario {
     /// The process of the machine `driver`. It returns only if the scenario passes.
-    pub async fn run(self, parameters: &Parameters) {
+    pub async fn run(self, parameters: &Parameters, distances: &Distances) {
         let has_faults = !matches!(
             self,
             Self::RoundTrips
                 | Self::RoundTripsAtSecondLevel
                 | Self::Proposals
                 | Self::WideBatch
+                | Self::Distance
                 | Self::Contention
                 | Self::Idle
                 | Self::Holders
@@ -108,6 +115,8 @@ impl Scenario {
             Self::RoundTripsAtSecondLevel => writes::count_round_trips(2).await,
             Self::Proposals => writes::count_proposals().await,
             Self::WideBatch => writes::compare_wide_batch().await,
+            Self::Distance => distance::table::run(distances, &parameters.selection).await,
+            Self::Far => distance::far::run(distances).await,
             Self::Contention => contention::run(parameters.contenders, sync_time).await,
             Self::Regions => regions::run().await,
             Self::Overload => overload::run().await,

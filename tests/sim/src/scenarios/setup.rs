@@ -12,6 +12,8 @@ use tokio::time::sleep;
 
 /// How often [`median_duration`] repeats a call.
 pub const SAMPLES: usize = 15;
+/// A pause between two calls, in which the work that follows the first answer ends.
+pub const SETTLING_TIME: Duration = Duration::from_millis(200);
 const WAIT_LIMIT: Duration = Duration::from_secs(120);
 
 /// Three members, three nodes and a gateway with an etcd port, at the newest feature level.
@@ -72,13 +74,19 @@ pub fn delay_links(delay: impl Fn(Machine, Machine) -> Duration) {
     }
 }
 
+/// The duration of a call that succeeds.
+pub async fn timed<T, E: Into<anyhow::Error>>(
+    call: impl Future<Output = Result<T, E>>,
+) -> Result<Duration> {
+    let began = now();
+    call.await.map(|_| now().saturating_sub(began)).map_err(Into::into)
+}
+
 /// The calls follow each other at once. Each gets its number.
 pub async fn median_duration(mut call: impl AsyncFnMut(usize) -> Result<()>) -> Result<Duration> {
     let mut durations = Vec::new();
     for number in 0..SAMPLES {
-        let began = now();
-        call(number).await?;
-        durations.push(now().saturating_sub(began));
+        durations.push(timed(call(number)).await?);
     }
     durations.sort();
     Ok(durations[SAMPLES / 2])

@@ -16,10 +16,10 @@ mod transactions;
 mod watches;
 
 use crate::context::RunContext;
+use crate::distances::new_application;
 use crate::journal;
 use crate::plan::Workload;
 use futures::FutureExt as _;
-use rangedb_sim_world::Machine;
 use tokio::task::JoinHandle;
 
 /// The task ends when the workload has been checked.
@@ -39,7 +39,7 @@ pub fn start(kind: Workload, context: &'static RunContext) -> JoinHandle<()> {
         Workload::Etcd => etcd::run(context).boxed_local(),
     };
     let name: &str = kind.into();
-    let machine = Machine::new(format!("app-{name}"));
+    let machine = new_application(name);
     machine.start(std::future::pending());
     machine.spawn(async move {
         if let Err(error) = workload.await {

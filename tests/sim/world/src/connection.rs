@@ -2,7 +2,7 @@
 
 use crate::events::{self, now};
 use crate::machine::Machine;
-use crate::{network, random, trace};
+use crate::{network, random, sites, trace};
 use bytes::{Buf as _, BytesMut};
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -68,7 +68,8 @@ fn wake(waker: &mut Option<Waker>) {
 }
 
 fn send(ends: &mut [End], from: usize, segment: Segment) {
-    let arrival = now() + network::latency(ends[from].machine, ends[from ^ 1].machine);
+    let bytes = if let Segment::Data(bytes) = &segment { bytes.len() } else { 0 };
+    let arrival = now() + network::latency(ends[from].machine, ends[from ^ 1].machine, bytes);
     if ends[from].sent.is_empty() {
         deliver_at(arrival, from);
     }
@@ -191,7 +192,10 @@ impl AsyncWrite for Stream {
             let bytes = &bytes[..bytes.len().min(WINDOW_BYTES - end.unread_by_peer)];
             end.unread_by_peer += bytes.len();
             trace::add(bytes);
-            send(ends, self.0, Segment::Data(bytes.to_vec()));
+            let length = sites::segment_bytes_max(ends[self.0].machine, ends[self.0 ^ 1].machine);
+            bytes
+                .chunks(length)
+                .for_each(|piece| send(ends, self.0, Segment::Data(piece.to_vec())));
             Poll::Ready(Ok(bytes.len()))
         })
     }

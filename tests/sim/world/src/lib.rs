@@ -13,6 +13,7 @@ mod machine;
 pub mod network;
 mod process;
 pub mod random;
+pub mod sites;
 mod system_calls;
 #[cfg(test)]
 mod tests;

@@ -3,7 +3,7 @@
 use crate::connection::{self, Stream};
 use crate::events::{self, now};
 use crate::machine::Machine;
-use crate::random;
+use crate::{random, sites};
 use futures::future::BoxFuture;
 use rangedb_host::net::{Incoming, Listener, Socket};
 use std::cell::RefCell;
@@ -76,7 +76,7 @@ pub(crate) fn barrier(caller: Machine, callee: Machine) -> Option<Barrier> {
     with_link(caller, callee, |link| link.barrier)
 }
 
-/// Adds this to the time of each packet, which is otherwise below a millisecond.
+/// Adds this to the time of each packet, which within a site is otherwise below a millisecond.
 pub fn set_delay(from: Machine, to: Machine, delay: Duration) {
     with_link(from, to, |link| link.delay = delay);
 }
@@ -105,9 +105,11 @@ pub(crate) fn delivers(from: Machine, to: Machine) -> bool {
     to.state().has_power.get() && with_link(from, to, |link| link.cuts == 0)
 }
 
-pub(crate) fn latency(from: Machine, to: Machine) -> Duration {
+pub(crate) fn latency(from: Machine, to: Machine, bytes: usize) -> Duration {
     let jitter = || random::micros(50..=if random::one_in(200) { 20_000 } else { 500 });
-    with_link(from, to, |link| link.delay) + from.state().generators.network.enter(jitter)
+    with_link(from, to, |link| link.delay)
+        + sites::transmit(from, to, bytes)
+        + from.state().generators.network.enter(jitter)
 }
 
 pub(crate) fn close_sockets(machine: Machine) {
@@ -159,7 +161,7 @@ pub(crate) async fn connect(from: Machine, address: String) -> io::Result<Socket
     let to = resolve(from, name).ok_or_else(|| io::Error::other(format!("dns error: {name}")))?;
     for attempt in 0..CONNECT_ATTEMPTS {
         let (answer, round_trip) = oneshot::channel::<()>();
-        events::add(now() + latency(from, to) + latency(to, from), || drop(answer));
+        events::add(now() + latency(from, to, 0) + latency(to, from, 0), || drop(answer));
         let _dropped = round_trip.await;
         let barrier = barrier(from, to);
         let is_answered = matches!(barrier, None | Some(Barrier::Reject));

@@ -1,5 +1,5 @@
 use crate::network::Barrier;
-use crate::{Machine, network, now, run};
+use crate::{Machine, network, now, run, sites};
 use rangedb_host::net::{Socket, listen};
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -72,6 +72,25 @@ fn a_barrier_stops_only_the_connections_that_its_caller_opens() {
             assert_eq!(new.ok().map(|it| it.err().unwrap().kind()), on_new);
         });
     }
+}
+
+#[test]
+fn connections_share_the_bandwidth_between_two_sites_and_their_writers_wait() {
+    run(1, || async {
+        sites::place(Machine::current(), 1);
+        sites::join(1, 2, Duration::from_millis(100), 8.try_into().ok());
+        let echo_a_megabyte = async || {
+            let (server, socket) = connected_server().await;
+            sites::place(server, 2);
+            let (mut input, mut output) = tokio::io::split(socket);
+            let (sent, mut received) = (vec![7; 1_000_000], vec![0; 1_000_000]);
+            let write = async { output.write_all(&sent).await.map(|()| now()) };
+            tokio::try_join!(write, input.read_exact(&mut received)).unwrap().0
+        };
+        let (one, other) = tokio::join!(echo_a_megabyte(), echo_a_megabyte());
+        assert!(one.min(other) > Duration::from_secs(1), "{one:?} {other:?}");
+        assert!((2100..2200).contains(&now().as_millis()), "{:?}", now());
+    });
 }
 
 #[test]

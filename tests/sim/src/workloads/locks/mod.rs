@@ -6,6 +6,7 @@ mod history;
 mod holder;
 
 use crate::context::RunContext;
+use crate::distances::new_application;
 use crate::journal;
 use anyhow::{Result, ensure};
 use history::{DATA_PREFIX, History, NAME, or_fail};
@@ -29,7 +30,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
 
 async fn compete(context: &'static RunContext, history: &'static History) -> Result<()> {
     let machines: Vec<_> = (1..=random::number(2..=4))
-        .map(|number| Machine::new(format!("app-locks-{number}")))
+        .map(|number| new_application(format!("locks-{number}")))
         .collect();
     while context.is_working() {
         for machine in machines.iter().filter(|machine| !machine.is_running()) {

@@ -1,0 +1,16 @@
+//! Three whole servers at three sites. `table` counts the round trips of each of the `rows`, and `far` requires that all of
+//! them succeed over long links.
+
+mod etcd;
+pub mod far;
+mod native;
+mod rows;
+pub mod table;
+
+use super::setup;
+use crate::distances::Distances;
+use crate::plan::Plan;
+
+fn plan(distances: Distances) -> Plan {
+    Plan { has_whole_servers: true, has_default_settings: true, distances, ..setup::plan() }
+}
