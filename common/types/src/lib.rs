@@ -4,6 +4,7 @@
 pub mod backoff;
 pub mod clock;
 pub mod disk;
+pub mod distance;
 pub mod epoch;
 pub mod feature_level;
 pub mod ids;
