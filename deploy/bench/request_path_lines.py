@@ -26,7 +26,7 @@ BATCH = (
     GATEWAY + r"transaction/(intent_conflict|range_batches|resolved_primaries|restarts|status_check|steps|write)\.rs",
     GATEWAY + "dispatch/resolver",
     NODE + "((service|api)/steps|execution/txn/)",
-    NODE + "execution/state/(lock_waits|recent_transactions|waiting_prewrites)",
+    NODE + "execution/state/recent_transactions",
 )
 PLAIN = (
     r"common/grpc/src/(accept|applications|authority|connections?|connector|corked|lib|server|services|(security/)?stream)\.rs",

@@ -27,8 +27,24 @@ pub const TTL_MS_MAX: u64 = 10 * 366 * 86_400_000;
 /// applied.
 pub const REQUEST_ID_LIFETIME_MS: u64 = 10 * 60 * 1000;
 
+/// The length of a wait for another transaction, whose progress takes round trips: the longer of two times.
+#[derive(Clone, Copy, Debug)]
+pub struct WaitTime {
+    pub millis: u64,
+    pub round_trips: u32,
+}
+
+impl WaitTime {
+    /// A round trip beyond the supported ones is taken for a stall, and prolongs the wait no further.
+    #[must_use]
+    pub fn at(self, round_trip: Duration) -> Duration {
+        let distance = self.round_trips * round_trip.min(crate::distance::ROUND_TRIP_MAX);
+        Duration::from_millis(self.millis).max(distance)
+    }
+}
+
 /// Requests wait for an intent until it has this age. An older one may belong to a long or abandoned transaction.
-pub const AWAITED_AGE_MAX: Duration = Duration::from_millis(300);
+pub const AWAITED_AGE_MAX: WaitTime = WaitTime { millis: 300, round_trips: 6 };
 /// Maximum number of keys on which a transaction waits after a conflict: 16 written ones, and the conflicting one.
 pub const QUEUED_KEYS_MAX: usize = 17;
 /// In a wait queue, keys that agree in so many bytes count as one key.

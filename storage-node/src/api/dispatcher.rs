@@ -312,8 +312,7 @@ impl RequestDispatcher {
     ) -> Result<(), RequestError> {
         let DecodedRequest { tag, ref mut operation, deadline, .. } = request;
         let kind = operation.kind();
-        if target.state().wait_queue.refuses(|it| operation.is_excluded_by(it), || operation.span())
-        {
+        if target.state().waiters.refuses(|it| operation.is_excluded_by(it), || operation.span()) {
             return Err(RESERVED);
         }
         if operation.adds_data() {
@@ -490,7 +489,7 @@ impl RequestDispatcher {
             answers.send(vec![DataResponse { tag, result }]);
             drop(owed);
         };
-        let step = step.execute(target, deadline, answer);
+        let step = step.execute(Arc::clone(&self.reader), target, deadline, answer);
         self.spawn(boxed(self.stop.clone().run_until_cancelled_owned(step).map(drop)));
     }
 

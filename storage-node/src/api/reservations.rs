@@ -56,8 +56,8 @@ impl ReserveStep {
         wanted.spans = wanted.spans.iter().filter_map(|it| it.intersect(target.span())).collect();
         let mut result = wire::TransactionStepResult::default();
         if wanted.spans.is_empty() {
-            state.wait_queue.release(wanted.id);
-        } else if state.wait_queue.reserve(&wanted, deadline.min(Instant::now() + wait)).await {
+            state.waiters.release(wanted.id);
+        } else if state.waiters.reserve(&wanted, deadline.min(Instant::now() + wait)).await {
             // The latch is granted when the earlier writes are applied.
             let (first, last) = (&wanted.spans[0], &wanted.spans[wanted.spans.len() - 1]);
             let all = Scope::Span(Span { start: first.start.clone(), end: last.end.clone() });

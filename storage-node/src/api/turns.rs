@@ -1,7 +1,9 @@
-//! The steps `Queue` and `Turn`, by which a transaction that has lost a conflict waits in the wait queue of a range
+//! The steps `Queue` and `Turn`, by which a transaction that has lost a conflict waits in the wait table of a range
 //! (`docs/internals/contention.md`).
 
 use super::fields::invalid;
+use crate::execution::read::Reader;
+use crate::execution::state::WaitKind;
 use crate::execution::{RequestError, Target};
 use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step::{Queue, Turn};
@@ -9,8 +11,10 @@ use rangedb_types::Timestamp;
 use rangedb_types::limits::{QUEUED_KEY_BYTES_MAX, QUEUED_KEYS_MAX};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
+/// How often a loser checks for events that wake no waiter: an expired reservation, and a lost leadership.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const QUEUE_FULL: RequestError = RequestError::NotReady("the wait queue of the range is full");
 
 #[derive(Debug)]
@@ -41,6 +45,7 @@ impl TurnStep {
     /// Outlasts the call of `answer`, because a loser keeps its place while it waits in other ranges.
     pub(super) async fn execute(
         self,
+        reader: Arc<Reader>,
         mut target: Target,
         deadline: Instant,
         answer: impl FnOnce(Result<(), RequestError>),
@@ -48,19 +53,27 @@ impl TurnStep {
         let (state, now) = (Arc::clone(target.state()), Instant::now());
         match self {
             Self::Queue { id, keys, wait } => {
-                let Some(loser) = state.wait_queue.join(id, keys) else {
+                let Some(loser) = state.waiters.join(WaitKind::Loser, id, &keys) else {
                     return answer(Err(QUEUE_FULL));
                 };
                 let until = deadline.min(now + wait);
-                let is_first = timeout_at(until, loser.wait_until_first(|| target.refresh())).await;
-                let keeps_place = matches!(is_first, Ok(Ok(())));
-                answer(is_first.unwrap_or(Ok(())));
-                if keeps_place {
-                    let _elapsed = timeout_at(until, loser.ended()).await;
+                while loser.ahead().is_some() && Instant::now() < until {
+                    loser.wait(until.min(Instant::now() + CHECK_INTERVAL)).await;
+                    if let Err(error) = target.refresh() {
+                        return answer(Err(error));
+                    }
                 }
+                answer(Ok(()));
+                loser.stay(until).await;
             }
             Self::Turn { id, length } => {
-                state.wait_queue.take_turn(id, length.min(deadline - now)).await;
+                // Less the time of its fetch, the timestamp is from before the loser's next Begin can reach the oracle.
+                let began = async {
+                    let fetched = reader.timestamps.get(deadline).await.unwrap_or_default();
+                    let fetch_ms = now.elapsed().as_millis() as u64;
+                    Timestamp::new(fetched.physical_ms().saturating_sub(fetch_ms), 0)
+                };
+                state.waiters.take_turn(id, length.min(deadline - now), began).await;
                 answer(Ok(()));
             }
         }

@@ -24,6 +24,11 @@ pub trait LocalReplicas: Send + Sync {
 
     /// True if proposals may use the formats of this feature level.
     fn is_level_active(&self, level: FeatureLevel) -> bool;
+
+    /// The round trip to the farthest node that is in contact with this one.
+    fn longest_round_trip(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// One replica. The methods are those of [`ReplicaHandle`] with the same names.
@@ -95,6 +100,10 @@ impl LocalReplicas for Store {
 
     fn is_level_active(&self, level: FeatureLevel) -> bool {
         Store::is_level_active(self, level)
+    }
+
+    fn longest_round_trip(&self) -> Duration {
+        Store::longest_round_trip(self)
     }
 }
 

@@ -8,8 +8,10 @@ use super::state::{ExecutionState, ExecutionStates, RangeMetadata};
 use crate::execution::keyspaces::{KeyspaceAdmission, LedRange};
 use bytes::Bytes;
 use rangedb_multiraft::store::{Leadership, ProposeError, QuorumSpace};
+use rangedb_types::limits::WaitTime;
 use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, Span};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A range that this node led when the request arrived, with the bounds that the request was made for. Proposals and
 /// confirmations of the request must be made under this leadership. Cheap to clone: every request of a message has one.
@@ -156,6 +158,11 @@ impl Target {
         let is_free = metadata.tombstones.intents().is_empty()
             && self.state().intents.is_free(self.leadership, scope);
         is_free.then_some(metadata)
+    }
+
+    /// The length of a wait at the distances of this cluster.
+    pub fn limit(&self, time: WaitTime) -> Duration {
+        time.at(self.parts.replicas.longest_round_trip())
     }
 
     /// True if proposals may use the formats of this feature level.

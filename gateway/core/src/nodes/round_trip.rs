@@ -24,6 +24,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const NOISE: Duration = Duration::from_millis(1);
 
 impl Nodes {
+    /// The round trip to the farthest node that answers.
+    pub fn longest_round_trip(&self) -> Duration {
+        self.by_id.read().values().filter_map(|it| *it.round_trip.lock()).max().unwrap_or_default()
+    }
+
     /// The network's round trip to a node, without queues and execution; zero for the node of this process. `None`
     /// while the node is down or silent, and until it is measured.
     pub fn round_trip(&self, node: NodeId) -> Option<Duration> {

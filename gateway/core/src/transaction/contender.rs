@@ -17,7 +17,7 @@ use crate::metrics;
 use bytes::Bytes;
 use futures::future::{join_all, select_all, try_join_all};
 use rangedb_proto::internal::v1::transaction_step::{Kind, Queue, Turn};
-use rangedb_types::limits::QUEUED_KEYS_MAX;
+use rangedb_types::limits::{QUEUED_KEYS_MAX, WaitTime};
 use rangedb_types::{Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,17 +25,17 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 /// A loser waits for at most half of the time that its call has left, and at most this long.
-const WAIT_MAX: Duration = Duration::from_secs(3);
+const WAIT_MAX: WaitTime = WaitTime { millis: 3000, round_trips: 64 };
 /// A transaction that has lost a conflict gets a turn to run again, during which later losers wait. The turn may last
 /// twice as long as the lost attempt took, clamped to these bounds.
 const TURN_MIN: Duration = Duration::from_millis(10);
-const TURN_MAX: Duration = Duration::from_secs(1);
+const TURN_MAX: WaitTime = WaitTime { millis: 1000, round_trips: 12 };
 /// A loser does not queue behind a transaction that began at least this much earlier. The intent of such a transaction
 /// may stay for long, and the losers would take turns in vain.
-const HOLDER_AGE_MAX: Duration = Duration::from_secs(1);
+const HOLDER_AGE_MAX: WaitTime = WaitTime { millis: 1000, round_trips: 12 };
 /// A Commit that fails with `KeyLocked` this close to its deadline has run out of time rather than yielded. It does not
 /// queue, because its client may still repeat the Commit.
-const TIME_LEFT_MIN: Duration = Duration::from_millis(250);
+const TIME_LEFT_MIN: WaitTime = WaitTime { millis: 250, round_trips: 4 };
 
 /// The id and the keys of an attempt to commit, saved so that the transaction can queue if the attempt loses a
 /// conflict.
@@ -53,6 +53,7 @@ pub struct Loser {
     keys: Vec<Bytes>,
     /// True if the transaction writes too many keys to queue on them all, so that `keys` has only the conflicting key.
     is_large: bool,
+    round_trip: Duration,
 }
 
 impl Contender {
@@ -64,9 +65,11 @@ impl Contender {
     /// Turns the failed attempt into a loser that can queue. Returns `None` if waiting for a turn does not help against
     /// this failure.
     pub fn lose(self, dispatcher: &Arc<Dispatcher>, failure: &Failure) -> Option<Loser> {
+        let round_trip = dispatcher.nodes.longest_round_trip();
+        let age_max = HOLDER_AGE_MAX.at(round_trip);
         let conflicting = match failure {
             Failure::WriteConflict { key, .. } => key,
-            Failure::KeyLocked { key, id } if self.id.since(*id) < HOLDER_AGE_MAX => key,
+            Failure::KeyLocked { key, id } if self.id.since(*id) < age_max => key,
             _ => return None,
         };
         // The keys are copied, because slices would keep the whole request in memory.
@@ -75,7 +78,7 @@ impl Contender {
         keys.sort_unstable();
         keys.dedup();
         let (dispatcher, is_large) = (Arc::clone(dispatcher), self.keys.is_empty());
-        Some(Loser { dispatcher, id: self.id, keys, is_large })
+        Some(Loser { dispatcher, id: self.id, keys, is_large, round_trip })
     }
 }
 
@@ -86,12 +89,12 @@ impl Loser {
         // A large transaction waits only briefly. A turn on one key helps it little, and it needs time for the further
         // attempts after which it may reserve its spans.
         let (now, share) = (Instant::now(), if self.is_large { 16 } else { 2 });
-        let wait = (deadline.saturating_duration_since(now) / share).min(WAIT_MAX);
+        let wait = WAIT_MAX.at(self.round_trip).min((deadline - now) / share);
         if wait < TURN_MIN {
             return false;
         }
         let (is_queued, result) = oneshot::channel();
-        let turn = (2 * duration).clamp(TURN_MIN, TURN_MAX);
+        let turn = (2 * duration).clamp(TURN_MIN, TURN_MAX.at(self.round_trip));
         // A background task takes the turn, because the turn outlasts the call, and the queues must be left even if the
         // call is cancelled.
         Arc::clone(&self.dispatcher).spawn_background(self.take_turn(now + wait, turn, is_queued));
@@ -109,7 +112,7 @@ impl Loser {
     ) -> Result<Timestamp, Failure> {
         if let Failure::KeyLocked { .. } = conflict {
             let time_left = deadline.saturating_duration_since(Instant::now());
-            if time_left < TIME_LEFT_MIN {
+            if time_left < TIME_LEFT_MIN.at(self.round_trip) {
                 return Err(conflict);
             }
             // After a plain `KeyLocked`, a client would repeat the Commit and miss its turn in the queue. `Queued`

@@ -112,7 +112,8 @@ impl IntentConflicts {
             return is_younger;
         }
         let since = *self.awaited_since.get_or_insert(Timestamp(intent.min_commit_version));
-        !is_younger || dispatcher.timestamps.latest_seen().since(since) >= AWAITED_AGE_MAX
+        let age_max = AWAITED_AGE_MAX.at(dispatcher.nodes.longest_round_trip());
+        !is_younger || dispatcher.timestamps.latest_seen().since(since) >= age_max
     }
 
     fn is_overtaken_too_often(&mut self, operation: &Operation, intent: &Intent) -> bool {

@@ -209,7 +209,7 @@ impl DetectorClient {
     fn abort_victim(&self, cycle: &[u64]) {
         let cycle: Vec<_> = cycle.iter().copied().map(Timestamp).collect();
         if let Some(victim) = cycle.first() {
-            self.states.for_each(|state| state.lock_waits.abort(*victim, &cycle));
+            self.states.for_each(|state| state.waiters.abort(*victim, &cycle));
         }
     }
 }

@@ -5,18 +5,22 @@
 
 use super::metrics;
 use crate::execution::error::RequestError;
+use crate::execution::state::WaitKind;
 use crate::execution::target::Target;
+use bytes::Bytes;
 use rangedb_host::fault_point;
-use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use rangedb_types::Timestamp;
+use rangedb_types::limits::WaitTime;
+use std::slice;
+use tokio::time::Instant;
 
-/// How long one request waits in total, however many intents it meets.
-const WAIT_MAX: Duration = Duration::from_millis(20);
+/// How long one request waits in total, however many intents it meets: about as long as a status check takes.
+const WAIT_MAX: WaitTime = WaitTime { millis: 20, round_trips: 3 };
 /// How often one request repeats its read after an intent was removed.
 const REPEATS_MAX: usize = 4;
 /// An intent older than this belongs to a long, large or abandoned transaction, and is reported at once. A read is only
 /// blocked by intents from before the read's version, so a read of many pages stops waiting this long after it began.
-const INTENT_AGE_MAX: Duration = Duration::from_millis(100);
+const INTENT_AGE_MAX: WaitTime = WaitTime { millis: 100, round_trips: 5 };
 
 /// Runs `read`, and repeats it if the intent that blocked it is removed soon. Without a `leader` there is no wait,
 /// because only the leader's intent table reports removals.
@@ -31,20 +35,28 @@ pub(super) async fn waiting_for_intents<T, Read: Future<Output = Result<T, Reque
         let (Some(target), Err(RequestError::KeyLocked { key, lock })) = (leader, &result) else {
             return result;
         };
-        let until = *until.get_or_insert_with(|| Instant::now() + WAIT_MAX);
-        // Near the deadline the read does not wait, so that the gateway still has time for a status check.
-        if repeats == REPEATS_MAX || lock.span.is_some() || until + WAIT_MAX > deadline {
-            return result;
-        }
-        if fault_point!(refuse "a read does not wait for an intent") {
-            return result;
-        }
-        let intents = &target.state().intents;
-        let removal = intents.await_removal(target.leadership, key, lock.start_ts, INTENT_AGE_MAX);
-        if Box::pin(timeout_at(until, removal)).await != Ok(true) {
+        // Half of the time is left for the gateway's status check.
+        let (now, wait) = (Instant::now(), target.limit(WAIT_MAX));
+        let until = *until.get_or_insert(now + wait.min((deadline - now) / 2));
+        if repeats == REPEATS_MAX
+            || lock.span.is_some()
+            || fault_point!(refuse "a read does not wait for an intent")
+            || !Box::pin(is_removed(target, slice::from_ref(key), lock.start_ts, until)).await
+        {
             return result;
         }
         metrics::INTENTS_AWAITED.inc();
         repeats += 1;
     }
+}
+
+async fn is_removed(target: &Target, keys: &[Bytes], holder: Timestamp, until: Instant) -> bool {
+    let state = target.state();
+    let Some(waiter) = state.waiters.join(WaitKind::Observer, holder, keys) else { return false };
+    while let Some(age) = state.intents.age(target.leadership, keys, |it| it.start_ts == holder) {
+        if age > target.limit(INTENT_AGE_MAX) || !waiter.wait(until).await {
+            return false;
+        }
+    }
+    true
 }

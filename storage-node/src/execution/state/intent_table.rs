@@ -15,12 +15,9 @@ use parking_lot::Mutex;
 use rangedb_multiraft::store::Leadership;
 use rangedb_mvcc::key::encode_key;
 use rangedb_mvcc::record::LockRecord;
-use rangedb_types::Timestamp;
-use rangedb_types::limits::AWAITED_AGE_MAX;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// Maximum size of the table of one range. Beyond it the table is dropped, and requests read the engine.
@@ -41,8 +38,6 @@ pub struct IntentTable {
     /// `node_bytes` is the size of all intent tables of the node, and `counted_bytes` this table's part of that sum.
     node_bytes: Arc<AtomicUsize>,
     counted_bytes: AtomicUsize,
-    /// Wakes the reads that wait for the removal of an intent.
-    changed: Notify,
 }
 
 #[derive(Default)]
@@ -83,12 +78,7 @@ pub struct IntentLoad {
 
 impl IntentTable {
     pub fn new(node_bytes: Arc<AtomicUsize>) -> Self {
-        Self {
-            table: Mutex::default(),
-            node_bytes,
-            counted_bytes: AtomicUsize::new(0),
-            changed: Notify::new(),
-        }
+        Self { table: Mutex::default(), node_bytes, counted_bytes: AtomicUsize::new(0) }
     }
 
     /// True if the table proves that no key of the scope has an intent. Intents that delete spans are not in the table,
@@ -113,52 +103,21 @@ impl IntentTable {
         keys.iter().map(|key| table.entries.get(&encode_key(key)[..])?.intent()).collect()
     }
 
-    /// Looks for a recently prewritten intent on the keys whose transaction is older than `id`.
-    ///
-    /// Returns the time until which the transaction `id` may wait for that intent, or `None` if no such intent is
-    /// known.
-    pub fn awaited_until(
+    /// The age of the newest intent on the keys that `is_awaited`; `None` if there is none, and `Duration::MAX` if the
+    /// table cannot tell.
+    pub fn age(
         &self,
         leadership: Leadership,
-        id: Timestamp,
         keys: &[Bytes],
-    ) -> Option<Instant> {
+        is_awaited: impl Fn(LockRecord) -> bool,
+    ) -> Option<Duration> {
         let table = self.table.lock();
         if !table.is_complete(leadership) {
-            return None;
+            return Some(Duration::MAX);
         }
-        keys.iter().find_map(|key| {
-            let entry = table.entries.get(&encode_key(key)[..])?;
-            let (until, holder) = (entry.placed_at? + AWAITED_AGE_MAX, entry.intent()?);
-            (holder.start_ts < id && !holder.pessimistic && Instant::now() < until).then_some(until)
-        })
-    }
-
-    /// Waits until a key has no intent of the transaction `holder`. False if the table cannot tell, or if the intent is
-    /// older than `age_max`. The caller limits the time.
-    pub async fn await_removal(
-        &self,
-        leadership: Leadership,
-        key: &[u8],
-        holder: Timestamp,
-        age_max: Duration,
-    ) -> bool {
-        let key = encode_key(key);
-        let is_held = |entry: &&Entry| entry.intent().is_some_and(|it| it.start_ts == holder);
-        loop {
-            let changed = self.changed.notified();
-            {
-                let table = self.table.lock();
-                if !table.is_complete(leadership) {
-                    return false;
-                }
-                let Some(entry) = table.entries.get(&key[..]).filter(is_held) else { return true };
-                if entry.placed_at.is_none_or(|at| at.elapsed() > age_max) {
-                    return false;
-                }
-            }
-            changed.await;
-        }
+        let entries = keys.iter().filter_map(|key| table.entries.get(&encode_key(key)[..]));
+        let awaited = entries.filter(|entry| entry.intent().is_some_and(&is_awaited));
+        awaited.map(|entry| entry.placed_at.map_or(Duration::MAX, |at| at.elapsed())).min()
     }
 
     /// Records applied changes. The caller still holds the latch of their keys.
@@ -176,8 +135,6 @@ impl IntentTable {
             table.set(key, record, Some(now));
         }
         self.enforce_limits(&mut table);
-        drop(table);
-        self.changed.notify_waiters();
     }
 
     /// Drops the table, because it is not known whether some changes were applied.
@@ -312,7 +269,7 @@ impl Entry {
 mod tests {
     use super::*;
     use rangedb_mvcc::record::LockKind;
-    use rangedb_types::Epoch;
+    use rangedb_types::{Epoch, Timestamp};
 
     const LEADER: Leadership = Leadership { term: 7, epoch: Epoch { version: 3, conf_version: 1 } };
 
@@ -354,24 +311,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_read_waits_only_for_the_removal_of_a_recent_intent() {
-        let (table, age_max) = (IntentTable::new(Arc::default()), Duration::from_secs(1));
-        let removal = |id| Box::pin(table.await_removal(LEADER, b"a", Timestamp(id), age_max));
-        let place = |key: &[u8], id| {
-            table.apply(LEADER, vec![(encode_key(key).into(), Some(lock(id).encode().into()))]);
-        };
-        assert!(!removal(5).await, "the table is not loaded");
-        table.finish_load(table.begin_load(LEADER).unwrap(), Some(Vec::new()));
-        place(b"a", 5);
-        let mut waiting = removal(5);
-        assert!(futures::poll!(&mut waiting).is_pending());
-        place(b"b", 6);
-        assert!(futures::poll!(&mut waiting).is_pending());
-        table.apply(LEADER, vec![(encode_key(b"a").into(), None)]);
-        place(b"a", 7);
-        assert!(waiting.await, "the key has the intent of another transaction");
-        tokio::time::advance(2 * age_max).await;
-        assert!(!removal(7).await);
+    async fn the_age_of_an_intent_is_known_only_if_the_table_has_seen_it_placed() {
+        let (table, keys) = (IntentTable::new(Arc::default()), ["a", "b"].map(Bytes::from));
+        let age = |id| table.age(LEADER, &keys, |it| it.start_ts == Timestamp(id));
+        assert_eq!(age(5), Some(Duration::MAX), "the table is not loaded");
+        table.finish_load(table.begin_load(LEADER).unwrap(), Some(vec![(b"a".to_vec(), lock(4))]));
+        table.apply(LEADER, change("b", Some(5)));
+        tokio::time::advance(LOAD_INTERVAL).await;
+        assert_eq!([4, 5, 6].map(age), [Some(Duration::MAX), Some(LOAD_INTERVAL), None]);
+        table.apply(LEADER, change("b", None));
+        table.apply(LEADER, change("b", Some(6)));
+        assert_eq!([5, 6].map(age), [None, Some(Duration::ZERO)]);
     }
 
     #[test]
@@ -422,15 +372,5 @@ mod tests {
         assert_eq!(kept, [true, true, true, true, true, false]);
         drop(tables);
         assert_eq!(node_bytes.load(Ordering::Relaxed), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_younger_transactions_wait_and_only_for_a_recent_intent() {
-        let table = loaded();
-        table.apply(LEADER, change("a", Some(5)));
-        let until = |id| table.awaited_until(LEADER, Timestamp(id), &["b".into(), "a".into()]);
-        assert_eq!([4, 5, 6].map(until), [None, None, Some(Instant::now() + AWAITED_AGE_MAX)]);
-        tokio::time::advance(AWAITED_AGE_MAX).await;
-        assert_eq!(until(6), None, "the intent is too old");
     }
 }

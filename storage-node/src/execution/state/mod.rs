@@ -4,32 +4,28 @@
 
 mod conflict_counts;
 mod intent_table;
-mod lock_waits;
 mod range_metadata;
 mod recent_requests;
 mod recent_transactions;
 mod timestamp_gate;
 mod traffic;
-mod wait_queue;
-mod waiting_prewrites;
+mod wait_table;
 mod write_floor;
 mod write_guards;
 
 pub use conflict_counts::ConflictCounts;
 pub use intent_table::{IntentChange, IntentLoad, IntentTable};
-pub use lock_waits::{LockWaitGuard, LockWaitQueues};
 pub use range_metadata::{RangeMetadata, RangeMetadataCache};
 pub use recent_requests::RecentRequests;
 pub use recent_transactions::RecentTransactions;
 pub use timestamp_gate::{InFlightWrite, TimestampGate, TimestampGateError};
 pub use traffic::{Traffic, TrafficTotals};
-pub use wait_queue::{ReservedSpans, WaitQueue};
-pub use waiting_prewrites::{WaitingPrewrite, WaitingPrewrites};
+pub use wait_table::{ReservedSpans, WaitGuard, WaitKind, WaitTable};
 pub use write_floor::WriteFloor;
 pub use write_guards::{WriteGuard, WriteGuards};
 
 use crate::execution::keyspaces::KeyspaceTable;
-use crate::execution::latch::{Latches, Scope};
+use crate::execution::latch::Latches;
 use foldhash::fast::FixedState;
 use parking_lot::{Mutex, RwLock};
 use rangedb_index::Indexes;
@@ -48,9 +44,7 @@ pub struct ExecutionState {
     pub metadata: RangeMetadataCache,
     pub intents: IntentTable,
     pub recent_transactions: RecentTransactions,
-    pub lock_waits: LockWaitQueues,
-    pub waiting_prewrites: WaitingPrewrites,
-    pub wait_queue: WaitQueue,
+    pub waiters: WaitTable,
     pub traffic: Traffic,
     /// The safe points that this replica has proposed, under any bounds. Later proposals never carry smaller ones.
     pub proposed_safe_points: Mutex<GcState>,
@@ -83,9 +77,7 @@ impl ExecutionState {
             metadata: RangeMetadataCache::default(),
             intents: IntentTable::new(Arc::clone(&node.intent_bytes)),
             recent_transactions: RecentTransactions::default(),
-            lock_waits: LockWaitQueues::default(),
-            waiting_prewrites: WaitingPrewrites::default(),
-            wait_queue: WaitQueue::default(),
+            waiters: WaitTable::default(),
             traffic: Traffic::default(),
             proposed_safe_points: Mutex::default(),
             settled: Mutex::default(),
@@ -94,12 +86,6 @@ impl ExecutionState {
             recent_requests: Arc::clone(&node.recent_requests),
             is_used: AtomicBool::new(false),
         }
-    }
-
-    /// Wakes the steps that wait for intents in this scope, which a step may have removed.
-    pub fn notify_released(&self, scope: &Scope) {
-        self.lock_waits.notify_released(scope);
-        self.waiting_prewrites.notify_released(scope);
     }
 }
 

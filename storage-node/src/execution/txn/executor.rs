@@ -33,7 +33,7 @@ use super::step::{StepResult, TransactionStep};
 use crate::execution::error::{IncrementRefusal, RequestError};
 use crate::execution::latch::{Mode, Scope};
 use crate::execution::read::{LocalRead, RangeSnapshot, Reader};
-use crate::execution::state::{LockWaitGuard, WaitingPrewrite};
+use crate::execution::state::{WaitGuard, WaitKind};
 use crate::execution::target::Target;
 use crate::execution::write_path::{Latched, PROPOSAL_TIMED_OUT, Proposal, Timestamped};
 use bytes::Bytes;
@@ -41,20 +41,24 @@ use futures::FutureExt as _;
 use rangedb_host::{boxed, fault_point};
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
-use rangedb_types::limits::AWAITED_AGE_MAX;
+use rangedb_types::limits::{AWAITED_AGE_MAX, WaitTime};
 use rangedb_types::{FeatureLevel, Timestamp, planted};
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// How often a waiting transaction checks whether the holder of the lock has expired.
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a finished call keeps its queue position and its wait-for edge for the next call of the same transaction.
-const HANDOVER_TIME: Duration = Duration::from_millis(300);
-/// How long a transaction keeps its position in a lock's queue between two calls, if it is not at the head and so
-/// delays no others yet. This is long enough for the gateway to check the status of the lock's holder, even in another
-/// region.
-const QUEUED_HANDOVER_TIME: Duration = Duration::from_secs(1);
+/// How long a finished call keeps its place and its wait-for edge for the next call of the same transaction. Between the
+/// two, the gateway checks the status of the lock's holder.
+const HANDOVER_TIME: WaitTime = WaitTime { millis: 300, round_trips: 6 };
+/// The same behind the head of the queue, where the place delays no others yet.
+const QUEUED_HANDOVER_TIME: WaitTime = WaitTime { millis: 1000, round_trips: 8 };
+/// A wait for a lock ends this long before its deadline, so that the answer reaches the gateway in time.
+const ANSWER_TIME: WaitTime = WaitTime { millis: 0, round_trips: 1 };
+/// A commit stops waiting this long before its deadline, so that it fails with the intent instead of timing out.
+const COMMIT_TIME: WaitTime = WaitTime { millis: 300, round_trips: 2 };
 
 const TOO_MANY_WAITING: RequestError =
     RequestError::Overloaded("too many transactions wait in the range");
@@ -92,9 +96,13 @@ impl Drop for WaitForEdgeGuard {
     }
 }
 
-fn drop_after(time: Duration, edge: WaitForEdgeGuard) {
+/// Keeps the place and the edge of a finished call for `time`, or until the next call takes the place over.
+fn hand_over(waiter: Option<WaitGuard>, edge: Option<WaitForEdgeGuard>, time: Duration) {
     tokio::spawn(boxed(async move {
-        tokio::time::sleep(time).await;
+        match waiter {
+            Some(waiter) => waiter.stay(Instant::now() + time).await,
+            None => tokio::time::sleep(time).await,
+        }
         drop(edge);
     }));
 }
@@ -132,21 +140,23 @@ impl TransactionExecutor {
         if let TransactionStep::CheckStatus { query, without_intent } = step {
             return Box::pin(self.check_status(target, &query, without_intent, deadline)).await;
         }
-        let (scope, state) = (step.scope(), Arc::clone(target.state()));
+        let (scope, state) = (step.scope(), target.state());
         let prewriting = step.prewriting_transaction().map(|it| it.id.start_ts);
-        let result = self.execute_once(target, step, deadline).await.inspect_err(|error| {
-            state.conflicts.record_refusal(error);
-            // A pessimistic lock may have refused the prewrite while its holder waits for this transaction. Keep the
-            // wait-for edge until the gateway repeats the step, so that the deadlock detector sees the cycle.
-            if let (Some(id), RequestError::KeyLocked { lock, .. }) = (prewriting, error)
-                && lock.pessimistic
-            {
-                drop_after(HANDOVER_TIME, WaitForEdgeGuard::new(&self.edges, id, lock.start_ts));
-            }
-        })?;
+        let result =
+            self.execute_once(target.clone(), step, deadline).await.inspect_err(|error| {
+                state.conflicts.record_refusal(error);
+                // A pessimistic lock may have refused the prewrite while its holder waits for this transaction. Keep the
+                // wait-for edge until the gateway repeats the step, so that the deadlock detector sees the cycle.
+                if let (Some(id), RequestError::KeyLocked { lock, .. }) = (prewriting, error)
+                    && lock.pessimistic
+                {
+                    let edge = WaitForEdgeGuard::new(&self.edges, id, lock.start_ts);
+                    hand_over(None, Some(edge), target.limit(HANDOVER_TIME));
+                }
+            })?;
         if let Some(scope) = scope {
             // The step may have removed intents for which other steps wait.
-            state.notify_released(&scope);
+            state.waiters.wake(&scope);
         }
         Ok(result)
     }
@@ -169,7 +179,7 @@ impl TransactionExecutor {
             let scope = step.scope();
             let result = self.execute_once(target, step, deadline).await?;
             // The check may have rolled back the primary's intent, for which other steps may wait.
-            scope.iter().for_each(|scope| state.notify_released(scope));
+            scope.iter().for_each(|scope| state.waiters.wake(scope));
             Ok(result)
         };
         self.status_checks.join(query, without_intent, deadline, check).await
@@ -182,59 +192,53 @@ impl TransactionExecutor {
         step: TransactionStep,
         deadline: Instant,
     ) -> Result<StepResult, RequestError> {
-        let Some((id, first_key)) = step.acquiring_transaction() else {
+        let Some((id, mut key)) = step.acquiring_transaction() else {
             unreachable!("the caller passes only `Acquire`")
         };
-        let queues = target.state().lock_waits.clone();
-        // Transactions that arrived earlier go first, unless this one already holds the key.
-        let mut position = if queues.has_no_waiters(&first_key)
-            || self.has_intent(&target, &first_key, id, deadline).await?
-        {
-            None
-        } else {
-            Some(queues.enqueue(&first_key, id).ok_or(TOO_MANY_WAITING)?)
+        let state = Arc::clone(target.state());
+        let join = |key: &Bytes| {
+            state.waiters.join(WaitKind::Lock, id, slice::from_ref(key)).ok_or(TOO_MANY_WAITING)
         };
+        // Transactions that arrived earlier go first, unless this one already holds the key.
+        let must_queue = state.waiters.first(WaitKind::Lock, slice::from_ref(&key)).is_some()
+            && !self.has_intent(&target, &key, id, deadline).await?;
+        let mut waiter = must_queue.then(|| join(&key)).transpose()?;
         loop {
-            if let Some(current) = position.take() {
-                if let Err(error) = self.wait_for_head(&current, id, deadline).await {
-                    let is_queued = matches!(error, RequestError::KeyLocked { .. });
-                    current.hand_over(if is_queued { QUEUED_HANDOVER_TIME } else { HANDOVER_TIME });
-                    return Err(error);
-                }
-                position = Some(current);
-                target.refresh()?;
-            }
-            let (key, lock) = match self.execute_once(target.clone(), step.clone(), deadline).await
-            {
-                Err(RequestError::KeyLocked { key, lock }) => (key, lock),
-                result => {
-                    return result.inspect_err(|it| target.state().conflicts.record_refusal(it));
-                }
+            let (awaited, found) = match waiter.as_ref().and_then(WaitGuard::ahead) {
+                Some(head) => (head, None),
+                None => match self.execute_once(target.clone(), step.clone(), deadline).await {
+                    Err(RequestError::KeyLocked { key: locked, lock }) => {
+                        if waiter.is_none() || locked != key {
+                            // The key may be released before the transaction has joined, so it tries again first.
+                            (waiter, key) = (Some(join(&locked)?), locked);
+                            continue;
+                        }
+                        state.conflicts.record(&key);
+                        (lock.start_ts, Some(lock))
+                    }
+                    result => return result.inspect_err(|it| state.conflicts.record_refusal(it)),
+                },
             };
-            let Some(current) = position.take().filter(|position| *position.key() == key) else {
-                // The key may have been released before the transaction joins its queue, so the step is tried again
-                // before it waits.
-                position = Some(queues.enqueue(&key, id).ok_or(TOO_MANY_WAITING)?);
-                continue;
-            };
-            target.state().conflicts.record(&key);
-            current.set_holder(lock.clone());
-            let edge = WaitForEdgeGuard::new(&self.edges, id, lock.start_ts);
-            let is_expired = lock.expires_at() < self.reader.timestamps.latest_seen();
+            let place = waiter.as_ref().expect("the transaction has joined");
+            let (is_head, seen) = (found.is_some(), self.reader.timestamps.latest_seen());
+            let is_expired = found.as_ref().is_some_and(|lock| lock.expires_at() < seen);
+            let holder = place.holder(&key, found).filter(|lock| lock.start_ts != id);
+            let edge = WaitForEdgeGuard::new(&self.edges, id, awaited);
+            let until = deadline - target.limit(ANSWER_TIME);
             if !is_expired {
-                let until = deadline.min(Instant::now() + HOLDER_CHECK_INTERVAL);
-                let _elapsed = timeout_at(until, current.notified()).await;
+                place.wait(until.min(Instant::now() + HOLDER_CHECK_INTERVAL)).await;
             }
-            if let Some(cycle) = current.deadlock() {
+            if let Some(cycle) = place.deadlock() {
                 return Err(RequestError::Deadlock { cycle });
             }
-            if is_expired || Instant::now() >= deadline {
+            if is_expired || Instant::now() >= until || !place.is_queued() {
                 // The gateway checks the status of the holder and repeats the step.
-                current.hand_over(HANDOVER_TIME);
-                drop_after(HANDOVER_TIME, edge);
-                return Err(RequestError::KeyLocked { key, lock });
+                let time = if is_head { HANDOVER_TIME } else { QUEUED_HANDOVER_TIME };
+                hand_over(waiter, is_head.then_some(edge), target.limit(time));
+                let others = RequestError::NotReady("others wait for the same keys");
+                return Err(holder.map_or(others, |lock| RequestError::KeyLocked { key, lock }));
             }
-            position = Some(current);
+            target.refresh()?;
         }
     }
 
@@ -251,30 +255,6 @@ impl TransactionExecutor {
         // The leadership need not be confirmed, because the result only decides whether the call queues first.
         let intent = self.reader.read_local(target, deadline, load).await?.value?;
         Ok(intent.is_some_and(|lock| lock.start_ts == id))
-    }
-
-    /// Waits until the transaction is at the head of the queue. At the deadline it fails with the key's last known
-    /// intent, so that the gateway can check the status of the holder.
-    async fn wait_for_head(
-        &self,
-        position: &LockWaitGuard,
-        id: Timestamp,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
-        while let Some(head) = position.head() {
-            let _edge = WaitForEdgeGuard::new(&self.edges, id, head);
-            let notified = timeout_at(deadline, position.notified()).await;
-            if let Some(cycle) = position.deadlock() {
-                return Err(RequestError::Deadlock { cycle });
-            }
-            if notified.is_err() {
-                return Err(match position.holder().filter(|lock| lock.start_ts != id) {
-                    Some(lock) => RequestError::KeyLocked { key: position.key().clone(), lock },
-                    None => RequestError::NotReady("others wait for the same keys"),
-                });
-            }
-        }
-        Ok(())
     }
 
     async fn execute_once(
@@ -454,14 +434,14 @@ async fn propose(
     }
 }
 
-/// Latches the written keys of a step exclusively, after any wait for older transactions (see [`wait_for_older`]).
+/// Latches the written keys of a step exclusively, after any wait for other transactions.
 async fn acquire_latch(
     target: &mut Target,
     step: &TransactionStep,
     scope: &Scope,
     deadline: Instant,
 ) -> Result<Latched, RequestError> {
-    let mut waiting: Option<WaitingPrewrite> = None;
+    let mut waiting: Option<(WaitKind, WaitGuard)> = None;
     loop {
         let latches = &target.state().latches;
         let latch = match step.latch_parts() {
@@ -469,39 +449,43 @@ async fn acquire_latch(
             None => latches.enqueue(scope.clone(), Mode::Exclusive),
         };
         let latched = Latched::wait(target, latch?, deadline).await?;
-        let Some((id, until)) = wait_for_older(target, step, scope.listed(), deadline) else {
-            // Dropping `waiting` wakes the next prewrites of these keys, which then queue behind this latch.
+        let Some((kind, id, until)) = commit_wait(target, step, scope.listed(), deadline) else {
+            // Dropping `waiting` wakes the next commits of these keys, which then queue behind this latch.
             return Ok(latched);
         };
-        waiting = waiting.or_else(|| target.state().waiting_prewrites.enqueue(id, scope.listed()));
-        let Some(waiting) = &waiting else { return Ok(latched) };
+        // The step also queues on its free keys. Otherwise a younger commit could place an intent there meanwhile, to
+        // which this one would have to yield.
+        let join = || Some((kind, target.state().waiters.join(kind, id, scope.listed())?));
+        waiting = waiting.filter(|(joined, _)| *joined == kind).or_else(join);
+        let Some((_, waiter)) = &waiting else { return Ok(latched) };
         // The latch is released during the wait, because resolving the awaited intent needs it.
         drop(latched);
-        let _elapsed = timeout_at(until, waiting.woken()).await;
+        waiter.wait(until).await;
     }
 }
 
-/// Decides whether a step waits for an older transaction that has an intent on its keys or is queued for them. If so,
-/// returns the id of the step's own transaction, and when to check again at the latest.
-///
-/// Near the deadline the step does not wait, so that it fails with the intent instead of timing out.
-fn wait_for_older(
+/// Decides whether a step waits: for an overdue loser's turn, or for an older transaction that has a recent intent on its
+/// keys or is queued for them. If so, returns how, the id of its own transaction, and when to check again at the latest.
+fn commit_wait(
     target: &Target,
     step: &TransactionStep,
     keys: &[Bytes],
     deadline: Instant,
-) -> Option<(Timestamp, Instant)> {
+) -> Option<(WaitKind, Timestamp, Instant)> {
     let (TransactionStep::Prewrite { transaction, waits_for_older: true, .. }
     | TransactionStep::OnePhaseCommit { transaction, .. }) = step
     else {
         return None;
     };
-    let (state, id, now) = (target.state(), transaction.id.start_ts, Instant::now());
-    if now + 2 * AWAITED_AGE_MAX > deadline {
-        return None;
-    }
-    let for_prewrite =
-        || state.waiting_prewrites.has_older(id, keys).then(|| now + AWAITED_AGE_MAX);
-    let until = state.intents.awaited_until(target.leadership, id, keys).or_else(for_prewrite)?;
-    Some((id, until))
+    let (state, id) = (target.state(), transaction.id.start_ts);
+    let is_held = state.waiters.holds_back(transaction.snapshot_ts, keys);
+    let age = if is_held || state.waiters.first(WaitKind::Commit, keys).is_some_and(|it| it < id) {
+        Duration::ZERO
+    } else {
+        state.intents.age(target.leadership, keys, |it| it.start_ts < id && !it.pessimistic)?
+    };
+    let (now, wait) = (Instant::now(), target.limit(AWAITED_AGE_MAX).saturating_sub(age));
+    let until = (now + wait).min(deadline - target.limit(COMMIT_TIME));
+    let kind = if is_held { WaitKind::Observer } else { WaitKind::Commit };
+    (now < until).then_some((kind, id, until))
 }

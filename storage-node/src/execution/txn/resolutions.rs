@@ -47,7 +47,7 @@ pub(super) async fn execute_resolutions(
     }
     let proposed = try_join_all(proposals.into_iter().map(Proposal::send));
     timeout_at(deadline, proposed).await.map_err(|_| PROPOSAL_TIMED_OUT)??;
-    scopes.iter().for_each(|scope| target.state().notify_released(scope));
+    scopes.iter().for_each(|scope| target.state().waiters.wake(scope));
     Ok(StepResult::Skipped((0..is_skipped.len()).filter(|at| is_skipped[*at]).collect()))
 }
 

@@ -84,7 +84,7 @@ impl Proposal {
             )));
         }
         if !version.is_zero() {
-            latched.target().state().wait_queue.record_proposal(&mutations, timestamped.is_none());
+            latched.target().state().waiters.record_proposal(&mutations, timestamped.is_none());
         }
         let held = Held { writes: smallvec![(timestamped, latched)], intent_changes: Vec::new() };
         Ok(Self { mutations, version, bytes, is_background: false, held })

@@ -71,6 +71,11 @@ impl Store {
         peers.iter().filter(|peer| now.since(peer.at) < time).map(|peer| peer.node_id).collect()
     }
 
+    /// The round trip to the farthest node that is in contact with this one.
+    pub fn longest_round_trip(&self) -> Duration {
+        self.shared.peers.longest_round_trip(self.now(), self.election_timeout())
+    }
+
     pub fn recovery_points(&self) -> &RecoveryPoints {
         &self.shared.recovery_points
     }

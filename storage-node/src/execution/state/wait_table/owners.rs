@@ -5,6 +5,7 @@
 //! their gateways, and share one place directly behind that owner. Later owners wait for that place too, so the writers
 //! make progress whichever spans are reserved in turn.
 
+use bytes::Bytes;
 use rangedb_types::{Span, Timestamp, planted};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -87,8 +88,9 @@ impl Owners {
         self.places.is_empty() && self.left.is_empty()
     }
 
-    pub fn is_reserved(&self, key: &[u8], now: Instant) -> bool {
-        self.places.iter().any(|owner| owner.is_held(now) && owner.reserved.contains(key))
+    pub fn holder_of(&self, keys: &[Bytes], now: Instant) -> Option<Timestamp> {
+        let mut held = self.places.iter().filter(|it| it.is_held(now)).map(|it| &it.reserved);
+        held.find(|it| keys.iter().any(|key| it.contains(key))).map(|it| it.id)
     }
 
     /// Queues or updates a reservation. Returns `Ok(true)` if it is held, and `Ok(false)` if it has ended or the queue

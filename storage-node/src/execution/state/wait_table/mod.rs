@@ -1,0 +1,222 @@
+//! The table of everything that waits for keys on the leader of a range (`docs/internals/contention.md`).
+//!
+//! A waiter joins the queues of its keys, checks its condition, and sleeps until it is woken or its time is over. It is
+//! woken when a step on one of its keys has ended, or the waiter ahead of it has left. A wake-up that comes between the
+//! check and the sleep is kept.
+//!
+//! Invariants: no result depends on the table, so it may be lost at any time; every wait has a time limit; while the
+//! table is empty, a request only reads one flag.
+
+mod losers;
+mod owners;
+mod queues;
+#[cfg(test)]
+mod tests;
+
+pub use owners::ReservedSpans;
+pub use queues::WaitKind;
+
+use crate::execution::latch::Scope;
+use bytes::Bytes;
+use owners::Owners;
+use parking_lot::Mutex;
+use queues::{EntryId, Queues};
+use rangedb_mvcc::Mutation;
+use rangedb_mvcc::record::LockRecord;
+use rangedb_types::{Span, Timestamp, planted};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+/// The waiters and reservations of one range. Clones share them.
+#[derive(Clone, Default)]
+pub struct WaitTable(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    /// True if there is any `content`. Only changed under its lock.
+    is_used: AtomicBool,
+    content: Mutex<Option<Box<Content>>>,
+}
+
+#[derive(Default)]
+struct Content {
+    queues: Queues,
+    owners: Owners,
+}
+
+/// Keeps a waiter in the table, unless a later step of its transaction replaces it.
+pub struct WaitGuard {
+    table: WaitTable,
+    id: EntryId,
+    woken: Arc<Notify>,
+}
+
+impl WaitTable {
+    /// Joins the queues of the keys; `None` if the table is full.
+    pub fn join(&self, kind: WaitKind, id: Timestamp, keys: &[Bytes]) -> Option<WaitGuard> {
+        self.change(|it| it.queues.join(kind, id, keys)).map(|joined| self.guard(joined))
+    }
+
+    /// The oldest of the transactions that are first in the queues of these keys.
+    pub fn first(&self, kind: WaitKind, keys: &[Bytes]) -> Option<Timestamp> {
+        self.if_used(|it| it.queues.heads(kind, keys).map(|head| head.transaction).min())
+    }
+
+    /// Wakes the waiters of these keys, whose intents a step may have removed.
+    pub fn wake(&self, scope: &Scope) {
+        self.if_used(|it| it.queues.wake(scope));
+    }
+
+    /// Ends the waits for locks of a transaction that was chosen as the victim of a deadlock.
+    pub fn abort(&self, victim: Timestamp, cycle: &[Timestamp]) {
+        self.if_used(|it| it.queues.abort(victim, cycle));
+    }
+
+    /// Keeps the place of a loser that runs again, until one of its keys gets a version or `length` has passed. `began`
+    /// yields a timestamp that is below the snapshot of the new attempt; it is only polled for an overdue loser.
+    pub async fn take_turn(
+        &self,
+        id: Timestamp,
+        length: Duration,
+        began: impl Future<Output = Timestamp>,
+    ) {
+        if length.is_zero() {
+            return self.change(|it| it.queues.leave(id));
+        }
+        let Some((joined, unused_turns, is_overdue)) = self.change(|it| it.queues.begin_turn(id))
+        else {
+            return;
+        };
+        let turn = self.guard(joined);
+        // Losers may give up, pause, or write other keys next. So each unused turn shortens the following ones, and a
+        // queue of n such losers ends after about ln n whole turns.
+        let until = Instant::now() + length / unused_turns.saturating_add(1);
+        if is_overdue {
+            let began = timeout_at(until, began).await.unwrap_or_default();
+            self.change(|it| it.queues.protect_turn(turn.id, began));
+        }
+        turn.stay(until).await;
+        self.change(|it| it.queues.end_turn(turn.id, true));
+    }
+
+    /// True if a commit of these keys from this snapshot would defeat an overdue loser in its turn.
+    pub fn holds_back(&self, snapshot: Timestamp, keys: &[Bytes]) -> bool {
+        self.if_used(|it| it.queues.holds_back(snapshot, keys))
+    }
+
+    /// Ends the turns on the keys to which these mutations add a version. `is_resolution`: they only commit intents.
+    pub fn record_proposal(&self, mutations: &[Mutation], is_resolution: bool) {
+        self.if_used(|it| it.queues.record_proposal(mutations, is_resolution));
+    }
+
+    /// Reserves spans for a transaction, waiting behind overlapping reservations, or updates its existing reservation.
+    ///
+    /// Returns false if the reservation has already ended, the table is full, or the wait lasts to `until`. The future
+    /// must not be dropped early.
+    pub async fn reserve(&self, wanted: &ReservedSpans, until: Instant) -> bool {
+        // Owners wait for spans, so they all observe the empty key, which no request can write.
+        let Some(waiter) = self.join(WaitKind::Observer, wanted.id, &[Bytes::new()]) else {
+            return false;
+        };
+        loop {
+            match self.change(|it| it.owners.try_reserve(wanted, Instant::now())) {
+                Ok(is_held) => return is_held,
+                Err(_) if Instant::now() >= until => break,
+                Err(next_check) => waiter.wait(next_check.min(until)).await,
+            };
+        }
+        self.release(wanted.id);
+        false
+    }
+
+    /// Ends a reservation.
+    pub fn release(&self, id: Timestamp) {
+        self.change(|it| {
+            if let Some(reserved) = it.owners.release(id, Instant::now()) {
+                it.queues.wake_where(|key| key.is_empty() || reserved.contains(key));
+            }
+        });
+    }
+
+    /// True if a write must be refused because `excludes` returns true for a reservation that is currently held. `span`
+    /// returns a span with all keys of that write.
+    pub fn refuses(
+        &self,
+        excludes: impl Fn(&ReservedSpans) -> bool,
+        span: impl Fn() -> Span,
+    ) -> bool {
+        self.if_used(|it| it.owners.refuse(excludes, span, Instant::now()))
+    }
+
+    fn guard(&self, (id, woken): (EntryId, Arc<Notify>)) -> WaitGuard {
+        WaitGuard { table: self.clone(), id, woken }
+    }
+
+    fn if_used<T: Default>(&self, change: impl FnOnce(&mut Content) -> T) -> T {
+        if self.0.is_used.load(Ordering::Relaxed) { self.change(change) } else { T::default() }
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Content) -> T) -> T {
+        let mut content = self.0.content.lock();
+        let result = change(content.get_or_insert_default());
+        content.take_if(|it| it.queues.guards == 0 && it.owners.is_empty());
+        self.0.is_used.store(content.is_some(), Ordering::Relaxed);
+        result
+    }
+}
+
+impl WaitGuard {
+    /// Sleeps until the waiter is woken. False if the time is over.
+    pub async fn wait(&self, until: Instant) -> bool {
+        Instant::now() < until && timeout_at(until, self.woken.notified()).await.is_ok()
+    }
+
+    /// Keeps the place until the waiter is replaced, its turn ends, or the time is over.
+    pub async fn stay(&self, until: Instant) {
+        while self.is_queued() && self.wait(until).await {}
+    }
+
+    pub fn is_queued(&self) -> bool {
+        self.table.change(|it| it.queues.entries.contains_key(&self.id))
+    }
+
+    /// A transaction that is first in one of this waiter's queues, or has reserved a key of this loser.
+    pub fn ahead(&self) -> Option<Timestamp> {
+        self.table.change(|Content { queues, owners }| {
+            let keys = &queues.entries.get(&self.id)?.keys;
+            let head = queues.heads(self.id.kind, keys).find(|head| *head != self.id);
+            let head = head.map(|head| head.transaction);
+            match self.id.kind {
+                WaitKind::Loser if planted!("losers-do-not-wait") => None,
+                WaitKind::Loser => head.or_else(|| owners.holder_of(keys, Instant::now())),
+                _ => head,
+            }
+        })
+    }
+
+    /// The intent that the waiters for a lock have last `found` on its key. Its transaction may have ended since.
+    pub fn holder(&self, key: &[u8], found: Option<Box<LockRecord>>) -> Option<Box<LockRecord>> {
+        self.table.change(|it| {
+            let holder = &mut it.queues.by_key.get_mut(key)?.holder;
+            *holder = found.or(holder.take());
+            holder.clone()
+        })
+    }
+
+    /// The cycle of the deadlock, if this transaction was chosen as its victim.
+    pub fn deadlock(&self) -> Option<Vec<Timestamp>> {
+        self.table.change(|it| it.queues.entries.get(&self.id)?.deadlock.clone())
+    }
+}
+
+impl Drop for WaitGuard {
+    fn drop(&mut self) {
+        self.table.change(|it| {
+            it.queues.remove(self.id);
+            it.queues.guards -= 1;
+        });
+    }
+}

@@ -1,0 +1,182 @@
+//! The queues of the wait table: one for each key and kind of waiter.
+
+use crate::execution::latch::Scope;
+use bytes::Bytes;
+use rangedb_mvcc::record::LockRecord;
+use rangedb_types::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// Maximum number of places of one kind in a range. A waiter has a place for each of its keys.
+pub(super) const PLACES_MAX: usize = 16_384;
+const KINDS: usize = WaitKind::Loser as usize + 1;
+
+/// Waiters queue only behind those of their own kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WaitKind {
+    /// Delays no other waiter, as a read that has met an intent. All observers of a key are woken together.
+    Observer,
+    /// A prewrite or one-phase commit, in the order of ids.
+    Commit,
+    /// A pessimistic lock, in the order of arrival. The next call of its transaction takes over the place.
+    Lock,
+    /// A transaction that has lost a conflict, in the order of the ids of the lost attempts. That order is the same in
+    /// all ranges, so a loser can wait in several at once without a cycle.
+    Loser,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct EntryId {
+    pub kind: WaitKind,
+    pub transaction: Timestamp,
+    arrival: u64,
+}
+
+/// One waiter.
+#[derive(Clone, Default)]
+pub(super) struct Entry {
+    pub keys: Vec<Bytes>,
+    /// The smallest rank is first. `None`: a loser in its turn.
+    pub rank: Option<u64>,
+    pub joined_at: Option<Instant>,
+    pub deadlock: Option<Vec<Timestamp>>,
+    /// True if one of the keys was prewritten during the turn. Only then does the resolution of an intent end the turn,
+    /// because an earlier intent cannot be from the loser's new attempt.
+    pub has_new_intent: bool,
+    /// Commits from snapshots below this timestamp wait for the end of the turn.
+    pub holds_back_below: Timestamp,
+    woken: Arc<Notify>,
+}
+
+/// The waiters of one key; there is at least one.
+#[derive(Default)]
+pub(super) struct KeyQueues {
+    by_kind: [BTreeSet<(Option<u64>, EntryId)>; KINDS],
+    pub holder: Option<Box<LockRecord>>,
+    /// How many turns in a row have timed out since the key was last written. A write between two turns must reset this
+    /// too. Otherwise turns that have become too short to be used would keep shortening each other.
+    pub unused_turns: u32,
+    /// The last version that was proposed while the key had waiters.
+    pub newest: Timestamp,
+}
+
+#[derive(Default)]
+pub(super) struct Queues {
+    pub entries: BTreeMap<EntryId, Entry>,
+    pub by_key: BTreeMap<Bytes, KeyQueues>,
+    /// The number of guards, which may outlive their entries. `arrivals` must not begin again while there is one.
+    pub guards: usize,
+    arrivals: u64,
+    places: [usize; KINDS],
+}
+
+impl KeyQueues {
+    pub fn of(&self, kind: WaitKind) -> impl Iterator<Item = EntryId> {
+        self.by_kind[kind as usize].iter().map(|(_, id)| *id)
+    }
+}
+
+impl Queues {
+    pub fn join(
+        &mut self,
+        kind: WaitKind,
+        transaction: Timestamp,
+        keys: &[Bytes],
+    ) -> Option<(EntryId, Arc<Notify>)> {
+        if let WaitKind::Lock | WaitKind::Loser = kind {
+            let earlier = self.of_transaction(kind, transaction).find(|(_, it)| it.keys == keys);
+            if let Some((id, entry)) = earlier.map(|(id, entry)| (*id, entry.clone())) {
+                return (kind == WaitKind::Lock).then(|| self.replace(id, entry));
+            }
+        }
+        if self.places[kind as usize] + keys.len() > PLACES_MAX {
+            return None;
+        }
+        let rank = Some(if kind == WaitKind::Lock { self.arrivals } else { transaction.0 });
+        // Keys are copied, because a slice would keep its whole message in memory.
+        let keys = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
+        let entry = Entry { keys, rank, joined_at: Some(Instant::now()), ..Entry::default() };
+        Some(self.insert(EntryId { kind, transaction, arrival: 0 }, entry))
+    }
+
+    /// Gives the places of a waiter to a later step of its transaction.
+    pub fn replace(&mut self, earlier: EntryId, entry: Entry) -> (EntryId, Arc<Notify>) {
+        let joined = self.insert(earlier, Entry { woken: Arc::default(), ..entry });
+        self.remove(earlier);
+        joined
+    }
+
+    fn insert(&mut self, id: EntryId, entry: Entry) -> (EntryId, Arc<Notify>) {
+        let (id, kind) = (EntryId { arrival: self.arrivals, ..id }, id.kind as usize);
+        self.arrivals += 1;
+        self.guards += 1;
+        self.places[kind] += entry.keys.len();
+        for key in &entry.keys {
+            self.by_key.entry(key.clone()).or_default().by_kind[kind].insert((entry.rank, id));
+        }
+        (id, Arc::clone(&self.entries.entry(id).or_insert(entry).woken))
+    }
+
+    pub fn remove(&mut self, id: EntryId) {
+        let Some(entry) = self.entries.remove(&id) else { return };
+        entry.woken.notify_one();
+        self.places[id.kind as usize] -= entry.keys.len();
+        for key in &entry.keys {
+            let Some(queues) = self.by_key.get_mut(key) else { continue };
+            let woken = match id.kind {
+                WaitKind::Observer => 0,
+                _ if queues.of(id.kind).next() != Some(id) => 0,
+                // The others must point their wait-for edges at the new head.
+                WaitKind::Lock => usize::MAX,
+                WaitKind::Commit | WaitKind::Loser => 1,
+            };
+            queues.by_kind[id.kind as usize].remove(&(entry.rank, id));
+            queues.of(id.kind).take(woken).for_each(|next| self.entries[&next].woken.notify_one());
+            if queues.by_kind.iter().all(BTreeSet::is_empty) {
+                self.by_key.remove(key);
+            }
+        }
+    }
+
+    pub fn of_transaction(
+        &mut self,
+        kind: WaitKind,
+        transaction: Timestamp,
+    ) -> impl Iterator<Item = (&EntryId, &mut Entry)> {
+        let id = |arrival| EntryId { kind, transaction, arrival };
+        self.entries.range_mut(id(0)..=id(u64::MAX))
+    }
+
+    pub fn heads(&self, kind: WaitKind, keys: &[Bytes]) -> impl Iterator<Item = EntryId> {
+        keys.iter().filter_map(move |key| self.by_key.get(key)?.of(kind).next())
+    }
+
+    pub fn abort(&mut self, victim: Timestamp, cycle: &[Timestamp]) {
+        for (_, entry) in self.of_transaction(WaitKind::Lock, victim) {
+            entry.deadlock = Some(cycle.to_vec());
+            entry.woken.notify_one();
+        }
+    }
+
+    pub fn wake(&self, scope: &Scope) {
+        scope.listed().iter().for_each(|key| self.wake_key(key));
+        if let Scope::Span(span) = scope {
+            self.wake_where(|key| span.contains(key));
+        }
+    }
+
+    pub fn wake_where(&self, is_woken: impl Fn(&[u8]) -> bool) {
+        self.by_key.keys().filter(|key| is_woken(key)).for_each(|key| self.wake_key(key));
+    }
+
+    /// Wakes the observers of a key, and the first waiter of each other kind.
+    pub fn wake_key(&self, key: &[u8]) {
+        let Some(queues) = self.by_key.get(key) else { return };
+        let [observers, ordered @ ..] = &queues.by_kind;
+        for (_, id) in observers.iter().chain(ordered.iter().filter_map(BTreeSet::first)) {
+            self.entries[id].woken.notify_one();
+        }
+    }
+}
