@@ -21,8 +21,8 @@ use tokio::runtime::Handle;
 
 /// The keys that are listed.
 const KEYS_MAX: usize = 50;
-/// The editor waits at most this long for keys.
-const SEARCH_LIMIT: Duration = Duration::from_secs(1);
+/// The editor waits at most this long for keys, whose search takes several round trips.
+const SEARCH_LIMIT: Duration = Duration::from_secs(3);
 /// A longer key is listed without its middle.
 const LISTED_BYTES_MAX: usize = 70;
 /// Options whose values are keys.

@@ -44,6 +44,7 @@ pub struct Attempts {
     /// Writes that had no effect so far are retried until then.
     unapplied_deadline: Instant,
     time_share: TimeShare,
+    allowance: Duration,
     /// The id of the write; `None` for reads.
     write: Option<WriteId>,
     maybe_applied: bool,
@@ -68,6 +69,7 @@ impl Attempts {
             deadline,
             unapplied_deadline,
             time_share,
+            allowance: Duration::ZERO,
             write,
             maybe_applied: false,
             replacements: None,
@@ -82,6 +84,13 @@ impl Attempts {
     #[must_use]
     pub const fn with_time_share(mut self, time_share: TimeShare) -> Self {
         self.time_share = time_share;
+        self
+    }
+
+    /// An attempt gets at least this time, as far as [`LONG_ATTEMPT_SHARE`] permits.
+    #[must_use]
+    pub const fn with_allowance(mut self, allowance: Duration) -> Self {
+        self.allowance = allowance;
         self
     }
 
@@ -115,7 +124,8 @@ impl Attempts {
             TimeShare::Short => ATTEMPT_SHARE,
             TimeShare::Long => LONG_ATTEMPT_SHARE,
         };
-        if gateways < 2 { left } else { left.min(left.mul_f64(share).max(ATTEMPT_SHORTEST)) }
+        let shortest = self.allowance.min(left.mul_f64(LONG_ATTEMPT_SHARE)).max(ATTEMPT_SHORTEST);
+        if gateways < 2 { left } else { left.min(left.mul_f64(share).max(shortest)) }
     }
 
     /// Handles a failed attempt. Returns after a pause if the call is to be retried. After a refusal for overload, the

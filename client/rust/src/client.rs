@@ -2,6 +2,7 @@
 //!
 //! Other modules add the calls themselves to [`Client`].
 
+use crate::allowance::{ALLOWANCE_MAX, Allowance};
 use crate::attempts::{Attempts, deadline_after};
 use crate::credentials::{AuthenticatedChannel, Credentials};
 use crate::endpoints::{Endpoints, Gateway};
@@ -10,23 +11,26 @@ use crate::retry_budget::RetryBudget;
 use crate::version_tracker::VersionTracker;
 use crate::{Version, WriteId};
 use rangedb_grpc::CONNECT_TIMEOUT;
-use rangedb_host::SystemRandom;
+use rangedb_host::{SystemRandom, boxed};
 use rangedb_proto::v1::BatchGetRequest;
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::key_value_client::KeyValueClient;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, Timeout, timeout};
 use tonic::{Request, Response, Status};
 
 /// Metadata of a BatchGet response: a version below that of any write that starts later.
 pub(crate) const SEEN_VERSION_METADATA: &str = "rangedb-seen-version";
-/// Maximum delay of a write by fetching a recent version first.
+/// Maximum delay of a write by fetching a recent version first, in a cluster without distance.
 const RENEW_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum time for one step of a call that has several, such as the commit of a transaction, or the query for its
 /// outcome. A step that begins shortly before the deadline would otherwise end with an unknown outcome.
 const STEP_SHORTEST: Duration = Duration::from_millis(800);
+/// How long a caller waits for the release of something that also expires.
+const CLEAN_UP_WAIT: Duration = Duration::from_millis(400);
 /// How long after its own timeouts the transport may take to report them.
 const TRANSPORT_MARGIN: Duration = Duration::from_millis(200);
 /// Maximum size of a response. A page may contain an entry of the maximum size beside 4 MiB of others.
@@ -41,7 +45,7 @@ pub struct Options {
     pub timeout: Duration,
     /// Maximum number of concurrent operations of one [`Pipeline`](crate::Pipeline); further ones wait.
     pub pipeline_operations_max: usize,
-    /// Start with the first gateway of the list, for example the nearest one, instead of a random one.
+    /// Start with the first gateway of the list instead of a near one, and leave a gateway only when it fails.
     pub prefer_first: bool,
 }
 
@@ -73,13 +77,13 @@ pub(crate) struct Shared {
     pub(crate) endpoints: Endpoints,
     pub(crate) versions: VersionTracker,
     pub(crate) retry_budget: RetryBudget,
+    allowance: Allowance,
     uses_tls: bool,
 }
 
 impl Client {
-    /// Connects to one of the gateways (`HOST:PORT`). Starts with a random one, which distributes clients over all
-    /// gateways, and tries the others if it does not respond. Retries until the timeout, so a program may start shortly
-    /// before its database.
+    /// Connects to one of the gateways (`HOST:PORT`). Chooses at random among the nearest ones, and tries the others if
+    /// that one does not respond. Retries until the timeout, so a program may start shortly before its database.
     ///
     /// ```no_run
     /// # async fn run() -> Result<(), rangedb_client::Error> {
@@ -148,7 +152,8 @@ impl Client {
         let endpoints = Endpoints::new(addresses, prefer_first, credentials, &mut SystemRandom)?;
         let (versions, retry_budget) = (VersionTracker::default(), RetryBudget::default());
         let uses_tls = credentials.security().is_enabled();
-        let shared = Arc::new(Shared { endpoints, versions, retry_budget, uses_tls });
+        let allowance = Allowance::default();
+        let shared = Arc::new(Shared { endpoints, versions, retry_budget, allowance, uses_tls });
         Ok(Self { shared, options, deadline: None, fails_fast: false })
     }
 
@@ -187,6 +192,21 @@ impl Client {
         let Some(deadline) = self.deadline else { return self.options.timeout };
         let left = deadline.saturating_duration_since(Instant::now());
         self.options.timeout.min(left.max(STEP_SHORTEST))
+    }
+
+    /// The time of eight round trips, if recent calls were slow.
+    pub(crate) fn allowance(&self) -> Duration {
+        self.shared.allowance.get()
+    }
+
+    /// Starts to release something that expires otherwise. The future only waits for it, and not for long.
+    pub(crate) fn clean_up<F, R>(&self, release: F) -> Timeout<JoinHandle<()>>
+    where
+        F: FnOnce(Self) -> R,
+        R: Future<Output = ()> + Send + 'static,
+    {
+        let client = Self { deadline: None, ..self.with_timeout(CLEAN_UP_WAIT + ALLOWANCE_MAX) };
+        timeout(CLEAN_UP_WAIT, tokio::spawn(boxed(release(client))))
     }
 
     /// The options of this client.
@@ -287,7 +307,7 @@ impl Client {
 
     /// The retry policy of an idempotent call.
     pub(crate) fn attempts(&self) -> Attempts {
-        Attempts::new(self.step_timeout(), None)
+        Attempts::new(self.step_timeout(), None).with_allowance(self.allowance())
     }
 
     /// Like [`Self::repeat`], with another retry policy.
@@ -303,12 +323,12 @@ impl Client {
         let endpoints = &self.shared.endpoints;
         let _open = self.shared.retry_budget.begin_call();
         loop {
-            let gateway = endpoints.current();
+            let (gateway, began) = (endpoints.current(), Instant::now());
             let time = attempts.attempt_time(endpoints.len());
             let ended = timeout(attempt_limit(time), attempt(&gateway, time)).await;
             match ended.unwrap_or_else(|_| Err(no_response())) {
                 Ok(response) => {
-                    gateway.mark_reached();
+                    self.record_success(&gateway, began);
                     attempts.accepted(&self.shared.retry_budget);
                     return Ok(response);
                 }
@@ -343,17 +363,18 @@ impl Client {
     {
         let endpoints = &self.shared.endpoints;
         let write = self.new_write().await;
-        let mut attempts = Attempts::new(self.step_timeout(), Some(write));
+        let mut attempts =
+            Attempts::new(self.step_timeout(), Some(write)).with_allowance(self.allowance());
         let _open = self.shared.retry_budget.begin_call();
         loop {
-            let gateway = endpoints.current();
+            let (gateway, began) = (endpoints.current(), Instant::now());
             let time = attempts.attempt_time(endpoints.len());
             let sent = attempt(key_value(&gateway), write, attempts.maybe_applied(), time);
             let ended = timeout(attempt_limit(time), sent).await;
             match ended.map_or_else(|_| Err(no_response()), |it| it.map_err(classify_status)) {
                 Ok(response) => {
                     let version = version_of(&response);
-                    gateway.mark_reached();
+                    self.record_success(&gateway, began);
                     attempts.accepted(&self.shared.retry_budget);
                     self.record_version(Version(version));
                     self.record_session_version(Version(version));
@@ -364,6 +385,13 @@ impl Client {
                 }
             }
         }
+    }
+
+    fn record_success(&self, gateway: &Gateway, began: Instant) {
+        let now = Instant::now();
+        gateway.mark_reached();
+        self.shared.allowance.record(began, now);
+        self.shared.endpoints.survey_if(|choice| choice.is_survey_due(now));
     }
 
     pub(crate) async fn handle_failure(
@@ -439,7 +467,7 @@ impl Client {
     /// cannot be fetched, the write starts anyway.
     async fn renew_newest_version(&self) {
         if self.shared.versions.needs_renewal() {
-            let time = RENEW_TIMEOUT.min(self.options.timeout / 2);
+            let time = (RENEW_TIMEOUT + self.allowance() / 4).min(self.options.timeout / 2);
             let brief = self.with_timeout(time);
             // A connection that is being established would hold the read for longer.
             if let Ok(Err(error)) = timeout(time + TRANSPORT_MARGIN, brief.fetch_version()).await {

@@ -4,21 +4,20 @@
 //! also how a new client learns it. Only then are the other gateways asked. Gateways of release 0.2.0 and older refuse
 //! nothing. Invariant: while gateways of two clusters answer, the client expects none, so both refuse all its calls.
 
-use crate::credentials::{EXPECTED_CLUSTER_METADATA, UNKNOWN_CLUSTER};
 use crate::endpoints::{Endpoints, Gateway, MetCluster};
-use crate::error::{Error, refusing_cluster};
+use crate::error::Error;
+use crate::survey::cluster_of;
+use futures::future::{OptionFuture, maybe_done, select};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rangedb_proto::error::status_with_detail;
 use rangedb_proto::v1::error_detail::Kind;
-use rangedb_proto::v1::key_value_client::KeyValueClient;
-use rangedb_proto::v1::{
-    BatchGetRequest, ErrorDetail, InvalidRequest, PlacementUnavailable, RetryAdvice,
-};
+use rangedb_proto::v1::{ErrorDetail, InvalidRequest, PlacementUnavailable, RetryAdvice};
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::metadata::AsciiMetadataValue;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Status};
 
 /// How long a new client waits for the other gateways. One that answers later is checked when it gets a call.
 const FIRST_WAIT: Duration = Duration::from_millis(500);
@@ -27,7 +26,7 @@ const LATER_WAIT: Duration = Duration::from_secs(2);
 
 impl Endpoints {
     /// Decides after `gateway` has refused a call as one of the cluster `found`. Takes at most `time`. After `Ok` the
-    /// call may be repeated.
+    /// call may be repeated, at a nearer gateway if the survey has found one.
     pub async fn settle_cluster(
         &self,
         gateway: &Gateway,
@@ -42,12 +41,18 @@ impl Endpoints {
             return Ok(());
         }
         let wait = if met.is_none() { FIRST_WAIT } else { LATER_WAIT };
-        let other = timeout_at(
-            (Instant::now() + wait).min(began + time),
-            self.other_cluster(gateway, &found),
-        );
+        let mut other = pin!(maybe_done(self.other_cluster(gateway, &found)));
+        let asked = async {
+            let mut survey = pin!(maybe_done(OptionFuture::from(self.survey_if(|_| true))));
+            let _ = select(&mut survey, &mut other).await;
+            survey.await;
+            // A survey takes two round trips, and the others need three to connect and answer.
+            timeout(wait + began.elapsed(), &mut other).await
+        };
+        // Without all answers in time, the gateways count as one cluster.
+        let _ = timeout_at(began + time, asked).await;
         let (address, id) = (&gateway.address, text(&found));
-        if let Ok(Some((other_address, other_id))) = other.await {
+        if let Some((other_address, other_id)) = other.take_output().flatten() {
             self.expected_cluster.forget();
             met.get_or_insert(MetCluster::Several);
             let message = format!(
@@ -69,7 +74,7 @@ impl Endpoints {
             );
         }
         self.expected_cluster.set(found.clone());
-        *met = Some(MetCluster::Used(found));
+        *met = Some(MetCluster::Used(found.clone()));
         Ok(())
     }
 
@@ -104,13 +109,9 @@ pub fn repeatable_refusal() -> Status {
     status_with_detail(Code::Unavailable, "the gateway has only just named its cluster", &detail)
 }
 
-/// A read of no keys for no cluster, which a gateway refuses before it asks for credentials.
 async fn ask(gateway: Gateway) -> Option<(String, AsciiMetadataValue)> {
-    let mut request = Request::new(BatchGetRequest::default());
-    let unknown = AsciiMetadataValue::from_static(UNKNOWN_CLUSTER);
-    request.metadata_mut().insert(EXPECTED_CLUSTER_METADATA, unknown);
-    let refusal = KeyValueClient::new(gateway.channel).batch_get(request).await.err()?;
-    Some((gateway.address, refusing_cluster(&refusal)?))
+    let cluster = cluster_of(&gateway).await?;
+    Some((gateway.address, cluster))
 }
 
 fn text(id: &AsciiMetadataValue) -> &str {

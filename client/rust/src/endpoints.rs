@@ -1,5 +1,6 @@
 //! The gateways, and the one in use.
 
+use crate::choice::Choice;
 use crate::credentials::{AuthenticatedChannel, ExpectedCluster};
 use crate::{Credentials, Error};
 use parking_lot::Mutex;
@@ -14,7 +15,7 @@ use tonic::metadata::AsciiMetadataValue;
 pub struct Gateway {
     pub address: String,
     pub channel: AuthenticatedChannel,
-    index: usize,
+    pub index: usize,
     health: Arc<GatewayHealth>,
 }
 
@@ -57,7 +58,9 @@ pub struct Endpoints {
     gateways: Vec<Gateway>,
     /// The same connections, whose calls name no cluster.
     unchecked: Vec<AuthenticatedChannel>,
-    current: Mutex<usize>,
+    pub choice: Arc<Mutex<Choice>>,
+    /// False with one gateway, and if the application has ordered them.
+    pub seeks_nearest: bool,
     pub expected_cluster: Arc<ExpectedCluster>,
     /// How often the client has followed to another cluster.
     pub replacements: AtomicU64,
@@ -98,9 +101,19 @@ impl Endpoints {
         }
         let any = random.below(gateways.len() as u64);
         let first = if prefer_first { 0 } else { usize::try_from(any).unwrap_or_default() };
-        let (current, met_cluster) = (Mutex::new(first), tokio::sync::Mutex::default());
-        let replacements = AtomicU64::new(0);
-        Ok(Self { gateways, unchecked, current, expected_cluster, replacements, met_cluster })
+        Ok(Self {
+            choice: Arc::new(Mutex::new(Choice::new(gateways.len(), first))),
+            seeks_nearest: gateways.len() > 1 && !prefer_first,
+            gateways,
+            unchecked,
+            expected_cluster,
+            replacements: AtomicU64::new(0),
+            met_cluster: tokio::sync::Mutex::default(),
+        })
+    }
+
+    pub fn gateway(&self, index: usize) -> Gateway {
+        self.gateways[index].clone()
     }
 
     pub const fn len(&self) -> usize {
@@ -108,7 +121,7 @@ impl Endpoints {
     }
 
     pub fn current(&self) -> Gateway {
-        self.gateways[*self.current.lock()].clone()
+        self.gateway(self.choice.lock().current())
     }
 
     /// The gateway in use, for generated clients, which could not repeat a call that is refused for its cluster.
@@ -123,7 +136,7 @@ impl Endpoints {
 
     /// Every gateway once, beginning with the one in use.
     pub fn in_turn(&self) -> Vec<Gateway> {
-        let (before, rest) = self.gateways.split_at(*self.current.lock());
+        let (before, rest) = self.gateways.split_at(self.choice.lock().current());
         [rest, before].concat()
     }
 
@@ -146,10 +159,7 @@ impl Endpoints {
 
     /// Switches to the next gateway, unless a concurrent call has already done so.
     pub fn switch_from(&self, gateway: &Gateway) {
-        let mut current = self.current.lock();
-        if *current == gateway.index {
-            *current = (*current + 1) % self.gateways.len();
-        }
+        self.choice.lock().switch_from(gateway.index);
     }
 }
 

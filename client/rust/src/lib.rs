@@ -25,8 +25,10 @@
 //! Invariant: all attempts of a write have the same request id, and are marked as retries once an earlier attempt may
 //! have been applied.
 
+mod allowance;
 mod attempts;
 mod channel;
+mod choice;
 mod client;
 mod cluster;
 mod conditional;
@@ -45,6 +47,7 @@ mod range;
 mod read;
 mod retry_budget;
 mod row;
+mod survey;
 mod trace;
 mod transaction;
 mod ttl;

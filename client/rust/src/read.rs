@@ -190,7 +190,8 @@ impl Client {
         if matches!(consistency, Consistency::Stale(age) if shared.versions.is_session_behind(age))
         {
             // A follower read has a new timestamp as its version, and without keys it needs no range.
-            let brief = self.with_timeout(self.options().timeout.min(SESSION_TIMEOUT));
+            let time = SESSION_TIMEOUT + self.allowance() / 4;
+            let brief = self.with_timeout(self.options().timeout.min(time));
             if brief.batch_get_in(Vec::new(), Consistency::Follower.context(self)).await.is_err() {
                 return Consistency::Linearizable;
             }

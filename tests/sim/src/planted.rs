@@ -191,6 +191,13 @@ pub const BUGS: &[Bug] = &[
         flags: "",
     },
     Bug {
+        name: "lock-repeat-ignores-id",
+        description: "the client takes any holder's lock for the result of its own earlier attempt",
+        workload: Workload::Locks,
+        checkers: &["locks"],
+        flags: "--work=locks --nodes=3 --members=1 --no-administrator --seconds=5",
+    },
+    Bug {
         name: "client-retries-without-id",
         description: "the client repeats a write as a new one",
         workload: Workload::Increments,

@@ -168,6 +168,11 @@ fn waiters_for_a_lock_cost_few_calls_and_overtake_dead_ones() {
     trace_of("1 --scenario=lock-waiters");
 }
 
+#[test]
+fn clients_choose_near_gateways_and_work_through_distant_ones() {
+    trace_of("1 --scenario=distant-clients");
+}
+
 /// The long tests run all combinations of broken links.
 #[test]
 fn writes_go_on_while_the_link_between_the_leaders_of_placement_and_of_a_range_is_cut() {

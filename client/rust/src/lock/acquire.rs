@@ -95,8 +95,10 @@ impl Client {
         let left = || options.timeout.saturating_sub(began.elapsed());
         let mut is_newcomer = !options.timeout.is_zero();
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LONGEST);
-        let client = if options.timeout.is_zero() { self } else { &self.within(options.timeout) };
         loop {
+            // Also the attempt at the timeout needs its round trips.
+            let limited = self.within(left().saturating_add(self.allowance() / 2));
+            let client = if options.timeout.is_zero() { self } else { &limited };
             let standing = line.standing(std::mem::take(&mut is_newcomer));
             let waited = match claim.acquire(client, &standing).await {
                 Ok(Acquisition::Acquired(lease)) => {
@@ -109,7 +111,9 @@ impl Client {
                 // The last attempt yields to no waiter, which may be dead.
                 Ok(Acquisition::Taken { .. }) if standing.yields => continue,
                 Ok(Acquisition::Taken { .. }) => {
-                    line.leave().await;
+                    if let Some(leaving) = line.leave() {
+                        drop(leaving.await);
+                    }
                     return Err(LockError::Timeout { name: claim.keys.name.clone() });
                 }
                 Err(error) if left().is_zero() || error.retry_advice() == RetryAdvice::Never => {
@@ -130,7 +134,7 @@ impl Client {
     /// Acquires a lock without waiting. Returns `None` if it has another holder.
     ///
     /// # Errors
-    /// See [`Error`]. After an unknown outcome, the lock may stay taken for its time to live.
+    /// See [`Error`]. If a response was lost, the lock may stay taken for its time to live.
     pub async fn try_lock(&self, name: impl Into<Bytes>) -> Result<Option<Lock>, Error> {
         self.try_lock_with(name, LockOptions::new()).await
     }

@@ -3,10 +3,14 @@
 //! Invariants: the lease key is created only together with the token key; every call can be repeated after an unknown
 //! outcome.
 
-use crate::{Client, Condition, Conditional, Error, Operations, Version, limits};
+use super::requests::{condition, conditional, delete, put, write_if};
+use crate::allowance::ALLOWANCE_MAX;
+use crate::value::value_of;
+use crate::{Client, Condition, Error, Version, limits};
 use bytes::Bytes;
 use rangedb_host::SystemRandom;
-use rangedb_types::Random as _;
+use rangedb_proto::v1::key_condition::{Absent, Predicate};
+use rangedb_types::{Random as _, planted};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -48,9 +52,17 @@ impl LockKeys {
         Ok(Self { name, prefix, lease, token, line, next })
     }
 
-    /// The place of a waiter whose first attempt has failed at this version.
-    pub fn place(&self, version: Version) -> Bytes {
-        [&self.line[..], format!("{:020}", version.0).as_bytes()].concat().into()
+    /// The place of a waiter whose first attempt has failed at this version. It names the waiter's allowance, if there
+    /// is one and the key has room for it.
+    pub fn place(&self, version: Version, allowance: Duration) -> Bytes {
+        let plain = [&self.line[..], format!("{:020}", version.0).as_bytes()].concat();
+        let slow = [&plain[..], format!("+{}", allowance.as_millis()).as_bytes()].concat();
+        Bytes::from(if allowance.is_zero() || limits::key(&slow).is_err() { plain } else { slow })
+    }
+
+    pub fn allowance_of(&self, place: &[u8]) -> Option<Duration> {
+        let (_, millis) = str::from_utf8(place.get(self.line.len()..)?).ok()?.split_once('+')?;
+        Some(Duration::from_millis(millis.parse().ok()?).min(ALLOWANCE_MAX))
     }
 }
 
@@ -128,35 +140,35 @@ impl Claim {
 
     async fn write_keys(&self, client: &Client, standing: &Standing) -> Result<Acquisition, Error> {
         let LockKeys { lease, token, next, .. } = &self.keys;
-        let writes = Operations::new()
-            .put_with_ttl(lease.clone(), self.value.clone(), self.ttl)
-            .put(token.clone(), self.id.clone());
-        let writes = standing.removes.iter().cloned().fold(writes, Operations::delete);
-        let mut conditional = Conditional::new()
-            .absent(lease.clone())
-            .then(writes)
-            .otherwise(Operations::new().get(token.clone()));
+        limits::entry(lease, &self.value)?;
+        let mut writes =
+            vec![put(lease, self.value.clone(), Some(self.ttl)), put(token, self.id.clone(), None)];
+        writes.extend(standing.removes.iter().map(delete));
+        let mut conditions = vec![condition(lease, Predicate::Absent(Absent {}))];
         if standing.yields {
-            conditional = conditional.absent(next.clone());
+            conditions.push(condition(next, Predicate::Absent(Absent {})));
         }
+        let request = write_if(conditions, writes, Some(token.clone()));
         let sent = Instant::now();
-        let mut outcome = client.conditional(conditional).await?;
-        let at = outcome.version;
+        let (mut outcome, _) = conditional(client, client.attempts(), request).await?;
+        let at = Version(outcome.version);
         if outcome.succeeded {
             let lease =
                 Lease { token: at, version: at, valid_until: sent + self.trusted(self.ttl) };
             return Ok(Acquisition::Acquired(lease));
         }
-        let Some(lease) = outcome.current.swap_remove(0) else {
+        let Some(lease) = outcome.current.into_iter().next().and_then(value_of) else {
             return Ok(Acquisition::Taken { at });
         };
         let expires_in = lease.expires_in.unwrap_or(self.ttl);
-        Ok(match outcome.values.pop().flatten() {
-            Some(token) if token.value == self.id => Acquisition::Acquired(Lease {
-                token: token.version,
-                version: lease.version,
-                valid_until: sent + self.trusted(expires_in),
-            }),
+        Ok(match outcome.values.pop().and_then(value_of) {
+            Some(token) if token.value == self.id || planted!("lock-repeat-ignores-id") => {
+                Acquisition::Acquired(Lease {
+                    token: token.version,
+                    version: lease.version,
+                    valid_until: sent + self.trusted(expires_in),
+                })
+            }
             _ => Acquisition::Taken { at },
         })
     }
@@ -183,12 +195,14 @@ impl Claim {
         }
     }
 
-    /// Deletes the keys unless they belong to a later holder. Returns whether the token was still this one.
+    /// Deletes the keys unless they belong to a later holder. Returns false if the token certainly was another one.
     pub async fn release(&self, token: Version) -> Result<bool, Error> {
         let keys = &self.keys;
-        let deletes = Operations::new().delete(keys.lease.clone()).delete(keys.token.clone());
-        let conditional = Conditional::new().version_is(keys.token.clone(), token).then(deletes);
-        Ok(self.client.conditional(conditional).await?.succeeded)
+        let is_own = vec![condition(&keys.token, Predicate::VersionIs(token.0))];
+        let request = write_if(is_own, vec![delete(&keys.lease), delete(&keys.token)], None);
+        let attempts = self.client.attempts().without_budget();
+        let (outcome, is_repeated) = conditional(&self.client, attempts, request).await?;
+        Ok(outcome.succeeded || is_repeated)
     }
 }
 

@@ -9,14 +9,15 @@
 //! release C waits one [`GRACE`] for B, and its acquisition deletes both places.
 
 use super::claim::{Claim, LockKeys, Standing};
-use crate::{Change, ChangeKind, Entry, Error, RangeQuery, Version, WatchQuery, limits};
+use super::requests::{batch, delete, put};
+use crate::{Change, ChangeKind, Client, Entry, Error, RangeQuery, Version, WatchQuery, limits};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use rangedb_host::boxed;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, Timeout, timeout, timeout_at};
 
 /// The time for each waiter ahead to take a free lock, and for all of them.
 const GRACE: Duration = Duration::from_millis(250);
@@ -30,7 +31,6 @@ const PLACE_TTL: Duration = Duration::from_secs(120);
 pub const WAIT_MAX: Duration = Duration::from_secs(60);
 /// A watch reports an expiry up to a second late, so a lease counts as gone this long after its time.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(30);
-const LEAVE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// One caller's part in the line. Dropping it leaves the line in the background.
 pub struct Line<'a> {
@@ -44,7 +44,7 @@ pub struct Line<'a> {
 
 impl<'a> Line<'a> {
     pub fn new(claim: &'a Claim) -> Self {
-        let exists = limits::key(&claim.keys.place(Version(0))).is_ok();
+        let exists = limits::key(&claim.keys.place(Version(0), Duration::ZERO)).is_ok();
         Self { claim, exists, place: None, overtaken: BTreeSet::new() }
     }
 
@@ -95,17 +95,12 @@ impl<'a> Line<'a> {
         self.place = None;
     }
 
-    /// The future borrows nothing, so that `drop` can spawn it.
-    pub fn leave(&mut self) -> impl Future<Output = ()> + Send + use<> {
-        let deletes = deletions(self.own_keys());
-        let client = self.claim.client.clone();
-        self.place = None;
-        async move {
-            if !deletes.is_empty() {
-                // After a failure the place is overtaken, or expires.
-                drop(timeout(LEAVE_TIMEOUT, Box::pin(client.batch(deletes))).await);
-            }
-        }
+    /// Deletes the place in the background. After a failure it is overtaken, or expires.
+    pub fn leave(&mut self) -> Option<Timeout<JoinHandle<()>>> {
+        let deletes: Vec<_> = self.own_keys().iter().map(delete).collect();
+        self.place.take()?;
+        let leave = |client: Client| async move { drop(batch(&client, deletes).await) };
+        Some(self.claim.client.clean_up(leave))
     }
 
     fn own_keys(&self) -> Vec<Bytes> {
@@ -115,16 +110,14 @@ impl<'a> Line<'a> {
     /// A caller that has waited in vain keeps its place, deletes the overtaken ones, and makes newcomers yield.
     async fn write_place(&mut self, failed_at: Version) -> Result<Bytes, Error> {
         let Claim { client, keys, .. } = self.claim;
-        let place = self.place.clone().unwrap_or_else(|| keys.place(failed_at));
+        let place = self.place.clone().unwrap_or_else(|| keys.place(failed_at, client.allowance()));
         limits::key(&place)?;
+        let mut writes = vec![put(&place, Bytes::new(), Some(PLACE_TTL))];
         if self.place.replace(place.clone()).is_some() {
-            client.put_with_ttl(keys.next.clone(), "", PLACE_TTL).await?;
+            writes.push(put(&keys.next, Bytes::new(), Some(PLACE_TTL)));
         }
-        client.put_with_ttl(place.clone(), "", PLACE_TTL).await?;
-        let overtaken = std::mem::take(&mut self.overtaken);
-        if !overtaken.is_empty() {
-            client.batch(deletions(overtaken)).await?;
-        }
+        writes.extend(std::mem::take(&mut self.overtaken).iter().map(delete));
+        batch(client, writes).await?;
         Ok(place)
     }
 
@@ -140,16 +133,15 @@ impl<'a> Line<'a> {
                 ahead.insert(key);
             }
         }
-        Ok(View { keys, read_at: entries.version(), ahead, free_at, turn_at: free_at })
+        let allowance = client.allowance();
+        Ok(View { keys, allowance, read_at: entries.version(), ahead, free_at, turn_at: free_at })
     }
 }
 
 impl Drop for Line<'_> {
     fn drop(&mut self) {
-        if self.place.is_some()
-            && let Ok(runtime) = Handle::try_current()
-        {
-            runtime.spawn(boxed(self.leave()));
+        if Handle::try_current().is_ok() {
+            drop(self.leave());
         }
     }
 }
@@ -157,6 +149,7 @@ impl Drop for Line<'_> {
 /// A waiter's copy of the lease and of the places ahead of it.
 struct View<'a> {
     keys: &'a LockKeys,
+    allowance: Duration,
     read_at: Version,
     ahead: BTreeSet<Bytes>,
     /// When the lease has ended, or will expire.
@@ -172,7 +165,9 @@ impl View<'_> {
     }
 
     fn grace(&self) -> Duration {
-        (GRACE * self.ahead.len() as u32).min(GRACE_MAX)
+        let Some(first) = self.ahead.first() else { return Duration::ZERO };
+        let allowance = self.keys.allowance_of(first).unwrap_or_default().max(self.allowance);
+        (GRACE * self.ahead.len() as u32).min(GRACE_MAX) + allowance
     }
 
     fn apply(&mut self, change: Change) {
@@ -191,10 +186,6 @@ impl View<'_> {
             self.turn_at = self.free_at.max(now);
         }
     }
-}
-
-fn deletions(keys: impl IntoIterator<Item = Bytes>) -> Vec<(Bytes, Option<Bytes>)> {
-    keys.into_iter().map(|key| (key, None)).collect()
 }
 
 fn expiry(ttl: Option<Duration>) -> Instant {

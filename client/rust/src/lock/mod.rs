@@ -9,6 +9,7 @@ mod election;
 mod error;
 mod held;
 mod line;
+mod requests;
 mod validity;
 
 pub use acquire::LockOptions;

@@ -11,14 +11,12 @@ use bytes::Bytes;
 use rangedb_proto::v1::{ReadSpan, RollbackRequest};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 /// Gateways reserve nothing before this many attempts are lost.
 const LOSSES_MIN: u32 = 3;
 /// Beyond these limits, neighbouring spans are joined.
 const SPANS_MAX: usize = 10_000;
 const BYTES_MAX: usize = 1 << 20;
-const RELEASE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The attempts of one transaction.
 #[derive(Default)]
@@ -62,14 +60,16 @@ impl LostAttempts {
     /// Ends the reservation of an attempt, which may have sent no Commit.
     pub(super) async fn release(&mut self, client: &Client) {
         let Some(token) = self.reserved.take() else { return };
-        let client = client.with_timeout(RELEASE_TIMEOUT);
-        let released = client.repeat(|gateway, time| {
-            let request = RollbackRequest { token: token.clone(), key: Bytes::new() };
-            let (mut rpc, request) = (transactions(gateway), timed(request, time));
-            async move { rpc.rollback(request).await.map_err(classify_status) }
-        });
-        // After a failure the reservation expires.
-        drop(Box::pin(released).await);
+        let release = |client: Client| async move {
+            let released = client.repeat(|gateway, time| {
+                let request = RollbackRequest { token: token.clone(), key: Bytes::new() };
+                let (mut rpc, request) = (transactions(gateway), timed(request, time));
+                async move { rpc.rollback(request).await.map_err(classify_status) }
+            });
+            // After a failure the reservation expires.
+            drop(released.await);
+        };
+        drop(client.clean_up(release).await);
     }
 }
 

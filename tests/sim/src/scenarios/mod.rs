@@ -1,6 +1,7 @@
 //! Fixed runs that have one fault that lasts, or count what a write costs. Simulated time passes only on links and disks,
 //! so with a long delay on the links the duration of a call is its number of round trips.
 
+mod clients;
 mod contention;
 mod disks;
 mod distance;
@@ -49,6 +50,7 @@ pub enum Scenario {
     Unresolved,
     LostAnswers,
     LockWaiters,
+    DistantClients,
     Links,
     StartBehindClosedPort,
     SlowDisks,
@@ -127,6 +129,7 @@ impl Scenario {
             Self::Unresolved => unresolved::run().await,
             Self::LostAnswers => lost_answers::run().await,
             Self::LockWaiters => waiters::run().await,
+            Self::DistantClients => Box::pin(clients::run()).await,
             Self::Links => links::run(parameters.case, parameters.barrier()).await,
             Self::StartBehindClosedPort => links::start_behind_closed_port().await,
             Self::SlowDisks => {
