@@ -63,6 +63,7 @@ mod tests {
             "rangedb_gateway_audit_failing",
             "rangedb_gateway_bulk_wait_seconds_total",
             "rangedb_gateway_commits_without_reads_total",
+            "rangedb_gateway_forwarded_calls_total",
             "rangedb_gateway_node_messages_total",
             "rangedb_gateway_node_queue_bytes",
             "rangedb_gateway_node_requests_held_back",

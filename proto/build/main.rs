@@ -19,6 +19,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ];
     let internal = [
         "rangedb/internal/v1/backup.proto",
+        "rangedb/internal/v1/forwarding.proto",
         "rangedb/internal/v1/incarnations.proto",
         "rangedb/internal/v1/range.proto",
         "rangedb/internal/v1/inspection.proto",

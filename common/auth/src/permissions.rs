@@ -25,6 +25,11 @@ impl Permissions {
         permissions
     }
 
+    /// The keys for which the action is allowed.
+    pub fn spans(&self, action: Action) -> impl Iterator<Item = Span> {
+        self.0[action as usize].iter()
+    }
+
     pub fn allows_key(&self, action: Action, key: &[u8]) -> bool {
         self.0[action as usize].contains(key)
     }

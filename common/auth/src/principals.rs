@@ -5,6 +5,7 @@
 
 use crate::token::{CredentialError, Tokens};
 use crate::{API_KEY_PREFIX, Action, ApiKey, Directory, Grant, Identity, Permissions};
+use rangedb_types::Span;
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
@@ -47,6 +48,18 @@ impl Session {
         };
         Self {
             identity: Identity::Anonymous,
+            credential: Credential::None,
+            expires_at: 0,
+            principal: Arc::new(principal),
+        }
+    }
+
+    /// A caller that another gateway has recognised, with exactly these permissions. That gateway applies its rate limit.
+    pub fn forwarded(name: String, allowed: impl IntoIterator<Item = (Action, Span)>) -> Self {
+        let principal =
+            Principal { permissions: Permissions::of_spans(allowed), ..Principal::default() };
+        Self {
+            identity: Identity::User(name),
             credential: Credential::None,
             expires_at: 0,
             principal: Arc::new(principal),

@@ -2,7 +2,7 @@
 //!
 //! The layers, from the caller to the storage nodes. Each uses only those below it:
 //! * [`watch`] follows the changes of keys for all clients that watch them;
-//! * [`transaction`] coordinates transactions;
+//! * [`transaction`] coordinates transactions, and [`forwarding`] hands calls to a gateway that is nearer to their keys;
 //! * [`reads`] divides reads of several ranges, and [`maintenance`] does work on ranges for administrators;
 //! * [`dispatch`] executes one operation on one range, with retries;
 //! * [`cluster`] follows placement;
@@ -16,6 +16,7 @@ pub mod backoff;
 pub mod cluster;
 pub mod dispatch;
 pub mod errors;
+pub mod forwarding;
 pub mod maintenance;
 pub mod metrics;
 pub mod nodes;

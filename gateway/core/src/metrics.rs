@@ -36,6 +36,8 @@ rangedb_types::metrics! {
         "Size of the changes that wait for clients of watches.";
     pub static WATCHES_TOO_SLOW: IntCounter("rangedb_gateway_watches_too_slow_total"),
         "Watches that ended because their clients read more slowly than keys change.";
+    pub static FORWARDED_CALLS: IntCounterVec("rangedb_gateway_forwarded_calls_total", &["result"]) for ["answered", "declined", "lost"],
+        "Calls that were handed to the gateway beside the leaders of their keys.";
     pub static ROUTE_HITS: IntCounter("rangedb_gateway_route_hits_total"),
         "Routes found in the cache.";
     pub static ABANDONED_RESOLVED: IntCounter("rangedb_gateway_abandoned_resolved_total"),

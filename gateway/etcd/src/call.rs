@@ -6,6 +6,7 @@ use crate::work::Steps;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rangedb_gateway_core::transaction::Loser;
+use rangedb_proto::internal::v1::ForwardedCaller;
 use rangedb_service::calls::{CallMemory, CallReservation, RESERVATION_TIMEOUT};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -40,6 +41,11 @@ pub trait Caller: Send + Sync {
 
     /// The first key of the span that the caller may not write.
     fn first_unwritable(&self, span: &KeySpan) -> Option<Bytes>;
+
+    /// The caller with its grants, for another gateway. `None` if its calls must stay here.
+    fn to_forwarded(&self) -> Option<ForwardedCaller> {
+        None
+    }
 }
 
 /// The context of one call.

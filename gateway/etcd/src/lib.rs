@@ -5,6 +5,7 @@
 //! * `kv`, `lease`, `watch`, `concurrency` and `snapshot` give the calls their meaning, as methods of [`Store`].
 //! * `keys`, `records` and `revision` define what a store keeps in native keys.
 //! * `backend` reads, commits and watches those keys through the gateway's core.
+//! * `forwarding` hands calls to a gateway that is nearer to their keys.
 //! * [`stores`] creates and removes stores.
 //!
 //! Invariant: every write commits at a revision of its own.
@@ -20,6 +21,7 @@ pub mod encoding;
 mod error;
 #[cfg(test)]
 mod fake;
+mod forwarding;
 mod keys;
 mod kv;
 mod lease;

@@ -16,6 +16,7 @@ use crate::write_queues::WriteQueues;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::forwarding::Forwarder;
 use rangedb_gateway_core::transaction::Restarts;
 use rangedb_types::Timestamp;
 use std::sync::Arc;
@@ -39,6 +40,8 @@ impl Default for Limits {
 /// The calls of etcd's API on one store.
 pub struct Store {
     pub(crate) backend: Arc<dyn Backend>,
+    /// Only the store of a port has one.
+    pub(crate) forwarder: Option<Arc<Forwarder>>,
     pub(crate) keys: Keys,
     pub(crate) limits: Limits,
     pub(crate) counts: Counts,
@@ -55,6 +58,7 @@ impl Store {
     pub fn new(backend: Arc<dyn Backend>, prefix: Bytes, limits: Limits) -> Self {
         Self {
             backend,
+            forwarder: None,
             keys: Keys::new(prefix),
             limits,
             counts: Counts::default(),

@@ -19,6 +19,7 @@ use rangedb_etcd::api::{AccessControl, Client, Handler, STREAMS};
 use rangedb_etcd::{Access, Error, KeySpan};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::internal::gateway::auth_server::Auth as _;
+use rangedb_proto::internal::v1::ForwardedCaller;
 use rangedb_proto::v1::{LoginRequest, LoginResponse};
 use rangedb_service::calls::Protocol;
 use rangedb_service::grpc::ConnectionInfo;
@@ -210,6 +211,10 @@ impl rangedb_etcd::Caller for EtcdCaller {
         let action = to_action(access);
         let allowed = self.0.read().may_in_span(action, &span.start, &span.end);
         allowed.map_err(|failure| self.refuse(failure))
+    }
+
+    fn to_forwarded(&self) -> Option<ForwardedCaller> {
+        self.0.read().to_forwarded()
     }
 
     fn writes_some(&self, span: &KeySpan) -> bool {

@@ -8,6 +8,7 @@ pub mod console;
 mod entrance;
 pub mod etcd_access;
 mod expected_cluster;
+pub mod forwarding;
 pub mod grpc;
 pub mod inspection;
 pub mod read_options;

@@ -4,15 +4,17 @@ use super::{AuditEvent, Auth, Outcome, Protected, StoreAccess};
 use rangedb_auth::{Action, Author, CredentialError, Identity, Session};
 use rangedb_gateway_core::cluster::CopyTime;
 use rangedb_gateway_core::errors::Failure;
+use rangedb_proto::internal::v1::{ForwardedCaller, forwarded_caller};
 use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::grpc::{ConnectionInfo, PeerIdentity};
-use rangedb_types::invariant;
 use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::limits::LimitError;
+use rangedb_types::{invariant, planted};
 use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
@@ -32,6 +34,15 @@ pub struct Caller {
     call: &'static str,
     /// The end of its credentials is in the audit log. A stream may check them again while it ends.
     is_end_audited: bool,
+    /// Present if another gateway has forwarded the call.
+    origin: Option<Arc<FirstGateway>>,
+}
+
+/// What belongs to the gateway that has recognised the caller of a forwarded call.
+struct FirstGateway {
+    owner: String,
+    /// The call was refused here, which that gateway has to audit.
+    has_refusal: AtomicBool,
 }
 
 /// A session by newer records, or why it has ended, and the generation of those records.
@@ -132,7 +143,51 @@ impl Caller {
             auth.records.is_none() || *session.identity() != Identity::Anonymous,
             "a gateway that requires a login has no anonymous callers"
         );
-        Self { auth, session, generation, is_of_etcd_port: false, call: "", is_end_audited: false }
+        Self {
+            auth,
+            session,
+            generation,
+            is_of_etcd_port: false,
+            call: "",
+            is_end_audited: false,
+            origin: None,
+        }
+    }
+
+    /// The caller of a forwarded call. It has the grants that it has in the first gateway, and no rate limit.
+    pub fn from_forwarded(auth: &Arc<Auth>, caller: ForwardedCaller) -> Self {
+        let ForwardedCaller { owner, readable, mut writable } = caller;
+        if planted!("forwarded-call-has-all-grants") {
+            writable.push(forwarded_caller::Span::default());
+        }
+        let readable = readable.into_iter().map(|span| (Action::Read, span));
+        let allowed = readable.chain(writable.into_iter().map(|span| (Action::Write, span)));
+        let allowed = allowed.map(|(action, it)| {
+            (action, rangedb_types::Span { start: it.start.into(), end: it.end.into() })
+        });
+        let session = Arc::new(Session::forwarded(owner.clone(), allowed));
+        let origin = Some(Arc::new(FirstGateway { owner, has_refusal: false.into() }));
+        Self { origin, ..Self::new(Arc::clone(auth), session, 0) }
+    }
+
+    /// `None` if the call was forwarded already.
+    pub fn to_forwarded(&self) -> Option<ForwardedCaller> {
+        let spans = |action| {
+            let spans = self.session.permissions().spans(action);
+            spans
+                .map(|it| forwarded_caller::Span { start: it.start.into(), end: it.end.into() })
+                .collect()
+        };
+        self.origin.is_none().then(|| ForwardedCaller {
+            owner: self.owner(),
+            readable: spans(Action::Read),
+            writable: spans(Action::Write),
+        })
+    }
+
+    /// True if a check of a forwarded call has failed.
+    pub fn was_refused(&self) -> bool {
+        self.origin.as_ref().is_some_and(|origin| origin.has_refusal.load(Relaxed))
     }
 
     /// The same caller for a request of the etcd API, which may write the keys of a store.
@@ -203,6 +258,9 @@ impl Caller {
 
     /// Who owns the transactions of this caller, with the generation of its credentials; empty if the gateway requires no identity.
     pub fn owner(&self) -> String {
+        if let Some(origin) = &self.origin {
+            return origin.owner.clone();
+        }
         match self.session.identity() {
             Identity::Anonymous => String::new(),
             identity => format!("{identity} {}", self.session.generation()),
@@ -248,7 +306,12 @@ impl Caller {
     }
 
     fn record_refusal_as(&self, call: &str, failure: &Failure) {
-        if !matches!(failure, Failure::PrefixClosed { .. } | Failure::PlacementUnavailable { .. }) {
+        if let Some(origin) = &self.origin {
+            origin.has_refusal.store(true, Relaxed);
+        } else if !matches!(
+            failure,
+            Failure::PrefixClosed { .. } | Failure::PlacementUnavailable { .. }
+        ) {
             self.auth.audit.record(self.event(call, Outcome::Refused, &failure.to_string()));
         }
     }

@@ -5,8 +5,9 @@ mod readiness;
 use crate::api::console::Surveyor;
 use crate::api::etcd_access::EtcdAccess;
 use crate::api::grpc::{
-    AdminService, AuthService, BackupsService, DiagnosticsService, GrpcRouter, KeyValueService,
-    PipelineLimits, QueryService, ReplicationService, ServiceLimits, TransactionsService,
+    AdminService, AuthService, BackupsService, DiagnosticsService, ForwardingService, GrpcRouter,
+    KeyValueService, PipelineLimits, QueryService, ReplicationService, ServiceLimits,
+    TransactionsService,
 };
 use crate::api::inspection::KnownProcesses;
 use crate::api::rest::{self, HttpCalls, Rest};
@@ -19,6 +20,7 @@ use rangedb_etcd::stores::Stores;
 use rangedb_gateway_core::cluster::{Cluster, FeatureLevelSync};
 use rangedb_gateway_core::dispatch::{Dispatcher, Resolvers};
 use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::forwarding::Forwarder;
 use rangedb_gateway_core::nodes::Nodes;
 use rangedb_gateway_core::routing::Routes;
 use rangedb_gateway_core::transaction::{TokenSigner, intent_resolver, resolve_abandoned};
@@ -39,7 +41,7 @@ use rangedb_proto::v1::FILE_DESCRIPTOR_SET;
 use rangedb_service::calls::{CallLimits, CallMemory};
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_service::inspection::Inspector;
-use rangedb_service::server::{Ports, PortsError, Running, SharedProcess};
+use rangedb_service::server::{GrpcPort, Ports, PortsError, Running, SharedProcess};
 use rangedb_service::{Health, MemoryUsage, grpc, http};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use rangedb_types::{ClusterLevels, FeatureGate, SupportedLevels};
@@ -111,7 +113,7 @@ pub struct Server {
     operations: TaskTracker,
     grpc: JoinHandle<()>,
     http: Option<JoinHandle<()>>,
-    /// The open calls of the HTTP server, and the server of the etcd port.
+    /// The open calls of the HTTP server and of other gateways, and the server of the etcd port.
     http_calls: TaskTracker,
     memory: CallMemory,
     failure: watch::Receiver<Option<String>>,
@@ -213,6 +215,7 @@ async fn start_server(
         LocalCluster { placement: Arc::clone(&placement), dispatcher: Arc::clone(&dispatcher) };
 
     let request_timeout = settings.request_timeout.get();
+    let forwarder = Forwarder::new(Arc::clone(&dispatcher));
     let tokens = Arc::new(TokenSigner::new(Arc::clone(&placement)));
     let transactions =
         TransactionsService::new(Arc::clone(&dispatcher), Arc::clone(&tokens), request_timeout);
@@ -226,7 +229,18 @@ async fn start_server(
         operations.clone(),
         stop.clone(),
         Arc::clone(&watches),
+        Arc::clone(&forwarder),
     ));
+    let open_http_calls = TaskTracker::new();
+    let mut forwarded = ForwardingService {
+        dispatcher: Arc::clone(&dispatcher),
+        auth: Arc::clone(&auth),
+        key_value: Arc::clone(&key_value),
+        transactions: Arc::clone(&transactions),
+        etcd: None,
+        health: health.clone(),
+        open: open_http_calls.clone(),
+    };
     let users = AuthService::new(Arc::clone(&auth), Arc::clone(&placement), request_timeout);
     let users = Arc::new(users);
     let replication = ReplicationService::new(Replication(jobs.clone()), stop.clone());
@@ -270,8 +284,12 @@ async fn start_server(
 
     let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory.clone()), &dispatcher);
     let services = Arc::new(GrpcRouter::new(entrance.clone(), key_value, services));
-    let http_calls =
-        HttpCalls { entrance, hosts: hosts.clone(), open: TaskTracker::new(), stop: stop.clone() };
+    let http_calls = HttpCalls {
+        entrance,
+        hosts: hosts.clone(),
+        open: open_http_calls.clone(),
+        stop: stop.clone(),
+    };
     let (failed, failure) = watch::channel(None);
     rangedb_gateway_jobs::start(&jobs, &address, &background.tracker, &stop);
     let served_store = etcd.as_ref().map(|etcd| (etcd.settings.prefix.clone(), etcd.url.clone()));
@@ -286,6 +304,7 @@ async fn start_server(
                 cors_origins.clone(),
             )),
             dispatcher,
+            forwarder: Arc::clone(&forwarder),
             watches,
             levels: levels.clone(),
             address: address.clone(),
@@ -293,7 +312,13 @@ async fn start_server(
             health: process_health.clone(),
             grpc_health: TonicRoutes::new(health_service).prepare(),
         };
-        etcd.serve(parts, security.clone(), &background);
+        forwarded.etcd = Some(etcd.serve(parts, security.clone(), &background));
+    }
+    if let Some(port) = process.peer_port.map(GrpcPort::Shared) {
+        let services = forwarded.into_routes(call_limits(memory.clone()));
+        background
+            .spawn(|_| port.serve(ProcessKind::Gateway, services, security.clone(), stop.clone()));
+        forwarder.start(security.clone(), &background);
     }
     let follower = FeatureLevelSync { levels, address, etcd: served_store, failed };
     background.run(cluster.follow(follower));
@@ -305,7 +330,6 @@ async fn start_server(
         stop.clone(),
     );
     let grpc = tokio::spawn(boxed(grpc));
-    let open_http_calls = http_calls.open.clone();
     let clients = http::ClientKind::Applications { calls_max: http_calls.entrance.calls_max() };
     let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());
     let rest_routes = rest::allow_origins(rest_routes, cors_origins);

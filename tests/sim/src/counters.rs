@@ -25,6 +25,8 @@ const METRICS: &[(&str, &str)] = &[
     ("gateway: retry without a timestamp", "rangedb_gateway_retries_total no_timestamp"),
     ("gateway: loser had its turn", "rangedb_gateway_queued_conflicts_total turn"),
     ("gateway: loser not queued", "rangedb_gateway_queued_conflicts_total refused"),
+    ("gateway: forwarded call answered", "rangedb_gateway_forwarded_calls_total answered"),
+    ("gateway: forwarded call lost", "rangedb_gateway_forwarded_calls_total lost"),
     ("gateway: spans reserved", "rangedb_gateway_span_reservations_total granted"),
     ("gateway: spans not reserved", "rangedb_gateway_span_reservations_total refused"),
     ("gateway: link dropped an older write", "rangedb_gateway_replication_lost_writes_total"),

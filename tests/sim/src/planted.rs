@@ -331,6 +331,20 @@ pub const BUGS: &[Bug] = &[
         flags: "--scenario=elections",
     },
     Bug {
+        name: "lost-forward-counts-as-declined",
+        description: "a gateway repeats every forwarded call whose answer is lost",
+        workload: Workload::Transactions,
+        checkers: &["scenario"],
+        flags: "--scenario=forwarding",
+    },
+    Bug {
+        name: "forwarded-call-has-all-grants",
+        description: "the receiver of a forwarded call lets its caller write every key",
+        workload: Workload::Etcd,
+        checkers: &["scenario"],
+        flags: "--scenario=forwarding",
+    },
+    Bug {
         name: "copy-is-applied-again",
         description: "a leader does not remember the request ids of its own writes",
         workload: Workload::Keys,

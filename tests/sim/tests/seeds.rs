@@ -134,6 +134,11 @@ fn a_delay_of_all_writes_causes_refusals_and_distance_alone_does_not() {
 }
 
 #[test]
+fn forwarded_calls_are_applied_once_with_the_permissions_of_their_callers() {
+    trace_of("1 --scenario=forwarding");
+}
+
+#[test]
 fn times_to_live_and_ages_hold_when_the_leader_of_placement_stops_or_crashes() {
     trace_of("1 --scenario=time");
 }

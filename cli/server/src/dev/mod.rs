@@ -164,6 +164,7 @@ fn compose(settings: &Settings, ports: &Addresses) -> Result<Composition, Server
             ports.nodes.iter().chain([&ports.placement]).map(|it| loopback(it.grpc)),
         ),
         memory: MemoryShares::of(settings.memory_limit, ports.nodes.len())?,
+        peer_port: None,
         cluster_id: None,
         conditions: Vec::new(),
     })

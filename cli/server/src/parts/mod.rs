@@ -12,7 +12,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use memory_shares::MemoryShares;
 use rangedb_host::join_few;
 use rangedb_service::data_dir::{DataDirError, StorageFormat};
-use rangedb_service::server::{DirectCalls, Ports, Running, SharedProcess};
+use rangedb_service::server::{DirectCalls, Ports, Running, SharedPort, SharedProcess};
 use rangedb_service::shutdown::STOP_LIMIT;
 use rangedb_service::{Bytes, Health};
 use rangedb_types::ClusterId;
@@ -42,6 +42,8 @@ pub struct Composition {
     pub gateway: Part<rangedb_gateway::Settings>,
     /// At the advertised addresses of the member and the nodes.
     pub direct: DirectCalls,
+    /// The port of `server` for other servers.
+    pub peer_port: Option<SharedPort>,
     pub memory: MemoryShares,
     pub cluster_id: Option<ClusterId>,
     /// What must be ready besides the parts.
@@ -72,8 +74,16 @@ impl Parts {
     }
 
     async fn start_in_order(&mut self, composition: Composition) -> Result<(), ServerError> {
-        let Composition { placement, nodes, gateway, direct, memory, cluster_id, conditions } =
-            composition;
+        let Composition {
+            placement,
+            nodes,
+            gateway,
+            direct,
+            peer_port,
+            memory,
+            cluster_id,
+            conditions,
+        } = composition;
         nodes.iter().try_for_each(|(settings, _)| check_engine(settings))?;
         let process = |ports| {
             let (usage, direct) = (Some(memory.usage.clone()), direct.clone());
@@ -99,7 +109,7 @@ impl Parts {
         self.others.extend(conditions);
         let (mut settings, ports) = gateway;
         settings.memory_limit = settings.memory_limit.or(memory.gateway);
-        let process = SharedProcess { others: self.others.clone(), ..process(ports) };
+        let process = SharedProcess { others: self.others.clone(), peer_port, ..process(ports) };
         let started = rangedb_gateway::start_within(settings, process).await;
         self.gateway = Some(started.map_err(|error| failed_to_start("gateway", &error))?);
         Ok(())

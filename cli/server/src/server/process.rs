@@ -263,6 +263,7 @@ fn compose(
         nodes: vec![(node, Some(internal.of(ProcessKind::StorageNode)?))],
         gateway: (gateway, Some(gateway_ports)),
         direct: DirectCalls::default(),
+        peer_port: Some(internal.shared.clone()),
         memory,
         cluster_id,
         conditions: Vec::new(),

@@ -64,7 +64,7 @@ fn allowed_callers(path: &str) -> ProcessKinds {
     match service {
         "rangedb.internal.v1.Consensus" => PLACEMENT,
         "rangedb.internal.v1.PlacementAdmin" | "rangedb.internal.v1.PlacementBackups" => GATEWAY,
-        "rangedb.internal.v1.Servers" => GATEWAY,
+        "rangedb.internal.v1.Servers" | "rangedb.internal.v1.Forwarding" => GATEWAY,
         "rangedb.internal.v1.RaftTransport" => STORAGE_NODE,
         "rangedb.internal.v1.Placement" => match method {
             "Hello" | "Timestamps" | "AllocateIds" | "LookupRanges" => NODE_OR_GATEWAY,

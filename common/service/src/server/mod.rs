@@ -8,7 +8,7 @@ mod shared_port;
 pub use direct::{DirectCalls, DirectMethod, DirectOffer, Messages};
 pub use ports::{GrpcPort, Ports, PortsError};
 pub use run::{ProcessSettings, RunError, Running, main, run};
-pub use shared_port::{CALLEE_METADATA, SharedPort};
+pub use shared_port::{CALLEE_METADATA, SharedPort, declined, is_declined};
 
 use crate::{Health, MemoryUsage};
 use rangedb_types::{ClusterId, SupportedLevels};
@@ -23,6 +23,8 @@ pub struct SharedProcess {
     /// For tests of upgrades: the feature levels of an older release.
     pub release: Option<SupportedLevels>,
     pub direct: DirectCalls,
+    /// For a gateway: the port of its node, on which it accepts the calls that other gateways forward.
+    pub peer_port: Option<SharedPort>,
     /// The cluster of the process, for a server without a data folder.
     pub cluster_id: Option<ClusterId>,
     /// The servers without an HTTP port. The one that has it reports their readiness with its own.

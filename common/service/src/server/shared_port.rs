@@ -1,7 +1,8 @@
-//! One gRPC port for the placement member and the storage node of a process.
+//! One gRPC port for the placement member, the storage node and the gateway of a process.
 //!
 //! Invariants: each server applies its own checks to its calls; a call for a server that has not started yet, or has
-//! stopped, fails with UNAVAILABLE; a member attaches before the node and detaches after it.
+//! stopped, fails with UNAVAILABLE, or is declined if it was forwarded; a member attaches before the node and detaches
+//! after it.
 
 use crate::grpc::{PortService, ProcessKind};
 use axum::extract::Request;
@@ -11,6 +12,7 @@ use parking_lot::RwLock;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use tonic::metadata::MetadataValue;
 use tonic::service::Routes;
 
 /// Names the kind of the server that a call is for, if both kinds have its service. The default is the member.
@@ -22,6 +24,19 @@ const NODE_SERVICES: [&str; 3] = [
     "/rangedb.internal.v1.RaftTransport/",
     "/grpc.health.v1.Health/",
 ];
+const GATEWAY_SERVICE: &str = "/rangedb.internal.v1.Forwarding/";
+const DECLINED_METADATA: &str = "rangedb-declined";
+
+/// The error of a forwarded call that has had no effect. No code can say that, because a proxy may send any of them.
+pub fn declined(why: &str) -> Status {
+    let mut status = Status::aborted(why);
+    status.metadata_mut().insert(DECLINED_METADATA, MetadataValue::from_static("true"));
+    status
+}
+
+pub fn is_declined(status: &Status) -> bool {
+    status.metadata().contains_key(DECLINED_METADATA)
+}
 
 /// A port that servers attach to. Clones are the same port.
 #[derive(Clone, Default)]
@@ -31,6 +46,7 @@ pub struct SharedPort(Arc<RwLock<Attached>>);
 struct Attached {
     member: Option<Arc<Routes>>,
     node: Option<Arc<Routes>>,
+    gateway: Option<Arc<Routes>>,
 }
 
 impl SharedPort {
@@ -52,7 +68,8 @@ impl SharedPort {
         let mut attached = self.0.write();
         match kind {
             ProcessKind::Placement => attached.member = services,
-            ProcessKind::StorageNode | ProcessKind::Gateway => attached.node = services,
+            ProcessKind::StorageNode => attached.node = services,
+            ProcessKind::Gateway => attached.gateway = services,
         }
     }
 }
@@ -61,6 +78,14 @@ impl PortService for SharedPort {
     /// Without a member, the node gets every call, like a node with a port of its own.
     fn serve(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
         let attached = self.0.read();
+        if request.uri().path().starts_with(GATEWAY_SERVICE) {
+            return match &attached.gateway {
+                Some(services) => Arc::clone(services).serve(request),
+                None => {
+                    Box::pin(async { declined("the gateway is starting or stopping").into_http() })
+                }
+            };
+        }
         let member = attached.member.as_ref().filter(|_| !is_for_node(&request));
         let Some(services) = member.or(attached.node.as_ref()) else {
             return Box::pin(async {
@@ -106,7 +131,9 @@ mod tests {
         let member = attach(ProcessKind::Placement);
         assert_eq!(callee(&port, "Node", plain).await, UNAVAILABLE);
         let _node = attach(ProcessKind::StorageNode);
+        let _gateway = attach(ProcessKind::Gateway);
         for (service, header, server) in [
+            ("Forwarding", (NODE_METADATA, "1"), "gateway"),
             ("Placement", plain, "placement"),
             ("RaftTransport", plain, "storage-node"),
             ("Inspection", plain, "placement"),

@@ -50,7 +50,7 @@ impl Dispatcher {
     }
 
     /// True if the next attempt for the keys of this range would not go to the silent node.
-    async fn has_other_leader(&self, range_id: RangeId, silent: NodeId) -> bool {
+    pub(crate) async fn has_other_leader(&self, range_id: RangeId, silent: NodeId) -> bool {
         let has_moved = || {
             let route = self.routes.cached_range(range_id);
             route.is_none_or(|route| route.leader().is_some_and(|leader| leader != silent))

@@ -32,7 +32,7 @@ impl Failure {
             }
             Self::NotAuthenticated { .. } => (Code::Unauthenticated, Never),
             Self::NotAvailable { .. } => (Code::Unimplemented, Never),
-            Self::ChangeRefused { code, .. } => (*code, Never),
+            Self::ChangeRefused { code, .. } | Self::Relayed { code, .. } => (*code, Never),
             Self::ConditionFailed { .. }
             | Self::ReadOnly { .. }
             | Self::IncrementRefused { .. } => (Code::FailedPrecondition, Never),
@@ -47,9 +47,9 @@ impl Failure {
             Self::StorageFull { .. } | Self::KeyspaceFull { .. } => {
                 (Code::ResourceExhausted, Never)
             }
-            Self::OutcomeUnknown { .. } | Self::TransactionOutcomeUnknown { .. } => {
-                (Code::Unknown, RetryAdvice::OutcomeUnknown)
-            }
+            Self::OutcomeUnknown { .. }
+            | Self::TransactionOutcomeUnknown { .. }
+            | Self::AnswerLost => (Code::Unknown, RetryAdvice::OutcomeUnknown),
             Self::WriteConflict { .. }
             | Self::Aborted
             | Self::Deadlock { .. }
@@ -128,6 +128,7 @@ impl Failure {
                     ..v1::OutcomeUnknown::default()
                 })
             }
+            Self::AnswerLost => Kind::OutcomeUnknown(v1::OutcomeUnknown::default()),
             Self::WriteConflict { key, version } => {
                 Kind::WriteConflict(v1::WriteConflict { key: key.clone(), version: version.0 })
             }
@@ -150,6 +151,7 @@ impl Failure {
             Self::CommitTooEarly { .. }
             | Self::SeveralRanges
             | Self::ChangeRefused { .. }
+            | Self::Relayed { .. }
             | Self::NotFound(_)
             | Self::Fenced { .. }
             | Self::Corrupt { .. }
@@ -160,6 +162,9 @@ impl Failure {
 
     /// The typed detail that travels with the error.
     pub fn detail(&self) -> ErrorDetail {
+        if let Self::Relayed { error, .. } = self {
+            return error.detail.clone().unwrap_or_default();
+        }
         ErrorDetail { retry: self.class().1.into(), kind: self.kind() }
     }
 
@@ -177,7 +182,7 @@ impl From<Failure> for Status {
     fn from(failure: Failure) -> Self {
         let mut status =
             status_with_detail(failure.code(), &failure.to_string(), &failure.detail());
-        if let Failure::Queued(_) = failure {
+        if let Failure::Queued(_) | Failure::Relayed { is_queued: true, .. } = failure {
             status.metadata_mut().insert(QUEUED_METADATA, MetadataValue::from_static("true"));
         }
         status

@@ -4,8 +4,8 @@ mod details;
 
 use bytes::Bytes;
 use rangedb_proto::internal::v1::{Intent, WriteIdentity};
-use rangedb_proto::v1::increment_refused;
 use rangedb_proto::v1::not_authenticated::Reason;
+use rangedb_proto::v1::{PipelineError, increment_refused};
 use rangedb_service::calls::CallMemoryExhausted;
 use rangedb_types::{RangeId, Timestamp, TransactionId};
 use std::time::Duration;
@@ -60,6 +60,14 @@ pub enum Failure {
     OutcomeUnknown { request_id: Bytes, seen: Timestamp },
     #[error("the outcome of the transaction is unknown; ask CommitStatus with its id and this key")]
     TransactionOutcomeUnknown { id: Timestamp, primary: Bytes },
+    /// A forwarded call without an id may have been applied.
+    #[error(
+        "the outcome of the call is unknown, because the server that coordinated it did not answer; read its keys before you repeat it"
+    )]
+    AnswerLost,
+    /// The failure of a call that another gateway has coordinated.
+    #[error("{}", .error.message)]
+    Relayed { code: tonic::Code, error: Box<PipelineError>, is_queued: bool },
     #[error("the write was fenced: it did not happen and never will ({message})")]
     Fenced { message: String },
     /// Another transaction wrote the key after this transaction's snapshot.
@@ -125,6 +133,10 @@ pub enum Failure {
 impl Failure {
     pub fn invalid(field: &'static str, message: impl Into<String>) -> Self {
         Self::Invalid { field, message: message.into() }
+    }
+
+    pub fn relayed(error: PipelineError, is_queued: bool) -> Self {
+        Self::Relayed { code: error.code.into(), error: Box::new(error), is_queued }
     }
 
     /// A storage node violated the protocol.

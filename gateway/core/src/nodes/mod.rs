@@ -107,6 +107,11 @@ impl Nodes {
         self.by_id.read().values().cloned().collect()
     }
 
+    /// The node that placement lists at this address.
+    pub fn at_address(&self, address: &str) -> Option<NodeId> {
+        self.by_id.read().iter().find(|(_, node)| node.address == address).map(|(id, _)| *id)
+    }
+
     /// The ids of all nodes, in no particular order.
     pub fn ids(&self) -> Vec<NodeId> {
         self.by_id.read().keys().copied().collect()

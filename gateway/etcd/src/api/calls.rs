@@ -5,6 +5,7 @@
 
 use super::{Client, Port};
 use crate::encoding::{Chunks, Method, decode, framed};
+use crate::forwarding::may_write;
 use crate::{Access, Call, Error, StreamOptions, wire};
 use axum::http::Extensions;
 use axum::http::request::Parts;
@@ -76,7 +77,7 @@ impl Port {
     }
 
     async fn answer(&self, exchange: &Exchange, requests: Chunks) -> Result<Answer, Error> {
-        let (method, store) = (exchange.method, &self.store);
+        let method = exchange.method;
         let writes = method.writes();
         let deadline = deadline::for_call(&exchange.metadata, self.settings.request_timeout)?;
         let (request, requests) = if method.streams_requests() {
@@ -101,6 +102,23 @@ impl Port {
             return self.begin_stream(exchange, (caller, call), request, requests);
         }
         match method {
+            Method::Compact => Box::pin(self.compact(caller, call, decode(request)?)).await,
+            _ if method.concerns_users() => {
+                Box::pin(self.answer_about_users(exchange, (&**caller, call), request)).await
+            }
+            _ => self.answer_in_store(method, (caller, call), request).await,
+        }
+    }
+
+    /// The calls that leave nothing in the audit log unless they are refused.
+    pub(super) async fn answer_in_store(
+        &self,
+        method: Method,
+        (caller, call): (&Arc<dyn Client>, &Call),
+        request: Bytes,
+    ) -> Result<Answer, Error> {
+        let (store, writes) = (&self.store, method.writes());
+        match method {
             Method::Range => {
                 self.encode(writes, store.range(call, decode(request)?).await?, Some(call)).await
             }
@@ -115,10 +133,6 @@ impl Port {
                 let steps = request.len() / REQUEST_STEP_BYTES;
                 let (txn, writes, _memory) = self.decode_txn(caller, request).await?;
                 self.encode_in_steps(steps, writes, store.txn(call, txn).await?, Some(call)).await
-            }
-            Method::Compact => Box::pin(self.compact(caller, call, decode(request)?)).await,
-            _ if method.concerns_users() => {
-                Box::pin(self.answer_about_users(exchange, (&**caller, call), request)).await
             }
             _ => Box::pin(self.answer_rare(method, call, request)).await,
         }
@@ -140,6 +154,8 @@ impl Port {
         match method {
             Method::LeaseGrant => answer!(store.lease_grant(call, decode(request)?).await?),
             Method::LeaseRevoke => answer!(store.lease_revoke(call, decode(request)?).await?),
+            // One renewal of a stream that another gateway serves.
+            Method::LeaseKeepAlive => answer!(store.renew_lease(call, decode(request)?).await?),
             Method::LeaseTimeToLive => {
                 answer!(store.lease_time_to_live(call, decode(request)?).await?)
             }
@@ -343,14 +359,6 @@ fn operations(txn: &wire::TxnRequest) -> usize {
     let [success, failure] =
         [&txn.success, &txn.failure].map(|it| it.iter().map(count).sum::<usize>());
     success.max(failure).max(txn.compare.len()).max(1)
-}
-
-fn may_write(txn: &wire::TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
-        Some(wire::request_op::Request::RequestRange(_)) | None => false,
-        Some(wire::request_op::Request::RequestTxn(nested)) => may_write(nested),
-        Some(_) => true,
-    })
 }
 
 async fn only_request(mut requests: Chunks) -> Result<Bytes, Error> {

@@ -1,7 +1,7 @@
 //! Opens and starts the etcd port, and creates its store if that is missing.
 
 use super::members::Members;
-use super::{EtcdParts, EtcdPort};
+use super::{EtcdParts, EtcdPort, ForwardedPort};
 use crate::backend::NativeBackend;
 use crate::stores::{CLOSED_ADVICE, Stores};
 use crate::{Call, Limits, Store};
@@ -84,7 +84,7 @@ impl EtcdListener {
 
     /// Serves calls until `parts.calls` is cancelled and the open ones have ended. The expiry of leases and the creation
     /// of the store run in `background`.
-    pub fn serve(self, parts: EtcdParts, security: Security, background: &Tasks) {
+    pub fn serve(self, parts: EtcdParts, security: Security, background: &Tasks) -> ForwardedPort {
         let Self { listener, own_security, address, url, settings, creation } = self;
         let security = own_security.unwrap_or(security);
         let (dispatcher, prefix) = (&parts.dispatcher, &settings.prefix);
@@ -94,7 +94,9 @@ impl EtcdListener {
             levels: parts.levels.clone(),
             prefix: prefix.clone(),
         };
-        let store = Arc::new(Store::new(Arc::new(backend), prefix.clone(), settings.limits));
+        let mut store = Store::new(Arc::new(backend), prefix.clone(), settings.limits);
+        store.forwarder = Some(Arc::clone(&parts.forwarder));
+        let store = Arc::new(store);
         background.run(Arc::clone(&store).reap_leases());
         if settings.create_store {
             let stores = Stores::new(Arc::clone(dispatcher));
@@ -105,7 +107,9 @@ impl EtcdListener {
         let members = Members::new(Arc::clone(&dispatcher.cluster.placement), prefix.clone(), own);
         let (calls, is_loopback) = (parts.calls.clone(), address.ip().is_loopback());
         let port = Arc::new(EtcdPort::new(parts, settings, store, members, is_loopback));
+        let forwarded = ForwardedPort(Arc::clone(&port.port));
         calls.spawn(|stop| grpc::serve_port(port, listener, grpc::Port::Http, security, stop));
+        forwarded
     }
 }
 

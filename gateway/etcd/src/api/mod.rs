@@ -3,6 +3,7 @@
 
 mod access;
 mod calls;
+mod forwarded;
 mod grpc;
 mod json;
 mod listener;
@@ -13,6 +14,7 @@ mod start;
 mod users;
 
 pub use access::{AccessControl, Client, Handler};
+pub use forwarded::ForwardedPort;
 pub use grpc::STREAMS;
 pub use listener::{EtcdListener, PortSettings};
 
@@ -27,6 +29,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use members::Members;
 use rangedb_gateway_core::dispatch::Dispatcher;
+use rangedb_gateway_core::forwarding::Forwarder;
 use rangedb_gateway_core::metrics::CallSeries;
 use rangedb_gateway_core::watch::Hub;
 use rangedb_host::Tasks;
@@ -47,6 +50,7 @@ const MESSAGE_EXTRA_BYTES: usize = 512 << 10;
 pub struct EtcdParts {
     pub access: Box<dyn AccessControl>,
     pub dispatcher: Arc<Dispatcher>,
+    pub forwarder: Arc<Forwarder>,
     pub watches: Arc<Hub>,
     pub levels: FeatureGate,
     /// The advertised address of the gateway, which is its name as a member.

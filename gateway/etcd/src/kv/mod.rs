@@ -37,6 +37,9 @@ impl Store {
         validate::range(&request)?;
         let span = self.keys.span(&request.key, &request.range_end);
         call.may(Access::Read, &span)?;
+        if let Some(response) = self.forward(call, &request).await? {
+            return Ok(response);
+        }
         let present = self.present(call, request.serializable).await?;
         let mut response = self.read_range(call, present, &span, &request).await?;
         response.header = Some(self.header(present.revision()));
@@ -45,6 +48,9 @@ impl Store {
 
     /// Fails as [`Self::txn`] does.
     pub async fn put(&self, call: &Call, request: PutRequest) -> Result<PutResponse, Error> {
+        if let Some(response) = self.forward(call, &request).await? {
+            return Ok(response);
+        }
         validate::put(&request, &self.keys)?;
         validate::size(&request, self.limits)?;
         match self.run_one(call, Operation::put(&self.keys, request)).await? {
@@ -59,6 +65,9 @@ impl Store {
         call: &Call,
         request: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Error> {
+        if let Some(response) = self.forward(call, &request).await? {
+            return Ok(response);
+        }
         validate::key(&request.key)?;
         validate::size(&request, self.limits)?;
         match self.run_one(call, Operation::delete(&self.keys, &request)).await? {
@@ -69,6 +78,9 @@ impl Store {
 
     /// After `Timeout` the writes may have been committed; after all other errors they were not.
     pub async fn txn(&self, call: &Call, request: TxnRequest) -> Result<TxnResponse, Error> {
+        if let Some(response) = self.forward(call, &request).await? {
+            return Ok(response);
+        }
         let prepared = self.computations.run_until(call.deadline, program::parts(&request), || {
             validate::txn(&request, &self.keys, self.limits, &call.steps)?;
             Ok(Program::new(&self.keys, request))

@@ -58,6 +58,9 @@ impl Store {
         call: &Call,
         request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Error> {
+        if let Some(response) = self.forward(call, &request).await? {
+            return Ok(response);
+        }
         self.check_lease_user(call)?;
         let revisions = self.revisions(call).await?;
         if request.ttl > TTL_SECONDS_MAX {
@@ -87,12 +90,20 @@ impl Store {
         let renewing = open.clone();
         let renewals = requests.map(move |request| {
             let open = renewing.clone();
-            async move { open.store.renew_lease(&open.step()?, LeaseId(request.id)).await }
+            async move { open.store.renew_lease(&open.step()?, request).await }
         });
         open.guard(renewals.buffered(RENEWALS_MAX), None)
     }
 
-    async fn renew_lease(&self, call: &Call, id: LeaseId) -> Result<LeaseKeepAliveResponse, Error> {
+    pub(crate) async fn renew_lease(
+        &self,
+        call: &Call,
+        request: LeaseKeepAliveRequest,
+    ) -> Result<LeaseKeepAliveResponse, Error> {
+        if let Some(response) = self.forward(call, &request).await? {
+            return Ok(response);
+        }
+        let id = LeaseId(request.id);
         self.check_lease_user(call)?;
         let is_reader = !call.writes_some(&self.keys.all_keys());
         let revisions = self.revisions(call).await?;
@@ -117,6 +128,9 @@ impl Store {
         call: &Call,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
+        if let Some(response) = self.forward(call, &request).await? {
+            return Ok(response);
+        }
         self.check_lease_user(call)?;
         let revisions = self.revisions(call).await?;
         let (now, lease) = self.live_lease(call, LeaseId(request.id)).await?;

@@ -53,6 +53,9 @@ impl Store {
         call: &Call,
         request: LeaseRevokeRequest,
     ) -> Result<LeaseRevokeResponse, Error> {
+        if let Some(response) = self.forward(call, &request).await? {
+            return Ok(response);
+        }
         let all_keys = self.keys.all_keys();
         self.check_lease_user(call)?;
         let (revisions, id) = (self.revisions(call).await?, LeaseId(request.id));

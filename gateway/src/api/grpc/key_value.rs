@@ -9,6 +9,7 @@ use super::responses::{
     CLUSTER_ID_METADATA, ReadAnswer, SEEN_VERSION_METADATA, set_version_metadata,
 };
 use super::watch::{OpenWatch, REQUIRE_PLACEMENT_METADATA, requires_placement};
+use crate::api::forwarding::NativeCall;
 use crate::api::read_options::{outside_copies, read_options, scan_outside_copies};
 use crate::api::transaction_buffers::WriteBuffer;
 use crate::api::values::{get_response, get_responses, range_response};
@@ -21,6 +22,7 @@ use rangedb_gateway_core::dispatch::{
     Dispatcher, Execution, Operation, OperationAnswer, ReadOptions,
 };
 use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::forwarding::Forwarder;
 use rangedb_gateway_core::metrics::Method;
 use rangedb_gateway_core::reads::{
     PageDeadline, RangeQuery, RangeReader, batch_get, read_at_kept_version,
@@ -73,6 +75,7 @@ pub struct KeyValueService {
     stop: CancellationToken,
     watches: Arc<Hub>,
     batches: Arc<Batches>,
+    forwarder: Arc<Forwarder>,
 }
 
 impl KeyValueService {
@@ -83,8 +86,18 @@ impl KeyValueService {
         tasks: TaskTracker,
         stop: CancellationToken,
         watches: Arc<Hub>,
+        forwarder: Arc<Forwarder>,
     ) -> Self {
-        Self { dispatcher, tokens, limits, tasks, stop, watches, batches: Arc::default() }
+        Self {
+            dispatcher,
+            tokens,
+            limits,
+            tasks,
+            stop,
+            watches,
+            batches: Arc::default(),
+            forwarder,
+        }
     }
 
     /// Checks the permission of a call, serves it until its deadline, and records it.
@@ -164,6 +177,31 @@ impl KeyValueService {
             Answer::Write(written) => Ok(written.version),
             _ => Err(Failure::unexpected_answer()),
         }
+    }
+
+    pub(super) async fn handle_conditional(
+        &self,
+        request: Authorized<ConditionalRequest>,
+        deadline: Instant,
+    ) -> Result<ReadAnswer<ConditionalResponse>, Failure> {
+        let memory = RequestMemory::new(&request, &self.dispatcher);
+        let (caller, request) = request.into_parts();
+        let call = NativeCall { forwarder: &self.forwarder, caller: &caller, deadline };
+        if self.forwarder.is_active()
+            && let Some((answer, reservation)) = Box::pin(call.conditional(&request)).await?
+        {
+            return Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation });
+        }
+        let conditional = conditional::from_wire(request)?;
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let done = async move {
+            let _until_done = memory;
+            let may_write = |start: &[u8], end: &[u8]| caller.writes_all(start, end);
+            conditional.run(&dispatcher, &may_write, deadline).await
+        };
+        let outcome = self.dispatcher.run_to_completion(done).await?;
+        let (answer, reservation) = conditional::to_wire(outcome, &self.dispatcher.timestamps);
+        Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation })
     }
 
     async fn open_range(
@@ -428,19 +466,8 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<ConditionalRequest>,
     ) -> Result<Response<ConditionalResponse>, Status> {
-        self.unary(Method::Conditional, request, |request, deadline| async move {
-            let memory = RequestMemory::new(&request, &self.dispatcher);
-            let (caller, request) = request.into_parts();
-            let conditional = conditional::from_wire(request)?;
-            let dispatcher = Arc::clone(&self.dispatcher);
-            let done = async move {
-                let _until_done = memory;
-                let may_write = |start: &[u8], end: &[u8]| caller.writes_all(start, end);
-                conditional.run(&dispatcher, &may_write, deadline).await
-            };
-            let outcome = self.dispatcher.run_to_completion(done).await?;
-            let (answer, reservation) = conditional::to_wire(outcome, &self.dispatcher.timestamps);
-            Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation })
+        self.unary(Method::Conditional, request, |request, deadline| {
+            self.handle_conditional(request, deadline)
         })
         .await
         .map(ReadAnswer::response)

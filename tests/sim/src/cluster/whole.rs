@@ -54,7 +54,13 @@ impl WholeServer {
         let settings = installed.node(id, address, &format!("{folder}/node"));
         let node = rangedb_storage_node::start_within(settings, behind_peer_port()).await?;
         let others = vec![member.health(), node.health()];
-        let process = SharedProcess { direct, others, release, ..Default::default() };
+        let process = SharedProcess {
+            direct,
+            others,
+            release,
+            peer_port: Some(shared),
+            ..Default::default()
+        };
         let gateway = rangedb_gateway::start_within(installed.gateway(host), process).await?;
         Ok(Self { member, node, gateway, peer_port })
     }

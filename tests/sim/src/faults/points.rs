@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 /// Each point, with the number of passes in which it fires once if it is on. Rare steps have small numbers.
-pub const POINTS: [(&str, u64); 22] = [
+pub const POINTS: [(&str, u64); 23] = [
     ("between commit and apply", 40),
     ("between apply and publish", 40),
     ("between sending entries and writing them", 60),
@@ -29,6 +29,7 @@ pub const POINTS: [(&str, u64); 22] = [
     ("a step is refused for overload", 20),
     ("a resolution is skipped", 4),
     ("before the primary is committed", 5),
+    ("before a forwarded call is answered", 10),
     ("before intents are resolved", 5),
     ("a read does not wait for an intent", 1),
     ("inside a round of closed timestamps", 10),

@@ -75,7 +75,7 @@ impl EtcdCall {
     }
 }
 
-fn put(key: Bytes) -> wire::PutRequest {
+pub fn put(key: Bytes) -> wire::PutRequest {
     wire::PutRequest { key, value: "value".into(), ..Default::default() }
 }
 

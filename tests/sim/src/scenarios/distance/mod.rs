@@ -3,6 +3,7 @@
 
 mod etcd;
 pub mod far;
+pub mod forwarding;
 mod native;
 mod rows;
 pub mod table;

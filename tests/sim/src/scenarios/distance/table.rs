@@ -73,7 +73,7 @@ pub async fn run(distances: &Distances, selection: &Selection) -> Result<()> {
 }
 
 /// Lets the server with this index lead all ranges.
-async fn move_leaders(cluster: &Cluster, server: usize) -> Result<()> {
+pub async fn move_leaders(cluster: &Cluster, server: usize) -> Result<()> {
     let (client, server) = (cluster.client_of(server), cluster.servers().remove(server));
     let to_node_id = admin::node_id(&client, &server).await?;
     let transfer = async |range_id| {

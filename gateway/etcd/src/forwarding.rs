@@ -1,0 +1,172 @@
+//! Hands calls for keys and single leases to the gateway beside their leader (`docs/internals/forwarding.md`).
+//!
+//! Locks, elections and streams of renewals consist of such calls, so their waiting stays in this gateway.
+
+use crate::call::Call;
+use crate::encoding::{Method, ROUTES};
+use crate::error::Error;
+use crate::keys::{Keys, LeaseId};
+use crate::store::Store;
+use crate::wire::request_op::Request;
+use crate::wire::{self, ResponseHeader};
+use bytes::Bytes;
+use prost::Message;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::forwarding::{CallStep, FORWARDED_BYTES_MAX, Forwarded, Forwarder};
+use rangedb_proto::internal::v1::{ForwardedCall, ForwardedStore};
+
+/// A longer list is read here, so that only one gateway has it in memory.
+const LISTED_KEYS_MAX: i64 = 1_000;
+
+/// What a call does, which decides whether it is repeated after a lost answer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effect {
+    Read,
+    Renewal,
+    Write,
+}
+
+/// The request of a call that another gateway can answer.
+pub(crate) trait Forwardable: Message + Sized {
+    type Response: Message + Default;
+    const METHOD: Method;
+
+    /// A native key of the call, and its effect. `None` if the call stays here.
+    fn target(&self, keys: &Keys) -> Option<(Bytes, Effect)>;
+
+    fn header(response: &mut Self::Response) -> &mut Option<ResponseHeader>;
+}
+
+macro_rules! forwardable {
+    ($($method:ident($request:ident) -> $response:ident, $target:expr;)*) => {$(
+        impl Forwardable for wire::$request {
+            type Response = wire::$response;
+            const METHOD: Method = Method::$method;
+
+            fn target(&self, keys: &Keys) -> Option<(Bytes, Effect)> {
+                let target: fn(&Self, &Keys) -> Option<(Bytes, Effect)> = $target;
+                target(self, keys)
+            }
+
+            fn header(response: &mut Self::Response) -> &mut Option<ResponseHeader> {
+                &mut response.header
+            }
+        }
+    )*};
+}
+
+forwardable! {
+    Range(RangeRequest) -> RangeResponse, |it, keys| is_short(it).then(|| (keys.key(&it.key), Effect::Read));
+    Put(PutRequest) -> PutResponse, |it, keys| Some((keys.key(&it.key), Effect::Write));
+    DeleteRange(DeleteRangeRequest) -> DeleteRangeResponse, |it, keys| Some((keys.key(&it.key), Effect::Write));
+    Txn(TxnRequest) -> TxnResponse, target_of_txn;
+    LeaseGrant(LeaseGrantRequest) -> LeaseGrantResponse,
+        |it, keys| Some((keys.lease(LeaseId(it.id)), Effect::Write));
+    LeaseRevoke(LeaseRevokeRequest) -> LeaseRevokeResponse,
+        |it, keys| Some((keys.lease(LeaseId(it.id)), Effect::Write));
+    LeaseKeepAlive(LeaseKeepAliveRequest) -> LeaseKeepAliveResponse,
+        |it, keys| Some((keys.lease(LeaseId(it.id)), Effect::Renewal));
+    LeaseTimeToLive(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse,
+        |it, keys| Some((keys.lease(LeaseId(it.id)), Effect::Read));
+}
+
+fn is_short(range: &wire::RangeRequest) -> bool {
+    range.range_end.is_empty() || range.count_only || (1..=LISTED_KEYS_MAX).contains(&range.limit)
+}
+
+fn target_of_txn(txn: &wire::TxnRequest, keys: &Keys) -> Option<(Bytes, Effect)> {
+    let mut operations = txn.success.iter().chain(&txn.failure);
+    let key = operations.find_map(|it| match it.request.as_ref()? {
+        Request::RequestRange(range) => Some(&range.key),
+        Request::RequestPut(put) => Some(&put.key),
+        Request::RequestDeleteRange(delete) => Some(&delete.key),
+        Request::RequestTxn(_) => None,
+    });
+    let key = key.or(txn.compare.first().map(|it| &it.key))?;
+    Some((keys.key(key), if may_write(txn) { Effect::Write } else { Effect::Read }))
+}
+
+pub(crate) fn may_write(txn: &wire::TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
+        Some(Request::RequestRange(_)) | None => false,
+        Some(Request::RequestTxn(nested)) => may_write(nested),
+        Some(_) => true,
+    })
+}
+
+impl Store {
+    /// The response of another gateway. `None` if this one has to do the work.
+    pub(crate) async fn forward<T: Forwardable>(
+        &self,
+        call: &Call,
+        request: &T,
+    ) -> Result<Option<T::Response>, Error> {
+        match self.forwarder.as_ref().filter(|it| it.is_active()) {
+            Some(forwarder) => Box::pin(self.forward_through(forwarder, call, request)).await,
+            None => Ok(None),
+        }
+    }
+
+    async fn forward_through<T: Forwardable>(
+        &self,
+        forwarder: &Forwarder,
+        call: &Call,
+        request: &T,
+    ) -> Result<Option<T::Response>, Error> {
+        let prepare = || {
+            let (key, effect) = request.target(&self.keys)?;
+            let (store, at_key) = (self.offer()?, CallStep::Keys(std::slice::from_ref(&key)));
+            // A write of one key reads it without a timestamp.
+            let first = if effect == Effect::Read { CallStep::Timestamp } else { at_key };
+            let receiver = forwarder.receiver(&[first, at_key], Some(&store))?;
+            let message = ForwardedCall {
+                caller: Some(call.caller.as_ref()?.to_forwarded()?),
+                method: ROUTES[T::METHOD as usize].grpc_path.to_owned(),
+                request: (request.encoded_len() <= FORWARDED_BYTES_MAX)
+                    .then(|| request.encode_to_vec())?
+                    .into(),
+                store: Some(store),
+                ..ForwardedCall::default()
+            };
+            Some((receiver, message, effect != Effect::Write))
+        };
+        let Some((receiver, message, is_repeatable)) = prepare() else { return Ok(None) };
+        match receiver.call(message, is_repeatable, call.deadline).await.decode() {
+            Forwarded::Answered(mut response, memory) => {
+                call.hold(memory);
+                if let Some(header) = T::header(&mut response) {
+                    *header = self.header(header.revision);
+                }
+                Ok(Some(response))
+            }
+            Forwarded::Failed(failure) => Err(restored(&failure)),
+            Forwarded::Lost if !is_repeatable => Err(Error::Timeout),
+            Forwarded::Lost | Forwarded::Declined => Ok(None),
+        }
+    }
+
+    /// What two gateways must agree on to answer calls alike. `None` while the store does not serve.
+    pub(crate) fn offer(&self) -> Option<ForwardedStore> {
+        Some(ForwardedStore {
+            prefix: self.keys.prefix().clone(),
+            id: self.backend.store_id().ok()?,
+            operations_max: self.limits.operations_max as u64,
+            request_bytes_max: self.limits.request_bytes_max as u64,
+        })
+    }
+}
+
+/// The error of another gateway. Those that locks and streams tell apart get their variant back.
+fn restored(failure: &Failure) -> Error {
+    let (code, message) = (failure.code(), failure.to_string());
+    let known = [
+        Error::EmptyKey,
+        Error::LeaseNotFound,
+        Error::RequestTooLarge,
+        Error::Compacted,
+        Error::TooManyRequests,
+        Error::NoLeader,
+        Error::Timeout,
+    ];
+    known.into_iter().find(|it| it.to_string() == message).unwrap_or(Error::Other { code, message })
+}
