@@ -1,7 +1,8 @@
 //! Reserves the spans of a transaction that has lost several attempts, so that its next attempt meets no other writer
 //! (`docs/internals/contention.md`). The commit still makes all of its checks, so a failed reservation only costs time.
 //!
-//! Ranges are reserved in key order, so reservations never wait for each other in a cycle.
+//! Ranges are reserved in key order, so reservations never wait for each other in a cycle. Later steps wait for no other
+//! reservation, and go to all ranges at once.
 
 mod plan;
 
@@ -14,11 +15,13 @@ use crate::dispatch::{Dispatcher, Execution, Operation};
 use crate::errors::Failure;
 use crate::metrics;
 use bytes::Bytes;
+use futures::future::try_join_all;
 use rangedb_proto::internal::v1::TransactionStepResult;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_state::State;
 use rangedb_proto::internal::v1::transaction_step::{Kind, Reserve, Span};
 use rangedb_types::{Timestamp, reaches};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -53,8 +56,8 @@ impl SpanReservation {
         let mut left = self.spans.to_wire();
         while !left.is_empty() && Instant::now() < deadline {
             let step = Reserve { id: self.id.0, ..Reserve::default() };
-            if let Err(error) = in_first_range(&dispatcher, &mut left, step, deadline).await {
-                return tracing::debug!(%error, "a reservation is left to expire");
+            if in_first_range(&dispatcher, &mut left, step, deadline).await.is_err() {
+                return;
             }
         }
     }
@@ -120,7 +123,13 @@ async fn begin_reserved(
         admitted: Vec::new(),
         wait_ms: TURN_WAIT_MS,
     };
-    let mut pending = in_all_ranges(dispatcher, &step, deadline).await?;
+    let (mut left, mut ranges, mut results) = (step.spans.clone(), Vec::new(), Vec::new());
+    while !left.is_empty() && ranges.len() < RANGES_MAX {
+        ranges.push(left[0].clone());
+        let result = in_first_range(dispatcher, &mut left, step.clone(), deadline).await;
+        results.push(result.ok().filter(|result| result.reserved)?);
+    }
+    let mut pending = pending_transactions(results);
     step.wait_ms = 0;
 
     // Wait for the transactions that already have intents in the reserved spans. The reservation lets those
@@ -135,40 +144,36 @@ async fn begin_reserved(
             sleep(backoff.pause()).await;
         }
         step.admitted = pending;
-        pending = in_all_ranges(dispatcher, &step, deadline).await?;
+        pending = in_all_ranges(dispatcher, &ranges, &step, deadline).await?;
     }
 
     let attempt = dispatcher.timestamp(deadline).await.ok()?;
     pending.push(attempt.0);
-    in_all_ranges(dispatcher, &Reserve { admitted: pending, ..step }, deadline).await?;
+    in_all_ranges(dispatcher, &ranges, &Reserve { admitted: pending, ..step }, deadline).await?;
     Some((attempt, guard))
 }
 
-/// Sends a `Reserve` step to the ranges of its spans, in key order. Returns the transactions that have intents in the
-/// spans, or `None` if a range could not be reserved.
+/// Repeats a `Reserve` step in the ranges in which these spans begin. Returns the transactions that have intents in the
+/// reserved spans, or `None` if a range is no longer reserved.
 async fn in_all_ranges(
     dispatcher: &Dispatcher,
+    ranges: &[Span],
     step: &Reserve,
     deadline: Instant,
 ) -> Option<Vec<u64>> {
-    let (mut left, mut pending) = (step.spans.clone(), Vec::new());
-    for _ in 0..RANGES_MAX {
-        let result = in_first_range(dispatcher, &mut left, step.clone(), deadline).await;
-        let result =
-            result.inspect_err(|error| tracing::debug!(%error, "could not reserve a range"));
-        for state in result.ok().filter(|result| result.reserved)?.states {
-            if let Some(State::Intent(intent)) = state.state {
-                pending.push(transaction_of(&intent).start_ts.0);
-            }
-        }
-        pending.sort_unstable();
-        pending.dedup();
-        pending.truncate(ADMITTED_MAX);
-        if left.is_empty() {
-            break;
-        }
-    }
-    Some(pending)
+    let steps = (0..ranges.len()).map(|at| async move {
+        in_first_range(dispatcher, &mut vec![ranges[at].clone()], step.clone(), deadline).await
+    });
+    let results = try_join_all(steps).await.ok()?;
+    results.iter().all(|result| result.reserved).then(|| pending_transactions(results))
+}
+
+fn pending_transactions(results: Vec<TransactionStepResult>) -> Vec<u64> {
+    let ids = results.into_iter().flat_map(|it| it.states).filter_map(|it| match it.state? {
+        State::Intent(intent) => Some(transaction_of(&intent).start_ts.0),
+        _ => None,
+    });
+    ids.collect::<BTreeSet<_>>().into_iter().take(ADMITTED_MAX).collect()
 }
 
 /// Executes the step in the range in which `left` begins, and removes the keys of that range from `left`.
@@ -181,7 +186,8 @@ async fn in_first_range(
     let operation =
         Operation::TransactionStep(single_key_step(&left[0].start, Kind::Reserve(step)));
     let answered =
-        dispatcher.execute(&operation, Execution::new(Instant::now(), deadline, true)).await?;
+        dispatcher.execute(&operation, Execution::new(Instant::now(), deadline, true)).await;
+    let answered = answered.inspect_err(|error| tracing::debug!(%error, "a Reserve step failed"))?;
     let range_end = Bytes::copy_from_slice(&answered.route.descriptor.span.end);
     left.retain(|span| !reaches(&range_end, &span.end));
     if let Some(next) = left.first_mut().filter(|next| next.start < range_end) {
