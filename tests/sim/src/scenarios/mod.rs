@@ -41,6 +41,7 @@ pub enum Scenario {
     Distance,
     Far,
     Contention,
+    FarContention,
     Regions,
     Overload,
     Time,
@@ -107,6 +108,7 @@ impl Scenario {
                 | Self::WideBatch
                 | Self::Distance
                 | Self::Contention
+                | Self::FarContention
                 | Self::Idle
                 | Self::Holders
                 | Self::LockWaiters
@@ -121,6 +123,7 @@ impl Scenario {
             Self::Distance => distance::table::run(distances, &parameters.selection).await,
             Self::Far => distance::far::run(distances).await,
             Self::Contention => contention::run(parameters.contenders, sync_time).await,
+            Self::FarContention => distance::contention::run(distances).await,
             Self::Regions => regions::run().await,
             Self::Overload => overload::run().await,
             Self::Time => time::run().await,

@@ -187,7 +187,8 @@ async fn in_first_range(
         Operation::TransactionStep(single_key_step(&left[0].start, Kind::Reserve(step)));
     let answered =
         dispatcher.execute(&operation, Execution::new(Instant::now(), deadline, true)).await;
-    let answered = answered.inspect_err(|error| tracing::debug!(%error, "a Reserve step failed"))?;
+    let answered =
+        answered.inspect_err(|error| tracing::debug!(%error, "a Reserve step failed"))?;
     let range_end = Bytes::copy_from_slice(&answered.route.descriptor.span.end);
     left.retain(|span| !reaches(&range_end, &span.end));
     if let Some(next) = left.first_mut().filter(|next| next.start < range_end) {
