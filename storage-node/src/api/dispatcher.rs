@@ -270,7 +270,7 @@ impl RequestDispatcher {
     ) {
         let (tag, kind) = (request.tag, request.operation.kind());
         if let Some(index) = request.replica {
-            let source = self.any_replica(&request, index);
+            let source = self.any_replica(&request, index, routed);
             let started = source.and_then(|it| self.route_read(request, it, message, routed));
             return routed
                 .answers
@@ -398,13 +398,18 @@ impl RequestDispatcher {
         Some((target.ok()?, Timestamp(range.after_version)))
     }
 
+    /// A leader with a lease answers as such, because it need not have closed the version before.
     fn any_replica(
         &self,
         request: &DecodedRequest,
         index: u64,
+        routed: &mut RoutedRequests,
     ) -> Result<ReadSource, RequestError> {
         let replica = self.replicas.replica(request.range_id);
         let replica = replica.ok_or(RequestError::RangeNotFound(request.range_id))?;
+        if replica.leadership().is_some_and(|it| replica.lease_holds(it.term)) {
+            return self.target(request, routed).map(ReadSource::Leader);
+        }
         Ok(ReadSource::AnyReplica { replica, bounds_version: request.epoch.version, index })
     }
 

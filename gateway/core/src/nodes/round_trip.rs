@@ -22,6 +22,8 @@ const PAUSE_UNSURE: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Scheduling alone causes differences of this size.
 const NOISE: Duration = Duration::from_millis(1);
+/// From this round trip on, saving one is worth more memory or more requests.
+const DISTANT: Duration = Duration::from_millis(2);
 
 impl Nodes {
     /// The round trip to the farthest node that answers.
@@ -37,11 +39,15 @@ impl Nodes {
         let measured = *node.round_trip.lock();
         measured.filter(|_| node.connections.iter().any(|it| it.is_answering(now)))
     }
+
+    pub fn is_distant(&self, node: NodeId) -> bool {
+        self.round_trip(node).is_some_and(|it| it >= DISTANT)
+    }
 }
 
 /// True if `round_trip` is not clearly longer than `nearest`.
 pub fn is_as_near(round_trip: Duration, nearest: Duration) -> bool {
-    round_trip <= nearest + NOISE.max(nearest / 4)
+    round_trip <= nearest.saturating_add(NOISE.max(nearest / 4))
 }
 
 /// Keeps the round trip of a node in another process current. Never returns.

@@ -14,8 +14,8 @@ pub struct Route {
     leader: AtomicU64,
     /// The replica to try next while the leader is unknown.
     next_candidate: AtomicUsize,
-    /// The follower that answers the next replica read.
-    next_follower: AtomicUsize,
+    /// Counts the reads that any replica may answer.
+    replica_reads: AtomicUsize,
     /// The reference bit of the CLOCK algorithm: set when the route is used, and cleared when an eviction passes over
     /// it.
     used: AtomicBool,
@@ -27,7 +27,7 @@ impl Route {
             descriptor,
             leader: AtomicU64::new(leader.map_or(0, NodeId::get)),
             next_candidate: AtomicUsize::new(0),
-            next_follower: AtomicUsize::new(0),
+            replica_reads: AtomicUsize::new(0),
             used: AtomicBool::new(true),
         }
     }
@@ -67,16 +67,9 @@ impl Route {
         })
     }
 
-    /// The nodes of replicas that do not lead, starting with a different one on each call.
-    pub fn followers(&self) -> Vec<NodeId> {
-        let leader = self.leader();
-        let nodes = self.descriptor.replicas.iter().map(|replica| replica.node_id);
-        let mut followers: Vec<_> = nodes.filter(|node| Some(*node) != leader).collect();
-        if !followers.is_empty() {
-            let turn = self.next_follower.fetch_add(1, Ordering::Relaxed) % followers.len();
-            followers.rotate_left(turn);
-        }
-        followers
+    /// A number that rises with each call, by which equally near replicas take turns.
+    pub fn next_replica_read(&self) -> usize {
+        self.replica_reads.fetch_add(1, Ordering::Relaxed)
     }
 
     pub fn set_leader(&self, node: NodeId) {
