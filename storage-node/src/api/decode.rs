@@ -240,6 +240,7 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
             checksum_only: scan.checksum_only,
             at: ReadAt {
                 background: scan.background,
+is_past: scan.is_past,
                 ..read_at(scan.read_version, scan.bypass, &scan.committed, scan.reader)
             },
         },
@@ -257,7 +258,14 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
         Operation::CloseRanges(close) => {
             DataOperation::CloseRanges { version: Timestamp(close.version), ranges: close.ranges }
         }
-        Operation::History(history) => decode_history(history)?,
+        Operation::History(history) => {
+if history.read_version == 0 {
+return Err(invalid("a history needs a last version"));
+}
+let options = history_options(&history)?;
+let at = read_at(history.read_version, history.bypass, &[], 0);
+DataOperation::History { options, at: ReadAt { is_past: history.is_past, ..at } }
+}
         Operation::Query(query) => decode_query(*query)?,
     })
 }
@@ -281,16 +289,13 @@ fn decode_get(get: wire::NodeGet) -> Result<DataOperation, RequestError> {
     Ok(DataOperation::Get { keys: get.keys, at })
 }
 
-fn decode_history(history: wire::NodeHistory) -> Result<DataOperation, RequestError> {
-    if history.read_version == 0 {
-        return Err(invalid("a history needs a last version"));
-    }
+pub(super) fn history_options(history: &wire::NodeHistory) -> Result<HistoryOptions, RequestError> {
     let spans = history.spans.iter().map(|part| span(&part.start, &part.end));
-    let options = HistoryOptions {
+    Ok(HistoryOptions {
         spans: spans.collect::<Result<_, _>>()?,
         position: Position {
             after: Timestamp(history.after_version),
-            from_key: history.from_key.map(|key| key.to_vec()),
+            from_key: history.from_key.as_ref().map(|key| key.to_vec()),
         },
         previous_values: history.previous_values,
         bytes_max: usize::try_from(history.bytes_max).unwrap_or(usize::MAX).min(PAGE_BYTES_MAX),
@@ -299,9 +304,7 @@ fn decode_history(history: wire::NodeHistory) -> Result<DataOperation, RequestEr
             bounds_version: history.log_epoch_version,
             index: history.log_index,
         }),
-    };
-    let at = read_at(history.read_version, history.bypass, &[], 0);
-    Ok(DataOperation::History { options, at })
+    })
 }
 
 fn decode_query(query: wire::NodeQuery) -> Result<DataOperation, RequestError> {
@@ -327,6 +330,7 @@ fn decode_query(query: wire::NodeQuery) -> Result<DataOperation, RequestError> {
         }),
     });
     let at = read_at(query.read_version, query.bypass, &query.committed, 0);
+    let at = ReadAt { is_past: query.is_past, ..at };
     Ok(DataOperation::Query { span: span(&query.start, &query.end)?, options, at })
 }
 

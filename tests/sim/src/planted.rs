@@ -135,6 +135,13 @@ pub const BUGS: &[Bug] = &[
         flags: "",
     },
     Bug {
+        name: "get-awaits-first-key",
+        description: "a get at a version waits only for the writes of its first key",
+        workload: Workload::Transactions,
+        checkers: &["transactions"],
+        flags: "--work=transactions --no-faults --nodes=3 --members=1 --no-administrator --seconds=5 --load=4",
+    },
+    Bug {
         name: "follower-reads-too-early",
         description: "a follower reads at a version that it has not closed",
         workload: Workload::Keys,

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation as WireOperation;
 use rangedb_service::traces::TraceSpan;
-use rangedb_types::{NodeId, Span, reaches};
+use rangedb_types::{NodeId, Span, Timestamp, reaches};
 use tokio::time::Instant;
 
 /// The operation as it is sent to a node. A scan or query is limited to the range of the route: after a split, a node
@@ -33,6 +33,19 @@ fn limit_to_range(first: &mut Bytes, bound: &mut Bytes, route: &Route) {
     }
 }
 
+/// Marks a read whose version the oracle is known to have reached, so that the node need not ask the oracle.
+fn mark_past(mut wire: WireOperation, latest_seen: Timestamp) -> WireOperation {
+    let is_past = |version| (1..=latest_seen.0).contains(&version);
+    match &mut wire {
+        WireOperation::Get(get) => get.is_past |= is_past(get.read_version),
+        WireOperation::Scan(scan) => scan.is_past = is_past(scan.read_version),
+        WireOperation::Query(query) => query.is_past = is_past(query.read_version),
+        WireOperation::History(history) => history.is_past = is_past(history.read_version),
+        _ => {}
+    }
+    wire
+}
+
 impl Dispatcher {
     /// The request of an attempt that starts now, with its time limit. The connection adds its tag.
     pub fn submission(
@@ -44,6 +57,7 @@ impl Dispatcher {
     ) -> Submission {
         let expires = execution.deadline.min(now + self.attempt_timeout + operation.planned_wait());
         let timeout = expires.saturating_duration_since(now);
+        let wire = operation_in_range(operation, route, execution.maybe_applied());
         Submission {
             caller: execution.caller,
             priority: operation.priority(execution.priority),
@@ -51,7 +65,7 @@ impl Dispatcher {
                 range_id: route.descriptor.range_id.get(),
                 epoch: Some(route.descriptor.epoch.into()),
                 timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
-                operation: Some(operation_in_range(operation, route, execution.maybe_applied())),
+                operation: Some(mark_past(wire, self.timestamps.latest_seen())),
                 answer_bytes_max: execution.answer_bytes_max,
                 ..DataRequest::default()
             },
@@ -89,7 +103,7 @@ mod tests {
     use super::super::operation::{ReadOptions, first_attempt};
     use super::*;
     use rangedb_proto::internal::v1::{NodeDeleteRange, NodeScan};
-    use rangedb_types::{Epoch, RangeDescriptor, RangeId, Timestamp};
+    use rangedb_types::{Epoch, RangeDescriptor, RangeId};
 
     /// A route to the range from `m` to `t`.
     fn route() -> Route {
@@ -108,6 +122,15 @@ mod tests {
         assert_eq!(out_of_range(&delete("t"), &route), None);
         assert_eq!(out_of_range(&delete("u"), &route), Some(Failure::SeveralRanges));
         assert_eq!(out_of_range(&delete(""), &route), Some(Failure::SeveralRanges));
+    }
+
+    #[test]
+    fn only_a_version_that_the_gateway_has_seen_is_marked_as_past() {
+        let is_past = |read_version| {
+            let scan = WireOperation::Scan(NodeScan { read_version, ..NodeScan::default() });
+            matches!(mark_past(scan, Timestamp(7)), WireOperation::Scan(scan) if scan.is_past)
+        };
+        assert_eq!([0, 7, 8].map(is_past), [false, true, false]);
     }
 
     #[test]

@@ -52,7 +52,7 @@ impl Reader {
         at: ReadAt,
         deadline: Instant,
     ) -> HistoryResult {
-        self.await_version(source, at.version, deadline).await?;
+        self.await_version(source, &at, None, deadline).await?;
         if let Some(target) = source.leader().filter(|_| !planted!("read-overtakes-write")) {
             target.state().timestamp_gate.assert_closed(target.term(), at.version);
         }

@@ -13,6 +13,7 @@ use crate::execution::state::TimestampGateError;
 use crate::execution::target::{Target, not_leader};
 use crate::execution::timestamps::TimestampSource;
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use rangedb_engine::Engine;
 use rangedb_host::Erased;
 use rangedb_multiraft::store::ReadError;
@@ -56,7 +57,7 @@ pub struct ReadAt {
     pub committed: Vec<(TransactionId, Timestamp)>,
     /// The start timestamp of the pessimistic transaction that reads; zero if there is none.
     pub reader: Timestamp,
-    /// True if the sender of a get knows that the oracle has reached `version`, so the node need not check that.
+    /// True if the sender knows that the oracle has reached `version`, so the node need not check that.
     pub is_past: bool,
     /// True if each key of a get is a read of its own: see [`Get::independent`].
     pub independent: bool,
@@ -139,13 +140,7 @@ impl Reader {
         at: ReadAt,
         deadline: Instant,
     ) -> GetResult {
-        let skips_oracle = |target: &&Target| {
-            at.is_past && !target.state().timestamp_gate.reads_overtake_writes(at.version)
-        };
-        match source.leader().filter(skips_oracle) {
-            Some(target) => self.close_and_await(target, at.version, deadline).await?,
-            None => self.await_version(source, at.version, deadline).await?,
-        }
+        self.await_version(source, &at, Some(&keys), deadline).await?;
         if let Some(target) = source.leader()
             && let Some(values) = self.get_cached_at(target, &keys, bytes_max, &at)
         {
@@ -219,8 +214,8 @@ impl Reader {
 
     async fn scan_at(&self, scan: &Scan, version: Timestamp) -> Result<Page, RequestError> {
         let Scan { source, span, options, at, deadline } = scan;
-        let (span, options, at) = (span.clone(), *options, at.clone());
-        self.await_version(source, version, *deadline).await?;
+        let (span, options, at) = (span.clone(), *options, ReadAt { version, ..at.clone() });
+        self.await_version(source, &at, None, *deadline).await?;
         let engine = Arc::clone(&self.engine);
         self.read_closed(source, version, *deadline, move |view, source, bounds| {
             let span = source.clip(bounds, span)?;
@@ -252,7 +247,7 @@ impl Reader {
         let Scan { span, options, at, deadline, .. } = scan;
         let (span, options, at) = (span.clone(), *options, at.clone());
         let (engine, range) = (Arc::clone(&self.engine), target.clone());
-        self.close_and_await(target, version, *deadline).await?;
+        self.close_and_await(target, version, None, *deadline).await?;
         self.read_confirmed(target, *deadline, move |view| {
             let snapshot = &*view.snapshot;
             // Later pages are read at the same version, which must therefore be readable in the whole span.
@@ -318,7 +313,7 @@ impl Reader {
         if version > target.replica().largest_commit() {
             self.check_not_in_future(version, deadline).await?;
         }
-        self.close_and_await(target, version, deadline).await
+        self.close_and_await(target, version, None, deadline).await
     }
 
     /// Refuses a version that the oracle has not reached. Closing such a version would block all writes of the range
@@ -337,11 +332,13 @@ impl Reader {
         Ok(())
     }
 
-    /// As [`Self::await_writes`], for a version that is known to be in the past.
+    /// As [`Self::await_writes`], for a version that is known to be in the past. A read of `keys` does not wait for
+    /// writes of other keys.
     pub(super) async fn close_and_await(
         &self,
         target: &Target,
         version: Timestamp,
+        keys: Option<&[Bytes]>,
         deadline: Instant,
     ) -> Result<(), RequestError> {
         let start = target.state().timestamp_gate.begin_read(target.term(), version);
@@ -356,9 +353,22 @@ impl Reader {
                 return Err(target.outdated());
             }
         };
+        // The writers are listed after the gate has closed. Every write that it has admitted at or below `version` holds
+        // its latch by then, until it is applied. So either of the two waits is enough.
+        let latches = &target.state().latches;
+        let keys = keys.map(|it| if planted!("get-awaits-first-key") { &it[..1] } else { it });
+        let writers = keys.map(ReadKeys::Listed).map(|keys| (keys, latches.writers(keys)));
+        if writers.is_some_and(|(_, writers)| writers.is_empty()) {
+            return Ok(());
+        }
+        let released = writers.map(|(keys, writers)| latches.released(keys, writers));
         let _timer = metrics::WRITES_AWAITED.start_timer();
         let late = RequestError::NotReady("writes below the read version did not end in time");
-        timeout_at(deadline, ended).await.map_err(|_| late)?.map_err(|_| target.outdated())
+        tokio::select! {
+            biased;
+            ended = timeout_at(deadline, ended) => ended.map_err(|_| late)?.map_err(|_| target.outdated()),
+            Some(()) = OptionFuture::from(released) => Ok(()),
+        }
     }
 
     /// Runs `read` on the latest state of the range, confirmed by the lease or by a ReadIndex round.

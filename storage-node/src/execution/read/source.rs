@@ -3,7 +3,7 @@
 //! The two differ only in how they prove that their snapshot has every write up to the version. A leader closes the
 //! version and confirms its leadership. A follower relies on an index or a closed timestamp from its leader.
 
-use super::reader::{Reader, confirm_by_quorum};
+use super::reader::{ReadAt, Reader, confirm_by_quorum};
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
 use crate::execution::replica::LocalReplica;
@@ -75,15 +75,23 @@ impl ReadSource {
 }
 
 impl Reader {
-    /// Waits for the writes that a read at this version must show. Call it before [`Self::read_closed`].
+    /// Waits for the writes that a read of `keys`, or else of a span, must show. Call it before [`Self::read_closed`].
     pub(super) async fn await_version(
         &self,
         source: &ReadSource,
-        version: Timestamp,
+        at: &ReadAt,
+        keys: Option<&[Bytes]>,
         deadline: Instant,
     ) -> Result<(), RequestError> {
         match source {
-            ReadSource::Leader(target) => self.await_writes(target, version, deadline).await,
+            ReadSource::Leader(target) => {
+                let gate = &target.state().timestamp_gate;
+                let skips_oracle = at.is_past && !gate.reads_overtake_writes(at.version);
+                if !skips_oracle && at.version > target.replica().largest_commit() {
+                    self.check_not_in_future(at.version, deadline).await?;
+                }
+                self.close_and_await(target, at.version, keys, deadline).await
+            }
             ReadSource::AnyReplica { replica, index, .. } => {
                 wait_until_applied(&**replica, *index, deadline).await
             }

@@ -42,7 +42,7 @@ impl Reader {
         deadline: Instant,
     ) -> Result<QueryPage, RequestError> {
         let (span, version) = (read.span, read.at.version);
-        self.await_version(source, version, deadline).await?;
+        self.await_version(source, &read.at, None, deadline).await?;
         let open = self.read_closed(source, version, deadline, move |view, source, bounds| {
             Ok((view.clone(), source.clip(bounds, span)?))
         });

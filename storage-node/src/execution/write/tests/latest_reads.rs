@@ -77,6 +77,24 @@ async fn reads_wait_for_writes_of_their_keys_that_have_a_version() {
 }
 
 #[tokio::test]
+async fn a_get_at_a_version_waits_only_for_writes_of_its_keys() {
+    let node = TestNode::start();
+    node.put("b", "old").await;
+    node.replica.hold_proposals();
+    node.replica.commits_held.store(true, Ordering::SeqCst);
+    let version = node.put("a", "new").await;
+    let source = ReadSource::Leader(node.target());
+    let get = |keys: [&'static str; 2], time: std::time::Duration| {
+        let (keys, at) = (keys.map(Into::into).to_vec(), ReadAt { version, ..ReadAt::default() });
+        node.reader.get_at(&source, keys, usize::MAX, at, Instant::now() + time)
+    };
+    assert_eq!(found(get(["b", "c"], SOON).await), [true, false]);
+    assert!(get(["b", "a"], SHORT).await.is_err());
+    node.replica.release_proposals();
+    assert_eq!(found(get(["b", "a"], SOON).await), [true, true]);
+}
+
+#[tokio::test]
 async fn nothing_overtakes_a_write_that_is_acknowledged_and_not_applied() {
     let node = TestNode::start();
     node.put("b", "old").await;
