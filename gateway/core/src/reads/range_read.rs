@@ -307,12 +307,13 @@ impl RangeReader {
         deadline: Instant,
     ) -> Result<(NodeScanResult, RangeDescriptor, CallReservation), Failure> {
         self.choose_version(deadline).await?;
+        let mut execution = Execution::new(Instant::now(), deadline, false).of(self.requester);
+        let _window = self.widen_distant_start(&mut execution);
         let RangeQuery { start, end, reverse, keys_only, count_only, .. } = self.remaining.clone();
         let (limit, bytes_max) = (self.remaining.limit.unwrap_or(0), self.next_page_bytes);
         let scan = NodeScan { start, end, limit, bytes_max, ..NodeScan::default() };
         let scan =
             Operation::Scan(NodeScan { reverse, keys_only, count_only, ..scan }, self.at.clone());
-        let execution = Execution::new(Instant::now(), deadline, false).of(self.requester);
         let answered = if self.ahead.is_some() {
             Box::pin(self.execute_ahead(&scan, execution)).await?
         } else {
@@ -331,6 +332,34 @@ impl RangeReader {
         self.at.version = self.at.version.max(Timestamp(page.read_version));
         self.next_page_bytes = (self.next_page_bytes * PAGE_GROWTH).min(self.remaining.page_bytes);
         Ok((page, descriptor, answered.reservation))
+    }
+
+    /// Growing pages and a growing read-ahead cost a round trip for each step. So a read from a distant leader begins
+    /// with a large page if that memory is free now, and without a limit also with the whole read-ahead. The window
+    /// counts it among the concurrent reads, which share the size of one page.
+    fn widen_distant_start(&mut self, execution: &mut Execution) -> Option<RangeWindow> {
+        if self.answered_at.is_some() || self.remaining.count_only {
+            return None;
+        }
+        let route = self.dispatcher.routes.cached(&self.position())?;
+        route.leader().filter(|leader| self.dispatcher.nodes.is_distant(*leader))?;
+        let window = RangeWindow::new(Arc::clone(&self.dispatcher));
+        let bytes = (self.remaining.page_bytes / window.count() as u64).max(self.next_page_bytes);
+        if self.dispatcher.memory.try_grow(&mut execution.reservation, bytes).is_ok() {
+            self.next_page_bytes = bytes;
+        }
+        let is_wide = !self.at.version.is_zero() && !covers(&route.descriptor, &self.remaining);
+        if is_wide && self.remaining.limit.is_none() {
+            let ahead = ReadAhead::new(Arc::clone(&self.dispatcher), self.requester);
+            self.ahead = Some(Box::new(ahead.widest()));
+        }
+        Some(window)
+    }
+
+    /// Where the next page begins.
+    fn position(&self) -> KeyPosition {
+        let RangeQuery { start, end, reverse, .. } = &self.remaining;
+        if *reverse { KeyPosition::Below(end.clone()) } else { KeyPosition::At(start.clone()) }
     }
 
     /// Executes a scan, unless its page was read ahead.
@@ -357,10 +386,7 @@ impl RangeReader {
         if !self.at.version.is_zero() {
             return Ok(());
         }
-        let RangeQuery { start, end, reverse, .. } = &self.remaining;
-        let position =
-            if *reverse { KeyPosition::Below(end.clone()) } else { KeyPosition::At(start.clone()) };
-        let route = self.dispatcher.routes.find(&position, deadline).await;
+        let route = self.dispatcher.routes.find(&self.position(), deadline).await;
         if !route.is_ok_and(|route| covers(&route.descriptor, &self.remaining)) {
             self.at.version = self.dispatcher.timestamp(deadline).await?;
         }

@@ -28,8 +28,12 @@ impl RangeWindow {
 
     /// How many ranges may be read concurrently now, including the first unfinished one.
     pub fn width(&self) -> usize {
-        let windows = self.dispatcher.open_queries.load(Ordering::Relaxed).max(1);
-        self.wanted.min(ALL_RANGES_MAX / windows).max(1)
+        self.wanted.min(ALL_RANGES_MAX / self.count()).max(1)
+    }
+
+    /// The number of windows of this gateway.
+    pub(super) fn count(&self) -> usize {
+        self.dispatcher.open_queries.load(Ordering::Relaxed).max(1)
     }
 
     pub fn grow(&mut self) {

@@ -58,6 +58,11 @@ impl ReadAhead {
         Self { dispatcher, requester, window, range_entries: 0, reads: VecDeque::new() }
     }
 
+    pub(super) fn widest(mut self) -> Self {
+        self.window.resize(RangeWindow::WIDTH_MAX);
+        self
+    }
+
     /// Widens the window after the scan has passed a small range, which returned `entries` entries.
     pub(super) fn widen(&mut self, entries: usize) {
         self.range_entries = entries as u64;
