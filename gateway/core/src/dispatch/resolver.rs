@@ -1,7 +1,7 @@
 //! Batches the steps that resolve the intents of decided transactions (`docs/internals/transactions.md`).
 //!
 //! Each range has a resolver, which sends all waiting steps in one request. Steps that arrive meanwhile form the next
-//! request.
+//! request. Over long links it does not wait for the answer, because the keys of those steps stay locked meanwhile.
 //!
 //! A resolver does not order steps: a caller adds a step only after the steps that it depends on were executed. Nor
 //! does a resolver handle failures: the caller sends a failed step again by itself, which is safe because steps are
@@ -29,6 +29,8 @@ const WAITING_BYTES_MAX: usize = 64 << 10;
 /// How long `MarkResolved` steps wait to share a Raft proposal with another step. The delay is harmless, because only
 /// garbage collection depends on these marks.
 const MARK_DELAY: Duration = Duration::from_millis(250);
+/// The pause between requests to a range with a distant replica. Its leader collects proposals for longer anyway.
+const DISTANT_PAUSE: Duration = Duration::from_millis(5);
 
 /// The resolvers of one gateway.
 #[derive(Default)]
@@ -148,8 +150,21 @@ impl Dispatcher {
                 let _elapsed = timeout(self.resolvers.mark_delay, ended).await;
             }
             let Some(queue) = self.resolvers.take(range_id) else { return };
-            self.send_resolutions(queue).await;
+            if self.has_distant_replica(&queue) {
+                let dispatcher = Arc::clone(&self);
+                self.spawn_background(async move { dispatcher.send_resolutions(queue).await });
+                tokio::time::sleep(DISTANT_PAUSE).await;
+            } else {
+                self.send_resolutions(queue).await;
+            }
         }
+    }
+
+    fn has_distant_replica(&self, queue: &Queue) -> bool {
+        let route = queue.steps.first().and_then(|step| self.routes.cached_at(&step.first));
+        route.is_some_and(|route| {
+            route.descriptor.replicas.iter().any(|it| self.nodes.is_distant(it.node_id))
+        })
     }
 
     async fn send_resolutions(&self, Queue { steps, waiters, deadline, .. }: Queue) {

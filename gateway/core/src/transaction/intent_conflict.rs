@@ -144,7 +144,14 @@ impl IntentConflicts {
         intent: &Intent,
         push_above: Timestamp,
     ) -> Result<TransactionOutcome, Failure> {
-        let now = dispatcher.timestamp(self.deadline).await?;
+        // The time decides only about a rollback, which an earlier time never causes. A read passes a pending
+        // transaction, so it needs the exact time only if the intent may have expired.
+        let is_alive = dispatcher.timestamps.estimate().is_some_and(|it| it.0 <= intent.expires_at);
+        let now = if is_alive && !push_above.is_zero() {
+            dispatcher.timestamps.latest_seen()
+        } else {
+            dispatcher.timestamp(self.deadline).await?
+        };
         // The prewrite of the primary may still be in flight until the intent has expired.
         let intent_expired = Timestamp(intent.expires_at) < now;
         let check = StatusCheck {
