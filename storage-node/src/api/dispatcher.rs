@@ -52,7 +52,7 @@ const SPLIT_RETRIES_MAX: usize = 4;
 pub struct RequestDispatcher {
     replicas: Arc<dyn LocalReplicas>,
     states: Arc<ExecutionStates>,
-    reader: Arc<Reader>,
+    pub(super) reader: Arc<Reader>,
     writer: Arc<Writer>,
     incrementer: Arc<Incrementer>,
     executor: Arc<TransactionExecutor>,
@@ -278,7 +278,11 @@ impl RequestDispatcher {
         }
         if let DataOperation::CloseRanges { version, ranges } = &request.operation {
             let (version, deadline) = (*version, request.deadline);
-            let ranges = ranges.iter().map(|range| self.led_range(range)).collect();
+            let led = |range: &node_close_ranges::Range| {
+let target = self.led_range(RangeId(range.range_id), range.epoch_version)?;
+Some((target, Timestamp(range.after_version)))
+};
+let ranges = ranges.iter().map(led).collect();
             return self.read(tag, kind, message, move |reader| async move {
                 reader.close_ranges(ranges, version, deadline).await.map(encode::closed_ranges)
             });
@@ -388,14 +392,11 @@ impl RequestDispatcher {
         Ok(target)
     }
 
-    /// The target of a range and the version behind which its changes are asked for, if this node leads it.
-    fn led_range(&self, range: &node_close_ranges::Range) -> Option<(Target, Timestamp)> {
-        let epoch = Epoch { version: range.epoch_version, ..Epoch::default() };
+    /// The target of a range, if this node leads it with these bounds.
+    pub(super) fn led_range(&self, range_id: RangeId, bounds_version: u64) -> Option<Target> {
+        let epoch = Epoch { version: bounds_version, ..Epoch::default() };
         // The error is not sent, so it need not list the ranges.
-        let span = || Span::of_key(&[]);
-        let target =
-            resolve_target(&self.replicas, &self.states, RangeId(range.range_id), epoch, span);
-        Some((target.ok()?, Timestamp(range.after_version)))
+        resolve_target(&self.replicas, &self.states, range_id, epoch, || Span::of_key(&[])).ok()
     }
 
     /// A leader with a lease answers as such, because it need not have closed the version before.

@@ -17,6 +17,7 @@ mod notify_changes;
 mod reservations;
 #[cfg(feature = "fault-injection")]
 pub mod standalone;
+mod standing_reads;
 mod steps;
 mod traced;
 mod turns;
@@ -119,8 +120,8 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<wire::NotifyChangesRequest>>,
     ) -> Result<Response<Self::NotifyChangesStream>, Status> {
-        let (store, stop) = (self.store.clone(), self.dispatcher.stop.clone());
-        Ok(Response::new(notify_changes::serve(store, request.into_inner(), stop)))
+        let (store, dispatcher) = (self.store.clone(), Arc::clone(&self.dispatcher));
+        Ok(Response::new(notify_changes::serve(store, request.into_inner(), dispatcher)))
     }
 
     async fn detect_deadlocks(

@@ -2,6 +2,8 @@
 //!
 //! Invariant: after a change of a span there is a message about it, unless the stream ends.
 
+use super::RequestDispatcher;
+use super::standing_reads::StandingReads;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};
 use rangedb_multiraft::store::{ChangeFeed, Store};
@@ -12,7 +14,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 /// A change that comes this soon after a message waits as long, so that frequent changes are combined.
@@ -63,8 +64,9 @@ struct Notifications<S> {
     requests: Pin<Box<S>>,
     feed: Arc<ChangeFeed>,
     spans: NotifiedSpans,
+    reads: StandingReads,
     store: Store,
-    stop: CancellationToken,
+    dispatcher: Arc<RequestDispatcher>,
     sent_at: Instant,
 }
 
@@ -72,12 +74,12 @@ struct Notifications<S> {
 pub(super) fn serve(
     store: Store,
     requests: Streaming<NotifyChangesRequest>,
-    stop: CancellationToken,
+    dispatcher: Arc<RequestDispatcher>,
 ) -> BoxStream<'static, Result<ChangedSpans, Status>> {
     let feed = store.subscribe_changes();
-    let spans = NotifiedSpans::default();
+    let (spans, reads) = (NotifiedSpans::default(), StandingReads::default());
     let (requests, sent_at) = (Box::pin(requests), Instant::now());
-    let notifications = Notifications { requests, feed, spans, store, stop, sent_at };
+    let notifications = Notifications { requests, feed, spans, reads, store, dispatcher, sent_at };
     // The gateway waits for the first message: from then on it hears of every change.
     let first = stream::once(async { Ok(ChangedSpans::default()) });
     let rest = stream::unfold(Some(notifications), |open| async {
@@ -97,16 +99,19 @@ impl<S: Stream<Item = Result<NotifyChangesRequest, Status>>> Notifications<S> {
         loop {
             tokio::select! {
                 biased;
-                () = self.stop.cancelled() => return Ok(None),
+                () = self.dispatcher.stop.cancelled() => return Ok(None),
                 request = self.requests.next() => {
                     let Some(request) = request else { return Ok(None) };
                     let request = request?;
                     // What changed before this message arrived was not notified for the new spans.
                     let added = request.added.iter();
                     let spans: Vec<_> = added.filter_map(|span| self.present_state(span)).collect();
+                    if let Some(read) = &request.standing_read {
+                        self.reads.update(read);
+                    }
                     self.spans.update(request)?;
                     if !spans.is_empty() {
-                        return Ok(Some(ChangedSpans { spans }));
+                        return Ok(Some(ChangedSpans { spans, pushed: Vec::new() }));
                     }
                 }
                 changed = self.feed.take() => {
@@ -115,8 +120,9 @@ impl<S: Stream<Item = Result<NotifyChangesRequest, Status>>> Notifications<S> {
                         if self.sent_at.elapsed() < PAUSE {
                             tokio::time::sleep(PAUSE).await;
                         }
+                        let pushed = self.reads.execute(&self.dispatcher, &changed).await;
                         self.sent_at = Instant::now();
-                        return Ok(Some(ChangedSpans { spans }));
+                        return Ok(Some(ChangedSpans { spans, pushed }));
                     }
                 }
             }
@@ -159,7 +165,7 @@ mod tests {
     fn a_change_concerns_the_spans_that_overlap_its_keys() {
         let mut spans = NotifiedSpans::default();
         let added = vec![notified(1, "b", "d"), notified(2, "d", "f"), notified(3, "m", "")];
-        spans.update(NotifyChangesRequest { added, removed: Vec::new() }).unwrap();
+        spans.update(NotifyChangesRequest { added, ..Default::default() }).unwrap();
         let over = |start: &str, end: &str| {
             let range = Span { start: start.into(), end: end.into() };
             spans.overlapping(&range).collect::<Vec<_>>()
@@ -171,8 +177,8 @@ mod tests {
         assert_eq!(over("x", "z"), [3]);
         // A feed that replaces another one may be added before the other one is removed.
         let added = vec![notified(4, "d", "g")];
-        spans.update(NotifyChangesRequest { added, removed: Vec::new() }).unwrap();
-        spans.update(NotifyChangesRequest { added: Vec::new(), removed: vec![1, 2] }).unwrap();
+        spans.update(NotifyChangesRequest { added, ..Default::default() }).unwrap();
+        spans.update(NotifyChangesRequest { removed: vec![1, 2], ..Default::default() }).unwrap();
         assert_eq!(spans.overlapping(&Span::all()).collect::<Vec<_>>(), [4, 3]);
     }
 }

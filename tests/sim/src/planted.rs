@@ -170,6 +170,27 @@ pub const BUGS: &[Bug] = &[
         flags: "--work=transactions --no-faults",
     },
     Bug {
+        name: "watch-takes-push-after-gap",
+        description: "a feed takes pushed changes although it lacks earlier ones",
+        workload: Workload::Watches,
+        checkers: &["watches"],
+        flags: "--work=watches --no-faults --nodes=3 --members=1 --no-administrator --seconds=5 --load=2 --rtt-ms=40",
+    },
+    Bug {
+        name: "push-hides-failed-read",
+        description: "a leader pushes no changes for a range whose history it could not read",
+        workload: Workload::Watches,
+        checkers: &["watches"],
+        flags: "--work=watches --no-faults --nodes=3 --members=1 --no-administrator --seconds=5 --load=2 --rtt-ms=40",
+    },
+    Bug {
+        name: "watch-takes-push-of-old-keys",
+        description: "a feed takes changes that were pushed for the keys of its earlier watches",
+        workload: Workload::Watches,
+        checkers: &["watches"],
+        flags: "--work=watches --no-faults --nodes=3 --members=1 --no-administrator --seconds=5 --load=2 --rtt-ms=40",
+    },
+    Bug {
         name: "watch-misses-split",
         description: "a watch takes the changes of the left part of a split for all",
         workload: Workload::Watches,

@@ -51,16 +51,17 @@ impl Hub {
         })
     }
 
-    /// Subscribes to the feed of a span.
+    /// Subscribes to the feed of a span. A new feed begins at `now`, if the caller has just fetched that timestamp.
     pub(super) async fn subscribe(
         self: &Arc<Self>,
         span: &Span,
         previous_values: bool,
         wake: &Arc<Notify>,
+        mut now: Option<Timestamp>,
         deadline: Instant,
     ) -> Result<(Arc<FeedHandle>, Subscribed), Failure> {
         loop {
-            let feed = self.feed_of(self.ranges_of(span, deadline).await?, deadline).await?;
+            let feed = self.feed_of(self.ranges_of(span, deadline).await?, now.take(), deadline).await?;
             match feed.subscribe(span.clone(), previous_values, Arc::clone(wake), deadline).await {
                 Ok(subscribed) => return Ok((feed, subscribed)),
                 Err(SubscribeError::Ended) => {
@@ -95,12 +96,16 @@ impl Hub {
     async fn feed_of(
         self: &Arc<Self>,
         span: Span,
+        now: Option<Timestamp>,
         deadline: Instant,
     ) -> Result<Arc<FeedHandle>, Failure> {
         if let Some(feed) = self.feeds.lock().get(&span) {
             return Ok(Arc::clone(feed));
         }
-        let after = self.dispatcher.timestamp(deadline).await?;
+        let after = match now {
+Some(now) => now,
+None => self.now(deadline).await?,
+};
         let mut feeds = self.feeds.lock();
         if let Some(feed) = feeds.get(&span) {
             return Ok(Arc::clone(feed));

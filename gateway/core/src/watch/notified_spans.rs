@@ -70,7 +70,7 @@ impl NotifiedSpans {
     pub(super) fn take_changes(&mut self) -> Vec<NotifyChangesRequest> {
         let (added, removed) = (std::mem::take(&mut self.added), std::mem::take(&mut self.removed));
         let removal =
-            (!removed.is_empty()).then(|| NotifyChangesRequest { added: Vec::new(), removed });
+            (!removed.is_empty()).then(|| NotifyChangesRequest { removed, ..Default::default() });
         removal.into_iter().chain(self.messages(added)).collect()
     }
 
@@ -86,7 +86,7 @@ impl NotifiedSpans {
         };
         let spans: Vec<_> = ids.into_iter().map(on_wire).collect();
         let chunks = spans.chunks(MESSAGE_SPANS_MAX);
-        chunks.map(|it| NotifyChangesRequest { added: it.to_vec(), removed: Vec::new() }).collect()
+        chunks.map(|it| NotifyChangesRequest { added: it.to_vec(), ..Default::default() }).collect()
     }
 
     /// The ids of the registered spans that overlap `span`, in key order.

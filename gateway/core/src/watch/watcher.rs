@@ -99,7 +99,7 @@ impl Watcher {
             }
             let progress = WatchProgress::default();
             let (feed, (subscriber, reached)) = hub
-                .subscribe(&options.span, options.previous_values, &progress.wake, deadline)
+                .subscribe(&options.span, options.previous_values, &progress.wake, Some(now), deadline)
                 .await?;
             let mut watcher = Self {
                 hub: Arc::clone(hub),
@@ -138,7 +138,7 @@ impl Watcher {
     async fn subscribe(&mut self, deadline: Instant) -> Result<(), Failure> {
         let Self { hub, options, progress: WatchProgress { wake, .. }, .. } = self;
         let (feed, (subscriber, reached)) =
-            hub.subscribe(&options.span, options.previous_values, wake, deadline).await?;
+            hub.subscribe(&options.span, options.previous_values, wake, None, deadline).await?;
         (self.feed, self.subscriber, self.is_live) = (feed, subscriber, false);
         self.catch_up_to(reached);
         Ok(())

@@ -92,7 +92,7 @@ fn read_history(
     if may_have_gaps {
         check_changes_kept(view, &spans, &position)?;
     }
-    let applied = applied.index;
+    let (applied, has_later) = (applied.index, applied.max_version > at.version);
     check_settled(snapshot, tombstones, &spans, &at.context())?;
     if !has_newer {
         return Ok((HistoryPage::default(), applied));
@@ -111,7 +111,8 @@ fn read_history(
     if let Some(oldest) = page.changes.first().filter(|_| may_have_gaps && previous_values) {
         view.check_version(oldest.version.prev(), &[], &spans)?;
     }
-    Ok((page, next))
+    // If the range has no later version yet, all of them will follow in the log. So a scan yields a cursor, too.
+    Ok((page, if has_later { next } else { next.max(applied) }))
 }
 
 /// Fails with `TooOld` if garbage collection may have removed a change after `position`.
