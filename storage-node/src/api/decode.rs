@@ -240,7 +240,7 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
             checksum_only: scan.checksum_only,
             at: ReadAt {
                 background: scan.background,
-is_past: scan.is_past,
+                is_past: scan.is_past,
                 ..read_at(scan.read_version, scan.bypass, &scan.committed, scan.reader)
             },
         },
@@ -259,13 +259,13 @@ is_past: scan.is_past,
             DataOperation::CloseRanges { version: Timestamp(close.version), ranges: close.ranges }
         }
         Operation::History(history) => {
-if history.read_version == 0 {
-return Err(invalid("a history needs a last version"));
-}
-let options = history_options(&history)?;
-let at = read_at(history.read_version, history.bypass, &[], 0);
-DataOperation::History { options, at: ReadAt { is_past: history.is_past, ..at } }
-}
+            if history.read_version == 0 {
+                return Err(invalid("a history needs a last version"));
+            }
+            let options = history_options(&history)?;
+            let at = read_at(history.read_version, history.bypass, &[], 0);
+            DataOperation::History { options, at: ReadAt { is_past: history.is_past, ..at } }
+        }
         Operation::Query(query) => decode_query(*query)?,
     })
 }

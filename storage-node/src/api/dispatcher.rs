@@ -279,10 +279,10 @@ impl RequestDispatcher {
         if let DataOperation::CloseRanges { version, ranges } = &request.operation {
             let (version, deadline) = (*version, request.deadline);
             let led = |range: &node_close_ranges::Range| {
-let target = self.led_range(RangeId(range.range_id), range.epoch_version)?;
-Some((target, Timestamp(range.after_version)))
-};
-let ranges = ranges.iter().map(led).collect();
+                let target = self.led_range(RangeId(range.range_id), range.epoch_version)?;
+                Some((target, Timestamp(range.after_version)))
+            };
+            let ranges = ranges.iter().map(led).collect();
             return self.read(tag, kind, message, move |reader| async move {
                 reader.close_ranges(ranges, version, deadline).await.map(encode::closed_ranges)
             });

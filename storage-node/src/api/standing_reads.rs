@@ -51,7 +51,8 @@ impl StandingReads {
         if self.0.is_empty() {
             return Vec::new();
         }
-        let changed: HashMap<_, _> = changed.iter().map(|(id, keys, at)| (*id, (keys, *at))).collect();
+        let changed: HashMap<_, _> =
+            changed.iter().map(|(id, keys, at)| (*id, (keys, *at))).collect();
         let mut reads = Vec::new();
         for (id, read) in &mut self.0 {
             if let Some(version) = read.changed_at(&changed)

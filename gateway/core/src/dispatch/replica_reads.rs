@@ -34,7 +34,8 @@ impl Dispatcher {
     ) -> Option<(Answer, Arc<Route>)> {
         let at = operation.read_options().filter(|at| !at.policy.needs_leader())?;
         let answered = Box::pin(self.try_replicas(operation, at, execution)).await;
-        let is_follower = answered.as_ref().is_some_and(|(_, route, by)| route.leader() != Some(*by));
+        let is_follower =
+            answered.as_ref().is_some_and(|(_, route, by)| route.leader() != Some(*by));
         let answered_by = if is_follower { "replica" } else { "leader" };
         metrics::REPLICA_READS.with_label_values(&[answered_by]).inc();
         answered.map(|(answer, route, _)| (answer, route))
@@ -111,7 +112,9 @@ impl Dispatcher {
     ) -> Result<Answer, Unanswered> {
         let (span, replica) = (attempt_span(route, node), Some(ReplicaRead { index }));
         let outcome = self.send(operation, (route, node), execution, &span, replica).await;
-        let Ok(RequestOutcome::Answered(Some(answer))) = outcome else { return Err(Unanswered::Unavailable) };
+        let Ok(RequestOutcome::Answered(Some(answer))) = outcome else {
+            return Err(Unanswered::Unavailable);
+        };
         match answer {
             Answer::Get(_) | Answer::Scan(_) | Answer::History(_) | Answer::Query(_) => Ok(answer),
             Answer::Error(NodeError { kind: Some(Kind::AnswerTooLarge(it)), .. }) => {

@@ -258,6 +258,25 @@ async fn a_scan_of_100_keys_in_50_ranges_takes_at_most_five_rounds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_distant_scan_begins_with_all_ranges_and_with_a_full_page_if_memory_is_free() {
+    let mut node = PlayedNode::new(0..9_900);
+    node.divide_at(0..0);
+    let query = || RangeQuery { page_bytes: 1 << 20, ..all_keys() };
+    node.check(query(), |_| {}).await;
+    assert_eq!(node.rounds, [1, 1]);
+    node.dispatcher.nodes.set_round_trip(NODE, Duration::from_millis(40));
+    node.check(query(), |_| {}).await;
+    assert_eq!(node.rounds, [1]);
+    let (memory, mut held) = (node.dispatcher.memory.clone(), CallReservation::default());
+    memory.try_grow(&mut held, memory.large_bytes_max() - (512 << 10)).unwrap();
+    node.check(query(), |_| {}).await;
+    assert_eq!(node.rounds, [1, 1]);
+    node.divide_at((600..9_600).step_by(600));
+    node.check(query(), |_| {}).await;
+    assert_eq!(node.rounds, [16]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn thousands_of_empty_ranges_are_read_a_window_at_a_time() {
     let mut node = PlayedNode::new(1999..2000);
     node.divide_at(1..2000);

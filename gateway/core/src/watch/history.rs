@@ -19,7 +19,9 @@ use futures::future::BoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_change::Kind;
-use rangedb_proto::internal::v1::{NodeChange, NodeHistory, NodeHistoryResult, PushedChanges, transaction_step};
+use rangedb_proto::internal::v1::{
+    NodeChange, NodeHistory, NodeHistoryResult, PushedChanges, transaction_step,
+};
 use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp, planted, reaches};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

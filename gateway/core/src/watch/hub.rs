@@ -61,7 +61,8 @@ impl Hub {
         deadline: Instant,
     ) -> Result<(Arc<FeedHandle>, Subscribed), Failure> {
         loop {
-            let feed = self.feed_of(self.ranges_of(span, deadline).await?, now.take(), deadline).await?;
+            let feed =
+                self.feed_of(self.ranges_of(span, deadline).await?, now.take(), deadline).await?;
             match feed.subscribe(span.clone(), previous_values, Arc::clone(wake), deadline).await {
                 Ok(subscribed) => return Ok((feed, subscribed)),
                 Err(SubscribeError::Ended) => {
@@ -103,9 +104,9 @@ impl Hub {
             return Ok(Arc::clone(feed));
         }
         let after = match now {
-Some(now) => now,
-None => self.now(deadline).await?,
-};
+            Some(now) => now,
+            None => self.now(deadline).await?,
+        };
         let mut feeds = self.feeds.lock();
         if let Some(feed) = feeds.get(&span) {
             return Ok(Arc::clone(feed));

@@ -70,8 +70,9 @@ impl StandingRead {
         reader: &mut HistoryReader,
         pushed: PushedChanges,
     ) -> Option<Vec<NodeChange>> {
-        let is_current = pushed.generation == self.generation || planted!("watch-takes-push-of-old-keys");
-let subject = self.subject.as_ref().filter(|_| is_current)?;
+        let is_current =
+            pushed.generation == self.generation || planted!("watch-takes-push-of-old-keys");
+        let subject = self.subject.as_ref().filter(|_| is_current)?;
         reader.advance_by(pushed, &subject.ranges)
     }
 }

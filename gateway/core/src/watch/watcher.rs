@@ -99,7 +99,13 @@ impl Watcher {
             }
             let progress = WatchProgress::default();
             let (feed, (subscriber, reached)) = hub
-                .subscribe(&options.span, options.previous_values, &progress.wake, Some(now), deadline)
+                .subscribe(
+                    &options.span,
+                    options.previous_values,
+                    &progress.wake,
+                    Some(now),
+                    deadline,
+                )
                 .await?;
             let mut watcher = Self {
                 hub: Arc::clone(hub),

@@ -35,6 +35,13 @@ impl Connection {
 }
 
 impl Nodes {
+    /// Makes a node count as connected, at this distance.
+    pub fn set_round_trip(&self, node: NodeId, round_trip: Duration) {
+        let node = self.get(node).expect("the node is listed");
+        node.connections.iter().for_each(|it| it.state.lock().up = true);
+        *node.round_trip.lock() = Some(round_trip);
+    }
+
     /// Storage nodes with one connection each. Their channel, for calls that transactions do not make, never connects.
     pub fn manual<'a>(
         listed: impl IntoIterator<Item = (NodeId, &'a Arc<Connection>)>,

@@ -84,7 +84,7 @@ async fn a_get_at_a_version_waits_only_for_writes_of_its_keys() {
     node.replica.commits_held.store(true, Ordering::SeqCst);
     let version = node.put("a", "new").await;
     let source = ReadSource::Leader(node.target());
-    let get = |keys: [&'static str; 2], time: std::time::Duration| {
+    let get = |keys: [&'static str; 2], time: Duration| {
         let (keys, at) = (keys.map(Into::into).to_vec(), ReadAt { version, ..ReadAt::default() });
         node.reader.get_at(&source, keys, usize::MAX, at, Instant::now() + time)
     };
