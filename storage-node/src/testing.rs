@@ -14,7 +14,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, Family, WriteBatch};
 use rangedb_multiraft::store::{
-    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, ReadError, WrittenKeys,
+    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, Sequence, ReadError, WrittenKeys,
 };
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_proto::internal::v1::WriteCommand;
@@ -257,6 +257,7 @@ impl LocalReplica for FakeReplica {
         leadership: Leadership,
         write: WriteCommand,
         barrier: ReadBarrier,
+        _: Option<Sequence>,
     ) -> BoxFuture<'static, Result<(), ProposeError>> {
         let version = write.commit_version;
         let outcome = self.propose(leadership, write).inspect(|_| drop(barrier));

@@ -6,6 +6,7 @@ pub mod clock;
 pub mod disk;
 pub mod distance;
 pub mod epoch;
+pub mod etcd;
 pub mod feature_level;
 pub mod ids;
 pub mod invariant;

@@ -1,6 +1,6 @@
 //! A backend in memory, for tests. It keeps all versions, checks commits as storage nodes do, and records its calls.
 
-use crate::backend::{Backend, ChangeStream, Commit, ConditionalWrite, Follow, Record, Scan};
+use crate::backend::{Backend, ChangeStream, Commit, ConditionalWrite, Expected, Follow, Record, Scan};
 use crate::call::Call;
 use crate::error::Error;
 use crate::keys::{KeySpan, Keys};
@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use rangedb_gateway_core::transaction::{ReservationGuard, ReservationPlan};
 use rangedb_service::calls::CallMemory;
 use rangedb_service::memory::{MemoryLimit, MemoryUsage};
+use rangedb_types::etcd::KeyHeader;
 use rangedb_types::{Span, Timestamp};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -40,6 +41,7 @@ pub struct Data {
     pub faults: VecDeque<Fault>,
     pub is_placement_down: bool,
     pub lacks_conditional_writes: bool,
+    pub has_chained_puts: bool,
 }
 
 pub struct Fake {
@@ -200,14 +202,31 @@ impl Backend for Fake {
         !self.data.lock().lacks_conditional_writes
     }
 
+    fn has_chained_puts(&self) -> bool {
+        self.data.lock().has_chained_puts
+    }
+
     fn write_if<'a>(
         &'a self,
         _: &'a Call,
-        ConditionalWrite { write, expected, .. }: ConditionalWrite,
+        ConditionalWrite { mut write, expected, .. }: ConditionalWrite,
     ) -> BoxFuture<'a, Result<Option<Timestamp>, Error>> {
         self.answer("write_if", |data| {
             let current = data.read(&Span::of_key(&write.key).into(), Timestamp::ZERO).pop();
-            if current.map(|it| it.version) != expected {
+            let holds = match expected {
+                Expected::Absent => current.is_none(),
+                Expected::Version(version) => current.is_some_and(|it| it.version == version),
+                Expected::SameLease(revisions) => {
+                    let record = write.value.as_mut().unwrap();
+                    let own = KeyHeader::decode(record).unwrap();
+                    let header = current.map_or(KeyHeader { lease: 0, ..own }, |it| {
+                        KeyHeader::decode(&it.value).unwrap().successor(revisions.revision(it.version))
+                    });
+                    *record = header.encode(&record[KeyHeader::BYTES..]);
+                    header.lease == own.lease
+                }
+            };
+            if !holds {
                 return Ok(None);
             }
             match data.commit(Commit::at(data.now, vec![write])) {

@@ -34,10 +34,9 @@ pub mod stores;
 mod watch;
 pub mod wire;
 mod work;
-mod write_queues;
 
 pub use backend::{
-    Backend, Change, ChangeBatch, ChangeKind, ChangeStream, Commit, ConditionalWrite, Follow,
+    Backend, Change, ChangeBatch, ChangeKind, ChangeStream, Commit, ConditionalWrite, Expected, Follow,
     Record, Scan, Write,
 };
 pub use call::{Access, Call, Caller};

@@ -7,6 +7,7 @@ use crate::revision::{REVISION_SHIFT, Revisions};
 use crate::wire::KeyValue;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use rangedb_types::Timestamp;
+use rangedb_types::etcd::KeyHeader;
 
 const FORMAT: u8 = 1;
 
@@ -24,28 +25,18 @@ pub struct Envelope {
 
 impl Envelope {
     /// The size of a record without the client's value.
-    pub const HEADER_BYTES: usize = 33;
+    pub const HEADER_BYTES: usize = KeyHeader::BYTES;
 
     pub fn encode(&self) -> Bytes {
-        let mut record = Vec::with_capacity(Self::HEADER_BYTES + self.value.len());
-        record.put_u8(FORMAT);
-        for number in [self.create_revision, self.mod_revision, self.version, self.lease.0] {
-            record.put_i64(number);
-        }
-        record.put_slice(&self.value);
-        record.into()
+        let Self { create_revision, mod_revision, version, lease: LeaseId(lease), .. } = *self;
+        KeyHeader { create_revision, mod_revision, version, lease }.encode(&self.value)
     }
 
     pub fn decode(mut record: Bytes) -> Result<Self, Error> {
-        check_format(&record, record.len() >= Self::HEADER_BYTES, "a key")?;
-        record.advance(1);
-        Ok(Self {
-            create_revision: record.get_i64(),
-            mod_revision: record.get_i64(),
-            version: record.get_i64(),
-            lease: LeaseId(record.get_i64()),
-            value: record,
-        })
+        let KeyHeader { create_revision, mod_revision, version, lease } =
+            KeyHeader::decode(&record).ok_or(Error::Corrupt { of: "a key" })?;
+        record.advance(KeyHeader::BYTES);
+        Ok(Self { create_revision, mod_revision, version, lease: LeaseId(lease), value: record })
     }
 
     /// Replaces each revision of 0 by that of the record.

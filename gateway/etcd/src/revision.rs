@@ -26,7 +26,7 @@ impl Revisions {
 
     /// The newest revision that a read at this version sees.
     pub const fn revision(self, version: Timestamp) -> i64 {
-        (version.0.saturating_sub(self.base.0) >> REVISION_SHIFT).cast_signed()
+        rangedb_types::etcd::revision(self.base, version)
     }
 
     /// The version of a revision. Negative revisions count as 0, and those beyond all versions give `Timestamp::MAX`.

@@ -12,7 +12,6 @@ use crate::records::{Envelope, Metadata};
 use crate::revision::Revisions;
 use crate::wire::{KeyValue, ResponseHeader};
 use crate::work::Computations;
-use crate::write_queues::WriteQueues;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use rangedb_gateway_core::errors::Failure;
@@ -45,7 +44,6 @@ pub struct Store {
     pub(crate) keys: Keys,
     pub(crate) limits: Limits,
     pub(crate) counts: Counts,
-    pub(crate) write_queues: WriteQueues,
     pub computations: Computations,
     /// From the metadata as it was last read, with the id that the store had before that read.
     revisions: RwLock<Option<(u64, Revisions)>>,
@@ -62,7 +60,6 @@ impl Store {
             keys: Keys::new(prefix),
             limits,
             counts: Counts::default(),
-            write_queues: WriteQueues::default(),
             computations: Computations::default(),
             revisions: RwLock::default(),
             cluster_id: AtomicU64::default(),

@@ -18,6 +18,9 @@ pub enum ProposeError {
     /// The proposal is in no log: another replica is about to become the leader.
     #[error("the leadership of the range is being transferred")]
     TransferringLeadership,
+    /// The proposal is in no log: an earlier write of its sequence has failed, or the bounds are about to change.
+    #[error("the sequence of the write cannot go on")]
+    OutOfSequence,
     /// The proposal entered a log, and its outcome is unknown.
     #[error("leadership was lost while the write was in progress")]
     OutcomeUnknown,

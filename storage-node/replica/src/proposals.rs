@@ -8,6 +8,8 @@ use crate::error::ProposeError;
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_types::planted;
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Receives the result of a proposal.
 pub type ProposeReply = Box<dyn FnOnce(Result<(), ProposeError>) + Send>;
@@ -25,6 +27,23 @@ pub struct WriteProposal {
     pub size_bytes: usize,
     pub reply: ProposeReply,
     pub on_commit: Option<CommitReply>,
+    /// If the write fails, its `reply` must break this sequence.
+    pub sequence: Option<Sequence>,
+}
+
+/// Writes of one term and one version of the bounds, each of which was evaluated on the result of the one before. None
+/// enters the log after an earlier one was refused.
+#[derive(Clone, Debug, Default)]
+pub struct Sequence(Arc<AtomicBool>);
+
+impl Sequence {
+    pub fn set_broken(&self) {
+        self.0.store(true, Ordering::Release);
+    }
+
+    pub fn is_broken(&self) -> bool {
+        self.0.load(Ordering::Acquire) && !planted!("chained-put-follows-refused")
+    }
 }
 
 /// The replies to the proposers of one entry.

@@ -365,7 +365,7 @@ fn condition(condition: Option<wire::WriteCondition>) -> Condition {
     match condition.and_then(|condition| condition.predicate) {
         Some(Predicate::VersionIs(version)) => Condition::VersionIs(Timestamp(version)),
         Some(Predicate::Absent(true)) => Condition::Absent,
-        Some(Predicate::Absent(false)) | None => Condition::None,
+        Some(Predicate::Absent(false) | Predicate::ChainBase(_)) | None => Condition::None,
     }
 }
 
@@ -394,7 +394,10 @@ fn conditional_identity(
     condition: Option<wire::WriteCondition>,
 ) -> Result<WriteIdentity, RequestError> {
     let is_aligned = condition.is_some_and(|it| it.aligned);
-    let policy = if is_aligned { WritePolicy::ALIGNED } else { WritePolicy::DEFAULT };
+    let mut policy = if is_aligned { WritePolicy::ALIGNED } else { WritePolicy::DEFAULT };
+    if let Some(Predicate::ChainBase(base)) = condition.and_then(|it| it.predicate) {
+        policy.chain_base = Some(Timestamp(base));
+    }
     Ok(WriteIdentity { policy, ..identity(of)? })
 }
 

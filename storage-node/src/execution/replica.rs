@@ -3,7 +3,7 @@
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_multiraft::store::{
-    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, ReadError, ReplicaHandle,
+    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, Sequence, ReadError, ReplicaHandle,
     Store, WrittenKeys,
 };
 use rangedb_proto::internal::v1::WriteCommand;
@@ -64,6 +64,7 @@ pub trait LocalReplica: Send + Sync {
         leadership: Leadership,
         write: WriteCommand,
         barrier: ReadBarrier,
+        sequence: Option<Sequence>,
     ) -> BoxFuture<'static, Result<(), ProposeError>>;
 
     fn largest_commit(&self) -> Timestamp;
@@ -159,9 +160,10 @@ impl LocalReplica for ReplicaHandle {
         leadership: Leadership,
         write: WriteCommand,
         barrier: ReadBarrier,
+        sequence: Option<Sequence>,
     ) -> BoxFuture<'static, Result<(), ProposeError>> {
         let span = TraceSpan::step("replicate");
-        let answer = ReplicaHandle::propose_until_committed(self, leadership, write, barrier);
+        let answer = ReplicaHandle::propose_until_committed(self, leadership, write, barrier, sequence);
         answer.inspect(|_| drop(span)).boxed()
     }
 

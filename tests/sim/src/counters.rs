@@ -31,6 +31,7 @@ const METRICS: &[(&str, &str)] = &[
     ("gateway: spans reserved", "rangedb_gateway_span_reservations_total granted"),
     ("gateway: spans not reserved", "rangedb_gateway_span_reservations_total refused"),
     ("gateway: link dropped an older write", "rangedb_gateway_replication_lost_writes_total"),
+    ("node: chained put of etcd", "rangedb_node_write_chained_total"),
     ("node: conditional write of etcd", "rangedb_node_write_aligned_total"),
     ("node: credit lowered", "rangedb_node_credit_reductions_total"),
     ("node: dead run skipped", "rangedb_store_dead_runs_skipped_total"),

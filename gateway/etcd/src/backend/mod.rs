@@ -9,6 +9,7 @@ pub(crate) use native::NativeBackend;
 use crate::call::Call;
 use crate::error::Error;
 use crate::keys::KeySpan;
+use crate::revision::Revisions;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -89,10 +90,19 @@ impl Commit {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConditionalWrite {
     pub write: Write,
-    /// The version that the key must have; `None`: it must be absent.
-    pub expected: Option<Timestamp>,
+    pub expected: Expected,
     /// A recent timestamp of the oracle. The condition also fails if a span with the key was deleted above it.
     pub seen: Timestamp,
+}
+
+/// The state of its key that a [`ConditionalWrite`] needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expected {
+    Absent,
+    Version(Timestamp),
+    /// A chained put: the key has the lease of the written record, and an absent key has none. The record is that of a
+    /// new key, and the leader continues the `version` and `create_revision` of an existing one.
+    SameLease(Revisions),
 }
 
 /// Which changes are followed.
@@ -192,6 +202,9 @@ pub trait Backend: Send + Sync {
 
     /// True if [`Self::write_if`] may be called.
     fn has_conditional_writes(&self) -> bool;
+
+    /// True if [`Self::write_if`] also takes [`Expected::SameLease`].
+    fn has_chained_puts(&self) -> bool;
 
     /// Writes at the version of a revision, and returns that version. After `Timeout` the outcome is unknown; after
     /// `None` and all other errors nothing was written or will be.

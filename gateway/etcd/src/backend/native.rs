@@ -1,7 +1,7 @@
 //! Timestamps, reads and commits for one store.
 
 use crate::{
-    Backend, Call, ChangeStream, Commit, ConditionalWrite, Error, Follow, KeySpan, Record, Scan,
+    Backend, Call, ChangeStream, Commit, ConditionalWrite, Error, Expected, Follow, KeySpan, Record, Scan,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -236,6 +236,10 @@ impl Backend for NativeBackend {
             && self.placement_silence() < PLACEMENT_SILENCE_MAX
     }
 
+    fn has_chained_puts(&self) -> bool {
+        self.levels.is_active(FeatureLevel::FIFTH)
+    }
+
     fn write_if<'a>(
         &'a self,
         call: &'a Call,
@@ -275,7 +279,11 @@ impl Backend for NativeBackend {
 fn to_operation(ConditionalWrite { write, expected, seen }: ConditionalWrite) -> Operation {
     let request_id = Bytes::copy_from_slice(&SystemRandom.next_id().to_be_bytes());
     let (key, identity) = (write.key, first_attempt(request_id, seen));
-    let predicate = expected.map_or(Predicate::Absent(true), |it| Predicate::VersionIs(it.0));
+    let predicate = match expected {
+        Expected::Absent => Predicate::Absent(true),
+        Expected::Version(version) => Predicate::VersionIs(version.0),
+        Expected::SameLease(revisions) => Predicate::ChainBase(revisions.base.0),
+    };
     let condition = Some(WriteCondition { predicate: Some(predicate), aligned: true });
     match write.value {
         Some(value) => {

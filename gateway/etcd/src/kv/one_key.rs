@@ -1,16 +1,19 @@
-//! Runs a Txn on one key without a lease as a conditional write, for which the gateway needs no timestamp.
+//! Runs a Txn on one key as a conditional write, for which the gateway needs no timestamp. A put without comparisons
+//! needs no read either: the leader of the range chains it to the put before it.
 //!
 //! Invariant: it answers only after it has written. The condition then proves that the key had the evaluated state just
 //! before the write, whose revision is a bound for all keys. Every other answer needs a timestamp, and is left to `txn`.
 
 use super::evaluate::{Path, State};
 use super::program::{Operation, Part, Program};
-use crate::backend::ConditionalWrite;
+use crate::backend::{ConditionalWrite, Expected, Write};
+use crate::keys::LeaseId;
+use crate::records::{Envelope, LeaseRecord};
 use crate::call::Call;
 use crate::error::Error;
 use crate::store::Store;
 use crate::wire::compare::{CompareResult, TargetUnion};
-use crate::wire::{Compare, TxnResponse};
+use crate::wire::{Compare, PutRequest, TxnResponse};
 use bytes::Bytes;
 use rangedb_host::fault_point;
 use rangedb_types::{Timestamp, planted};
@@ -27,17 +30,23 @@ impl Store {
         program: &Program,
         key: &Bytes,
     ) -> Result<Option<TxnResponse>, Error> {
-        if !self.backend.has_conditional_writes() || !depends_only_on(program, key) {
+        if !self.backend.has_conditional_writes() {
+            return Ok(None);
+        }
+        if let Some(put) = unconditional_put(program).filter(|_| self.backend.has_chained_puts()) {
+            return self.try_chained_put(call, program, key, put).await;
+        }
+        if !depends_only_on(program, key) {
             return Ok(None);
         }
         // Taken before the store is checked, so that a later removal of the store fails the condition.
         let seen = self.backend.newest_timestamp();
         let revisions = self.revisions(call).await?;
-        let (mut state, mut expected) = (State::default(), None);
+        let (mut state, mut expected) = (State::default(), Expected::Absent);
         if !program.comparisons.iter().any(|(_, compare)| expects_absence(compare))
             && let Some(record) = self.record(call, key.clone(), Timestamp::ZERO).await?
         {
-            expected = Some(record.version);
+            expected = Expected::Version(record.version);
             state.keys.insert(key.clone(), self.key_value(revisions, record)?);
         }
         let (steps, memory) = (&call.steps, self.backend.memory());
@@ -52,6 +61,62 @@ impl Store {
         let revision = revisions.revision(version);
         let response = path.respond(program, &state, Vec::new(), (revision, true), steps)?;
         Ok(Some(TxnResponse { header: Some(self.header(revision)), ..response }))
+    }
+
+    async fn try_chained_put(
+        &self,
+        call: &Call,
+        program: &Program,
+        key: &Bytes,
+        put: &PutRequest,
+    ) -> Result<Option<TxnResponse>, Error> {
+        let seen = self.backend.newest_timestamp();
+        let (revisions, lease) = (self.revisions(call).await?, LeaseId(put.lease));
+        if !lease.is_none() && !Box::pin(self.may_keep_lease(call, program, lease)).await? {
+            return Ok(None);
+        }
+        let mut state = State::default();
+        let path = Path::choose(program, &state, &call.steps)?;
+        let record = Envelope { version: 1, lease, value: put.value.clone(), ..Envelope::default() };
+        let write = Write::put(key.clone(), record.encode());
+        let write = ConditionalWrite { write, expected: Expected::SameLease(revisions), seen };
+        let Some(version) = self.backend.write_if(call, write).await? else { return Ok(None) };
+        if put.prev_kv {
+            let previous = self.record(call, key.clone(), Timestamp(version.0 - 1)).await;
+            // Any other error would tell the client that nothing was written.
+            if let Some(record) = previous.map_err(|_| Error::Timeout)? {
+                state.keys.insert(key.clone(), self.key_value(revisions, record)?);
+            }
+        }
+        let revision = revisions.revision(version);
+        let response = path.respond(program, &state, Vec::new(), (revision, true), &call.steps)?;
+        Ok(Some(TxnResponse { header: Some(self.header(revision)), ..response }))
+    }
+
+    /// False if the lease is gone, or if its revocation has begun, which further puts could starve. A later revocation
+    /// deletes the key, so a put that finds the key attached precedes it.
+    async fn may_keep_lease(
+        &self,
+        call: &Call,
+        program: &Program,
+        lease: LeaseId,
+    ) -> Result<bool, Error> {
+        let record = self.record(call, self.keys.lease(lease), Timestamp::ZERO).await?;
+        let record = record.map(|it| LeaseRecord::decode(&it.value)).transpose()?;
+        let is_live = record.is_some_and(|it| !it.revoking);
+        // As in `Path::joined_leases`.
+        if is_live && program.is_single_call {
+            self.check_attached_keys(call, lease, Timestamp::ZERO).await?;
+        }
+        Ok(is_live)
+    }
+}
+
+/// The put of a program that does nothing else, and takes neither its value nor its lease from the key.
+fn unconditional_put(program: &Program) -> Option<&PutRequest> {
+    match (&program.comparisons[..], &program.success[..]) {
+        ([], [Operation::Put(_, put)]) if !put.ignore_lease && !put.ignore_value => Some(put),
+        _ => None,
     }
 }
 

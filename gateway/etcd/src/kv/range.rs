@@ -17,6 +17,8 @@ use tokio::time::Instant;
 
 /// A serializable read waits so long for a timestamp, and then takes the newest one of the gateway.
 const SERIALIZABLE_TIMESTAMP_TIMEOUT: Duration = Duration::from_millis(250);
+/// It waits longer until placement has been silent for this time, because placement may only be distant.
+const PLACEMENT_SILENCE_MIN: Duration = Duration::from_secs(2);
 
 /// The timestamp of a call.
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +60,9 @@ impl Store {
         }
         let now = Instant::now();
         let patience = call.deadline.saturating_duration_since(now) / 2;
-        let brief = Call::new(None, now + patience.min(SERIALIZABLE_TIMESTAMP_TIMEOUT));
+        let until_lost = PLACEMENT_SILENCE_MIN.saturating_sub(self.backend.placement_silence());
+        let timeout = until_lost.max(SERIALIZABLE_TIMESTAMP_TIMEOUT);
+        let brief = Call::new(None, now + patience.min(timeout));
         match self.backend.timestamp(&brief).await {
             Err(Error::NoLeader) => Ok(self.backend.newest_timestamp()),
             fetched => fetched,

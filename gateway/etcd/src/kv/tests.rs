@@ -122,6 +122,35 @@ async fn a_put_is_a_transaction_if_it_is_overtaken_or_concerns_a_lease() {
     assert_eq!(read(&store, range("a", "")).await.kvs[0].version, 4);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_put_is_chained_unless_it_changes_the_lease_or_the_lease_is_ending() {
+    let (store, fake) = fake::store();
+    let write_lease = |revoking| {
+        let record = LeaseRecord { ttl_seconds: 9, revoking }.encode();
+        fake.data.lock().write([(store.keys.lease(LeaseId(7)), Some(record))]);
+    };
+    write_lease(false);
+    fake.data.lock().has_chained_puts = true;
+    let run = async |lease, prev_kv, calls: &[&str]| {
+        let before = read(&store, range("a", "")).await.kvs.pop().filter(|_| prev_kv);
+        fake.take_calls();
+        let response = store.put(&call(), PutRequest { lease, prev_kv, ..put("a") }).await.unwrap();
+        assert_eq!((response.prev_kv, &fake.take_calls()[..]), (before, calls));
+    };
+    run(0, true, &["write_if", "get"]).await;
+    run(0, false, &["write_if"]).await;
+    run(7, false, &["get", "write_if", "timestamp", "get", "commit"]).await;
+    run(7, true, &["get", "write_if", "get"]).await;
+
+    write(&store, PutRequest { lease: 7, ..put("z") }).await;
+    let writer: Arc<dyn Caller> = Arc::new(Writer(store.keys.span(b"a", b"b")));
+    let (restricted, leased) = (Call::new(Some(writer), call().deadline), PutRequest { lease: 7, ..put("a") });
+    assert_eq!(store.put(&restricted, leased.clone()).await, Err(Error::PermissionDenied));
+    write_lease(true);
+    assert_eq!(store.put(&call(), leased).await, Err(Error::Timeout));
+    assert_eq!(read(&store, range("a", "")).await.kvs[0].version, 4);
+}
+
 #[tokio::test]
 async fn a_paged_list_counts_once_and_stays_at_its_revision() {
     let (store, fake) = fake::store();

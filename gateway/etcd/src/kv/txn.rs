@@ -112,23 +112,17 @@ impl Store {
             });
             permitted.map(|()| program.only_written_key())
         };
-        let turn = match self.computations.run_until(call.deadline, parts, check).await? {
-            Some(key) => {
-                let turn = self.write_queues.wait_for_turn(key, call.deadline).await?;
-                if let Some(response) = self.try_conditional_write(call, program, key).await? {
-                    return Ok(response);
-                }
-                drop(call.take_memory());
-                Some(turn)
+        if let Some(key) = self.computations.run_until(call.deadline, parts, check).await? {
+            if let Some(response) = self.try_conditional_write(call, program, key).await? {
+                return Ok(response);
             }
-            None => None,
-        };
+            drop(call.take_memory());
+        }
         let done = until_no_conflict(call, |conflicts| async move {
             let (present, _reserved) = self.begin_attempt(call, program, conflicts).await?;
             Attempt { store: self, call, program, parts, present }.run().await
         })
         .await;
-        drop(turn);
         if let Err(Error::LeaseRevoking(lease)) = done {
             // The keys of a lease that a client was told is gone must be gone, too.
             Box::pin(self.wait_for_revocation(call, lease)).await?;

@@ -280,6 +280,7 @@ impl Store {
             Some(wire::write_condition::Predicate::VersionIs(version)) => {
                 current.is_some_and(|(_, known)| *known == version)
             }
+            Some(wire::write_condition::Predicate::ChainBase(_)) => false,
             None => true,
         };
         if !holds {

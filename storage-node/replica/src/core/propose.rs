@@ -8,7 +8,7 @@ use crate::command::{
 use crate::error::ProposeError;
 use crate::membership::{self, MembershipError, ReplicaChangeKind};
 use crate::merge::merge;
-use crate::proposals::{EntryReplies, ProposeReply, WriteProposal, reject};
+use crate::proposals::{EntryReplies, ProposeReply, Sequence, WriteProposal, reject};
 use crate::split::{check_key_count, has_new_ids, split};
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_types::{Epoch, FeatureLevel, MonotonicTime, Replica as Member, ReplicaRole};
@@ -35,15 +35,16 @@ impl Replica {
         let mut batch = Vec::new();
         let (mut replies, mut bytes) = (EntryReplies::default(), 0);
         for write in writes {
-            if let Err(error) = self.check_write(&write, is_overloaded) {
-                (write.reply)(Err(error));
-                continue;
-            }
             let is_full =
                 bytes + write.size_bytes > ENTRY_BYTES_MAX || batch.len() >= ENTRY_WRITES_MAX;
             if is_full && !batch.is_empty() {
                 self.propose_batch(std::mem::take(&mut batch), std::mem::take(&mut replies));
                 bytes = 0;
+            }
+            // The check follows the full batch, whose refusal may have broken the sequence of this write.
+            if let Err(error) = self.check_write(&write, is_overloaded) {
+                (write.reply)(Err(error));
+                continue;
             }
             bytes += write.size_bytes;
             batch.push(write.command);
@@ -85,9 +86,16 @@ impl Replica {
             Err(ProposeError::EpochMismatch)
         } else if is_overloaded {
             Err(ProposeError::Overloaded)
+        } else if write.sequence.as_ref().is_some_and(|it| !self.may_continue(it)) {
+            Err(ProposeError::OutOfSequence)
         } else {
             Ok(())
         }
+    }
+
+    /// A write behind a pending freeze would be refused only when it is applied, and its successor could follow the thaw.
+    fn may_continue(&self, sequence: &Sequence) -> bool {
+        !sequence.is_broken() && self.leadership.pending_boundary_change.is_none()
     }
 
     pub(super) fn propose_consistency_check(&mut self, check_id: u64, reply: ProposeReply) {

@@ -21,7 +21,7 @@ impl Cluster {
         let term = self.replica(id).term();
         let on_commit = Some(self.commit_reply(value));
         let write =
-            WriteProposal { term, epoch_version: 1, command, size_bytes: bytes, reply, on_commit };
+            WriteProposal { term, epoch_version: 1, command, size_bytes: bytes, reply, on_commit, sequence: None };
         self.step(id, Input::Propose(write));
         self.deliver_all();
     }

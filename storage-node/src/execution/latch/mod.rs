@@ -4,16 +4,18 @@
 //!
 //! Invariants:
 //!
-//! * Two overlapping latches are held at the same time only if both are shared or both are read latches.
+//! * Two overlapping latches are held at the same time only if they have the same mode, which is not exclusive.
 //! * A latch waits only for overlapping latches that were requested earlier. A request takes one latch, of any number
 //!   of parts. So there is neither deadlock nor starvation, in any mode.
 //! * Two copies of one request never hold their latches at the same time.
 //! * Dropping a latch releases it, whether it is held or still waits.
 //! * Reads take no latch. They wait for [`Writers`], which delays no write.
 
+mod chains;
 mod scope;
 mod table;
 
+pub use chains::{Chain, ChainEnd};
 pub use scope::{Mode, Part, ReadKeys, Scope};
 
 use super::error::RequestError;
@@ -57,19 +59,19 @@ impl Latches {
         let parts = parts.into();
         let queued = self.table.lock().enqueue(parts.as_slice(), WAITING_MAX);
         let (ticket, granted) = queued.ok_or(TOO_MANY_WAITING)?;
-        Ok(Latch { ticket, parts, granted, sharing: None, table: Arc::clone(&self.table) })
+        Ok(Latch { ticket, parts, granted, sharing: None, is_in_chain: false, table: Arc::clone(&self.table) })
     }
 
-    /// Adds a shared latch for a request. While a copy of the request has one, it adds an exclusive latch instead, which
-    /// waits for the outcome of that copy.
-    pub fn enqueue_shared(&self, scope: Scope, id: RequestId) -> Result<Latch, RequestError> {
+    /// Adds a shared or chained latch for a request. While a copy of the request has one, it adds an exclusive latch
+    /// instead, which waits for the outcome of that copy.
+    pub fn enqueue_shared(&self, scope: Scope, mode: Mode, id: RequestId) -> Result<Latch, RequestError> {
         let mut table = self.table.lock();
         let is_alone = !table.sharing.contains(&id) || planted!("copies-share-a-latch");
-        let mode = if is_alone { Mode::Shared } else { Mode::Exclusive };
+        let mode = if is_alone { mode } else { Mode::Exclusive };
         let (parts, sharing) = (Parts::from([Part { scope, mode }]), is_alone.then_some(id));
         let (ticket, granted) = table.enqueue(&parts, WAITING_MAX).ok_or(TOO_MANY_WAITING)?;
         table.sharing.extend(sharing);
-        Ok(Latch { ticket, parts, granted, sharing, table: Arc::clone(&self.table) })
+        Ok(Latch { ticket, parts, granted, sharing, is_in_chain: false, table: Arc::clone(&self.table) })
     }
 
     /// The requests that may be writing these keys now.
@@ -135,6 +137,7 @@ pub struct Latch {
     granted: Option<oneshot::Receiver<()>>,
     /// The request that this latch has added to `LatchTable::sharing`.
     sharing: Option<RequestId>,
+    is_in_chain: bool,
     table: Arc<Mutex<LatchTable>>,
 }
 
@@ -148,6 +151,13 @@ impl Latch {
     /// miss any other write.
     pub fn assert_held(&self) {
         invariant!(self.is_held(), "a write holds its latch before it requests its version");
+    }
+
+    /// Makes a held latch of one key a member of that key's chain, until the latch is released. Called at most once.
+    pub fn join_chain(&mut self) -> Chain {
+        debug_assert!(self.is_held() && !self.is_in_chain, "a held latch joins its chain once");
+        self.is_in_chain = true;
+        self.table.lock().chains.join(&self.parts[0].scope.listed()[0])
     }
 
     /// Waits until the latch is held; `NotReady` at the deadline.
@@ -166,6 +176,9 @@ impl Drop for Latch {
         let mut table = self.table.lock();
         if let Some(id) = &self.sharing {
             table.sharing.remove(id);
+        }
+        if self.is_in_chain {
+            table.chains.leave(&self.parts[0].scope.listed()[0]);
         }
         let freed = table.release(self.ticket, self.parts.as_slice());
         drop(table);

@@ -76,13 +76,15 @@ pub enum Mode {
     /// Excludes all but other read latches. For the keys that a commit has read, which must not change until the commit
     /// is applied.
     Read,
+    /// Excludes all but other chained latches. For puts that read the present value from their [`super::Chain`].
+    Chained,
 }
 
 impl Mode {
-    pub(super) const ALL: [Self; 3] = [Self::Exclusive, Self::Shared, Self::Read];
+    pub(super) const ALL: [Self; 4] = [Self::Exclusive, Self::Shared, Self::Read, Self::Chained];
 
     pub(super) const fn excludes(self, other: Self) -> bool {
-        !matches!((self, other), (Self::Shared, Self::Shared) | (Self::Read, Self::Read))
+        !matches!((self, other), (Self::Shared, Self::Shared) | (Self::Read, Self::Read) | (Self::Chained, Self::Chained))
     }
 }
 

@@ -5,6 +5,7 @@
 //! later latch that it excludes has one blocker less. Two latches over several keys count each other once for every key
 //! they share. Latches that may be held at the same time do not count each other.
 
+use super::chains::Chains;
 use super::scope::{Mode, Part, ReadKeys, Scope};
 use bytes::Bytes;
 use foldhash::{HashMap, HashSet};
@@ -97,6 +98,7 @@ pub(super) struct LatchTable {
     grants: u64,
     /// The requests that have a shared latch, held or waiting.
     pub(super) sharing: HashSet<RequestId>,
+    pub(super) chains: Chains,
 }
 
 type Enqueued = (Ticket, Option<oneshot::Receiver<()>>);
@@ -107,6 +109,7 @@ impl LatchTable {
         self.waiting.shrink_to_fit();
         self.awaited.shrink_to_fit();
         self.sharing.shrink_to_fit();
+        self.chains.shrink();
     }
 
     #[cfg(test)]
@@ -134,7 +137,7 @@ impl LatchTable {
             }
             // Any number of shared latches may be held. To avoid a search, the newest latch counts as a writer even if
             // it still waits.
-            Mode::Shared => {
+            Mode::Shared | Mode::Chained => {
                 let count = queue.later.partition_point(|queued| queued.ticket <= up_to);
                 Some(count.checked_sub(1).map_or(queue.first, |at| queue.later[at]).ticket)
             }

@@ -117,7 +117,7 @@ fn a_latch_is_held_if_no_earlier_one_excludes_it() {
                     1 => Scope::keys(vec![key(a), key(b), key(5)]),
                     _ => Scope::Key(key(a)),
                 };
-                let mode = |random: &mut SeededRandom| Mode::ALL[random.below(3) as usize];
+                let mode = |random: &mut SeededRandom| Mode::ALL[random.below(4) as usize];
                 let mut parts = vec![Part { scope, mode: mode(&mut random) }];
                 if random.below(3) == 0 {
                     // As in a commit that writes some keys and depends on reads of others.

@@ -83,14 +83,16 @@ pub struct WritePolicy {
     pub checks_span: bool,
     /// The check of the condition counts as a read for the version cache, as a get does.
     pub fills_cache: bool,
+    /// Of a chained put: the version of revision 0 of its etcd store.
+    pub chain_base: Option<Timestamp>,
 }
 
 impl WritePolicy {
     pub const DEFAULT: Self =
-        Self { aligns_version: false, checks_span: false, fills_cache: false };
+        Self { aligns_version: false, checks_span: false, fills_cache: false, chain_base: None };
     /// The meaning of `WriteCondition.aligned`. The etcd API needs all three: it turns versions into revisions, a late
     /// write must not outlive the removal of its store, and it creates keys without a preceding get.
-    pub const ALIGNED: Self = Self { aligns_version: true, checks_span: true, fills_cache: true };
+    pub const ALIGNED: Self = Self { aligns_version: true, checks_span: true, fills_cache: true, chain_base: None };
 }
 
 /// Identifies the logical write to which an attempt belongs.
@@ -168,12 +170,13 @@ pub struct Write {
 }
 
 impl Write {
-    /// Unconditional first attempts share their latch: they read nothing, and each gets its own timestamp.
+    /// Unconditional first attempts share their latch: they read nothing but their chain, and each gets its own timestamp.
     pub(super) fn enqueue_latch(&self) -> Result<Latch, RequestError> {
         let latches = &self.target.state().latches;
         match self.operation.scope() {
             scope @ Scope::Key(_) if !self.identity.retry && !self.operation.reads_value() => {
-                latches.enqueue_shared(scope, self.identity.request_id)
+                let mode = self.identity.policy.chain_base.map_or(Mode::Shared, |_| Mode::Chained);
+latches.enqueue_shared(scope, mode, self.identity.request_id)
             }
             scope => latches.enqueue(scope, Mode::Exclusive),
         }

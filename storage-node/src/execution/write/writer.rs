@@ -1,5 +1,6 @@
 //! Executes single writes and commit status queries.
 
+use super::chain::NextPut;
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use crate::execution::error::RequestError;
 use crate::execution::latch::Latch;
@@ -35,6 +36,7 @@ impl Writer {
     /// True if the write, whose latch is held, needs nothing but a timestamp.
     pub(super) fn is_plain(&self, write: &Write) -> bool {
         !matches!(write.operation, WriteOperation::DeleteRange { .. })
+            && write.identity.policy.chain_base.is_none()
             && write.target.keyspaces.as_ref().is_none_or(|it| it.has_room())
             && self.passes_in_memory(write)
     }
@@ -53,11 +55,10 @@ impl Writer {
                 current
                     .filter(|it| condition.holds(it.as_ref()))
                     .and_then(|_| target.cached_metadata())
-                    .filter(|metadata| !fails_span_check(metadata, operation, identity))
             }
             _ => None,
         };
-        metadata.is_some_and(|metadata| !is_fenced(&metadata, identity.request_id))
+        metadata.is_some_and(|metadata| !is_fenced(&metadata, identity.request_id) && !fails_span_check(&metadata, operation, identity))
     }
 
     /// Executes a write whose latch is queued.
@@ -98,7 +99,24 @@ impl Writer {
         if let WriteOperation::Put { .. } = write.operation {
             write.target.confirm_room(renewed_bytes)?;
         }
-        self.timestamp_and_propose(write, latched, expires).await
+        match write.identity.policy.chain_base {
+            Some(base) => Box::pin(self.propose_in_chain(write, latched, base)).await,
+            None => self.timestamp_and_propose(write, latched, expires).await,
+        }
+    }
+
+    async fn propose_in_chain(
+        &self,
+        write: Write,
+        mut latched: Latched,
+        base: Timestamp,
+    ) -> Result<Timestamp, RequestError> {
+        match NextPut::wait(&self.reader, &write, &mut latched, base).await {
+            Ok(next) => next.propose(write, latched).await,
+            // A change of the key's lease is not recorded as a conflict.
+            Err(error @ RequestError::ConditionFailed { .. }) if !write.identity.retry => Err(error),
+            Err(error) => self.refuse(write, latched, error).await,
+        }
     }
 
     /// Checks whether an earlier attempt was applied, whether the request is fenced off, and whether the condition

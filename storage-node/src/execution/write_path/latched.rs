@@ -2,7 +2,7 @@
 
 use super::metrics;
 use crate::execution::error::RequestError;
-use crate::execution::latch::Latch;
+use crate::execution::latch::{Chain, Latch};
 use crate::execution::state::{InFlightWrite, TimestampGateError, WriteGuards};
 use crate::execution::target::Target;
 use crate::execution::timestamps::TimestampSource;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// How often a write tries to get a timestamp above all served reads. Each attempt fetches a fresh timestamp, so even a
 /// second attempt is rare.
-const TIMESTAMP_ATTEMPTS_MAX: usize = 16;
+pub const TIMESTAMP_ATTEMPTS_MAX: usize = 16;
 
 /// A write that was evaluated under its latch, and needs a timestamp.
 pub trait Evaluated: Sync {
@@ -27,7 +27,7 @@ pub trait Evaluated: Sync {
 
 /// A latch that is held, and the leadership under which its write is evaluated and proposed.
 pub struct Latched {
-    _latch: Latch,
+    latch: Latch,
     /// The target also keeps the write's reservations in key spaces alive.
     target: Target,
 }
@@ -39,7 +39,7 @@ impl Latched {
     /// Wraps a latch that is already held.
     pub fn new(target: &Target, latch: Latch) -> Self {
         latch.assert_held();
-        Self { _latch: latch, target: target.clone() }
+        Self { latch, target: target.clone() }
     }
 
     /// Waits until a queued latch is granted. Then updates `target` to the replica's current leadership, because the
@@ -59,6 +59,11 @@ impl Latched {
 
     pub const fn target(&self) -> &Target {
         &self.target
+    }
+
+    /// As [`Latch::join_chain`].
+    pub fn join_chain(&mut self) -> Chain {
+        self.latch.join_chain()
     }
 
     /// Fetches a timestamp above all served reads. After a refusal the latch is still held, so the caller can fence off

@@ -22,6 +22,8 @@ rangedb_types::metrics! {
         "Attempts that were answered with the result of an earlier attempt";
     pub static ALIGNED: IntCounter("rangedb_node_write_aligned_total"),
         "Conditional writes of the etcd API that were proposed";
+    pub static CHAINED: IntCounter("rangedb_node_write_chained_total"),
+        "Puts of the etcd API that were proposed while they shared their latch with an earlier put";
     pub static FENCES: IntCounter("rangedb_node_write_fences_total"),
         "Requests that were fenced off";
     pub static INCREMENT_ROUNDS: IntCounter("rangedb_node_write_increment_rounds_total"),

@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_engine::Family;
 use rangedb_host::boxed;
-use rangedb_multiraft::store::ProposeError;
+use rangedb_multiraft::store::{ProposeError, Sequence};
 use rangedb_mvcc::Mutation;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::Timestamp;
@@ -32,6 +32,7 @@ pub struct Proposal {
     version: Timestamp,
     bytes: usize,
     is_background: bool,
+    sequence: Option<Sequence>,
     held: Held,
 }
 
@@ -87,12 +88,17 @@ impl Proposal {
             latched.target().state().waiters.record_proposal(&mutations, timestamped.is_none());
         }
         let held = Held { writes: smallvec![(timestamped, latched)], intent_changes: Vec::new() };
-        Ok(Self { mutations, version, bytes, is_background: false, held })
+        Ok(Self { mutations, version, bytes, is_background: false, sequence: None, held })
     }
 
     /// Marks a proposal that no client waits for. It may be delayed to share the log entry of the range's next write.
     pub fn in_background(self) -> Self {
         Self { is_background: true, ..self }
+    }
+
+    /// Makes a put the next write of a sequence. It must be sent with [`Self::send_until_committed`].
+    pub fn in_sequence(self, sequence: Sequence) -> Self {
+        Self { sequence: Some(sequence), ..self }
     }
 
     pub const fn version(&self) -> Timestamp {
@@ -117,6 +123,7 @@ impl Proposal {
 
     /// Proposes at once, also if the result is never polled.
     pub fn send(self) -> Proposed {
+        debug_assert!(self.sequence.is_none(), "a sequence has only puts with timestamps");
         let Self { mutations, version, is_background, mut held, .. } = self;
         let intents = mutations.iter().filter(|it| it.family == Family::Lock);
         held.intent_changes.extend(intents.map(|it| (it.key.clone(), it.value.clone())));
@@ -140,10 +147,10 @@ impl Proposal {
         if !is_awaited_by_reads {
             return self.send().left_future();
         }
-        let Self { mutations, version, held, .. } = self;
+        let Self { mutations, version, sequence, held, .. } = self;
         let (target, command) = (held.target().clone(), command(mutations, version));
         let answer =
-            target.replica().propose_until_committed(target.leadership, command, Box::new(held));
+            target.replica().propose_until_committed(target.leadership, command, Box::new(held), sequence);
         answer
             .map(move |it| it.map(|()| version).map_err(|error| target.propose_error(&error)))
             .right_future()

@@ -16,7 +16,8 @@ use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::BoundaryChange;
 use rangedb_replica::lease::Lease;
 use rangedb_replica::membership::ReplicaChangeKind;
-use rangedb_replica::proposals::{CommitReply, WriteProposal};
+use rangedb_host::fault_point;
+use rangedb_replica::proposals::{CommitReply, Sequence, WriteProposal};
 use rangedb_replica::{Input, ProposeError, ReadError, WrittenKeys};
 use rangedb_types::{
     Epoch, MonotonicClock, RangeDescriptor, RangeId, Replica, ReplicaId, Timestamp,
@@ -240,7 +241,7 @@ impl ReplicaHandle {
         command: WriteCommand,
     ) -> impl Future<Output = Result<(), ProposeError>> + Send + 'static {
         let (reply, answer) = oneshot::channel();
-        let accepted = self.send_write(leadership, command, None, move |result| {
+        let accepted = self.send_write(leadership, command, None, None, move |result| {
             // The caller may have timed out; the write is replicated anyway.
             let _ = reply.send(result);
         });
@@ -257,11 +258,12 @@ impl ReplicaHandle {
         leadership: Leadership,
         command: WriteCommand,
         barrier: ReadBarrier,
+        sequence: Option<Sequence>,
     ) -> impl Future<Output = Result<(), ProposeError>> + Send + 'static {
         let (reply, answer) = CommitAnswer::new(barrier);
         let version = Timestamp(command.commit_version);
         let on_commit = Some(reply.on_commit(Arc::clone(&self.largest_commit), version));
-        let accepted = self.send_write(leadership, command, on_commit, |it| reply.settle(it));
+        let accepted = self.send_write(leadership, command, on_commit, sequence, |it| reply.settle(it));
         async move {
             accepted?;
             answer.await.map_or(Err(ProposeError::OutcomeUnknown), |(result, _barrier)| result)
@@ -273,10 +275,12 @@ impl ReplicaHandle {
         leadership: Leadership,
         command: WriteCommand,
         on_commit: Option<CommitReply>,
+        sequence: Option<Sequence>,
         reply: impl FnOnce(Result<(), ProposeError>) + Send + 'static,
     ) -> Result<(), ProposeError> {
         metrics::PROPOSALS.inc();
         let waiting = WaitingProposal::new();
+        let of_reply = sequence.clone();
         let write = WriteProposal {
             term: leadership.term,
             epoch_version: leadership.epoch.version,
@@ -284,12 +288,23 @@ impl ReplicaHandle {
             command,
             reply: Box::new(move |result| {
                 drop(waiting);
+                if let (Err(_), Some(sequence)) = (&result, of_reply) {
+                    sequence.set_broken();
+                }
                 reply(result);
             }),
             on_commit,
+            sequence: sequence.clone(),
         };
         let task = RaftTask::Replica { range_id: self.range_id, input: Input::Propose(write) };
-        self.raft_thread.try_send(task).then_some(()).ok_or(ProposeError::Overloaded)
+        let is_full = sequence.is_some() && fault_point!(refuse "a chained put is refused");
+        if !is_full && self.raft_thread.try_send(task) {
+            return Ok(());
+        }
+        if let Some(sequence) = sequence {
+            sequence.set_broken();
+        }
+        Err(ProposeError::Overloaded)
     }
 
     /// The largest commit timestamp that this replica has applied or acknowledged.
