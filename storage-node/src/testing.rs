@@ -14,7 +14,8 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, Family, WriteBatch};
 use rangedb_multiraft::store::{
-    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, Sequence, ReadError, WrittenKeys,
+    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, ReadError, Sequence,
+    WrittenKeys,
 };
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_proto::internal::v1::WriteCommand;

@@ -44,7 +44,11 @@ impl KeyHeader {
     #[must_use]
     pub const fn successor(self, revision: i64) -> Self {
         Self {
-            create_revision: if self.create_revision == 0 { revision } else { self.create_revision },
+            create_revision: if self.create_revision == 0 {
+                revision
+            } else {
+                self.create_revision
+            },
             mod_revision: 0,
             version: self.version.saturating_add(1),
             lease: self.lease,

@@ -1,6 +1,8 @@
 //! A backend in memory, for tests. It keeps all versions, checks commits as storage nodes do, and records its calls.
 
-use crate::backend::{Backend, ChangeStream, Commit, ConditionalWrite, Expected, Follow, Record, Scan};
+use crate::backend::{
+    Backend, ChangeStream, Commit, ConditionalWrite, Expected, Follow, Record, Scan,
+};
 use crate::call::Call;
 use crate::error::Error;
 use crate::keys::{KeySpan, Keys};
@@ -220,7 +222,9 @@ impl Backend for Fake {
                     let record = write.value.as_mut().unwrap();
                     let own = KeyHeader::decode(record).unwrap();
                     let header = current.map_or(KeyHeader { lease: 0, ..own }, |it| {
-                        KeyHeader::decode(&it.value).unwrap().successor(revisions.revision(it.version))
+                        KeyHeader::decode(&it.value)
+                            .unwrap()
+                            .successor(revisions.revision(it.version))
                     });
                     *record = header.encode(&record[KeyHeader::BYTES..]);
                     header.lease == own.lease

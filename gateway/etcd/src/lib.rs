@@ -36,8 +36,8 @@ pub mod wire;
 mod work;
 
 pub use backend::{
-    Backend, Change, ChangeBatch, ChangeKind, ChangeStream, Commit, ConditionalWrite, Expected, Follow,
-    Record, Scan, Write,
+    Backend, Change, ChangeBatch, ChangeKind, ChangeStream, Commit, ConditionalWrite, Expected,
+    Follow, Record, Scan, Write,
 };
 pub use call::{Access, Call, Caller};
 pub use error::Error;

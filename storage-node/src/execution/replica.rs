@@ -3,8 +3,8 @@
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_multiraft::store::{
-    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, Sequence, ReadError, ReplicaHandle,
-    Store, WrittenKeys,
+    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadBarrier, ReadError, ReplicaHandle,
+    Sequence, Store, WrittenKeys,
 };
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_service::traces::TraceSpan;
@@ -163,7 +163,8 @@ impl LocalReplica for ReplicaHandle {
         sequence: Option<Sequence>,
     ) -> BoxFuture<'static, Result<(), ProposeError>> {
         let span = TraceSpan::step("replicate");
-        let answer = ReplicaHandle::propose_until_committed(self, leadership, write, barrier, sequence);
+        let answer =
+            ReplicaHandle::propose_until_committed(self, leadership, write, barrier, sequence);
         answer.inspect(|_| drop(span)).boxed()
     }
 

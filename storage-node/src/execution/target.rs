@@ -101,7 +101,9 @@ pub fn propose_error(
         ProposeError::TransferringLeadership => {
             RequestError::NotReady("the leadership of the range is being transferred")
         }
-        ProposeError::OutOfSequence => RequestError::NotReady("an earlier put of the key has failed, or the range is changing"),
+        ProposeError::OutOfSequence => {
+            RequestError::NotReady("an earlier put of the key has failed, or the range is changing")
+        }
         ProposeError::Overloaded => RequestError::Overloaded("too many proposals wait"),
         ProposeError::OutcomeUnknown => {
             RequestError::OutcomeUnknown("leadership was lost during the proposal")

@@ -450,6 +450,27 @@ pub const BUGS: &[Bug] = &[
         flags: "",
     },
     Bug {
+        name: "chained-put-follows-stored",
+        description: "a put of etcd continues the applied record of its key, although a newer one is proposed",
+        workload: Workload::Etcd,
+        checkers: &["etcd"],
+        flags: "--work=etcd --no-faults --nodes=3 --members=1 --no-administrator --seconds=5 --load=6",
+    },
+    Bug {
+        name: "chained-put-follows-refused",
+        description: "a put of etcd continues a record whose proposal was refused",
+        workload: Workload::Etcd,
+        checkers: &["scenario"],
+        flags: "--scenario=hot-etcd-key",
+    },
+    Bug {
+        name: "chained-put-changes-lease",
+        description: "a put of etcd gives its key a lease without attaching it",
+        workload: Workload::Etcd,
+        checkers: &["scenario"],
+        flags: "--scenario=hot-etcd-key",
+    },
+    Bug {
         name: "etcd-write-not-aligned",
         description: "a write of one etcd key gets a timestamp that is no revision of its own",
         workload: Workload::Etcd,

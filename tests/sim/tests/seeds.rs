@@ -108,6 +108,11 @@ fn writes_have_the_round_trips_of_the_manual_and_those_of_etcd_fewer_than_at_lev
 }
 
 #[test]
+fn distant_writers_of_one_key_reach_half_of_the_rate_of_etcd_with_a_revision_for_each_put() {
+    trace_of("1 --scenario=hot-etcd-key");
+}
+
+#[test]
 fn under_load_a_batch_over_three_ranges_costs_at_most_four_proposals() {
     trace_of("1 --scenario=proposals");
 }

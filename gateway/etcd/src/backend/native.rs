@@ -1,7 +1,8 @@
 //! Timestamps, reads and commits for one store.
 
 use crate::{
-    Backend, Call, ChangeStream, Commit, ConditionalWrite, Error, Expected, Follow, KeySpan, Record, Scan,
+    Backend, Call, ChangeStream, Commit, ConditionalWrite, Error, Expected, Follow, KeySpan,
+    Record, Scan,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;

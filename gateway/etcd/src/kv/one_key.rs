@@ -7,10 +7,10 @@
 use super::evaluate::{Path, State};
 use super::program::{Operation, Part, Program};
 use crate::backend::{ConditionalWrite, Expected, Write};
-use crate::keys::LeaseId;
-use crate::records::{Envelope, LeaseRecord};
 use crate::call::Call;
 use crate::error::Error;
+use crate::keys::LeaseId;
+use crate::records::{Envelope, LeaseRecord};
 use crate::store::Store;
 use crate::wire::compare::{CompareResult, TargetUnion};
 use crate::wire::{Compare, PutRequest, TxnResponse};
@@ -77,7 +77,8 @@ impl Store {
         }
         let mut state = State::default();
         let path = Path::choose(program, &state, &call.steps)?;
-        let record = Envelope { version: 1, lease, value: put.value.clone(), ..Envelope::default() };
+        let record =
+            Envelope { version: 1, lease, value: put.value.clone(), ..Envelope::default() };
         let write = Write::put(key.clone(), record.encode());
         let write = ConditionalWrite { write, expected: Expected::SameLease(revisions), seen };
         let Some(version) = self.backend.write_if(call, write).await? else { return Ok(None) };

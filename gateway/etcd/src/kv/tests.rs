@@ -144,7 +144,8 @@ async fn a_put_is_chained_unless_it_changes_the_lease_or_the_lease_is_ending() {
 
     write(&store, PutRequest { lease: 7, ..put("z") }).await;
     let writer: Arc<dyn Caller> = Arc::new(Writer(store.keys.span(b"a", b"b")));
-    let (restricted, leased) = (Call::new(Some(writer), call().deadline), PutRequest { lease: 7, ..put("a") });
+    let (restricted, leased) =
+        (Call::new(Some(writer), call().deadline), PutRequest { lease: 7, ..put("a") });
     assert_eq!(store.put(&restricted, leased.clone()).await, Err(Error::PermissionDenied));
     write_lease(true);
     assert_eq!(store.put(&call(), leased).await, Err(Error::Timeout));

@@ -134,7 +134,7 @@ impl SimCluster {
         let (ends, time) = (Arc::clone(&self.clients.ends), Arc::clone(&self.clients.time));
         let (answer, answered) = std::sync::mpsc::channel();
         let write = WriteProposal {
-sequence: None,
+            sequence: None,
             term: leadership.term,
             epoch_version: leadership.epoch.version,
             command: WriteCommand {

@@ -20,8 +20,15 @@ impl Cluster {
         command.mutations[0].key = vec![b'k'; bytes].into();
         let term = self.replica(id).term();
         let on_commit = Some(self.commit_reply(value));
-        let write =
-            WriteProposal { term, epoch_version: 1, command, size_bytes: bytes, reply, on_commit, sequence: None };
+        let write = WriteProposal {
+            term,
+            epoch_version: 1,
+            command,
+            size_bytes: bytes,
+            reply,
+            on_commit,
+            sequence: None,
+        };
         self.step(id, Input::Propose(write));
         self.deliver_all();
     }

@@ -230,7 +230,7 @@ impl Cluster {
         let results = Arc::clone(&self.results);
         let term = self.replica(id).term();
         let write = WriteProposal {
-sequence: None,
+            sequence: None,
             term,
             epoch_version: 1,
             command: write_of(value),

@@ -59,19 +59,38 @@ impl Latches {
         let parts = parts.into();
         let queued = self.table.lock().enqueue(parts.as_slice(), WAITING_MAX);
         let (ticket, granted) = queued.ok_or(TOO_MANY_WAITING)?;
-        Ok(Latch { ticket, parts, granted, sharing: None, is_in_chain: false, table: Arc::clone(&self.table) })
+        Ok(Latch {
+            ticket,
+            parts,
+            granted,
+            sharing: None,
+            is_in_chain: false,
+            table: Arc::clone(&self.table),
+        })
     }
 
     /// Adds a shared or chained latch for a request. While a copy of the request has one, it adds an exclusive latch
     /// instead, which waits for the outcome of that copy.
-    pub fn enqueue_shared(&self, scope: Scope, mode: Mode, id: RequestId) -> Result<Latch, RequestError> {
+    pub fn enqueue_shared(
+        &self,
+        scope: Scope,
+        mode: Mode,
+        id: RequestId,
+    ) -> Result<Latch, RequestError> {
         let mut table = self.table.lock();
         let is_alone = !table.sharing.contains(&id) || planted!("copies-share-a-latch");
         let mode = if is_alone { mode } else { Mode::Exclusive };
         let (parts, sharing) = (Parts::from([Part { scope, mode }]), is_alone.then_some(id));
         let (ticket, granted) = table.enqueue(&parts, WAITING_MAX).ok_or(TOO_MANY_WAITING)?;
         table.sharing.extend(sharing);
-        Ok(Latch { ticket, parts, granted, sharing, is_in_chain: false, table: Arc::clone(&self.table) })
+        Ok(Latch {
+            ticket,
+            parts,
+            granted,
+            sharing,
+            is_in_chain: false,
+            table: Arc::clone(&self.table),
+        })
     }
 
     /// The requests that may be writing these keys now.

@@ -84,7 +84,12 @@ impl Mode {
     pub(super) const ALL: [Self; 4] = [Self::Exclusive, Self::Shared, Self::Read, Self::Chained];
 
     pub(super) const fn excludes(self, other: Self) -> bool {
-        !matches!((self, other), (Self::Shared, Self::Shared) | (Self::Read, Self::Read) | (Self::Chained, Self::Chained))
+        !matches!(
+            (self, other),
+            (Self::Shared, Self::Shared)
+                | (Self::Read, Self::Read)
+                | (Self::Chained, Self::Chained)
+        )
     }
 }
 

@@ -45,7 +45,8 @@ impl NextPut {
         latched: &mut Latched,
         base: Timestamp,
     ) -> Result<Self, RequestError> {
-        let WriteOperation::Put { key, value: Some(value), ttl_ms: 0, .. } = &write.operation else {
+        let WriteOperation::Put { key, value: Some(value), ttl_ms: 0, .. } = &write.operation
+        else {
             return Err(CANNOT_FOLLOW);
         };
         let own = KeyHeader::decode(value).ok_or(CANNOT_FOLLOW)?;
@@ -107,7 +108,11 @@ async fn lock_end(
         (leadership.term, leadership.epoch.version) == (own.term, own.epoch.version)
             && !sequence.is_broken()
     });
-    if goes_on { Ok(end) } else { Err(RequestError::NotReady("an earlier put of the key may have failed")) }
+    if goes_on {
+        Ok(end)
+    } else {
+        Err(RequestError::NotReady("an earlier put of the key may have failed"))
+    }
 }
 
 /// The header and the version of the newest applied record. The leadership is not confirmed: a proposal confirms it,

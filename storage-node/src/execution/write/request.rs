@@ -92,7 +92,8 @@ impl WritePolicy {
         Self { aligns_version: false, checks_span: false, fills_cache: false, chain_base: None };
     /// The meaning of `WriteCondition.aligned`. The etcd API needs all three: it turns versions into revisions, a late
     /// write must not outlive the removal of its store, and it creates keys without a preceding get.
-    pub const ALIGNED: Self = Self { aligns_version: true, checks_span: true, fills_cache: true, chain_base: None };
+    pub const ALIGNED: Self =
+        Self { aligns_version: true, checks_span: true, fills_cache: true, chain_base: None };
 }
 
 /// Identifies the logical write to which an attempt belongs.
@@ -176,7 +177,7 @@ impl Write {
         match self.operation.scope() {
             scope @ Scope::Key(_) if !self.identity.retry && !self.operation.reads_value() => {
                 let mode = self.identity.policy.chain_base.map_or(Mode::Shared, |_| Mode::Chained);
-latches.enqueue_shared(scope, mode, self.identity.request_id)
+                latches.enqueue_shared(scope, mode, self.identity.request_id)
             }
             scope => latches.enqueue(scope, Mode::Exclusive),
         }

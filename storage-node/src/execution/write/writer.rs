@@ -58,7 +58,10 @@ impl Writer {
             }
             _ => None,
         };
-        metadata.is_some_and(|metadata| !is_fenced(&metadata, identity.request_id) && !fails_span_check(&metadata, operation, identity))
+        metadata.is_some_and(|metadata| {
+            !is_fenced(&metadata, identity.request_id)
+                && !fails_span_check(&metadata, operation, identity)
+        })
     }
 
     /// Executes a write whose latch is queued.
@@ -114,7 +117,9 @@ impl Writer {
         match NextPut::wait(&self.reader, &write, &mut latched, base).await {
             Ok(next) => next.propose(write, latched).await,
             // A change of the key's lease is not recorded as a conflict.
-            Err(error @ RequestError::ConditionFailed { .. }) if !write.identity.retry => Err(error),
+            Err(error @ RequestError::ConditionFailed { .. }) if !write.identity.retry => {
+                Err(error)
+            }
             Err(error) => self.refuse(write, latched, error).await,
         }
     }

@@ -149,8 +149,12 @@ impl Proposal {
         }
         let Self { mutations, version, sequence, held, .. } = self;
         let (target, command) = (held.target().clone(), command(mutations, version));
-        let answer =
-            target.replica().propose_until_committed(target.leadership, command, Box::new(held), sequence);
+        let answer = target.replica().propose_until_committed(
+            target.leadership,
+            command,
+            Box::new(held),
+            sequence,
+        );
         answer
             .map(move |it| it.map(|()| version).map_err(|error| target.propose_error(&error)))
             .right_future()

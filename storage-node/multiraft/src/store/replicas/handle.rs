@@ -10,13 +10,13 @@ use crate::store::metrics::{self, WaitingProposal};
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use parking_lot::RwLock;
 use prost::Message as _;
+use rangedb_host::fault_point;
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_raft_log::RaftLog;
 use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::BoundaryChange;
 use rangedb_replica::lease::Lease;
 use rangedb_replica::membership::ReplicaChangeKind;
-use rangedb_host::fault_point;
 use rangedb_replica::proposals::{CommitReply, Sequence, WriteProposal};
 use rangedb_replica::{Input, ProposeError, ReadError, WrittenKeys};
 use rangedb_types::{
@@ -263,7 +263,8 @@ impl ReplicaHandle {
         let (reply, answer) = CommitAnswer::new(barrier);
         let version = Timestamp(command.commit_version);
         let on_commit = Some(reply.on_commit(Arc::clone(&self.largest_commit), version));
-        let accepted = self.send_write(leadership, command, on_commit, sequence, |it| reply.settle(it));
+        let accepted =
+            self.send_write(leadership, command, on_commit, sequence, |it| reply.settle(it));
         async move {
             accepted?;
             answer.await.map_or(Err(ProposeError::OutcomeUnknown), |(result, _barrier)| result)

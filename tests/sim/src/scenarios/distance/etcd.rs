@@ -111,7 +111,7 @@ async fn watched_put(channel: &Channel, key: Bytes) -> Result<Duration> {
     Ok(try_join(timed(event), timed(keys.put(put(key)))).await?.0)
 }
 
-async fn grant(channel: &Channel) -> Result<i64> {
+pub async fn grant(channel: &Channel) -> Result<i64> {
     let request = wire::LeaseGrantRequest { ttl: LEASE_SECONDS, id: 0 };
     Ok(LeaseClient::new(channel.clone()).lease_grant(request).await?.into_inner().id)
 }

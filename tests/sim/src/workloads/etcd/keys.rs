@@ -5,6 +5,7 @@ use super::store::{Caller, Failure, entry, prefix_range, revision_between};
 use crate::{journal, pace};
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
+use futures::future::try_join_all;
 use rangedb_etcd::wire::compare::{CompareResult, CompareTarget, TargetUnion};
 use rangedb_etcd::wire::{self, request_op::Request};
 use rangedb_sim_world::{now, random};
@@ -67,7 +68,12 @@ async fn use_single_key(caller: Caller<'_>) -> Result<()> {
     let value = format!("{:x}", random::number(0..=u64::MAX));
     let put = Call { puts: vec![key.into()], value, ..Call::default() };
     match random::below(10) {
-        0..=2 => write(caller, put).await,
+        0..=1 => write(caller, put).await,
+        2 => {
+            let chained =
+                (0..4).map(|at| Call { value: format!("{}/{at}", put.value), ..put.clone() });
+            try_join_all(chained.map(|put| write(caller, put))).await.map(drop)
+        }
         3..=4 => write(caller, Call { condition: Some((key.into(), 0)), ..put }).await,
         5..=6 => write_if_unchanged(caller, key, put).await,
         7..=8 => write(caller, Call { deleted: Some(key.into()), ..Call::default() }).await,
@@ -106,7 +112,15 @@ async fn send(caller: Caller<'_>, call: &mut Call) -> Result<Outcome, Failure> {
     let (store, mut kv) = (caller.store, caller.kv());
     match (&requests[..], &call.condition) {
         ([Request::RequestPut(request)], None) => {
-            Ok(store.answered(caller.attempt(kv.put(request.clone())).await?.header, true))
+            let prev_kv = random::one_in(2);
+            let request = wire::PutRequest { prev_kv, ..request.clone() };
+            let answer = caller.attempt(kv.put(request)).await?;
+            call.read = answer.header.filter(|_| prev_kv).map(|header| Read {
+                prefix: call.puts[0].clone(),
+                revision: header.revision - 1,
+                entries: answer.prev_kv.into_iter().map(entry).collect(),
+            });
+            Ok(store.answered(answer.header, true))
         }
         ([Request::RequestDeleteRange(request)], None) => {
             let answer = caller.attempt(kv.delete_range(request.clone())).await?;

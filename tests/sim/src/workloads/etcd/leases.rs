@@ -22,9 +22,12 @@ pub async fn hold_leases(caller: Caller<'_>) -> Result<()> {
     while caller.store.goes_on(3000).await {
         let ttl = random::number(2..=4);
         let Some(mut holder) = Holder::grant(caller, ttl.cast_signed()).await else { continue };
-        holder.attach_keys().await?;
+        let is_attached = holder.attach_keys().await?;
         for _ in 0..random::below(4) {
             if holder.lease.missed.is_none() && caller.store.goes_on(ttl * 1200).await {
+                if is_attached && random::one_in(2) {
+                    holder.put_again().await?;
+                }
                 holder.renew().await?;
             }
         }
@@ -89,9 +92,17 @@ impl<'a> Holder<'a> {
         Ok(answer.ok())
     }
 
-    async fn attach_keys(&mut self) -> Result<()> {
+    async fn attach_keys(&mut self) -> Result<bool> {
         let puts = self.keys().map(|key| put(&key, "", self.lease.id));
-        self.attempt(self.caller.kv().txn(txn(Vec::new(), puts.into()))).await.map(drop)
+        self.attempt(self.caller.kv().txn(txn(Vec::new(), puts.into())))
+            .await
+            .map(|it| it.is_some())
+    }
+
+    /// A chained put, which may meet the expiry of its lease.
+    async fn put_again(&mut self) -> Result<()> {
+        let puts = vec![put(&self.keys()[0], "", self.lease.id)];
+        self.attempt(self.caller.kv().txn(txn(Vec::new(), puts))).await.map(drop)
     }
 
     async fn renew(&mut self) -> Result<()> {
