@@ -61,13 +61,14 @@ down: ## Stop it and keep its data; DATA=delete deletes them
 demo: setup ## Import a real data set into a cluster while a node is killed, and check every byte
 	@exec deploy/demo.sh
 
-bench: setup-test ## Measure speed beside etcd, then run the tests that have bounds on speed; PART=etcd, ranges, contention, life or bounds
-	@[[ "$(PART)" =~ ^(|etcd|ranges|contention|life|bounds)$$ ]] || { echo "PART must be etcd, ranges, contention, life or bounds" >&2; exit 2; }
-	@[[ "$(PART)" =~ ranges|contention|life|bounds ]] || deploy/setup.sh bench
+bench: setup-test ## Measure speed beside etcd, then run the tests that have bounds on speed; PART=etcd, ranges, contention, life, distance or bounds
+	@[[ "$(PART)" =~ ^(|etcd|ranges|contention|life|distance|bounds)$$ ]] || { echo "PART must be etcd, ranges, contention, life, distance or bounds" >&2; exit 2; }
+	@[[ "$(PART)" =~ ranges|contention|life|distance|bounds ]] || deploy/setup.sh bench
 	@[ "$(PART)" != ranges ] || export RANGEDB_BENCH_PARTS="ranges nodes failover"; \
 		[[ ! "$(PART)" =~ contention|life ]] || export RANGEDB_BENCH_PARTS=$(PART); \
-		[ "$(PART)" = bounds ] || deploy/bench.sh
-	@[[ "$(PART)" =~ etcd|ranges|contention|life ]] || $(RUN_TESTS) speed
+		[[ "$(PART)" =~ distance|bounds ]] || deploy/bench.sh
+	@[[ ! "$(PART)" =~ ^(|distance)$$ ]] || deploy/bench.sh distance $(ARGS) || [[ $$? = 77 && -z "$(PART)" ]]
+	@[[ "$(PART)" =~ etcd|ranges|contention|life|distance ]] || $(RUN_TESTS) speed
 
 package: setup ## Write an archive, a Debian package and the Python and npm packages to dist/
 	@deploy/setup.sh package

@@ -5,6 +5,7 @@
 #   bench.sh show     print the tables of the stored results
 #   bench.sh page     as run, with what docs/reference/benchmarks.md shows
 #   bench.sh docs     write the tables of that page and of the README
+#   bench.sh distance [PART…]   build, and measure over links with a delay; exits with 77 if that is not possible here
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -17,10 +18,14 @@ if [ "${1:-}" = page ]; then
     done
 fi
 # These need no program but rangedb-cli.
-[[ ${1:-} != page && ${RANGEDB_BENCH_PARTS:-} != life ]] || servers=()
+[[ ${1:-} != page && ${1:-} != distance && ${RANGEDB_BENCH_PARTS:-} != life ]] || servers=()
 case ${1:-run} in
     run | page | serve) build local ;;
+    distance)
+        build local
+        exec "$repository/tests/ecosystem/distance/run.sh" bench "$binaries" "${@:2}"
+        ;;
     show | docs) ;;
-    *) die "unknown command $1; use run, page, serve, show or docs" ;;
+    *) die "unknown command $1; use run, page, serve, distance, show or docs" ;;
 esac
 RANGEDB_BIN_DIR=$binaries exec python3 -B "$repository/deploy/bench/main.py" "${1:-run}"

@@ -41,6 +41,8 @@ cd "$work/built"
 "$tools/mypy" --config-file "$repository/client/python/pyproject.toml" rangedb "$repository/client/python/examples"
 MYPYPATH=$repository/tests/support "$tools/mypy" --strict --follow-imports silent --untyped-calls-exclude launcher \
     "$repository/tests/interface/reference"
+MYPYPATH=$repository/tests/support:$repository/tests/ecosystem/etcd "$tools/mypy" --strict --follow-imports silent \
+    --untyped-calls-exclude launcher "$repository/tests/ecosystem/distance"
 "$tools/mypy" --strict "$repository/tests/interface/programs"
 
 cd "$repository"
