@@ -167,7 +167,6 @@ async fn transaction_read_options(
         version,
         reader,
         policy: ReadPolicy::LeaderAtSnapshot,
-        is_past: !version.is_zero() && version <= dispatcher.timestamps.latest_seen(),
         ..ReadOptions::default()
     })
 }

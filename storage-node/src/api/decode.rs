@@ -143,13 +143,14 @@ impl DataOperation {
         }
     }
 
-    const fn is_read_at_version(&self) -> bool {
+    /// Zero unless it is a read at a version.
+    pub(super) const fn read_version(&self) -> Timestamp {
         match self {
             Self::Get { at, .. }
             | Self::Scan { at, .. }
             | Self::History { at, .. }
-            | Self::Query { at, .. } => !at.version.is_zero(),
-            _ => false,
+            | Self::Query { at, .. } => at.version,
+            _ => Timestamp::ZERO,
         }
     }
 
@@ -188,7 +189,7 @@ pub(super) fn decode(
     let operation = request.operation.ok_or_else(|| invalid("the request has no operation"))?;
     let operation = decode_operation(operation)?;
     let replica = request.replica.map(|replica| replica.index);
-    if replica.is_some() && !operation.is_read_at_version() {
+    if replica.is_some() && operation.read_version().is_zero() {
         return Err(invalid("only reads at a version may be sent to any replica"));
     }
     Ok(DecodedRequest {

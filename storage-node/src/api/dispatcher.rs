@@ -399,7 +399,7 @@ impl RequestDispatcher {
         resolve_target(&self.replicas, &self.states, range_id, epoch, || Span::of_key(&[])).ok()
     }
 
-    /// A leader with a lease answers as such, because it need not have closed the version before.
+    /// A leader with a lease also answers at a version that is not closed yet, which saves a second request.
     fn any_replica(
         &self,
         request: &DecodedRequest,
@@ -408,7 +408,8 @@ impl RequestDispatcher {
     ) -> Result<ReadSource, RequestError> {
         let replica = self.replicas.replica(request.range_id);
         let replica = replica.ok_or(RequestError::RangeNotFound(request.range_id))?;
-        if replica.leadership().is_some_and(|it| replica.lease_holds(it.term)) {
+        if replica.leadership().is_some_and(|it| replica.lease_holds(it.term))
+&& request.operation.read_version() > replica.closed_timestamp(replica.applied_index()) {
             return self.target(request, routed).map(ReadSource::Leader);
         }
         Ok(ReadSource::AnyReplica { replica, bounds_version: request.epoch.version, index })

@@ -62,8 +62,6 @@ pub struct ReadOptions {
     pub accepts_newer: bool,
     /// The version follows from the gateway's estimate of the oracle's time, which the oracle may not have reached yet.
     pub is_estimated: bool,
-    /// The oracle is known to have reached `version`, so the node need not fetch a timestamp to verify that for a get.
-    pub is_past: bool,
     /// Each key of a get is a read of its own, so the values need not show one version.
     pub independent: bool,
     /// True for a scan of a backup job. Storage nodes leave such scans out when they measure the load of a range.
@@ -251,7 +249,7 @@ impl Operation {
         let committed = at.map_or_else(Vec::new, ReadOptions::committed_to_wire);
         match self.clone() {
             Self::Get { keys, at } => {
-                let (independent, is_past, bypass) = (at.independent, at.is_past, bypass(at));
+                let (independent, bypass) = (at.independent, bypass(at));
                 WireOperation::Get(wire::NodeGet {
                     keys,
                     read_version,
@@ -259,7 +257,7 @@ impl Operation {
                     committed,
                     reader,
                     independent,
-                    is_past,
+..wire::NodeGet::default()
                 })
             }
             Self::Put(put, of) => WireOperation::Put(wire::NodePut { identity: sent(of), ..put }),

@@ -37,7 +37,7 @@ fn limit_to_range(first: &mut Bytes, bound: &mut Bytes, route: &Route) {
 fn mark_past(mut wire: WireOperation, latest_seen: Timestamp) -> WireOperation {
     let is_past = |version| (1..=latest_seen.0).contains(&version);
     match &mut wire {
-        WireOperation::Get(get) => get.is_past |= is_past(get.read_version),
+        WireOperation::Get(get) => get.is_past = is_past(get.read_version),
         WireOperation::Scan(scan) => scan.is_past = is_past(scan.read_version),
         WireOperation::Query(query) => query.is_past = is_past(query.read_version),
         WireOperation::History(history) => history.is_past = is_past(history.read_version),

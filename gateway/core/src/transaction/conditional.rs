@@ -155,7 +155,7 @@ impl Conditional {
         let mut keys: Vec<Bytes> = conditions.chain(gets).cloned().collect();
         keys.sort_unstable();
         keys.dedup();
-        let at = ReadOptions { version, is_past: true, ..ReadOptions::default() };
+        let at = ReadOptions { version, ..ReadOptions::default() };
         let (values, reservation) = batch_get(dispatcher, &keys, at, deadline, false, 0).await?;
         Ok((keys.into_iter().zip(values).collect(), reservation))
     }

@@ -50,8 +50,7 @@ pub struct NativeBackend {
 
 impl NativeBackend {
     fn at(&self, version: Timestamp) -> ReadOptions {
-        let is_past = !version.is_zero() && version <= self.newest_timestamp();
-        ReadOptions { version, is_past, ..ReadOptions::default() }
+        ReadOptions { version, ..ReadOptions::default() }
     }
 
     async fn get_one(
