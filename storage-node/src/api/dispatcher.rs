@@ -409,7 +409,8 @@ impl RequestDispatcher {
         let replica = self.replicas.replica(request.range_id);
         let replica = replica.ok_or(RequestError::RangeNotFound(request.range_id))?;
         if replica.leadership().is_some_and(|it| replica.lease_holds(it.term))
-&& request.operation.read_version() > replica.closed_timestamp(replica.applied_index()) {
+            && request.operation.read_version() > replica.closed_timestamp(replica.applied_index())
+        {
             return self.target(request, routed).map(ReadSource::Leader);
         }
         Ok(ReadSource::AnyReplica { replica, bounds_version: request.epoch.version, index })

@@ -257,7 +257,7 @@ impl Operation {
                     committed,
                     reader,
                     independent,
-..wire::NodeGet::default()
+                    ..wire::NodeGet::default()
                 })
             }
             Self::Put(put, of) => WireOperation::Put(wire::NodePut { identity: sent(of), ..put }),
