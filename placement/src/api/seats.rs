@@ -96,7 +96,7 @@ impl Services {
         if is_new && removal.is_lost {
             check_ranges_survive(&leader, &removal)?;
         } else if is_new {
-            wait_until(REPORT_WAIT, || check_successors(&leader, &removal).is_ok()).await;
+            wait_for_reports(&leader, || check_successors(&leader, &removal).is_ok()).await;
             check_successors(&leader, &removal)?;
         }
         let before = leader.roster();
@@ -176,7 +176,7 @@ impl Services {
             seats: Seats { wanted, ..before.seats.clone() },
             ..before.clone()
         };
-        wait_until(REPORT_WAIT, || grown(&leader.roster()).servers_missing() == 0).await;
+        wait_for_reports(&leader, || grown(&leader.roster()).servers_missing() == 0).await;
         let before = leader.roster();
         let (after, present) = (grown(&before), seat_count(&before));
         if wanted < present {
@@ -257,6 +257,13 @@ async fn wait_until(limit: Duration, holds: impl Fn() -> bool) {
     while !holds() && Instant::now() < deadline {
         sleep(POLL_PAUSE).await;
     }
+}
+
+/// Returns when the condition holds, or every running server has had the time to report. They first have to find a new
+/// leader.
+async fn wait_for_reports(leader: &LeaderState, holds: impl Fn() -> bool) {
+    wait_until(REPORT_WAIT, &holds).await;
+    wait_until(CALL_TIMEOUT, || leader.roster().has_all_reports || holds()).await;
 }
 
 /// False while a new leader cannot tell whether a node at this address runs.

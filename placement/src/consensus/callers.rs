@@ -4,6 +4,7 @@
 //! So each member counts the calls that arrive. Nodes and gateways call all members, so the counts do not depend on
 //! which member leads, and a leadership that follows them comes to rest.
 
+use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use super::core::Core;
 use super::handle::Consensus;
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -25,7 +26,7 @@ const CALLERS_MAX: usize = 20_000;
 /// Longer lists and texts of a report are ignored.
 const UNREACHED_MAX: usize = 1_024;
 const ADDRESS_BYTES_MAX: usize = 512;
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = ANSWER_TIMEOUT_MIN;
 
 /// The calls that have recently arrived at this member.
 #[derive(Default)]

@@ -1,5 +1,8 @@
 //! Confirms leadership in quorum rounds that all waiting callers share, and keeps the lease that they give.
 //!
+//! A near quorum has one round at a time. Those of a distant one overlap: otherwise a caller would wait for two, and the
+//! lease would have gaps.
+//!
 //! Invariants: a round counts only for callers that waited before it began. It is recorded in the lease before they
 //! are answered. It renews the lease only if feature level 2 was active when it began: leaders of releases without that
 //! level do not wait for leases.
@@ -7,21 +10,26 @@
 use super::core::Core;
 use super::error::LeadershipError;
 use super::leadership::Term;
-use super::lease::Lease;
-use super::lease_keeper::LeaseKeeper;
+use super::lease::{LEASE_LENGTH_MAX, Lease, ROUND_INTERVAL};
+use super::lease_length;
 use super::metrics::ROUNDS;
 use super::types::Vote;
-use super::vote_check::{VoteCheck, VoteChecker};
-use openraft::error::{CheckIsLeaderError, RaftError};
+use super::vote_check::VoteChecker;
+use crate::state::State;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rangedb_host::SystemClock;
 use rangedb_types::{FeatureLevel, MonotonicClock as _};
 use std::sync::Arc;
-use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::Instant;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
 
 /// Maximum number of callers that one round serves. Further ones wait for a place in the queue.
 const CALLERS_MAX: usize = 4_096;
+/// Maximum number of rounds at a time: those of a second.
+const ROUNDS_MAX: usize = 20;
 
 /// `None` asks for a round that only renews the lease.
 type Caller = Option<oneshot::Sender<Result<Term, LeadershipError>>>;
@@ -29,7 +37,6 @@ type Caller = Option<oneshot::Sender<Result<Term, LeadershipError>>>;
 pub(super) struct Confirmer {
     callers: mpsc::Sender<Caller>,
     lease: Arc<Mutex<Lease>>,
-    start_keeper: Arc<Notify>,
     clock: SystemClock,
 }
 
@@ -39,16 +46,9 @@ impl Confirmer {
         let (callers, queue) = mpsc::channel(CALLERS_MAX);
         let (lease, clock) = (Arc::<Mutex<Lease>>::default(), SystemClock::new());
         let checker = VoteChecker::new(Arc::clone(&core));
-        let rounds = Rounds { checker, verified: None, lease: Arc::clone(&lease), clock };
-        let keeper = LeaseKeeper {
-            core: Arc::clone(&core),
-            lease: Arc::clone(&lease),
-            start: Arc::default(),
-            clock,
-        };
-        let confirmer = Self { callers, lease, start_keeper: Arc::clone(&keeper.start), clock };
-        (confirmer, async move {
-            tokio::join!(run(core, rounds, queue), keeper.run());
+        let rounds = Rounds { core, checker, applied: Mutex::default(), lease: Arc::clone(&lease), clock };
+        (Self { callers, lease, clock }, async move {
+            tokio::join!(rounds.run(queue), lease_length::run(&rounds.core, &rounds.lease, clock));
         })
     }
 
@@ -56,15 +56,12 @@ impl Confirmer {
     pub(super) fn leased_term(&self) -> Option<Term> {
         let mut lease = self.lease.lock();
         let now = self.clock.now();
-        if lease.record_request(now) {
-            self.start_keeper.notify_one();
-        }
-        let term = lease.valid_term(now)?;
-        if lease.take_renewal(now) {
+        let term = lease.valid_term(now);
+        if lease.record_request(now) || (term.is_some() && lease.take_renewal(now)) {
             // The callers in a full queue cause a round, too.
             let _full = self.callers.try_send(None);
         }
-        Some(term)
+        term
     }
 
     /// Waits until the leases of all leaders before the last confirmed term have ended.
@@ -98,92 +95,87 @@ impl Confirmer {
     }
 }
 
-async fn run(core: Arc<Core>, mut rounds: Rounds, mut queue: mpsc::Receiver<Caller>) {
-    let mut callers: Vec<Caller> = Vec::new();
-    while queue.recv_many(&mut callers, CALLERS_MAX).await > 0 {
-        callers.retain(|caller| caller.as_ref().is_none_or(|caller| !caller.is_closed()));
-        if callers.is_empty() {
-            continue;
-        }
-        ROUNDS.inc();
-        let limit = core.tuning.election_timeout_max + core.disk_delay();
-        let result = tokio::time::timeout(limit, rounds.next(&core)).await;
-        let result = result.unwrap_or(Err(LeadershipError::Timeout));
-        if result == Err(LeadershipError::Timeout) {
-            // Members that did not answer are unlikely to answer immediately.
-            tokio::time::sleep(core.tuning.heartbeat / 10).await;
-        }
-        for caller in callers.drain(..).flatten() {
-            // The caller may have timed out; the send error is ignored.
-            let _timed_out = caller.send(result.clone());
-        }
-    }
-}
-
 struct Rounds {
+    core: Arc<Core>,
     checker: VoteChecker,
-    /// The vote under which openraft's own round succeeded: everything of earlier terms is applied here.
-    verified: Option<Vote>,
+    /// The vote under which everything of earlier terms is applied here, and the length of their leases.
+    applied: Mutex<Option<(Vote, Duration)>>,
     lease: Arc<Mutex<Lease>>,
     clock: SystemClock,
 }
 
 impl Rounds {
-    /// Runs one quorum round, and records it in the lease.
-    async fn next(&mut self, core: &Core) -> Result<Term, LeadershipError> {
+    async fn run(&self, mut queue: mpsc::Receiver<Caller>) {
+        let (mut running, mut next) = (FuturesUnordered::new(), Instant::now());
+        loop {
+            let is_kept = self.lease.lock().is_kept(self.clock.now());
+            let (is_due, has_room) = (next <= Instant::now(), running.len() < ROUNDS_MAX);
+            let may_begin = running.is_empty() || (is_due && has_room);
+            let mut callers: Vec<Caller> = Vec::new();
+            tokio::select! {
+                biased;
+                Some(()) = running.next() => {}
+                count = queue.recv_many(&mut callers, CALLERS_MAX), if may_begin => if count == 0 { return },
+                () = std::future::ready(()), if is_kept && is_due && has_room => callers.push(None),
+                () = sleep_until(next), if !is_due && (is_kept || !may_begin) => {}
+            }
+            callers.retain(|caller| caller.as_ref().is_none_or(|caller| !caller.is_closed()));
+            if !callers.is_empty() {
+                next = Instant::now() + ROUND_INTERVAL;
+                running.push(self.serve(callers));
+            }
+        }
+    }
+
+    async fn serve(&self, callers: Vec<Caller>) {
+        ROUNDS.inc();
+        let limit = self.core.tuning.election_timeout_max + self.core.disk_delay();
+        let result = tokio::time::timeout(limit, self.ask_quorum()).await;
+        let result = result.unwrap_or(Err(LeadershipError::Timeout));
+        if result.as_ref().is_err_and(|error| *error != LeadershipError::Timeout) {
+            self.lease.lock().stop_keeping();
+        }
+        for caller in callers.into_iter().flatten() {
+            // The caller may have timed out; the send error is ignored.
+            let _timed_out = caller.send(result.clone());
+        }
+    }
+
+    /// Runs one quorum round, and records it in the lease. Everything that was answered in this term was applied here
+    /// before, so only earlier terms are waited for.
+    async fn ask_quorum(&self) -> Result<Term, LeadershipError> {
+        let core = &self.core;
         let may_lease = core.own.levels().is_active(FeatureLevel::SECOND);
         let began = self.clock.now();
-        let term = self.ask_quorum(core).await?;
-        let mut lease = self.lease.lock();
-        lease.record_round(term, self.clock.now());
+        let (vote, membership) = core.leading_vote_and_membership().await?;
+        self.checker.check(&vote, membership.membership()).await?;
+        let stored = self.apply_earlier_terms(vote).await?;
+        // Votes never go back, so this member has had this one throughout, and no round of a later term has ended.
+        if !core.newest_vote.is(&vote) {
+            return Err(core.not_leader());
+        }
+        let (mut lease, term) = (self.lease.lock(), Term(vote.leader_id.term));
+        lease.record_round(term, stored, self.clock.now());
         if may_lease {
             lease.renew(term, began, self.clock.now());
         }
         Ok(term)
     }
 
-    /// The first round under a vote is openraft's, which also ensures that everything of earlier terms is applied here.
-    /// Everything answered in this term was applied here before, so later rounds only check that no other leader was
-    /// elected.
-    async fn ask_quorum(&mut self, core: &Core) -> Result<Term, LeadershipError> {
-        let (vote, membership) = core.leading_vote_and_membership().await?;
-        if self.verified != Some(vote) {
-            linearizable_round(core, vote).await?;
-            self.verified = Some(vote);
-            return Ok(Term(vote.leader_id.term));
+    /// Waits until everything of earlier terms is applied. Returns the length of their leases.
+    async fn apply_earlier_terms(&self, vote: Vote) -> Result<Duration, LeadershipError> {
+        let known = *self.applied.lock();
+        if let Some((_, length)) = known.filter(|(applied, _)| *applied == vote) {
+            return Ok(length);
         }
-        let deadline = Instant::now() + core.tuning.heartbeat;
-        match self.checker.check(&vote, membership.membership(), deadline).await {
-            VoteCheck::Confirmed => Ok(Term(vote.leader_id.term)),
-            // The next round is openraft's again, which also detects another leader.
-            VoteCheck::Unconfirmed => {
-                self.verified = None;
-                Err(LeadershipError::Timeout)
-            }
-        }
+        self.core.wait_for_first_entry(vote).await?;
+        let length = self.core.shared.read(earlier_lease_length);
+        *self.applied.lock() = Some((vote, length));
+        Ok(length)
     }
 }
 
-fn not_leader(core: &Core) -> LeadershipError {
-    LeadershipError::NotLeader { address: core.leader_address() }
-}
-
-/// Runs openraft's own round. Votes never go back: if the vote is the same before and after the round, the round
-/// succeeded under it.
-async fn linearizable_round(core: &Core, before: Vote) -> Result<(), LeadershipError> {
-    match core.raft.ensure_linearizable().await {
-        Ok(_) => {}
-        Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
-            return Err(LeadershipError::Timeout);
-        }
-        Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(_))) => {
-            return Err(not_leader(core));
-        }
-        Err(RaftError::Fatal(_)) => return Err(LeadershipError::Stopped),
-    }
-    if core.leading_vote_and_membership().await?.0 == before {
-        Ok(())
-    } else {
-        Err(not_leader(core))
-    }
+/// A recovered state may be older than the last change of the length.
+fn earlier_lease_length(state: &State) -> Duration {
+    if state.generation().awaits_survey { LEASE_LENGTH_MAX } else { state.stored_lease().length() }
 }

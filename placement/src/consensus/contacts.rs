@@ -17,6 +17,8 @@ struct Contact {
     sent_at: Instant,
     /// Since when all messages have been unanswered.
     waiting_since: Option<Instant>,
+    /// The duration of the last probe.
+    round_trip: Duration,
 }
 
 /// The contacts with all other members.
@@ -32,6 +34,7 @@ impl Contacts {
             answered_at: None,
             sent_at: now,
             waiting_since: None,
+            round_trip: Duration::ZERO,
         });
         if now.duration_since(contact.sent_at) > SERIES_PAUSE_MAX {
             contact.waiting_since = None;
@@ -44,6 +47,17 @@ impl Contacts {
         if let Some(contact) = self.members.lock().get_mut(&by) {
             (contact.answered_at, contact.waiting_since) = (Some(now), None);
         }
+    }
+
+    pub(super) fn probed(&self, id: PlacementId, round_trip: Duration) {
+        if let Some(contact) = self.members.lock().get_mut(&id) {
+            contact.round_trip = round_trip;
+        }
+    }
+
+    /// Zero if it is not known.
+    pub(super) fn round_trip(&self, id: PlacementId) -> Duration {
+        self.members.lock().get(&id).map_or(Duration::ZERO, |contact| contact.round_trip)
     }
 
     /// How long ago the member last answered, if it ever did, and whether it counts as down.

@@ -129,9 +129,23 @@ impl Core {
         let (vote, membership) =
             self.vote_and_membership().await.map_err(|_| LeadershipError::Stopped)?;
         if !vote.committed || vote.leader_id.voted_for() != Some(self.own.id) {
-            return Err(LeadershipError::NotLeader { address: self.leader_address() });
+            return Err(self.not_leader());
         }
         Ok((vote, membership))
+    }
+
+    pub(super) fn not_leader(&self) -> LeadershipError {
+        LeadershipError::NotLeader { address: self.leader_address() }
+    }
+
+    /// Waits until the first entry under this leader's vote is applied, and so everything of earlier terms.
+    pub(super) async fn wait_for_first_entry(&self, vote: Vote) -> Result<(), LeadershipError> {
+        let mut metrics = self.raft.metrics();
+        let ended = metrics.wait_for(|now| {
+            now.vote > vote || now.last_applied.is_some_and(|it| it.leader_id == vote.leader_id)
+        });
+        let is_deposed = ended.await.map_err(|_| LeadershipError::Stopped)?.vote > vote;
+        if is_deposed { Err(self.not_leader()) } else { Ok(()) }
     }
 
     /// Records that the member must stop. Only the first reason is kept.

@@ -1,6 +1,7 @@
 //! Forms the quorum exactly once, and checks the peers of members that return. `docs/internals/placement.md` describes
 //! the protocol, and the effect of a crash at each of its steps.
 
+use rangedb_types::distance::FIRST_ANSWER_TIMEOUT_MIN;
 use super::core::Core;
 use super::error::Failure;
 use super::identity::Identity;
@@ -18,7 +19,7 @@ use std::time::Duration;
 /// Pause between two rounds of probes.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a peer may take to answer.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = FIRST_ANSWER_TIMEOUT_MIN;
 /// The reason to wait is logged again after this many rounds.
 const PROBES_PER_LOG: u32 = 100;
 

@@ -8,6 +8,7 @@
 //!
 //! These are ordinary elections, so safety does not depend on this module. If it fails, `pre_vote` follows.
 
+use rangedb_types::distance::ROUND_TRIP_MAX;
 use super::core::Core;
 use super::handle::Consensus;
 use super::types::Campaign;
@@ -18,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// The limit for followers to receive the whole log, for each call, and for each election.
+/// The limit for followers to receive the whole log, for each call, and for each election, besides two round trips.
 const STEP_TIMEOUT: Duration = Duration::from_millis(300);
 /// A follower probes its leader once a second, so one that has not called within this time probably cannot.
 const CALLED_WITHIN: Duration = Duration::from_secs(2);
@@ -47,6 +48,8 @@ async fn hand_over(core: &Core, successors: &[PlacementId], others: &[PlacementI
     if successors.is_empty() || !core.leadership().is_leader || !core.has_live_leader() {
         return;
     }
+    let round_trips = successors.iter().chain(others).map(|id| core.network.contacts.round_trip(*id));
+    let limit = STEP_TIMEOUT + 2 * round_trips.max().unwrap_or_default().min(ROUND_TRIP_MAX);
     let _holds_proposals = core.handovers.token();
     let mut metrics = core.raft.metrics();
     let complete =
@@ -63,7 +66,7 @@ async fn hand_over(core: &Core, successors: &[PlacementId], others: &[PlacementI
     let wanted = needed + usize::from(!successors.iter().any(|id| calling.contains(id)));
     // After the timeout, the smaller number may still do.
     let _waited =
-        timeout(STEP_TIMEOUT, metrics.wait_for(|it| has_enough(it, wanted))).await.is_ok();
+        timeout(limit, metrics.wait_for(|it| has_enough(it, wanted))).await.is_ok();
     let possible = (needed..=wanted).rfind(|count| has_enough(&metrics.borrow(), *count));
     let Some(needed) = possible else { return };
     let (vote, successors, mut others) = {
@@ -74,19 +77,20 @@ async fn hand_over(core: &Core, successors: &[PlacementId], others: &[PlacementI
     let mut campaigning = 0;
     for id in others.iter().chain(&successors) {
         let campaign = Campaign { vote, skips_term: !others.is_empty() && !others.contains(id) };
-        campaigning += usize::from(ask_to_campaign(core, *id, &campaign).await.is_some());
+        let asked = timeout(limit, ask_to_campaign(core, *id, &campaign)).await;
+        campaigning += usize::from(asked == Ok(Some(())));
         let elected = metrics.wait_for(|it| it.current_leader.is_some_and(|id| id != core.own.id));
-        if campaigning >= needed && timeout(STEP_TIMEOUT, elected).await.is_ok() {
+        if campaigning >= needed && timeout(limit, elected).await.is_ok() {
             tracing::info!("handed the leadership over");
             return;
         }
     }
 }
 
-/// `None` if the member does not answer, or runs a release without this call.
+/// `None` if the member refuses, or runs a release without this call.
 async fn ask_to_campaign(core: &Core, id: PlacementId, campaign: &Campaign) -> Option<()> {
     let mut client = core.network.client(&core.address_of(id)?).ok()?;
     let payload = serde_json::to_vec(campaign).ok()?.into();
     let request = core.network.request(core.network.envelope(id, core.store_of(id)?, payload));
-    timeout(STEP_TIMEOUT, client.campaign(request)).await.ok()?.ok().map(drop)
+    client.campaign(request).await.ok().map(drop)
 }

@@ -3,21 +3,28 @@
 //! A quorum round proves that no later leader had been elected when it began (`vote_check`). The lease counts from
 //! that moment. Every leader waits for longer than a lease before its first timestamp, counted from the end of its
 //! first round, which is after its election. So all leases of earlier leaders have ended by then. Voters promise
-//! nothing, and nothing is stored. `tests/sim/models/oracle_lease.pml` is the model, and reads the two constants.
+//! nothing. A distant quorum needs a longer lease, whose length is stored (`lease_length`).
+//! `tests/sim/models/oracle_lease.pml` is the model, and reads the first two constants.
 
 use super::leadership::Term;
-use rangedb_types::{MonotonicTime, invariant};
+use rangedb_types::{MonotonicTime, invariant, planted};
+use std::collections::VecDeque;
 use std::time::Duration;
 
-/// A fifth shorter than [`SUCCESSOR_WAIT`], because the rates of clocks differ. Members of other releases rely on it:
-/// a longer lease needs a new feature level.
-pub(super) const LEASE_LENGTH: Duration = Duration::from_millis(160);
-/// How long a new leader hands out no timestamps.
-pub(super) const SUCCESSOR_WAIT: Duration = Duration::from_millis(200);
+/// The length that need not be stored; longer leases are multiples of it. Members of other releases rely on it.
+const LEASE_LENGTH: Duration = Duration::from_millis(160);
+/// How long a new leader hands out no timestamps, for each [`LEASE_LENGTH`]. The rates of clocks may differ by a fifth.
+const SUCCESSOR_WAIT: Duration = Duration::from_millis(200);
+/// A recovered placement does not know the length, and relies on this limit.
+pub(super) const LEASE_LENGTH_MAX: Duration = LEASE_LENGTH.saturating_mul(8);
+/// The time between the beginnings of two overlapping rounds.
+pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(50);
+/// The length changes when so many consecutive rounds all need a longer lease, or all a shorter one.
+const MEASURED_ROUNDS: usize = 16;
 /// A request renews a lease of which less than this is left. Without requests it ends.
 const RENEW_BEFORE: Duration = Duration::from_millis(100);
 
-/// After a round of at least this length the quorum counts as distant: `lease_keeper` renews the lease, until there
+/// After a round of at least this length the quorum counts as distant: overlapping rounds renew the lease, until there
 /// has been no request for [`KEEP_FOR`].
 const LONG_ROUND: Duration = Duration::from_millis(20);
 const KEEP_FOR: Duration = Duration::from_secs(2);
@@ -30,40 +37,71 @@ pub(super) struct Lease {
     /// From this time on no leader before `term` has a lease.
     begins: MonotonicTime,
     until: MonotonicTime,
+    /// Of the next renewal. Above [`LEASE_LENGTH`], at least this length was committed in `term`.
+    length: Duration,
+    /// From this time on no member has a lease of more than `length`.
+    longer_until: MonotonicTime,
+    /// The durations of the last rounds.
+    rounds: VecDeque<Duration>,
     is_renewing: bool,
     is_quorum_distant: bool,
     kept_until: MonotonicTime,
 }
 
 impl Lease {
-    /// Records that a round in `term` has succeeded by `now`.
-    pub(super) fn record_round(&mut self, term: Term, now: MonotonicTime) {
+    /// Records that a round in `term` has succeeded by `now`. `stored` is the length that earlier leaders have left.
+    pub(super) fn record_round(&mut self, term: Term, stored: Duration, now: MonotonicTime) {
         invariant!(self.term <= Some(term), "the terms of quorum rounds never go back");
         if self.term != Some(term) {
-            *self = Self { term: Some(term), begins: now + SUCCESSOR_WAIT, ..Self::default() };
+            let lengths = if planted!("successor-ignores-lease-length") { 1 } else { lengths_in(stored) };
+            let (term, begins) = (Some(term), now + SUCCESSOR_WAIT * lengths);
+            *self = Self { term, begins, length: LEASE_LENGTH, longer_until: begins, ..Self::default() };
         }
     }
 
     /// Renews the lease by a round that had not begun before `began`, if its term is the one recorded last.
     pub(super) fn renew(&mut self, term: Term, began: MonotonicTime, now: MonotonicTime) {
         if self.term == Some(term) {
-            self.until = self.until.max(began + LEASE_LENGTH);
+            self.until = self.until.max(began + self.length);
             self.is_renewing = false;
             self.is_quorum_distant = now.since(began) >= LONG_ROUND;
+            self.rounds.truncate(MEASURED_ROUNDS - 1);
+            self.rounds.push_front(now.since(began));
         }
     }
 
-    /// Records a request for timestamps. True if the keeper has to start.
+    /// The length to commit in place of `stored`, if that is due and safe. A shorter one is used at once.
+    pub(super) fn begin_change(&mut self, term: Term, stored: Duration, now: MonotonicTime) -> Option<Duration> {
+        if self.term != Some(term) || self.rounds.len() < MEASURED_ROUNDS {
+            return None;
+        }
+        let needed = self.rounds.iter().copied().map(length_for);
+        let wanted = self.length.clamp(needed.clone().min()?, needed.max()?);
+        if wanted < self.length {
+            (self.length, self.longer_until) = (wanted, self.longer_until.max(self.until));
+        }
+        let is_due = if wanted < stored { self.longer_until <= now } else { wanted > self.length };
+        is_due.then_some(wanted)
+    }
+
+    /// Records that the result of [`Self::begin_change`] was committed in `term`.
+    pub(super) fn set_committed_length(&mut self, term: Term, length: Duration) {
+        if self.term == Some(term) {
+            self.length = length;
+        }
+    }
+
+    /// Records a request for timestamps. True if [`Self::is_kept`] becomes true.
     pub(super) fn record_request(&mut self, now: MonotonicTime) -> bool {
         self.is_quorum_distant && std::mem::replace(&mut self.kept_until, now + KEEP_FOR) <= now
     }
 
-    /// True while the keeper renews the lease.
+    /// True while overlapping rounds renew the lease.
     pub(super) fn is_kept(&self, now: MonotonicTime) -> bool {
         now < self.kept_until
     }
 
-    /// Lets no request start the keeper before the next renewal.
+    /// Lets no request start overlapping rounds before the next renewal.
     pub(super) fn stop_keeping(&mut self) {
         (self.is_quorum_distant, self.kept_until) = Default::default();
     }
@@ -86,6 +124,16 @@ impl Lease {
     }
 }
 
+/// The shortest lease without gaps, also if a round takes a quarter longer than this one.
+fn length_for(round: Duration) -> Duration {
+    LEASE_LENGTH * lengths_in((round + round / 4 + ROUND_INTERVAL).min(LEASE_LENGTH_MAX))
+}
+
+/// How many [`LEASE_LENGTH`]s cover this time; at least one.
+fn lengths_in(time: Duration) -> u32 {
+    u32::try_from(time.as_millis().div_ceil(LEASE_LENGTH.as_millis())).unwrap_or(u32::MAX).max(1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -95,7 +143,7 @@ mod tests {
     }
 
     fn round(lease: &mut Lease, term: u64, began_ms: u64, ended_ms: u64) {
-        lease.record_round(Term(term), at(ended_ms));
+        lease.record_round(Term(term), Duration::ZERO, at(ended_ms));
         lease.renew(Term(term), at(began_ms), at(ended_ms));
     }
 
@@ -136,7 +184,7 @@ mod tests {
         let mut lease = Lease::default();
         round(&mut lease, 1, 0, 0);
         round(&mut lease, 1, 1_000, 1_000);
-        lease.record_round(Term(2), at(1_010));
+        lease.record_round(Term(2), Duration::ZERO, at(1_010));
         assert!((1_010..2_000).all(|ms| lease.valid_term(at(ms)).is_none()));
     }
 
@@ -159,6 +207,43 @@ mod tests {
         round(&mut lease, 1, 100, 130);
         assert!(lease.record_request(at(200)) && !lease.record_request(at(300)));
         assert!(lease.is_kept(at(2_299)) && !lease.is_kept(at(2_300)));
+    }
+
+    const LONG: Duration = Duration::from_millis(640);
+
+    fn measure(lease: &mut Lease, began_ms: u64, ended_ms: u64) {
+        for _ in 0..MEASURED_ROUNDS {
+            round(lease, 1, began_ms, ended_ms);
+        }
+    }
+
+    #[test]
+    fn a_longer_lease_follows_its_commit_and_a_shorter_one_precedes_it() {
+        let mut lease = Lease::default();
+        measure(&mut lease, 0, 1);
+        round(&mut lease, 1, 100, 900);
+        assert_eq!(lease.begin_change(Term(1), Duration::ZERO, at(900)), None, "one slow round");
+        measure(&mut lease, 1_000, 1_400);
+        assert_eq!(lease.begin_change(Term(1), Duration::ZERO, at(1_400)), Some(LONG));
+        round(&mut lease, 1, 1_100, 1_500);
+        assert_eq!(lease.valid_term(at(1_500)), None);
+        lease.set_committed_length(Term(1), LONG);
+        measure(&mut lease, 2_000, 2_001);
+        assert_eq!(lease.begin_change(Term(1), LONG, at(2_100)), None);
+        round(&mut lease, 1, 2_200, 2_201);
+        assert_eq!([2_639, 2_640].map(|ms| lease.valid_term(at(ms))), [Some(Term(1)), None]);
+        let changes = [2_639, 2_640].map(|ms| lease.begin_change(Term(1), LONG, at(ms)));
+        assert_eq!(changes, [None, Some(LEASE_LENGTH)]);
+    }
+
+    #[test]
+    fn a_successor_waits_out_the_stored_length_before_it_serves_or_lowers_it() {
+        let mut lease = Lease::default();
+        lease.record_round(Term(1), LONG, at(0));
+        measure(&mut lease, 700, 701);
+        assert_eq!([799, 800].map(|ms| lease.valid_term(at(ms))), [None, Some(Term(1))]);
+        let changes = [799, 800].map(|ms| lease.begin_change(Term(1), LONG, at(ms)));
+        assert_eq!(changes, [None, Some(LEASE_LENGTH)]);
     }
 
     #[test]

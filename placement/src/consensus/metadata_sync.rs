@@ -71,9 +71,9 @@ pub(super) async fn run(core: Arc<Core>) {
 
 async fn sync(core: &Core) -> Result<(), ProposeError> {
     // A new leader must first apply all earlier entries; before that, commands may only seem to be missing.
-    match tokio::time::timeout(TIMEOUT, core.raft.ensure_linearizable()).await {
-        Ok(Ok(_)) => {}
-        _ => return Err(ProposeError::NotLeader { address: None }),
+    let applied = async { core.wait_for_first_entry(core.leading_vote_and_membership().await?.0).await };
+    if tokio::time::timeout(TIMEOUT, applied).await != Ok(Ok(())) {
+        return Err(ProposeError::NotLeader { address: None });
     }
     let is_new = core.shared.read(State::cluster_id).is_none();
     let first = if is_new { founding::level_commands(core).await } else { Vec::new() };

@@ -6,6 +6,7 @@
 //!
 //! `docs/internals/placement.md` lists the faults of openraft 0.9 that this module guards against, with their tests.
 
+mod appends;
 mod callers;
 mod confirm;
 mod contacts;
@@ -21,7 +22,7 @@ mod handover;
 mod identity;
 mod leadership;
 mod lease;
-mod lease_keeper;
+mod lease_length;
 mod log_store;
 mod member_clocks;
 mod members;

@@ -1,9 +1,10 @@
 //! Sends messages to other members: openraft's messages over the `Consensus` service, and probes.
 
+use super::appends::RepeatedAppend;
 use super::callers::{Callers, MEMBER_KEPT};
 use super::contacts::Contacts;
 use super::identity::Identity;
-use super::types::{LogId, Member, RaftError, TypeConfig, Vote};
+use super::types::{Member, RaftError, TypeConfig, Vote};
 use super::watchdog::Watchdog;
 use super::write_times::WriteTimes;
 use crate::state::StoreId;
@@ -44,6 +45,8 @@ pub(super) struct Network {
     own: Arc<Identity>,
     security: Security,
     connections: Arc<Mutex<HashMap<String, PeerChannel>>>,
+    /// The store ids of the members that openraft has called.
+    stores: Arc<Mutex<HashMap<PlacementId, StoreId>>>,
     pub(super) callers: Arc<Callers>,
     pub(super) contacts: Arc<Contacts>,
     pub(super) watchdog: Arc<Watchdog>,
@@ -62,6 +65,7 @@ impl Network {
             own,
             security,
             connections: Arc::default(),
+            stores: Arc::default(),
             callers: Arc::default(),
             contacts: Arc::default(),
             watchdog: Arc::default(),
@@ -168,15 +172,20 @@ impl Network {
     ) -> Option<wire::ProbeResponse> {
         let (channel, mut metadata) = (self.channel(address).ok()?, MetadataMap::new());
         metadata.insert(MEMBER_METADATA, id.get().into());
+        let sent = Instant::now();
         let Some(answer) = self.send_probe(channel.clone(), metadata, checks_quorum, timeout).await
         else {
             self.write_times.forget(id);
             return None;
         };
-        if answer.id != id.get() || answer.cluster_id != self.own.cluster_text() {
+        // Over a long link, a new connection would not open in time for the vote by which a member joins.
+        let is_joining = answer.cluster_id.is_empty()
+            && self.stores.lock().get(&id).is_some_and(|it| it.to_string() == answer.store_id);
+        if answer.id != id.get() || (answer.cluster_id != self.own.cluster_text() && !is_joining) {
             channel.reconnect();
         } else if id != self.own.id {
             self.write_times.record(id, answer.write_times);
+            self.contacts.probed(id, sent.elapsed());
         }
         Some(answer)
     }
@@ -226,20 +235,27 @@ impl RaftNetworkFactory<TypeConfig> for Network {
         let address = self.own.peers.get(&target).unwrap_or(&member.address).clone();
         let refused = AtomicBool::new(false);
         let (network, member) = (self.clone(), member.clone());
-        Peer { network, target, address, member, refused, unanswered: None }
+        self.stores.lock().insert(target, member.store_id);
+        let callee = Arc::new(CalledMember { network, target, address, member, refused });
+        Peer { callee, entries: RepeatedAppend::new(), heartbeats: RepeatedAppend::new() }
     }
 }
 
 /// One member, as openraft's connection to it.
 pub(super) struct Peer {
+    callee: Arc<CalledMember>,
+    /// These two are apart, because openraft may send a heartbeat before it repeats an append.
+    entries: RepeatedAppend<AppendResult>,
+    heartbeats: RepeatedAppend<AppendResult>,
+}
+
+struct CalledMember {
     network: Network,
     target: PlacementId,
     address: String,
     member: Member,
     /// True if the last message was refused. Only the first refusal is logged.
     refused: AtomicBool,
-    /// The last entry of an append that has got no answer.
-    unanswered: Option<LogId>,
 }
 
 enum Call {
@@ -249,8 +265,9 @@ enum Call {
 }
 
 type CallError<E> = RPCError<PlacementId, Member, RaftError<E>>;
+type AppendResult = Result<AppendEntriesResponse<PlacementId>, CallError<openraft::error::Infallible>>;
 
-impl Peer {
+impl CalledMember {
     async fn call<Request, Response, E>(
         &self,
         call: Call,
@@ -322,25 +339,26 @@ fn without_early_vote(answered: Vote, sent: &Vote) -> Vote {
 }
 
 impl RaftNetwork<TypeConfig> for Peer {
-    /// openraft cancels an append after one heartbeat interval, and repeats it with all entries that it has by then. A
-    /// member with a slow disk would never answer in time. So the repetition has no further entries, and needs no sync.
+    /// openraft repeats an append with all entries that it has by then. The further ones are left out, so that the answer
+    /// to the first call serves.
     async fn append_entries(
         &mut self,
         mut rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<PlacementId>, CallError<openraft::error::Infallible>> {
-        let is_repeated = |entry: &super::types::Entry| Some(entry.log_id) == self.unanswered;
+    ) -> AppendResult {
+        let calls = if rpc.entries.is_empty() { &mut self.heartbeats } else { &mut self.entries };
+        let is_repeated = |entry: &super::types::Entry| Some(entry.log_id) == calls.unanswered();
         let count = rpc.entries.iter().position(is_repeated).map_or(usize::MAX, |at| at + 1);
         let is_cut = count < rpc.entries.len();
         rpc.entries.truncate(count);
         let last = rpc.entries.last().map(|entry| entry.log_id);
-        self.unanswered = last.or(self.unanswered);
-        let answer = self.call(Call::Append, &rpc).await?;
-        self.unanswered = None;
+        let (callee, sent) = (Arc::clone(&self.callee), rpc.vote);
+        let answer = calls.send(rpc, |rpc| async move { callee.call(Call::Append, &rpc).await }).await;
+        let answer = answer.ok_or_else(|| NetworkError::new(&Status::deadline_exceeded("no answer")))??;
         Ok(match answer {
             AppendEntriesResponse::Success if is_cut => AppendEntriesResponse::PartialSuccess(last),
             AppendEntriesResponse::HigherVote(vote) => {
-                AppendEntriesResponse::HigherVote(without_early_vote(vote, &rpc.vote))
+                AppendEntriesResponse::HigherVote(without_early_vote(vote, &sent))
             }
             answer => answer,
         })
@@ -351,7 +369,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: InstallSnapshotRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<InstallSnapshotResponse<PlacementId>, CallError<InstallSnapshotError>> {
-        let InstallSnapshotResponse { vote } = self.call(Call::Snapshot, &rpc).await?;
+        let InstallSnapshotResponse { vote } = self.callee.call(Call::Snapshot, &rpc).await?;
         Ok(InstallSnapshotResponse { vote: without_early_vote(vote, &rpc.vote) })
     }
 
@@ -360,7 +378,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc: VoteRequest<PlacementId>,
         _option: RPCOption,
     ) -> Result<VoteResponse<PlacementId>, CallError<openraft::error::Infallible>> {
-        let answer: VoteResponse<_> = self.call(Call::Vote, &rpc).await?;
+        let answer: VoteResponse<_> = self.callee.call(Call::Vote, &rpc).await?;
         Ok(VoteResponse { vote: without_early_vote(answer.vote, &rpc.vote), ..answer })
     }
 

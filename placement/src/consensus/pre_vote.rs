@@ -4,6 +4,8 @@
 //! Invariant: a member campaigns only if it reaches a quorum and none of the members that answer has a live leader. So
 //! a member that returns, or that is disconnected from the leader, does not depose it.
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use super::core::Core;
 use super::metrics::CAMPAIGNS;
 use openraft::ServerState;
@@ -13,7 +15,7 @@ use rangedb_types::{PlacementId, Random as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// A member waits this many election timeouts longer if no other one reaches it, or if more nodes and gateways reach
 /// another one. As the leader it would serve fewer of them; but it may be the only one that can win.
@@ -82,7 +84,7 @@ pub(super) async fn run(core: Arc<Core>) {
         if Instant::now() < not_before.max(core.no_leader_since() + election_delay) {
             continue;
         }
-        let answers = ask_voters(&core, &others).await;
+        let answers = ask_voters(&core, &configs, &others).await;
         // A leader may have sent a message while the other voters were asked.
         let still_no_leader = core.no_leader_since() + election_delay <= Instant::now();
         let unreached_delay = tuning.election_timeout_max * UNREACHED_TIMEOUTS;
@@ -113,17 +115,29 @@ pub(super) async fn run(core: Arc<Core>) {
     }
 }
 
+/// Waits long for a quorum, which may be distant, and briefly for the other voters, of which one has usually failed.
 async fn ask_voters(
     core: &Core,
+    configs: &[BTreeSet<PlacementId>],
     others: &BTreeSet<PlacementId>,
 ) -> BTreeMap<PlacementId, ProbeResponse> {
-    let addresses = others.iter().filter_map(|id| Some((*id, core.address_of(*id)?)));
-    let answers = core.network.probe_all(addresses, core.tuning.heartbeat * 2).await;
-    let valid = |(id, answer): (PlacementId, Option<ProbeResponse>)| {
-        let answer = answer?;
+    let (began, mut limit) = (Instant::now(), core.tuning.election_timeout_max);
+    let probe = move |id: PlacementId| async move {
+        let answer = core.network.probe_member(id, &core.address_of(id)?, limit).await?;
         core.is_member(id, &answer).then_some((id, answer))
     };
-    answers.into_iter().filter_map(valid).collect()
+    let mut probes: FuturesUnordered<_> = others.iter().copied().map(probe).collect();
+    let mut answers = BTreeMap::new();
+    while let Ok(Some(answer)) = timeout_at(began + limit, probes.next()).await {
+        answers.extend(answer);
+        if may_campaign(core.own.id, configs, &answers.keys().map(|id| (*id, false)).collect()) {
+            limit = core.tuning.heartbeat * 2;
+        }
+    }
+    for id in others.iter().filter(|id| !answers.contains_key(id)) {
+        core.network.write_times.forget(*id);
+    }
+    answers
 }
 
 #[cfg(test)]

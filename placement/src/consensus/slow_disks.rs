@@ -1,6 +1,7 @@
 //! What follows from the write times of all voters, and the tasks that keep these times current
 //! (`docs/internals/slow-disks.md`).
 
+use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use super::core::Core;
 use super::handle::Consensus;
 use super::store::Store;
@@ -86,7 +87,7 @@ async fn ask_while_waiting(core: &Core) {
         if is_quorum_late || core.network.watchdog.is_waiting() {
             let others = core.voter_ids().into_iter().filter(|id| *id != core.own.id);
             let addresses = others.filter_map(|id| Some((id, core.address_of(id)?)));
-            core.network.probe_all(addresses, core.tuning.heartbeat * 2).await;
+            core.network.probe_all(addresses, ANSWER_TIMEOUT_MIN).await;
         }
     }
 }

@@ -14,10 +14,10 @@ const ENTRIES_PER_MESSAGE_MAX: u64 = 256;
 /// Times, and the number of log entries that are kept.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
-    /// The interval of the leader's heartbeats; also the timeout of one message to a member.
+    /// The interval of the leader's heartbeats, and of the repetitions of a message without an answer.
     pub heartbeat: Duration,
     /// Members wait for a leader for a random time between these two before they campaign. The longer one is also the
-    /// lease that a voter grants to a leader.
+    /// lease that a voter grants to a leader, and the timeout of a quorum round. The shorter one is the timeout of a vote.
     pub election_timeout_min: Duration,
     pub election_timeout_max: Duration,
     /// A snapshot is built after this many entries …

@@ -4,40 +4,33 @@
 //! vote as its newest one when it is asked, no other leader had been elected before that. This is the argument of
 //! ReadIndex (Ongaro's thesis, §6.4), without a log and without clocks. The leader first asks as few members as make a
 //! majority, and all others only if those are slow.
+//!
+//! Invariant: an answer counts only for the rounds that had begun when its request was sent.
 
+use super::error::LeadershipError;
+use parking_lot::Mutex;
 use super::core::Core;
 use super::types::{Membership, Vote};
 use crate::state::StoreId;
 use futures::StreamExt as _;
 use rangedb_host::boxed;
 use rangedb_proto::internal::v1 as wire;
-use rangedb_types::PlacementId;
+use rangedb_types::{PlacementId, planted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 /// Maximum number of requests that wait for one member. A member with a full queue is skipped.
 const REQUESTS_MAX: usize = 8;
-/// Maximum number of responses that wait to be processed.
-const RESPONSES_MAX: usize = 64;
 /// How long the first members may take before all others are asked.
 const HEDGE_AFTER: Duration = Duration::from_millis(10);
 /// Shortest time between two attempts to connect to a member.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
-
-/// The result of a round.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum VoteCheck {
-    /// A majority had the leader's vote as its newest one, at some moment after the round began.
-    Confirmed,
-    /// Too few members confirmed the vote in time.
-    Unconfirmed,
-}
 
 /// A stream to one member.
 struct MemberStream {
@@ -47,18 +40,22 @@ struct MemberStream {
     opened_at: Instant,
 }
 
-struct MemberResponse {
-    from: PlacementId,
-    response: wire::VoteCheckResponse,
+/// The answer with the highest round of each member.
+type Answers = BTreeMap<PlacementId, wire::VoteCheckResponse>;
+
+/// Runs rounds, which may overlap.
+pub(super) struct VoteChecker {
+    core: Arc<Core>,
+    streams: Mutex<VoteStreams>,
 }
 
-/// The streams to the other members. Runs one round at a time.
-pub(super) struct VoteChecker {
+/// The streams to the other members.
+struct VoteStreams {
     core: Arc<Core>,
     streams: BTreeMap<PlacementId, MemberStream>,
     readers: JoinSet<()>,
-    responses: mpsc::Sender<MemberResponse>,
-    incoming: mpsc::Receiver<MemberResponse>,
+    answers: watch::Sender<Answers>,
+    /// The last round that has begun.
     round: u64,
     /// The members that confirmed the last round in time; they are asked first.
     fast_members: BTreeSet<PlacementId>,
@@ -66,63 +63,64 @@ pub(super) struct VoteChecker {
 
 impl VoteChecker {
     pub(super) fn new(core: Arc<Core>) -> Self {
-        let (responses, incoming) = mpsc::channel(RESPONSES_MAX);
-        Self {
-            core,
+        let streams = Mutex::new(VoteStreams {
+            core: Arc::clone(&core),
             streams: BTreeMap::new(),
             readers: JoinSet::new(),
-            responses,
-            incoming,
+            answers: watch::Sender::default(),
             round: 0,
             fast_members: BTreeSet::new(),
-        }
+        });
+        Self { core, streams }
     }
 
-    /// Checks whether `vote`, this member's own, is still the newest one of a majority in every configuration of
-    /// `membership`.
-    pub(super) async fn check(
-        &mut self,
-        vote: &Vote,
-        membership: &Membership,
-        deadline: Instant,
-    ) -> VoteCheck {
-        self.round += 1;
+    /// Returns when enough other members for a majority in every configuration have had `vote` as their newest one, at
+    /// some moment after the call. The caller limits the time, and then checks this member's own vote.
+    pub(super) async fn check(&self, vote: &Vote, membership: &Membership) -> Result<(), LeadershipError> {
         let own = self.core.own.id;
-        let mut confirmed = BTreeSet::from([own]);
-        if !self.core.newest_vote.is(vote) {
-            return VoteCheck::Unconfirmed;
-        }
-        if is_majority(membership, &confirmed) {
-            return VoteCheck::Confirmed;
-        }
         let others: Vec<_> = membership.voter_ids().filter(|id| *id != own).collect();
-        let mut deferred = self.deferrable(&others, membership);
+        let (round, mut answers, mut unasked) = self.streams.lock().begin_round(&others, membership);
+        let counts = |answer: &wire::VoteCheckResponse| {
+            (answer.round >= round || planted!("late-answer-confirms-leader")) && confirms(answer, vote)
+        };
+        let (mut confirmed, mut pause) = (BTreeSet::from([own]), HEDGE_AFTER);
+        loop {
+            let majority = answers.wait_for(|answers| {
+                confirmed.extend(others.iter().filter(|id| answers.get(id).is_some_and(counts)));
+                is_majority(membership, &confirmed)
+            });
+            if timeout(pause, majority).await.is_ok_and(|found| found.is_ok()) {
+                self.streams.lock().fast_members = confirmed;
+                return Ok(());
+            }
+            // A leader that was removed from the quorum keeps its vote.
+            let is_removed = membership.get_node(&own).is_none() && !self.core.leadership().is_leader;
+            if is_removed || !self.core.newest_vote.is(vote) {
+                return Err(self.core.not_leader());
+            }
+            for id in unasked.difference(&confirmed) {
+                self.streams.lock().send_request(*id, membership);
+            }
+            // A request may be lost with its stream, or reach a member before the vote does.
+            unasked.extend(&others);
+            pause = self.core.tuning.heartbeat;
+        }
+    }
+}
+
+impl VoteStreams {
+    /// Asks the first members. Returns the round, the answers, and the members that were not asked.
+    fn begin_round(
+        &mut self,
+        others: &[PlacementId],
+        membership: &Membership,
+    ) -> (u64, watch::Receiver<Answers>, BTreeSet<PlacementId>) {
+        self.round += 1;
+        let deferred = self.deferrable(others, membership);
         for id in others.iter().filter(|id| !deferred.contains(id)) {
             self.send_request(*id, membership);
         }
-        let hedge = deadline.min(Instant::now() + HEDGE_AFTER);
-        loop {
-            let limit = if deferred.is_empty() { deadline } else { hedge };
-            match timeout_at(limit, self.incoming.recv()).await {
-                Ok(Some(MemberResponse { from, response })) => {
-                    if response.round == self.round && confirms(&response, vote) {
-                        confirmed.insert(from);
-                    }
-                }
-                Ok(None) => return VoteCheck::Unconfirmed,
-                Err(_) if deferred.is_empty() => return VoteCheck::Unconfirmed,
-                Err(_) => {
-                    for id in std::mem::take(&mut deferred) {
-                        self.send_request(id, membership);
-                    }
-                }
-            }
-            if is_majority(membership, &confirmed) {
-                self.fast_members = confirmed;
-                let still_own = self.core.newest_vote.is(vote);
-                return if still_own { VoteCheck::Confirmed } else { VoteCheck::Unconfirmed };
-            }
-        }
+        (self.round, self.answers.subscribe(), deferred)
     }
 
     /// The members that need not be asked at first, because the others make a majority.
@@ -165,8 +163,8 @@ impl VoteChecker {
         let first = wire::VoteCheckRequest { envelope: Some(envelope), round: 0 };
         let outgoing = futures::stream::iter([first]).chain(ReceiverStream::new(queue));
         let outgoing = self.core.network.request(outgoing);
-        let (responses, folder_check) =
-            (self.responses.clone(), Arc::clone(&self.core.network.folder_check));
+        let (answers, folder_check) =
+            (self.answers.clone(), Arc::clone(&self.core.network.folder_check));
         self.readers.spawn(boxed(async move {
             let (metadata, stream, _) = match client.vote_check(outgoing).await {
                 Ok(response) => response.into_parts(),
@@ -178,7 +176,7 @@ impl VoteChecker {
             tokio::select! {
                 biased;
                 _ = folder_check.sender_superseded(&metadata) => {}
-                () = forward(id, stream, &responses) => {}
+                () = forward(id, stream, &answers) => {}
             }
         }));
         let opened_at = Instant::now();
@@ -189,15 +187,15 @@ impl VoteChecker {
 async fn forward(
     from: PlacementId,
     mut stream: Streaming<wire::VoteCheckResponse>,
-    responses: &mpsc::Sender<MemberResponse>,
+    answers: &watch::Sender<Answers>,
 ) {
     loop {
         match stream.message().await {
-            Ok(Some(response)) => {
-                if responses.send(MemberResponse { from, response }).await.is_err() {
-                    return;
+            Ok(Some(response)) => answers.send_modify(|answers| {
+                if answers.get(&from).is_none_or(|known| known.round <= response.round) {
+                    answers.insert(from, response);
                 }
-            }
+            }),
             Ok(None) => return,
             Err(status) => {
                 tracing::debug!(member = %from, %status, "the vote checks of a placement member ended");

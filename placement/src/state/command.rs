@@ -4,6 +4,7 @@
 //! ([`LoggedCommand`]). A command that this program does not know is kept unchanged, so that the log stays complete.
 //! The member stops before it would have to apply it.
 
+use super::oracle_lease::StoredLease;
 use super::hold::Hold;
 use super::index::IndexDefinition;
 use super::keyspace::Keyspace;
@@ -130,6 +131,8 @@ pub enum Command {
     ReserveTimestamps { until: Timestamp, lead_ms: u64 },
     /// Leaves the rest of the window to the next oracle. Ignored if the window has another end. Feature level 4.
     EndTimestamps(WindowEnd),
+    /// Stores the length of the oracle's lease. Ignored unless it follows the stored one. Feature level 5.
+    SetOracleLease(StoredLease),
     /// Changes a runtime setting. `expected_version` 0 accepts any version.
     SetConfig { name: String, value: String, expected_version: u64 },
     /// Writes metadata that no other command owns. `value` is JSON.

@@ -62,6 +62,7 @@ impl State {
                 self.extend_window(*until, Some(*lead_ms))
             }
             Command::EndTimestamps(end) => (DONE, self.end_window(*end).into_iter().collect()),
+            Command::SetOracleLease(lease) => (DONE, self.set_lease(*lease).into_iter().collect()),
             Command::SetConfig { name, value, expected_version } => {
                 self.configure(name, value, *expected_version)
             }

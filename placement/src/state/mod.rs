@@ -16,6 +16,7 @@ mod index;
 mod invariants;
 mod keyspace;
 mod meta;
+mod oracle_lease;
 mod range_job;
 mod ranges;
 mod records;
@@ -53,6 +54,7 @@ pub use seats::{SeatOffer, Seats, ServerRemoval};
 pub use server_recovery::RangeRecovery;
 pub use settings::SettingView;
 pub use snapshot::SnapshotError;
+pub use oracle_lease::StoredLease;
 pub use window::{StoredWindow, WindowEnd};
 
 use index::INDEXES;
