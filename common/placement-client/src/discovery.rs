@@ -1,6 +1,7 @@
 //! One search for the leader: calls every known member in parallel, follows the leader addresses in their responses,
 //! and accepts only a member that reports itself as the leader and belongs to the right cluster.
 
+use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use crate::client::{Leader, PlacementClient, member_channel, placement_client};
 use crate::cluster_selection::{MemberAnswer, select_cluster};
 use futures::StreamExt as _;
@@ -19,7 +20,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a leader that failed last waits for another member to claim leadership.
 const GRACE: Duration = Duration::from_millis(150);
 /// Timeout for all responses at first contact. Members that do not respond in time are ignored.
-const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
+const FIRST_CONTACT_TIMEOUT: Duration = ANSWER_TIMEOUT_MIN;
 /// During this time after the first response, the selection of a cluster has stricter rules.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of [`OtherServers`] that one search asks.
@@ -144,7 +145,8 @@ impl PlacementClient {
             }
             Err(why) => {
                 self.log_selection_error(&why, !is_early);
-                let channels = addresses.iter().filter_map(|address| self.channel(address).ok());
+                // The connections to the others may still be opening, and serve the next attempt.
+                let channels = answers.iter().filter_map(|it| self.channel(&it.address).ok());
                 channels.for_each(|channel| channel.reconnect());
                 Err(why.to_string())
             }

@@ -8,6 +8,7 @@
 //! reads would keep idle ranges from becoming quiescent. It reads again only if placement names no leader: a new leader
 //! of placement knows none until the nodes have connected to it.
 
+use rangedb_types::distance::FIRST_ANSWER_TIMEOUT_MIN;
 use crate::auth::Auth;
 use crate::metrics;
 use bytes::Bytes;
@@ -30,8 +31,8 @@ use tonic_health::server::HealthReporter;
 /// Pauses between probes: while the gateway is not ready, and while it is.
 const PROBE_PERIOD: Duration = Duration::from_millis(100);
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
-/// Time limit of one probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time limit of each step of a probe.
+const PROBE_TIMEOUT: Duration = FIRST_ANSWER_TIMEOUT_MIN;
 /// A ready gateway becomes unready after probes have failed for this time, which is longer than an election of
 /// placement or of a range.
 const FAILURE_TOLERANCE: Duration = Duration::from_secs(5);
@@ -113,22 +114,22 @@ impl Probe {
                 return Err("the cluster has no key for logins yet".to_owned());
             }
         }
-        let deadline = Instant::now() + PROBE_TIMEOUT;
+        let deadline = || Instant::now() + PROBE_TIMEOUT;
         if reads {
-            let timestamp = self.dispatcher.timestamp(deadline).await;
+            let timestamp = self.dispatcher.timestamp(deadline()).await;
             self.newest = timestamp.map_err(|failure| failure.to_string())?;
         } else {
             self.expect_timestamps()?;
         }
         self.check_unreached_leaders()?;
-        let routes = match self.reachable_routes(deadline).await {
+        let routes = match self.reachable_routes(deadline()).await {
             Ok(_) if !reads => return Ok(()),
             Err(reason) if !reads && reason == NO_LEADER => {
-                return self.read_any(deadline).await.map_err(|_| reason);
+                return self.read_any(deadline()).await.map_err(|_| reason);
             }
             routes => routes?,
         };
-        let reads = routes.iter().map(|route| self.read(route, deadline));
+        let reads = routes.iter().map(|route| self.read(route, deadline()));
         select_ok(reads).await?;
         if !self.dispatcher.cluster.closed.is_known() {
             return Err("placement has not reported the running restores yet".to_owned());

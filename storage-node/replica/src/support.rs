@@ -55,6 +55,9 @@ pub struct Support {
     state: AtomicU64,
 }
 
+/// How much one round adds to the known round trip at most.
+const ROUND_TRIP_STEP: Duration = Duration::from_millis(50);
+
 const ENDED: u64 = 1 << 63;
 
 impl Support {
@@ -110,6 +113,8 @@ struct Peer {
     support: Option<Arc<Support>>,
     /// The newest round of this node that the peer has acknowledged, and when the acknowledgement arrived.
     granted: Option<(u64, MonotonicTime)>,
+    /// Follows a shorter round at once and longer ones slowly, so that a stall does not count as distance.
+    round_trip: Duration,
     /// For how long the peer's Raft threads were blocked according to its last frame, and when that frame arrived.
     blocked: Option<(Duration, MonotonicTime)>,
 }
@@ -274,7 +279,9 @@ impl SupportTable {
         }
         (grant.round > known_round).then(|| {
             peer.granted = Some((grant.round, now));
-            now.since(began)
+            let took = now.since(began);
+            peer.round_trip = took.min(peer.round_trip + ROUND_TRIP_STEP);
+            took
         })
     }
 
@@ -306,6 +313,11 @@ impl SupportTable {
     ) -> bool {
         let promise = self.promise_to(node_id);
         promise.is_some_and(|it| it.process_id == earlier.process_id && it.is_valid(now))
+    }
+
+    /// The round trip to another node when it last answered; zero if it never has.
+    pub fn round_trip(&self, node_id: NodeId) -> Duration {
+        self.state.lock().peers.get(&node_id).map_or(Duration::ZERO, |peer| peer.round_trip)
     }
 
     pub(crate) fn last_contact(&self, node_id: NodeId) -> Option<MonotonicTime> {

@@ -1,5 +1,6 @@
 //! Asks the other servers for placement's members, until the role of this one is known.
 
+use rangedb_types::distance::FIRST_ANSWER_TIMEOUT_MIN;
 use super::role::{Applicant, MemberReply, NoRole, Role};
 use crate::error::ServerError;
 use rangedb_host::join_few;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
-const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = FIRST_ANSWER_TIMEOUT_MIN;
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
 /// The reason to wait is logged when it changes, and at this interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);

@@ -3,6 +3,7 @@
 //! A starting process needs two successive rounds in which a peer answers and none names a rival. Of two processes
 //! that start at once, the one whose first round ends later finds the claim of the other in its second round.
 
+use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use crate::check::{FolderCheck, Phase};
 use crate::incarnation::{FolderProcess, SeenIncarnation};
 use crate::refusal::Refusal;
@@ -28,7 +29,7 @@ const STREAMED_AGE_MAX: Duration = Duration::from_millis(1500);
 /// How long a starting process waits for each peer.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a peer that has let a call time out, and for the last round before a stop.
-const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
+const SHORT_TIMEOUT: Duration = ANSWER_TIMEOUT_MIN;
 /// Pause of a starting process that has to wait.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How long a starting process waits for more peers if few answer. Longer than the time between their calls.

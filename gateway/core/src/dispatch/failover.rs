@@ -4,6 +4,7 @@
 //! when another node leads its range, so a node that is merely slow loses none. It then ends as if its attempt had
 //! timed out: a write may have been applied, and is repeated as a retry with the same request id.
 
+use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use super::{AttemptResult, Dispatcher, Execution, Operation, interpret};
 use crate::admission::Priority;
 use crate::nodes::Connection;
@@ -21,7 +22,7 @@ use tokio::time::Instant;
 
 /// The pause between two rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(40);
-const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+const PROBE_TIMEOUT: Duration = ANSWER_TIMEOUT_MIN;
 /// Ranges of one connection that are probed at the same time.
 const CONCURRENT_MAX: usize = 256;
 

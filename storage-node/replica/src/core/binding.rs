@@ -16,7 +16,8 @@ use raft::eraftpb::{Message, MessageType};
 use rangedb_types::{MonotonicTime, NodeId, Replica as Member, ReplicaId, ReplicaRole};
 use std::sync::Arc;
 
-/// The ticks between the campaigns of two followers that have lost their leader.
+/// The ticks between the campaigns of two followers that have lost their leader, besides a round trip: they learn
+/// of the loss at different times, and the request of the first has to reach the second.
 const CAMPAIGN_GAP_TICKS: usize = 2;
 
 /// A follower's commitment to the leader of one term: the follower neither votes nor campaigns while it is bound.
@@ -128,7 +129,8 @@ impl Replica {
         let count = ids.clone().count().max(1) as u64;
         let position = ids.filter(|id| *id < self.replica_id).count() as u64;
         let turn = ((position + self.descriptor.range_id.get() % count) % count) as usize;
-        self.node.raft.randomized_election_timeout().saturating_sub(CAMPAIGN_GAP_TICKS * turn + 1)
+        let gap = CAMPAIGN_GAP_TICKS + usize::from(self.round_trip_ticks());
+        self.node.raft.randomized_election_timeout().saturating_sub(gap * turn + 1)
     }
 
     /// Brings this replica's campaign forward after the pre-vote request of a candidate with an older log, which may be

@@ -50,9 +50,11 @@ impl Replica {
         if self.node.raft.lead_transferee.is_none() {
             return;
         }
+        // One round trip for the last entries, and one until the target asks for the vote.
+        let on_links = 2 * u32::from(self.round_trip_ticks());
         let transfer = &mut self.leadership.transfer;
         transfer.ticks += 1;
-        if transfer.ticks >= transfer.timeout_ticks(self.options.election_ticks) {
+        if transfer.ticks >= on_links + transfer.timeout_ticks(self.options.election_ticks) {
             transfer.aborted += 1;
             tracing::info!(
                 range_id = %self.descriptor.range_id,

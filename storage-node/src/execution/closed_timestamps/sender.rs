@@ -3,6 +3,7 @@
 //! A round visits only the ranges that have changed or could not be listed. For all others, raising the node's floor
 //! closes the timestamp: no write can be at or below it, and the supports on which their leases rest are still valid.
 
+use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use super::lists::{Closed, Lists};
 use super::metrics::FollowerAges;
 use crate::execution::TimestampSource;
@@ -19,8 +20,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 /// Pause between two rounds. A closed timestamp is up to two rounds old when it is sent.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for fetching a timestamp, and for confirming all leaderships without a lease.
-const TIMEOUT: Duration = Duration::from_millis(500);
+/// A timestamp may wait for an earlier fetch, and each fetch for a quorum round.
+const TIMESTAMP_TIMEOUT: Duration = ANSWER_TIMEOUT_MIN.saturating_mul(4);
+/// Timeout for confirming all leaderships without a lease.
+const TIMEOUT: Duration = ANSWER_TIMEOUT_MIN;
 /// Maximum number of concurrent ReadIndex rounds for ranges without a lease.
 const CONFIRMATIONS_MAX: usize = 32;
 
@@ -73,7 +76,7 @@ impl ClosedTimestampSender {
         loop {
             rounds.tick().await;
             // No timestamp is closed while the oracle is unavailable.
-            let Ok(now) = self.timestamps.get(Instant::now() + TIMEOUT).await else { continue };
+            let Ok(now) = self.timestamps.get(Instant::now() + TIMESTAMP_TIMEOUT).await else { continue };
             if let Some(version) = before.replace(now) {
                 self.round(version).await;
             }
