@@ -3,7 +3,8 @@
  * `make test-long PART=model-oracle-lease` checks it with spin. It stands for:
  *
  *   placement/src/consensus/lease.rs
- *   placement/src/consensus/lease_keeper.rs
+ *   placement/src/consensus/lease_length.rs
+ *   placement/src/consensus/confirm.rs
  *
  * Property: a request that begins after a timestamp was received gets no timestamp of an earlier leader. A leader
  * begins above the timestamps of earlier ones, also where it goes on in a window that was ended (tested in
@@ -15,6 +16,7 @@
  *
  *   FAULT_RESTARTS   a third election, and a member restarts
  *   FAULT_MEMBERS    the voters change from {0, 1, 2} to {2}, so that old and new majorities need not meet
+ *   FAULT_LENGTHS    the length of the lease is doubled, and lowered again
  *   FAULT_UPGRADE    member 2 runs a release that knows no lease, until it is upgraded
  *   FAULT_RECOVERY   members 1 and 2 are lost, and a new generation begins while member 0 still runs
  *
@@ -50,14 +52,16 @@
 #define old_majority(set) (has(set, 0) + has(set, 1) + has(set, 2) >= 2)
 #define majority(c, set) (((c) == NEW || old_majority(set)) && ((c) == OLD || has(set, 2)))
 /* Orders logs as Raft does: by the ballot of the last entry, then by length. */
-#define last(m) (log_ballot[m] * 4 + voters[m])
+#define last(m) (log_ballot[m] * 8 + voters[m] + lengths[m])
 
-/* On disk. The only entries are the first one of each leader, and changes of the voters. */
-byte vote[3], log_ballot[3], voters[3];
+/* On disk. The only entries are the first one of each leader, and changes of the voters and of the length. */
+byte vote[3], log_ballot[3], voters[3], lengths[3];
+#define stores_long(m) (lengths[m] == 1)
 
 /* In memory. `acks` are the members that voted for a candidate, or have the whole log of a leader. */
-byte role[3], acks[3], lease_left[3], lease_ballot[3], wait_left[3];
-byte round[3], round_voters[3], round_acks[3], round_left[3];
+byte role[3], acks[3], lease_ballot[3], round[3], round_voters[3], round_acks[3];
+short lease_left[3], wait_left[3], round_left[3];
+bool uses_long[3];
 /* The newest timestamp that had been received when the callers of the round began. */
 byte round_floor[3];
 
@@ -90,6 +94,34 @@ bool is_old_release, is_level_2, is_recovered, has_restarted;
 #define WAIT WAIT_MS
 #endif
 
+#ifdef FAULT_LENGTHS
+#define LONG_MS (2 * LEASE_MS)
+#else
+#define LONG_MS LEASE_MS
+#endif
+
+#if defined(BUG_LENGTH_IGNORED)
+#define waits_long(m) false
+#elif defined(BUG_RECOVERED_LENGTH_TRUSTED)
+#define waits_long(m) stores_long(m)
+#else
+#define waits_long(m) (stores_long(m) || is_recovered)
+#endif
+
+#ifdef BUG_LENGTH_USED_BEFORE_COMMIT
+#define may_use_long(m) stores_long(m)
+#else
+#define may_use_long(m) (stores_long(m) && is_committed(m))
+#endif
+
+#if defined(BUG_LOWERED_DURING_OWN_LEASE)
+#define may_lower(m) (wait_left[m] == 0)
+#elif defined(BUG_LOWERED_DURING_WAIT)
+#define may_lower(m) (lease_left[m] <= LEASE_MS)
+#else
+#define may_lower(m) (wait_left[m] == 0 && lease_left[m] <= LEASE_MS)
+#endif
+
 #ifdef BUG_ROUND_REPLACES_WAIT
 #define may_serve_round(m) true
 #else
@@ -106,7 +138,7 @@ inline step_down(m) {
     :: lease_left[m] > 0 && wait_left[m] == 0 -> skip
     :: else -> lease_left[m] = 0; lease_ballot[m] = 0
     fi;
-    role[m] = FOLLOWER; acks[m] = 0; wait_left[m] = 0; end_round(m)
+    role[m] = FOLLOWER; acks[m] = 0; wait_left[m] = 0; uses_long[m] = false; end_round(m)
 }
 
 inline restart(m) {
@@ -132,7 +164,7 @@ inline tick(m) {
         vote[p] = vote[m]; step_down(p); acks[m] = acks[m] | (1 << p) } \
     :: d_step { !is_recovered && leads(m) && !has(acks[m], p) && vote[p] <= vote[m] -> \
         vote[p] = vote[m]; step_down(p); \
-        log_ballot[p] = vote[m]; voters[p] = voters[m]; acks[m] = acks[m] | (1 << p) } \
+        log_ballot[p] = vote[m]; voters[p] = voters[m]; lengths[p] = lengths[m]; acks[m] = acks[m] | (1 << p) } \
     :: d_step { !is_recovered && round[m] == ASKING && !has(round_acks[m], p) && vote[p] <= vote[m] -> \
         round_acks[m] = round_acks[m] | (1 << p) }
 
@@ -146,13 +178,14 @@ end:
     :: d_step { role[m] == CANDIDATE && majority(voters[m], acks[m]) ->
         role[m] = ELECTED; log_ballot[m] = vote[m]; acks[m] = 1 << m }
 
-    /* A round begins, with or without callers. The first one of a leader needs its first entry. */
-    :: d_step { round[m] == NONE && (role[m] == CONFIRMED || is_committed(m)) ->
+    /* A round begins, with or without callers. The first one of a leader ends after its first entry. */
+    :: d_step { round[m] == NONE && leads(m) ->
         round[m] = ASKING; round_voters[m] = voters[m]; round_acks[m] = 1 << m;
-        round_left[m] = (may_lease -> LEASE_MS : 0); round_floor[m] = newest }
-    :: d_step { round[m] == ASKING && majority(round_voters[m], round_acks[m]) ->
+        round_left[m] = (may_lease -> LONG_MS : 0); round_floor[m] = newest }
+    :: d_step { round[m] == ASKING && majority(round_voters[m], round_acks[m]) && (role[m] == CONFIRMED || is_committed(m)) ->
         if
-        :: role[m] == ELECTED -> role[m] = CONFIRMED; wait_left[m] = (waits(m) -> WAIT : 0)
+        :: role[m] == ELECTED -> role[m] = CONFIRMED; lease_left[m] = 0;
+            wait_left[m] = (waits(m) -> (waits_long(m) -> WAIT * LONG_MS / LEASE_MS : WAIT) : 0)
         :: else -> skip
         fi;
 #ifdef BUG_LEASE_FROM_THE_ANSWER
@@ -161,7 +194,9 @@ end:
 #ifdef BUG_LEVEL_READ_AFTER_THE_ROUND
         round_left[m] = (is_level_2 -> round_left[m] : 0);
 #endif
-        lease_left[m] = round_left[m]; lease_ballot[m] = (round_left[m] > 0 -> vote[m] : 0);
+        count_down(round_left[m], (uses_long[m] -> 0 : LONG_MS - LEASE_MS));
+        lease_left[m] = (round_left[m] > lease_left[m] -> round_left[m] : lease_left[m]);
+        lease_ballot[m] = (lease_left[m] > 0 -> vote[m] : 0);
         round[m] = ANSWERED; round_voters[m] = 0; round_acks[m] = 0; round_left[m] = 0 }
     :: d_step { round[m] != NONE -> end_round(m) }
 
@@ -171,6 +206,11 @@ end:
 
 #ifdef FAULT_RESTARTS
     :: d_step { !has_restarted && role[m] != FOLLOWER -> has_restarted = true; restart(m) }
+#endif
+#ifdef FAULT_LENGTHS
+    :: d_step { role[m] == CONFIRMED && (lengths[m] == 0 || (stores_long(m) && !uses_long[m] && may_lower(m))) ->
+        lengths[m]++; acks[m] = 1 << m }
+    :: d_step { role[m] == CONFIRMED && may_use_long(m) -> uses_long[m] = !uses_long[m] }
 #endif
 #ifdef FAULT_MEMBERS
     :: d_step { is_committed(m) && voters[m] < NEW -> voters[m]++; acks[m] = 1 << m }

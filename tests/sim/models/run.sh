@@ -80,6 +80,7 @@ check holds oracle_lease TICKS=1 FAULT_RESTARTS
 check holds oracle_lease TICKS=1 FAULT_MEMBERS
 check holds oracle_lease TICKS=2 FAULT_UPGRADE
 check holds oracle_lease TICKS=2 FAULT_RECOVERY
+check holds oracle_lease TICKS=1 FAULT_LENGTHS FAULT_RECOVERY
 
 check fails oracle_lease TICKS=5 BUG_NO_MARGIN
 check fails oracle_lease TICKS=1 BUG_ROUND_REPLACES_WAIT
@@ -90,6 +91,11 @@ check fails oracle_lease TICKS=1 FAULT_MEMBERS BUG_SOLE_VOTER_DOES_NOT_WAIT
 check fails oracle_lease TICKS=1 FAULT_RECOVERY BUG_SOLE_VOTER_DOES_NOT_WAIT
 check fails oracle_lease TICKS=1 FAULT_UPGRADE BUG_LEASE_AT_LEVEL_1
 check fails oracle_lease TICKS=1 FAULT_UPGRADE BUG_LEVEL_READ_AFTER_THE_ROUND
+check fails oracle_lease TICKS=1 FAULT_LENGTHS BUG_LENGTH_IGNORED
+check fails oracle_lease TICKS=1 FAULT_LENGTHS BUG_LENGTH_USED_BEFORE_COMMIT
+check fails oracle_lease TICKS=1 FAULT_LENGTHS BUG_LOWERED_DURING_OWN_LEASE
+check fails oracle_lease TICKS=1 FAULT_LENGTHS FAULT_RESTARTS BUG_LOWERED_DURING_WAIT
+check fails oracle_lease TICKS=1 FAULT_LENGTHS FAULT_RECOVERY BUG_RECOVERED_LENGTH_TRUSTED
 
 optimisation=-O1
 hash_bits=24

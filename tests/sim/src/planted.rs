@@ -352,6 +352,27 @@ pub const BUGS: &[Bug] = &[
         flags: "",
     },
     Bug {
+        name: "late-answer-confirms-leader",
+        description: "the answer to an earlier round confirms placement's leader",
+        workload: Workload::Pipelines,
+        checkers: &["scenario"],
+        flags: "--scenario=oracle-lease",
+    },
+    Bug {
+        name: "lease-length-is-not-committed",
+        description: "the oracle uses a longer lease than its successor can know of",
+        workload: Workload::Pipelines,
+        checkers: &["scenario"],
+        flags: "--scenario=oracle-lease",
+    },
+    Bug {
+        name: "successor-ignores-lease-length",
+        description: "a new leader of placement waits only for the shortest lease",
+        workload: Workload::Pipelines,
+        checkers: &["scenario"],
+        flags: "--scenario=oracle-lease",
+    },
+    Bug {
         name: "campaigns-overlap",
         description: "a member requests the votes of its next term while its election is open, and adopts them",
         workload: Workload::Pipelines,

@@ -194,6 +194,11 @@ fn placements_leader_gives_way_to_callers_that_have_never_reached_it() {
     trace_of("1 --scenario=start-behind-closed-port");
 }
 
+#[test]
+fn a_distant_oracle_has_a_lease_that_its_successor_waits_out() {
+    trace_of("1 --scenario=oracle-lease");
+}
+
 /// The long tests sweep more moments, and other lengths.
 #[test]
 fn placement_elects_a_leader_whenever_a_survivor_stalls() {

@@ -10,6 +10,7 @@ mod holders;
 mod idle;
 pub mod links;
 mod lost_answers;
+mod oracle_lease;
 mod overload;
 mod regions;
 mod setup;
@@ -59,6 +60,7 @@ pub enum Scenario {
     SlowDisks,
     HungDisk,
     Elections,
+    OracleLease,
 }
 
 /// Flags that single scenarios read.
@@ -143,6 +145,7 @@ impl Scenario {
                 disks::slow(parameters.layout(), sync_time.unwrap_or(disks::SLOW_SYNC)).await
             }
             Self::Elections => elections::run(parameters.sweep, sync_time).await,
+            Self::OracleLease => oracle_lease::run().await,
             Self::HungDisk => disks::hung(parameters.layout()).await,
         };
         if let Err(error) = result {
