@@ -62,6 +62,7 @@ pub fn diagnose(survey: &Survey) -> Vec<Diagnosis> {
     let servers = survey.servers();
     let mut rules = Diagnoses { survey, servers: &servers, found: Vec::new() };
     rules.check_clusters();
+    rules.check_slow_links();
     match &survey.cluster {
         Ok(cluster) => {
             rules.check_ranges(cluster);

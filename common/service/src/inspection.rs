@@ -5,6 +5,7 @@
 
 pub use rangedb_report::{ERROR_AGE_MAX, ProcessDetails, ProcessReport, RequestCounts};
 
+use std::collections::BTreeMap;
 use crate::encryption::{EncryptionStatus, FolderKeys};
 use crate::http::Health;
 use crate::recent_log;
@@ -64,17 +65,22 @@ impl Inspector {
 
     /// A [`ProcessReport`] as JSON.
     pub async fn report_json(self: &Arc<Self>, details: bool) -> Result<String, Status> {
+        self.report_json_with(details, BTreeMap::new()).await
+    }
+
+    /// As [`Self::report_json`], with [`ProcessReport::round_trips_ms`].
+    pub async fn report_json_with(self: &Arc<Self>, details: bool, round_trips_ms: BTreeMap<u64, u64>) -> Result<String, Status> {
         let (inspector, turn) = (Arc::clone(self), Arc::clone(&self.turn).lock_owned().await);
         let made = blocking(move || {
             let _turn = turn;
-            json!(inspector.report(details)).to_string()
+            json!(inspector.report(details, round_trips_ms)).to_string()
         });
         catch_panic(made)
             .await
             .map_err(|error| Status::internal(format!("no report was made: {error}")))
     }
 
-    fn report(&self, details: bool) -> ProcessReport {
+    fn report(&self, details: bool, round_trips_ms: BTreeMap<u64, u64>) -> ProcessReport {
         let metrics = prometheus::gather();
         ProcessReport {
             instance: self.instance.clone(),
@@ -89,6 +95,7 @@ impl Inspector {
             gauges: metrics.iter().filter_map(greatest_value).collect(),
             counters: metrics.iter().filter_map(total).collect(),
             requests: request_counts(&metrics),
+            round_trips_ms,
             encryption: self.keys.as_deref().map(FolderKeys::status).map(|status| {
                 EncryptionStatus {
                     last_error: status.last_error.as_deref().map(redact_text),

@@ -320,6 +320,14 @@ impl SupportTable {
         self.state.lock().peers.get(&node_id).map_or(Duration::ZERO, |peer| peer.round_trip)
     }
 
+    /// The round trips to the nodes that have answered within an election timeout.
+    pub fn round_trips(&self, now: MonotonicTime) -> BTreeMap<NodeId, Duration> {
+        let is_recent = |(_, at): (u64, MonotonicTime)| now.since(at) < self.options.election_timeout();
+        let state = self.state.lock();
+        let answering = state.peers.iter().filter(|(_, peer)| peer.granted.is_some_and(is_recent));
+        answering.map(|(node_id, peer)| (*node_id, peer.round_trip)).collect()
+    }
+
     pub(crate) fn last_contact(&self, node_id: NodeId) -> Option<MonotonicTime> {
         self.state.lock().peers.get(&node_id)?.last_contact()
     }

@@ -1,5 +1,6 @@
 //! The `Inspection` service: the state of this node, for administrators.
 
+use rangedb_multiraft::store::Store;
 use crate::execution::state::ConflictCounts;
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::inspection_server::{Inspection, InspectionServer};
@@ -12,15 +13,17 @@ use tonic::{Request, Response, Status};
 pub(crate) struct InspectionService {
     inspector: Arc<Inspector>,
     conflicts: Arc<ConflictCounts>,
+    store: Store,
     destination: Destination,
 }
 
 pub(crate) fn server(
     inspector: Arc<Inspector>,
     conflicts: Arc<ConflictCounts>,
+    store: Store,
     destination: Destination,
 ) -> InspectionServer<InspectionService> {
-    InspectionServer::new(InspectionService { inspector, conflicts, destination })
+    InspectionServer::new(InspectionService { inspector, conflicts, store, destination })
 }
 
 impl Inspection for InspectionService {
@@ -29,7 +32,10 @@ impl Inspection for InspectionService {
         request: Request<InspectRequest>,
     ) -> Result<Response<InspectProcessResponse>, Status> {
         self.destination.admit(request.metadata())?;
-        let report = self.inspector.report_json(request.get_ref().details).await?;
+        let round_trips = self.store.support().round_trips(self.store.now()).into_iter();
+        let in_ms = round_trips.map(|(id, time)| (id.get(), u64::try_from(time.as_millis()).unwrap_or(u64::MAX)));
+        let in_ms = in_ms.collect();
+        let report = self.inspector.report_json_with(request.get_ref().details, in_ms).await?;
         Ok(Response::new(InspectProcessResponse { report }))
     }
 

@@ -36,6 +36,9 @@ pub struct ProcessReport {
     /// For each counter, the sum of its series.
     pub counters: BTreeMap<String, f64>,
     pub requests: Vec<RequestCounts>,
+    /// Of a node: the round trip to each node with which it exchanges Raft frames, by its id.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub round_trips_ms: BTreeMap<u64, u64>,
     /// `None` if the process has no encrypted folder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<EncryptionStatus>,

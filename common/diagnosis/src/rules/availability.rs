@@ -109,6 +109,9 @@ impl Diagnoses<'_> {
             let Some(node) = node else { continue };
             let (name, is_server) = (self.name(process), self.server_of(process).is_some());
             if node.state == "unreachable" {
+                if self.has_slow_link(&process.address) {
+                    continue;
+                }
                 let flag = if is_server { "--peer-address" } else { "--advertise" };
                 let problem = format!("{name} {}", node.problem.replace("--advertise", flag));
                 let remedy = format!("correct its {flag}, or the firewall between the nodes");

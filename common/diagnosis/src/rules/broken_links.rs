@@ -1,17 +1,51 @@
 //! The rule about processes that run and cannot be called by some others. It names the direction, because a closed
 //! port is mended on the machine that cannot be called, although its own calls work and it may look healthy.
+//! Calls also fail over a link that is open and too slow, which has a rule of its own.
 
+use rangedb_types::distance::{ANSWER_TIMEOUT_MIN, ROUND_TRIP_MAX};
 use super::Severity::Warning;
 use super::{Diagnoses, named};
-use crate::survey::ClusterFacts;
+use crate::survey::{ClusterFacts, ServerKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Diagnoses<'_> {
+    pub(super) fn check_slow_links(&mut self) {
+        let describe = |([one, other], ms): ([String; 2], u64)| {
+            format!("{one} and {other} reach each other, but a round trip takes {ms} ms")
+        };
+        let sentences: Vec<_> = self.slow_links().into_iter().map(describe).collect();
+        let remedy = format!(
+            "check whether the link is overloaded, or move a server. Calls may time out above {} ms",
+            ROUND_TRIP_MAX.as_millis()
+        );
+        self.add_sentences(Warning, "slow_link", &sentences, &remedy);
+    }
+
+    /// The round trips that are too long, by the ordered names of both ends. Measuring one takes a connection in each
+    /// direction, so both ports are open.
+    fn slow_links(&self) -> BTreeMap<[String; 2], u64> {
+        let (nodes, mut links) = (|| self.survey.of_kind(ServerKind::Node), BTreeMap::new());
+        for node in nodes() {
+            let all = node.report.iter().flat_map(|report| &report.round_trips_ms);
+            for (id, ms) in all.filter(|(_, ms)| u128::from(**ms) > ANSWER_TIMEOUT_MIN.as_millis()) {
+                let other = nodes().find(|it| it.id == *id).and_then(|it| self.name_at(&it.address));
+                let names = self.name_at(&node.address).zip(other).filter(|(one, other)| one != other);
+                links.extend(names.map(|(one, other)| (ordered(&one, &other), *ms)));
+            }
+        }
+        links
+    }
+
+    pub(super) fn has_slow_link(&self, address: &str) -> bool {
+        self.name_at(address).is_some_and(|name| self.slow_links().keys().any(|it| it.contains(&name)))
+    }
+
     pub(super) fn check_links(&mut self, cluster: &ClusterFacts) {
+        let slow = self.slow_links();
         let mut callers_of = BTreeMap::<String, BTreeSet<String>>::new();
         for link in &cluster.status.broken_links {
             let names = self.name_at(&link.from_address).zip(self.name_at(&link.to_address));
-            if let Some((from, to)) = names.filter(|(from, to)| from != to) {
+            if let Some((from, to)) = names.filter(|(from, to)| from != to && !slow.contains_key(&ordered(from, to))) {
                 callers_of.entry(to).or_default().insert(from);
             }
         }
@@ -41,4 +75,8 @@ impl Diagnoses<'_> {
             _ => Some(format!("the process at {address}")),
         }
     }
+}
+
+fn ordered(one: &str, other: &str) -> [String; 2] {
+    [one.min(other), one.max(other)].map(str::to_owned)
 }

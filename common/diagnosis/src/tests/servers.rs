@@ -165,6 +165,24 @@ fn a_broken_link_is_reported_with_its_direction() {
     assert!(problem.lines().count() == 2 && !problem.contains("direction"), "{problem}");
 }
 
+/// Regression: doctor advised opening a port that was open.
+#[test]
+fn a_slow_link_is_not_reported_as_a_closed_one() {
+    let mut survey = four_servers();
+    let link = |from: &str| BrokenLink { from_address: from.into(), to_address: "a:7001".into() };
+    survey.facts().status.broken_links = vec![link("b:8081")];
+    for (ms, rule) in [(400, "broken_link"), (1_200, "slow_link")] {
+        reports(&mut survey, "a").for_each(|report| report.round_trips_ms = [(1, ms)].into());
+        assert_eq!(survey.rules(), [rule]);
+    }
+    assert_eq!(
+        diagnose(&survey)[0].problem,
+        "the server at a:7001 and the server at b:7001 reach each other, but a round trip takes 1200 ms"
+    );
+    survey.facts().status.broken_links.push(link("c:8081"));
+    assert_eq!(survey.rules(), ["slow_link", "broken_link"]);
+}
+
 #[test]
 fn a_recovery_is_advised_only_after_a_start_of_every_server_that_it_gives_up() {
     let mut survey = four_servers();

@@ -85,3 +85,18 @@ fn a_node_is_reachable_while_rounds_travel_both_ways() {
     assert!(!a.status(B, at(2_300)).is_reachable, "B returns no new round");
     assert!(!a.status(B, at(12_000)).is_down && a.status(B, at(12_300)).is_down);
 }
+
+#[test]
+fn round_trips_leave_out_a_stall_and_a_silent_node() {
+    let time = |ms| MonotonicTime(Duration::from_millis(ms));
+    let [own, other] = [1, 2].map(|id| SupportTable::new(id, ReplicaOptions::default(), time(0)));
+    let measure = |began: u64, took: u64| {
+        own.begin_round(time(began));
+        other.receive((NodeId(1), StreamId(1)), &own.header(NodeId(2)), time(began));
+        own.receive((NodeId(2), StreamId(1)), &other.header(NodeId(1)), time(began + took));
+        own.round_trips(time(began + took))[&NodeId(2)].as_millis()
+    };
+    let rounds = [(1_000, 80), (1_200, 80), (1_400, 700), (2_200, 80)];
+    assert_eq!(rounds.map(|(began, took)| measure(began, took)), [50, 80, 130, 80]);
+    assert!(own.round_trips(time(3_280)).is_empty());
+}

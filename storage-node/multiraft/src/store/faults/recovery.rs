@@ -73,7 +73,7 @@ impl Store {
 
     /// The round trip to the farthest node that is in contact with this one.
     pub fn longest_round_trip(&self) -> Duration {
-        self.shared.peers.longest_round_trip(self.now(), self.election_timeout())
+        self.shared.support.round_trips(self.now()).into_values().max().unwrap_or_default()
     }
 
     pub fn recovery_points(&self) -> &RecoveryPoints {

@@ -80,7 +80,6 @@ impl Shared {
             self.warn_of_different_timeout(from, header.support.election_timeout_ms.into());
         }
         if let Some(round_trip) = frame.round_trip {
-            self.peers.record_round_trip(from, round_trip);
             let metric = metrics::ROUND_TRIP.with_label_values(&[&from.get().to_string()]);
             metric.observe(round_trip.as_secs_f64());
         }

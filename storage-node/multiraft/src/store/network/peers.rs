@@ -13,8 +13,6 @@ struct PeerRecord {
     last_frame_micros: AtomicU64,
     /// The last election timeout, different from this node's, that the node reported; 0 if there was none.
     timeout_ms: AtomicU64,
-    /// The last two round trips.
-    round_trips_micros: [AtomicU64; 2],
     disk: SharedDiskState,
     reaches_placement: AtomicBool,
 }
@@ -48,23 +46,6 @@ impl PeerStates {
             .or_default()
             .last_frame_micros
             .fetch_max(micros(now), Ordering::Relaxed);
-    }
-
-    pub fn record_round_trip(&self, node_id: NodeId, round_trip: Duration) {
-        if let Some(peer) = self.peers.read().get(&node_id) {
-            let [last, previous] = &peer.round_trips_micros;
-            let micros = u64::try_from(round_trip.as_micros()).unwrap_or(u64::MAX);
-            previous.store(last.swap(micros, Ordering::Relaxed), Ordering::Relaxed);
-        }
-    }
-
-    /// The longest round trip to a node that has sent a frame `within` this time. A single late answer does not count.
-    pub fn longest_round_trip(&self, now: MonotonicTime, within: Duration) -> Duration {
-        let time = |micros: &AtomicU64| Duration::from_micros(micros.load(Ordering::Relaxed));
-        let peers = self.peers.read();
-        let active = peers.values().filter(|it| time(&it.last_frame_micros) + within > now.0);
-        let each = active.filter_map(|it| it.round_trips_micros.iter().map(time).min());
-        each.max().unwrap_or_default()
     }
 
     /// Stores the disk state that a node reported.
@@ -145,17 +126,6 @@ mod tests {
         assert!(!peers.is_any_disk_full());
         peers.own_disk().set(DiskState::Critical, true);
         assert!(peers.is_any_disk_full());
-    }
-
-    #[test]
-    fn the_longest_round_trip_ignores_one_late_answer_and_silent_nodes() {
-        let (peers, ms) = (PeerStates::default(), Duration::from_millis);
-        for (node, at, round_trips) in [(1, 0, [80, 80]), (2, 900, [40, 700]), (3, 900, [1, 1])] {
-            peers.record_frame(NodeId(node), MonotonicTime(ms(at)));
-            round_trips.into_iter().for_each(|it| peers.record_round_trip(NodeId(node), ms(it)));
-        }
-        let longest = |now| peers.longest_round_trip(MonotonicTime(ms(now)), ms(1000));
-        assert_eq!([900, 1100, 2000].map(longest), [80, 40, 0].map(ms));
     }
 
     #[test]
