@@ -1,7 +1,6 @@
 //! One search for the leader: calls every known member in parallel, follows the leader addresses in their responses,
 //! and accepts only a member that reports itself as the leader and belongs to the right cluster.
 
-use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use crate::client::{Leader, PlacementClient, member_channel, placement_client};
 use crate::cluster_selection::{MemberAnswer, select_cluster};
 use futures::StreamExt as _;
@@ -10,6 +9,7 @@ use rangedb_host::SystemRandom;
 use rangedb_proto::destination::refusing_cluster;
 use rangedb_proto::internal::v1::{CallerReport, HelloRequest, HelloResponse};
 use rangedb_service::grpc::PeerChannel;
+use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use rangedb_types::{ClusterId, Random as _};
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,7 +5,6 @@
 
 pub use rangedb_report::{ERROR_AGE_MAX, ProcessDetails, ProcessReport, RequestCounts};
 
-use std::collections::BTreeMap;
 use crate::encryption::{EncryptionStatus, FolderKeys};
 use crate::http::Health;
 use crate::recent_log;
@@ -17,6 +16,7 @@ use rangedb_host::{SystemClock, SystemRandom, blocking, catch_panic};
 use rangedb_types::{Random as _, WallClock as _};
 use serde::Serialize;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -69,7 +69,11 @@ impl Inspector {
     }
 
     /// As [`Self::report_json`], with [`ProcessReport::round_trips_ms`].
-    pub async fn report_json_with(self: &Arc<Self>, details: bool, round_trips_ms: BTreeMap<u64, u64>) -> Result<String, Status> {
+    pub async fn report_json_with(
+        self: &Arc<Self>,
+        details: bool,
+        round_trips_ms: BTreeMap<u64, u64>,
+    ) -> Result<String, Status> {
         let (inspector, turn) = (Arc::clone(self), Arc::clone(&self.turn).lock_owned().await);
         let made = blocking(move || {
             let _turn = turn;

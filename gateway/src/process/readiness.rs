@@ -8,7 +8,6 @@
 //! reads would keep idle ranges from becoming quiescent. It reads again only if placement names no leader: a new leader
 //! of placement knows none until the nodes have connected to it.
 
-use rangedb_types::distance::FIRST_ANSWER_TIMEOUT_MIN;
 use crate::auth::Auth;
 use crate::metrics;
 use bytes::Bytes;
@@ -21,6 +20,7 @@ use rangedb_proto::v1::{admin_server, key_value_server};
 use rangedb_service::http::ReadinessChange;
 use rangedb_service::{Health, Readiness};
 use rangedb_types::Timestamp;
+use rangedb_types::distance::FIRST_ANSWER_TIMEOUT_MIN;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

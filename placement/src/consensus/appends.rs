@@ -83,7 +83,11 @@ mod tests {
     use tokio::time::sleep;
 
     /// One attempt of openraft. The member answers after this delay, with the number of entries that it has received.
-    async fn attempt(calls: &mut RepeatedAppend<usize>, count: u64, delay_ms: u64) -> Option<usize> {
+    async fn attempt(
+        calls: &mut RepeatedAppend<usize>,
+        count: u64,
+        delay_ms: u64,
+    ) -> Option<usize> {
         let append = Append {
             vote: Vote::new_committed(1, PlacementId(1)),
             prev_log_id: None,

@@ -4,7 +4,6 @@
 //! So each member counts the calls that arrive. Nodes and gateways call all members, so the counts do not depend on
 //! which member leads, and a leadership that follows them comes to rest.
 
-use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use super::core::Core;
 use super::handle::Consensus;
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -12,6 +11,7 @@ use parking_lot::Mutex;
 use rangedb_host::join_few;
 use rangedb_proto::internal::v1::{CallerReport, ProbeResponse};
 use rangedb_types::PlacementId;
+use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

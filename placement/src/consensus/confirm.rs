@@ -46,7 +46,8 @@ impl Confirmer {
         let (callers, queue) = mpsc::channel(CALLERS_MAX);
         let (lease, clock) = (Arc::<Mutex<Lease>>::default(), SystemClock::new());
         let checker = VoteChecker::new(Arc::clone(&core));
-        let rounds = Rounds { core, checker, applied: Mutex::default(), lease: Arc::clone(&lease), clock };
+        let rounds =
+            Rounds { core, checker, applied: Mutex::default(), lease: Arc::clone(&lease), clock };
         (Self { callers, lease, clock }, async move {
             tokio::join!(rounds.run(queue), lease_length::run(&rounds.core, &rounds.lease, clock));
         })

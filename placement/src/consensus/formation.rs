@@ -1,7 +1,6 @@
 //! Forms the quorum exactly once, and checks the peers of members that return. `docs/internals/placement.md` describes
 //! the protocol, and the effect of a crash at each of its steps.
 
-use rangedb_types::distance::FIRST_ANSWER_TIMEOUT_MIN;
 use super::core::Core;
 use super::error::Failure;
 use super::identity::Identity;
@@ -10,6 +9,7 @@ use crate::state::StoreId;
 use openraft::error::{InitializeError, RaftError};
 use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1 as wire;
+use rangedb_types::distance::FIRST_ANSWER_TIMEOUT_MIN;
 use rangedb_types::{ClusterId, PlacementId, Random as _, SupportedLevels};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

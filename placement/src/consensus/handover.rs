@@ -8,12 +8,12 @@
 //!
 //! These are ordinary elections, so safety does not depend on this module. If it fails, `pre_vote` follows.
 
-use rangedb_types::distance::ROUND_TRIP_MAX;
 use super::core::Core;
 use super::handle::Consensus;
 use super::types::Campaign;
 use rangedb_host::detached;
 use rangedb_types::PlacementId;
+use rangedb_types::distance::ROUND_TRIP_MAX;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,8 @@ async fn hand_over(core: &Core, successors: &[PlacementId], others: &[PlacementI
     if successors.is_empty() || !core.leadership().is_leader || !core.has_live_leader() {
         return;
     }
-    let round_trips = successors.iter().chain(others).map(|id| core.network.contacts.round_trip(*id));
+    let round_trips =
+        successors.iter().chain(others).map(|id| core.network.contacts.round_trip(*id));
     let limit = STEP_TIMEOUT + 2 * round_trips.max().unwrap_or_default().min(ROUND_TRIP_MAX);
     let _holds_proposals = core.handovers.token();
     let mut metrics = core.raft.metrics();
@@ -65,8 +66,7 @@ async fn hand_over(core: &Core, successors: &[PlacementId], others: &[PlacementI
     let calling = core.network.callers.members(CALLED_WITHIN);
     let wanted = needed + usize::from(!successors.iter().any(|id| calling.contains(id)));
     // After the timeout, the smaller number may still do.
-    let _waited =
-        timeout(limit, metrics.wait_for(|it| has_enough(it, wanted))).await.is_ok();
+    let _waited = timeout(limit, metrics.wait_for(|it| has_enough(it, wanted))).await.is_ok();
     let possible = (needed..=wanted).rfind(|count| has_enough(&metrics.borrow(), *count));
     let Some(needed) = possible else { return };
     let (vote, successors, mut others) = {

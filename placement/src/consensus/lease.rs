@@ -53,9 +53,16 @@ impl Lease {
     pub(super) fn record_round(&mut self, term: Term, stored: Duration, now: MonotonicTime) {
         invariant!(self.term <= Some(term), "the terms of quorum rounds never go back");
         if self.term != Some(term) {
-            let lengths = if planted!("successor-ignores-lease-length") { 1 } else { lengths_in(stored) };
+            let lengths =
+                if planted!("successor-ignores-lease-length") { 1 } else { lengths_in(stored) };
             let (term, begins) = (Some(term), now + SUCCESSOR_WAIT * lengths);
-            *self = Self { term, begins, length: LEASE_LENGTH, longer_until: begins, ..Self::default() };
+            *self = Self {
+                term,
+                begins,
+                length: LEASE_LENGTH,
+                longer_until: begins,
+                ..Self::default()
+            };
         }
     }
 
@@ -71,7 +78,12 @@ impl Lease {
     }
 
     /// The length to commit in place of `stored`, if that is due and safe. A shorter one is used at once.
-    pub(super) fn begin_change(&mut self, term: Term, stored: Duration, now: MonotonicTime) -> Option<Duration> {
+    pub(super) fn begin_change(
+        &mut self,
+        term: Term,
+        stored: Duration,
+        now: MonotonicTime,
+    ) -> Option<Duration> {
         if self.term != Some(term) || self.rounds.len() < MEASURED_ROUNDS {
             return None;
         }

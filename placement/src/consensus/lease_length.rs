@@ -38,7 +38,8 @@ async fn adjust(core: &Core, lease: &Mutex<Lease>, clock: SystemClock) -> Option
     let length = lease.lock().begin_change(term, stored.length(), clock.now())?;
     if !planted!("lease-length-is-not-committed") {
         let next = stored.followed_by(length);
-        let proposed = propose(core, Command::SetOracleLease(next), Instant::now() + PROPOSE_TIMEOUT);
+        let proposed =
+            propose(core, Command::SetOracleLease(next), Instant::now() + PROPOSE_TIMEOUT);
         if proposed.await.ok()?.1 != term || core.shared.read(State::stored_lease) != next {
             return None;
         }

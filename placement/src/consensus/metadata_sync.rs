@@ -71,7 +71,8 @@ pub(super) async fn run(core: Arc<Core>) {
 
 async fn sync(core: &Core) -> Result<(), ProposeError> {
     // A new leader must first apply all earlier entries; before that, commands may only seem to be missing.
-    let applied = async { core.wait_for_first_entry(core.leading_vote_and_membership().await?.0).await };
+    let applied =
+        async { core.wait_for_first_entry(core.leading_vote_and_membership().await?.0).await };
     if tokio::time::timeout(TIMEOUT, applied).await != Ok(Ok(())) {
         return Err(ProposeError::NotLeader { address: None });
     }

@@ -265,7 +265,8 @@ enum Call {
 }
 
 type CallError<E> = RPCError<PlacementId, Member, RaftError<E>>;
-type AppendResult = Result<AppendEntriesResponse<PlacementId>, CallError<openraft::error::Infallible>>;
+type AppendResult =
+    Result<AppendEntriesResponse<PlacementId>, CallError<openraft::error::Infallible>>;
 
 impl CalledMember {
     async fn call<Request, Response, E>(
@@ -353,8 +354,10 @@ impl RaftNetwork<TypeConfig> for Peer {
         rpc.entries.truncate(count);
         let last = rpc.entries.last().map(|entry| entry.log_id);
         let (callee, sent) = (Arc::clone(&self.callee), rpc.vote);
-        let answer = calls.send(rpc, |rpc| async move { callee.call(Call::Append, &rpc).await }).await;
-        let answer = answer.ok_or_else(|| NetworkError::new(&Status::deadline_exceeded("no answer")))??;
+        let answer =
+            calls.send(rpc, |rpc| async move { callee.call(Call::Append, &rpc).await }).await;
+        let answer =
+            answer.ok_or_else(|| NetworkError::new(&Status::deadline_exceeded("no answer")))??;
         Ok(match answer {
             AppendEntriesResponse::Success if is_cut => AppendEntriesResponse::PartialSuccess(last),
             AppendEntriesResponse::HigherVote(vote) => {

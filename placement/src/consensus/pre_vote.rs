@@ -4,10 +4,10 @@
 //! Invariant: a member campaigns only if it reaches a quorum and none of the members that answer has a live leader. So
 //! a member that returns, or that is disconnected from the leader, does not depose it.
 
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
 use super::core::Core;
 use super::metrics::CAMPAIGNS;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use openraft::ServerState;
 use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::ProbeResponse;

@@ -1,11 +1,11 @@
 //! What follows from the write times of all voters, and the tasks that keep these times current
 //! (`docs/internals/slow-disks.md`).
 
-use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use super::core::Core;
 use super::handle::Consensus;
 use super::store::Store;
 use rangedb_types::PlacementId;
+use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use rangedb_types::slow_disk::{SLOW_SYNC, time_of_fastest, tolerated_stall};
 use std::collections::BTreeMap;
 use std::sync::Arc;

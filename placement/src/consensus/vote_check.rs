@@ -7,12 +7,12 @@
 //!
 //! Invariant: an answer counts only for the rounds that had begun when its request was sent.
 
-use super::error::LeadershipError;
-use parking_lot::Mutex;
 use super::core::Core;
+use super::error::LeadershipError;
 use super::types::{Membership, Vote};
 use crate::state::StoreId;
 use futures::StreamExt as _;
+use parking_lot::Mutex;
 use rangedb_host::boxed;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{PlacementId, planted};
@@ -76,12 +76,18 @@ impl VoteChecker {
 
     /// Returns when enough other members for a majority in every configuration have had `vote` as their newest one, at
     /// some moment after the call. The caller limits the time, and then checks this member's own vote.
-    pub(super) async fn check(&self, vote: &Vote, membership: &Membership) -> Result<(), LeadershipError> {
+    pub(super) async fn check(
+        &self,
+        vote: &Vote,
+        membership: &Membership,
+    ) -> Result<(), LeadershipError> {
         let own = self.core.own.id;
         let others: Vec<_> = membership.voter_ids().filter(|id| *id != own).collect();
-        let (round, mut answers, mut unasked) = self.streams.lock().begin_round(&others, membership);
+        let (round, mut answers, mut unasked) =
+            self.streams.lock().begin_round(&others, membership);
         let counts = |answer: &wire::VoteCheckResponse| {
-            (answer.round >= round || planted!("late-answer-confirms-leader")) && confirms(answer, vote)
+            (answer.round >= round || planted!("late-answer-confirms-leader"))
+                && confirms(answer, vote)
         };
         let (mut confirmed, mut pause) = (BTreeSet::from([own]), HEDGE_AFTER);
         loop {
@@ -94,7 +100,8 @@ impl VoteChecker {
                 return Ok(());
             }
             // A leader that was removed from the quorum keeps its vote.
-            let is_removed = membership.get_node(&own).is_none() && !self.core.leadership().is_leader;
+            let is_removed =
+                membership.get_node(&own).is_none() && !self.core.leadership().is_leader;
             if is_removed || !self.core.newest_vote.is(vote) {
                 return Err(self.core.not_leader());
             }

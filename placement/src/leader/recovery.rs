@@ -239,7 +239,13 @@ impl RecoveryDriver<'_> {
             return;
         }
         // Afterwards a leader trusts the stored length of the lease, which a lost leader may have raised.
-        if self.leader.consensus.confirm_for_timestamps(Instant::now() + PROPOSE_TIMEOUT).await.is_err() {
+        if self
+            .leader
+            .consensus
+            .confirm_for_timestamps(Instant::now() + PROPOSE_TIMEOUT)
+            .await
+            .is_err()
+        {
             return;
         }
         let ranges =

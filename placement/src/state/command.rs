@@ -4,10 +4,10 @@
 //! ([`LoggedCommand`]). A command that this program does not know is kept unchanged, so that the log stays complete.
 //! The member stops before it would have to apply it.
 
-use super::oracle_lease::StoredLease;
 use super::hold::Hold;
 use super::index::IndexDefinition;
 use super::keyspace::Keyspace;
+use super::oracle_lease::StoredLease;
 use super::range_job::{RangeJob, StoredKey};
 use super::records::{Locality, NodeRecord, NodeState, StoreId};
 use super::recovery::RecoveryChange;

@@ -41,6 +41,7 @@ pub use index::{Index, IndexDefinition};
 pub use invariants::BrokenInvariant;
 pub use keyspace::{Eviction, KEYSPACES_MAX, Keyspace};
 pub use meta::{Compacted, HISTORY_EVENTS_MAX, META_VALUE_BYTES_MAX, MetaEntry, MetaEvent};
+pub use oracle_lease::StoredLease;
 pub use range_job::{
     Goal, RANGE_JOBS_MAX, RANGE_JOBS_PER_CALL_MAX, RangeJob, SplitMethod, StoredKey,
 };
@@ -54,7 +55,6 @@ pub use seats::{SeatOffer, Seats, ServerRemoval};
 pub use server_recovery::RangeRecovery;
 pub use settings::SettingView;
 pub use snapshot::SnapshotError;
-pub use oracle_lease::StoredLease;
 pub use window::{StoredWindow, WindowEnd};
 
 use index::INDEXES;

@@ -322,7 +322,8 @@ impl SupportTable {
 
     /// The round trips to the nodes that have answered within an election timeout.
     pub fn round_trips(&self, now: MonotonicTime) -> BTreeMap<NodeId, Duration> {
-        let is_recent = |(_, at): (u64, MonotonicTime)| now.since(at) < self.options.election_timeout();
+        let is_recent =
+            |(_, at): (u64, MonotonicTime)| now.since(at) < self.options.election_timeout();
         let state = self.state.lock();
         let answering = state.peers.iter().filter(|(_, peer)| peer.granted.is_some_and(is_recent));
         answering.map(|(node_id, peer)| (*node_id, peer.round_trip)).collect()

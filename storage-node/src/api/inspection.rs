@@ -1,7 +1,7 @@
 //! The `Inspection` service: the state of this node, for administrators.
 
-use rangedb_multiraft::store::Store;
 use crate::execution::state::ConflictCounts;
+use rangedb_multiraft::store::Store;
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::inspection_server::{Inspection, InspectionServer};
 use rangedb_proto::internal::v1::{InspectRequest, NodeContendedKeys};
@@ -33,7 +33,8 @@ impl Inspection for InspectionService {
     ) -> Result<Response<InspectProcessResponse>, Status> {
         self.destination.admit(request.metadata())?;
         let round_trips = self.store.support().round_trips(self.store.now()).into_iter();
-        let in_ms = round_trips.map(|(id, time)| (id.get(), u64::try_from(time.as_millis()).unwrap_or(u64::MAX)));
+        let in_ms = round_trips
+            .map(|(id, time)| (id.get(), u64::try_from(time.as_millis()).unwrap_or(u64::MAX)));
         let in_ms = in_ms.collect();
         let report = self.inspector.report_json_with(request.get_ref().details, in_ms).await?;
         Ok(Response::new(InspectProcessResponse { report }))

@@ -252,7 +252,8 @@ impl SharedParts {
             Inspector::with_keys(address, &context.settings, context.health.clone(), keys);
         let conflicts = Arc::clone(&self.states.conflicts);
         let guarded = context.folder_check.guard(Routes::new(node).add_service(raft));
-        let inspection = inspection::server(inspector, conflicts, store.clone(), identity.destination());
+        let inspection =
+            inspection::server(inspector, conflicts, store.clone(), identity.destination());
         grpc::add_services(
             guarded,
             vec![context.folder_check.grpc_service().into(), inspection.into()],

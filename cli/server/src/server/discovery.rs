@@ -1,6 +1,5 @@
 //! Asks the other servers for placement's members, until the role of this one is known.
 
-use rangedb_types::distance::FIRST_ANSWER_TIMEOUT_MIN;
 use super::role::{Applicant, MemberReply, NoRole, Role};
 use crate::error::ServerError;
 use rangedb_host::join_few;
@@ -9,6 +8,7 @@ use rangedb_proto::internal::v1::servers_client::ServersClient;
 use rangedb_proto::internal::v1::{HelloRequest, ServerAddresses};
 use rangedb_service::grpc::{self, ProcessKind, Security};
 use rangedb_service::{Health, error_chain};
+use rangedb_types::distance::FIRST_ANSWER_TIMEOUT_MIN;
 use std::collections::BTreeSet;
 use std::error::Error as _;
 use std::time::Duration;

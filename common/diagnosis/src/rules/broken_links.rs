@@ -2,10 +2,10 @@
 //! port is mended on the machine that cannot be called, although its own calls work and it may look healthy.
 //! Calls also fail over a link that is open and too slow, which has a rule of its own.
 
-use rangedb_types::distance::{ANSWER_TIMEOUT_MIN, ROUND_TRIP_MAX};
 use super::Severity::Warning;
 use super::{Diagnoses, named};
 use crate::survey::{ClusterFacts, ServerKind};
+use rangedb_types::distance::{ANSWER_TIMEOUT_MIN, ROUND_TRIP_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Diagnoses<'_> {
@@ -27,9 +27,12 @@ impl Diagnoses<'_> {
         let (nodes, mut links) = (|| self.survey.of_kind(ServerKind::Node), BTreeMap::new());
         for node in nodes() {
             let all = node.report.iter().flat_map(|report| &report.round_trips_ms);
-            for (id, ms) in all.filter(|(_, ms)| u128::from(**ms) > ANSWER_TIMEOUT_MIN.as_millis()) {
-                let other = nodes().find(|it| it.id == *id).and_then(|it| self.name_at(&it.address));
-                let names = self.name_at(&node.address).zip(other).filter(|(one, other)| one != other);
+            for (id, ms) in all.filter(|(_, ms)| u128::from(**ms) > ANSWER_TIMEOUT_MIN.as_millis())
+            {
+                let other =
+                    nodes().find(|it| it.id == *id).and_then(|it| self.name_at(&it.address));
+                let names =
+                    self.name_at(&node.address).zip(other).filter(|(one, other)| one != other);
                 links.extend(names.map(|(one, other)| (ordered(&one, &other), *ms)));
             }
         }
@@ -37,7 +40,8 @@ impl Diagnoses<'_> {
     }
 
     pub(super) fn has_slow_link(&self, address: &str) -> bool {
-        self.name_at(address).is_some_and(|name| self.slow_links().keys().any(|it| it.contains(&name)))
+        self.name_at(address)
+            .is_some_and(|name| self.slow_links().keys().any(|it| it.contains(&name)))
     }
 
     pub(super) fn check_links(&mut self, cluster: &ClusterFacts) {
@@ -45,7 +49,9 @@ impl Diagnoses<'_> {
         let mut callers_of = BTreeMap::<String, BTreeSet<String>>::new();
         for link in &cluster.status.broken_links {
             let names = self.name_at(&link.from_address).zip(self.name_at(&link.to_address));
-            if let Some((from, to)) = names.filter(|(from, to)| from != to && !slow.contains_key(&ordered(from, to))) {
+            if let Some((from, to)) =
+                names.filter(|(from, to)| from != to && !slow.contains_key(&ordered(from, to)))
+            {
                 callers_of.entry(to).or_default().insert(from);
             }
         }

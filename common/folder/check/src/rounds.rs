@@ -3,7 +3,6 @@
 //! A starting process needs two successive rounds in which a peer answers and none names a rival. Of two processes
 //! that start at once, the one whose first round ends later finds the claim of the other in its second round.
 
-use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use crate::check::{FolderCheck, Phase};
 use crate::incarnation::{FolderProcess, SeenIncarnation};
 use crate::refusal::Refusal;
@@ -13,6 +12,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::incarnations_client::IncarnationsClient;
 use rangedb_service::grpc::{self, PeerChannel, ProcessKind, ProcessKinds};
 use rangedb_service::server::CALLEE_METADATA;
+use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
 use std::sync::Arc;

@@ -4,7 +4,6 @@
 //! when another node leads its range, so a node that is merely slow loses none. It then ends as if its attempt had
 //! timed out: a write may have been applied, and is repeated as a retry with the same request id.
 
-use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use super::{AttemptResult, Dispatcher, Execution, Operation, interpret};
 use crate::admission::Priority;
 use crate::nodes::Connection;
@@ -13,6 +12,7 @@ use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 use rangedb_host::Tasks;
 use rangedb_service::traces::TraceSpan;
+use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use rangedb_types::key::next_key;
 use rangedb_types::{NodeId, RangeId};
 use std::collections::BTreeSet;

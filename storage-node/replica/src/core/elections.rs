@@ -139,7 +139,8 @@ impl Replica {
 
     /// The whole ticks in a round trip to the most distant other replica.
     pub(super) fn round_trip_ticks(&self) -> u8 {
-        let round_trips = self.descriptor.replicas.iter().map(|it| self.support.round_trip(it.node_id));
+        let round_trips =
+            self.descriptor.replicas.iter().map(|it| self.support.round_trip(it.node_id));
         let longest = round_trips.max().unwrap_or_default();
         u8::try_from(longest.as_micros() / self.options.tick.as_micros().max(1)).unwrap_or(u8::MAX)
     }

@@ -3,7 +3,6 @@
 //! A round visits only the ranges that have changed or could not be listed. For all others, raising the node's floor
 //! closes the timestamp: no write can be at or below it, and the supports on which their leases rest are still valid.
 
-use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use super::lists::{Closed, Lists};
 use super::metrics::FollowerAges;
 use crate::execution::TimestampSource;
@@ -12,6 +11,7 @@ use futures::{StreamExt as _, stream};
 use rangedb_host::fault_point;
 use rangedb_multiraft::store::{Leadership, ReplicaChanges, ReplicaHandle, Store};
 use rangedb_replica::support::Support;
+use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use rangedb_types::{NodeId, RangeId, Timestamp, invariant, planted};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -76,7 +76,9 @@ impl ClosedTimestampSender {
         loop {
             rounds.tick().await;
             // No timestamp is closed while the oracle is unavailable.
-            let Ok(now) = self.timestamps.get(Instant::now() + TIMESTAMP_TIMEOUT).await else { continue };
+            let Ok(now) = self.timestamps.get(Instant::now() + TIMESTAMP_TIMEOUT).await else {
+                continue;
+            };
             if let Some(version) = before.replace(now) {
                 self.round(version).await;
             }
