@@ -20,6 +20,9 @@ mod secrets;
 #[doc(hidden)]
 pub mod stubs;
 
+/// Metadata of a response to Begin: the Commit of this pessimistic transaction may write the keys that it has locked.
+pub const COMMIT_WRITES_METADATA: &str = "rangedb-commit-writes";
+
 /// The public API.
 pub mod v1 {
     tonic::include_proto!("rangedb.v1");

@@ -12,7 +12,7 @@ pub struct TransactionId {
     /// The transaction's start timestamp, which the oracle allocates only once.
     pub start_ts: Timestamp,
     /// A digest of all writes of the Commit and of the reads it depends on. Zero if there can be only one set of writes
-    /// (batches and pessimistic transactions), and in queries that match any attempt.
+    /// (batches), in queries that match any attempt, and in all records of a pessimistic transaction but its primary's.
     pub writes_digest: u64,
 }
 

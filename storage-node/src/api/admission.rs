@@ -110,10 +110,16 @@ impl Admission {
 fn adds_data(request: &DataRequest) -> bool {
     match &request.operation {
         Some(Operation::Put(_) | Operation::Increment(_)) => true,
-        Some(Operation::TransactionStep(action)) => matches!(
-            action.kind,
-            Some(Kind::Prewrite(_) | Kind::OnePhaseCommit(_) | Kind::Acquire(_))
-        ),
+        Some(Operation::TransactionStep(action)) => match &action.kind {
+            Some(
+                Kind::Prewrite(_)
+                | Kind::OnePhaseCommit(_)
+                | Kind::Acquire(_)
+                | Kind::TryAcquire(_),
+            ) => true,
+            Some(Kind::PrewriteSpan(own) | Kind::CommitSpan(own)) => !own.writes.is_empty(),
+            _ => false,
+        },
         _ => false,
     }
 }

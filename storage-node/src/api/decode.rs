@@ -124,7 +124,10 @@ impl DataOperation {
             Self::TransactionStep(
                 TransactionStep::Prewrite { writes, .. }
                 | TransactionStep::OnePhaseCommit { writes, .. }
-                | TransactionStep::Acquire { writes, .. },
+                | TransactionStep::Acquire { writes, .. }
+                | TransactionStep::TryAcquire { writes, .. }
+                | TransactionStep::PrewriteSpan { writes, .. }
+                | TransactionStep::CommitSpan { writes, .. },
             ) => writes.iter_mut().for_each(|(key, write_op)| match write_op {
                 WriteOp::Put { value, ttl_ms } => data.put(key, value, ttl_ms),
                 WriteOp::Increment(it) => data.put(key, &[0; NUMBER_BYTES_MAX], &mut it.ttl_ms),

@@ -77,6 +77,7 @@ pub(super) fn excludes_step(reserved: &ReservedSpans, step: &TransactionStep) ->
     let (transaction, overlaps) = match step {
         TransactionStep::Prewrite { transaction, writes, .. }
         | TransactionStep::OnePhaseCommit { transaction, writes, .. }
+        | TransactionStep::TryAcquire { transaction, writes, .. }
         | TransactionStep::Acquire { transaction, writes } => {
             (transaction, writes.iter().any(|(key, _)| reserved.contains(key)))
         }

@@ -45,13 +45,28 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             transaction: transaction(acquire.transaction)?,
             writes: pessimistic_writes(acquire.writes)?,
         },
+        Kind::TryAcquire(acquire) => TransactionStep::TryAcquire {
+            transaction: transaction(acquire.transaction)?,
+            writes: pessimistic_writes(acquire.writes)?,
+            has_waiters: Vec::new(),
+        },
+        Kind::Unlock(unlock) => {
+            let keys = keys(unlock.locks.iter().map(|lock| lock.key.clone()).collect())?;
+            let versions = unlock.locks.iter().map(|lock| Timestamp(lock.version));
+            TransactionStep::Unlock {
+                id: id(unlock.id)?,
+                locks: keys.into_iter().zip(versions).collect(),
+            }
+        }
         Kind::PrewriteSpan(own) => TransactionStep::PrewriteSpan {
             transaction: transaction(own.transaction)?,
             span: span(&own.start, &own.end)?,
+            writes: locked_writes(own.writes)?,
         },
         Kind::CommitSpan(own) => TransactionStep::CommitSpan {
             transaction: transaction(own.transaction)?,
             span: span(&own.start, &own.end)?,
+            writes: locked_writes(own.writes)?,
             reads: reads(own.reads)?,
         },
         Kind::DeleteSpan(delete) => TransactionStep::DeleteSpan {
@@ -237,6 +252,12 @@ fn writes(writes: Vec<transaction_step::Write>) -> Result<Vec<(Bytes, WriteOp)>,
     Ok(wanted)
 }
 
+fn locked_writes(
+    wire: Vec<transaction_step::Write>,
+) -> Result<Vec<(Bytes, WriteOp)>, RequestError> {
+    if wire.is_empty() { Ok(Vec::new()) } else { pessimistic_writes(wire) }
+}
+
 fn pessimistic_writes(
     wire: Vec<transaction_step::Write>,
 ) -> Result<Vec<(Bytes, WriteOp)>, RequestError> {
@@ -268,7 +289,8 @@ pub(super) fn encode_result(step: StepResult) -> Answer {
             result.version = min_commit_ts.0;
             result.resume = resume;
         }
-        StepResult::Acquired { values, version } => {
+        StepResult::Acquired { values, placed, version } => {
+            result.placed = placed;
             result.version = version.0;
             result.values = values.into_iter().map(super::encode::value).collect();
         }

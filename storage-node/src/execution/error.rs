@@ -137,7 +137,9 @@ impl From<ActionError> for RequestError {
             ActionError::WritesMismatch { .. } => Self::WritesMismatch,
             ActionError::Committed { version } => Self::Committed { version },
             ActionError::CommitTooEarly { min_commit_ts } => Self::CommitTooEarly { min_commit_ts },
-            ActionError::OutOfSequence { .. } => Self::Invalid(error.to_string()),
+            ActionError::OutOfSequence { .. } | ActionError::NotLocked { .. } => {
+                Self::Invalid(error.to_string())
+            }
             ActionError::NotPrimary { .. } => {
                 let message =
                     "this key is not the transaction's primary, which is its smallest written key";

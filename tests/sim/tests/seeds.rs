@@ -169,6 +169,11 @@ fn a_batch_stays_whole_if_the_answers_to_its_prewrites_are_lost() {
 }
 
 #[test]
+fn locks_are_awaited_in_order_and_commit_one_set_of_writes() {
+    trace_of("1 --scenario=pessimistic");
+}
+
+#[test]
 fn locks_leases_and_reservations_last_as_long_as_promised() {
     trace_of("1 --scenario=holders");
 }

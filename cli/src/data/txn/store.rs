@@ -50,6 +50,8 @@ struct LocksJson {
     primary_key: Option<String>,
     unfinished: Option<String>,
     wait_ms: u64,
+    #[serde(default)]
+    checks: Vec<String>,
 }
 
 impl Store {
@@ -198,6 +200,7 @@ impl FileJson {
                 primary_key: locks.primary_key.as_ref().map(text),
                 unfinished: locks.unfinished.as_ref().map(text),
                 wait_ms: milliseconds(locks.wait),
+                checks: saved.checks.iter().map(text).collect(),
             }),
         }
     }
@@ -225,7 +228,12 @@ impl FileJson {
             isolation: self.isolation.into(),
             writes: writes.collect::<Option<_>>()?,
             ttls: ttls.collect::<Option<_>>()?,
-            checks: Vec::new(),
+            checks: self
+                .locks
+                .iter()
+                .flat_map(|it| &it.checks)
+                .map(bytes)
+                .collect::<Option<_>>()?,
             keys_read: self.keys_read.iter().map(bytes).collect::<Option<_>>()?,
             spans_read: spans.collect::<Option<_>>()?,
             locks,
@@ -246,7 +254,7 @@ mod tests {
             isolation: Isolation::Serializable,
             writes: vec![("k".into(), Some("v".into())), ("l".into(), None)],
             ttls: vec![("k".into(), Duration::from_secs(30))],
-            checks: Vec::new(),
+            checks: if id == 7 { vec![Bytes::new(), "k".into()] } else { Vec::new() },
             keys_read: vec![Bytes::from_static(b"\xff")],
             spans_read: vec![("a".into(), Bytes::new())],
             locks: (id == 7).then(|| SavedLocks {

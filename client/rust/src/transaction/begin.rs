@@ -7,8 +7,11 @@ use crate::error::{Error, classify_status};
 use crate::{Client, Version};
 use bytes::Bytes;
 use rangedb_proto::v1::transactions_client::TransactionsClient;
-use rangedb_proto::v1::{self, BeginAgainRequest, BeginAgainResponse, BeginRequest, ReadSpan};
+use rangedb_proto::v1::{
+    self, BeginAgainRequest, BeginAgainResponse, BeginRequest, BeginResponse, ReadSpan,
+};
 use std::time::Duration;
+use tonic::Response;
 
 /// Isolation levels of transactions, described in `docs/develop/consistency.md`. Weaker levels are faster but permit
 /// anomalies: two transactions may both count the free seats and both book the last one.
@@ -35,18 +38,25 @@ impl Client {
     pub(crate) async fn begin_token(
         &self,
         options: TransactionOptions,
-        pessimistic: bool,
     ) -> Result<(Bytes, Version), Error> {
+        let begun = self.send_begin(options, false).await?.into_inner();
+        Ok((begun.token, Version(begun.id)))
+    }
+
+    pub(super) async fn send_begin(
+        &self,
+        options: TransactionOptions,
+        pessimistic: bool,
+    ) -> Result<Response<BeginResponse>, Error> {
         let request = begin_request(options, pessimistic);
         let client = if options.timeout.is_zero() { self } else { &self.within(options.timeout) };
         let begun = client.repeat(|gateway, time| {
             let (mut rpc, request) = (transactions(gateway), timed(request, time));
             async move { rpc.begin(request).await.map_err(classify_status) }
         });
-        let begun = begun.await.map_err(|end| end.error)?.into_inner();
-        let id = Version(begun.id);
-        self.record_version(id);
-        Ok((begun.token, id))
+        let begun = begun.await.map_err(|end| end.error)?;
+        self.record_version(Version(begun.get_ref().id));
+        Ok(begun)
     }
 
     /// Begins an attempt that asks for a reservation. `None` if the gateway is of a release without this call.

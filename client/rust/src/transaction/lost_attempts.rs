@@ -44,7 +44,7 @@ impl LostAttempts {
         self.reserved = begun.as_ref().filter(|it| it.reserved).map(|it| it.token.clone());
         let (token, id) = match begun {
             Some(begun) => (begun.token, Version(begun.id)),
-            None => client.begin_token(options, false).await?,
+            None => client.begin_token(options).await?,
         };
         let scope = TransactionScope::new(client.clone(), token, id, options.isolation);
         self.count += 1;

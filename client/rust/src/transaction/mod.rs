@@ -3,6 +3,8 @@
 mod begin;
 mod commit;
 mod increments;
+mod lock_wait;
+mod locked_keys;
 mod lost_attempts;
 mod optimistic;
 mod overlay;

@@ -62,7 +62,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn begin(&self, options: TransactionOptions) -> Result<Transaction, Error> {
-        let (token, id) = self.begin_token(options, false).await?;
+        let (token, id) = self.begin_token(options).await?;
         let scope = TransactionScope::new(self.clone(), token, id, options.isolation);
         Ok(Transaction::new(scope))
     }

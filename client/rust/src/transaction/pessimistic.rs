@@ -2,8 +2,10 @@
 
 use super::begin::{Isolation, TransactionOptions, transactions};
 use super::commit::CommitMessages;
+use super::lock_wait::LockWait;
+use super::locked_keys::LockedKeys;
 use super::overlay::{OwnWrites, Read, overlay, read_span, widen_limit};
-use super::saved::{SavedLocks, SavedTransaction};
+use super::saved::{SavedLocks, SavedTransaction, pack_token, unpack_token};
 use crate::attempts::deadline_after;
 use crate::client::timed;
 use crate::error::{AttemptError, Error, classify_status};
@@ -15,10 +17,11 @@ use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use prost::Message as _;
 use rangedb_host::boxed;
+use rangedb_proto::COMMIT_WRITES_METADATA;
 use rangedb_proto::v1::transaction_write::{self, WriteOp};
 use rangedb_proto::v1::{
-    AcquireRequest, RenewRequest, RequestContext, RollbackRequest, TakeSnapshotRequest,
-    TransactionWrite,
+    AcquireRequest, AcquiredValue, RenewRequest, RequestContext, RollbackRequest,
+    TakeSnapshotRequest, TransactionWrite,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,6 +44,8 @@ const CALL_SHORTEST: Duration = Duration::from_secs(1);
 ///
 /// A call that locks a key waits for the transaction that holds the lock, until the timeout of its own transaction;
 /// use `tokio::time::timeout` to wait less. Concurrent calls are executed one after the other.
+///
+/// Reads and writes of a key that is locked already usually make no call: the commit carries the writes.
 ///
 /// A call that locks a key may have locked it even if it fails. After that only two calls are valid: the same one
 /// again, or a rollback.
@@ -67,8 +72,9 @@ struct State {
     writes: BTreeMap<Bytes, Option<Bytes>>,
     keys_read: BTreeSet<Bytes>,
     spans_read: Vec<(Bytes, Bytes)>,
-    /// The write of the last Acquire call, if it failed or was cancelled.
-    unfinished: Option<TransactionWrite>,
+    locked: LockedKeys,
+    /// The sorted writes of the last Acquire call, if it failed or was cancelled.
+    unfinished: Vec<TransactionWrite>,
     /// A Commit call was started. Its keys may be prewritten.
     committing: bool,
     /// A Commit call was sent, or may have been sent after the transaction was saved.
@@ -77,14 +83,26 @@ struct State {
 }
 
 impl State {
-    /// Returns the token for a call that locks the key of `wanted`.
-    fn begin(&mut self, wanted: &TransactionWrite) -> Result<Bytes, Error> {
+    /// Returns the token for a call that locks the keys of `wanted`.
+    fn begin(&mut self, wanted: &[TransactionWrite]) -> Result<Bytes, Error> {
         self.check_open()?;
-        if self.unfinished.as_ref().is_some_and(|unfinished| unfinished != wanted) {
+        if !self.unfinished.is_empty() && self.unfinished != wanted {
             return Err(invalid(UNFINISHED));
         }
-        self.unfinished = Some(wanted.clone());
+        self.unfinished = wanted.to_vec();
         Ok(self.token.clone())
+    }
+
+    /// True if a call may be answered without a gateway.
+    fn is_settled(&self) -> bool {
+        self.check_open().is_ok() && self.unfinished.is_empty()
+    }
+
+    /// The values of keys that were all locked and read before.
+    fn known_values(&self, keys: &[Bytes]) -> Option<Vec<Option<Bytes>>> {
+        let known =
+            |key| self.locked.value(key).map(|it| self.writes.get(key).unwrap_or(it).clone());
+        keys.iter().map(known).collect::<Option<_>>().filter(|_| self.is_settled())
     }
 
     /// # Errors
@@ -106,6 +124,11 @@ const UNFINISHED: &str =
 
 fn invalid(message: &str) -> Error {
     Error::Invalid { field: "transaction".to_owned(), message: message.to_owned() }
+}
+
+fn check(key: &Bytes) -> TransactionWrite {
+    let write_op = Some(WriteOp::Check(transaction_write::Check {}));
+    TransactionWrite { key: key.clone(), write_op, ttl_ms: 0 }
 }
 
 impl Drop for PessimisticTransaction {
@@ -137,8 +160,10 @@ impl Client {
         &self,
         options: TransactionOptions,
     ) -> Result<PessimisticTransaction, Error> {
-        let (token, id) = self.begin_token(options, true).await?;
-        let state = State { token, ..State::default() };
+        let (metadata, begun, _) = self.send_begin(options, true).await?.into_parts();
+        let locked = LockedKeys::new(metadata.contains_key(COMMIT_WRITES_METADATA));
+        let (token, id) = (begun.token, Version(begun.id));
+        let state = State { token, locked, ..State::default() };
         let timeout = if options.timeout.is_zero() { TIMEOUT } else { options.timeout };
         Ok(self.pessimistic(id, (options.isolation, timeout), state))
     }
@@ -148,9 +173,14 @@ impl Client {
     pub fn resume_pessimistic(&self, saved: SavedTransaction) -> PessimisticTransaction {
         let SavedLocks { has_snapshot, primary_key, unfinished, wait } =
             saved.locks.unwrap_or_default();
-        let unfinished = unfinished.and_then(|write| TransactionWrite::decode(write).ok());
+        let unfinished = unfinished.map(unpack_token).map_or_else(Vec::new, |(first, others)| {
+            TransactionWrite::decode(first).into_iter().chain(others).collect()
+        });
+        let (token, unsent) = unpack_token(saved.token);
+        let writable = saved.checks.strip_prefix(&[Bytes::new()]).map(<[Bytes]>::to_vec);
         let state = State {
-            token: saved.token,
+            token,
+            locked: LockedKeys::resume(writable, unsent),
             has_snapshot,
             primary_key,
             writes: saved.writes.into_iter().collect(),
@@ -212,37 +242,6 @@ async fn renew(client: &Client, shared: &Mutex<State>) -> Result<(), Error> {
     renewed.await.map(|_| ()).map_err(|end| end.error)
 }
 
-/// The retry policy of calls that wait for a lock. Waiting for a lock may take as long as the transaction; waiting for
-/// an unavailable cluster may not.
-struct LockWait {
-    /// Maximum time without a response.
-    outage_max: Duration,
-    /// Start of the present time without a response.
-    outage_since: Mutex<Option<Instant>>,
-}
-
-impl LockWait {
-    const fn new(outage_max: Duration) -> Self {
-        Self { outage_max, outage_since: Mutex::new(None) }
-    }
-
-    /// Classifies a failed attempt.
-    fn classify(&self, attempt_error: AttemptError, now: Instant) -> AttemptError {
-        let error = match &attempt_error {
-            AttemptError::Final(_) => return attempt_error,
-            // Another transaction holds the lock. This is a response, so the cluster is available.
-            AttemptError::NotApplied(Error::Conflict { .. }) => {
-                *self.outage_since.lock() = None;
-                return attempt_error;
-            }
-            AttemptError::NotApplied(error) => error.clone(),
-            AttemptError::MaybeApplied(message) => Error::Unavailable { message: message.clone() },
-        };
-        let since = *self.outage_since.lock().get_or_insert(now);
-        if now - since < self.outage_max { attempt_error } else { AttemptError::Final(error) }
-    }
-}
-
 impl PessimisticTransaction {
     /// The id of the transaction.
     #[must_use]
@@ -258,10 +257,39 @@ impl PessimisticTransaction {
     /// the lock is still held by another one at the deadline. Roll the transaction back and start a new one. See
     /// [`Error`].
     pub async fn get_for_update(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
-        let key = key.into();
-        let found =
-            self.acquire(key.clone(), WriteOp::Check(transaction_write::Check {}), 0).await?;
-        Ok(self.shared.lock().writes.get(&key).cloned().unwrap_or(found))
+        let key: Bytes = key.into();
+        Ok(self.get_many_for_update([key]).await?.pop().flatten())
+    }
+
+    /// Like [`Self::get_for_update`], for up to 10,000 keys in one call. Returns the values in the order of `keys`, at
+    /// most 48 MiB. From feature level 5 on it waits for the keys in their sorted order, which avoids deadlocks.
+    ///
+    /// # Errors
+    /// As for [`Self::get_for_update`].
+    pub async fn get_many_for_update<K: Into<Bytes>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<Vec<Option<Bytes>>, Error> {
+        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+        limits::keys(&keys)?;
+        let _token = self.token_lock.lock().await;
+        let known = self.shared.lock().known_values(&keys);
+        if let Some(values) = known {
+            return Ok(values);
+        }
+        let sorted: BTreeSet<_> = keys.iter().cloned().collect();
+        let checks = sorted.iter().map(check).collect();
+        let values = self.acquire(checks, true).await?;
+        let mut state = self.shared.lock();
+        let had_snapshot = std::mem::replace(&mut state.has_snapshot, true);
+        let mut committed = BTreeMap::new();
+        for (key, read) in sorted.into_iter().zip(values) {
+            state.locked.record_read(&key, &read, had_snapshot);
+            self.client.record_latest(read.found.then_some(Version(read.version)));
+            committed.insert(key, read.found.then_some(read.value));
+        }
+        let value = |key| state.writes.get(key).or(committed.get(key)).cloned().flatten();
+        Ok(keys.iter().map(value).collect())
     }
 
     /// Locks a key and writes it. The write is visible to others after the commit.
@@ -269,7 +297,7 @@ impl PessimisticTransaction {
     /// # Errors
     /// As for [`Self::get_for_update`].
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), Error> {
-        self.write(key.into(), value.into(), 0).await
+        self.write(key.into(), Some(value.into()), 0).await
     }
 
     /// Like [`Self::put`], for a key that expires: `ttl` after the commit.
@@ -282,12 +310,24 @@ impl PessimisticTransaction {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<(), Error> {
-        self.write(key.into(), value.into(), ttl_ms(ttl)).await
+        self.write(key.into(), Some(value.into()), ttl_ms(ttl)).await
     }
 
-    async fn write(&self, key: Bytes, value: Bytes, ttl_ms: u64) -> Result<(), Error> {
-        self.acquire(key.clone(), WriteOp::Put(value.clone()), ttl_ms).await?;
-        self.shared.lock().writes.insert(key, Some(value));
+    async fn write(&self, key: Bytes, value: Option<Bytes>, ttl_ms: u64) -> Result<(), Error> {
+        limits::entry(&key, value.as_deref().unwrap_or_default())?;
+        let write_op =
+            value.clone().map_or(WriteOp::Delete(transaction_write::Delete {}), WriteOp::Put);
+        let write = TransactionWrite { key: key.clone(), write_op: Some(write_op), ttl_ms };
+        let _token = self.token_lock.lock().await;
+        let is_deferred = {
+            let mut state = self.shared.lock();
+            state.is_settled() && state.locked.try_defer(&write)
+        };
+        if !is_deferred {
+            self.acquire(vec![write], false).await?;
+            self.shared.lock().locked.record_write(&key);
+        }
+        self.shared.lock().writes.insert(key, value);
         Ok(())
     }
 
@@ -296,26 +336,18 @@ impl PessimisticTransaction {
     /// # Errors
     /// As for [`Self::get_for_update`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<(), Error> {
-        let key = key.into();
-        self.acquire(key.clone(), WriteOp::Delete(transaction_write::Delete {}), 0).await?;
-        self.shared.lock().writes.insert(key, None);
-        Ok(())
+        self.write(key.into(), None, 0).await
     }
 
+    /// Locks the keys of sorted writes, and returns their committed values. The caller holds `token_lock`.
     async fn acquire(
         &self,
-        key: Bytes,
-        write_op: WriteOp,
-        ttl_ms: u64,
-    ) -> Result<Option<Bytes>, Error> {
-        let value: &[u8] = if let WriteOp::Put(value) = &write_op { value } else { &[] };
-        limits::entry(&key, value)?;
-        let read = matches!(write_op, WriteOp::Check(_));
-        let write = TransactionWrite { key: key.clone(), write_op: Some(write_op), ttl_ms };
-        let _token = self.token_lock.lock().await;
-        let token = self.shared.lock().begin(&write)?;
+        writes: Vec<TransactionWrite>,
+        read: bool,
+    ) -> Result<Vec<AcquiredValue>, Error> {
+        let token = self.shared.lock().begin(&writes)?;
         // A retry with the same token is idempotent.
-        let request = AcquireRequest { token, writes: vec![write], read };
+        let request = AcquireRequest { token, writes, read };
         let waiting = &LockWait::new(self.client.options().timeout);
         let time = self.end.saturating_duration_since(Instant::now()).max(CALL_SHORTEST);
         let client = self.client.with_timeout(time);
@@ -327,17 +359,12 @@ impl PessimisticTransaction {
         let taken = taken.await.map_err(|end| end.error);
         let mut state = self.shared.lock();
         if matches!(taken, Ok(_) | Err(Error::Invalid { .. })) {
-            state.unfinished = None;
+            state.unfinished.clear();
         }
         let taken = taken?.into_inner();
         state.token = taken.token;
-        state.has_snapshot |= read;
-        state.primary_key.get_or_insert(key);
-        let value = taken.values.into_iter().next().filter(|value| value.found);
-        if read {
-            self.client.record_latest(value.as_ref().map(|value| Version(value.version)));
-        }
-        Ok(value.map(|value| value.value))
+        state.primary_key.get_or_insert_with(|| request.writes[0].key.clone());
+        Ok(taken.values)
     }
 
     /// Reads a key from the transaction's snapshot without locking it.
@@ -352,8 +379,9 @@ impl PessimisticTransaction {
         {
             let state = self.shared.lock();
             state.check_open()?;
-            if let Some(own) = state.writes.get(&key) {
-                return Ok(own.clone());
+            // A value that is kept can neither change nor expire, so the commit need not check it.
+            if let Some(known) = state.writes.get(&key).or_else(|| state.locked.value(&key)) {
+                return Ok(known.clone());
             }
         }
         self.take_snapshot().await?;
@@ -411,20 +439,24 @@ impl PessimisticTransaction {
     #[must_use]
     pub fn save(&self) -> SavedTransaction {
         let state = self.shared.lock();
+        let writable = state.locked.writable();
         SavedTransaction {
-            token: state.token.clone(),
+            token: pack_token(state.token.clone(), state.locked.unsent()),
             id: self.id,
             isolation: self.isolation,
             writes: state.writes.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
-            // The locks already store the time to live of each write.
+            // The locks or the token store the time to live of each write.
             ttls: Vec::new(),
-            checks: Vec::new(),
+            // If the Commit takes writes: an empty key, and then the locked ones.
+            checks: writable.map(|keys| [vec![Bytes::new()], keys].concat()).unwrap_or_default(),
             keys_read: state.keys_read.iter().cloned().collect(),
             spans_read: state.spans_read.clone(),
             locks: Some(SavedLocks {
                 has_snapshot: state.has_snapshot,
                 primary_key: state.primary_key.clone(),
-                unfinished: state.unfinished.as_ref().map(|write| write.encode_to_vec().into()),
+                unfinished: state.unfinished.split_first().map(|(first, others)| {
+                    pack_token(first.encode_to_vec().into(), others.to_vec())
+                }),
                 wait: self.end.saturating_duration_since(Instant::now()),
             }),
         }
@@ -454,7 +486,7 @@ impl PessimisticTransaction {
     /// Closes the transaction and returns the messages for its Commit call.
     fn end(&self) -> Result<CommitMessages, Error> {
         let mut state = self.shared.lock();
-        if !state.closed && state.unfinished.is_some() {
+        if !state.closed && !state.unfinished.is_empty() {
             return Err(invalid(UNFINISHED));
         }
         if std::mem::replace(&mut state.closed, true) {
@@ -463,6 +495,9 @@ impl PessimisticTransaction {
         state.committing = true;
         let is_first = !std::mem::replace(&mut state.may_be_committed, true);
         let mut commit = CommitMessages::new(state.token.clone(), is_first);
+        for TransactionWrite { key, write_op, ttl_ms } in state.locked.unsent() {
+            write_op.iter().for_each(|write_op| commit.write(&key, write_op, ttl_ms));
+        }
         if self.isolation == Isolation::Serializable {
             commit.reads(state.keys_read.iter().cloned(), state.spans_read.iter().cloned());
         }
@@ -507,7 +542,7 @@ impl PessimisticTransaction {
                 return Err(invalid(CLOSED));
             }
             // The token does not contain the key of the failed call, which may be locked.
-            let key = state.unfinished.take().map(|write| write.key).unwrap_or_default();
+            let key = state.unfinished.drain(..).next().map(|write| write.key).unwrap_or_default();
             RollbackRequest { token: state.token.clone(), key }
         };
         let attempts = self.client.attempts().without_budget();
@@ -516,35 +551,5 @@ impl PessimisticTransaction {
             async move { rpc.rollback(request).await.map_err(classify_status) }
         });
         rolled_back.await.map(|_| ()).map_err(|end| end.error)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn waiting_for_a_lock_may_take_longer_than_waiting_for_the_cluster() {
-        let begun = Instant::now();
-        let at = |seconds| begun + Duration::from_secs(seconds);
-        let locked = || {
-            AttemptError::NotApplied(Error::Conflict {
-                message: "locked by another transaction".to_owned(),
-            })
-        };
-        let away =
-            || AttemptError::NotApplied(Error::Unavailable { message: "no leader".to_owned() });
-        let lost = || AttemptError::MaybeApplied("the connection broke".to_owned());
-        let waiting = LockWait::new(Duration::from_secs(5));
-        for seconds in [1, 30, 59] {
-            assert!(matches!(waiting.classify(locked(), at(seconds)), AttemptError::NotApplied(_)));
-        }
-        assert!(matches!(waiting.classify(lost(), at(59)), AttemptError::MaybeApplied(_)));
-        assert!(matches!(waiting.classify(away(), at(63)), AttemptError::NotApplied(_)));
-        let ended = waiting.classify(away(), at(64));
-        assert!(matches!(ended, AttemptError::Final(Error::Unavailable { .. })), "{ended:?}");
-        // A response restarts the measurement.
-        waiting.classify(locked(), at(65));
-        assert!(matches!(waiting.classify(away(), at(66)), AttemptError::NotApplied(_)));
     }
 }

@@ -7,7 +7,8 @@ use prost::Message as _;
 use rangedb_proto::v1::{CommitRequest, TransactionWrite};
 use std::time::Duration;
 
-/// Begins a saved token that carries increments. A new field would break programs that construct a
+/// Begins a saved token that carries increments, or the unsent writes of a pessimistic transaction.
+/// A new field would break programs that construct a
 /// [`SavedTransaction`], and those that store its fields would lose the increments. Gateways refuse such a token, so an
 /// older client cannot commit without them.
 const WITH_INCREMENTS: &[u8] = b"token with increments:";
@@ -15,7 +16,7 @@ const WITH_INCREMENTS: &[u8] = b"token with increments:";
 /// The state of a saved transaction, with which it can be continued in another process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedTransaction {
-    /// Opaque. It also holds the increments of the transaction.
+    /// Opaque. It also holds the increments of the transaction, or its unsent writes of locked keys.
     pub token: Bytes,
     pub id: Version,
     pub isolation: Isolation,
@@ -23,6 +24,7 @@ pub struct SavedTransaction {
     pub writes: Vec<(Bytes, Option<Bytes>)>,
     /// The times to live of written keys that have one.
     pub ttls: Vec<(Bytes, Duration)>,
+    /// Opaque in a pessimistic transaction.
     pub checks: Vec<Bytes>,
     pub keys_read: Vec<Bytes>,
     /// Start and exclusive end; an empty end is unbounded.
@@ -37,7 +39,8 @@ pub struct SavedLocks {
     pub has_snapshot: bool,
     /// The primary key: the first one that was locked.
     pub primary_key: Option<Bytes>,
-    /// The write of a failed call that may have locked its key (an encoded `TransactionWrite`).
+    /// The write of a failed call that may have locked its key (an encoded `TransactionWrite`). Opaque for a call
+    /// with several keys.
     pub unfinished: Option<Bytes>,
     /// Maximum time that a call may wait for a lock.
     pub wait: Duration,

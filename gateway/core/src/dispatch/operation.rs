@@ -192,8 +192,16 @@ impl Operation {
     pub const fn priority(&self, of_execution: Priority) -> Priority {
         match self {
             Self::TransactionStep(TransactionStep { kind, .. }) => match (kind, of_execution) {
-                (Kind::Prewrite(_) | Kind::Acquire(_), Priority::Batch) => Priority::Normal,
-                (Kind::Prewrite(_) | Kind::Acquire(_) | Kind::OnePhaseCommit(_), _) => of_execution,
+                (Kind::Prewrite(_) | Kind::Acquire(_) | Kind::TryAcquire(_), Priority::Batch) => {
+                    Priority::Normal
+                }
+                (
+                    Kind::Prewrite(_)
+                    | Kind::Acquire(_)
+                    | Kind::TryAcquire(_)
+                    | Kind::OnePhaseCommit(_),
+                    _,
+                ) => of_execution,
                 _ => Priority::System,
             },
             _ => of_execution,

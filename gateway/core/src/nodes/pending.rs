@@ -32,7 +32,7 @@ impl Submission {
     /// window meanwhile.
     fn uses_credit(&self) -> bool {
         self.priority != Priority::System
-            && !matches!(self.step(), Some(Kind::Acquire(_)))
+            && !matches!(self.step(), Some(Kind::Acquire(_) | Kind::TryAcquire(_)))
             && !matches!(self.request.operation, Some(Operation::Query(_)))
     }
 

@@ -3,6 +3,7 @@
 //! Other writes share processors, logs and disks with a large transaction, and wait at most as long as one of its
 //! batches takes. So batches are small, and sent one after the other. They grow if every batch takes long regardless of
 //! its size, because of a slow disk or a distant node: otherwise the transaction would not finish before its deadline.
+//! For the same reason several are then sent in one round, as long as that does not make the round slower.
 
 use std::time::Duration;
 
@@ -19,6 +20,11 @@ const NEWEST_SHARE: f64 = 0.125;
 /// election.
 const BATCH_TIME_MAX: f64 = BATCH_BYTES.1 / BYTES_PER_SECOND;
 
+/// A round has at most one batch for each such time that the fastest round took. So nearby nodes get one at a time.
+const TIME_PER_BATCH: Duration = Duration::from_millis(5);
+/// So many of the largest batches are the 8 MiB that a call may have in flight.
+const ROUND_BATCHES_MAX: usize = 32;
+
 /// Limits of one batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BatchLimits {
@@ -30,17 +36,30 @@ pub(super) struct BatchLimits {
 pub(super) struct BatchSize {
     /// Moving average of the time per batch, in seconds.
     batch_time: f64,
+    fastest: Duration,
+    /// The number of full batches in the next round.
+    batches: usize,
 }
 
 impl BatchSize {
     pub(super) const fn new() -> Self {
-        Self { batch_time: 0.0 }
+        Self { batch_time: 0.0, fastest: Duration::MAX, batches: 1 }
     }
 
-    /// Records the time that a batch took.
+    /// Records the time that a round took.
     pub(super) fn record(&mut self, time: Duration) {
+        self.fastest = self.fastest.min(time);
+        // A round that takes much longer than the fastest one has queued, on a narrow link or a busy node.
+        let wanted = if time > self.fastest * 2 { self.batches / 2 } else { self.batches + 4 };
+        let most = self.fastest.div_duration_f64(TIME_PER_BATCH) as usize;
+        self.batches = wanted.min(most).clamp(1, ROUND_BATCHES_MAX);
         let time = time.as_secs_f64().min(BATCH_TIME_MAX);
         self.batch_time += (time - self.batch_time) * NEWEST_SHARE;
+    }
+
+    /// True if a round with so many keys and bytes can take another batch.
+    pub(super) fn has_room(&self, keys: usize, bytes: usize) -> bool {
+        bytes.max(keys * KEY_BYTES) <= (self.batches - 1) * self.limits().bytes
     }
 
     pub(super) fn limits(&self) -> BatchLimits {
@@ -73,6 +92,18 @@ mod tests {
         assert_eq!((limits.bytes >> 10, limits.keys), (24, 196));
         let most = after(&[1_000; 100]);
         assert!(most.bytes <= 256 << 10 && most.bytes > 250 << 10, "{most:?}");
+    }
+
+    #[test]
+    fn only_distant_nodes_that_keep_up_get_several_batches_at_once() {
+        let batches = |rounds: &[u64]| {
+            let mut size = BatchSize::new();
+            rounds.iter().for_each(|ms| size.record(Duration::from_millis(*ms)));
+            (0..99).take_while(|count| size.has_room(*count, count * size.limits().bytes)).count()
+        };
+        assert_eq!([batches(&[]), batches(&[4; 9]), batches(&[40, 4, 40])], [1; 3]);
+        assert_eq!([batches(&[40; 9]), batches(&[400; 9])], [8, 32]);
+        assert_eq!(batches(&[40, 40, 200, 200]), 2);
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod decided_intents;
 mod delete_range;
 mod digest;
 mod intent_conflict;
+mod locking;
 #[cfg(test)]
 mod model;
 mod outcome;

@@ -3,12 +3,15 @@
 //! The gateway keeps no state between calls. The primary and the spans of the locks are in the client's token.
 
 use super::Keyed as _;
-use super::commit::{CLEAN_UP_TIMEOUT, INTENT_LIFETIME};
+use super::commit::{CLEAN_UP_TIMEOUT, CommitInput, INTENT_LIFETIME};
+use super::locking::Locking;
 use super::outcome::{confirm_refusal, resolve_failed_commit};
-use super::range_batches::{for_each_batch, for_each_range};
+use super::range_batches::for_each_range;
 use super::read_set::{ReadCheck, ReadSet};
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use super::steps::{commit_primary, execute_step, mark_in_background, single_key_step, undecided};
+use super::steps::{
+    commit_primary, execute_step, mark_in_background, resolve_spans, single_key_step, undecided,
+};
 use super::token::{PessimisticState, Token};
 use super::write::Write;
 use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
@@ -17,7 +20,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind, LockedSpan};
-use rangedb_types::limits::BATCH_BYTES_MAX;
+use rangedb_types::limits::{BATCH_BYTES_MAX, LOCKED_WRITES_BYTES_MAX, LOCKED_WRITES_MAX};
 use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,50 +61,57 @@ pub fn acquire<'a>(
             }
         }
         record_call(state, &writes)?;
-        let transaction = wire(&token, now);
-        let step = |part: &[usize]| {
-            Kind::Acquire(transaction_step::Acquire {
-                transaction: Some(transaction.clone()),
-                writes: part.iter().map(|at| writes[*at].to_wire()).collect(),
-            })
+        let renew_now = || {
+            let waited = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let now = Timestamp::new(now.physical_ms().saturating_add(waited), 0);
+            renew(dispatcher, &token, now, deadline)
         };
-        // The primary's intent is written first, so that a status check caused by any other intent finds the primary.
-        let (before, after) = if first { (vec![0], 1) } else { (Vec::new(), 0) };
-        let mut values = vec![NodeValue::default(); writes.len()];
-        let mut version = Timestamp::ZERO;
-        for wanted in [before, (after..writes.len()).collect()] {
-            let done = for_each_batch(dispatcher, &writes, wanted, deadline, &step).await;
-            if let Some(failure) = done.failure {
-                if let Failure::Deadlock { .. } = failure {
-                    // Roll back here: only the updated token covers the locks of this call, and the client never receives
-                    // it.
-                    roll_back_in_background(dispatcher, &token);
-                }
-                return Err(failure);
-            }
-            for (part, result) in done.results {
-                version = version.max(Timestamp(result.version));
-                for (at, value) in part.into_iter().zip(result.values) {
-                    values[at] = value;
-                }
-            }
+        let mut locking = Locking::new(dispatcher, wire(&token, now), &writes, deadline);
+        let locked = if first {
+            lock_first_keys(&mut locking, &renew_now).await
+        } else {
+            locking.lock_rest().await
+        };
+        if let Err(Failure::Deadlock { .. }) = locked {
+            // Roll back here: only the updated token covers the locks of this call, and the client never receives it.
+            roll_back_in_background(dispatcher, &token);
         }
+        locked?;
         if began.elapsed() >= PESSIMISTIC_LIFETIME / 2 {
             // While the call waited for some keys, its locks on others may have expired. All locks are valid as long as the
             // primary's is, so renew the primary.
-            let waited = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-            let now = Timestamp::new(now.physical_ms().saturating_add(waited), 0);
-            renew(dispatcher, &token, now, deadline).await?;
+            renew_now().await?;
         }
         if let Some(state) = &mut token.pessimistic
             && read
             && state.snapshot.is_zero()
         {
             // All keys are locked, so at the largest read version all values are still the latest.
-            state.snapshot = version;
+            state.snapshot = locking.version;
         }
-        Ok((values, token))
+        Ok((locking.values, token))
     })
+}
+
+/// The client cannot renew before its first call has returned the primary in a token, so that call does.
+async fn lock_first_keys<'a>(
+    locking: &mut Locking<'_>,
+    renew_now: &(dyn Fn() -> BoxFuture<'a, Result<(), Failure>> + Sync),
+) -> Result<(), Failure> {
+    locking.lock_primary().await?;
+    let renewals = async {
+        loop {
+            tokio::time::sleep(PESSIMISTIC_LIFETIME / 4).await;
+            if let Err(ended @ Failure::Aborted) = renew_now().await {
+                return ended;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        locked = locking.lock_rest() => locked,
+        ended = renewals => Err(ended),
+    }
 }
 
 /// Extends the lifetime of a running transaction.
@@ -148,31 +158,29 @@ fn not_pessimistic() -> Failure {
     Failure::invalid("token", message)
 }
 
-/// Commits a pessimistic transaction. `reads` is the read set to check, if the transaction is serializable. `is_first`
-/// means that the client has sent no earlier Commit for this transaction.
+/// Commits a pessimistic transaction. The writes of `input`, if any, replace the content of its locks.
 /// After `TransactionOutcomeUnknown` the writes may have been committed; after any other failure they were not.
 pub fn commit_pessimistic<'a>(
     dispatcher: &'a Arc<Dispatcher>,
     token: &'a Token,
     now: Timestamp,
-    (reads, is_first): (Option<ReadSet>, bool),
+    input: CommitInput,
     deadline: Instant,
 ) -> BoxFuture<'a, Result<Timestamp, Failure>> {
     Box::pin(async move {
-        let state = token.pessimistic.clone().ok_or_else(not_pessimistic)?;
+        let CommitInput { writes, digest, reads, is_first } = input;
+        let state = token.pessimistic.as_ref().ok_or_else(not_pessimistic)?;
+        check_commit_writes(state, &writes)?;
         if state.primary.is_empty() {
             return Ok(token.id);
         }
         let reads = reads.filter(|reads| !reads.is_empty());
-        let commit = PessimisticCommitter {
-            dispatcher,
-            token,
-            state,
-            transaction: wire(token, now),
-            deadline,
-        };
+        let id = token.commit_id(digest);
+        let transaction = transaction_step::Transaction { id: Some(id.into()), ..wire(token, now) };
+        let commit =
+            PessimisticCommitter { dispatcher, token, state, id, transaction, writes, deadline };
         let few_reads = reads.as_ref().is_none_or(ReadSet::fit_in_one_request);
-        let one_phase = if few_reads && commit.state.keys <= ONE_PHASE_KEYS_MAX {
+        let one_phase = if few_reads && state.keys <= ONE_PHASE_KEYS_MAX {
             commit.one_phase(reads.as_ref()).await
         } else {
             Err(Failure::SeveralRanges)
@@ -181,25 +189,18 @@ pub fn commit_pessimistic<'a>(
         let done = if is_whole { one_phase } else { commit.two_phase(reads.as_ref()).await };
         let done = match done.or_else(|failure| commit.result_after(failure)) {
             Err(failure) if !is_first => {
-                resolve_failed_commit(
-                    dispatcher,
-                    commit.id(),
-                    &commit.state.primary,
-                    failure,
-                    deadline,
-                )
-                .await
+                resolve_failed_commit(dispatcher, id, &state.primary, failure, deadline).await
             }
-            // A copy of this Commit with an earlier timestamp may pass the check of reads that this one has failed.
-            Err(failure) if !is_whole => {
-                confirm_refusal(dispatcher, commit.id(), &commit.state.primary, failure, deadline)
-                    .await
+            // A copy of this Commit with an earlier timestamp may pass the check of reads that this one has failed. And
+            // a node refuses for lack of room before it reads the records of the transaction.
+            Err(failure) if !is_whole || lacks_room(&failure) => {
+                confirm_refusal(dispatcher, id, &state.primary, failure, deadline).await
             }
             done => done,
         };
         match &done {
             Ok(_) if is_whole => {}
-            Ok(version) => commit.resolve_in_background(Some(*version)),
+            Ok(version) => commit.resolve_in_background(*version),
             // A read has changed, the transaction yields to another one, or its keys cannot be written. Release its locks,
             // which would only make other transactions wait.
             Err(
@@ -218,15 +219,52 @@ pub fn commit_pessimistic<'a>(
     })
 }
 
-/// Adds the writes of one call to the state of a transaction.
-fn record_call(state: &mut PessimisticState, writes: &[Write]) -> Result<(), Failure> {
-    state.write_bytes += writes.iter().map(Write::byte_size).sum::<usize>() as u64;
-    if state.write_bytes > BATCH_BYTES_MAX as u64 {
+const fn lacks_room(failure: &Failure) -> bool {
+    matches!(failure, Failure::StorageFull { .. } | Failure::KeyspaceFull { .. })
+}
+
+/// Checks the writes of a Commit as far as the token allows. The nodes check that each key is locked.
+fn check_commit_writes(state: &PessimisticState, writes: &[Write]) -> Result<(), Failure> {
+    let is_covered =
+        |write: &Write| state.spans.as_slice().iter().any(|it| it.contains(&write.key));
+    let bytes: usize = writes.iter().map(Write::byte_size).sum();
+    if !writes.is_empty() && !state.commit_takes_writes {
+        let message = "a pessimistic transaction writes with Acquire, before its Commit";
+        return Err(Failure::invalid("writes", message));
+    }
+    if writes.len() > LOCKED_WRITES_MAX
+        || bytes > LOCKED_WRITES_BYTES_MAX
+        || !writes.iter().all(is_covered)
+    {
+        let message = format!(
+            "the Commit of a pessimistic transaction may write {LOCKED_WRITES_MAX} keys that it has locked, with \
+             {LOCKED_WRITES_BYTES_MAX} bytes; write others with Acquire"
+        );
+        return Err(Failure::invalid("writes", message));
+    }
+    total_bytes(state, writes).map(drop)
+}
+
+/// The size of the transaction with these further writes. Fails unless it may contain them.
+fn total_bytes(state: &PessimisticState, writes: &[Write]) -> Result<u64, Failure> {
+    if writes.iter().any(Write::is_increment) {
+        let message =
+            "a pessimistic transaction cannot increment; lock and read the key, and put the sum";
+        return Err(Failure::invalid("writes.increment", message));
+    }
+    let bytes = state.write_bytes + writes.iter().map(Write::byte_size).sum::<usize>() as u64;
+    if bytes > BATCH_BYTES_MAX as u64 {
         let message = format!(
             "a transaction may write at most {BATCH_BYTES_MAX} bytes in all; divide it into several"
         );
         return Err(Failure::TooLarge { message });
     }
+    Ok(bytes)
+}
+
+/// Adds the writes of one call to the state of a transaction.
+fn record_call(state: &mut PessimisticState, writes: &[Write]) -> Result<(), Failure> {
+    state.write_bytes = total_bytes(state, writes)?;
     state.calls += 1;
     state.keys = state.keys.saturating_add(u32::try_from(writes.len()).unwrap_or(u32::MAX));
     writes.iter().for_each(|write| state.spans.add(&write.key));
@@ -270,26 +308,21 @@ pub fn roll_back_pessimistic<'a>(
             }
             TransactionOutcome::RolledBack | TransactionOutcome::Pending { .. } => {}
         }
-        let transaction = wire(token, token.id);
-        let commit = PessimisticCommitter { dispatcher, token, state, transaction, deadline };
-        commit.resolve_spans(None).await
+        resolve_spans(dispatcher, check.id, state.spans.as_slice(), None, deadline).await
     })
 }
 
 struct PessimisticCommitter<'a> {
     dispatcher: &'a Arc<Dispatcher>,
     token: &'a Token,
-    state: PessimisticState,
+    state: &'a PessimisticState,
+    id: TransactionId,
     transaction: transaction_step::Transaction,
+    writes: Vec<Write>,
     deadline: Instant,
 }
 
 impl PessimisticCommitter<'_> {
-    /// A pessimistic transaction has only one set of writes, so its id has no digest.
-    const fn id(&self) -> TransactionId {
-        TransactionId::new(self.token.id)
-    }
-
     fn result_after(&self, failure: Failure) -> Result<Timestamp, Failure> {
         match failure {
             Failure::AlreadyCommitted { version } => Ok(version),
@@ -303,7 +336,10 @@ impl PessimisticCommitter<'_> {
 
     fn locked_span(&self, start: &Bytes, end: &Bytes) -> LockedSpan {
         let transaction = Some(self.transaction.clone());
-        LockedSpan { transaction, start: start.clone(), end: end.clone(), reads: None }
+        let span = Span { start: start.clone(), end: end.clone() };
+        let inside = self.writes.iter().filter(|write| span.contains(&write.key));
+        let writes = inside.map(Write::to_wire).collect();
+        LockedSpan { transaction, start: span.start, end: span.end, reads: None, writes }
     }
 
     /// One-phase commit, if all spans lie in one range.
@@ -335,7 +371,7 @@ impl PessimisticCommitter<'_> {
             if let Some(reads) = reads {
                 let check = ReadCheck {
                     dispatcher: self.dispatcher,
-                    id: self.id(),
+                    id: self.id,
                     snapshot: self.token.read_version(),
                     version,
                     waits_for_older: false,
@@ -343,7 +379,7 @@ impl PessimisticCommitter<'_> {
                 };
                 check.run(reads).await.map_err(undecided)?;
             }
-            let (id, primary, spans) = (self.id(), &self.state.primary, &self.state.spans);
+            let (id, primary, spans) = (self.id, &self.state.primary, &self.state.spans);
             match commit_primary(self.dispatcher, id, primary, version, spans, self.deadline).await
             {
                 Err(Failure::CommitTooEarly { .. }) => {}
@@ -352,39 +388,18 @@ impl PessimisticCommitter<'_> {
         }
     }
 
-    async fn resolve_spans(&self, version: Option<Timestamp>) -> Result<(), Failure> {
-        let resolve = |start: &Bytes, end: &Bytes| {
-            Kind::Resolve(transaction_step::Resolve {
-                id: Some(self.id().into()),
-                commit_version: version.unwrap_or_default().0,
-                start: start.clone(),
-                end: end.clone(),
-                keys: Vec::new(),
-            })
-        };
-        for_each_range(self.dispatcher, self.state.spans.as_slice(), self.deadline, &resolve).await
-    }
-
     /// Resolves the remaining intents after the client has its answer.
-    fn resolve_in_background(&self, version: Option<Timestamp>) {
-        let (dispatcher, token) = (Arc::clone(self.dispatcher), self.token.clone());
-        let (state, transaction) = (self.state.clone(), self.transaction.clone());
+    fn resolve_in_background(&self, version: Timestamp) {
+        let (dispatcher, id, state) = (Arc::clone(self.dispatcher), self.id, self.state.clone());
         self.dispatcher.spawn_background(async move {
             let deadline = Instant::now() + CLEAN_UP_TIMEOUT.max(INTENT_LIFETIME);
-            let primary = state.primary.clone();
-            let committer =
-                PessimisticCommitter { dispatcher: &dispatcher, token: &token, state, transaction, deadline };
             let resolved = async {
-                committer.resolve_spans(version).await?;
-                match version {
-                    Some(version) => {
-                        mark_in_background(&dispatcher, committer.id(), &primary, version, deadline).await
-                    }
-                    None => Ok(()),
-                }
+                let spans = state.spans.as_slice();
+                resolve_spans(&dispatcher, id, spans, Some(version), deadline).await?;
+                mark_in_background(&dispatcher, id, &state.primary, version, deadline).await
             };
             if let Err(error) = resolved.await {
-                tracing::debug!(%error, id = %token.id, "some intents of a transaction were not resolved");
+                tracing::debug!(%error, %id, "some intents of a transaction were not resolved");
             }
         });
     }

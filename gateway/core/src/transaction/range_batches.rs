@@ -8,7 +8,7 @@ use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
-use futures::stream::{FuturesUnordered, StreamExt as _};
+use futures::stream::{FuturesOrdered, FuturesUnordered, StreamExt as _};
 use rangedb_proto::internal::v1::TransactionStepResult;
 use rangedb_proto::internal::v1::transaction_step::Kind;
 use rangedb_types::{Span, is_before_end, reaches};
@@ -21,6 +21,8 @@ const SMALL_BATCH: BatchLimits = BatchLimits { bytes: 1 << 20, keys: 256 };
 const IN_FLIGHT: BatchLimits = BatchLimits { bytes: 8 << 20, keys: 2048 };
 /// Each batch counts as at least this many keys, which limits the batches in flight to 256.
 const BATCH_KEYS_MIN: usize = 8;
+/// Maximum number of steps over spans in flight. It is lower than for keys, because each may scan or write a whole page.
+const SPAN_STEPS_MAX: usize = 64;
 /// Dividing keys into batches yields to other tasks after this many keys.
 const KEYS_PER_YIELD: usize = 512;
 /// How often keys, or parts of a span, are divided again because ranges changed.
@@ -133,6 +135,16 @@ pub(super) async fn first_batch<T: Keyed>(
     Batcher::new(dispatcher, deadline).next_batch(items, &all, limits).await
 }
 
+/// As [`first_batch`], regardless of pacing.
+pub(super) async fn next_batch<T: Keyed>(
+    dispatcher: &Dispatcher,
+    items: &[T],
+    deadline: Instant,
+) -> Result<usize, Failure> {
+    let first: Vec<_> = (0..items.len().min(SMALL_BATCH.keys)).collect();
+    Batcher::new(dispatcher, deadline).next_batch(items, &first, SMALL_BATCH).await
+}
+
 /// The indexes of all items, in small batches.
 pub(super) async fn small_batches<T: Keyed>(
     dispatcher: &Dispatcher,
@@ -143,7 +155,7 @@ pub(super) async fn small_batches<T: Keyed>(
     Batcher::new(dispatcher, deadline).all_batches(items, &all).await
 }
 
-/// True if the wanted writes are so large or so many that they should be paced: sent in short batches, one at a time.
+/// True if the wanted writes are so large or so many that they should be paced: see `batch_size`.
 pub(super) fn is_large<T: Keyed>(items: &[T], wanted: &[usize]) -> bool {
     if !T::IS_WRITTEN {
         return false;
@@ -177,7 +189,7 @@ pub(super) async fn for_each_batch_paced<T: Keyed>(
     let steps = BatchRunner { dispatcher, items, deadline, step };
     let mut results = Vec::new();
     let done = if is_paced && is_large(items, &wanted) {
-        Box::pin(steps.run_sequentially(&wanted, &mut results)).await
+        Box::pin(steps.run_paced(&wanted, &mut results)).await
     } else {
         steps.run_concurrently(wanted, &mut results).await
     };
@@ -192,9 +204,17 @@ struct BatchRunner<'a, T> {
     step: &'a (dyn Fn(&[usize]) -> Kind + Sync),
 }
 
-type Results = Vec<(Vec<usize>, TransactionStepResult)>;
+pub(super) type Results = Vec<(Vec<usize>, TransactionStepResult)>;
+
+fn keys_of(part: &[usize]) -> usize {
+    part.len().max(BATCH_KEYS_MIN)
+}
 
 impl<T: Keyed> BatchRunner<'_, T> {
+    fn bytes_of(&self, part: &[usize]) -> usize {
+        part.iter().map(|at| self.items[*at].byte_size()).sum()
+    }
+
     async fn run_concurrently(
         &self,
         wanted: Vec<usize>,
@@ -220,9 +240,6 @@ impl<T: Keyed> BatchRunner<'_, T> {
         parts: Vec<Vec<usize>>,
         done: &mut Results,
     ) -> Result<Vec<usize>, Failure> {
-        let keys_of = |part: &[usize]| part.len().max(BATCH_KEYS_MIN);
-        let bytes_of =
-            |part: &[usize]| part.iter().map(|at| self.items[*at].byte_size()).sum::<usize>();
         let (mut parts, mut running) = (parts.into_iter(), FuturesUnordered::new());
         let (mut keys, mut bytes, mut left) = (0, 0, Vec::new());
         loop {
@@ -230,11 +247,11 @@ impl<T: Keyed> BatchRunner<'_, T> {
                 && bytes < IN_FLIGHT.bytes
                 && let Some(part) = parts.next()
             {
-                (keys, bytes) = (keys + keys_of(&part), bytes + bytes_of(&part));
+                (keys, bytes) = (keys + keys_of(&part), bytes + self.bytes_of(&part));
                 running.push(async move { (self.execute(&part).await, part) });
             }
             let Some((result, part)) = running.next().await else { return Ok(left) };
-            (keys, bytes) = (keys - keys_of(&part), bytes - bytes_of(&part));
+            (keys, bytes) = (keys - keys_of(&part), bytes - self.bytes_of(&part));
             match result {
                 Err(Failure::SeveralRanges) => left.extend(part),
                 result => done.push((part, result?)),
@@ -242,26 +259,23 @@ impl<T: Keyed> BatchRunner<'_, T> {
         }
     }
 
-    async fn run_sequentially(&self, wanted: &[usize], done: &mut Results) -> Result<(), Failure> {
-        let (mut batch_size, mut regroupings) = (BatchSize::new(), 0);
-        let mut batcher = Batcher::new(self.dispatcher, self.deadline);
-        let mut left = wanted;
+    /// Executes batches in rounds whose size follows from the time of the earlier ones.
+    async fn run_paced(&self, mut left: &[usize], done: &mut Results) -> Result<(), Failure> {
+        let mut batch_size = BatchSize::new();
         while !left.is_empty() {
-            let count = batcher.next_batch(self.items, left, batch_size.limits()).await?;
-            let (part, rest) = left.split_at(count);
-            let begun = Instant::now();
-            match self.execute(part).await {
-                Err(Failure::SeveralRanges) if regroupings < REGROUPINGS_MAX => {
-                    regroupings += 1;
-                    batcher = Batcher::new(self.dispatcher, self.deadline);
-                }
-                result => {
-                    done.push((part.to_vec(), result?));
-                    batch_size.record(begun.elapsed());
-                    left = rest;
-                    regroupings = 0;
-                }
+            let mut batcher = Batcher::new(self.dispatcher, self.deadline);
+            let (mut parts, mut keys, mut bytes) = (Vec::new(), 0, 0);
+            while !left.is_empty() && keys < IN_FLIGHT.keys && batch_size.has_room(keys, bytes) {
+                let count = batcher.next_batch(self.items, left, batch_size.limits()).await?;
+                let (part, rest) = left.split_at(count);
+                (keys, bytes, left) = (keys + keys_of(part), bytes + self.bytes_of(part), rest);
+                parts.push(part.to_vec());
             }
+            let begun = Instant::now();
+            let mut moved = self.run_all(parts, done).await?;
+            moved.sort_unstable();
+            self.run_concurrently(moved, done).await?;
+            batch_size.record(begun.elapsed());
         }
         Ok(())
     }
@@ -275,31 +289,68 @@ impl<T: Keyed> BatchRunner<'_, T> {
     }
 }
 
-/// Executes a step in every range of every span, page by page.
+/// Executes a step in every range of every span, concurrently. Returns the first failure in the order of the spans;
+/// later steps may have been executed.
 pub(super) async fn for_each_range(
     dispatcher: &Dispatcher,
     spans: &[Span<Bytes>],
     deadline: Instant,
     step: &(dyn Fn(&Bytes, &Bytes) -> Kind + Sync),
 ) -> Result<(), Failure> {
-    for Span { start, end } in spans {
-        let (mut start, mut regroupings) = (start.clone(), 0);
-        loop {
-            let position = KeyPosition::At(start.clone());
-            let range_end = dispatcher.range_end(&position, deadline).await?;
-            let is_last = reaches(&range_end, end);
-            let part_end = if is_last { end.clone() } else { range_end };
-            let upper = KeyBound::Excluded(part_end.clone());
-            let step =
-                TransactionStep { first: start.clone(), upper, kind: step(&start, &part_end) };
-            match execute_step(dispatcher, step, deadline).await {
-                Ok(TransactionStepResult { resume: Some(resume), .. }) => start = resume,
-                Ok(_) if is_last => break,
-                Ok(_) => start = part_end,
-                Err(Failure::SeveralRanges) if regroupings < REGROUPINGS_MAX => regroupings += 1,
-                Err(failure) => return Err(failure),
+    for spans in spans.chunks(KEYS_PER_YIELD) {
+        let mut running = FuturesOrdered::new();
+        for part in cut_at_ranges(dispatcher, spans, deadline).await? {
+            running.push_back(for_each_page(dispatcher, part, deadline, step));
+            if running.len() == SPAN_STEPS_MAX {
+                running.next().await.transpose()?;
             }
         }
+        while running.next().await.transpose()?.is_some() {}
     }
     Ok(())
+}
+
+async fn cut_at_ranges(
+    dispatcher: &Dispatcher,
+    spans: &[Span<Bytes>],
+    deadline: Instant,
+) -> Result<Vec<Span<Bytes>>, Failure> {
+    let mut parts = Vec::new();
+    for span in spans {
+        let mut start = span.start.clone();
+        loop {
+            let end = dispatcher.range_end(&KeyPosition::At(start.clone()), deadline).await?;
+            if reaches(&end, &span.end) {
+                break;
+            }
+            parts.push(Span { start, end: end.clone() });
+            start = end;
+        }
+        parts.push(Span { start, end: span.end.clone() });
+    }
+    Ok(parts)
+}
+
+/// Executes a step for one page of a span after the other, also if its range is split meanwhile.
+async fn for_each_page(
+    dispatcher: &Dispatcher,
+    Span { mut start, end }: Span<Bytes>,
+    deadline: Instant,
+    step: &(dyn Fn(&Bytes, &Bytes) -> Kind + Sync),
+) -> Result<(), Failure> {
+    let mut regroupings = 0;
+    loop {
+        let range_end = dispatcher.range_end(&KeyPosition::At(start.clone()), deadline).await?;
+        let is_last = reaches(&range_end, &end);
+        let part_end = if is_last { end.clone() } else { range_end };
+        let upper = KeyBound::Excluded(part_end.clone());
+        let step = TransactionStep { first: start.clone(), upper, kind: step(&start, &part_end) };
+        match execute_step(dispatcher, step, deadline).await {
+            Ok(TransactionStepResult { resume: Some(resume), .. }) => start = resume,
+            Ok(_) if is_last => return Ok(()),
+            Ok(_) => start = part_end,
+            Err(Failure::SeveralRanges) if regroupings < REGROUPINGS_MAX => regroupings += 1,
+            Err(failure) => return Err(failure),
+        }
+    }
 }

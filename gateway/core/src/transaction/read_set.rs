@@ -103,15 +103,17 @@ impl ReadCheck<'_> {
             Kind::CheckReads(CheckReads { keys, ..self.wire() })
         };
         let all = (0..reads.keys.len()).collect();
-        let done = for_each_batch(self.dispatcher, &reads.keys, all, self.deadline, &step).await;
-        if let Some(failure) = done.failure {
-            return Err(failure);
-        }
+        let keys = async {
+            let done =
+                for_each_batch(self.dispatcher, &reads.keys, all, self.deadline, &step).await;
+            done.failure.map_or(Ok(()), Err)
+        };
         let step = |start: &Bytes, end: &Bytes| {
             let span = transaction_step::Span { start: start.clone(), end: end.clone() };
             Kind::CheckReads(CheckReads { spans: vec![span], ..self.wire() })
         };
-        for_each_range(self.dispatcher, &reads.spans, self.deadline, &step).await
+        let spans = for_each_range(self.dispatcher, &reads.spans, self.deadline, &step);
+        futures::future::try_join(keys, spans).await.map(drop)
     }
 
     fn wire(&self) -> CheckReads {

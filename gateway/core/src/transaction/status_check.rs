@@ -83,8 +83,9 @@ impl StatusCheck<'_> {
             State::Absent(_) => self.pending(),
             State::Intent(primary) => {
                 // Continue with the full transaction id from the primary's intent. The caller's id may lack the digest
-                // of the writes, which tells different Commits of one transaction apart.
-                let found = StatusCheck { id: transaction_of(&primary), ..*self };
+                // of the writes, which tells different Commits of one transaction apart. A pessimistic intent has none yet.
+                let id = if primary.pessimistic { self.id } else { transaction_of(&primary) };
+                let found = StatusCheck { id, ..*self };
                 found.outcome_of_intent(&primary).await?
             }
         })

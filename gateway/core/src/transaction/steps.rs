@@ -160,21 +160,21 @@ pub(super) async fn resolve_intent(
         }
         Some(end) => {
             let span = Span { start: intent.key.clone(), end: end.clone() };
-            resolve_span(dispatcher, id, span, version, deadline).await
+            resolve_spans(dispatcher, id, &[span], version, deadline).await
         }
     }
 }
 
-/// Resolves all intents of a transaction in a span.
-pub(super) async fn resolve_span(
+/// Resolves all intents of a transaction in some spans.
+pub(super) async fn resolve_spans(
     dispatcher: &Dispatcher,
     id: TransactionId,
-    span: Span<Bytes>,
+    spans: &[Span<Bytes>],
     version: Option<Timestamp>,
     deadline: Instant,
 ) -> Result<(), Failure> {
     let resolve = |start: &Bytes, end: &Bytes| resolve_between(id, start, end, version);
-    for_each_range(dispatcher, &[span], deadline, &resolve).await
+    for_each_range(dispatcher, spans, deadline, &resolve).await
 }
 
 /// The step that resolves one page of a transaction's intents in a span.

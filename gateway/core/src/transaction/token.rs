@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 use prost::Message as _;
 use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::{TokenKeyRequest, TokenSpan, TransactionToken};
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, TransactionId};
 use ring::hmac;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,6 +60,8 @@ pub struct PessimisticState {
     pub write_bytes: u64,
     /// Spans that contain all intents of the transaction.
     pub spans: CondensedSpans,
+    /// Feature level 5 was active at Begin. All gateways thus agree on whether a Commit has a digest.
+    pub commit_takes_writes: bool,
 }
 
 impl PessimisticState {
@@ -73,6 +75,12 @@ impl PessimisticState {
 }
 
 impl Token {
+    /// The id of the Commit that has this digest.
+    pub fn commit_id(&self, digest: u64) -> TransactionId {
+        let has_digest = self.pessimistic.as_ref().is_none_or(|state| state.commit_takes_writes);
+        TransactionId { start_ts: self.id, writes_digest: if has_digest { digest } else { 0 } }
+    }
+
     /// True if the transaction has exceeded its timeout at this time of the oracle.
     pub fn is_expired(&self, now: Timestamp) -> bool {
         now.since(self.id) > self.timeout
@@ -160,6 +168,7 @@ fn signed(key: &hmac::Key, token: &Token) -> Bytes {
         calls: state.calls,
         keys: state.keys,
         write_bytes: state.write_bytes,
+        commit_takes_writes: state.commit_takes_writes,
         spans: spans.map(|Span { start, end }| TokenSpan { start, end }).collect(),
         owner: token.owner.clone(),
         reservation: reservation.map_or(0, |it| it.id.0),
@@ -182,6 +191,7 @@ fn verified(key: &hmac::Key, token: &[u8]) -> Option<Token> {
         calls: message.calls,
         keys: message.keys,
         write_bytes: message.write_bytes,
+        commit_takes_writes: message.commit_takes_writes,
         spans: CondensedSpans::new(spans),
     };
     Some(Token {
@@ -232,6 +242,7 @@ mod tests {
             calls: u32::MAX,
             keys: u32::MAX,
             write_bytes: 64 << 20,
+            commit_takes_writes: true,
             spans,
         };
         let token = Token { pessimistic: Some(state), ..token };

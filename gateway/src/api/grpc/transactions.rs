@@ -22,6 +22,7 @@ use rangedb_gateway_core::transaction::{
     commit_pessimistic, confirm_refusal, renew, resolve_failed_commit, roll_back,
     roll_back_pessimistic, write_runs,
 };
+use rangedb_proto::COMMIT_WRITES_METADATA;
 use rangedb_proto::internal::gateway::transactions_server::Transactions;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::v1::{
@@ -29,10 +30,11 @@ use rangedb_proto::v1::{
     BeginRequest, BeginResponse, CommitRequest, CommitResponse, RenewRequest, RenewResponse,
     RollbackRequest, RollbackResponse, TakeSnapshotRequest, TakeSnapshotResponse,
 };
-use rangedb_types::{Span, Timestamp, TransactionId};
+use rangedb_types::{FeatureLevel, Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 /// The default timeout of a transaction, and the maximum.
@@ -71,10 +73,13 @@ impl TransactionsService {
     async fn handle_begin(
         &self,
         request: Authorized<BeginRequest>,
+        commit_takes_writes: bool,
     ) -> Result<BeginResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let (caller, request) = request.into_parts();
-        let begun = self.issue_token(&caller, request, None, deadline).await?;
+        let state = PessimisticState { commit_takes_writes, ..PessimisticState::default() };
+        let pessimistic = request.pessimistic.then_some(state);
+        let begun = self.issue_token(&caller, request, pessimistic, None, deadline).await?;
         Ok(BeginResponse { token: begun.token, id: begun.id })
     }
 
@@ -86,13 +91,14 @@ impl TransactionsService {
         let (caller, request) = request.into_parts();
         let BeginAgainRequest { isolation, timeout_ms, .. } = request;
         let begin = BeginRequest { isolation, pessimistic: false, timeout_ms };
-        self.issue_token(&caller, begin, reservation_plan(&request, &caller), deadline).await
+        self.issue_token(&caller, begin, None, reservation_plan(&request, &caller), deadline).await
     }
 
     async fn issue_token(
         &self,
         caller: &Caller,
         request: BeginRequest,
+        pessimistic: Option<PessimisticState>,
         plan: Option<ReservationPlan>,
         deadline: Instant,
     ) -> Result<BeginAgainResponse, Failure> {
@@ -118,7 +124,7 @@ impl TransactionsService {
             default_isolation: known == v1::Isolation::Unspecified,
             timeout,
             owner: caller.owner(),
-            pessimistic: request.pessimistic.then(PessimisticState::default),
+            pessimistic,
             reservation: reserved.keep(),
         };
         let reserved = token.reservation.is_some();
@@ -219,9 +225,8 @@ impl TransactionsService {
         if let Some(state) = &token.pessimistic {
             let spans = state.spans.as_slice();
             spans.iter().try_for_each(|span| caller.check_open(&span.start, &span.end))?;
-            return self
-                .commit_pessimistic(token, writes, (reads, is_first), memory, deadline)
-                .await;
+            let input = CommitInput { writes, digest, reads, is_first };
+            return self.commit_pessimistic(token, input, memory, deadline).await;
         }
         if writes.is_empty() {
             // Without writes, a transaction is serializable at its snapshot.
@@ -308,30 +313,23 @@ impl TransactionsService {
     async fn commit_pessimistic(
         &self,
         token: Token,
-        writes: Vec<Write>,
-        reads: (Option<ReadSet>, bool),
+        input: CommitInput,
         memory: RequestMemory,
         deadline: Instant,
     ) -> Result<CommitResponse, Failure> {
-        if !writes.is_empty() {
-            let message = "a pessimistic transaction writes with Acquire, before its Commit";
-            return Err(Failure::invalid("writes", message));
-        }
         let now = self.estimated_now(deadline).await?;
         if token.is_expired(now) {
+            let id = token.commit_id(input.digest);
             return match token.pessimistic.map(|state| state.primary).filter(|key| !key.is_empty())
             {
-                Some(primary) => {
-                    let id = TransactionId::new(token.id);
-                    self.earlier_outcome(id, &primary, false, deadline).await
-                }
+                Some(primary) => self.earlier_outcome(id, &primary, false, deadline).await,
                 None => Err(Failure::Expired),
             };
         }
         let dispatcher = Arc::clone(&self.dispatcher);
         let committing = async move {
             let _until_committed = memory;
-            commit_pessimistic(&dispatcher, &token, now, reads, deadline).await
+            commit_pessimistic(&dispatcher, &token, now, input, deadline).await
         };
         let version = self.dispatcher.run_to_completion(committing).await?;
         Ok(CommitResponse { version: version.0 })
@@ -398,10 +396,6 @@ impl TransactionsService {
         let writes = writes.sorted_off_thread().await?;
         if writes.is_empty() {
             return Err(Failure::invalid("writes", "there is no key to acquire"));
-        }
-        if writes.iter().any(Write::is_increment) {
-            let message = "a pessimistic transaction cannot increment; lock and read the key, and put the sum";
-            return Err(Failure::invalid("writes.increment", message));
         }
         let keys: Vec<Bytes> = writes.iter().map(|write| write.key.clone()).collect();
         let now = self.estimated_now_unless_expired(&token, deadline).await?;
@@ -525,8 +519,15 @@ impl Transactions for TransactionsService {
         request: Request<BeginRequest>,
     ) -> Result<Response<BeginResponse>, Status> {
         let call = CallTimer::start(Method::Begin);
-        let result = authorized(request, |request| self.handle_begin(request)).await;
-        call.finish(result)
+        let takes_writes =
+            request.get_ref().pessimistic && self.dispatcher.levels.is_active(FeatureLevel::FIFTH);
+        let result = authorized(request, |request| self.handle_begin(request, takes_writes)).await;
+        let mut response = call.finish(result)?;
+        if takes_writes {
+            let value = MetadataValue::from_static("true");
+            response.metadata_mut().insert(COMMIT_WRITES_METADATA, value);
+        }
+        Ok(response)
     }
 
     async fn begin_again(

@@ -1,7 +1,8 @@
 //! Pessimistic intents: the locks that a pessimistic transaction acquires while it runs.
 
-use super::key_status::load_key_history;
+use super::key_status::{load_intent, load_key_history};
 use super::prewrite::{check_writable, value_mutations};
+use super::resolve::remove_intent;
 use super::{ActionError, Result, Transaction, WriteOp};
 use crate::key::{encode_key, versioned_key};
 use crate::read::get_committed;
@@ -9,13 +10,16 @@ use crate::record::{LockKind, LockRecord, encode_value};
 use crate::{Mutation, TombstoneSet, Value};
 use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
-use rangedb_types::Timestamp;
+use rangedb_types::{Timestamp, TransactionId, planted};
+
+/// The sequence number of an intent whose content came with the Commit.
+pub(super) const COMMIT_SEQUENCE: u32 = u32::MAX;
 
 /// A key that the transaction holds as soon as the mutations of [`Self::into_intent`] are applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcquiredLock {
     key: Bytes,
-    /// `None`: the existing intent stays as it is.
+    /// `None`: the existing intent keeps its content.
     write_op: Option<WriteOp>,
     own: Option<LockRecord>,
     /// The newest committed value. It does not change until the transaction ends.
@@ -35,7 +39,7 @@ pub fn acquire(
 ) -> Result<AcquiredLock> {
     let own = check_writable(load_key_history(snapshot, tombstones, &key, txn.id)?, txn, &key)?;
     let write_op = match &own {
-        Some(own) if own.sequence > txn.sequence => None,
+        Some(own) if own.sequence > txn.sequence && own.sequence != COMMIT_SEQUENCE => None,
         Some(own) if !own.pessimistic => {
             return Err(ActionError::OutOfSequence { key: key.to_vec() });
         }
@@ -55,7 +59,7 @@ pub fn acquire(
 }
 
 /// True if an intent has the content that `write_op` gives it.
-fn has_content(
+pub(super) fn has_content(
     snapshot: &dyn Snapshot,
     key: &[u8],
     own: &LockRecord,
@@ -79,8 +83,28 @@ fn has_content(
     })
 }
 
+/// Removes a pessimistic intent that was placed at `version`, so that the transaction can lock the key again later.
+///
+/// A copy of the call may have reported the lock to the client since. That has raised its `min_commit_ts`, and it stays.
+pub fn unlock(
+    snapshot: &dyn Snapshot,
+    id: TransactionId,
+    key: &[u8],
+    version: Timestamp,
+) -> Result<Vec<Mutation>> {
+    let own = load_intent(snapshot, key)?.filter(|lock| lock.id().matches(id) && lock.pessimistic);
+    let placed =
+        own.filter(|lock| lock.min_commit_ts == version || planted!("late-unlock-removes-lock"));
+    Ok(placed.map(|lock| remove_intent(key, &lock)).unwrap_or_default())
+}
+
 impl AcquiredLock {
-    /// The key, unless its intent stays as it is.
+    /// True if the key has no intent of the transaction yet.
+    pub const fn is_new(&self) -> bool {
+        self.own.is_none()
+    }
+
+    /// The key, unless its intent keeps its content.
     pub fn changed_key(&self) -> Option<&[u8]> {
         self.write_op.as_ref().map(|_| &self.key[..])
     }
@@ -88,7 +112,15 @@ impl AcquiredLock {
     /// The mutations that write the pessimistic intent; none if it does not change.
     pub fn into_intent(self, txn: &Transaction, min_commit_ts: Timestamp) -> Vec<Mutation> {
         let Self { key, write_op, own, .. } = self;
-        let Some(write_op) = write_op else { return Vec::new() };
+        let Some(write_op) = write_op else {
+            // A repetition renews the intent, and protects it from an `unlock` by another copy of the call.
+            let repeated =
+                own.filter(|own| own.sequence == txn.sequence && own.min_commit_ts < min_commit_ts);
+            let Some(own) = repeated else { return Vec::new() };
+            let lifetime_ms = own.lifetime_ms.max(txn.lifetime_ms);
+            let lock = LockRecord { min_commit_ts, lifetime_ms, ..own };
+            return vec![Mutation::put(Family::Lock, encode_key(&key), lock.encode())];
+        };
         let mut mutations = value_mutations(&key, txn.id.start_ts, &write_op, own.as_ref());
         let mut lock = txn.lock(&write_op, min_commit_ts, true, None);
         if let Some(own) = own {

@@ -9,6 +9,7 @@
 
 mod acquire;
 mod check_reads;
+mod commit_locks;
 mod delete_span;
 mod increment;
 mod key_status;
@@ -18,14 +19,13 @@ mod run;
 mod status;
 mod two_way;
 
-pub use acquire::{AcquiredLock, acquire};
+pub use acquire::{AcquiredLock, acquire, unlock};
 pub use check_reads::{CheckedReads, check_reads};
+pub use commit_locks::{PreparedLocks, prepare_locks};
 pub use delete_span::{SpanDeletion, prepare_deletion};
 pub use increment::Increment;
 pub use key_status::load_intent;
-pub use prewrite::{
-    PreparedWrite, WriteOp, commit_intent, prepare_checked_write, prepare_write, prewrite_lock,
-};
+pub use prewrite::{PreparedWrite, WriteOp, commit_intent, prepare_checked_write, prepare_write};
 pub use resolve::{
     IntentPage, commit, intents_below, mark_cached, mark_resolved, resolve, resolve_keys,
     roll_back, scan_intents, transaction_intents,
@@ -84,6 +84,9 @@ pub enum ActionError {
     /// Another attempt of the same transaction, with different writes, was committed or is being committed.
     #[error("another Commit of this transaction has different writes; begin a new transaction")]
     WritesMismatch { key: Vec<u8> },
+    /// The Commit of a pessimistic transaction writes a key that has no record of the transaction.
+    #[error("the Commit of a pessimistic transaction may only write keys that it has locked")]
+    NotLocked { key: Vec<u8> },
     /// The intent on the key names another key as the primary.
     #[error("the key is not the transaction's primary")]
     NotPrimary { key: Vec<u8> },

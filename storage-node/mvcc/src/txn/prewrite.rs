@@ -110,8 +110,8 @@ pub struct PreparedWrite {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Content {
     New(WriteOp),
-    /// The content of the existing intent.
-    Existing,
+    /// The content of the existing intent, after these changes of its long value.
+    Existing(Vec<Mutation>),
 }
 
 /// Checks whether a transaction may write a key. A write of a two-way link that loses becomes a check. Fails with
@@ -136,7 +136,7 @@ pub fn prepare_write(
     let own = check_writable(history, txn, &key)?;
     let content = match (&own, origin.zip(txn.two_way())) {
         // An earlier call has prewritten the key.
-        (Some(lock), _) if !lock.pessimistic => Content::Existing,
+        (Some(lock), _) if !lock.pessimistic => Content::Existing(Vec::new()),
         (_, Some((origin, rule)))
             if !beats_local(snapshot, tombstones, &key, origin.version, rule)? =>
         {
@@ -172,11 +172,12 @@ pub const fn prepare_checked_write(key: Bytes, write_op: WriteOp) -> PreparedWri
     }
 }
 
-/// Prepares to prewrite a pessimistic intent of the transaction with the content that it has.
-pub fn prewrite_lock(key: Bytes, own: LockRecord) -> PreparedWrite {
+/// Prepares to prewrite a pessimistic intent of the transaction with the content of `own`. `values` change the data
+/// family to match it.
+pub(super) fn prewrite_lock(key: Bytes, own: LockRecord, values: Vec<Mutation>) -> PreparedWrite {
     PreparedWrite {
         key,
-        content: Content::Existing,
+        content: Content::Existing(values),
         own: Some(own),
         snapshot_expiry: None,
         addition: None,
@@ -231,7 +232,9 @@ impl PreparedWrite {
     pub fn is_check(&self) -> bool {
         match &self.content {
             Content::New(write_op) => write_op.kind() == LockKind::Check,
-            Content::Existing => self.own.as_ref().is_some_and(|own| own.kind == LockKind::Check),
+            Content::Existing(_) => {
+                self.own.as_ref().is_some_and(|own| own.kind == LockKind::Check)
+            }
         }
     }
 
@@ -275,7 +278,7 @@ impl PreparedWrite {
     pub fn byte_size(&self) -> usize {
         let value = match &self.content {
             Content::New(write_op) => write_op.value().map_or(0, Bytes::len),
-            Content::Existing => 0,
+            Content::Existing(_) => 0,
         };
         self.key.len() + value
     }
@@ -290,11 +293,11 @@ impl PreparedWrite {
     ) -> Vec<Mutation> {
         let encoded = encode_key(&self.key);
         let (lock, values) = match (self.content, self.own) {
-            (Content::Existing, Some(own)) if !own.pessimistic => return Vec::new(),
-            (Content::Existing, own) => {
+            (Content::Existing(_), Some(own)) if !own.pessimistic => return Vec::new(),
+            (Content::Existing(values), own) => {
                 let own = own.expect("existing content has an intent");
                 let min_commit_ts = min_commit_ts.max(own.min_commit_ts);
-                (LockRecord { pessimistic: false, min_commit_ts, secondaries, ..own }, Vec::new())
+                (LockRecord { pessimistic: false, min_commit_ts, secondaries, ..own }, values)
             }
             (Content::New(write_op), own) => {
                 let values = value_mutations(&self.key, txn.id.start_ts, &write_op, own.as_ref());
@@ -313,9 +316,9 @@ impl PreparedWrite {
     /// The mutations that commit the key at `commit_ts`. They remove the transaction's intent, if there is one.
     pub fn into_version(self, txn: &Transaction, commit_ts: Timestamp) -> Vec<Mutation> {
         match (self.content, self.own) {
-            (Content::Existing, own) => {
+            (Content::Existing(values), own) => {
                 let own = own.expect("existing content has an intent");
-                commit_intent(&self.key, &own, commit_ts, None)
+                values.into_iter().chain(commit_intent(&self.key, &own, commit_ts, None)).collect()
             }
             (Content::New(write_op), own) => {
                 let mut mutations =

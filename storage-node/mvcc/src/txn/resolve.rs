@@ -157,7 +157,7 @@ pub(super) fn roll_back_intent(key: &[u8], lock: &LockRecord) -> Vec<Mutation> {
     mutations
 }
 
-fn remove_intent(key: &[u8], lock: &LockRecord) -> Vec<Mutation> {
+pub(super) fn remove_intent(key: &[u8], lock: &LockRecord) -> Vec<Mutation> {
     let mut mutations = vec![Mutation::remove(Family::Lock, encode_key(key))];
     if has_long_value(lock) {
         mutations.push(Mutation::remove(Family::Data, versioned_key(key, lock.start_ts)));

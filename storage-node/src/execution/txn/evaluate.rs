@@ -6,15 +6,15 @@ use super::step::{ReadSet, StepResult, TransactionStep};
 use crate::execution::error::RequestError;
 use crate::execution::read::RangeSnapshot;
 use bytes::Bytes;
-use rangedb_engine::Snapshot;
 use rangedb_mvcc::expiry::ExpiredVersion;
 use rangedb_mvcc::txn::{
     AcquiredLock, ActionError, CheckedReads, PreparedWrite, PrimaryStatus, SpanDeletion,
     Transaction, WriteOp, acquire, check_primary, check_reads, check_secondaries, commit,
-    load_intent, mark_resolved, prepare_checked_write, prepare_deletion, prepare_write,
-    prewrite_lock, renew, resolve, resolve_keys, roll_back, transaction_intents, untouched_keys,
+    load_intent, mark_resolved, prepare_checked_write, prepare_deletion, prepare_locks,
+    prepare_write, renew, resolve, resolve_keys, roll_back, unlock, untouched_keys,
 };
 use rangedb_mvcc::{Mutation, ReadContext, Value, check_no_intents, expire};
+use rangedb_types::limits::PAGE_BYTES_MAX;
 use rangedb_types::{Span, Timestamp, TransactionId};
 
 /// Maximum number of intents that one `PrewriteSpan` or `CommitSpan` step handles.
@@ -251,9 +251,21 @@ impl TransactionStep {
                 }
                 Ok(Evaluation::Locks(locks))
             }
-            Self::PrewriteSpan { transaction, span } => own_intents(snapshot, transaction, span),
-            Self::CommitSpan { transaction, span, reads } => {
-                let evaluation = own_intents(snapshot, transaction, span)?;
+            Self::TryAcquire { transaction, writes, has_waiters } => {
+                free_locks(view, transaction, writes, has_waiters).map(Evaluation::Locks)
+            }
+            Self::Unlock { id, locks } => {
+                let mut mutations = Vec::new();
+                for (key, version) in locks {
+                    mutations.extend(unlock(snapshot, *id, key, *version)?);
+                }
+                ready(mutations, Timestamp::ZERO, StepResult::Done)
+            }
+            Self::PrewriteSpan { transaction, span, writes } => {
+                own_intents(view, transaction, span, writes)
+            }
+            Self::CommitSpan { transaction, span, writes, reads } => {
+                let evaluation = own_intents(view, transaction, span, writes)?;
                 let Evaluation::Writes { writes, resume: None, .. } = evaluation else {
                     return Err(RequestError::TooManyKeys);
                 };
@@ -303,7 +315,11 @@ impl TransactionStep {
             (step, Evaluation::Writes { writes, resume, .. }) => {
                 step.timestamp_writes(writes, resume, version)
             }
-            (Self::Acquire { transaction, .. }, Evaluation::Locks(locks)) => {
+            (
+                Self::Acquire { transaction, .. } | Self::TryAcquire { transaction, .. },
+                Evaluation::Locks(locks),
+            ) => {
+                let placed = locks.iter().map(AcquiredLock::is_new).collect();
                 let is_alive = |value: &Value| value.expiry.is_none_or(|expiry| expiry > version);
                 let values = locks.iter().map(|lock| lock.value.clone().filter(is_alive)).collect();
                 let age_ms =
@@ -312,7 +328,7 @@ impl TransactionStep {
                 let transaction = Transaction { lifetime_ms, ..transaction.clone() };
                 let mutations =
                     locks.into_iter().flat_map(|lock| lock.into_intent(&transaction, version));
-                (mutations.collect(), StepResult::Acquired { values, version })
+                (mutations.collect(), StepResult::Acquired { values, placed, version })
             }
             (Self::DeleteSpan { transaction, .. }, Evaluation::Deletion(deletion)) => {
                 let (mutations, min_commit_ts) = deletion.into_intent(transaction, version);
@@ -374,15 +390,49 @@ impl TransactionStep {
     }
 }
 
-/// One page of the transaction's own intents in a span, to be prewritten or committed.
+/// The locks of the first `writes` that need no wait, up to a page of values.
+fn free_locks(
+    view: &RangeSnapshot,
+    transaction: &Transaction,
+    writes: &[(Bytes, WriteOp)],
+    has_waiters: &[bool],
+) -> Result<Vec<AcquiredLock>, RequestError> {
+    let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
+    let (mut locks, mut bytes) = (Vec::new(), 0);
+    for (at, (key, write_op)) in writes.iter().enumerate() {
+        let lock = match acquire(snapshot, tombstones, transaction, key.clone(), write_op.clone()) {
+            Err(ActionError::KeyLocked { .. }) => break,
+            lock => lock?,
+        };
+        if bytes > PAGE_BYTES_MAX || (lock.is_new() && has_waiters.get(at) == Some(&true)) {
+            break;
+        }
+        bytes += lock.value.as_ref().map_or(0, |it| it.bytes.len());
+        locks.push(lock);
+    }
+    if transaction.id.start_ts <= safe_point_of(view, writes) {
+        return Err(RequestError::TransactionTooOld);
+    }
+    Ok(locks)
+}
+
+/// One page of the transaction's own intents in a span, to be prewritten or committed with `writes`.
 fn own_intents(
-    snapshot: &dyn Snapshot,
+    view: &RangeSnapshot,
     transaction: &Transaction,
     span: &Span,
+    writes: &[(Bytes, WriteOp)],
 ) -> Result<Evaluation, RequestError> {
-    let page = transaction_intents(snapshot, transaction.id, span, PREWRITE_PAGE)?;
-    let writes = page.intents.into_iter().map(|(key, lock)| prewrite_lock(Bytes::from(key), lock));
-    let (writes, resume) = (writes.collect(), page.resume.map(Bytes::from));
+    let page = match prepare_locks(&*view.snapshot, transaction, span, writes, PREWRITE_PAGE) {
+        // The record that replaced the lock may have been collected.
+        Err(ActionError::NotLocked { .. })
+            if transaction.id.start_ts <= safe_point_of(view, writes) =>
+        {
+            return Err(RequestError::TransactionTooOld);
+        }
+        page => page?,
+    };
+    let (writes, resume) = (page.writes, page.resume.map(Bytes::from));
     Ok(Evaluation::Writes { writes, reads: CheckedReads::default(), resume })
 }
 

@@ -130,6 +130,10 @@ impl TransactionExecutor {
         if step.has_increments() && !target.is_level_active(FeatureLevel::FOURTH) {
             return Err(RequestError::IncrementRefused(IncrementRefusal::LevelInactive));
         }
+        if let TransactionStep::TryAcquire { writes, has_waiters, .. } = &mut step {
+            let first = |key| target.state().waiters.first(WaitKind::Lock, slice::from_ref(key));
+            *has_waiters = writes.iter().map(|(key, _)| first(key).is_some()).collect();
+        }
         // Rare paths are boxed, because every step would otherwise move a future as large as the largest path.
         if let TransactionStep::Resolutions(steps) = step {
             return Box::pin(execute_resolutions(&self.reader, target, steps, deadline)).await;

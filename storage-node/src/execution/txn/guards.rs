@@ -47,7 +47,8 @@ impl TransactionStep {
                 RequestError::WriteConflict { .. },
                 Self::Prewrite { writes, .. }
                 | Self::OnePhaseCommit { writes, .. }
-                | Self::Acquire { writes, .. },
+                | Self::Acquire { writes, .. }
+                | Self::TryAcquire { writes, .. },
             ) => writes
                 .iter()
                 .filter(|(_, write_op)| *write_op != WriteOp::Check)

@@ -101,16 +101,30 @@ pub enum TransactionStep {
         transaction: Transaction,
         writes: Vec<(Bytes, WriteOp)>,
     },
-    /// Turns a page of pessimistic intents into prewritten ones.
+    /// Like `Acquire`, for the keys before the first one for which it would have to wait.
+    TryAcquire {
+        transaction: Transaction,
+        writes: Vec<(Bytes, WriteOp)>,
+        /// For each write: transactions wait for its key. The executor fills it in.
+        has_waiters: Vec<bool>,
+    },
+    /// Removes the pessimistic intents that were placed at these versions.
+    Unlock {
+        id: TransactionId,
+        locks: Vec<(Bytes, Timestamp)>,
+    },
+    /// Turns a page of pessimistic intents into prewritten ones. `writes` replace their content.
     PrewriteSpan {
         transaction: Transaction,
         span: Span,
+        writes: Vec<(Bytes, WriteOp)>,
     },
     /// Commits the pessimistic intents of a span, if there are few enough. For transactions whose keys all lie in one
     /// range. `reads` as in `OnePhaseCommit`.
     CommitSpan {
         transaction: Transaction,
         span: Span,
+        writes: Vec<(Bytes, WriteOp)>,
         reads: ReadSet,
     },
     /// Places an intent that deletes a span.
@@ -159,6 +173,8 @@ pub enum StepResult {
     /// The latest committed values, and a timestamp at which they are the latest.
     Acquired {
         values: Vec<Option<Value>>,
+        /// For each key: its intent is new.
+        placed: Vec<bool>,
         version: Timestamp,
     },
     Committed(Timestamp),
@@ -188,7 +204,10 @@ impl TransactionStep {
         match self {
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
-            | Self::Acquire { writes, .. } => writes
+            | Self::Acquire { writes, .. }
+            | Self::TryAcquire { writes, .. }
+            | Self::PrewriteSpan { writes, .. }
+            | Self::CommitSpan { writes, .. } => writes
                 .iter()
                 .any(|(_, write_op)| write_op.value().is_some() || write_op.is_increment()),
             _ => false,
@@ -262,7 +281,8 @@ impl TransactionStep {
             }
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
-            | Self::Acquire { writes, .. } => keys(writes),
+            | Self::Acquire { writes, .. }
+            | Self::TryAcquire { writes, .. } => keys(writes),
             Self::PrewriteSpan { span, .. } | Self::CommitSpan { span, .. } => {
                 Scope::Span(span.clone())
             }
@@ -278,7 +298,7 @@ impl TransactionStep {
             // Each of the inner steps takes its own latch.
             Self::Resolutions(_) => return None,
             Self::Resolve { span, .. } | Self::DeleteSpan { span, .. } => Scope::Span(span.clone()),
-            Self::RemoveValues { values } => {
+            Self::RemoveValues { values } | Self::Unlock { locks: values, .. } => {
                 Scope::keys(values.iter().map(|(key, _)| key.clone()).collect())
             }
             Self::CheckReads { .. } | Self::CheckIntents { .. } => return None,
@@ -293,7 +313,9 @@ impl TransactionStep {
             | Self::CommitSpan { span, .. }
             | Self::CheckIntents { span, .. }
             | Self::DeleteSpan { span, .. } => span.clone(),
-            Self::RemoveValues { values } => span_of_keys(values.iter().map(|(key, _)| key)),
+            Self::RemoveValues { values } | Self::Unlock { locks: values, .. } => {
+                span_of_keys(values.iter().map(|(key, _)| key))
+            }
             Self::CheckStatus { query, .. } => Span::of_key(&query.primary),
             Self::Resolutions(steps) => {
                 steps.iter().map(Self::span).reduce(Span::hull).expect("there is a step")
@@ -302,7 +324,8 @@ impl TransactionStep {
             Self::MarkResolved { primaries } => span_of_keys(primaries.iter().map(|(key, ..)| key)),
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
-            | Self::Acquire { writes, .. } => span_of_keys(writes.iter().map(|(key, _)| key)),
+            | Self::Acquire { writes, .. }
+            | Self::TryAcquire { writes, .. } => span_of_keys(writes.iter().map(|(key, _)| key)),
             Self::Commit { keys, .. }
             | Self::Rollback { keys, .. }
             | Self::ResolveKeys { keys, .. }
@@ -338,7 +361,10 @@ impl TransactionStep {
         match self {
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
-            | Self::Acquire { writes, .. } => writes
+            | Self::Acquire { writes, .. }
+            | Self::TryAcquire { writes, .. }
+            | Self::PrewriteSpan { writes, .. }
+            | Self::CommitSpan { writes, .. } => writes
                 .iter()
                 .map(|(key, write_op)| key.len() + write_op.value().map_or(0, Bytes::len))
                 .sum(),

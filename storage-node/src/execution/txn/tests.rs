@@ -264,7 +264,11 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
     let query = PrimaryStatusQuery { id, primary, now, push_above, rollback_if_absent: false };
     let actions = [
         // The replaced leader would find no pessimistic intents, and report that all are prewritten.
-        TransactionStep::PrewriteSpan { transaction: transaction.clone(), span: span.clone() },
+        TransactionStep::PrewriteSpan {
+            transaction: transaction.clone(),
+            span: span.clone(),
+            writes: Vec::new(),
+        },
         // The replaced leader would find an intent that the new leader may have rolled back.
         TransactionStep::Prewrite {
             transaction: transaction.clone(),
@@ -276,6 +280,7 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
         TransactionStep::CommitSpan {
             transaction,
             span: Span::of_key(b"x"),
+            writes: Vec::new(),
             reads: ReadSet::default(),
         },
         TransactionStep::Resolve { id, span, commit_ts: Some(commit_ts) },

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 /// Each point, with the number of passes in which it fires once if it is on. Rare steps have small numbers.
-pub const POINTS: [(&str, u64); 23] = [
+pub const POINTS: [(&str, u64); 24] = [
     ("between commit and apply", 40),
     ("between apply and publish", 40),
     ("between sending entries and writing them", 60),
@@ -28,6 +28,7 @@ pub const POINTS: [(&str, u64); 23] = [
     ("a chained put is refused", 8),
     ("before a step is proposed", 20),
     ("a step is refused for overload", 20),
+    ("before later keys are unlocked", 2),
     ("a resolution is skipped", 4),
     ("before the primary is committed", 5),
     ("before a forwarded call is answered", 10),

@@ -12,6 +12,7 @@ pub mod links;
 mod lost_answers;
 mod oracle_lease;
 mod overload;
+mod pessimistic;
 mod regions;
 mod setup;
 mod time;
@@ -50,6 +51,7 @@ pub enum Scenario {
     Idle,
     StaleReads,
     Holders,
+    Pessimistic,
     Unresolved,
     LostAnswers,
     Forwarding,
@@ -113,6 +115,7 @@ impl Scenario {
                 | Self::Contention
                 | Self::FarContention
                 | Self::Idle
+                | Self::Pessimistic
                 | Self::Holders
                 | Self::LockWaiters
         );
@@ -134,6 +137,7 @@ impl Scenario {
             Self::Idle => idle::count_messages().await,
             Self::StaleReads => idle::read_from_followers().await,
             Self::Holders => holders::run().await,
+            Self::Pessimistic => pessimistic::run().await,
             Self::Unresolved => unresolved::run().await,
             Self::LostAnswers => lost_answers::run().await,
             Self::Forwarding => distance::forwarding::run().await,

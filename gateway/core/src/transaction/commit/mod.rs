@@ -150,7 +150,7 @@ struct SpanDeletion {
 
 /// The arguments of a Commit.
 pub struct CommitInput {
-    /// The writes, sorted by key, without duplicates, and not empty.
+    /// The writes, sorted by key, without duplicates. Only a pessimistic transaction may have none.
     pub writes: Vec<Write>,
     /// Digest of the writes: see [`TransactionId`].
     pub digest: u64,

@@ -8,7 +8,7 @@ use crate::dispatch::Resolution;
 use crate::errors::Failure;
 use crate::transaction::range_batches::{Keyed, first_batch, for_each_batch_paced, small_batches};
 use crate::transaction::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use crate::transaction::steps::{commit_primary_with, mark_in_background, resolve, resolve_span};
+use crate::transaction::steps::{commit_primary_with, mark_in_background, resolve, resolve_spans};
 use crate::transaction::write::Write;
 use bytes::Bytes;
 use futures::future::join_all;
@@ -128,9 +128,9 @@ impl Committer {
         };
         let done =
             for_each_batch_paced(dispatcher, &others, left, is_paced, self.deadline, &step).await;
-        let deleted = self.deletion.as_ref().map(|it| it.spans.clone()).unwrap_or_default();
-        for span in deleted {
-            Box::pin(resolve_span(&self.dispatcher, self.id, span, version, self.deadline)).await?;
+        if let Some(deletion) = &self.deletion {
+            Box::pin(resolve_spans(dispatcher, self.id, &deletion.spans, version, self.deadline))
+                .await?;
         }
         done.failure.map_or(Ok(()), Err)
     }

@@ -1,6 +1,6 @@
 //! Checks the answers that clients received against the contents of the store.
 
-use super::client::{CommitMode, Event, Keys, Script, SeenValue};
+use super::client::{CommitMode, Event, Keys, OTHER_VALUE, Script, SeenValue};
 use super::store::Version;
 use crate::errors::Failure;
 use crate::transaction::Isolation;
@@ -250,6 +250,12 @@ impl Checker<'_> {
             | Event::RolledBack(Err(Failure::AlreadyCommitted { version })) => {
                 ensure(shared().is_some_and(|found| found.at == *version), || {
                     format!("client {number} received {event:?}, but the store has {:?}", shared())
+                })
+            }
+            Event::CommittedOther(version) => {
+                let found = self.committed(OTHER_VALUE, &self.scripts[number].writes())?;
+                ensure(found.is_some_and(|found| found.at == *version), || {
+                    format!("client {number} received {event:?}, but the store has {found:?}")
                 })
             }
             Event::Committed(_)

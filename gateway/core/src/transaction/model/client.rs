@@ -19,6 +19,8 @@ use tokio::time::Instant;
 
 pub(super) type Keys = &'static [&'static str];
 
+pub(super) const OTHER_VALUE: &str = "of the other Commit";
+
 /// How a transaction is committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CommitMode {
@@ -47,6 +49,8 @@ pub(super) enum Ending {
     Commit,
     /// Two gateways receive the same Commit concurrently, the second one as a retry.
     CommitTwice,
+    /// Two gateways receive Commits of a pessimistic transaction. The second one writes [`OTHER_VALUE`].
+    CommitTwoSets,
     /// One gateway receives a Commit, another one a Rollback.
     CommitAndRollBack,
 }
@@ -138,6 +142,8 @@ pub(super) enum Event {
     },
     /// The answer to a Commit.
     Committed(Result<Timestamp, Failure>),
+    /// The Commit of [`OTHER_VALUE`] has succeeded.
+    CommittedOther(Timestamp),
     /// The answer to a rollback of the shared transaction.
     RolledBack(Result<(), Failure>),
     /// The answer to a rollback of the client's own transaction.
@@ -291,6 +297,7 @@ impl Client {
             Ending::CommitTwice => {
                 self.commit_twice(commit(here, true), commit(other, false)).await
             }
+            Ending::CommitTwoSets => unreachable!("optimistic scripts use `CommitShared`"),
             Ending::CommitAndRollBack => {
                 self.commit_and_roll_back(commit(here, true), roll_back(other)).await
             }

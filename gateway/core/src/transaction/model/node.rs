@@ -58,6 +58,8 @@ pub(super) enum InjectedBug {
     PrewriteIgnoresAlignment,
     /// Only the first of the steps that a resolver sends together is executed, and none is reported as skipped.
     LaterResolutionsLost,
+    /// The primary of a pessimistic transaction does not get the digest of its Commit.
+    LocksIgnoreDigest,
 }
 
 /// An answer, and the changes that it requires.
@@ -155,6 +157,10 @@ impl Node<'_> {
             }
             (InjectedBug::CommitIgnoresSecondaries, Some(Kind::Commit(commit))) => {
                 commit.secondaries.clear();
+            }
+            (InjectedBug::LocksIgnoreDigest, Some(Kind::CommitSpan(own))) => {
+                let id = own.transaction.iter_mut().flat_map(|it| &mut it.id);
+                id.for_each(|id| id.writes_digest = 0);
             }
             (InjectedBug::IntentSpanLost, Some(Kind::Commit(commit))) => {
                 commit.intent_spans.pop();
@@ -303,6 +309,8 @@ pub(super) fn describe(request: &DataRequest) -> String {
                 });
                 format!("[{}]", steps.collect::<Vec<_>>().join(", "))
             }
+            Some(Kind::TryAcquire(it)) => format!("try_acquire {}", writes(&it.writes)),
+            Some(Kind::Unlock(it)) => format!("unlock {}", text(&it.locks[0].key)),
             Some(Kind::PrewriteSpan(it)) => format!("prewrite_span {}", text(&it.start)),
             Some(Kind::CommitSpan(it)) => format!("commit_span {}", text(&it.start)),
             Some(Kind::DeleteSpan(it)) => format!("delete_span {}", text(&it.start)),

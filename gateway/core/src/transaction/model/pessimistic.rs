@@ -2,11 +2,12 @@
 //!
 //! Invariant: each call has the token that the previous one returned.
 
-use super::client::{Client, CommitMode, Ending, Event, Keys, keys, puts};
+use super::client::{Client, CommitMode, Ending, Event, Keys, OTHER_VALUE, keys, puts};
 use crate::dispatch::{Dispatcher, ReadOptions};
 use crate::errors::Failure;
 use crate::transaction::{
-    PessimisticState, ReadSet, Token, acquire, commit_pessimistic, renew, roll_back_pessimistic,
+    CommitInput, PessimisticState, ReadSet, Token, Write, WriteOp, acquire, commit_pessimistic,
+    digest, renew, roll_back_pessimistic,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,10 @@ use tokio::time::Instant;
 pub(super) enum PessimisticCall {
     /// Locks keys, reads them, and sets the values to write.
     Acquire(Keys),
+    /// Locks keys and reads them. The Commit carries their values.
+    Lock(Keys),
+    /// As `Lock`, and a copy of the call runs at the other gateway for as long as it takes. Only as the first call.
+    LockWithCopy(Keys),
     /// Reads keys at the transaction's snapshot without locking them.
     Read(Keys),
     Renew,
@@ -25,7 +30,7 @@ pub(super) enum PessimisticCall {
 impl PessimisticCall {
     pub(super) const fn writes(self) -> Keys {
         match self {
-            Self::Acquire(names) => names,
+            Self::Acquire(names) | Self::Lock(names) | Self::LockWithCopy(names) => names,
             Self::Read(_) | Self::Renew => &[],
         }
     }
@@ -33,9 +38,19 @@ impl PessimisticCall {
     pub(super) const fn reads(self) -> Keys {
         match self {
             Self::Read(names) => names,
-            Self::Acquire(_) | Self::Renew => &[],
+            Self::Acquire(_) | Self::Lock(_) | Self::LockWithCopy(_) | Self::Renew => &[],
         }
     }
+}
+
+fn checks(names: Keys) -> Vec<Write> {
+    keys(names).into_iter().map(|key| Write { key, write_op: WriteOp::Check, ttl_ms: 0 }).collect()
+}
+
+/// The writes that the Commit carries.
+fn unsent(calls: &[PessimisticCall], value: &str) -> Vec<Write> {
+    let locks = calls.iter().filter(|call| !matches!(call, PessimisticCall::Acquire(_)));
+    locks.flat_map(|call| puts(call.writes(), value)).collect()
 }
 
 impl Client {
@@ -47,8 +62,10 @@ impl Client {
         deadline: Instant,
     ) {
         let Some(id) = self.begin(deadline).await else { return };
-        let (timeout, state) = (Duration::from_secs(60), Some(PessimisticState::default()));
-        let mut token = Token {
+        let commit_takes_writes = !unsent(calls, value).is_empty();
+        let state = Some(PessimisticState { commit_takes_writes, ..PessimisticState::default() });
+        let timeout = Duration::from_secs(60);
+        let token = Token {
             id,
             isolation: how.isolation(),
             default_isolation: false,
@@ -57,6 +74,23 @@ impl Client {
             reservation: None,
             pessimistic: state,
         };
+        let copy = async {
+            if let [PessimisticCall::LockWithCopy(names), ..] = calls {
+                let writes = (checks(names), true);
+                let _unread = acquire(&self.other_dispatcher, &token, id, writes, deadline).await;
+            }
+        };
+        futures::join!(self.make_calls(token.clone(), calls, value, (how, end), deadline), copy);
+    }
+
+    async fn make_calls(
+        &self,
+        mut token: Token,
+        calls: &[PessimisticCall],
+        value: &str,
+        (how, end): (CommitMode, Ending),
+        deadline: Instant,
+    ) {
         for call in calls {
             if let Err(failure) = self.call(*call, value, &mut token, deadline).await {
                 self.record(Event::ReadFailed(failure));
@@ -70,25 +104,43 @@ impl Client {
         let read: Vec<_> = calls.iter().flat_map(|call| keys(call.reads())).collect();
         let reads =
             (how == CommitMode::Serializable).then(|| ReadSet { keys: read, spans: Vec::new() });
-        self.end_pessimistic(&token, reads, end, deadline).await;
+        let sets = [unsent(calls, value), unsent(calls, OTHER_VALUE)];
+        self.end_pessimistic(&token, sets, reads, end, deadline).await;
     }
 
     async fn end_pessimistic(
         &self,
         token: &Token,
+        [writes, other_writes]: [Vec<Write>; 2],
         reads: Option<ReadSet>,
         end: Ending,
         deadline: Instant,
     ) {
         let Ok(now) = self.estimated_now(deadline).await else { return };
+        let input = |writes: Vec<Write>, is_first| {
+            let digest = digest(&writes, reads.as_ref());
+            CommitInput { writes, digest, reads: reads.clone(), is_first }
+        };
         let commit = async |dispatcher: &Arc<Dispatcher>, is_first| {
-            commit_pessimistic(dispatcher, token, now, (reads.clone(), is_first), deadline).await
+            commit_pessimistic(dispatcher, token, now, input(writes.clone(), is_first), deadline)
+                .await
         };
         let (here, other) = (&self.dispatcher, &self.other_dispatcher);
         match end {
             Ending::Commit => self.record(Event::Committed(commit(other, true).await)),
             Ending::CommitTwice => {
                 self.commit_twice(commit(other, true), commit(here, false)).await
+            }
+            Ending::CommitTwoSets => {
+                let first = async { self.record(Event::Committed(commit(other, false).await)) };
+                let second =
+                    commit_pessimistic(here, token, now, input(other_writes, false), deadline);
+                let second = async {
+                    if let Ok(version) = second.await {
+                        self.record(Event::CommittedOther(version));
+                    }
+                };
+                futures::join!(first, second);
             }
             Ending::CommitAndRollBack => {
                 self.commit_and_roll_back(
@@ -108,9 +160,12 @@ impl Client {
         deadline: Instant,
     ) -> Result<(), Failure> {
         match call {
-            PessimisticCall::Acquire(names) => {
+            PessimisticCall::Acquire(names)
+            | PessimisticCall::Lock(names)
+            | PessimisticCall::LockWithCopy(names) => {
                 let now = self.estimated_now(deadline).await?;
-                let writes = (puts(names, value), true);
+                let is_put = matches!(call, PessimisticCall::Acquire(_));
+                let writes = (if is_put { puts(names, value) } else { checks(names) }, true);
                 let (values, next) =
                     acquire(&self.dispatcher, token, now, writes, deadline).await?;
                 *token = next;

@@ -87,9 +87,21 @@ const PESSIMISTIC_SKEW_B: Script = pessimistic(
     CommitMode::Serializable,
     Ending::Commit,
 );
+const LOCK_BOTH: &[PessimisticCall] = &[PessimisticCall::Lock(AB)];
+const LOCKED: Script = pessimistic(LOCK_BOTH, CommitMode::Snapshot, Ending::Commit);
+const LOCKED_TWICE: Script = pessimistic(LOCK_BOTH, CommitMode::Snapshot, Ending::CommitTwice);
+const LOCKED_TWO_SETS: Script = pessimistic(LOCK_BOTH, CommitMode::Snapshot, Ending::CommitTwoSets);
+/// Unlocks `b` if `aa` is taken.
+const LOCKED_THREE: Script = pessimistic(
+    &[PessimisticCall::LockWithCopy(&["a", "aa", "b"])],
+    CommitMode::Snapshot,
+    Ending::Commit,
+);
+const LOCKED_LATER: Script =
+    pessimistic(&[PessimisticCall::Lock(&["aa", "b"])], CommitMode::Snapshot, Ending::Commit);
 
 /// The clients that run together.
-const PAIRS: [(&str, &[Script]); 35] = [
+const PAIRS: [(&str, &[Script]); 39] = [
     ("two async commits", &[ASYNC, ASYNC]),
     ("an async and a two-phase commit", &[TWO_PHASE, ASYNC]),
     ("two two-phase commits", &[TWO_PHASE, TWO_PHASE]),
@@ -118,6 +130,10 @@ const PAIRS: [(&str, &[Script]); 35] = [
     ("a pessimistic transaction that is renewed", &[PESSIMISTIC_LONG]),
     ("a pessimistic transaction committed twice", &[PESSIMISTIC_TWICE]),
     ("a pessimistic transaction committed and rolled back", &[PESSIMISTIC_ROLL_BACK]),
+    ("writes of locked keys, and a reader", &[LOCKED, READ]),
+    ("writes of locked keys committed twice", &[LOCKED_TWICE]),
+    ("two sets of writes of locked keys", &[LOCKED_TWO_SETS]),
+    ("a repeated call that unlocks a key, and its rival", &[LOCKED_THREE, LOCKED_LATER]),
     ("two pessimistic transactions", &[PESSIMISTIC, PESSIMISTIC]),
     ("a pessimistic transaction and an async commit", &[PESSIMISTIC, ASYNC]),
     ("a pessimistic transaction and a two-phase commit", &[PESSIMISTIC_ALL, TWO_PHASE]),
@@ -260,7 +276,7 @@ fn guarantees_hold_in_an_exact_search() {
 }
 
 /// The bugs that the model must detect, each with a scenario that exposes it.
-const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 18] = [
+const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 19] = [
     (InjectedBug::NoRollbackRecords, Ranges::One, NO_FAULTS, &[SHARED, ROLL_BACK]),
     (InjectedBug::OnePhaseIgnoresRollback, Ranges::One, NO_FAULTS, &[SHARED, OUTCOME]),
     (InjectedBug::NoWriteConflicts, Ranges::Two, NO_FAULTS, &[ASYNC, ASYNC]),
@@ -277,6 +293,7 @@ const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 18] = [
     (InjectedBug::OnePhaseIgnoresOwnIntents, Ranges::Merging, NO_FAULTS, &[SHARED, SHARED]),
     (InjectedBug::UnconfirmedAnswers, Ranges::Two, CHANGE, &[PESSIMISTIC]),
     (InjectedBug::CommitIgnoresSecondaries, Ranges::Two, NO_FAULTS, &[BATCH_OF_THREE]),
+    (InjectedBug::LocksIgnoreDigest, Ranges::One, NO_FAULTS, &[LOCKED_TWO_SETS]),
     (InjectedBug::IntentSpanLost, Ranges::Two, CRASH, &[BATCH]),
     (InjectedBug::PrewriteIgnoresAlignment, Ranges::Two, NO_FAULTS, &[ALIGNED]),
 ];

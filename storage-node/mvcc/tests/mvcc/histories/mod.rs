@@ -25,7 +25,8 @@
 //! | `one_phase_commit ID K… at= [snapshot=]` | `ttl=` with any command of transactions: that of all puts |
 //! | `prewrite_deletion ID START END [id=] [above=] [primary=] [min_commit_ts=]` | deletes a span |
 //! | `acquire ID K… [snapshot=] [sequence=] [min_commit_ts=]` | writes pessimistic intents |
-//! | `prewrite_locks ID START END [min_commit_ts=]` | prewrites the pessimistic intents of a span |
+//! | `prewrite_locks ID START END [WRITE…] [min_commit_ts=] [limit=]` | prewrites the pessimistic intents of a span |
+//! | `unlock ID KEY at=` | removes a pessimistic intent that was placed at this version |
 //! | `commit ID K… at= [unresolved]` · `mark_resolved ID K at=` · `abort ID K…` | single keys |
 //! | `resolve ID START END [at=] [limit=]` · `resolve_keys ID K… [at=]` | without `at=`: rolls back |
 //! | `check_primary ID PRIMARY [now=] [push=] [rollback_if_absent]` | |
@@ -181,6 +182,7 @@ fn action_error(error_: &ActionError) -> String {
         }
         ActionError::Aborted { key } => format!("refused: rolled back at {}", text(key)),
         ActionError::Committed { version } => format!("refused: committed @{version}"),
+        ActionError::NotLocked { key } => format!("refused: {} is not locked", text(key)),
         ActionError::NotPrimary { key } => format!("refused: {} is not the primary", text(key)),
         ActionError::OutOfSequence { key } => format!("refused: out of sequence at {}", text(key)),
         ActionError::WritesMismatch { key } => {

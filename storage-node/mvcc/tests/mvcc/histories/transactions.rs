@@ -6,8 +6,8 @@ use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::txn::{
     ActionError, Increment, IntentPage, PreparedWrite, PrimaryStatus, PrimaryStatusQuery,
     SecondaryStatus, Transaction, WriteOp, acquire, check_primary, check_reads, check_secondaries,
-    commit, intents_below, mark_resolved, prepare_deletion, prepare_write, prewrite_lock, renew,
-    resolve, resolve_keys, roll_back,
+    commit, intents_below, mark_resolved, prepare_deletion, prepare_locks, prepare_write, renew,
+    resolve, resolve_keys, roll_back, unlock,
 };
 use rangedb_types::{Span, Timestamp, TransactionId};
 
@@ -114,6 +114,7 @@ fn run_silent(history: &History, command: &str, words: &Words<'_>) -> Result<Str
         }
         "mark_resolved" => mark_resolved(snapshot, txn.id, words.key(2), commit_ts(words))?,
         "resolve_keys" => resolve_keys(snapshot, txn.id, keys, timestamp(words, "at"))?,
+        "unlock" => unlock(snapshot, txn.id, words.key(2), commit_ts(words))?,
         "renew" => renew(snapshot, txn.id, &txn.primary, txn.lifetime_ms)?,
         other => panic!("no such command: {other}"),
     };
@@ -233,9 +234,9 @@ fn run_prewrite_locks(history: &History, words: &Words<'_>) -> Result<String, Ac
     let (snapshot, _) = history.snapshot();
     let txn = transaction(words);
     let min_commit_ts = min_commit_ts(words, &txn);
-    let page = intents_below(&*snapshot, &span(words), Timestamp::MAX, usize::MAX)?;
-    let own = page.intents.into_iter().filter(|(_, lock)| lock.id().matches(txn.id));
-    let writes = own.map(|(key, lock)| prewrite_lock(Bytes::from(key), lock));
+    let writes: Vec<_> = words.bare[4..].iter().map(|word| write_op(words, word)).collect();
+    let page = prepare_locks(&*snapshot, &txn, &span(words), &writes, limit(words))?;
+    let writes = page.writes.into_iter();
     let mutations: Vec<_> =
         writes.flat_map(|write| write.into_intent(&txn, min_commit_ts, None)).collect();
     Ok(history.write(&mutations))

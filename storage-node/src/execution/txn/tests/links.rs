@@ -61,8 +61,17 @@ async fn a_read_only_span_refuses_new_intents_and_commits_of_pessimistic_locks()
         one_phase_commit(node.oracle.now(), &["c", "k"], ReadSet::default()),
         one_phase_commit(old, &["k0"], ReadSet::default()),
         acquire(&transaction(node.oracle.now(), "k"), "k", WriteOp::Check),
-        TransactionStep::PrewriteSpan { transaction: locking.clone(), span: span.clone() },
-        TransactionStep::CommitSpan { transaction: locking.clone(), span, reads },
+        TransactionStep::PrewriteSpan {
+            transaction: locking.clone(),
+            span: span.clone(),
+            writes: Vec::new(),
+        },
+        TransactionStep::CommitSpan {
+            transaction: locking.clone(),
+            span,
+            writes: Vec::new(),
+            reads,
+        },
     ] {
         let refused = node.execute(step.clone()).await;
         assert!(is_read_only(&refused), "{step:?}: {refused:?}");

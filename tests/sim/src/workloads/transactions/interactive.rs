@@ -101,6 +101,9 @@ struct Attempt<'a> {
 
 impl Attempt<'_> {
     async fn prepare(&mut self) -> Result<()> {
+        if matches!(self.handle, Handle::Pessimistic(_)) && random::one_in(2) {
+            self.lock_and_write().await?;
+        }
         match random::below(6) {
             0 => self.provoke_write_skew().await?,
             1 => self.provoke_phantom().await?,
@@ -116,6 +119,20 @@ impl Attempt<'_> {
             sleep(random::millis(0..=*random::pick(&[300, 2000]))).await;
         }
         Ok(())
+    }
+
+    /// Locks and reads registers of several zones in one call, and writes some of them.
+    async fn lock_and_write(&mut self) -> Result<()> {
+        let table = self.recorder.table;
+        let keys = [(); 3].map(|()| table.pick_register(self.zone()));
+        let Handle::Pessimistic(txn) = self.handle() else { bail!("it cannot lock") };
+        let values = txn.get_many_for_update(keys.map(|key| table.name(key))).await?;
+        for (key, value) in keys.into_iter().zip(values) {
+            journal::checked(1);
+            self.recorder.read(key, value.as_deref())?;
+        }
+        self.write(keys[0]).await?;
+        self.write(keys[1]).await
     }
 
     async fn write_receipts(&mut self) -> Result<()> {

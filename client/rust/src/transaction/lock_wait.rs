@@ -1,0 +1,67 @@
+//! Tells a wait for a lock from an outage.
+
+use crate::error::{AttemptError, Error};
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The retry policy of calls that wait for a lock. Waiting for a lock may take as long as the transaction; waiting for
+/// an unavailable cluster may not.
+pub(super) struct LockWait {
+    /// Maximum time without a response.
+    outage_max: Duration,
+    /// Start of the present time without a response.
+    outage_since: Mutex<Option<Instant>>,
+}
+
+impl LockWait {
+    pub(super) const fn new(outage_max: Duration) -> Self {
+        Self { outage_max, outage_since: Mutex::new(None) }
+    }
+
+    /// Classifies a failed attempt.
+    pub(super) fn classify(&self, attempt_error: AttemptError, now: Instant) -> AttemptError {
+        let error = match &attempt_error {
+            AttemptError::Final(_) => return attempt_error,
+            // Another transaction holds the lock. This is a response, so the cluster is available.
+            AttemptError::NotApplied(Error::Conflict { .. }) => {
+                *self.outage_since.lock() = None;
+                return attempt_error;
+            }
+            AttemptError::NotApplied(error) => error.clone(),
+            AttemptError::MaybeApplied(message) => Error::Unavailable { message: message.clone() },
+        };
+        let since = *self.outage_since.lock().get_or_insert(now);
+        if now - since < self.outage_max { attempt_error } else { AttemptError::Final(error) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_for_a_lock_may_take_longer_than_waiting_for_the_cluster() {
+        let begun = Instant::now();
+        let at = |seconds| begun + Duration::from_secs(seconds);
+        let locked = || {
+            AttemptError::NotApplied(Error::Conflict {
+                message: "locked by another transaction".to_owned(),
+            })
+        };
+        let away =
+            || AttemptError::NotApplied(Error::Unavailable { message: "no leader".to_owned() });
+        let lost = || AttemptError::MaybeApplied("the connection broke".to_owned());
+        let waiting = LockWait::new(Duration::from_secs(5));
+        for seconds in [1, 30, 59] {
+            assert!(matches!(waiting.classify(locked(), at(seconds)), AttemptError::NotApplied(_)));
+        }
+        assert!(matches!(waiting.classify(lost(), at(59)), AttemptError::MaybeApplied(_)));
+        assert!(matches!(waiting.classify(away(), at(63)), AttemptError::NotApplied(_)));
+        let ended = waiting.classify(away(), at(64));
+        assert!(matches!(ended, AttemptError::Final(Error::Unavailable { .. })), "{ended:?}");
+        // A response restarts the measurement.
+        waiting.classify(locked(), at(65));
+        assert!(matches!(waiting.classify(away(), at(66)), AttemptError::NotApplied(_)));
+    }
+}

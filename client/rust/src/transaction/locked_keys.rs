@@ -1,0 +1,97 @@
+//! The keys that a pessimistic transaction has locked, which it reads and writes without a call.
+
+use super::commit::write_size;
+use bytes::Bytes;
+use rangedb_proto::v1::{AcquiredValue, TransactionWrite};
+use rangedb_types::limits::{
+    BATCH_BYTES_MAX, LOCKED_WRITES_BYTES_MAX, LOCKED_WRITES_MAX, TTL_MS_MAX,
+};
+use rangedb_types::planted;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Values are kept up to the size that a transaction may write. Further ones are read again.
+const VALUES_BYTES_MAX: usize = BATCH_BYTES_MAX;
+
+#[derive(Debug, Default)]
+pub(super) struct LockedKeys {
+    commit_takes_writes: bool,
+    /// The locked keys, if the Commit takes writes.
+    writable: BTreeSet<Bytes>,
+    /// The writes that the Commit carries.
+    unsent: BTreeMap<Bytes, TransactionWrite>,
+    /// The committed values of locked keys.
+    values: BTreeMap<Bytes, Option<Bytes>>,
+    values_bytes: usize,
+}
+
+fn size(write: &TransactionWrite) -> usize {
+    write.write_op.as_ref().map_or(0, |write_op| write_size(&write.key, write_op))
+}
+
+impl LockedKeys {
+    pub(super) fn new(commit_takes_writes: bool) -> Self {
+        Self { commit_takes_writes, ..Self::default() }
+    }
+
+    /// Continues with the results of [`Self::writable`] and [`Self::unsent`].
+    pub(super) fn resume(writable: Option<Vec<Bytes>>, unsent: Vec<TransactionWrite>) -> Self {
+        Self {
+            commit_takes_writes: writable.is_some(),
+            writable: writable.into_iter().flatten().collect(),
+            unsent: unsent.into_iter().map(|write| (write.key.clone(), write)).collect(),
+            ..Self::default()
+        }
+    }
+
+    /// The keys that the Commit may write; `None` if it takes no writes.
+    pub(super) fn writable(&self) -> Option<Vec<Bytes>> {
+        self.commit_takes_writes.then(|| self.writable.iter().cloned().collect())
+    }
+
+    pub(super) fn unsent(&self) -> Vec<TransactionWrite> {
+        self.unsent.values().cloned().collect()
+    }
+
+    /// The committed value of a locked key, if it is known.
+    pub(super) fn value(&self, key: &Bytes) -> Option<&Option<Bytes>> {
+        self.values.get(key)
+    }
+
+    /// Records a key that an Acquire has locked and read.
+    pub(super) fn record_read(&mut self, key: &Bytes, read: &AcquiredValue, had_snapshot: bool) {
+        self.add(key);
+        // A lock does not stop expiry. So a value may disappear, and an earlier snapshot may show one that has.
+        let is_stable = if read.found { read.ttl_ms == 0 } else { !had_snapshot };
+        if is_stable && self.values_bytes + read.value.len() <= VALUES_BYTES_MAX {
+            self.values_bytes += read.value.len();
+            self.values.insert(key.clone(), read.found.then(|| read.value.clone()));
+        }
+    }
+
+    /// Records a key that an Acquire has locked and written.
+    pub(super) fn record_write(&mut self, key: &Bytes) {
+        self.add(key);
+        if !planted!("commit-carries-replaced-write") {
+            self.unsent.remove(key);
+        }
+    }
+
+    fn add(&mut self, key: &Bytes) {
+        if self.commit_takes_writes {
+            self.writable.insert(key.clone());
+        }
+    }
+
+    /// Keeps a write for the Commit. False if it needs an Acquire.
+    pub(super) fn try_defer(&mut self, write: &TransactionWrite) -> bool {
+        let others = self.unsent.values().filter(|other| other.key != write.key);
+        let fits = self.writable.contains(&write.key)
+            && write.ttl_ms <= TTL_MS_MAX
+            && others.clone().count() < LOCKED_WRITES_MAX
+            && others.map(size).sum::<usize>() + size(write) <= LOCKED_WRITES_BYTES_MAX;
+        if fits {
+            self.unsent.insert(write.key.clone(), write.clone());
+        }
+        fits
+    }
+}

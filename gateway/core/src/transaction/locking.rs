@@ -1,0 +1,151 @@
+//! Locks the keys of one Acquire, in two rounds of consensus if they are free.
+//!
+//! The primary's range comes first, so that a status check caused by any other intent finds the primary. The other
+//! ranges are tried at once, without waiting. If a key is taken, the call unlocks the later ones, waits for that key
+//! alone, and continues range by range. So calls wait in key order, and do not deadlock each other.
+//!
+//! Invariant: a lock that a repeated step has found is never unlocked, because another copy of the call may have
+//! reported it. A deadlock over such a lock is left to the detector.
+
+use super::range_batches::{Results, for_each_batch, next_batch};
+use super::write::Write;
+use crate::dispatch::Dispatcher;
+use crate::errors::Failure;
+use rangedb_host::fault_point;
+use rangedb_proto::internal::v1::NodeValue;
+use rangedb_proto::internal::v1::transaction_step::{self, Kind, PlacedLock};
+use rangedb_types::{FeatureLevel, Timestamp, planted};
+use tokio::time::Instant;
+
+/// A wait for a single key is fair, but costs a round. After so many, a call waits for whole batches.
+const SINGLE_WAITS_MAX: usize = 64;
+
+/// The progress of one Acquire.
+pub(super) struct Locking<'a> {
+    dispatcher: &'a Dispatcher,
+    transaction: transaction_step::Transaction,
+    /// Sorted by key, without duplicates.
+    writes: &'a [Write],
+    deadline: Instant,
+    /// The values of the first writes, which are locked.
+    pub(super) values: Vec<NodeValue>,
+    /// The greatest version at which one of them was read.
+    pub(super) version: Timestamp,
+    /// The indexes of the writes whose intents this call has placed, with the versions of their steps.
+    placed: Vec<(usize, u64)>,
+}
+
+impl<'a> Locking<'a> {
+    pub(super) const fn new(
+        dispatcher: &'a Dispatcher,
+        transaction: transaction_step::Transaction,
+        writes: &'a [Write],
+        deadline: Instant,
+    ) -> Self {
+        let (version, values, placed) = (Timestamp::ZERO, Vec::new(), Vec::new());
+        Self { dispatcher, transaction, writes, deadline, values, version, placed }
+    }
+
+    /// Locks the first key, with those of its range that follow it and are free.
+    pub(super) async fn lock_primary(&mut self) -> Result<(), Failure> {
+        let end = if self.can_try() { self.batch_end().await? } else { 1 };
+        if end > 1 {
+            self.lock(end, Kind::TryAcquire).await?;
+        }
+        if self.values.is_empty() {
+            self.lock(1, Kind::Acquire).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn lock_rest(&mut self) -> Result<(), Failure> {
+        if !self.can_try() {
+            return self.lock(self.writes.len(), Kind::Acquire).await;
+        }
+        let locked = self.lock_in_order().await;
+        if let Err(Failure::WriteConflict { .. }) = locked {
+            // A Rollback follows, which names only the first key. Locks that remain expire.
+            let _unlocked = self.unlock_from(1).await;
+        }
+        locked
+    }
+
+    fn can_try(&self) -> bool {
+        self.dispatcher.levels.is_active(FeatureLevel::FIFTH)
+    }
+
+    async fn lock_in_order(&mut self) -> Result<(), Failure> {
+        let mut waits = 0;
+        while self.values.len() < self.writes.len() {
+            let end = if waits == 0 { self.writes.len() } else { self.batch_end().await? };
+            let may_wait = end == self.values.len() + 1 || waits == SINGLE_WAITS_MAX;
+            self.lock(end, if may_wait { Kind::Acquire } else { Kind::TryAcquire }).await?;
+            if self.values.len() < end {
+                fault_point!(task "before later keys are unlocked");
+                if !planted!("lock-wait-holds-later-keys") {
+                    self.unlock_from(self.values.len()).await?;
+                }
+                self.lock(self.values.len() + 1, Kind::Acquire).await?;
+                waits += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// The index after the next writes that fit into one step.
+    async fn batch_end(&self) -> Result<usize, Failure> {
+        let next = self.values.len();
+        Ok(next + next_batch(self.dispatcher, &self.writes[next..], self.deadline).await?)
+    }
+
+    /// Sends the writes that are not locked yet, up to the index `end`, in steps of this kind.
+    async fn lock(
+        &mut self,
+        end: usize,
+        kind: fn(transaction_step::Acquire) -> Kind,
+    ) -> Result<(), Failure> {
+        let step = |part: &[usize]| {
+            kind(transaction_step::Acquire {
+                transaction: Some(self.transaction.clone()),
+                writes: part.iter().map(|at| self.writes[*at].to_wire()).collect(),
+            })
+        };
+        let wanted = (self.values.len()..end).collect();
+        let done = for_each_batch(self.dispatcher, self.writes, wanted, self.deadline, &step).await;
+        self.record(done.results);
+        done.failure.map_or(Ok(()), Err)
+    }
+
+    /// Takes the values up to the first key that was not locked.
+    fn record(&mut self, results: Results) {
+        let mut locked = Vec::new();
+        for (part, result) in results {
+            let version = result.version;
+            let placed = part.iter().zip(result.placed).filter(|(_, is_placed)| *is_placed);
+            self.placed.extend(placed.map(|(at, _)| (*at, version)));
+            locked.extend(part.into_iter().zip(result.values).map(|(at, it)| (at, it, version)));
+        }
+        locked.sort_unstable_by_key(|(at, ..)| *at);
+        for (at, value, version) in locked {
+            if at == self.values.len() {
+                self.values.push(value);
+                self.version = self.version.max(Timestamp(version));
+            }
+        }
+    }
+
+    /// Removes the intents that this call has placed for the writes from the index `first` on.
+    async fn unlock_from(&mut self, first: usize) -> Result<(), Failure> {
+        self.placed.sort_unstable();
+        let placed = self.placed.split_off(self.placed.partition_point(|(at, _)| *at < first));
+        let keys: Vec<_> = placed.iter().map(|(at, _)| self.writes[*at].key.clone()).collect();
+        let step = |part: &[usize]| {
+            let lock = |at: &usize| PlacedLock { key: keys[*at].clone(), version: placed[*at].1 };
+            let locks = part.iter().map(lock).collect();
+            Kind::Unlock(transaction_step::Unlock { id: self.transaction.id, locks })
+        };
+        let all = (0..keys.len()).collect();
+        let done = for_each_batch(self.dispatcher, &keys, all, self.deadline, &step).await;
+        done.failure.map_or(Ok(()), Err)
+    }
+}
