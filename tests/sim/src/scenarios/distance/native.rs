@@ -142,9 +142,7 @@ async fn optimistic(client: &Client, read: &[Bytes], written: &[Bytes]) -> Resul
 
 async fn pessimistic(client: &Client, keys: Vec<Bytes>) -> Result<()> {
     let txn = client.begin_pessimistic(TransactionOptions::default()).await?;
-    for key in &keys {
-        txn.get_for_update(key.clone()).await?;
-    }
+    txn.get_many_for_update(keys.clone()).await?;
     for key in keys {
         txn.put(key, VALUE).await?;
     }
