@@ -8,10 +8,15 @@ use prost::{Message, Name};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::forwarding::CallStep::{Keys, Timestamp};
 use rangedb_gateway_core::forwarding::{CallStep, FORWARDED_BYTES_MAX, Forwarded, Forwarder};
+use rangedb_gateway_core::transaction::{ASYNC_KEYS_MAX, CommitInput, Token};
 use rangedb_proto::internal::v1::ForwardedCall;
 use rangedb_proto::v1::conditional_operation::Operation;
-use rangedb_proto::v1::{ConditionalRequest, ConditionalResponse};
+use rangedb_proto::v1::{
+    AcquireRequest, AcquireResponse, CommitRequest, CommitResponse, ConditionalRequest,
+    ConditionalResponse,
+};
 use rangedb_service::calls::CallReservation;
+use std::slice::from_ref;
 use tokio::time::Instant;
 
 /// A call that was admitted and authorised here.
@@ -21,7 +26,88 @@ pub struct NativeCall<'a> {
     pub deadline: Instant,
 }
 
+/// The messages of a Commit as one, which has the same digest.
+#[derive(Default)]
+pub struct CommitCopy {
+    request: Option<CommitRequest>,
+    bytes: usize,
+}
+
+impl CommitCopy {
+    /// `None` once the Commit is too large to be forwarded.
+    pub fn with(self, message: &CommitRequest) -> Option<Self> {
+        let bytes = self.bytes + message.encoded_len();
+        let message = (bytes <= FORWARDED_BYTES_MAX).then(|| message.clone())?;
+        let Some(mut request) = self.request else {
+            return Some(Self { request: Some(message), bytes });
+        };
+        request.writes.extend(message.writes);
+        if let Some(more) = message.reads {
+            let reads = request.reads.get_or_insert_default();
+            reads.keys.extend(more.keys);
+            reads.spans.extend(more.spans);
+        }
+        Some(Self { request: Some(request), bytes })
+    }
+}
+
 impl NativeCall<'_> {
+    /// Forwards a Commit in two phases. The other protocols have one step before their answer.
+    pub async fn commit(
+        self,
+        copy: CommitCopy,
+        token: &Token,
+        input: &CommitInput,
+    ) -> Forwarded<CommitResponse> {
+        let (primary, written): (_, Vec<&Bytes>) = match &token.pessimistic {
+            Some(state) => {
+                (&state.primary, state.spans.as_slice().iter().map(|it| &it.start).collect())
+            }
+            None => (&input.writes[0].key, input.writes.iter().map(|it| &it.key).collect()),
+        };
+        let mut checked = Vec::new();
+        if let Some(reads) = &input.reads {
+            checked.extend(
+                reads.keys.iter().filter(|key| written.binary_search(key).is_err()).cloned(),
+            );
+            checked.extend(reads.spans.iter().map(|span| span.start.clone()));
+        }
+        let is_async =
+            token.pessimistic.is_none() && checked.is_empty() && written.len() <= ASYNC_KEYS_MAX;
+        let others = self.forwarder.in_other_ranges(primary, written.into_iter());
+        let is_one_phase =
+            others.is_empty() && self.forwarder.in_other_ranges(primary, checked.iter()).is_empty();
+        let Some(request) =
+            copy.request.filter(|_| !(is_async || is_one_phase || primary.is_empty()))
+        else {
+            return Forwarded::Declined;
+        };
+        let at_primary = Keys(from_ref(primary));
+        self.send(
+            &request,
+            &[at_primary, Keys(&others), Timestamp, Keys(&checked), at_primary],
+            true,
+        )
+        .await
+    }
+
+    /// Only the first Acquire of a transaction has two steps. `None` if this gateway has to do the work.
+    pub async fn acquire(
+        self,
+        request: &AcquireRequest,
+        token: &Token,
+    ) -> Result<Option<AcquireResponse>, Failure> {
+        let is_first = token.pessimistic.as_ref().is_some_and(|state| state.primary.is_empty());
+        let keys = || request.writes.iter().map(|write| &write.key);
+        let Some(primary) = keys().min().filter(|_| is_first) else { return Ok(None) };
+        let others = self.forwarder.in_other_ranges(primary, keys());
+        match self.send(request, &[Keys(from_ref(primary)), Keys(&others)], true).await {
+            Forwarded::Answered(response, _) => Ok(Some(response)),
+            Forwarded::Failed(failure) => Err(failure),
+            Forwarded::Lost | Forwarded::Declined => Ok(None),
+        }
+    }
+
     /// `None` if this gateway has to do the work.
     pub async fn conditional(
         self,

@@ -217,8 +217,12 @@ async fn start_server(
     let request_timeout = settings.request_timeout.get();
     let forwarder = Forwarder::new(Arc::clone(&dispatcher));
     let tokens = Arc::new(TokenSigner::new(Arc::clone(&placement)));
-    let transactions =
-        TransactionsService::new(Arc::clone(&dispatcher), Arc::clone(&tokens), request_timeout);
+    let transactions = TransactionsService::new(
+        Arc::clone(&dispatcher),
+        Arc::clone(&tokens),
+        Arc::clone(&forwarder),
+        request_timeout,
+    );
     let transactions = Arc::new(transactions);
     let queue_bytes_max = settings.memory_limit()?.percent(WATCH_QUEUES_SHARE);
     let watches = Hub::start(Arc::clone(&dispatcher), queue_bytes_max, background.clone());

@@ -118,6 +118,16 @@ impl Forwarder {
         self.has_distant_node.load(Relaxed)
     }
 
+    /// Those of the keys that lie outside the range of `first`, as far as the cached routes tell.
+    pub fn in_other_ranges<'a>(
+        &self,
+        first: &[u8],
+        keys: impl Iterator<Item = &'a Bytes>,
+    ) -> Vec<Bytes> {
+        let Some(route) = self.dispatcher.routes.cached_at(first) else { return Vec::new() };
+        keys.filter(|key| !route.descriptor.span.contains(key)).cloned().collect()
+    }
+
     /// The gateway beside the leader of the first key of these steps, if it is quicker with them and accepts calls.
     /// `store` is that of a call of etcd.
     pub fn receiver(

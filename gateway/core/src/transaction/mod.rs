@@ -34,7 +34,8 @@ mod write_guards;
 pub use abandoned::resolve_abandoned;
 pub use batch::{Batches, write_all};
 pub use commit::{
-    CommitInput, StepContent, StepHooks, commit, commit_aligned, commit_at_snapshot, commit_urgent,
+    ASYNC_KEYS_MAX, CommitInput, StepContent, StepHooks, commit, commit_aligned,
+    commit_at_snapshot, commit_urgent,
 };
 pub use conditional::{Branch, Conditional, ConditionalResult, Predicate};
 pub use contender::{Contender, Loser};

@@ -17,7 +17,7 @@ use rangedb_host::fault_point;
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::forwarding_server::{Forwarding, ForwardingServer};
 use rangedb_proto::internal::v1::{ForwardedAnswer, ForwardedCall, OfferRequest, OfferResponse};
-use rangedb_proto::v1::{ConditionalRequest, PipelineError};
+use rangedb_proto::v1::{AcquireRequest, CommitRequest, ConditionalRequest, PipelineError};
 use rangedb_service::Health;
 use rangedb_service::calls::{self, CALL_BYTES, CallLimits, CallReservation, ResponseReservation};
 use rangedb_service::server::declined;
@@ -82,6 +82,16 @@ impl ForwardingService {
                 let request = Authorized::check(decoded(call, head)?).ok()?;
                 let done = Box::pin(self.key_value.handle_conditional(request, deadline)).await;
                 done.map(|it| (it.answer.encode_to_vec().into(), it.reservation))
+            }
+            AcquireRequest::NAME => {
+                let request = Authorized::check(decoded(call, head)?).ok()?;
+                let done = Box::pin(self.transactions.handle_acquire(request)).await;
+                done.map(|it| (it.encode_to_vec().into(), CallReservation::default()))
+            }
+            CommitRequest::NAME => {
+                let request = decoded(call, head)?.map(|message| stream::iter([Ok(message)]));
+                let done = Box::pin(self.transactions.handle_commit(request)).await;
+                done.map(|it| (it.encode_to_vec().into(), CallReservation::default()))
             }
             _ => return None,
         })

@@ -48,7 +48,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Maximum number of keys in an async commit, whose primary lists all others.
-const ASYNC_KEYS_MAX: usize = 256;
+pub const ASYNC_KEYS_MAX: usize = 256;
 /// Lifetime of intents that are not renewed, in the oracle's time.
 pub(super) const INTENT_LIFETIME: Duration = Duration::from_secs(3);
 /// Time limit for resolving intents in the background. Intents that remain are resolved by the operations that

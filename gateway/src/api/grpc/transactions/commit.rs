@@ -1,0 +1,318 @@
+//! The Commit call: receives its messages, and commits them here or beside the leaders.
+
+use super::TransactionsService;
+use crate::api::forwarding::{CommitCopy, NativeCall};
+use crate::api::grpc::call_timer::CallTimer;
+use crate::api::grpc::crowded_keys::{WrittenKeys, expected_commit_time};
+use crate::api::grpc::request_memory::RequestMemory;
+use crate::api::read_options::own_token;
+use crate::api::transaction_buffers::{ReadBuffer, WriteBuffer};
+use crate::auth::{Caller, caller_of};
+use crate::metrics;
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, stream};
+use rangedb_gateway_core::admission::deadline;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::forwarding::Forwarded;
+use rangedb_gateway_core::metrics::Method;
+use rangedb_gateway_core::nodes::BulkWrite;
+use rangedb_gateway_core::transaction::{
+    CommitInput, Contender, Isolation, ReadSet, ReservationGuard, RunOptions, Token, Write, commit,
+    commit_pessimistic, confirm_refusal, resolve_failed_commit, write_runs,
+};
+use rangedb_proto::v1::{CommitRequest, CommitResponse};
+use rangedb_types::{Timestamp, TransactionId};
+use std::sync::Arc;
+use tokio::time::{Instant, sleep, timeout_at};
+use tonic::{Code, Request, Response, Status};
+
+/// Metadata of a Commit whose writes need not be atomic.
+const NON_ATOMIC_METADATA: &str = "rangedb-non-atomic";
+
+/// The content of all messages of a Commit.
+#[derive(Default)]
+struct ReceivedCommit {
+    token: Bytes,
+    /// The client has not called Commit with this token before. A proxy may still have repeated the call.
+    is_first: bool,
+    writes: WriteBuffer,
+    reads: Option<ReadBuffer>,
+    /// Present if the Commit may be forwarded.
+    copy: Option<CommitCopy>,
+}
+
+impl TransactionsService {
+    /// Commits like the call of gRPC, for a transport without streams: one message contains everything.
+    pub async fn commit_message(
+        &self,
+        request: Request<CommitRequest>,
+    ) -> Result<Response<CommitResponse>, Status> {
+        self.commit_messages(request.map(|message| stream::iter([Ok(message)]))).await
+    }
+
+    pub(super) async fn commit_messages(
+        &self,
+        request: Request<impl Stream<Item = Result<CommitRequest, Status>> + Send + Unpin>,
+    ) -> Result<Response<CommitResponse>, Status> {
+        let call = CallTimer::start(Method::Commit);
+        let result = self.handle_commit(request).await;
+        call.finish(result)
+    }
+
+    pub(in crate::api::grpc) async fn handle_commit(
+        &self,
+        request: Request<impl Stream<Item = Result<CommitRequest, Status>> + Send + Unpin>,
+    ) -> Result<CommitResponse, Failure> {
+        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let mut memory = RequestMemory::new(&request, &self.dispatcher);
+        let caller = caller_of(&request, "Commit")?;
+        let is_non_atomic =
+            request.metadata().get(NON_ATOMIC_METADATA).is_some_and(|value| value == "true");
+        let copy = self.forwarder.is_active().then(CommitCopy::default);
+        let received = receive_commit(&caller, request.into_inner(), copy, &mut memory, deadline);
+        // Without the deadline, a stalled upload would hold memory for an unlimited time.
+        let received = timeout_at(deadline, received).await.map_err(|_| {
+            Failure::invalid(
+                "writes",
+                "the writes did not arrive before the deadline; give the call more time",
+            )
+        })??;
+        if is_non_atomic {
+            return self.commit_runs(&caller, received, deadline).await;
+        }
+        let (is_first, primary) = (received.is_first, received.writes.first_key());
+        let committed = self.commit_received(&caller, received, memory, deadline).await;
+        committed.map_err(|failure| match failure {
+            // An earlier Commit may have succeeded, and its outcome cannot be determined.
+            Failure::PlacementUnavailable { .. } if !is_first => {
+                Failure::TransactionOutcomeUnknown { id: Timestamp::ZERO, primary }
+            }
+            failure => failure,
+        })
+    }
+
+    /// Commits the writes as sorted runs. They leave no intents, so the call may be dropped at any time.
+    async fn commit_runs(
+        &self,
+        caller: &Caller,
+        received: ReceivedCommit,
+        deadline: Instant,
+    ) -> Result<CommitResponse, Failure> {
+        let token = own_token(&self.tokens, &received.token, caller, deadline).await?;
+        let _reserved = ReservationGuard::new(&self.dispatcher, token.reservation.clone());
+        if !matches!(token.isolation, Isolation::Snapshot) || token.pessimistic.is_some() {
+            let message = "a Commit that is not atomic needs an optimistic transaction with snapshot isolation";
+            return Err(Failure::invalid("token", message));
+        }
+        if token.is_expired(self.estimated_now(deadline).await?) {
+            return Err(Failure::Expired);
+        }
+        let writes = received.writes.sorted_off_thread().await?;
+        if writes.iter().any(Write::is_increment) {
+            let message =
+                "a Commit that is not atomic cannot increment, because it could not be repeated";
+            return Err(Failure::invalid("writes.increment", message));
+        }
+        let bulk = BulkWrite::new(&self.dispatcher.routes, writes.iter().map(Write::key_and_size));
+        bulk.pace_call(&self.dispatcher.nodes, deadline).await;
+        let version =
+            write_runs(&self.dispatcher, token.id, &writes, RunOptions::default(), deadline)
+                .await?;
+        Ok(CommitResponse { version: version.0 })
+    }
+
+    async fn commit_received(
+        &self,
+        caller: &Caller,
+        received: ReceivedCommit,
+        memory: RequestMemory,
+        deadline: Instant,
+    ) -> Result<CommitResponse, Failure> {
+        let token = own_token(&self.tokens, &received.token, caller, deadline).await?;
+        let reserved = ReservationGuard::new(&self.dispatcher, token.reservation.clone());
+        let reads = self.reads_to_check(&token, received.reads)?;
+        let (writes, reads, digest) = received.writes.sorted_with_digest(reads).await?;
+        if let Some(state) = &token.pessimistic {
+            let spans = state.spans.as_slice();
+            spans.iter().try_for_each(|span| caller.check_open(&span.start, &span.end))?;
+        } else if writes.is_empty() {
+            // Without writes, a transaction is serializable at its snapshot.
+            return Ok(CommitResponse { version: token.id.0 });
+        }
+        let mut input = CommitInput { writes, digest, reads, is_first: received.is_first };
+        let mut now = self.estimated_now(deadline).await?;
+        if let Some(copy) = received.copy {
+            let call = NativeCall { forwarder: &self.forwarder, caller, deadline };
+            match Box::pin(call.commit(copy, &token, &input)).await {
+                Forwarded::Answered(response, _) => return Ok(response),
+                Forwarded::Failed(failure) => return Err(failure),
+                Forwarded::Declined => {}
+                // From here on, a failure is reported only after the primary has decided it.
+                Forwarded::Lost => input.is_first = false,
+            }
+            now = self.dispatcher.timestamps.estimate().unwrap_or(now);
+        }
+        if token.pessimistic.is_some() {
+            return self.commit_pessimistic(token, now, input, memory, deadline).await;
+        }
+        if token.is_expired(now) {
+            let id = TransactionId { start_ts: token.id, writes_digest: digest };
+            return self.earlier_outcome(id, &input.writes[0].key, input.is_first, deadline).await;
+        }
+        let version = self.commit_or_queue(token, now, input, (memory, reserved), deadline).await?;
+        Ok(CommitResponse { version: version.0 })
+    }
+
+    /// Commits an optimistic transaction. After a conflict, drops what the call has `held`, and waits for the turn of the
+    /// transaction before it reports the conflict.
+    async fn commit_or_queue(
+        &self,
+        token: Token,
+        mut now: Timestamp,
+        input: CommitInput,
+        held: (RequestMemory, ReservationGuard),
+        deadline: Instant,
+    ) -> Result<Timestamp, Failure> {
+        let (received_at, age) = (Instant::now(), now.since(token.id));
+        let waits_end = deadline.min(received_at + token.timeout.saturating_sub(age));
+        let keys = WrittenKeys::new(&input.writes);
+        // An owner goes ahead of all losers, and a read-committed transaction would not lose by a pause.
+        let may_pause =
+            token.reservation.is_none() && !matches!(token.isolation, Isolation::ReadCommitted);
+        let pause = if may_pause {
+            self.crowded_keys.pause_for(token.id, &keys, waits_end - received_at)
+        } else {
+            None
+        };
+        if let Some(pause) = pause {
+            sleep(pause).await;
+            now = self.estimated_now(deadline).await?;
+        }
+        let id = TransactionId { start_ts: token.id, writes_digest: input.digest };
+        let primary = input.writes[0].key.clone();
+        let contender = Contender::new(token.id, &input.writes);
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let committing = async move {
+            let _until_committed = held;
+            commit(&dispatcher, &token, now, input, deadline).await
+        };
+        let failure = match self.dispatcher.run_to_completion(committing).await {
+            Ok(version) => return Ok(version),
+            Err(failure) => failure,
+        };
+        let Some(loser) = contender.lose(&self.dispatcher, &failure) else { return Err(failure) };
+        let duration = age + expected_commit_time(received_at.elapsed(), pause);
+        let turn = loser.delay_conflict(failure, (id, primary), duration, waits_end);
+        let result = Box::pin(self.crowded_keys.wait(&keys, turn)).await;
+        if let Err(Failure::Queued(_)) = result {
+            self.crowded_keys.leave_ticket(keys, self.dispatcher.timestamps.latest_seen());
+        }
+        result
+    }
+
+    /// The reads that a Commit checks. Without any, a serializable transaction is checked like one at `snapshot`.
+    fn reads_to_check(
+        &self,
+        token: &Token,
+        reads: Option<ReadBuffer>,
+    ) -> Result<Option<ReadSet>, Failure> {
+        match (token.isolation, reads) {
+            (Isolation::Serializable, Some(seen)) => Ok(Some(seen.reads)),
+            (Isolation::Serializable, None) if token.default_isolation => {
+                metrics::COMMITS_WITHOUT_READS.inc();
+                Ok(None)
+            }
+            (Isolation::Serializable, None) => {
+                let message = "the Commit of a serializable transaction must contain its reads: send `reads`, \
+                             even if empty, or use a weaker isolation level";
+                Err(Failure::invalid("reads", message))
+            }
+            (Isolation::Snapshot | Isolation::ReadCommitted, _) => Ok(None),
+        }
+    }
+
+    async fn commit_pessimistic(
+        &self,
+        token: Token,
+        now: Timestamp,
+        input: CommitInput,
+        memory: RequestMemory,
+        deadline: Instant,
+    ) -> Result<CommitResponse, Failure> {
+        if token.is_expired(now) {
+            let id = token.commit_id(input.digest);
+            return match token.pessimistic.map(|state| state.primary).filter(|key| !key.is_empty())
+            {
+                Some(primary) => self.earlier_outcome(id, &primary, false, deadline).await,
+                None => Err(Failure::Expired),
+            };
+        }
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let committing = async move {
+            let _until_committed = memory;
+            commit_pessimistic(&dispatcher, &token, now, input, deadline).await
+        };
+        let version = self.dispatcher.run_to_completion(committing).await?;
+        Ok(CommitResponse { version: version.0 })
+    }
+
+    /// The outcome of an earlier Commit of a transaction that has expired since. If there was none, the transaction
+    /// can no longer commit.
+    async fn earlier_outcome(
+        &self,
+        id: TransactionId,
+        primary: &Bytes,
+        is_first: bool,
+        deadline: Instant,
+    ) -> Result<CommitResponse, Failure> {
+        let version = if is_first {
+            confirm_refusal(&self.dispatcher, id, primary, Failure::Expired, deadline).await?
+        } else {
+            resolve_failed_commit(&self.dispatcher, id, primary, Failure::Expired, deadline).await?
+        };
+        Ok(CommitResponse { version: version.0 })
+    }
+}
+
+/// Receives the messages of a Commit; fails as soon as a limit is exceeded.
+async fn receive_commit(
+    caller: &Caller,
+    mut messages: impl Stream<Item = Result<CommitRequest, Status>> + Unpin,
+    copy: Option<CommitCopy>,
+    memory: &mut RequestMemory,
+    deadline: Instant,
+) -> Result<ReceivedCommit, Failure> {
+    let mut received = ReceivedCommit { copy, ..ReceivedCommit::default() };
+    let mut first = true;
+    while let Some(message) = messages.next().await {
+        let message = message.map_err(|status| stream_failure(&status))?;
+        if first {
+            caller.authorize(&message)?;
+        } else {
+            caller.authorize_part(&message).await?;
+        }
+        let reads = message.reads.as_ref().map_or(0, |reads| reads.keys.len() + reads.spans.len());
+        memory.reserve_elements(message.writes.len() + reads, deadline).await?;
+        if std::mem::take(&mut first) {
+            // A slice would keep the message in memory while the call waits after a conflict.
+            received.token = Bytes::copy_from_slice(&message.token);
+            received.is_first = message.first_attempt;
+        }
+        received.copy = received.copy.take().and_then(|copy| copy.with(&message));
+        for write in message.writes {
+            received.writes.add(write)?;
+        }
+        if let Some(reads) = message.reads {
+            received.reads.get_or_insert_default().add(reads)?;
+        }
+    }
+    Ok(received)
+}
+
+/// Why a message of a Commit could not be received.
+fn stream_failure(status: &Status) -> Failure {
+    if status.code() == Code::ResourceExhausted {
+        return Failure::Overloaded;
+    }
+    Failure::invalid("writes", format!("the stream of writes broke: {}", status.message()))
+}

@@ -1,0 +1,323 @@
+//! The public `Transactions` service.
+
+mod commit;
+
+use super::call_timer::CallTimer;
+use super::crowded_keys::CrowdedKeys;
+use crate::api::forwarding::NativeCall;
+use crate::api::read_options::own_token;
+use crate::api::transaction_buffers::WriteBuffer;
+use crate::api::validation;
+use crate::api::values::remaining_ttl_ms;
+use crate::auth::{Authorized, Caller, authorized};
+use bytes::Bytes;
+use rangedb_gateway_core::admission::deadline;
+use rangedb_gateway_core::dispatch::Dispatcher;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::forwarding::Forwarder;
+use rangedb_gateway_core::metrics::Method;
+use rangedb_gateway_core::transaction::{
+    Isolation, PessimisticState, ReservationGuard, ReservationPlan, Token, TokenSigner, acquire,
+    begin_attempt, renew, roll_back, roll_back_pessimistic,
+};
+use rangedb_proto::COMMIT_WRITES_METADATA;
+use rangedb_proto::internal::gateway::transactions_server::Transactions;
+use rangedb_proto::internal::v1::NodeValue;
+use rangedb_proto::v1::{
+    self, AcquireRequest, AcquireResponse, AcquiredValue, BeginAgainRequest, BeginAgainResponse,
+    BeginRequest, BeginResponse, CommitRequest, CommitResponse, RenewRequest, RenewResponse,
+    RollbackRequest, RollbackResponse, TakeSnapshotRequest, TakeSnapshotResponse,
+};
+use rangedb_types::{FeatureLevel, Span, Timestamp, TransactionId};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Response, Status, Streaming};
+
+/// The default timeout of a transaction, and the maximum.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT_MAX: Duration = Duration::from_secs(600);
+
+/// The service for applications.
+pub struct TransactionsService {
+    dispatcher: Arc<Dispatcher>,
+    tokens: Arc<TokenSigner>,
+    forwarder: Arc<Forwarder>,
+    request_timeout: Duration,
+    crowded_keys: CrowdedKeys,
+}
+
+impl TransactionsService {
+    pub fn new(
+        dispatcher: Arc<Dispatcher>,
+        tokens: Arc<TokenSigner>,
+        forwarder: Arc<Forwarder>,
+        request_timeout: Duration,
+    ) -> Self {
+        Self {
+            dispatcher,
+            tokens,
+            forwarder,
+            request_timeout,
+            crowded_keys: CrowdedKeys::default(),
+        }
+    }
+
+    async fn handle_begin(
+        &self,
+        request: Authorized<BeginRequest>,
+        commit_takes_writes: bool,
+    ) -> Result<BeginResponse, Failure> {
+        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let (caller, request) = request.into_parts();
+        let state = PessimisticState { commit_takes_writes, ..PessimisticState::default() };
+        let pessimistic = request.pessimistic.then_some(state);
+        let begun = self.issue_token(&caller, request, pessimistic, None, deadline).await?;
+        Ok(BeginResponse { token: begun.token, id: begun.id })
+    }
+
+    async fn handle_begin_again(
+        &self,
+        request: Authorized<BeginAgainRequest>,
+    ) -> Result<BeginAgainResponse, Failure> {
+        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let (caller, request) = request.into_parts();
+        let BeginAgainRequest { isolation, timeout_ms, .. } = request;
+        let begin = BeginRequest { isolation, pessimistic: false, timeout_ms };
+        self.issue_token(&caller, begin, None, reservation_plan(&request, &caller), deadline).await
+    }
+
+    async fn issue_token(
+        &self,
+        caller: &Caller,
+        request: BeginRequest,
+        pessimistic: Option<PessimisticState>,
+        plan: Option<ReservationPlan>,
+        deadline: Instant,
+    ) -> Result<BeginAgainResponse, Failure> {
+        let known = v1::Isolation::try_from(request.isolation)
+            .map_err(|_| Failure::invalid("isolation", "unknown isolation level"))?;
+        let isolation = match known {
+            v1::Isolation::Snapshot => Isolation::Snapshot,
+            v1::Isolation::ReadCommitted => Isolation::ReadCommitted,
+            v1::Isolation::Unspecified | v1::Isolation::Serializable => Isolation::Serializable,
+        };
+        let timeout = match request.timeout_ms {
+            0 => TIMEOUT,
+            millis => Duration::from_millis(millis),
+        };
+        if timeout > TIMEOUT_MAX {
+            let message = format!("the timeout may be at most {} s", TIMEOUT_MAX.as_secs());
+            return Err(Failure::invalid("timeout_ms", message));
+        }
+        let (id, reserved) = begin_attempt(&self.dispatcher, plan, deadline).await?;
+        let token = Token {
+            id,
+            isolation,
+            default_isolation: known == v1::Isolation::Unspecified,
+            timeout,
+            owner: caller.owner(),
+            pessimistic,
+            reservation: reserved.keep(),
+        };
+        let reserved = token.reservation.is_some();
+        let token = self.tokens.sign(&token, deadline).await?;
+        Ok(BeginAgainResponse { token, id: id.0, reserved })
+    }
+
+    /// The estimated time of the oracle, slightly late at most. It needs no request, and is precise enough for
+    /// timeouts.
+    async fn estimated_now(&self, deadline: Instant) -> Result<Timestamp, Failure> {
+        match self.dispatcher.timestamps.estimate() {
+            Some(now) => Ok(now),
+            None => self.dispatcher.timestamp(deadline).await,
+        }
+    }
+
+    /// The estimated time, or `Expired`.
+    async fn estimated_now_unless_expired(
+        &self,
+        token: &Token,
+        deadline: Instant,
+    ) -> Result<Timestamp, Failure> {
+        let now = self.estimated_now(deadline).await?;
+        if token.is_expired(now) { Err(Failure::Expired) } else { Ok(now) }
+    }
+
+    /// The oracle's time, or `Expired`.
+    async fn now_unless_expired(
+        &self,
+        token: &Token,
+        deadline: Instant,
+    ) -> Result<Timestamp, Failure> {
+        let now = self.dispatcher.timestamp(deadline).await?;
+        if token.is_expired(now) { Err(Failure::Expired) } else { Ok(now) }
+    }
+
+    pub(super) async fn handle_acquire(
+        &self,
+        request: Authorized<AcquireRequest>,
+    ) -> Result<AcquireResponse, Failure> {
+        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let (caller, request) = request.into_parts();
+        let token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
+        let call = NativeCall { forwarder: &self.forwarder, caller: &caller, deadline };
+        if self.forwarder.is_active()
+            && let Some(response) = Box::pin(call.acquire(&request, &token)).await?
+        {
+            return Ok(response);
+        }
+        let asked: Vec<Bytes> = request.writes.iter().map(|write| write.key.clone()).collect();
+        let mut writes = WriteBuffer::default();
+        for write in request.writes {
+            writes.add(write)?;
+        }
+        let writes = writes.sorted_off_thread().await?;
+        if writes.is_empty() {
+            return Err(Failure::invalid("writes", "there is no key to acquire"));
+        }
+        let keys: Vec<Bytes> = writes.iter().map(|write| write.key.clone()).collect();
+        let now = self.estimated_now_unless_expired(&token, deadline).await?;
+        let taken = (writes, request.read);
+        let (values, token) = acquire(&self.dispatcher, &token, now, taken, deadline).await?;
+        let values = asked.iter().filter_map(|key| keys.binary_search(key).ok()).map(|at| {
+            let value = values[at].clone();
+            let ttl_ms = remaining_ttl_ms(value.expiry_version, &self.dispatcher.timestamps);
+            let NodeValue { found, value, version, .. } = value;
+            AcquiredValue { found, value, version, ttl_ms }
+        });
+        let values = values.collect();
+        Ok(AcquireResponse { token: self.tokens.sign(&token, deadline).await?, values })
+    }
+
+    async fn handle_take_snapshot(
+        &self,
+        request: Authorized<TakeSnapshotRequest>,
+    ) -> Result<TakeSnapshotResponse, Failure> {
+        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let (caller, request) = request.into_parts();
+        let mut token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
+        let now = self.now_unless_expired(&token, deadline).await?;
+        if let Some(state) = token.pessimistic.as_mut().filter(|state| state.snapshot.is_zero()) {
+            state.snapshot = now;
+        }
+        let version = token.pessimistic.as_ref().map_or(token.id, |state| state.snapshot).0;
+        Ok(TakeSnapshotResponse { token: self.tokens.sign(&token, deadline).await?, version })
+    }
+
+    async fn handle_renew(
+        &self,
+        request: Authorized<RenewRequest>,
+    ) -> Result<RenewResponse, Failure> {
+        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let (caller, request) = request.into_parts();
+        let token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
+        let now = self.estimated_now_unless_expired(&token, deadline).await?;
+        renew(&self.dispatcher, &token, now, deadline).await?;
+        Ok(RenewResponse {})
+    }
+
+    async fn handle_rollback(
+        &self,
+        request: Authorized<RollbackRequest>,
+    ) -> Result<RollbackResponse, Failure> {
+        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let (caller, request) = request.into_parts();
+        let mut token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
+        let _reserved = ReservationGuard::new(&self.dispatcher, token.reservation.take());
+        if !request.key.is_empty() {
+            validation::key("key", &request.key)?;
+        }
+        if let Some(state) = &mut token.pessimistic {
+            if !request.key.is_empty() {
+                state.add(&request.key);
+            }
+            roll_back_pessimistic(&self.dispatcher, &token, deadline).await?;
+            return Ok(RollbackResponse {});
+        }
+        if request.key.is_empty() {
+            // Before its Commit, an optimistic transaction has no intents.
+            return Ok(RollbackResponse {});
+        }
+        roll_back(&self.dispatcher, TransactionId::new(token.id), &request.key, deadline).await?;
+        Ok(RollbackResponse {})
+    }
+}
+
+fn reservation_plan(request: &BeginAgainRequest, caller: &Caller) -> Option<ReservationPlan> {
+    let losses = request.lost_attempts as usize;
+    let wanted = request.reserve.iter().cloned();
+    let spans = || wanted.map(|it| Span { start: it.start, end: it.end }).collect();
+    ReservationPlan::after(losses, spans, &|start, end| caller.writes_all(start, end))
+}
+
+impl Transactions for TransactionsService {
+    async fn begin(
+        &self,
+        request: Request<BeginRequest>,
+    ) -> Result<Response<BeginResponse>, Status> {
+        let call = CallTimer::start(Method::Begin);
+        let takes_writes =
+            request.get_ref().pessimistic && self.dispatcher.levels.is_active(FeatureLevel::FIFTH);
+        let result = authorized(request, |request| self.handle_begin(request, takes_writes)).await;
+        let mut response = call.finish(result)?;
+        if takes_writes {
+            let value = MetadataValue::from_static("true");
+            response.metadata_mut().insert(COMMIT_WRITES_METADATA, value);
+        }
+        Ok(response)
+    }
+
+    async fn begin_again(
+        &self,
+        request: Request<BeginAgainRequest>,
+    ) -> Result<Response<BeginAgainResponse>, Status> {
+        let call = CallTimer::start(Method::BeginAgain);
+        let result = authorized(request, |request| self.handle_begin_again(request)).await;
+        call.finish(result)
+    }
+
+    async fn commit(
+        &self,
+        request: Request<Streaming<CommitRequest>>,
+    ) -> Result<Response<CommitResponse>, Status> {
+        self.commit_messages(request).await
+    }
+
+    async fn acquire(
+        &self,
+        request: Request<AcquireRequest>,
+    ) -> Result<Response<AcquireResponse>, Status> {
+        let call = CallTimer::start(Method::Acquire);
+        let result = authorized(request, |request| self.handle_acquire(request)).await;
+        call.finish(result)
+    }
+
+    async fn take_snapshot(
+        &self,
+        request: Request<TakeSnapshotRequest>,
+    ) -> Result<Response<TakeSnapshotResponse>, Status> {
+        let call = CallTimer::start(Method::TakeSnapshot);
+        let result = authorized(request, |request| self.handle_take_snapshot(request)).await;
+        call.finish(result)
+    }
+
+    async fn renew(
+        &self,
+        request: Request<RenewRequest>,
+    ) -> Result<Response<RenewResponse>, Status> {
+        let call = CallTimer::start(Method::Renew);
+        let result = authorized(request, |request| self.handle_renew(request)).await;
+        call.finish(result)
+    }
+
+    async fn rollback(
+        &self,
+        request: Request<RollbackRequest>,
+    ) -> Result<Response<RollbackResponse>, Status> {
+        let call = CallTimer::start(Method::Rollback);
+        let result = authorized(request, |request| self.handle_rollback(request)).await;
+        call.finish(result)
+    }
+}
