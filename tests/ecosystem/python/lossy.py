@@ -28,7 +28,7 @@ class LossyGateway(grpc.GenericRpcHandler):
     """`requests_lost` and `responses_lost` are the numbers of messages to drop from now on, by method.
 
     `requests` has all requests received, serialized. `after_loss` is called for each dropped message. Only with
-    `passes_metadata` the gateway learns which cluster a call expects.
+    `passes_metadata` the gateway learns which cluster a call expects, and the client gets the gateway's metadata.
     """
 
     def __init__(self, address, passes_metadata=False):
@@ -79,11 +79,13 @@ class LossyGateway(grpc.GenericRpcHandler):
         metadata = [it for it in context.invocation_metadata() if self._passes_metadata and it.key != "user-agent"]
         try:
             sent = iter(request) if isinstance(request, list) else request
-            response = kind(method)(sent, timeout=10, metadata=metadata)
+            response, call = kind(method).with_call(sent, timeout=10, metadata=metadata)
         except grpc.RpcError as error:
             context.set_trailing_metadata(error.trailing_metadata())
             context.abort(error.code(), error.details())
         self._drop(self.responses_lost, name, context)
+        if self._passes_metadata:
+            context.send_initial_metadata([it for it in call.initial_metadata() if it.key.startswith("rangedb-")])
         return response
 
     def _drop(self, lost, name, context):

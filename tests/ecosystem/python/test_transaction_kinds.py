@@ -9,6 +9,7 @@ from unittest import mock
 import grpc
 import pytest
 from launcher import wait_until
+from lossy import LossyGateway
 from rangedb import AsyncClient, Client, Condition, Conflict, InvalidArgument, _hold
 from rangedb.v1 import admin_pb2, admin_pb2_grpc
 from rangedb.v1.transactions_pb2 import AcquireRequest, RenewRequest, RollbackRequest
@@ -115,6 +116,42 @@ def test_a_pessimistic_transaction_is_applied_once_despite_lost_answers(lossy, c
     lossy.responses_lost.update(Acquire=1, TakeSnapshot=1, Commit=1)
     asyncio.run(main())
     assert client.get(prefix) == b"x" and not any(lossy.responses_lost.values())
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_locked_keys_are_read_and_written_without_a_call(database, client, prefix, is_async):
+    keys = [prefix + "b", prefix + "a"]
+    client.put(keys[0], "old")
+
+    def move(txn):
+        assert txn.get_many(keys) == [b"old", None] and txn.get_for_update(keys[1]) is None
+        txn.put(keys[1], txn.get(keys[0]))
+        txn.delete(keys[0])
+
+    async def move_async(txn):
+        txn.put(keys[1], await txn.get(keys[0]))
+        txn.delete(keys[0])
+
+    async def main():
+        async with AsyncClient(proxy.address) as through:
+            await through.transact(move_async, for_update=keys)
+
+    with LossyGateway(database.address, passes_metadata=True) as proxy, Client(proxy.address) as through:
+        proxy.responses_lost["Commit"] = 1
+        asyncio.run(main()) if is_async else through.transact(move, for_update=keys)
+    calls = [name.rpartition("/")[2] for name, _ in proxy.requests]
+    assert [it for it in calls if it not in ("Begin", "Renew")] == ["Acquire", "Commit", "Commit"]
+    assert client.get_many(keys) == [None, b"old"]
+
+
+def test_keys_are_locked_although_their_values_exceed_a_response(database, client, prefix, monkeypatch):
+    keys = [prefix + name for name in "abc"]
+    for key in keys:
+        client.put(key, bytes(4_000))
+    monkeypatch.setattr("rangedb._gateways._OPTIONS", (("grpc.max_receive_message_length", 10_000),))
+    with Client(database.address) as small:
+        small.transact(lambda txn: txn.put(keys[2], str(len(txn.get(keys[1])))), for_update=keys)
+    assert client.get(keys[2]) == b"4000"
 
 
 def test_locks_precede_the_function_are_renewed_and_end_with_its_failure(lossy, client, prefix):

@@ -9,8 +9,9 @@ import contextlib
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 
+from rangedb._data import TRANSACTION_BYTES_MAX
 from rangedb._gateways import Gateways
 from rangedb._limit import CLEAN_UP_SHORTEST, Limit
 from rangedb._runtime import Event
@@ -21,12 +22,21 @@ from rangedb.v1 import transactions_pb2 as wire
 _RENEWAL_PAUSE = 1.3
 _RENEWAL_TIMEOUT = 2.6
 _WAIT_MIN = 1.0
+# The number of writes that a Commit may carry. Their size is that of the keys in one Acquire.
+_COMMIT_WRITES_MAX = 256
+_CALL_BYTES_MAX = 1 << 20
 
 
 class KeyLocks:
     """The locks of one run, and the token that covers them."""
 
-    def __init__(self, gateways: Gateways, token: bytes, deadline: float) -> None:
+    def __init__(self, gateways: Gateways, token: bytes, deadline: float, commit_takes_writes: bool) -> None:
+        # Then the cluster also waits for the keys of an Acquire in their order.
+        self._commit_takes_writes = commit_takes_writes
+        self._locked: set[bytes] = set()
+        # Committed values of locked keys, which can neither change nor expire. At most `TRANSACTION_BYTES_MAX`.
+        self.values: dict[bytes, bytes | None] = {}
+        self._values_bytes = 0
         self._gateways = gateways
         self._token = token
         self._deadline = deadline
@@ -43,10 +53,26 @@ class KeyLocks:
 
     async def lock(self, key: bytes, read: bool = False) -> bytes | None:
         """Returns the committed value. The first call with `read` chooses the snapshot."""
-        write = wire.TransactionWrite(key=key, check=wire.TransactionWrite.Check())
         async with self._turn():
-            [value] = (await self._acquire([write], read)).values
+            if key in self.values:
+                return self.values[key]
+            [value] = (await self._acquire([_check(key)], read)).values
         return value.value if value.found else None
+
+    async def lock_first(self, keys: Iterable[bytes]) -> None:
+        """Locks keys before any other call. The same order in all transactions avoids deadlocks."""
+        ordered = sorted(set(keys))
+        if self._commit_takes_writes and sum(map(len, ordered)) <= _CALL_BYTES_MAX:
+            try:
+                await self._acquire([_check(key) for key in ordered], read=True)
+                return
+            except RangeDBError as failure:
+                if not str(failure).startswith("RESOURCE_EXHAUSTED"):
+                    raise
+                # The values are too large for one response. Single calls find their keys locked.
+                self._unfinished, self._failure = b"", None
+        for key in ordered:
+            await self.lock(key)
 
     async def read_token(self, timeout: float) -> bytes:
         """Takes the snapshot if there is none. It includes the writes of earlier holders of the locks."""
@@ -58,12 +84,13 @@ class KeyLocks:
         return self._token
 
     async def send_writes(self, messages: list[wire.CommitRequest]) -> None:
-        """Leaves only the reads in the messages of the Commit."""
+        """Takes the writes out of the messages of the Commit, unless it can carry them all."""
         if messages[0].writes and not self.primary:
             await self.lock(messages[0].writes[0].key)
         async with self._turn():
+            is_carried = self._can_carry([write for message in messages for write in message.writes])
             for message in messages:
-                if message.writes:
+                if message.writes and not is_carried:
                     await self._acquire(list(message.writes), read=False)
                     message.ClearField("writes")
         messages[0].token = self._token
@@ -75,6 +102,21 @@ class KeyLocks:
         timeout = min(limit.step(CLEAN_UP_SHORTEST), _RENEWAL_TIMEOUT)
         with contextlib.suppress(RangeDBError):
             await self._gateways.unary(lambda it: it.transactions.Rollback, request, timeout)
+
+    def _can_carry(self, writes: list[wire.TransactionWrite]) -> bool:
+        return (
+            self._commit_takes_writes
+            and len(writes) <= _COMMIT_WRITES_MAX
+            and all(write.key in self._locked for write in writes)
+            and sum(len(write.key) + len(write.put) for write in writes) <= _CALL_BYTES_MAX
+        )
+
+    def _keep_value(self, key: bytes, read: wire.AcquiredValue) -> None:
+        # A lock does not stop expiry. So a value may disappear, and an earlier snapshot may show one that has.
+        is_stable = not read.ttl_ms if read.found else not self._has_snapshot
+        if is_stable and self._values_bytes + len(read.value) <= TRANSACTION_BYTES_MAX:
+            self._values_bytes += len(read.value)
+            self.values[key] = read.value if read.found else None
 
     @contextlib.asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:
@@ -104,6 +146,10 @@ class KeyLocks:
             self._failure = failure
             raise
         self._token, self._unfinished = acquired.token, b""
+        for write, value in zip(writes, acquired.values):
+            self._locked.add(write.key)
+            if read:
+                self._keep_value(write.key, value)
         self._has_snapshot |= read
         if not self.primary:
             self.primary = writes[0].key
@@ -116,3 +162,7 @@ class KeyLocks:
             # If the locks are lost, the Commit fails.
             with contextlib.suppress(RangeDBError):
                 await self._gateways.unary(lambda it: it.transactions.Renew, request, _RENEWAL_TIMEOUT)
+
+
+def _check(key: bytes) -> wire.TransactionWrite:
+    return wire.TransactionWrite(key=key, check=wire.TransactionWrite.Check())

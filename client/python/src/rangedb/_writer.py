@@ -117,9 +117,9 @@ class Writer:
         while True:
             try:
                 if for_update is not None:
-                    begun = await self._begin(isolation, lifetime, limit, pessimistic=True)
+                    begun, takes_writes = await self._begin_pessimistic(isolation, lifetime, limit)
                     transaction = self._transaction(begun, isolation, limit)
-                    locks = KeyLocks(self.gateways, transaction._token, min(deadline, time.monotonic() + lifetime))
+                    locks = KeyLocks(self.gateways, begun.token, min(deadline, time.monotonic() + lifetime), takes_writes)
                     return await self._run_locked(run, transaction, locks, for_update)
                 reserve = transaction._spans_to_reserve() if transaction and losses >= _LOSSES_MIN else []
                 begun, reserved = await self._begin_attempt(isolation, lifetime, limit, losses, reserve)
@@ -208,10 +208,8 @@ class Writer:
     ) -> tuple[Result, int]:
         transaction._locks = locks
         try:
-            # The same order in all transactions avoids deadlocks.
-            for key in sorted(set(keys)):
-                await locks.lock(key)
             if keys:
+                await locks.lock_first(keys)
                 # Without a snapshot, `check` would miss the writes of others while the function runs.
                 await locks.read_token(transaction._limit.step())
             try:
@@ -269,14 +267,19 @@ class Writer:
                 return transactions.BeginResponse(token=begun.token, id=begun.id), begun.reserved
         return await self._begin(isolation, lifetime, limit), False
 
-    async def _begin(
-        self, isolation: Isolation, lifetime: float, limit: Limit, pessimistic: bool = False
-    ) -> transactions.BeginResponse:
-        if isolation not in LEVELS:
-            raise InvalidArgument(f"unknown isolation level `{isolation}`; use one of {', '.join(LEVELS)}", "isolation")
-        request = transactions.BeginRequest(
-            isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000), pessimistic=pessimistic
+    async def _begin_pessimistic(
+        self, isolation: Isolation, lifetime: float, limit: Limit
+    ) -> tuple[transactions.BeginResponse, bool]:
+        """Also tells whether the Commit takes writes."""
+        request, send = _begin_request(isolation, lifetime, True), self.gateways.runtime.response_with_metadata
+        begun, metadata = await self.gateways.call(
+            lambda gateway, seconds, _: send(gateway.transactions.Begin, request, seconds), limit.step()
         )
+        self._record_version(begun.id)
+        return begun, any(name == "rangedb-commit-writes" for name, _ in metadata)
+
+    async def _begin(self, isolation: Isolation, lifetime: float, limit: Limit) -> transactions.BeginResponse:
+        request = _begin_request(isolation, lifetime, False)
         begun: transactions.BeginResponse
         begun = await self.gateways.unary(lambda it: it.transactions.Begin, request, limit.step())
         self._record_version(begun.id)
@@ -319,6 +322,12 @@ def call_function(run: Function[Result], transaction: AsyncTransaction) -> Await
     if not inspect.isawaitable(work):
         raise InvalidArgument("transact needs an `async def` function; nothing was written", "run")
     return work
+
+
+def _begin_request(isolation: Isolation, lifetime: float, pessimistic: bool) -> transactions.BeginRequest:
+    if isolation not in LEVELS:
+        raise InvalidArgument(f"unknown isolation level `{isolation}`; use one of {', '.join(LEVELS)}", "isolation")
+    return transactions.BeginRequest(isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000), pessimistic=pessimistic)
 
 
 def _to_total(timeout: Duration) -> float:

@@ -1,12 +1,13 @@
 """The reads and writes of a transaction, and the messages of its Commit.
 
 Invariant: Commit sends every key and span whose content the function could observe, unless it was read with
-`conflict=False`.
+`conflict=False`, or is locked and cannot expire.
 """
 
 from __future__ import annotations
 
 import inspect
+from collections import ChainMap
 from collections.abc import Awaitable, Iterable, Iterator
 from typing import Callable, Literal, Optional
 
@@ -150,6 +151,8 @@ class AsyncTransaction:
         name = to_key(key)
         if name in self._writes:
             return self._writes[name]
+        if self._locks and name in self._locks.values:
+            return self._locks.values[name]
         increment = self._increments.get(name)
         response = await self._read(name, conflict)
         return with_increment(name, response.value if response.found else None, increment)
@@ -166,7 +169,8 @@ class AsyncTransaction:
         """See `Transaction.get_many`."""
         self._check_open()
         names = to_keys(keys)
-        values = {name: self._writes[name] for name in names if name in self._writes}
+        known = ChainMap(self._writes, self._locks.values) if self._locks else self._writes
+        values = {name: known[name] for name in names if name in known}
         increments = [self._increments.get(name) for name in names]
         stored = await self._read_many([name for name in names if name not in values], conflict)
         values.update((entry.key, entry.value) for entry in stored if entry)
