@@ -28,6 +28,7 @@ pub enum NativeCall {
     Put,
     WatchedPut,
     Batch,
+    LargeBatch,
     Optimistic { read: Range<usize>, written: Range<usize> },
     RepeatedTransfer,
     Pessimistic(usize),
@@ -86,6 +87,10 @@ impl NativeCall {
             Self::Batch => {
                 let writes = in_each_range.into_iter().map(|key| (key, Some(Bytes::from(VALUE))));
                 timed(client.batch(writes)).await
+            }
+            Self::LargeBatch => {
+                let value = Some(Bytes::from(vec![b'v'; 8000]));
+                timed(client.batch(keys.many(0..150).into_iter().map(|key| (key, value.clone())))).await
             }
             Self::Optimistic { read, written } => {
                 timed(optimistic(client, &keys.many(read.clone()), &keys.many(written.clone())))

@@ -44,6 +44,7 @@ pub fn all() -> Vec<Row> {
         row("batch", Batch, 1, [1, 3]),
         row("batch over 2 ranges", Batch, 2, [1, 3]),
         row("batch over 16 ranges", Batch, 16, [1, 3]),
+        row("batch of 1.2 MB", LargeBatch, 16, [9, 11]),
         row("read-only transaction", txn(0..2, 0..0), 2, [0, 2]),
         row("transfer", txn(0..2, 0..2), 1, [1, 4]),
         row("transfer over 2 ranges", txn(0..2, 0..2), 2, [1, 4]),
