@@ -291,7 +291,8 @@ pub(super) fn encode_result(step: StepResult) -> Answer {
         }
         StepResult::Acquired { values, placed, version } => {
             result.placed = placed;
-            result.version = version.0;
+            // With a version and no values, the credit of the stream would take the answer for a very fast write.
+            result.version = if values.is_empty() { 0 } else { version.0 };
             result.values = values.into_iter().map(super::encode::value).collect();
         }
         StepResult::Resolved(resume) | StepResult::Checked(resume) => result.resume = resume,

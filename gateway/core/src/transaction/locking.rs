@@ -36,7 +36,7 @@ pub(super) struct Locking<'a> {
 }
 
 impl<'a> Locking<'a> {
-    pub(super) const fn new(
+    pub(super) fn new(
         dispatcher: &'a Dispatcher,
         transaction: transaction_step::Transaction,
         writes: &'a [Write],

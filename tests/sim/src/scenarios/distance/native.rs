@@ -90,7 +90,8 @@ impl NativeCall {
             }
             Self::LargeBatch => {
                 let value = Some(Bytes::from(vec![b'v'; 8000]));
-                timed(client.batch(keys.many(0..150).into_iter().map(|key| (key, value.clone())))).await
+                timed(client.batch(keys.many(0..150).into_iter().map(|key| (key, value.clone()))))
+                    .await
             }
             Self::Optimistic { read, written } => {
                 timed(optimistic(client, &keys.many(read.clone()), &keys.many(written.clone())))
