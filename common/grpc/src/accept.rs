@@ -85,9 +85,7 @@ impl Acceptor {
     fn admit(&mut self, io: Socket) -> Option<AcceptedConnection> {
         // A connection without a slot is closed here.
         let slot = self.connections.admit(&self.stop)?;
-        if self.port != Port::Internal {
-            io.limit_unsent();
-        }
+        io.limit_unsent();
         if !self.security.is_enabled() {
             return Some(connection(Stream::plain(io), slot));
         }

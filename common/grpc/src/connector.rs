@@ -1,7 +1,7 @@
 //! Connects to servers, over TCP and with TLS if there are certificates.
 
 use crate::corked::Corked;
-use crate::security::{ProcessKind, ProcessKinds, Security, Stream};
+use crate::security::{ProcessKinds, Security, Stream};
 use futures::FutureExt as _;
 use hyper_util::rt::TokioIo;
 use tonic::transport::Uri;
@@ -26,9 +26,7 @@ pub fn connector(
             }
             let host = uri.host().unwrap_or_default().to_owned();
             let io = rangedb_host::net::connect(uri).await?;
-            if servers == ProcessKinds::from(ProcessKind::Gateway) {
-                io.limit_unsent();
-            }
+            io.limit_unsent();
             let io = security.connect(io, &host, servers).await?;
             Ok(TokioIo::new(Corked::new(io)))
         };

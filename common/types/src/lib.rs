@@ -2,6 +2,7 @@
 //! traits of clocks and randomness. Also the macros that pure crates need too. Nothing here does I/O.
 
 pub mod backoff;
+pub mod bandwidth;
 pub mod clock;
 pub mod disk;
 pub mod distance;

@@ -2,6 +2,7 @@
 
 use crate::snapshot::SnapshotInbox;
 use crate::transport::{NodeIdentity, PresentationReceiver, RaftInbox, RaftReceiver, check_hello};
+use futures::stream::{BoxStream, StreamExt as _};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_server::{RaftTransport, RaftTransportServer};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
@@ -31,6 +32,8 @@ pub fn raft_transport_service(
 }
 
 impl RaftTransport for RaftTransportService {
+    type ReceiptsStream = BoxStream<'static, Result<wire::RaftReceipt, Status>>;
+
     async fn raft(
         &self,
         request: Request<Streaming<wire::RaftMessages>>,
@@ -40,6 +43,16 @@ impl RaftTransport for RaftTransportService {
             () = self.cancel.cancelled() => {}
         }
         Ok(Response::new(wire::RaftStreamEnd {}))
+    }
+
+    async fn receipts(
+        &self,
+        request: Request<wire::RaftHello>,
+    ) -> Result<Response<Self::ReceiptsStream>, Status> {
+        let receipts = self.messages.receipts(check_hello(self.identity, Some(request.get_ref()))?);
+        Ok(Response::new(
+            receipts.map(Ok).take_until(self.cancel.clone().cancelled_owned()).boxed(),
+        ))
     }
 
     async fn snapshot(

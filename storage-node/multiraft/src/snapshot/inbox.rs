@@ -15,8 +15,12 @@ use rangedb_raft_log::LogPosition;
 use rangedb_service::disk::SharedDiskState;
 use rangedb_types::{DiskState, FeatureLevel, Random as _, RangeDescriptor, SupportedLevels};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 /// Maximum number of received chunks that wait to be written to disk.
@@ -203,8 +207,8 @@ impl SnapshotInbox {
 
     async fn next(&self, parts: &mut Streaming<wire::SnapshotPart>) -> Result<Part, Status> {
         let limit = self.settings.stall_timeout;
-        let next = tokio::time::timeout(limit.get(), parts.message()).await;
-        let part = next.map_err(|_| {
+        let next = unless_silent(limit.get(), parts.message()).await;
+        let part = next.ok_or_else(|| {
             Status::deadline_exceeded(format!("the sender sent nothing for {limit}"))
         })??;
         part.and_then(|part| part.part)
@@ -355,4 +359,21 @@ fn write_chunks(
 fn check_space(path: &Path, reserve: u64) -> Result<()> {
     let free = rangedb_host::disk_space(path).map_err(SnapshotError::io(path))?.free_bytes;
     if free < reserve { Err(SnapshotError::NoSpace { free, reserve }) } else { Ok(()) }
+}
+
+/// Waits for a message; `None` if none of its bytes arrive for `limit`. A chunk with a large value may take much longer
+/// as a whole. tonic does not show a partial message, but wakes the task for each of its HTTP/2 frames.
+async fn unless_silent<T>(limit: Duration, message: impl Future<Output = T>) -> Option<T> {
+    let mut message = pin!(message);
+    let mut silence = pin!(tokio::time::sleep(limit));
+    std::future::poll_fn(|context| {
+        if let Poll::Ready(message) = message.as_mut().poll(context) {
+            return Poll::Ready(Some(message));
+        }
+        if Instant::now() < silence.deadline() {
+            silence.set(tokio::time::sleep(limit));
+        }
+        silence.as_mut().poll(context).map(|()| None)
+    })
+    .await
 }

@@ -15,6 +15,7 @@ use rangedb_mvcc::state::{LevelState, RangeRecord as _};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_proto::internal::v1::snapshot_part::Part;
+use rangedb_types::bandwidth::transfer_time;
 use rangedb_types::{NodeId, Pacer, Random as _, RangeId, ReplicaId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,6 +74,8 @@ impl SendFailure {
 /// The progress of a transfer.
 struct TransferProgress {
     last: Instant,
+    /// The sizes of the last two parts. The connection takes a part before it has sent the previous one.
+    unsent_bytes: [usize; 2],
     /// The whole snapshot was sent; the receiver is installing it.
     ended: bool,
 }
@@ -241,8 +244,11 @@ impl Sender {
         first_chunk: u64,
     ) -> Result<(), SendFailure> {
         let mut client = self.connect(job.to_node).await?;
-        let progress =
-            Arc::new(Mutex::new(TransferProgress { last: Instant::now(), ended: false }));
+        let progress = Arc::new(Mutex::new(TransferProgress {
+            last: Instant::now(),
+            unsent_bytes: [0; 2],
+            ended: false,
+        }));
         let header = self.header(job, transfer_id, first_chunk).map_err(SendFailure::of)?;
         let (parts, receiver) = mpsc::channel(CHUNKS_AHEAD);
         // Stops the reader, however this function returns.
@@ -283,10 +289,11 @@ impl Sender {
     async fn wait_for_stall(&self, progress: &Mutex<TransferProgress>) -> String {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
-            let TransferProgress { last, ended } = *progress.lock();
+            let TransferProgress { last, unsent_bytes, ended } = *progress.lock();
             let limit =
                 if ended { self.settings.receipt_timeout } else { self.settings.stall_timeout };
-            if last.elapsed() > limit.get() {
+            if last.elapsed() > limit.get().saturating_add(transfer_time(unsent_bytes.iter().sum()))
+            {
                 let what = if ended { "install it" } else { "accept any data" };
                 return format!("the receiver did not {what} for {limit}");
             }
@@ -375,7 +382,9 @@ fn throttled(
                 metrics::SENT_BYTES.inc_by(chunk.entries.len() as u64);
             }
             let ended = matches!(part.part, Some(Part::End(_)));
-            *progress.lock() = TransferProgress { last: Instant::now(), ended };
+            let unsent_bytes =
+                [progress.lock().unsent_bytes[1], prost::Message::encoded_len(&part)];
+            *progress.lock() = TransferProgress { last: Instant::now(), unsent_bytes, ended };
             Some((part, parts))
         }
     });

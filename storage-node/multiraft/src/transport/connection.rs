@@ -1,17 +1,15 @@
 //! The task that sends the queue of one node over one stream.
 
+use super::frames::{FrameSource, OwnState, StreamReceipts};
 use super::metrics::{self, dropped};
-use super::queue::{PeerQueue, Queued};
-use super::wire::{encode, hello};
-use super::{AddressBook, Attachment, NodeIdentity};
+use super::queue::{PeerQueue, QueueSize};
+use super::wire::hello;
+use super::{AddressBook, NodeIdentity};
 use futures::StreamExt as _;
 use futures::stream::{self, Stream};
-use prost::Message as _;
 use rangedb_host::Backoff;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
-use rangedb_replica::support::SupportTable;
-use rangedb_service::disk::SharedDiskState;
 use rangedb_types::NodeId;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,6 +18,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::transport::Channel;
 
 /// The pause after the first failed connection attempt. It grows with each further failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -41,14 +41,6 @@ pub(super) struct PeerOutbox {
     pub unreachable: AtomicBool,
 }
 
-/// The state of this node, which every frame contains.
-pub(super) struct OwnState {
-    pub disk: Arc<SharedDiskState>,
-    pub is_stalled: AtomicBool,
-    pub reaches_placement: AtomicBool,
-    pub support: Arc<SupportTable>,
-}
-
 /// The task that keeps a stream open to one other node, and sends that node's queue.
 pub(super) struct PeerConnection {
     pub identity: NodeIdentity,
@@ -64,6 +56,15 @@ pub(super) struct PeerConnection {
 enum StreamEnd {
     AddressChanged,
     Failed(String),
+}
+
+impl StreamEnd {
+    fn of_call(failure: Option<Status>) -> Self {
+        Self::Failed(match failure {
+            None => "the node ended the stream".to_owned(),
+            Some(status) => format!("{:?}: {}", status.code(), status.message()),
+        })
+    }
 }
 
 /// A period without a lasting stream. It is logged at its beginning, and as a warning if it lasts, however many
@@ -153,19 +154,19 @@ impl PeerConnection {
         let connected = Connected::new(&self.peer);
         // The connection may outlive this call, and must not take frames that belong on the next stream.
         let ended = CancellationToken::new();
-        let frames = self.frames(ended.clone());
+        let source = FrameSource::new(self.identity.node_id, self.to, Arc::clone(&self.own));
+        let receipts = self.receive_receipts(channel.clone(), Arc::clone(&source.receipts));
+        let frames = self.frames(source, ended.clone());
         let _end_frames = ended.drop_guard();
         let mut client = RaftTransportClient::new(channel);
         let call = client.raft(self.address_book.stream_request(frames));
         let healthy = tokio::time::sleep(HEALTHY_AFTER);
-        tokio::pin!(call, healthy);
+        tokio::pin!(call, receipts, healthy);
         let mut is_healthy = false;
         let end = loop {
             tokio::select! {
-                ended = &mut call => break StreamEnd::Failed(match ended {
-                    Ok(_) => "the node ended the stream".to_owned(),
-                    Err(status) => format!("{:?}: {}", status.code(), status.message()),
-                }),
+                ended = &mut call => break StreamEnd::of_call(ended.err()),
+                ended = &mut receipts => break StreamEnd::of_call(ended.err()),
                 () = &mut healthy, if !is_healthy => {
                     is_healthy = true;
                     backoff.reset();
@@ -185,17 +186,42 @@ impl PeerConnection {
         end
     }
 
-    /// The stream of frames: the handshake, then the queued messages as fast as the connection accepts them.
-    fn frames(&self, ended: CancellationToken) -> impl Stream<Item = wire::RaftMessages> + use<> {
-        let (from, to) = (self.identity.node_id, self.to);
-        let hello = Some(hello(self.identity, to));
+    /// Passes the node's receipts on to the frames, as soon as the feature level allows them.
+    fn receive_receipts(
+        &self,
+        channel: Channel,
+        receipts: Arc<StreamReceipts>,
+    ) -> impl Future<Output = Result<(), Status>> + use<> {
+        let (peer, book) = (Arc::clone(&self.peer), Arc::clone(&self.address_book));
+        let hello = hello(self.identity, self.to);
+        async move {
+            receipts.allowed.notified().await;
+            let mut client = RaftTransportClient::new(channel);
+            let mut answers = client.receipts(book.stream_request(hello)).await?.into_inner();
+            while let Some(answer) = answers.message().await? {
+                receipts.newest.store(answer.receipt, Ordering::Release);
+                peer.queue.changed.notify_one();
+            }
+            Ok(())
+        }
+    }
+
+    /// The stream of frames: the handshake, then the queued messages as fast as the link carries them.
+    fn frames(
+        &self,
+        mut source: FrameSource,
+        ended: CancellationToken,
+    ) -> impl Stream<Item = wire::RaftMessages> + use<> {
+        // What an earlier stream has taken is lost.
+        self.peer.queue.set_taken(QueueSize::default());
+        let hello = Some(hello(self.identity, self.to));
         let handshake =
-            wire::RaftMessages { hello, ..encode_frame(Vec::new(), from, to, &self.own) };
-        let parts = (Arc::clone(&self.peer), Arc::clone(&self.own));
-        let rest = stream::unfold(parts, move |(peer, own)| async move {
-            let frame = peer.queue.next_frame().await;
-            Some((encode_frame(frame, from, to, &own), (peer, own)))
-        });
+            source.with_header(wire::RaftMessages { hello, ..Default::default() }, Instant::now());
+        let rest =
+            stream::unfold((source, Arc::clone(&self.peer)), |(mut source, peer)| async move {
+                let frame = source.next_frame(&peer.queue).await;
+                Some((frame, (source, peer)))
+            });
         stream::once(async { handshake }).chain(rest.take_until(ended.cancelled_owned()))
     }
 }
@@ -215,36 +241,6 @@ impl Drop for Connected {
     fn drop(&mut self) {
         metrics::CONNECTED.dec();
     }
-}
-
-fn encode_frame(
-    queued: Vec<Queued>,
-    from: NodeId,
-    to: NodeId,
-    own: &OwnState,
-) -> wire::RaftMessages {
-    let mut frame = wire::RaftMessages {
-        disk: wire::DiskState::from(own.disk.state()).into(),
-        is_stalled: own.is_stalled.load(Ordering::Relaxed),
-        reaches_placement: own.reaches_placement.load(Ordering::Relaxed),
-        support: Some(own.support.header(to)),
-        ..wire::RaftMessages::default()
-    };
-    for queued in queued {
-        match queued {
-            Queued::Message(outbound) => frame.messages.push(encode(&outbound, from)),
-            Queued::Attachment(Attachment::Notice(notice)) => frame.notices.push(notice),
-            Queued::Attachment(Attachment::Presentation(own)) => frame.presentation = Some(own),
-            Queued::Attachment(Attachment::ClosedTimestamps(update)) => {
-                frame.closed_timestamps.push(update);
-            }
-        }
-    }
-    let messages = frame.messages.len() + frame.notices.len();
-    metrics::SENT.inc_by(messages as u64);
-    metrics::SENT_BYTES.inc_by(frame.encoded_len() as u64);
-    metrics::FRAME_MESSAGES.observe(messages as f64);
-    frame
 }
 
 /// The text of an error and its causes: tonic's own text is only `transport error`.

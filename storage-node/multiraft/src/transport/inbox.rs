@@ -1,16 +1,25 @@
 //! Receives the Raft streams of other nodes.
 
 use super::metrics::{self, dropped};
+use super::pieces::ReceivedPieces;
 use super::wire::{check_hello, decode_inbound, may_be_sent};
 use super::{FrameHeader, NodeIdentity, RaftReceiver};
-use futures::StreamExt as _;
+use futures::{Stream, StreamExt as _, stream};
+use parking_lot::Mutex;
 use rangedb_proto::convert::disk_state;
 use rangedb_proto::internal::v1 as wire;
-use rangedb_replica::support::StreamId;
+use rangedb_replica::support::{StreamId, SupportEpoch};
+use rangedb_service::memory::ByteBudget;
 use rangedb_types::NodeId;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::watch;
 use tonic::{Status, Streaming};
+
+/// The memory for the partial messages of all streams. It is not a part of the Raft threads' inboxes, where a message
+/// that takes seconds to arrive would keep those of other ranges out.
+const PARTIAL_BYTES_MAX: u64 = 64 << 20;
 
 /// Receives the presentations of other nodes, by which a copied data folder is detected
 /// (`docs/internals/copied-folders.md`). Must not block.
@@ -22,6 +31,9 @@ pub struct RaftInbox {
     receiver: Arc<dyn RaftReceiver>,
     presentations: PresentationReceiver,
     streams: AtomicU64,
+    partial_memory: ByteBudget,
+    /// For each node of the cluster, the last receipt that it has asked for.
+    receipts: Mutex<BTreeMap<NodeId, watch::Sender<u64>>>,
 }
 
 impl RaftInbox {
@@ -30,24 +42,30 @@ impl RaftInbox {
         receiver: Arc<dyn RaftReceiver>,
         presentations: PresentationReceiver,
     ) -> Self {
-        Self { identity, receiver, presentations, streams: AtomicU64::new(0) }
+        Self {
+            identity,
+            receiver,
+            presentations,
+            streams: AtomicU64::new(0),
+            partial_memory: ByteBudget::new(PARTIAL_BYTES_MAX),
+            receipts: Mutex::default(),
+        }
     }
 
     fn deliver(
         &self,
         from: NodeId,
         stream: StreamId,
-        frame: wire::RaftMessages,
+        mut frame: wire::RaftMessages,
+        pieces: &mut ReceivedPieces,
     ) -> Result<(), Status> {
-        let wire::RaftMessages {
-            reaches_placement, support, is_stalled, messages, notices, ..
-        } = frame;
+        let wire::RaftMessages { reaches_placement, support, is_stalled, receipt, .. } = frame;
         // A frame without a support header is dropped. It comes from an old release whose leaders treat every answer as
         // a lease promise, which this node would not keep.
         let Some(support) = support else {
             metrics::DROPPED
                 .with_label_values(&[dropped::NO_SUPPORT])
-                .inc_by(messages.len() as u64);
+                .inc_by(frame.messages.len() as u64);
             return Ok(());
         };
         let header = FrameHeader {
@@ -59,6 +77,26 @@ impl RaftInbox {
             disk: disk_state(frame.disk),
         };
         let epoch = self.receiver.receive_header(&header);
+        if receipt != 0 {
+            self.receipts.lock().entry(from).or_default().send_replace(receipt);
+        }
+        let piece = frame.piece.take();
+        self.deliver_content(from, epoch, frame)?;
+        if let Some(piece) = piece
+            && let Some(content) = pieces.add(&piece, &self.partial_memory)?
+        {
+            self.deliver_content(from, epoch, content)?;
+        }
+        Ok(())
+    }
+
+    fn deliver_content(
+        &self,
+        from: NodeId,
+        epoch: Option<SupportEpoch>,
+        frame: wire::RaftMessages,
+    ) -> Result<(), Status> {
+        let wire::RaftMessages { messages, notices, .. } = frame;
         metrics::RECEIVED.inc_by((messages.len() + notices.len()) as u64);
         let mut decoded = Vec::with_capacity(messages.len());
         for message in &messages {
@@ -82,6 +120,20 @@ impl RaftInbox {
         Ok(())
     }
 
+    /// The receipts for a node's frames, beginning with the last one.
+    pub(crate) fn receipts(
+        &self,
+        node_id: NodeId,
+    ) -> impl Stream<Item = wire::RaftReceipt> + use<> {
+        let mut newest = self.receipts.lock().entry(node_id).or_default().subscribe();
+        newest.mark_changed();
+        stream::unfold(newest, |mut newest| async move {
+            newest.changed().await.ok()?;
+            let receipt = *newest.borrow_and_update();
+            Some((wire::RaftReceipt { receipt }, newest))
+        })
+    }
+
     /// Receives a stream until it ends.
     pub(crate) async fn receive(
         &self,
@@ -93,9 +145,10 @@ impl RaftInbox {
             return Err(Status::invalid_argument("the stream has no valid sender id"));
         }
         let stream = StreamId(self.streams.fetch_add(1, Ordering::Relaxed) + 1);
-        self.deliver(from, stream, first)?;
+        let mut pieces = ReceivedPieces::default();
+        self.deliver(from, stream, first, &mut pieces)?;
         while let Some(frame) = frames.next().await.transpose()? {
-            self.deliver(from, stream, frame)?;
+            self.deliver(from, stream, frame, &mut pieces)?;
         }
         Ok(())
     }

@@ -24,6 +24,7 @@ pub(super) mod dropped {
     pub const QUEUE_FULL: &str = "queue_full";
     pub const NO_ADDRESS: &str = "no_address";
     pub const UNREACHABLE: &str = "unreachable";
+    pub const DUPLICATE: &str = "duplicate";
     pub const FORBIDDEN: &str = "forbidden";
     pub const MALFORMED: &str = "malformed";
     pub const NO_SUPPORT: &str = "no_support";

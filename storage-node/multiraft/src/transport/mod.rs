@@ -2,19 +2,24 @@
 //! together (`docs/internals/leases.md`).
 //!
 //! Queues are bounded: a message that does not fit is dropped, and Raft sends it again. The handshake rejects nodes of
-//! other clusters.
+//! other clusters. `turns`, `pieces` and `window` keep a large message from delaying the rest
+//! (`docs/internals/narrow-links.md`).
 
 mod address_book;
 mod connection;
+mod frames;
 mod inbox;
 pub mod known_addresses;
 mod metrics;
 mod outbox;
+mod pieces;
 mod queue;
 mod reachability;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod turns;
+mod window;
 mod wire;
 
 pub use address_book::AddressBook;
@@ -73,8 +78,8 @@ pub struct Outbound {
     pub support_epoch: Option<SupportEpoch>,
 }
 
-/// What a node sends besides the messages of replicas. An attachment is lost only if its stream breaks, and arrives
-/// after the messages that were queued before it.
+/// What a node sends besides the messages of replicas. An attachment is lost only if its stream breaks. A notice
+/// arrives after the messages of its range that were queued before it.
 #[derive(Clone, Debug)]
 pub enum Attachment {
     Notice(RangeNotice),

@@ -1,6 +1,7 @@
 //! Sends the messages of the Raft threads to other nodes.
 
-use super::connection::{OwnState, PeerConnection, PeerOutbox};
+use super::connection::{PeerConnection, PeerOutbox};
+use super::frames::OwnState;
 use super::metrics::{self, dropped};
 use super::queue::PeerQueue;
 use super::wire::may_be_sent;
@@ -9,7 +10,7 @@ use parking_lot::RwLock;
 use rangedb_host::Tasks;
 use rangedb_replica::support::SupportTable;
 use rangedb_service::disk::SharedDiskState;
-use rangedb_types::NodeId;
+use rangedb_types::{FeatureGate, NodeId};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,6 +37,7 @@ impl Outbox {
         queue_bytes: u64,
         addresses: Arc<AddressBook>,
         support: Arc<SupportTable>,
+        levels: FeatureGate,
         runtime: Handle,
     ) -> Arc<Self> {
         metrics::register();
@@ -48,6 +50,7 @@ impl Outbox {
                 is_stalled: false.into(),
                 reaches_placement: false.into(),
                 support,
+                levels,
             }),
             connections: RwLock::default(),
             runtime,

@@ -10,10 +10,11 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 /// Each point, with the number of passes in which it fires once if it is on. Rare steps have small numbers.
-pub const POINTS: [(&str, u64); 26] = [
+pub const POINTS: [(&str, u64); 27] = [
     ("between commit and apply", 40),
     ("between apply and publish", 40),
     ("between sending entries and writing them", 60),
+    ("a message is cut into pieces", 2),
     ("between the lease check and the read", 40),
     ("between a snapshot and its scan", 5),
     ("before a change of bounds is applied", 2),

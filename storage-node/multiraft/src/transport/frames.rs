@@ -1,0 +1,113 @@
+//! The frames of one outgoing stream. Each carries the support of the moment at which it is made.
+
+use super::metrics;
+use super::queue::{PeerQueue, Queued};
+use super::turns::RangeTurns;
+use super::window::{Allowance, SendWindow};
+use prost::Message as _;
+use rangedb_host::{SystemRandom, fault_point};
+use rangedb_proto::internal::v1 as wire;
+use rangedb_replica::support::SupportTable;
+use rangedb_service::disk::SharedDiskState;
+use rangedb_types::{FeatureGate, FeatureLevel, NodeId, Random as _};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// The size of the pieces at a fault point, which cuts nearly every message.
+const FAULT_PIECE_BYTES: usize = 24;
+
+/// The state of this node, which every frame contains.
+pub(super) struct OwnState {
+    pub disk: Arc<SharedDiskState>,
+    pub is_stalled: AtomicBool,
+    pub reaches_placement: AtomicBool,
+    pub support: Arc<SupportTable>,
+    pub levels: FeatureGate,
+}
+
+/// Connects the frames of a stream with the call that returns their receipts.
+#[derive(Default)]
+pub(super) struct StreamReceipts {
+    /// Notified when the feature level allows that call.
+    pub allowed: Notify,
+    pub newest: AtomicU64,
+}
+
+pub(super) struct FrameSource {
+    to: NodeId,
+    own: Arc<OwnState>,
+    /// Empty between frames, and kept for its capacity.
+    arrived: Vec<Queued>,
+    turns: RangeTurns,
+    /// `None` below feature level 5.
+    window: Option<SendWindow>,
+    pub receipts: Arc<StreamReceipts>,
+}
+
+impl FrameSource {
+    pub fn new(from: NodeId, to: NodeId, own: Arc<OwnState>) -> Self {
+        let turns = RangeTurns::new(from);
+        Self { to, own, arrived: Vec::new(), turns, window: None, receipts: Arc::default() }
+    }
+
+    /// Waits until something may be sent. A heartbeat is sent even if the window is full.
+    pub async fn next_frame(&mut self, queue: &PeerQueue) -> wire::RaftMessages {
+        loop {
+            let is_heartbeat_due = queue.take(&mut self.arrived);
+            let now = Instant::now();
+            let allowance = self.allowance(now);
+            let before = self.turns.waiting;
+            let content = self.turns.next_frame(&mut self.arrived, allowance);
+            if self.turns.waiting != before {
+                queue.set_taken(self.turns.waiting);
+            }
+            if allowance.piece_bytes == FAULT_PIECE_BYTES && content.is_some() {
+                // Lets further messages arrive, as a narrow link would.
+                tokio::task::yield_now().await;
+            }
+            if content.is_some() || is_heartbeat_due {
+                return self.with_header(content.unwrap_or_default(), now);
+            }
+            queue.changed.notified().await;
+        }
+    }
+
+    fn allowance(&mut self, now: Instant) -> Allowance {
+        if !self.own.levels.is_active(FeatureLevel::FIFTH) {
+            return Allowance::UNLIMITED;
+        }
+        let window = self.window.get_or_insert_with(|| {
+            self.receipts.allowed.notify_one();
+            SendWindow::new(SystemRandom.next_u64())
+        });
+        window.record_receipt(self.receipts.newest.load(Ordering::Acquire), now);
+        let allowance = window.allowance(now);
+        if fault_point!(refuse "a message is cut into pieces") {
+            return Allowance { piece_bytes: FAULT_PIECE_BYTES, ..allowance };
+        }
+        allowance
+    }
+
+    /// Completes a frame, and counts it as sent.
+    pub fn with_header(
+        &mut self,
+        mut frame: wire::RaftMessages,
+        now: Instant,
+    ) -> wire::RaftMessages {
+        frame.disk = wire::DiskState::from(self.own.disk.state()).into();
+        frame.is_stalled = self.own.is_stalled.load(Ordering::Relaxed);
+        frame.reaches_placement = self.own.reaches_placement.load(Ordering::Relaxed);
+        frame.support = Some(self.own.support.header(self.to));
+        let bytes = frame.encoded_len();
+        frame.receipt = self.window.as_mut().map_or(0, |window| window.record_frame(bytes, now));
+        let begins_message =
+            frame.piece.as_ref().is_some_and(|it| it.offset == 0 && it.range_id != 0);
+        let messages = frame.messages.len() + frame.notices.len() + usize::from(begins_message);
+        metrics::SENT.inc_by(messages as u64);
+        metrics::SENT_BYTES.inc_by(bytes as u64);
+        metrics::FRAME_MESSAGES.observe(messages as f64);
+        frame
+    }
+}
