@@ -73,6 +73,7 @@ impl Dispatcher {
             cost_bytes: request.encoded_len(),
             request,
             expires: now + self.attempt_timeout,
+            deadline: now + self.attempt_timeout,
         };
         let (waiter, outcome) = oneshot_waiter();
         self.nodes.submit(node, [(submission, waiter)], now);

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation as WireOperation;
 use rangedb_service::traces::TraceSpan;
+use rangedb_types::bandwidth::transfer_time;
+use rangedb_types::limits::VALUE_BYTES_MAX;
 use rangedb_types::{NodeId, Span, Timestamp, reaches};
 use tokio::time::Instant;
 
@@ -55,7 +57,13 @@ impl Dispatcher {
         execution: &Execution,
         now: Instant,
     ) -> Submission {
-        let expires = execution.deadline.min(now + self.attempt_timeout + operation.planned_wait());
+        let cost_bytes = operation.cost_bytes();
+        // A write crosses two links: to the leader, and from there to a follower.
+        let limit = self.attempt_timeout + operation.planned_wait() + 2 * transfer_time(cost_bytes);
+        let expires = execution.deadline.min(now + limit);
+        // No client sets the deadline of a history, and a change may have a value and the previous one.
+        let is_history = matches!(operation, Operation::History(..));
+        let overtime = transfer_time(if is_history { 2 * VALUE_BYTES_MAX } else { 0 });
         let timeout = expires.saturating_duration_since(now);
         let wire = operation_in_range(operation, route, execution.maybe_applied());
         Submission {
@@ -70,7 +78,8 @@ impl Dispatcher {
                 ..DataRequest::default()
             },
             expires,
-            cost_bytes: operation.cost_bytes(),
+            deadline: execution.deadline + overtime,
+            cost_bytes,
         }
     }
 }

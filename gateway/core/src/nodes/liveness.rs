@@ -1,6 +1,6 @@
 //! Tells from the messages of a stream whether its node still works. Pure.
 //!
-//! Silence is only a suspicion: a large message on a slow network delays the signs of life, too.
+//! Silence is only a suspicion: a node sends no sign of life for a large request before all of it has arrived.
 
 use std::time::Duration;
 use tokio::time::Instant;
@@ -18,6 +18,8 @@ pub(super) struct Liveness {
     awaited_since: Option<Instant>,
     /// True if a sent request was given up since the node's last message.
     has_unanswered: bool,
+    /// When a part of a large message last arrived.
+    part_arrived: Option<Instant>,
 }
 
 impl Liveness {
@@ -29,6 +31,17 @@ impl Liveness {
         self.is_open = true;
         self.awaited_since = owes_answers.then_some(now);
         self.has_unanswered = false;
+    }
+
+    /// A part of a large message counts like the signs of life that wait behind it.
+    pub(super) fn record_part(&mut self, now: Instant) {
+        self.record_message(self.awaited_since.is_some(), now);
+        self.part_arrived = Some(now);
+    }
+
+    /// True if a part of a large message has arrived within `timeout`.
+    pub(super) fn is_receiving(&self, timeout: Duration, now: Instant) -> bool {
+        self.part_arrived.is_some_and(|at| now.saturating_duration_since(at) <= timeout)
     }
 
     pub(super) const fn record_unanswered(&mut self) {

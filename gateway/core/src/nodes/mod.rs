@@ -5,6 +5,7 @@
 
 mod bulk_write;
 mod connection;
+mod large;
 mod liveness;
 mod pending;
 mod queue;
@@ -19,6 +20,7 @@ pub use round_trip::is_as_near;
 pub use waiter::{RequestOutcome, RequestWaiter, StreamWaiter, Wakes, oneshot_waiter};
 
 use connection::ConnectionTarget;
+use large::LargeConnections;
 use parking_lot::{Mutex, RwLock};
 use rangedb_host::{Tasks, boxed};
 use rangedb_proto::destination::Destination;
@@ -41,6 +43,8 @@ pub type NodeChannel = InterceptedService<PeerChannel, Destination>;
 pub struct Node {
     address: String,
     connections: Vec<Arc<Connection>>,
+    /// `None` for the node of this process.
+    large: Option<LargeConnections>,
     next: AtomicUsize,
     /// For rare unary calls; connects on first use.
     channel: NodeChannel,
@@ -96,7 +100,24 @@ impl Nodes {
                 [only] => only,
                 many => &many[listed.next.fetch_add(1, Ordering::Relaxed) % many.len()],
             };
-            return connection.submit(batch, now);
+            let Some(large) = &listed.large else { return connection.submit(batch, now) };
+            let round_trip = listed.round_trip.lock().filter(|it| !is_as_near(*it, Duration::ZERO));
+            let mut transfers = Vec::new();
+            let small = batch.into_iter().filter_map(|(mut submission, waiter)| {
+                if let Some(round_trip) = round_trip {
+                    submission.allow_for(round_trip, now);
+                }
+                let Some(transfer) = submission.large_transfer() else {
+                    return Some((submission, waiter));
+                };
+                transfers.push((transfer, (submission, waiter)));
+                None
+            });
+            connection.submit(small, now);
+            for (transfer, request) in transfers {
+                large.get(transfer).unwrap_or(connection).submit([request], now);
+            }
+            return;
         }
         let ended = batch.into_iter().map(|(_, waiter)| (waiter, RequestOutcome::NotSent));
         waiter::complete_all(ended, now);
@@ -123,7 +144,8 @@ impl Nodes {
         by_id
             .iter()
             .flat_map(|(id, node)| {
-                node.connections.iter().map(|connection| (*id, Arc::clone(connection)))
+                let large = node.large.iter().flat_map(LargeConnections::started);
+                node.connections.iter().chain(large).map(|connection| (*id, Arc::clone(connection)))
             })
             .collect()
     }
@@ -180,18 +202,19 @@ impl Nodes {
             destination,
             direct: direct.clone(),
         };
-        let start_connection = |_| {
-            let connection = Connection::new(self.stall_timeout);
-            self.tasks
-                .tracker
-                .spawn(boxed(Arc::clone(&connection).run(to.clone(), cancel.clone())));
+        let (stall_timeout, tracker, stop) =
+            (self.stall_timeout, self.tasks.tracker.clone(), cancel.clone());
+        let start = move || {
+            let connection = Connection::new(stall_timeout);
+            tracker.spawn(boxed(Arc::clone(&connection).run(to.clone(), stop.clone())));
             connection
         };
-        let connections = (0..self.connections_per_node).map(start_connection).collect();
+        let connections = (0..self.connections_per_node).map(|_| start()).collect();
         let is_local = direct.method::<DataRequests, DataResponses>(address).is_some();
         let node = Arc::new(Node {
-            address: to.address,
+            address: address.to_owned(),
             connections,
+            large: (!is_local).then(|| LargeConnections::new(start)),
             next: AtomicUsize::new(0),
             channel,
             round_trip: Mutex::new(is_local.then_some(Duration::ZERO)),

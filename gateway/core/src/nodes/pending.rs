@@ -9,13 +9,25 @@ use foldhash::fast::FixedState;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::transaction_step::Kind;
+use rangedb_types::bandwidth::{SMALL_MESSAGE_BYTES_MAX, transfer_time};
 use rangedb_types::{RangeId, invariant};
 use std::collections::HashMap;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// A read with a higher answer limit goes into a separate queue of its connection, so that few large answers delay the
 /// small ones.
 pub const SMALL_ANSWER_BYTES_MAX: u64 = 256 << 10;
+
+/// The most round trips of an attempt: to the node, and from there to the oracle and to a follower.
+const ATTEMPT_ROUND_TRIPS: u32 = 3;
+
+/// The direction in which a request moves much data.
+#[derive(Clone, Copy)]
+pub(super) enum LargeTransfer {
+    Request,
+    Answer,
+}
 
 /// A request to be sent over a connection.
 pub struct Submission {
@@ -23,10 +35,33 @@ pub struct Submission {
     pub priority: Priority,
     pub request: DataRequest,
     pub expires: Instant,
+    /// A long or narrow link may postpone `expires` until then.
+    pub deadline: Instant,
     pub cost_bytes: usize,
 }
 
 impl Submission {
+    /// A history has no limit for its answer, and contains every large value that is written.
+    pub(super) const fn large_transfer(&self) -> Option<LargeTransfer> {
+        if self.cost_bytes > SMALL_MESSAGE_BYTES_MAX {
+            Some(LargeTransfer::Request)
+        } else if self.large_answer_bytes() > 0
+            || matches!(self.request.operation, Some(Operation::History(_)))
+        {
+            Some(LargeTransfer::Answer)
+        } else {
+            None
+        }
+    }
+
+    /// Gives the attempt more time for a distant node, which must give up early enough for its answer to arrive.
+    pub(super) fn allow_for(&mut self, round_trip: Duration, now: Instant) {
+        self.expires = self.deadline.min(self.expires + ATTEMPT_ROUND_TRIPS * round_trip);
+        let left = self.expires.saturating_duration_since(now);
+        let timeout = left.saturating_sub(round_trip).max(left / 2);
+        self.request.timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
+    }
+
     /// True if the request counts against the node's credit. Requests of system priority are exempt because they must
     /// not wait. Lock requests and queries are exempt because they may wait long on the node, and would occupy the
     /// window meanwhile.
@@ -72,6 +107,7 @@ pub struct PendingRequest {
     pub since: Instant,
     pub waiter: RequestWaiter,
     pub expires: Instant,
+    pub deadline: Instant,
     pub cost_bytes: usize,
     large_answer_bytes: u64,
 }
@@ -175,7 +211,7 @@ impl PendingTable {
     pub fn insert(&mut self, submission: Submission, waiter: RequestWaiter, now: Instant) -> u64 {
         let large_answer_bytes = submission.large_answer_bytes();
         let uses_credit = submission.uses_credit();
-        let Submission { priority, request, expires, cost_bytes, .. } = submission;
+        let Submission { priority, request, expires, deadline, cost_bytes, .. } = submission;
         let pending = PendingRequest {
             range_id: needs_leader(&request).then_some(RangeId(request.range_id)),
             priority,
@@ -184,6 +220,7 @@ impl PendingTable {
             since: now,
             waiter,
             expires,
+            deadline,
             cost_bytes,
             large_answer_bytes,
         };
@@ -204,6 +241,12 @@ impl PendingTable {
     /// The range of each pending request that only a leader can answer. A range may appear more than once.
     pub fn ranges(&self) -> impl Iterator<Item = RangeId> {
         self.requests.values().filter_map(|pending| pending.range_id)
+    }
+
+    /// The time that the sent requests may need to reach the node.
+    pub fn transfer_time(&self) -> Duration {
+        let sent = self.requests.values().filter(|pending| pending.is_sent());
+        sent.map(|pending| transfer_time(pending.cost_bytes)).sum()
     }
 
     /// Removes the requests that meet a condition.
@@ -229,7 +272,6 @@ mod tests {
     use super::super::waiter::oneshot_waiter;
     use super::*;
     use rangedb_proto::internal::v1::TransactionStep;
-    use std::time::Duration;
 
     fn insert(table: &mut PendingTable, expires: Instant) -> u64 {
         let submission = Submission {
@@ -237,6 +279,7 @@ mod tests {
             priority: Priority::Batch,
             request: DataRequest::default(),
             expires,
+            deadline: expires,
             cost_bytes: 1,
         };
         table.insert(submission, oneshot_waiter().0, expires)
@@ -300,7 +343,8 @@ mod tests {
         let uses_credit = |operation, priority| {
             let request = DataRequest { operation: Some(operation), ..DataRequest::default() };
             let (caller, expires) = (CallerId::default(), Instant::now());
-            Submission { caller, priority, request, expires, cost_bytes: 1 }.uses_credit()
+            Submission { caller, priority, request, expires, deadline: expires, cost_bytes: 1 }
+                .uses_credit()
         };
         let step = |kind| Operation::TransactionStep(TransactionStep { kind: Some(kind) });
         assert!(uses_credit(Operation::Scan(Default::default()), Priority::Normal));

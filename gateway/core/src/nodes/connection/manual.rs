@@ -52,6 +52,7 @@ impl Nodes {
             let listed = Node {
                 address: String::new(),
                 connections: vec![Arc::clone(connection)],
+                large: None,
                 next: AtomicUsize::new(0),
                 channel: InterceptedService::new(channel.clone(), Destination::default()),
                 round_trip: parking_lot::Mutex::new(None),

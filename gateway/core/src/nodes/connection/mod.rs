@@ -28,6 +28,7 @@ use crate::backoff::Backoff;
 use crate::metrics;
 use futures::task::AtomicWaker;
 use futures::{Stream, StreamExt as _};
+use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::node_client::NodeClient;
@@ -42,6 +43,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::transport::{self, Channel};
+use tower::ServiceExt as _;
+use tower::util::BoxService;
 
 /// Limits of one message to a node; a single request may exceed the bytes.
 const MESSAGE_REQUESTS_MAX: usize = 512;
@@ -50,6 +56,8 @@ const MESSAGE_BYTES_SOFT_MAX: usize = 512 << 10;
 const ANSWER_BYTES_MAX: usize = 1 << 30;
 /// No further read with a large answer is sent while the limits of the outstanding large answers add up to this size.
 const LARGE_ANSWERS_BYTES: u64 = VALUE_BYTES_MAX as u64;
+/// An HTTP/2 frame of this size is taken for a part of a large message.
+const PART_BYTES_MIN: usize = 8 << 10;
 /// Prewrites may queue longer than other requests, because refusing one wastes the transaction's prewrites in other
 /// ranges.
 const PREWRITE_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -78,7 +86,7 @@ pub(super) struct ConnectionTarget {
 #[derive(Debug, thiserror::Error)]
 enum ConnectionError {
     #[error("could not connect")]
-    Connect(#[source] tonic::transport::Error),
+    Connect(#[source] transport::Error),
     #[error("the node did not open the stream in time")]
     OpenTimeout,
     #[error("the stream broke: {0}")]
@@ -132,6 +140,11 @@ impl Connection {
         };
         let (state, output) = (Mutex::new(state), AtomicWaker::new());
         Arc::new(Self { state, output, stall_timeout })
+    }
+
+    /// False from a failure until the stream is open again.
+    pub(super) fn accepts(&self) -> bool {
+        self.state.lock().accepts
     }
 
     pub fn is_up(&self) -> bool {
@@ -245,8 +258,9 @@ impl Connection {
                     .map_err(ConnectionError::Stream);
             }
             let channel = to.endpoint.connect().await.map_err(ConnectionError::Connect)?;
-            let mut client = NodeClient::with_interceptor(channel, to.destination)
-                .max_decoding_message_size(ANSWER_BYTES_MAX);
+            let mut client =
+                NodeClient::with_interceptor(self.observe_parts(channel), to.destination)
+                    .max_decoding_message_size(ANSWER_BYTES_MAX);
             let answers = client.data(self.open()).await.map_err(ConnectionError::Stream)?;
             Ok(answers.into_inner().boxed())
         });
@@ -270,6 +284,23 @@ impl Connection {
                 Err(status) => return ConnectionError::Stream(status),
             }
         }
+    }
+
+    /// Records the parts of large messages, which tonic shows only when they are complete.
+    fn observe_parts(
+        self: &Arc<Self>,
+        channel: Channel,
+    ) -> BoxService<Request<Body>, Response<Body>, transport::Error> {
+        let connection = Arc::clone(self);
+        let observe = move |body: Body| {
+            Body::new(body.map_frame(move |frame| {
+                if frame.data_ref().is_some_and(|data| data.len() >= PART_BYTES_MIN) {
+                    connection.state.lock().liveness.record_part(Instant::now());
+                }
+                frame
+            }))
+        };
+        BoxService::new(channel.map_response(move |response: Response<Body>| response.map(observe)))
     }
 
     /// Creates the stream of requests that the transport sends to the node. The previous such stream ends.
@@ -344,15 +375,21 @@ impl Connection {
         remove_ended(&mut state);
         self.update_gauges(&mut state);
         let is_silent = state.liveness.is_silent(now);
-        let mut expired = state.table.take_if(|it| it.expires <= now);
+        // The answer may be arriving, or wait behind one that is. Another attempt would only queue it again.
+        let is_receiving = state.liveness.is_receiving(self.stall_timeout, now);
+        let end = |it: &PendingRequest| {
+            if is_receiving && it.is_sent() { it.deadline } else { it.expires }
+        };
+        let mut expired = state.table.take_if(|it| end(it) <= now);
         if expired.iter().any(PendingRequest::is_sent) {
             state.liveness.record_unanswered();
         }
         if is_silent {
             expired.extend(state.table.take_if(|it| it.range_id.is_none()));
         }
-        let (is_held_back, is_stalled) =
-            (state.is_held_back, state.liveness.is_stalled(self.stall_timeout, now));
+        let is_stalled = state.liveness.is_stalled(self.stall_timeout, now)
+            && state.liveness.is_stalled(self.stall_timeout + state.table.transfer_time(), now);
+        let is_held_back = state.is_held_back;
         drop(state);
         if !expired.is_empty() {
             // The expired requests have freed places in the window.

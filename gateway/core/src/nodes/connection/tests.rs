@@ -31,7 +31,8 @@ fn submit_with(
         .map(|_| {
             let (waiter, answer) = oneshot_waiter();
             let request = DataRequest { answer_bytes_max, ..DataRequest::default() };
-            let submission = Submission { caller, priority, request, expires, cost_bytes: 1 };
+            let submission =
+                Submission { caller, priority, request, expires, deadline: expires, cost_bytes: 1 };
             ((submission, waiter), answer)
         })
         .unzip();
@@ -81,6 +82,7 @@ fn large_requests_use_more_credit_and_those_of_a_closed_loop_wait_for_it() {
             priority: Priority::Normal,
             request: DataRequest::default(),
             expires: now + Duration::from_secs(60),
+            deadline: now + Duration::from_secs(60),
             cost_bytes: 9 * REQUEST_OVERHEAD_BYTES,
         };
         connection.submit([(submission, waiter)], now);
@@ -192,7 +194,14 @@ fn a_silent_node_keeps_requests_for_leaders_until_their_ranges_are_given_up() {
         let request = DataRequest { range_id, replica, ..DataRequest::default() };
         let (priority, expires) = (Priority::Normal, now + Duration::from_secs(60));
         let (waiter, answer) = oneshot_waiter();
-        let submission = Submission { caller: CALL, priority, request, expires, cost_bytes: 1 };
+        let submission = Submission {
+            caller: CALL,
+            priority,
+            request,
+            expires,
+            deadline: expires,
+            cost_bytes: 1,
+        };
         connection.submit([(submission, waiter)], at);
         answer
     };

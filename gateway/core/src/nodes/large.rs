@@ -1,0 +1,26 @@
+//! A connection for the large requests to a node, and one for its large answers, so that small ones wait behind
+//! neither. Each is opened when it is first needed.
+
+use super::connection::Connection;
+use super::pending::LargeTransfer;
+use std::sync::{Arc, OnceLock};
+
+pub(super) struct LargeConnections {
+    start: Box<dyn Fn() -> Arc<Connection> + Send + Sync>,
+    by_transfer: [OnceLock<Arc<Connection>>; 2],
+}
+
+impl LargeConnections {
+    pub(super) fn new(start: impl Fn() -> Arc<Connection> + Send + Sync + 'static) -> Self {
+        Self { start: Box::new(start), by_transfer: Default::default() }
+    }
+
+    /// `None` while the connection is broken. The node's usual one may be open again sooner.
+    pub(super) fn get(&self, transfer: LargeTransfer) -> Option<&Arc<Connection>> {
+        Some(self.by_transfer[transfer as usize].get_or_init(&self.start)).filter(|it| it.accepts())
+    }
+
+    pub(super) fn started(&self) -> impl Iterator<Item = &Arc<Connection>> {
+        self.by_transfer.iter().filter_map(OnceLock::get)
+    }
+}
