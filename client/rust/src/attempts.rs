@@ -4,6 +4,7 @@ use crate::error::{AttemptError, Error};
 use crate::retry_budget::RetryBudget;
 use crate::write_id::WriteId;
 use rangedb_host::Backoff;
+use rangedb_types::bandwidth::SMALL_MESSAGE_BYTES_MAX;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -35,6 +36,13 @@ pub enum TimeShare {
     Short,
     /// See [`LONG_ATTEMPT_SHARE`].
     Long,
+}
+
+impl TimeShare {
+    /// A large write takes long on a narrow link.
+    pub const fn of_write(bytes: usize) -> Self {
+        if bytes > SMALL_MESSAGE_BYTES_MAX { Self::Long } else { Self::Short }
+    }
 }
 
 /// The state of one call over its attempts.

@@ -3,7 +3,7 @@
 //! Other modules add the calls themselves to [`Client`].
 
 use crate::allowance::{ALLOWANCE_MAX, Allowance};
-use crate::attempts::{Attempts, deadline_after};
+use crate::attempts::{Attempts, TimeShare, deadline_after};
 use crate::credentials::{AuthenticatedChannel, Credentials};
 use crate::endpoints::{Endpoints, Gateway};
 use crate::error::{AttemptError, Error, classify_status, refusing_cluster};
@@ -343,17 +343,18 @@ impl Client {
     }
 
     /// Runs a write with retries. All attempts have the same request id.
-    pub(crate) async fn write<F, A>(&self, attempt: F) -> Result<Version, Error>
+    pub(crate) async fn write<F, A>(&self, value_bytes: usize, attempt: F) -> Result<Version, Error>
     where
         F: Fn(KeyValueRpc, WriteId, bool, Duration) -> A,
         A: Future<Output = Result<u64, Status>>,
     {
-        self.write_returning(attempt, |version| *version).await.map(Version)
+        self.write_returning(value_bytes, attempt, |version| *version).await.map(Version)
     }
 
     /// As [`Self::write`], for a response with more than the version.
     pub(crate) async fn write_returning<T, F, A>(
         &self,
+        value_bytes: usize,
         attempt: F,
         version_of: fn(&T) -> u64,
     ) -> Result<T, Error>
@@ -363,8 +364,9 @@ impl Client {
     {
         let endpoints = &self.shared.endpoints;
         let write = self.new_write().await;
-        let mut attempts =
-            Attempts::new(self.step_timeout(), Some(write)).with_allowance(self.allowance());
+        let mut attempts = Attempts::new(self.step_timeout(), Some(write))
+            .with_time_share(TimeShare::of_write(value_bytes))
+            .with_allowance(self.allowance());
         let _open = self.shared.retry_budget.begin_call();
         loop {
             let (gateway, began) = (endpoints.current(), Instant::now());

@@ -88,6 +88,7 @@ impl Client {
         let request = options.request(key.into(), delta);
         limits::key(&request.key)?;
         let sum = self.write_returning(
+            0,
             |mut rpc, write, repeated, time| {
                 let context = Some(write.context(repeated));
                 let call = timed(IncrementRequest { context, ..request.clone() }, time);

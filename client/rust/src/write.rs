@@ -155,7 +155,7 @@ impl Client {
     pub(crate) async fn send_put(&self, request: PutRequest) -> Result<Version, Error> {
         limits::entry(&request.key, &request.value)?;
         let began = Instant::now();
-        let written = self.write(|mut rpc, write, repeated, time| {
+        let written = self.write(request.value.len(), |mut rpc, write, repeated, time| {
             let context = Some(write.context(repeated));
             let call = timed(PutRequest { context, ..request.clone() }, time);
             async move { rpc.put(call).await.map(|response| response.into_inner().version) }
@@ -191,7 +191,7 @@ impl Client {
         limits::key(&key)?;
         let began = Instant::now();
         let request = DeleteRequest { key, condition: condition.map(Into::into), context: None };
-        let written = self.write(|mut rpc, write, repeated, time| {
+        let written = self.write(0, |mut rpc, write, repeated, time| {
             let context = Some(write.context(repeated));
             let call = timed(DeleteRequest { context, ..request.clone() }, time);
             async move { rpc.delete(call).await.map(|response| response.into_inner().version) }
@@ -212,7 +212,7 @@ impl Client {
         let (start, end) = (start.into(), end.into());
         limits::bounds(&start, &end)?;
         let request = DeleteRangeRequest { start, end, context: None };
-        self.write(|mut rpc, write, repeated, time| {
+        self.write(0, |mut rpc, write, repeated, time| {
             let context = Some(write.context(repeated));
             let call = timed(DeleteRangeRequest { context, ..request.clone() }, time);
             async move { rpc.delete_range(call).await.map(|response| response.into_inner().version) }

@@ -55,6 +55,9 @@ const PAUSE_MS_MAX = 400;
 const RETRY_AFTER_MS_MAX = 5000;
 /** With several gateways an attempt gets this share of the remaining time, so that one that hangs leaves some. */
 const ATTEMPT_SHARE = 0.5;
+/** The same for a large request, which takes long on a narrow link. */
+const LARGE_ATTEMPT_SHARE = 0.75;
+const SMALL_BODY_LENGTH_MAX = 64 * 1024;
 const ATTEMPT_MS_MIN = 500;
 /** No attempt starts in this last part of a call's time: a late answer would make a known outcome unknown. */
 const LAST_SHARE = 0.2;
@@ -184,7 +187,8 @@ export class Gateways {
     limit: Limit,
   ): Promise<{ result: Result } | Failure> {
     const leftMs = limit.deadline - now();
-    const share = this.#settings.urls.length > 1 ? ATTEMPT_SHARE : 1;
+    const shareOfSize = (call.body?.length ?? 0) > SMALL_BODY_LENGTH_MAX ? LARGE_ATTEMPT_SHARE : ATTEMPT_SHARE;
+    const share = this.#settings.urls.length > 1 ? shareOfSize : 1;
     const timeoutMs = Math.max(Math.ceil(Math.min(leftMs, Math.max(leftMs * share, ATTEMPT_MS_MIN))), 1);
     const headers = call.headers?.() ?? {};
     if (token) headers.Authorization = `Bearer ${token}`;

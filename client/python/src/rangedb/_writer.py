@@ -43,6 +43,8 @@ _LIFETIME = 60.0
 _LIFETIME_MAX = 600.0
 # Assumed minimum throughput of a Commit. The time for its data is added to the timeout.
 _COMMIT_BYTES_PER_SECOND = 2 << 20
+# A larger write takes long on a narrow link, so its attempts get more of the time.
+_SMALL_BYTES_MAX = 64 << 10
 
 
 class _DeletionUnknown(OutcomeUnknown):
@@ -172,7 +174,8 @@ class Writer:
                 return await self._repeat(request, method, limit.step(), cluster)
             return version
 
-        outcome = await self.gateways.call(attempt, limit.step(), resolve_outcome)
+        long = request.ByteSize() > _SMALL_BYTES_MAX
+        outcome = await self.gateways.call(attempt, limit.step(), resolve_outcome, long=long)
         self._record_version(outcome if isinstance(outcome, int) else outcome.version)
         return outcome
 
@@ -313,7 +316,8 @@ class Writer:
                 unknown, Conflict(str(error)) if error.retryable else error, transaction._limit
             )
 
-        return self._record_version(await self.gateways.call(attempt, timeout, resolve_outcome, long=len(messages) > 1))
+        long = len(messages) > 1 or messages[0].ByteSize() > _SMALL_BYTES_MAX
+        return self._record_version(await self.gateways.call(attempt, timeout, resolve_outcome, long=long))
 
 
 def call_function(run: Function[Result], transaction: AsyncTransaction) -> Awaitable[Result]:

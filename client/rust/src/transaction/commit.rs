@@ -75,7 +75,7 @@ impl CommitMessages {
 
     const fn time_share(&self) -> TimeShare {
         let long = self.messages.len() > 1 || self.keys > LONG_KEYS;
-        if long { TimeShare::Long } else { TimeShare::Short }
+        if long { TimeShare::Long } else { TimeShare::of_write(self.bytes) }
     }
 }
 
@@ -209,9 +209,10 @@ mod tests {
         let mut commit = CommitMessages::new("token".into(), true);
         commit.write(&key(1), &WriteOp::Put(vec![7; 2 << 20].into()), 0);
         assert!(matches!(commit.messages.as_slice(), [all] if all.writes.len() == 1));
-        assert_eq!(commit.time_share(), TimeShare::Short);
+        assert_eq!(commit.time_share(), TimeShare::Long);
+        let mut commit = CommitMessages::new("token".into(), true);
         let delete = WriteOp::Delete(transaction_write::Delete {});
-        (2..=LONG_KEYS + 1).for_each(|number| commit.write(&key(number), &delete, 0));
+        (1..=LONG_KEYS + 1).for_each(|number| commit.write(&key(number), &delete, 0));
         assert_eq!(commit.time_share(), TimeShare::Long);
     }
 }
