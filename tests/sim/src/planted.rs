@@ -71,6 +71,27 @@ pub const BUGS: &[Bug] = &[
         flags: "--work=keys --faults=cut --nodes=3 --members=1 --no-administrator --load=6",
     },
     Bug {
+        name: "message-overtakes-pieces",
+        description: "a Raft message overtakes an earlier one of its range that is sent in pieces",
+        workload: Workload::Keys,
+        checkers: &["keys"],
+        flags: "--work=keys --faults=crash --nodes=3 --members=1 --seconds=5 --load=2",
+    },
+    Bug {
+        name: "notice-overtakes-message",
+        description: "a release or a commit notice overtakes an earlier message of its range",
+        workload: Workload::Keys,
+        checkers: &["keys"],
+        flags: "--work=keys --faults=crash --nodes=3 --members=1 --seconds=5 --load=2",
+    },
+    Bug {
+        name: "frames-ignore-window",
+        description: "a large entry fills the buffers of a narrow link, and support waits behind it",
+        workload: Workload::Keys,
+        checkers: &["scenario"],
+        flags: "--scenario=narrow",
+    },
+    Bug {
         name: "oracle-follows-clock-back",
         description: "timestamps go back with the clock, or with a leader whose clock is behind",
         workload: Workload::Keys,

@@ -85,6 +85,11 @@ fn the_seeds_have_every_workload() {
     assert_eq!(tested, kinds.split(',').map(str::trim).collect());
 }
 
+#[test]
+fn large_values_on_narrow_links_change_no_leader_and_hold_up_no_small_call() {
+    simulate("run 1 --scenario=narrow");
+}
+
 /// Each kind of write with its round trips.
 fn round_trips(scenario: &str) -> BTreeMap<String, u8> {
     let output = simulate(&format!("run 1 --scenario={scenario}"));

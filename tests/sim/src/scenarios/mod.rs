@@ -10,6 +10,7 @@ mod holders;
 mod idle;
 pub mod links;
 mod lost_answers;
+mod narrow;
 mod oracle_lease;
 mod overload;
 mod pessimistic;
@@ -59,6 +60,7 @@ pub enum Scenario {
     DistantClients,
     Links,
     StartBehindClosedPort,
+    Narrow,
     SlowDisks,
     HungDisk,
     Elections,
@@ -145,6 +147,7 @@ impl Scenario {
             Self::DistantClients => Box::pin(clients::run()).await,
             Self::Links => links::run(parameters.case, parameters.barrier()).await,
             Self::StartBehindClosedPort => links::start_behind_closed_port().await,
+            Self::Narrow => narrow::run(distances).await,
             Self::SlowDisks => {
                 disks::slow(parameters.layout(), sync_time.unwrap_or(disks::SLOW_SYNC)).await
             }
