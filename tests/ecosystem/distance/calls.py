@@ -91,7 +91,6 @@ def native_calls(client: Client, locks: ExitStack) -> Calls:
     return {
         "put": lambda: client.put("a1", VALUE),
         "get": lambda: client.get("a1"),
-        "get with max_age": lambda: client.get("a1", max_age=10),
         "batch over two ranges": lambda: client.batch(dict.fromkeys(two_ranges, VALUE)),
         "read-only transaction": lambda: transact(two_ranges, []),
         "transfer": lambda: transact(one_range, one_range),
@@ -101,4 +100,5 @@ def native_calls(client: Client, locks: ExitStack) -> Calls:
         "pessimistic, two ranges": lambda: transact(two_ranges, two_ranges, for_update=two_ranges),
         "pessimistic, ten keys in two ranges": lambda: transact(ten_keys, ten_keys, for_update=ten_keys),
         "lock": lambda: locks.callback(client.lock(f"a/{uuid.uuid4()}").release),
+        "get with max_age": lambda: client.get("a1", max_age=10),
     }

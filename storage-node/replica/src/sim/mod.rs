@@ -17,6 +17,7 @@ mod lost_entries;
 mod random_faults;
 mod read_rounds;
 mod rejoining;
+mod sequences;
 
 use self::disk::SimDisk;
 use super::apply::{Applier, CommittedEntry, Outcome};

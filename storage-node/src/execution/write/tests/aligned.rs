@@ -1,6 +1,7 @@
 //! The conditional writes and the gets of the etcd API.
 
 use super::*;
+use rangedb_types::etcd::{KeyHeader, revision};
 
 fn aligned(request_id: u128, seen_version: Timestamp) -> WriteIdentity {
     WriteIdentity { policy: WritePolicy::ALIGNED, ..first(request_id, seen_version) }
@@ -47,6 +48,37 @@ async fn a_retry_finds_its_aligned_version_and_a_late_creation_does_not_outlive_
     }
     assert_eq!(node.write(create("d"), again(aligned(1, seen))).await, Ok(created));
     assert!(node.write(create("e"), aligned(4, removed)).await.unwrap().is_aligned());
+}
+
+#[tokio::test]
+async fn chained_puts_count_once_each_also_if_their_timestamps_arrive_out_of_order() {
+    let node = TestNode::start();
+    let seen = node.put("c", "1").await;
+    let chained = |request_id, lease, retry| {
+        let value =
+            Some(KeyHeader { version: 1, lease, ..KeyHeader::default() }.encode(&[0; 2000]));
+        let put =
+            WriteOperation::Put { key: "d".into(), value, ttl_ms: 0, condition: Condition::None };
+        let policy = WritePolicy { chain_base: Some(Timestamp::ZERO), ..WritePolicy::ALIGNED };
+        node.work(put, WriteIdentity { policy, retry, ..first(request_id, seen) }, SOON)
+    };
+    let created = node.run(vec![chained(1, 0, false)]).await.remove(0).unwrap().unwrap();
+    cache_all(&node);
+    let [early, late, now] = [1, 2, 3].map(|ms| Timestamp::new(created.physical_ms() + ms, 0));
+    node.oracle.jump_to(now);
+    node.oracle.next.lock().extend([early, late]);
+    let puts = [(2, 0, false), (3, 0, false), (4, 7, false), (2, 0, true)];
+    let results = node.run(puts.map(|(id, lease, retry)| chained(id, lease, retry)).into()).await;
+    let (record, newest) = node.read("d", node.oracle.now()).await.unwrap();
+    let refused = Err(RequestError::ConditionFailed { current: None });
+    assert_eq!(results, [Ok(Some(late)), Ok(Some(newest)), refused.clone(), Ok(Some(late))]);
+    let header = KeyHeader::decode(&record).unwrap();
+    assert_eq!((header.create_revision, header.version), (revision(Timestamp::ZERO, created), 3));
+
+    let removal = WriteOperation::DeleteRange { span: node.target().span().clone() };
+    node.write(removal, first(5, seen)).await.unwrap();
+    node.put("c", "2").await;
+    assert_eq!(node.run(vec![chained(6, 0, false)]).await, [refused], "its store was removed");
 }
 
 #[tokio::test]
