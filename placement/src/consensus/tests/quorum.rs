@@ -2,7 +2,7 @@
 
 use super::harness::{LIMIT, Quorum, soon, tuning, until};
 use crate::consensus::types::Vote;
-use crate::consensus::vote_check::{VoteCheck, VoteChecker};
+use crate::consensus::vote_check::VoteChecker;
 use crate::consensus::{LeadershipError, MemberRole, ProposeError, StartError, Tuning};
 use crate::state::{Command, State};
 use rangedb_types::{ClusterLevels, FeatureLevel, PlacementId};
@@ -182,20 +182,20 @@ async fn a_leader_is_not_confirmed_by_members_that_voted_for_another_since() {
         })
         .await
         .unwrap();
-    let mut checker = VoteChecker::new(Arc::clone(&core));
-    assert_eq!(checker.check(&vote, &members, soon()).await, VoteCheck::Confirmed);
+    let checker = VoteChecker::new(Arc::clone(&core));
+    let check = |limit| tokio::time::timeout_at(limit, checker.check(&vote, &members));
+    assert_eq!(check(soon()).await, Ok(Ok(())));
     // As if both had just voted for member 3 in the next term, and their responses were still on the way.
     let others: Vec<_> = (1..=3).filter(|id| *id != leader).collect();
     let newer = Vote::new(vote.leader_id.term + 1, PlacementId(3));
     quorum.consensus(others[0]).core.newest_vote.set(newer);
     assert_eq!(
-        checker.check(&vote, &members, soon()).await,
-        VoteCheck::Confirmed,
+        check(soon()).await, Ok(Ok(())),
         "two still confirm"
     );
     quorum.consensus(others[1]).core.newest_vote.set(newer);
     let limit = Instant::now() + 2 * tuning().heartbeat;
-    assert_eq!(checker.check(&vote, &members, limit).await, VoteCheck::Unconfirmed);
+    assert_ne!(check(limit).await, Ok(Ok(())));
     quorum.shutdown().await;
 }
 
