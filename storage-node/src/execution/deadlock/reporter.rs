@@ -1,5 +1,6 @@
 //! Reports the wait-for edges of this node to the detector.
 
+use rangedb_types::distance::{ANSWER_TIMEOUT_MIN, FIRST_ANSWER_TIMEOUT_MIN};
 use super::first_range;
 use crate::execution::LocalReplicas;
 use crate::execution::state::ExecutionStates;
@@ -19,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 /// Timeout for finding the detector and connecting to it.
-const FIND_TIMEOUT: Duration = Duration::from_secs(1);
+const FIND_TIMEOUT: Duration = FIRST_ANSWER_TIMEOUT_MIN.saturating_add(ANSWER_TIMEOUT_MIN);
 /// The shorter timeout for connecting to a detector that the local replica of the first range has named. That replica
 /// may be outdated, so the next attempt asks placement.
 const LOCAL_TIMEOUT: Duration = Duration::from_millis(200);
