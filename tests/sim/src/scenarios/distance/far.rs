@@ -22,9 +22,10 @@ const RANGES: usize = 3;
 /// From a kill until every call must succeed.
 const RECOVERY_TIME: Duration = Duration::from_secs(15);
 
-pub async fn run(distances: &Distances) -> Result<()> {
-    let plan =
+pub async fn run(distances: &Distances, level: u16) -> Result<()> {
+    let mut plan =
         super::plan(distances.or(Distances { rtt_ms: vec![LONGEST_ROUND_TRIP_MS], mbit: None }));
+    plan.first_level = level;
     let cluster = Cluster::start_all(&plan).await.context("the founding")?.remove(0);
     rows::prepare(&cluster, &cluster.client(), RANGES).await?;
     let mut findings = call_everything(&application(&cluster, "at-first", random::below(3))?).await;
