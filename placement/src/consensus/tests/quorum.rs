@@ -189,10 +189,7 @@ async fn a_leader_is_not_confirmed_by_members_that_voted_for_another_since() {
     let others: Vec<_> = (1..=3).filter(|id| *id != leader).collect();
     let newer = Vote::new(vote.leader_id.term + 1, PlacementId(3));
     quorum.consensus(others[0]).core.newest_vote.set(newer);
-    assert_eq!(
-        check(soon()).await, Ok(Ok(())),
-        "two still confirm"
-    );
+    assert_eq!(check(soon()).await, Ok(Ok(())), "two still confirm");
     quorum.consensus(others[1]).core.newest_vote.set(newer);
     let limit = Instant::now() + 2 * tuning().heartbeat;
     assert_ne!(check(limit).await, Ok(Ok(())));

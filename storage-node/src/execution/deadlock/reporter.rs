@@ -1,6 +1,5 @@
 //! Reports the wait-for edges of this node to the detector.
 
-use rangedb_types::distance::{ANSWER_TIMEOUT_MIN, FIRST_ANSWER_TIMEOUT_MIN};
 use super::first_range;
 use crate::execution::LocalReplicas;
 use crate::execution::state::ExecutionStates;
@@ -10,6 +9,7 @@ use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{DeadlockFound, LookupRangesRequest, WaitForEdge, WaitForReport};
+use rangedb_types::distance::{ANSWER_TIMEOUT_MIN, FIRST_ANSWER_TIMEOUT_MIN};
 use rangedb_types::{NodeId, Timestamp};
 use std::collections::HashMap;
 use std::sync::Arc;
