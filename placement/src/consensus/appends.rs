@@ -9,6 +9,7 @@
 use super::types::{LogId, TypeConfig, Vote};
 use openraft::raft::AppendEntriesRequest;
 use rangedb_host::boxed;
+use rangedb_types::bandwidth::transfer_time;
 use rangedb_types::slow_disk::STALL_MAX;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -25,14 +26,14 @@ type Append = AppendEntriesRequest<TypeConfig>;
 pub(super) struct RepeatedAppend<Answer> {
     /// The vote, the entry before the append, and its last one.
     content: Option<(Vote, Option<LogId>, Option<LogId>)>,
-    /// When the entries were last sent.
-    sent_at: Option<Instant>,
+    /// When the entries are sent again.
+    resend_at: Option<Instant>,
     calls: JoinSet<Option<Answer>>,
 }
 
 impl<Answer: Send + 'static> RepeatedAppend<Answer> {
     pub(super) fn new() -> Self {
-        Self { content: None, sent_at: None, calls: JoinSet::new() }
+        Self { content: None, resend_at: None, calls: JoinSet::new() }
     }
 
     /// The last entry of an append that has got no answer.
@@ -52,13 +53,15 @@ impl<Answer: Send + 'static> RepeatedAppend<Answer> {
             *self = Self { content, ..Self::new() };
         }
         // While the entries are under way, the call only shows the member that its leader is alive.
-        let is_whole = last.is_none() || self.sent_at.is_none_or(|at| at.elapsed() >= RESEND_AFTER);
+        let is_whole = last.is_none() || self.resend_at.is_none_or(|at| Instant::now() >= at);
+        let mut transfer = Duration::ZERO;
         if is_whole {
-            self.sent_at = Some(Instant::now());
+            transfer = transfer_time(serde_json::to_vec(&append.entries).map_or(0, |it| it.len()));
+            self.resend_at = Some(Instant::now() + RESEND_AFTER + transfer);
         } else {
             append.entries.clear();
         }
-        let call = timeout(CALL_TIMEOUT, call(append));
+        let call = timeout(CALL_TIMEOUT + transfer, call(append));
         self.calls.spawn(boxed(async move { call.await.ok().filter(|_| is_whole) }));
         let mut answer = None;
         while answer.is_none() {
@@ -107,6 +110,16 @@ mod tests {
         assert_eq!(attempt(calls, 2, 400).await, None);
         assert_eq!(attempt(calls, 2, 1).await, None, "this call has no entries");
         assert_eq!(attempt(calls, 2, 400).await, Some(2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_large_append_has_time_to_cross_a_narrow_link_and_is_sent_once() {
+        let calls = &mut RepeatedAppend::new();
+        assert_eq!(attempt(calls, 10_000, 3_350).await, None);
+        for _ in 0..21 {
+            assert_eq!(attempt(calls, 10_000, 1).await, None, "this call has no entries");
+        }
+        assert_eq!(attempt(calls, 10_000, 1).await, Some(10_000));
     }
 
     #[tokio::test(start_paused = true)]

@@ -20,6 +20,7 @@ use rangedb_host::join_few;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::consensus_client::ConsensusClient;
 use rangedb_service::grpc::{self, PeerChannel, ProcessKind, Security};
+use rangedb_types::bandwidth::SMALL_MESSAGE_BYTES_MAX;
 use rangedb_types::{PlacementId, planted};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -44,7 +45,8 @@ const MEMBER_METADATA: &str = "rangedb-member";
 pub(super) struct Network {
     own: Arc<Identity>,
     security: Security,
-    connections: Arc<Mutex<HashMap<String, PeerChannel>>>,
+    /// By address, and by whether they are for large messages, behind which heartbeats must not wait.
+    connections: Arc<Mutex<HashMap<(String, bool), PeerChannel>>>,
     /// The store ids of the members that openraft has called.
     stores: Arc<Mutex<HashMap<PlacementId, StoreId>>>,
     pub(super) callers: Arc<Callers>,
@@ -83,19 +85,19 @@ impl Network {
         &self,
         address: &str,
     ) -> Result<ConsensusClient<PeerChannel>, grpc::InvalidAddress> {
-        self.channel(address).map(client)
+        self.channel(address, false).map(client)
     }
 
-    fn channel(&self, address: &str) -> Result<PeerChannel, grpc::InvalidAddress> {
-        let mut connections = self.connections.lock();
-        if let Some(channel) = connections.get(address) {
+    fn channel(&self, address: &str, is_large: bool) -> Result<PeerChannel, grpc::InvalidAddress> {
+        let (mut connections, key) = (self.connections.lock(), (address.to_owned(), is_large));
+        if let Some(channel) = connections.get(&key) {
             return Ok(channel.clone());
         }
         let channel = self.new_channel(address)?;
         if connections.len() >= CONNECTIONS_MAX {
             connections.clear();
         }
-        connections.insert(address.to_owned(), channel.clone());
+        connections.insert(key, channel.clone());
         Ok(channel)
     }
 
@@ -170,7 +172,7 @@ impl Network {
         checks_quorum: bool,
         timeout: Duration,
     ) -> Option<wire::ProbeResponse> {
-        let (channel, mut metadata) = (self.channel(address).ok()?, MetadataMap::new());
+        let (channel, mut metadata) = (self.channel(address, false).ok()?, MetadataMap::new());
         metadata.insert(MEMBER_METADATA, id.get().into());
         let sent = Instant::now();
         let Some(answer) = self.send_probe(channel.clone(), metadata, checks_quorum, timeout).await
@@ -285,9 +287,10 @@ impl CalledMember {
         let payload =
             serde_json::to_vec(request).map_err(|error| NetworkError::new(&error))?.into();
         let request = self.network.envelope(self.target, self.member.store_id, payload);
+        let is_large = request.payload.len() > SMALL_MESSAGE_BYTES_MAX;
         let request = self.network.request(request);
         let mut client =
-            self.network.client(&self.address).map_err(|error| Unreachable::new(&error))?;
+            self.network.channel(&self.address, is_large).map(client).map_err(|error| Unreachable::new(&error))?;
         self.network.contacts.sent(self.target, Instant::now());
         let answer = match call {
             Call::Append => client.append_entries(request).await,

@@ -2,12 +2,13 @@
 
 use super::error::StartError;
 use openraft::SnapshotPolicy;
+use rangedb_types::bandwidth::transfer_time;
 use std::time::Duration;
 
 /// Maximum number of members a quorum may have.
 pub const MEMBERS_MAX: usize = 9;
-/// How long one step of a snapshot transfer may take.
-const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long one step of a snapshot transfer may take. JSON has up to four characters for each byte of a chunk.
+const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(10).saturating_add(transfer_time(4 * SNAPSHOT_CHUNK_BYTES as usize));
 const SNAPSHOT_CHUNK_BYTES: u64 = 512 << 10;
 const ENTRIES_PER_MESSAGE_MAX: u64 = 256;
 
