@@ -20,6 +20,7 @@ use rangedb_gateway_core::transaction::{
 };
 use rangedb_jobs::backup::{JobState, Task};
 use rangedb_proto::internal::v1::CheckWriteGuardsRequest;
+use rangedb_types::bandwidth::transfer_time;
 use rangedb_types::{Span, Timestamp, is_before_end};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -196,7 +197,8 @@ async fn write_batch(
 /// Commits a batch and reads it back.
 async fn commit_and_compare(run: &Run, writes: &[Write]) -> Result<(), JobError> {
     let (dispatcher, snapshot) = (&run.jobs.dispatcher, run.timestamp_in_lease().await?);
-    let version = write_runs(dispatcher, snapshot, writes, run.write_options(), deadline()).await?;
+    let deadline = deadline() + transfer_time(writes.iter().map(|it| it.key_and_size().1).sum());
+    let version = write_runs(dispatcher, snapshot, writes, run.write_options(), deadline).await?;
     // A rewind writes only differences, so its batches rarely have all keys of their spans.
     let is_restore = matches!(run.job.task, Task::Restore(_));
     if is_restore && read_back::span_matches(dispatcher, writes, version).await {

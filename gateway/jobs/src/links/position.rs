@@ -11,13 +11,13 @@ use futures::FutureExt as _;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
 use rangedb_jobs::links::{Link, Phase, Position, Start};
+use rangedb_types::bandwidth::transfer_time;
 use rangedb_types::{Random as _, Timestamp};
 use std::time::Duration;
 
 /// How often an administrator's change of the position is repeated after a chunk has overtaken it.
 const ATTEMPTS_MAX: usize = 20;
-/// What the time limit of a commit grows by, for each MiB and for each key.
-const MIB_TIME: Duration = Duration::from_secs(2);
+/// What the time limit of a commit grows by for each key.
 const KEY_TIME: Duration = Duration::from_millis(1);
 
 /// The position of a link as it was read or written last.
@@ -89,7 +89,7 @@ fn time_for(content: &ChunkContent) -> Duration {
     let ChunkContent::Writes(writes) = content else { return Duration::ZERO };
     let sizes = writes.iter().map(|it| it.key.len() + it.value.as_ref().map_or(0, Bytes::len));
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-    MIB_TIME * count(sizes.sum::<usize>() >> 20) + KEY_TIME * count(writes.len())
+    transfer_time(sizes.sum()) + KEY_TIME * count(writes.len())
 }
 
 impl Replication {
