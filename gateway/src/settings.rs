@@ -103,11 +103,11 @@ pub struct Settings {
     /// Time limit of a call without a deadline.
     pub request_timeout: Period,
     /// Time limit of one attempt at a node. It is shorter than `request_timeout`, so that another node can be tried
-    /// after one that hangs.
+    /// after one that hangs. Distant nodes and large values get more time.
     pub attempt_timeout: Period,
     /// If a node owes answers and sends nothing for this time, its stream is reopened.
     pub stall_timeout: Period,
-    /// Number of streams to each storage node.
+    /// Number of streams to each storage node, besides two for large requests and answers.
     pub links_per_node: usize,
     /// Retired: accepted, and without effect.
     pub link_requests_max: usize,

@@ -289,8 +289,11 @@ impl CalledMember {
         let request = self.network.envelope(self.target, self.member.store_id, payload);
         let is_large = request.payload.len() > SMALL_MESSAGE_BYTES_MAX;
         let request = self.network.request(request);
-        let mut client =
-            self.network.channel(&self.address, is_large).map(client).map_err(|error| Unreachable::new(&error))?;
+        let mut client = self
+            .network
+            .channel(&self.address, is_large)
+            .map(client)
+            .map_err(|error| Unreachable::new(&error))?;
         self.network.contacts.sent(self.target, Instant::now());
         let answer = match call {
             Call::Append => client.append_entries(request).await,

@@ -8,7 +8,8 @@ use std::time::Duration;
 /// Maximum number of members a quorum may have.
 pub const MEMBERS_MAX: usize = 9;
 /// How long one step of a snapshot transfer may take. JSON has up to four characters for each byte of a chunk.
-const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(10).saturating_add(transfer_time(4 * SNAPSHOT_CHUNK_BYTES as usize));
+const SNAPSHOT_STEP_TIMEOUT: Duration =
+    Duration::from_secs(10).saturating_add(transfer_time(4 * SNAPSHOT_CHUNK_BYTES as usize));
 const SNAPSHOT_CHUNK_BYTES: u64 = 512 << 10;
 const ENTRIES_PER_MESSAGE_MAX: u64 = 256;
 

@@ -62,7 +62,8 @@ impl Dispatcher {
         let limit = self.attempt_timeout + operation.planned_wait() + 2 * transfer_time(cost_bytes);
         let expires = execution.deadline.min(now + limit);
         // No client sets the deadline of a history or of a job's read. A change may have a value and the previous one.
-        let is_patient = matches!(operation, Operation::History(..)) || operation.read_options().is_some_and(|it| it.background);
+        let is_patient = matches!(operation, Operation::History(..))
+            || operation.read_options().is_some_and(|it| it.background);
         let overtime = transfer_time(if is_patient { 2 * VALUE_BYTES_MAX } else { 0 });
         let timeout = expires.saturating_duration_since(now);
         let wire = operation_in_range(operation, route, execution.maybe_applied());
