@@ -321,6 +321,10 @@ case $part in
             simulate batch --jobs "$(nproc)" --seeds 4 --scenario "$scenario"
             simulate batch --jobs "$(nproc)" --seeds 4 --scenario "$scenario" --separate
         done
+        simulate batch --jobs "$(nproc)" --seeds 4 --scenario distance
+        for round_trips in 0 40 155 300 400 2,400,400 400,2,2 80,150,220; do
+            simulate batch --jobs "$(nproc)" --seeds 4 --scenario far --rtt-ms "$round_trips"
+        done
         for stall in 150:1000 440:500 440:2000 900:2000 1500:5000; do
             simulate run 1 --scenario elections --sync-ms "${stall%:*}" --stall-ms "${stall#*:}"
         done

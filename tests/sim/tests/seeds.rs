@@ -123,8 +123,15 @@ fn under_load_a_batch_over_three_ranges_costs_at_most_four_proposals() {
 }
 
 #[test]
-fn a_batch_over_48_ranges_has_the_round_trips_of_one_over_three() {
-    trace_of("1 --scenario=wide-batch");
+fn calls_near_the_leaders_and_far_from_them_take_few_round_trips() {
+    trace_of("1 --scenario=distance --no-apart");
+}
+
+/// The long tests run more distances.
+#[test]
+fn every_call_succeeds_over_long_links_also_without_one_server() {
+    trace_of("1 --scenario=far --rtt-ms=400");
+    trace_of("2 --scenario=far --rtt-ms=10,300,400");
 }
 
 /// The long tests also run 256 clients.

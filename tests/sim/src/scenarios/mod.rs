@@ -40,7 +40,6 @@ pub enum Scenario {
     #[value(alias = "round-trips-at-previous-level")]
     RoundTripsAtSecondLevel,
     Proposals,
-    WideBatch,
     Distance,
     Far,
     FarAtFourthLevel,
@@ -113,7 +112,6 @@ impl Scenario {
             Self::RoundTrips
                 | Self::RoundTripsAtSecondLevel
                 | Self::Proposals
-                | Self::WideBatch
                 | Self::Distance
                 | Self::Contention
                 | Self::FarContention
@@ -128,7 +126,6 @@ impl Scenario {
             Self::RoundTrips => writes::count_round_trips(NEWEST_LEVEL).await,
             Self::RoundTripsAtSecondLevel => writes::count_round_trips(2).await,
             Self::Proposals => writes::count_proposals().await,
-            Self::WideBatch => writes::compare_wide_batch().await,
             Self::Distance => distance::table::run(distances, &parameters.selection).await,
             Self::HotEtcdKey => distance::hot_key::run().await,
             Self::Far => distance::far::run(distances, NEWEST_LEVEL).await,

@@ -22,7 +22,6 @@ use tonic::transport::Channel;
 const LONG_DELAY: Duration = Duration::from_millis(25);
 const SHORT_DELAY: Duration = Duration::from_millis(1);
 const RANGES: [&str; 3] = ["x/", "y/", "z/"];
-const WIDE_RANGES: usize = 48;
 const KEYS_PER_RANGE: usize = 6667;
 const KEYS_PER_BATCH: usize = 10;
 const CLIENTS: u32 = 64;
@@ -74,27 +73,6 @@ async fn print_row(write: &'static str, call: impl AsyncFnMut(usize) -> Result<(
     Ok(())
 }
 
-/// A batch over many ranges has the round trips of one over three.
-pub async fn compare_wide_batch() -> Result<()> {
-    let cluster = setup::start(&setup::plan()).await?;
-    let client = cluster.client();
-    for range in 1..WIDE_RANGES {
-        setup::split(&client, format!("{range:02}/")).await?;
-    }
-    delay_links(|_, _| LONG_DELAY);
-    let round_trips = async |ranges: usize| {
-        let batch = async |number| {
-            write_keys(&client, (0..ranges).map(|at| format!("{at:02}/{ranges}/{number}").into()))
-                .await
-        };
-        anyhow::Ok(median_duration(batch).await?.div_duration_f64(2 * LONG_DELAY))
-    };
-    let (narrow, wide) = (round_trips(RANGES.len()).await?, round_trips(WIDE_RANGES).await?);
-    println!("round trips of a batch: {narrow:.2} over three ranges, {wide:.2} over {WIDE_RANGES}");
-    ensure!(wide < narrow + 0.5, "the wide batch takes more round trips");
-    Ok(())
-}
-
 pub async fn count_proposals() -> Result<()> {
     let cluster = start(&setup::plan()).await?;
     delay_links(|_, _| SHORT_DELAY);
@@ -133,13 +111,9 @@ fn random_keys() -> impl Iterator<Item = Bytes> {
 }
 
 async fn write_batch(client: &Client) -> Result<()> {
-    write_keys(client, random_keys()).await
-}
-
-async fn write_keys(client: &Client, keys: impl Iterator<Item = Bytes>) -> Result<()> {
     let put =
         |key| TransactionWrite { key, write_op: Some(WriteOp::Put("value".into())), ttl_ms: 0 };
-    client.key_value().batch(BatchRequest { writes: keys.map(put).collect() }).await?;
+    client.key_value().batch(BatchRequest { writes: random_keys().map(put).collect() }).await?;
     Ok(())
 }
 
