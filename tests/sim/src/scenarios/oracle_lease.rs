@@ -37,7 +37,10 @@ pub async fn run() -> Result<()> {
     let [stays, leaves] = [0, 1].map(|gateway| cluster.client_of(gateway));
     served_at(&stays).await;
     let longest = served_at(&stays).await.windows(2).map(|it| it[1].saturating_sub(it[0])).max();
-    ensure!(longest.is_some_and(|it| it < 2 * PAUSE), "timestamps are up to {longest:?} apart");
+    ensure!(
+        longest.is_some_and(|it| it < ROUND_TRIP_MAX / 4),
+        "timestamps are up to {longest:?} apart"
+    );
 
     let (gateways, cut_at) = (cluster.servers_of(Role::Gateway), now());
     network::set_barrier(gateways[1].machine, leader, Some(Barrier::Reject));
