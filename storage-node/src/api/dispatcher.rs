@@ -497,7 +497,7 @@ impl RequestDispatcher {
             answers.send(vec![DataResponse { tag, result }]);
             drop(owed);
         };
-        let step = step.execute(Arc::clone(&self.reader), target, deadline, answer);
+        let step = step.execute(target, deadline, answer);
         self.spawn(boxed(self.stop.clone().run_until_cancelled_owned(step).map(drop)));
     }
 

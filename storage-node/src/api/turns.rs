@@ -2,7 +2,6 @@
 //! (`docs/internals/contention.md`).
 
 use super::fields::invalid;
-use crate::execution::read::Reader;
 use crate::execution::state::WaitKind;
 use crate::execution::{RequestError, Target};
 use bytes::Bytes;
@@ -45,7 +44,6 @@ impl TurnStep {
     /// Outlasts the call of `answer`, because a loser keeps its place while it waits in other ranges.
     pub(super) async fn execute(
         self,
-        reader: Arc<Reader>,
         mut target: Target,
         deadline: Instant,
         answer: impl FnOnce(Result<(), RequestError>),
@@ -67,13 +65,7 @@ impl TurnStep {
                 loser.stay(until).await;
             }
             Self::Turn { id, length } => {
-                // Less the time of its fetch, the timestamp is from before the loser's next Begin can reach the oracle.
-                let began = async {
-                    let fetched = reader.timestamps.get(deadline).await.unwrap_or_default();
-                    let fetch_ms = now.elapsed().as_millis() as u64;
-                    Timestamp::new(fetched.physical_ms().saturating_sub(fetch_ms), 0)
-                };
-                state.waiters.take_turn(id, length.min(deadline - now), began).await;
+                state.waiters.take_turn(id, length.min(deadline - now)).await;
                 answer(Ok(()));
             }
         }

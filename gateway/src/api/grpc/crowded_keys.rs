@@ -17,7 +17,7 @@
 
 use parking_lot::Mutex;
 use rangedb_gateway_core::transaction::Write;
-use rangedb_types::limits::QUEUED_KEYS_MAX;
+use rangedb_types::limits::{QUEUED_KEYS_MAX, WaitTime};
 use rangedb_types::{Timestamp, planted};
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -26,12 +26,13 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 /// A loser is overdue when it has waited this long.
-const OVERDUE_AFTER: Duration = Duration::from_millis(500);
+const OVERDUE_AFTER: WaitTime = WaitTime { millis: 500, round_trips: 12 };
 /// A key is crowded if this many overdue losers write it. Fewer may be waiting only because of their other keys.
 const CROWD: usize = 4;
-const PAUSE: Duration = Duration::from_millis(250);
+/// Long enough for a loser to commit.
+const PAUSE: WaitTime = WaitTime { millis: 250, round_trips: 6 };
 /// As long as the longest turn.
-const TICKET_LIFETIME: Duration = Duration::from_secs(1);
+const TICKET_LIFETIME: WaitTime = WaitTime { millis: 1000, round_trips: 12 };
 /// A key has one turn at a time, so this many tickets show that its losers do not come back, or run without a turn.
 const UNUSED_TICKETS: usize = 3;
 /// Beyond this number, the oldest ticket is dropped.
@@ -47,6 +48,8 @@ struct State {
     overdue: BTreeMap<u64, usize>,
     /// The oldest ticket is first.
     tickets: VecDeque<Ticket>,
+    /// As the latest loser has found it.
+    round_trip: Duration,
 }
 
 struct Ticket {
@@ -93,13 +96,14 @@ impl CrowdedKeys {
             || state.take_ticket(id, &crowded)
             || crowded.iter().any(|key| state.tickets_of(*key) >= UNUSED_TICKETS)
             || planted!("first-attempts-overtake");
-        (!may_run).then(|| PAUSE.min(time_left / 8))
+        (!may_run).then(|| PAUSE.at(state.round_trip).min(time_left / 8))
     }
 
     /// Awaits a loser's turn, and counts the loser while it is overdue.
-    pub(super) async fn wait<T>(&self, keys: &WrittenKeys, turn: impl Future<Output = T>) -> T {
+    pub(super) async fn wait<T>(&self, keys: &WrittenKeys, round_trip: Duration, turn: impl Future<Output = T>) -> T {
+        self.0.lock().round_trip = round_trip;
         let mut turn = pin!(turn);
-        if let Ok(result) = timeout(OVERDUE_AFTER, &mut turn).await {
+        if let Ok(result) = timeout(OVERDUE_AFTER.at(round_trip), &mut turn).await {
             return result;
         }
         let _overdue = Overdue::new(&self.0, keys);
@@ -115,11 +119,8 @@ impl CrowdedKeys {
         if state.tickets.len() == TICKETS_MAX {
             state.tickets.pop_front();
         }
-        state.tickets.push_back(Ticket {
-            keys,
-            issued_after,
-            expires: Instant::now() + TICKET_LIFETIME,
-        });
+        let expires = Instant::now() + TICKET_LIFETIME.at(state.round_trip);
+        state.tickets.push_back(Ticket { keys, issued_after, expires });
     }
 }
 
@@ -173,6 +174,8 @@ mod tests {
     use rangedb_gateway_core::transaction::WriteOp;
     use tokio::time::advance;
 
+    const ROUND_TRIP: Duration = Duration::from_millis(100);
+
     fn keys(names: &'static str) -> WrittenKeys {
         let write =
             |key: &'static str| Write { key: key.into(), write_op: WriteOp::Delete, ttl_ms: 0 };
@@ -186,11 +189,11 @@ mod tests {
     /// Losers that are overdue, and wait until the result is dropped.
     async fn overdue(crowded: &CrowdedKeys, losers: &[&'static str]) -> impl Sized {
         let mut waits = join_all(
-            losers.iter().map(|it| async move { crowded.wait(&keys(it), pending::<()>()).await }),
+            losers.iter().map(|it| async move { crowded.wait(&keys(it), ROUND_TRIP, pending::<()>()).await }),
         );
         assert!((&mut waits).now_or_never().is_none());
         assert!(crowded.0.lock().overdue.is_empty());
-        assert!(timeout(2 * OVERDUE_AFTER, &mut waits).await.is_err());
+        assert!(timeout(2 * OVERDUE_AFTER.at(ROUND_TRIP), &mut waits).await.is_err());
         waits
     }
 
@@ -202,7 +205,8 @@ mod tests {
             ["a", "a z", "b", "z"].map(|it| pauses(&crowded, it)),
             [true, true, false, false]
         );
-        assert_eq!(crowded.pause_for(Timestamp(2), &keys("a"), PAUSE), Some(PAUSE / 8));
+        let pause = PAUSE.at(ROUND_TRIP);
+        assert_eq!(crowded.pause_for(Timestamp(2), &keys("a"), pause), Some(pause / 8));
         drop(losers);
         assert!(!pauses(&crowded, "a") && crowded.0.lock().overdue.is_empty());
     }
@@ -214,7 +218,7 @@ mod tests {
         crowded.leave_ticket(keys("a order/1"), Timestamp(1));
         assert_eq!(["a b", "a order/2", "a"].map(|it| pauses(&crowded, it)), [true, false, true]);
         crowded.leave_ticket(keys("a"), Timestamp(1));
-        advance(TICKET_LIFETIME).await;
+        advance(TICKET_LIFETIME.at(ROUND_TRIP)).await;
         assert!(pauses(&crowded, "a"));
     }
 

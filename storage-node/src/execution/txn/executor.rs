@@ -438,14 +438,14 @@ async fn propose(
     }
 }
 
-/// Latches the written keys of a step exclusively, after any wait for other transactions.
+/// Latches the written keys of a step exclusively, after any wait for older transactions.
 async fn acquire_latch(
     target: &mut Target,
     step: &TransactionStep,
     scope: &Scope,
     deadline: Instant,
 ) -> Result<Latched, RequestError> {
-    let mut waiting: Option<(WaitKind, WaitGuard)> = None;
+    let mut waiting: Option<WaitGuard> = None;
     loop {
         let latches = &target.state().latches;
         let latch = match step.latch_parts() {
@@ -453,43 +453,41 @@ async fn acquire_latch(
             None => latches.enqueue(scope.clone(), Mode::Exclusive),
         };
         let latched = Latched::wait(target, latch?, deadline).await?;
-        let Some((kind, id, until)) = commit_wait(target, step, scope.listed(), deadline) else {
+        let Some((id, until)) = wait_for_older(target, step, scope.listed(), deadline) else {
             // Dropping `waiting` wakes the next commits of these keys, which then queue behind this latch.
             return Ok(latched);
         };
         // The step also queues on its free keys. Otherwise a younger commit could place an intent there meanwhile, to
         // which this one would have to yield.
-        let join = || Some((kind, target.state().waiters.join(kind, id, scope.listed())?));
-        waiting = waiting.filter(|(joined, _)| *joined == kind).or_else(join);
-        let Some((_, waiter)) = &waiting else { return Ok(latched) };
+        let waiters = &target.state().waiters;
+        waiting = waiting.or_else(|| waiters.join(WaitKind::Commit, id, scope.listed()));
+        let Some(waiter) = &waiting else { return Ok(latched) };
         // The latch is released during the wait, because resolving the awaited intent needs it.
         drop(latched);
         waiter.wait(until).await;
     }
 }
 
-/// Decides whether a step waits: for an overdue loser's turn, or for an older transaction that has a recent intent on its
-/// keys or is queued for them. If so, returns how, the id of its own transaction, and when to check again at the latest.
-fn commit_wait(
+/// Decides whether a step waits for an older transaction that has a recent intent on its keys or is queued for them. If
+/// so, returns the id of the step's own transaction, and when to check again at the latest.
+fn wait_for_older(
     target: &Target,
     step: &TransactionStep,
     keys: &[Bytes],
     deadline: Instant,
-) -> Option<(WaitKind, Timestamp, Instant)> {
+) -> Option<(Timestamp, Instant)> {
     let (TransactionStep::Prewrite { transaction, waits_for_older: true, .. }
     | TransactionStep::OnePhaseCommit { transaction, .. }) = step
     else {
         return None;
     };
     let (state, id) = (target.state(), transaction.id.start_ts);
-    let is_held = state.waiters.holds_back(transaction.snapshot_ts, keys);
-    let age = if is_held || state.waiters.first(WaitKind::Commit, keys).is_some_and(|it| it < id) {
+    let age = if state.waiters.first(WaitKind::Commit, keys).is_some_and(|it| it < id) {
         Duration::ZERO
     } else {
         state.intents.age(target.leadership, keys, |it| it.start_ts < id && !it.pessimistic)?
     };
     let (now, wait) = (Instant::now(), target.limit(AWAITED_AGE_MAX).saturating_sub(age));
     let until = (now + wait).min(deadline - target.limit(COMMIT_TIME));
-    let kind = if is_held { WaitKind::Observer } else { WaitKind::Commit };
-    (now < until).then_some((kind, id, until))
+    (now < until).then_some((id, until))
 }

@@ -203,7 +203,8 @@ impl TransactionsService {
         let Some(loser) = contender.lose(&self.dispatcher, &failure) else { return Err(failure) };
         let duration = age + expected_commit_time(received_at.elapsed(), pause);
         let turn = loser.delay_conflict(failure, (id, primary), duration, waits_end);
-        let result = Box::pin(self.crowded_keys.wait(&keys, turn)).await;
+        let round_trip = self.dispatcher.nodes.longest_round_trip();
+        let result = Box::pin(self.crowded_keys.wait(&keys, round_trip, turn)).await;
         if let Err(Failure::Queued(_)) = result {
             self.crowded_keys.leave_ticket(keys, self.dispatcher.timestamps.latest_seen());
         }

@@ -4,57 +4,34 @@
 //! The next version of `a`, from any writer, ends that turn and lets 8 begin. So each commit releases one loser.
 
 use super::queues::{Entry, EntryId, Queues, WaitKind};
-use bytes::Bytes;
 use rangedb_engine::Family;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::key::{decode_key, split_version};
 use rangedb_types::limits::QUEUED_KEY_BYTES_MAX;
-use rangedb_types::{Timestamp, planted};
+use rangedb_types::Timestamp;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A loser that is defeated in its turn goes to the end of the queue. After a shorter wait than this, that costs less
-/// than holding other commits back.
-const OVERDUE_AFTER: Duration = Duration::from_millis(500);
-
 impl Queues {
-    /// Moves a loser to the front of its queues. Also returns the unused turns of its keys, and whether it is overdue.
-    pub fn begin_turn(&mut self, id: Timestamp) -> Option<((EntryId, Arc<Notify>), u32, bool)> {
-        let (&id, entry) = self.of_transaction(WaitKind::Loser, id).next()?;
+    /// Moves a loser to the front of its queues. Also returns the number of unused turns on its keys.
+    pub fn begin_turn(&mut self, loser: Timestamp) -> Option<((EntryId, Arc<Notify>), u32)> {
+        let (&id, entry) = self.of_transaction(WaitKind::Loser, loser).next()?;
         let mut entry = entry.clone();
-        let is_overdue =
-            entry.joined_at?.elapsed() > OVERDUE_AFTER && planted!("first-attempts-overtake");
-        let unused_turns = entry.keys.iter().map(|key| self.by_key[key].unused_turns).max()?;
         entry.rank = None;
-        entry.holds_back_below = if is_overdue { Timestamp::MAX } else { Timestamp::ZERO };
-        Some((self.replace(id, entry), unused_turns, is_overdue))
-    }
-
-    /// From now on, the turn holds back only the attempts that `began` before it, which cannot be the loser's own.
-    pub fn protect_turn(&mut self, id: EntryId, began: Timestamp) {
-        let Some(entry) = self.entries.get_mut(&id) else { return };
-        entry.holds_back_below = began;
-        self.entries[&id].keys.iter().for_each(|key| self.wake_key(key));
-    }
-
-    /// A commit is not held back if it has already lost, or has no snapshot and so cannot lose.
-    pub fn holds_back(&self, snapshot: Timestamp, keys: &[Bytes]) -> bool {
-        self.heads(WaitKind::Loser, keys).any(|id| snapshot < self.entries[&id].holds_back_below)
-            && keys.iter().filter_map(|key| self.by_key.get(key)).all(|it| it.newest < snapshot)
+        let unused_turns = entry.keys.iter().map(|key| self.by_key[key].unused_turns).max()?;
+        Some((self.replace(id, entry), unused_turns))
     }
 
     pub fn leave(&mut self, loser: Timestamp) {
         let Some((&id, _)) = self.of_transaction(WaitKind::Loser, loser).next() else { return };
-        if self.entries[&id].rank.is_none() { self.end_turn(id, false) } else { self.remove(id) }
+        self.end_turn(id, false);
     }
 
     pub fn end_turn(&mut self, id: EntryId, is_unused: bool) {
-        let Some(Entry { keys, .. }) = self.entries.get(&id) else { return };
-        for key in keys {
+        let turn = self.entries.get(&id).filter(|entry| entry.rank.is_none());
+        for key in turn.into_iter().flat_map(|turn| &turn.keys) {
             let unused = &mut self.by_key.get_mut(key).expect("it has this waiter").unused_turns;
             *unused = if is_unused { unused.saturating_add(1) } else { 0 };
-            self.wake_key(key);
         }
         self.remove(id);
     }
@@ -68,14 +45,15 @@ impl Queues {
         if self.entries.last_key_value().is_none_or(|(id, _)| id.kind != WaitKind::Loser) {
             return;
         }
-        for (key, version) in mutations.iter().filter_map(written_key) {
-            let Some(queues) = self.by_key.get_mut(&key[..]) else { continue };
-            if let Some(version) = version {
-                (queues.unused_turns, queues.newest) = (0, version);
+        for mutation in mutations {
+            let queues = written_key(mutation).and_then(|key| self.by_key.get_mut(&key[..]));
+            let Some(queues) = queues else { continue };
+            if mutation.family == Family::Write {
+                queues.unused_turns = 0;
             }
             let Some(id) = queues.of(WaitKind::Loser).next() else { continue };
             let Some(turn @ Entry { rank: None, .. }) = self.entries.get_mut(&id) else { continue };
-            if version.is_none() {
+            if mutation.family == Family::Lock {
                 turn.has_new_intent = true;
             } else if turn.has_new_intent || !is_resolution {
                 self.end_turn(id, false);
@@ -84,16 +62,14 @@ impl Queues {
     }
 }
 
-/// The key, as losers queue on it, to which the mutation adds an intent or the returned version.
-fn written_key(Mutation { family, key, value }: &Mutation) -> Option<(Vec<u8>, Option<Timestamp>)> {
-    let (encoded, version) = match (family, value) {
-        (Family::Lock, Some(_)) => (&key[..], None),
-        (Family::Write, Some(_)) => {
-            split_version(*family, key).map(|it| (it.0, Some(it.1))).ok()?
-        }
+/// The key, as losers queue on it, to which the mutation adds an intent or a version.
+fn written_key(Mutation { family, key, value }: &Mutation) -> Option<Vec<u8>> {
+    let encoded = match (family, value) {
+        (Family::Lock, Some(_)) => &key[..],
+        (Family::Write, Some(_)) => split_version(*family, key).ok()?.0,
         _ => return None,
     };
     let mut key = decode_key(*family, encoded).ok()?;
     key.truncate(QUEUED_KEY_BYTES_MAX);
-    Some((key, version))
+    Some(key)
 }

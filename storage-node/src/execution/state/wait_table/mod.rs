@@ -75,36 +75,18 @@ impl WaitTable {
         self.if_used(|it| it.queues.abort(victim, cycle));
     }
 
-    /// Keeps the place of a loser that runs again, until one of its keys gets a version or `length` has passed. `began`
-    /// yields a timestamp that is below the snapshot of the new attempt; it is only polled for an overdue loser.
-    pub async fn take_turn(
-        &self,
-        id: Timestamp,
-        length: Duration,
-        began: impl Future<Output = Timestamp>,
-    ) {
+    /// Keeps the place of a loser that runs again, until one of its keys gets a version or `length` has passed. With a
+    /// length of zero, the loser leaves at once.
+    pub async fn take_turn(&self, id: Timestamp, length: Duration) {
         if length.is_zero() {
             return self.change(|it| it.queues.leave(id));
         }
-        let Some((joined, unused_turns, is_overdue)) = self.change(|it| it.queues.begin_turn(id))
-        else {
-            return;
-        };
+        let Some((joined, unused)) = self.change(|it| it.queues.begin_turn(id)) else { return };
         let turn = self.guard(joined);
         // Losers may give up, pause, or write other keys next. So each unused turn shortens the following ones, and a
         // queue of n such losers ends after about ln n whole turns.
-        let until = Instant::now() + length / unused_turns.saturating_add(1);
-        if is_overdue {
-            let began = timeout_at(until, began).await.unwrap_or_default();
-            self.change(|it| it.queues.protect_turn(turn.id, began));
-        }
-        turn.stay(until).await;
+        turn.stay(Instant::now() + length / unused.saturating_add(1)).await;
         self.change(|it| it.queues.end_turn(turn.id, true));
-    }
-
-    /// True if a commit of these keys from this snapshot would defeat an overdue loser in its turn.
-    pub fn holds_back(&self, snapshot: Timestamp, keys: &[Bytes]) -> bool {
-        self.if_used(|it| it.queues.holds_back(snapshot, keys))
     }
 
     /// Ends the turns on the keys to which these mutations add a version. `is_resolution`: they only commit intents.

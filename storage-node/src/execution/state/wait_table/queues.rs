@@ -7,7 +7,6 @@ use rangedb_types::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
 /// Maximum number of places of one kind in a range. A waiter has a place for each of its keys.
 pub(super) const PLACES_MAX: usize = 16_384;
@@ -40,13 +39,10 @@ pub(super) struct Entry {
     pub keys: Vec<Bytes>,
     /// The smallest rank is first. `None`: a loser in its turn.
     pub rank: Option<u64>,
-    pub joined_at: Option<Instant>,
     pub deadlock: Option<Vec<Timestamp>>,
     /// True if one of the keys was prewritten during the turn. Only then does the resolution of an intent end the turn,
     /// because an earlier intent cannot be from the loser's new attempt.
     pub has_new_intent: bool,
-    /// Commits from snapshots below this timestamp wait for the end of the turn.
-    pub holds_back_below: Timestamp,
     woken: Arc<Notify>,
 }
 
@@ -58,8 +54,6 @@ pub(super) struct KeyQueues {
     /// How many turns in a row have timed out since the key was last written. A write between two turns must reset this
     /// too. Otherwise turns that have become too short to be used would keep shortening each other.
     pub unused_turns: u32,
-    /// The last version that was proposed while the key had waiters.
-    pub newest: Timestamp,
 }
 
 #[derive(Default)]
@@ -97,7 +91,7 @@ impl Queues {
         let rank = Some(if kind == WaitKind::Lock { self.arrivals } else { transaction.0 });
         // Keys are copied, because a slice would keep its whole message in memory.
         let keys = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
-        let entry = Entry { keys, rank, joined_at: Some(Instant::now()), ..Entry::default() };
+        let entry = Entry { keys, rank, ..Entry::default() };
         Some(self.insert(EntryId { kind, transaction, arrival: 0 }, entry))
     }
 
@@ -172,7 +166,7 @@ impl Queues {
     }
 
     /// Wakes the observers of a key, and the first waiter of each other kind.
-    pub fn wake_key(&self, key: &[u8]) {
+    fn wake_key(&self, key: &[u8]) {
         let Some(queues) = self.by_key.get(key) else { return };
         let [observers, ordered @ ..] = &queues.by_kind;
         for (_, id) in observers.iter().chain(ordered.iter().filter_map(BTreeSet::first)) {

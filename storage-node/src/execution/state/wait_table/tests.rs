@@ -4,7 +4,6 @@ use super::*;
 use futures::FutureExt as _;
 use rangedb_engine::Family;
 use rangedb_mvcc::key::{encode_key, versioned_key};
-use std::future::pending;
 use tokio::task::unconstrained;
 use tokio::time::advance;
 
@@ -51,7 +50,7 @@ async fn a_version_ends_one_turn_and_releases_the_oldest_loser_of_each_of_its_ke
     let losers = [(9, "a"), (7, "a b"), (8, "b"), (10, "a"), (11, "c")];
     let losers = losers.map(|(id, keys)| join(&table, id, keys));
     assert_eq!(losers.each_ref().map(is_first), [false, true, false, false, true]);
-    let mut turn = Box::pin(table.take_turn(Timestamp(7), TURN, pending()));
+    let mut turn = Box::pin(table.take_turn(Timestamp(7), TURN));
     assert!(turn.as_mut().now_or_never().is_none());
     assert!(!is_first(&join(&table, 1, "a")), "a turn is ahead of older losers");
     table.record_proposal(&version("b"), false);
@@ -65,7 +64,7 @@ async fn a_version_ends_one_turn_and_releases_the_oldest_loser_of_each_of_its_ke
 async fn the_commit_of_an_intent_from_before_a_turn_does_not_end_it() {
     let table = WaitTable::default();
     let [_first, second] = [1, 2].map(|id| join(&table, id, "a"));
-    let mut turn = Box::pin(table.take_turn(Timestamp(1), TURN, pending()));
+    let mut turn = Box::pin(table.take_turn(Timestamp(1), TURN));
     assert!(turn.as_mut().now_or_never().is_none());
     table.record_proposal(&version("a"), true);
     table.record_proposal(&[Mutation::put(Family::Lock, encode_key(b"a"), vec![1])], false);
@@ -80,7 +79,7 @@ async fn a_hundred_losers_that_give_up_take_the_time_of_a_few_turns() {
     let losers: Vec<_> = (0..100).map(|id| join(&table, id, "a")).collect();
     for loser in losers {
         assert!(is_first(&loser));
-        table.take_turn(loser.id.transaction, TURN, pending()).await;
+        table.take_turn(loser.id.transaction, TURN).await;
     }
     assert!((4 * TURN..8 * TURN).contains(&began.elapsed()), "{:?}", began.elapsed());
 }
@@ -91,7 +90,7 @@ async fn a_version_between_two_turns_restores_their_whole_length() {
     let _losers = [1, 2, 3].map(|id| join(&table, id, "a"));
     let unused_turn = async |id| {
         let began = Instant::now();
-        table.take_turn(Timestamp(id), TURN, pending()).await;
+        table.take_turn(Timestamp(id), TURN).await;
         began.elapsed()
     };
     assert_eq!([unused_turn(1).await, unused_turn(2).await], [TURN, TURN / 2]);
