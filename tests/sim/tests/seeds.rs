@@ -141,6 +141,11 @@ fn hot_keys_cost_few_lost_attempts_and_starve_nobody() {
 }
 
 #[test]
+fn contended_transactions_make_progress_over_the_longest_links() {
+    trace_of("1 --scenario=far-contention");
+}
+
+#[test]
 fn a_write_from_the_preferred_region_crosses_regions_once_also_after_an_outage() {
     trace_of("1 --scenario=regions");
 }

@@ -100,7 +100,12 @@ impl CrowdedKeys {
     }
 
     /// Awaits a loser's turn, and counts the loser while it is overdue.
-    pub(super) async fn wait<T>(&self, keys: &WrittenKeys, round_trip: Duration, turn: impl Future<Output = T>) -> T {
+    pub(super) async fn wait<T>(
+        &self,
+        keys: &WrittenKeys,
+        round_trip: Duration,
+        turn: impl Future<Output = T>,
+    ) -> T {
         self.0.lock().round_trip = round_trip;
         let mut turn = pin!(turn);
         if let Ok(result) = timeout(OVERDUE_AFTER.at(round_trip), &mut turn).await {
@@ -188,9 +193,10 @@ mod tests {
 
     /// Losers that are overdue, and wait until the result is dropped.
     async fn overdue(crowded: &CrowdedKeys, losers: &[&'static str]) -> impl Sized {
-        let mut waits = join_all(
-            losers.iter().map(|it| async move { crowded.wait(&keys(it), ROUND_TRIP, pending::<()>()).await }),
-        );
+        let mut waits =
+            join_all(losers.iter().map(|it| async move {
+                crowded.wait(&keys(it), ROUND_TRIP, pending::<()>()).await
+            }));
         assert!((&mut waits).now_or_never().is_none());
         assert!(crowded.0.lock().overdue.is_empty());
         assert!(timeout(2 * OVERDUE_AFTER.at(ROUND_TRIP), &mut waits).await.is_err());

@@ -203,10 +203,15 @@ impl TransactionExecutor {
         let join = |key: &Bytes| {
             state.waiters.join(WaitKind::Lock, id, slice::from_ref(key)).ok_or(TOO_MANY_WAITING)
         };
-        // Transactions that arrived earlier go first, unless this one already holds the key.
-        let must_queue = state.waiters.first(WaitKind::Lock, slice::from_ref(&key)).is_some()
-            && !self.has_intent(&target, &key, id, deadline).await?;
-        let mut waiter = must_queue.then(|| join(&key)).transpose()?;
+        // Transactions that arrived earlier go first, unless this one already holds the key. It takes over its place
+        // before that check, because its previous call may be about to get the lock.
+        let mut waiter: Option<WaitGuard> = None;
+        if state.waiters.first(WaitKind::Lock, slice::from_ref(&key)).is_some() {
+            let joined = join(&key);
+            if !self.has_intent(&target, &key, id, deadline).await? {
+                waiter = Some(joined?);
+            }
+        }
         loop {
             let (awaited, found) = match waiter.as_ref().and_then(WaitGuard::ahead) {
                 Some(head) => (head, None),
@@ -219,6 +224,12 @@ impl TransactionExecutor {
                         }
                         state.conflicts.record(&key);
                         (lock.start_ts, Some(lock))
+                    }
+                    Err(error) if Instant::now() >= deadline => {
+                        // The lock may still be placed. At the end of the queue, the next call would then wait for
+                        // transactions that wait for it, which looks like a deadlock.
+                        hand_over(waiter, None, target.limit(HANDOVER_TIME));
+                        return Err(error);
                     }
                     result => return result.inspect_err(|it| state.conflicts.record_refusal(it)),
                 },

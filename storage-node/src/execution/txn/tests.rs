@@ -1,6 +1,7 @@
 mod from_memory;
 mod increments;
 mod links;
+mod waiting;
 
 use super::*;
 use crate::execution::read::{ReadAt, ReadSource};

@@ -7,8 +7,8 @@ use super::queues::{Entry, EntryId, Queues, WaitKind};
 use rangedb_engine::Family;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::key::{decode_key, split_version};
-use rangedb_types::limits::QUEUED_KEY_BYTES_MAX;
 use rangedb_types::Timestamp;
+use rangedb_types::limits::QUEUED_KEY_BYTES_MAX;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
