@@ -13,7 +13,7 @@ use tokio::time::sleep;
 /// How often [`median_duration`] repeats a call.
 pub const SAMPLES: usize = 15;
 /// A pause between two calls, in which the work that follows the first answer ends.
-pub const SETTLING_TIME: Duration = Duration::from_millis(200);
+pub const SETTLING_TIME: Duration = Duration::from_millis(400);
 const WAIT_LIMIT: Duration = Duration::from_secs(120);
 
 /// Three members, three nodes and a gateway with an etcd port, at the newest feature level.

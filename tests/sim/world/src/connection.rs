@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A write waits while this much is on the way or unread.
+/// Within a site, a write waits while this much is on the way or unread.
 const WINDOW_BYTES: usize = 256 << 10;
 
 enum Segment {
@@ -181,18 +181,20 @@ impl AsyncWrite for Stream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         ENDS.with_borrow_mut(|ends| {
-            let end = &mut ends[self.0];
+            let (from, to) = (ends[self.0].machine, ends[self.0 ^ 1].machine);
+            let (end, window) =
+                (&mut ends[self.0], WINDOW_BYTES + sites::in_flight_bytes(from, to));
             if end.is_closed {
                 return Poll::Ready(Err(io::Error::from_raw_os_error(libc::EPIPE)));
             }
-            if end.unread_by_peer == WINDOW_BYTES {
+            if end.unread_by_peer >= window {
                 end.writer = Some(context.waker().clone());
                 return Poll::Pending;
             }
-            let bytes = &bytes[..bytes.len().min(WINDOW_BYTES - end.unread_by_peer)];
+            let bytes = &bytes[..bytes.len().min(window - end.unread_by_peer)];
             end.unread_by_peer += bytes.len();
             trace::add(bytes);
-            let length = sites::segment_bytes_max(ends[self.0].machine, ends[self.0 ^ 1].machine);
+            let length = sites::segment_bytes_max(from, to);
             bytes
                 .chunks(length)
                 .for_each(|piece| send(ends, self.0, Segment::Data(piece.to_vec())));

@@ -13,6 +13,9 @@ use std::time::Duration;
 /// On a line of limited bandwidth, a large write arrives in pieces of this size.
 const SEGMENT_BYTES: usize = 16 << 10;
 
+/// The largest send buffer of Linux.
+const IN_FLIGHT_BYTES_MAX: u64 = 4 << 20;
+
 struct Line {
     delay: Duration,
     mbit: Option<NonZeroU64>,
@@ -51,6 +54,14 @@ fn with_line<T>(from: Machine, to: Machine, access: impl FnOnce(&mut Line) -> T)
 
 pub(crate) fn segment_bytes_max(from: Machine, to: Machine) -> usize {
     with_line(from, to, |line| line.mbit).flatten().map_or(usize::MAX, |_| SEGMENT_BYTES)
+}
+
+/// The bytes that fill the line. A window grows by them, so that it does not limit the bandwidth of a long line.
+pub(crate) fn in_flight_bytes(from: Machine, to: Machine) -> usize {
+    let bits = with_line(from, to, |line| {
+        line.mbit.unwrap_or(NonZeroU64::MAX).get().saturating_mul(line.delay.as_micros() as u64)
+    });
+    (bits.unwrap_or_default() / 8).min(IN_FLIGHT_BYTES_MAX) as usize
 }
 
 /// Queues so many bytes, and returns the time until the last of them has crossed the line.

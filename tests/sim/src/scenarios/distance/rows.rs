@@ -61,7 +61,7 @@ pub fn all() -> Vec<Row> {
         row("pessimistic over 16 ranges", Pessimistic(16), 16, [4, 7]),
         row("lock", Lock, 1, [1, 2]),
         row("lock handover", Handover, 1, [2, 5]),
-        etcd("etcd: get", EtcdCall::Get { serializable: false }, [0, 2]),
+        etcd("etcd: get", EtcdCall::Get { serializable: false }, [0, 1]),
         etcd("etcd: serializable get", EtcdCall::Get { serializable: true }, [0, 1]),
         etcd("etcd: put", EtcdCall::Put, [1, 2]),
         etcd("etcd: put until its event", EtcdCall::WatchedPut, [1, 2]),

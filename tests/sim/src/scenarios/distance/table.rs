@@ -16,7 +16,8 @@ use rangedb_sim_world::now;
 use std::time::Duration;
 use tokio::time::sleep;
 
-const USUAL_ROUND_TRIP_MS: u64 = 40;
+/// Disks and threads add up to 25 ms to the longest calls, which must not count as a round trip.
+const USUAL_ROUND_TRIP_MS: u64 = 80;
 /// A figure is the median of so many calls, after one that warms routes and connections.
 const SAMPLES: usize = 3;
 /// Each column, with the server that leads the ranges and that of the client, counted from placement's leader.
