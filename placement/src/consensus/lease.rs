@@ -84,8 +84,12 @@ impl Lease {
         stored: Duration,
         now: MonotonicTime,
     ) -> Option<Duration> {
-        if self.term != Some(term) || self.rounds.len() < MEASURED_ROUNDS {
+        if self.term != Some(term) {
             return None;
+        }
+        if self.rounds.len() < MEASURED_ROUNDS {
+            // A new leader commits its predecessor's length again while it waits.
+            return (stored > self.length).then_some(stored);
         }
         let needed = self.rounds.iter().copied().map(length_for);
         let wanted = self.length.clamp(needed.clone().min()?, needed.max()?);
@@ -252,6 +256,7 @@ mod tests {
     fn a_successor_waits_out_the_stored_length_before_it_serves_or_lowers_it() {
         let mut lease = Lease::default();
         lease.record_round(Term(1), LONG, at(0));
+        assert_eq!(lease.begin_change(Term(1), LONG, at(0)), Some(LONG));
         measure(&mut lease, 700, 701);
         assert_eq!([799, 800].map(|ms| lease.valid_term(at(ms))), [None, Some(Term(1))]);
         let changes = [799, 800].map(|ms| lease.begin_change(Term(1), LONG, at(ms)));
