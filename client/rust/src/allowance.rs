@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 /// The fixed timeouts suffice while calls are faster.
 const SLOW_CALL: Duration = Duration::from_millis(100);
-/// The longest call takes seven.
+/// Enough for any call, unless the leaders that it needs are on different servers.
 const ROUND_TRIPS: u32 = 8;
 /// Enough for round trips of 400 ms.
 pub const ALLOWANCE_MAX: Duration = Duration::from_millis(3200);

@@ -17,6 +17,9 @@ const RETRY_AFTER_LONGEST: Duration = Duration::from_secs(5);
 const ATTEMPT_SHARE: f64 = 0.5;
 /// The same for calls that normally take long, and start from the beginning after an interrupted attempt.
 const LONG_ATTEMPT_SHARE: f64 = 0.75;
+/// The same at most over long links, where the longest call needs it: ten round trips, if its leaders are on other servers
+/// than placement's.
+const DISTANT_ATTEMPT_SHARE: f64 = 0.9;
 const ATTEMPT_SHORTEST: Duration = Duration::from_millis(500);
 /// A write that had no effect so far is not retried in this last part of its time (at most [`ATTEMPT_SHORTEST`]). If
 /// the response of such an attempt were late, a known outcome would become unknown.
@@ -95,7 +98,7 @@ impl Attempts {
         self
     }
 
-    /// An attempt gets at least this time, as far as [`LONG_ATTEMPT_SHARE`] permits.
+    /// An attempt gets at least one and a half times this, as far as [`DISTANT_ATTEMPT_SHARE`] permits.
     #[must_use]
     pub const fn with_allowance(mut self, allowance: Duration) -> Self {
         self.allowance = allowance;
@@ -132,7 +135,8 @@ impl Attempts {
             TimeShare::Short => ATTEMPT_SHARE,
             TimeShare::Long => LONG_ATTEMPT_SHARE,
         };
-        let shortest = self.allowance.min(left.mul_f64(LONG_ATTEMPT_SHARE)).max(ATTEMPT_SHORTEST);
+        let shortest =
+            (self.allowance * 3 / 2).min(left.mul_f64(DISTANT_ATTEMPT_SHARE)).max(ATTEMPT_SHORTEST);
         if gateways < 2 { left } else { left.min(left.mul_f64(share).max(shortest)) }
     }
 

@@ -9,11 +9,11 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::forwarding::CallStep::{Keys, Timestamp};
 use rangedb_gateway_core::forwarding::{CallStep, FORWARDED_BYTES_MAX, Forwarded, Forwarder};
 use rangedb_gateway_core::transaction::{ASYNC_KEYS_MAX, CommitInput, Token};
-use rangedb_proto::internal::v1::ForwardedCall;
+use rangedb_proto::internal::v1::{ForwardedCall, WriteIdentity};
 use rangedb_proto::v1::conditional_operation::Operation;
 use rangedb_proto::v1::{
     AcquireRequest, AcquireResponse, CommitRequest, CommitResponse, ConditionalRequest,
-    ConditionalResponse,
+    ConditionalResponse, DeleteRangeRequest, DeleteRangeResponse, RequestContext,
 };
 use rangedb_service::calls::CallReservation;
 use std::slice::from_ref;
@@ -127,6 +127,36 @@ impl NativeCall<'_> {
             Forwarded::Lost if !written.is_empty() => Err(Failure::AnswerLost),
             Forwarded::Lost | Forwarded::Declined => Ok(None),
         }
+    }
+
+    /// Forwards the deletion of a span over several ranges, with its identity. `None` if this gateway has to do the work,
+    /// which after a lost answer is a retry.
+    pub async fn delete_range(
+        self,
+        request: &DeleteRangeRequest,
+        identity: &mut WriteIdentity,
+    ) -> Result<Option<DeleteRangeResponse>, Failure> {
+        if !self.forwarder.is_in_several_ranges(&request.start, &request.end) {
+            return Ok(None);
+        }
+        let WriteIdentity { request_id, seen_version, retry, search_kept_only } = identity.clone();
+        let context = RequestContext {
+            request_id,
+            seen_version,
+            retry,
+            search_kept_only,
+            ..Default::default()
+        };
+        let request = DeleteRangeRequest { context: Some(context), ..request.clone() };
+        // The step in all ranges is left out, because their leaders may be anywhere.
+        let at_primary = Keys(from_ref(&request.start));
+        match self.send(&request, &[Timestamp, at_primary, Timestamp, at_primary], true).await {
+            Forwarded::Answered(response, _) => return Ok(Some(response)),
+            Forwarded::Failed(failure) => return Err(failure),
+            Forwarded::Lost => identity.retry = true,
+            Forwarded::Declined => {}
+        }
+        Ok(None)
     }
 
     async fn send<Q: Name, R: Message + Default>(

@@ -26,7 +26,7 @@ use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_service::grpc::Security;
 use rangedb_service::server::is_declined;
 use rangedb_service::traces::TraceContext;
-use rangedb_types::{FeatureLevel, NodeId, Timestamp, planted};
+use rangedb_types::{FeatureLevel, NodeId, Timestamp, planted, reaches};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -126,6 +126,12 @@ impl Forwarder {
     ) -> Vec<Bytes> {
         let Some(route) = self.dispatcher.routes.cached_at(first) else { return Vec::new() };
         keys.filter(|key| !route.descriptor.span.contains(key)).cloned().collect()
+    }
+
+    /// As far as the cached routes tell. An empty `end` is unbounded.
+    pub fn is_in_several_ranges(&self, start: &[u8], end: &[u8]) -> bool {
+        let route = self.dispatcher.routes.cached_at(start);
+        route.is_some_and(|route| !reaches(&route.descriptor.span.end, end))
     }
 
     /// The gateway beside the leader of the first key of these steps, if it is quicker with them and accepts calls.

@@ -17,7 +17,9 @@ use rangedb_host::fault_point;
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::forwarding_server::{Forwarding, ForwardingServer};
 use rangedb_proto::internal::v1::{ForwardedAnswer, ForwardedCall, OfferRequest, OfferResponse};
-use rangedb_proto::v1::{AcquireRequest, CommitRequest, ConditionalRequest, PipelineError};
+use rangedb_proto::v1::{
+    AcquireRequest, CommitRequest, ConditionalRequest, DeleteRangeRequest, PipelineError,
+};
 use rangedb_service::Health;
 use rangedb_service::calls::{self, CALL_BYTES, CallLimits, CallReservation, ResponseReservation};
 use rangedb_service::server::declined;
@@ -82,6 +84,11 @@ impl ForwardingService {
                 let request = Authorized::check(decoded(call, head)?).ok()?;
                 let done = Box::pin(self.key_value.handle_conditional(request, deadline)).await;
                 done.map(|it| (it.answer.encode_to_vec().into(), it.reservation))
+            }
+            DeleteRangeRequest::NAME => {
+                let request = Authorized::check(decoded(call, head)?).ok()?;
+                let done = Box::pin(self.key_value.handle_delete_range(request, deadline)).await;
+                done.map(|it| (it.encode_to_vec().into(), CallReservation::default()))
             }
             AcquireRequest::NAME => {
                 let request = Authorized::check(decoded(call, head)?).ok()?;

@@ -179,6 +179,28 @@ impl KeyValueService {
         }
     }
 
+    pub(super) async fn handle_delete_range(
+        &self,
+        request: Authorized<DeleteRangeRequest>,
+        deadline: Instant,
+    ) -> Result<DeleteRangeResponse, Failure> {
+        let (caller, request) = request.into_parts();
+        validation::span(&request.start, &request.end)?;
+        let mut identity = self.identity(request.context.as_ref(), deadline).await?;
+        if self.forwarder.is_active() {
+            let call = NativeCall { forwarder: &self.forwarder, caller: &caller, deadline };
+            if let Some(response) = Box::pin(call.delete_range(&request, &mut identity)).await? {
+                return Ok(response);
+            }
+        }
+        let (start, end) = (request.start, request.end);
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let deleting =
+            async move { delete_range(&dispatcher, start, end, identity, deadline).await };
+        let version = self.dispatcher.run_to_completion(deleting).await?;
+        Ok(DeleteRangeResponse { version: version.0 })
+    }
+
     pub(super) async fn handle_conditional(
         &self,
         request: Authorized<ConditionalRequest>,
@@ -359,16 +381,8 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        self.unary(Method::DeleteRange, request, |request, deadline| async move {
-            let request = request.into_inner();
-            validation::span(&request.start, &request.end)?;
-            let identity = self.identity(request.context.as_ref(), deadline).await?;
-            let (start, end) = (request.start, request.end);
-            let dispatcher = Arc::clone(&self.dispatcher);
-            let deleting =
-                async move { delete_range(&dispatcher, start, end, identity, deadline).await };
-            let version = self.dispatcher.run_to_completion(deleting).await?;
-            Ok(DeleteRangeResponse { version: version.0 })
+        self.unary(Method::DeleteRange, request, |request, deadline| {
+            self.handle_delete_range(request, deadline)
         })
         .await
     }

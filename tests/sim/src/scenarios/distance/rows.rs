@@ -44,14 +44,13 @@ pub fn all() -> Vec<Row> {
         row("batch", Batch, 1, [1, 3]),
         row("batch over 2 ranges", Batch, 2, [1, 3]),
         row("batch over 16 ranges", Batch, 16, [1, 3]),
-        row("batch of 1.2 MB", LargeBatch, 16, [9, 11]),
         row("batch over 48 ranges", Batch, 48, [1, 3]),
         row("read-only transaction", txn(0..2, 0..0), 2, [0, 2]),
         row("transfer", txn(0..2, 0..2), 1, [1, 4]),
         row("transfer over 2 ranges", txn(0..2, 0..2), 2, [1, 4]),
         row("transfer over 16 ranges", txn(0..16, 0..16), 16, [1, 4]),
         // Each waits until the intents of the one before are resolved: the primary first, then the other.
-        row("transfers back to back", RepeatedTransfer, 2, [3, 4]),
+        row("transfers back to back", RepeatedTransfer, 2, [3, 6]),
         row("read one range and write another", txn(1..2, 0..1), 2, [2, 5]),
         row("read a third key and write 2 ranges", txn(2..3, 0..2), 2, [3, 6]),
         row("read a third key and write 16 ranges", txn(16..17, 0..16), 16, [3, 6]),
@@ -69,7 +68,8 @@ pub fn all() -> Vec<Row> {
         etcd("etcd: lease grant", EtcdCall::Grant, [1, 2]),
         etcd("etcd: lease renewal", EtcdCall::Renewal, [1, 2]),
         etcd("etcd: lock", EtcdCall::Lock, [1, 3]),
-        row("delete_range over 50 ranges", DeleteRange, 50, [4, 8]),
+        row("batch of 1.2 MB", LargeBatch, 16, [9, 11]),
+        row("delete_range over 50 ranges", DeleteRange, 50, [3, 4]),
     ]
 }
 

@@ -55,8 +55,10 @@ pub async fn run(distances: &Distances, selection: &Selection) -> Result<()> {
         move_leaders(&cluster, (home + leading) % 3).await?;
         sleep(WARMING_TIME).await;
         let (server, began) = ((home + calling) % 3, now());
+        let mut servers = cluster.servers();
+        servers.rotate_left(server);
         let application =
-            Application::new(column.into(), cluster.client_of(server), &cluster, server)?;
+            Application::new(column.into(), Cluster::client_in_order(&servers), &cluster, server)?;
         for (row, counts) in rows.iter().zip(&mut table) {
             let time = median(&application, row).await;
             findings.extend(time.as_ref().err().map(|error| format!("{error:#}")));
