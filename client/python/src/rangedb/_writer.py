@@ -121,7 +121,8 @@ class Writer:
                 if for_update is not None:
                     begun, takes_writes = await self._begin_pessimistic(isolation, lifetime, limit)
                     transaction = self._transaction(begun, isolation, limit)
-                    locks = KeyLocks(self.gateways, begun.token, min(deadline, time.monotonic() + lifetime), takes_writes)
+                    end = min(deadline, time.monotonic() + lifetime)
+                    locks = KeyLocks(self.gateways, begun.token, end, takes_writes)
                     return await self._run_locked(run, transaction, locks, for_update)
                 reserve = transaction._spans_to_reserve() if transaction and losses >= _LOSSES_MIN else []
                 begun, reserved = await self._begin_attempt(isolation, lifetime, limit, losses, reserve)
@@ -331,7 +332,8 @@ def call_function(run: Function[Result], transaction: AsyncTransaction) -> Await
 def _begin_request(isolation: Isolation, lifetime: float, pessimistic: bool) -> transactions.BeginRequest:
     if isolation not in LEVELS:
         raise InvalidArgument(f"unknown isolation level `{isolation}`; use one of {', '.join(LEVELS)}", "isolation")
-    return transactions.BeginRequest(isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000), pessimistic=pessimistic)
+    timeout_ms = int(lifetime * 1000)
+    return transactions.BeginRequest(isolation=LEVELS[isolation], timeout_ms=timeout_ms, pessimistic=pessimistic)
 
 
 def _to_total(timeout: Duration) -> float:
