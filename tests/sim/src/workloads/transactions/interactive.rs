@@ -90,6 +90,21 @@ pub async fn race(recorder: &Recorder<'_>, callers: &Callers, client: &Client) -
     attempt.commit().await
 }
 
+/// Locks a few keys in one call, and commits. Several of these at once wait for each other, and unlock later keys.
+pub async fn race_for_locks(
+    recorder: &Recorder<'_>,
+    callers: &Callers,
+    client: &Client,
+) -> Result<()> {
+    let options =
+        TransactionOptions { isolation: recorder.table.isolation, timeout: Duration::from_secs(5) };
+    let handle = Handle::Pessimistic(client.begin_pessimistic(options).await?);
+    let mut attempt = Attempt { recorder, callers, handle, only_zone: None, roams: false };
+    attempt.lock_and_write().await?;
+    attempt.write_receipts().await?;
+    attempt.commit().await
+}
+
 struct Attempt<'a> {
     recorder: &'a Recorder<'a>,
     callers: &'a Callers,
@@ -101,7 +116,7 @@ struct Attempt<'a> {
 
 impl Attempt<'_> {
     async fn prepare(&mut self) -> Result<()> {
-        if matches!(self.handle, Handle::Pessimistic(_)) && random::one_in(2) {
+        if matches!(self.handle, Handle::Pessimistic(_)) && random::one_in(4) {
             self.lock_and_write().await?;
         }
         match random::below(6) {
@@ -124,7 +139,7 @@ impl Attempt<'_> {
     /// Locks and reads registers of several zones in one call, and writes some of them.
     async fn lock_and_write(&mut self) -> Result<()> {
         let table = self.recorder.table;
-        let keys = [(); 3].map(|()| table.pick_register(self.zone()));
+        let keys = [(); 3].map(|()| Kind::Register.key(self.zone(), below(2)));
         let Handle::Pessimistic(txn) = self.handle() else { bail!("it cannot lock") };
         let values = txn.get_many_for_update(keys.map(|key| table.name(key))).await?;
         for (key, value) in keys.into_iter().zip(values) {

@@ -38,6 +38,9 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
         if random::one_in(20) {
             return race(history, &callers, caller).await;
         }
+        if random::one_in(20) {
+            return Box::pin(race_for_locks(history, &callers, caller)).await;
+        }
         let recorder = history.begin(caller.number);
         let result = if random::one_in(3) {
             single_calls::run(&recorder, &callers, &caller.client).await
@@ -66,6 +69,15 @@ async fn race(history: &History, callers: &Callers, caller: &Caller) {
         result.unwrap_or_else(|error| record_failure(&recorder, &error));
     };
     tokio::join!(rival(), rival());
+}
+
+async fn race_for_locks(history: &History, callers: &Callers, caller: &Caller) {
+    let rival = async || {
+        let recorder = history.begin(caller.number);
+        let result = interactive::race_for_locks(&recorder, callers, &caller.client).await;
+        result.unwrap_or_else(|error| record_failure(&recorder, &error));
+    };
+    tokio::join!(rival(), rival(), rival());
 }
 
 fn record_failure(recorder: &Recorder<'_>, error: &anyhow::Error) {
