@@ -91,7 +91,8 @@ export async function waitForLock(gateways: Gateways, keys: LockKeys, options: L
     pause(Math.min(between(ms / 2, ms), deadline - now()), [signal, gateways.closed]);
   try {
     for (let isNewcomer = timeoutMs !== 0; ; isNewcomer = false) {
-      const time = timeoutMs === 0 ? {} : { deadline };
+      // Also the attempt at the timeout needs its round trips.
+      const time = timeoutMs === 0 ? {} : { deadline: Math.max(deadline, now() + gateways.allowanceMs / 2) };
       const outcome = await claim.attempt(time, line.standing(isNewcomer)).catch((error: unknown) => {
         if (error instanceof RangeDBError && error.retryable) return error;
         throw error;

@@ -16,7 +16,6 @@ const LOSSES_MIN = 3;
 /** Beyond these limits, neighbouring spans are joined. */
 const SPANS_MAX = 10_000;
 const BYTES_MAX = 1 << 20;
-const RELEASE_TIMEOUT_MS = 400;
 
 export async function begin(
   gateways: Gateways,
@@ -40,7 +39,7 @@ export async function begin(
 export async function release(gateways: Gateways, begun: Begun | undefined): Promise<void> {
   if (!begun?.reserved) return;
   const body = { token: begun.token, reads: [] };
-  await post(gateways, "/transactions/commit", body, { timeoutMs: RELEASE_TIMEOUT_MS }).catch(() => undefined);
+  await gateways.cleanUp((options) => post(gateways, "/transactions/commit", body, options));
 }
 
 async function post<Answer>(gateways: Gateways, path: string, body: object, options: StepOptions): Promise<Answer> {

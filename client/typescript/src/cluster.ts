@@ -3,15 +3,20 @@
 // Gateways of release 0.2.0 and older refuse nothing. Invariant: while gateways of two clusters answer, the client
 // expects none, so both refuse all its requests.
 
+import type { Allowance, Choice, Probes } from "./distance.js";
 import { InvalidArgumentError, UnavailableError } from "./errors.js";
 import { FailedAnswer } from "./failure.js";
 import type { Settings } from "./settings.js";
+import { now, within } from "./waiting.js";
 import { warn } from "./warnings.js";
 
 const EXPECTED_HEADER = "Rangedb-Expected-Cluster";
 const ID_HEADER = "Rangedb-Cluster-Id";
 const UNKNOWN = "unknown";
-/** How long a new client waits for the other gateways. One that answers later is checked when it gets a request. */
+/**
+ * How much longer than for the first gateway a new client waits for the others. One that answers later is checked when it
+ * gets a request.
+ */
 const FIRST_WAIT_MS = 500;
 /** The same after the client has met another cluster. */
 const LATER_WAIT_MS = 2000;
@@ -31,8 +36,10 @@ function refusingCluster(response: Response): string | null {
   return response.status === 503 ? response.headers.get(ID_HEADER) : null;
 }
 
-export class Cluster {
+export class Cluster implements Probes {
   readonly #settings: Settings;
+  readonly #choice: Choice;
+  readonly #allowance: Allowance;
   #expected = UNKNOWN;
   /** The last cluster that the client has used. */
   #used: string | undefined;
@@ -40,27 +47,55 @@ export class Cluster {
   /** The comparison of the gateways that is in progress. Its result describes a conflict. */
   #comparing: Promise<string | undefined> | undefined;
 
-  constructor(settings: Settings) {
+  constructor(settings: Settings, choice: Choice, allowance: Allowance) {
     this.#settings = settings;
+    this.#choice = choice;
+    this.#allowance = allowance;
   }
 
-  /** Sends a request that only the expected cluster accepts. Throws a `FailedAnswer` if two clusters answer. */
+  /**
+   * Sends a request that only the expected cluster accepts. Throws a `FailedAnswer` if two clusters answer, or if the
+   * client has meanwhile chosen another gateway.
+   */
   async fetch(gateway: string, path: string, init: Init, timeoutMs: number, to: Destination = {}): Promise<Response> {
     if (to.isFixed && to.cluster) return this.#fetchFrom(to.cluster, gateway, path, init);
     to.cluster = this.#used;
+    const [began, chosen] = [now(), this.#choice.current];
     const response = await this.#send(gateway + path, init, this.#expected);
     const found = refusingCluster(response);
     if (!found) return response;
     await response.text();
     if (found !== this.#expected) {
-      this.#comparing ??= this.#compare(gateway, found, Math.min(this.#waitMs, timeoutMs / 2)).finally(() => {
-        this.#comparing = undefined;
-      });
+      this.#comparing ??= this.#compare(gateway, found, Math.min(now() - began + this.#waitMs, timeoutMs / 2)).finally(
+        () => {
+          this.#comparing = undefined;
+        },
+      );
       const conflict = await this.#comparing;
       if (conflict) throw new FailedAnswer({ error: new InvalidArgumentError(conflict, "endpoints"), final: true });
     }
+    if (chosen !== this.#choice.current) {
+      throw new FailedAnswer({ error: new UnavailableError("unavailable", `${gateway} has only named its cluster`) });
+    }
     to.cluster = this.#used;
     return this.#send(gateway + path, init, this.#expected);
+  }
+
+  /** Sends a request for no cluster, which a gateway refuses before it asks for credentials. */
+  async clusterOf(gateway: string, signal: AbortSignal): Promise<string | null> {
+    const response = await this.#send(`${gateway}/auth/whoami`, { headers: {}, signal, redirect: "manual" }, UNKNOWN);
+    await response.text();
+    return refusingCluster(response);
+  }
+
+  async isReady(gateway: string, signal: AbortSignal): Promise<boolean> {
+    // A page may not read this path of another origin.
+    if (globalThis.location) return true;
+    const send = this.#settings.fetch ?? fetch;
+    const response = await send(`${gateway}/health/ready`, { headers: {}, signal, redirect: "manual" });
+    await response.text();
+    // A proxy may not pass the path on.
+    return response.status !== 503;
   }
 
   async #fetchFrom(cluster: string, gateway: string, path: string, init: Init): Promise<Response> {
@@ -72,22 +107,24 @@ export class Cluster {
     throw new FailedAnswer({ error: new UnavailableError("unavailable", message), final: true });
   }
 
-  #send(url: string, init: Init, expected: string): Promise<Response> {
-    const send = this.#settings.fetch ?? fetch;
-    return send(url, { ...init, headers: { ...init.headers, [EXPECTED_HEADER]: expected } });
+  async #send(url: string, init: Init, expected: string): Promise<Response> {
+    const [send, began] = [this.#settings.fetch ?? fetch, now()];
+    const response = await send(url, { ...init, headers: { ...init.headers, [EXPECTED_HEADER]: expected } });
+    if (response.status < 500) this.#allowance.record(now() - began);
+    return response;
   }
 
   async #compare(gateway: string, found: string, waitMs: number): Promise<string | undefined> {
     this.#waitMs = LATER_WAIT_MS;
-    const init = { headers: {}, signal: AbortSignal.timeout(Math.ceil(waitMs)), redirect: "manual" } as const;
+    const [signal, limit] = [AbortSignal.timeout(Math.ceil(waitMs)), { deadline: now() + waitMs, signal: undefined }];
+    const surveyed = within(this.#choice.survey(this), limit, "the survey").catch(() => {});
     const ask = async (other: string): Promise<string[]> => {
-      const response = await this.#send(`${other}/auth/whoami`, init, UNKNOWN);
-      await response.text();
-      const cluster = refusingCluster(response);
+      const cluster = await this.clusterOf(other, signal);
       return cluster && cluster !== found ? [`${other} to ${cluster}`] : [];
     };
     const asked = this.#settings.urls.filter((url) => url !== gateway).map((url) => ask(url).catch(() => []));
     const others = (await Promise.all(asked)).flat();
+    await surveyed;
     this.#expected = others.length > 0 ? UNKNOWN : found;
     if (others.length > 0) {
       const advice = "correct them, or stop the server that does not belong";

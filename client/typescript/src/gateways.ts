@@ -4,6 +4,7 @@
 
 import { Cluster, type Destination } from "./cluster.js";
 import { toMs } from "./data.js";
+import { Allowance, Choice } from "./distance.js";
 import { NotAuthenticatedError, OverloadedError, RangeDBError, UnavailableError } from "./errors.js";
 import { type Failure, failureOfException, failureOfResponse } from "./failure.js";
 import { type Settings, toToken } from "./settings.js";
@@ -55,7 +56,7 @@ const PAUSE_MS_MAX = 400;
 const RETRY_AFTER_MS_MAX = 5000;
 /** With several gateways an attempt gets this share of the remaining time, so that one that hangs leaves some. */
 const ATTEMPT_SHARE = 0.5;
-/** The same for a large request, which takes long on a narrow link. */
+/** The same for a large request, which takes long on a narrow link. It also limits the allowance for distance. */
 const LARGE_ATTEMPT_SHARE = 0.75;
 const SMALL_BODY_LENGTH_MAX = 64 * 1024;
 const ATTEMPT_MS_MIN = 500;
@@ -63,6 +64,7 @@ const ATTEMPT_MS_MIN = 500;
 const LAST_SHARE = 0.2;
 /** A step that begins shortly before the deadline of its call would otherwise end with an unknown outcome. */
 const STEP_MS_MIN = 800;
+const CLEAN_UP_WAIT_MS = 400;
 
 export async function readVersion(response: Response): Promise<bigint> {
   return BigInt(String((await response.json()).version));
@@ -75,14 +77,19 @@ export class Gateways {
   /** Watches that reconnect to a gateway that hangs must not delay requests. */
   readonly #streamSlots = new Slots();
   readonly #closing = new AbortController();
-  #current: number;
+  readonly #choice: Choice;
+  readonly #allowance = new Allowance();
   #login: Promise<string> | undefined;
 
   constructor(settings: Settings) {
     this.#settings = settings;
-    this.#cluster = new Cluster(settings);
-    // Random, which distributes clients over all gateways.
-    this.#current = Math.floor(between(0, settings.urls.length));
+    this.#choice = new Choice(settings.urls);
+    this.#cluster = new Cluster(settings, this.#choice, this.#allowance);
+  }
+
+  /** The time of eight round trips, if recent calls were slow. */
+  get allowanceMs(): number {
+    return this.#allowance.ms;
   }
 
   get closed(): AbortSignal {
@@ -110,8 +117,13 @@ export class Gateways {
 
   /** Switches to the next gateway, unless another call has already left this one. */
   leave(gateway: string): void {
-    const { urls } = this.#settings;
-    if (urls[this.#current] === gateway) this.#current = (this.#current + 1) % urls.length;
+    this.#choice.leave(gateway);
+  }
+
+  /** Releases something that expires otherwise. The caller does not wait long, and gets no error. */
+  async cleanUp(release: (options: CallOptions) => Promise<unknown>): Promise<void> {
+    const released = release({ timeoutMs: CLEAN_UP_WAIT_MS + this.allowanceMs });
+    await within(released, { deadline: now() + CLEAN_UP_WAIT_MS, signal: undefined }, "a release").catch(() => {});
   }
 
   /** Whether this gateway answers at all, if only with a refusal. */
@@ -168,11 +180,13 @@ export class Gateways {
     if (!call.isUrgent) await slots.take(start);
     try {
       this.#checkRunning(limit);
-      const gateway = this.#settings.urls[this.#current] as string;
+      const gateway = this.#choice.current;
       const outcome = await this.#exchange(call, gateway, token, limit);
       if ("error" in outcome) {
         if (!outcome.final && !limit.signal?.aborted) this.leave(gateway);
         if (outcome.error instanceof NotAuthenticatedError && this.#login === asked) this.#login = undefined;
+      } else if (this.#choice.isSurveyDue) {
+        void this.#choice.survey(this.#cluster);
       }
       return outcome;
     } finally {
@@ -189,7 +203,8 @@ export class Gateways {
     const leftMs = limit.deadline - now();
     const shareOfSize = (call.body?.length ?? 0) > SMALL_BODY_LENGTH_MAX ? LARGE_ATTEMPT_SHARE : ATTEMPT_SHARE;
     const share = this.#settings.urls.length > 1 ? shareOfSize : 1;
-    const timeoutMs = Math.max(Math.ceil(Math.min(leftMs, Math.max(leftMs * share, ATTEMPT_MS_MIN))), 1);
+    const leastMs = Math.max(Math.min(this.allowanceMs, leftMs * LARGE_ATTEMPT_SHARE), ATTEMPT_MS_MIN);
+    const timeoutMs = Math.max(Math.ceil(Math.min(leftMs, Math.max(leftMs * share, leastMs))), 1);
     const headers = call.headers?.() ?? {};
     if (token) headers.Authorization = `Bearer ${token}`;
     if (typeof call.body === "string") headers["Content-Type"] = "application/json";

@@ -2,7 +2,8 @@
 // only when the lock is free and no place is ahead, or those ahead have missed their turn. Invariant: the line decides only
 // when a caller tries, so exclusion does not depend on it.
 
-import { append, compare, contains, KEY_BYTES_MAX, type Span, toBase64, toKey, toSpan } from "./data.js";
+import { append, compare, contains, KEY_BYTES_MAX, type Span, toBase64, toKey, toSpan, toText } from "./data.js";
+import { ALLOWANCE_MS_MAX } from "./distance.js";
 import type { Change, Entry } from "./entry.js";
 import { type Gateways, readVersion, type StepOptions } from "./gateways.js";
 import type { Standing } from "./lease.js";
@@ -22,7 +23,6 @@ const PLACE_TTL_MS = 120_000;
 const WAIT_MS_MAX = 60_000;
 /** A watch reports an expiry up to a second late, so a lease counts as gone this long after its time. */
 const EXPIRY_MARGIN_MS = 30;
-const LEAVE_TIMEOUT_MS = 400;
 const PLACES = "/line/";
 
 /** One caller's part in the line. Keys that are strings are in base64. */
@@ -66,13 +66,12 @@ export class Line {
     } finally {
       changes?.close();
     }
-    if (view.due <= deadline) this.#overtaken = [...view.ahead];
+    if (view.due <= deadline) this.#overtaken = [...view.ahead.keys()];
   }
 
   /** After a failure the place is overtaken, or expires. */
   async leave(): Promise<void> {
-    if (this.#place)
-      await this.#write(this.#ownKeys, { op: "delete" }, { timeoutMs: LEAVE_TIMEOUT_MS }).catch(() => {});
+    if (this.#place) await this.#gateways.cleanUp((options) => this.#write(this.#ownKeys, { op: "delete" }, options));
   }
 
   /** Watches only the predecessor, until it is gone or the line is slow. So a busy line wakes one waiter at a time. */
@@ -97,8 +96,11 @@ export class Line {
     return this.#place ? [toBase64(this.#place), this.#next] : [];
   }
 
+  /** It names the caller's allowance, if there is one and the key has room for it. */
   #placeAt(version: string): Uint8Array {
-    return append(this.#lease, PLACES + version.padStart(20, "0"));
+    const plain = append(this.#lease, PLACES + version.padStart(20, "0"));
+    const slow = append(plain, `+${this.#gateways.allowanceMs}`);
+    return this.#gateways.allowanceMs > 0 && slow.length <= KEY_BYTES_MAX ? slow : plain;
   }
 
   /** A caller that has waited in vain keeps its place, deletes the overtaken ones, and makes newcomers yield. */
@@ -122,7 +124,7 @@ export class Line {
   async #read(span: Span): Promise<View> {
     const query = { ...this.#limit, keysOnly: true, limit: PLACES_READ_MAX };
     const entries = await versionedEntries(this.#gateways, span, query).toArray();
-    return new View(this.#lease, entries, entries.version);
+    return new View(this.#lease, entries, entries.version, this.#gateways.allowanceMs);
   }
 
   #watch(options: WatchOptions): Promise<Watch> {
@@ -134,11 +136,13 @@ export class Line {
 /** A waiter's copy of the lease and of the places ahead of it. */
 class View {
   readonly readAt: bigint;
-  readonly ahead: Set<string>;
+  /** The places, by their base64. */
+  readonly ahead: Map<string, Uint8Array>;
   /** The last place ahead at `readAt`. */
   readonly predecessor: Uint8Array | undefined;
   readonly #lease: Uint8Array;
   readonly #places: Span;
+  readonly #allowanceMs: number;
   /** When the lease has ended, or will expire. */
   #freeAt: number;
   /**
@@ -147,12 +151,13 @@ class View {
    */
   #turnAt: number;
 
-  constructor(lease: Uint8Array, entries: Entry[], readAt: bigint) {
+  constructor(lease: Uint8Array, entries: Entry[], readAt: bigint, allowanceMs: number) {
+    this.#allowanceMs = allowanceMs;
     this.readAt = readAt;
     this.#lease = lease;
     this.#places = toSpan({ prefix: append(lease, PLACES) });
     const places = entries.map((entry) => entry.keyBytes).filter((key) => contains(this.#places, key));
-    this.ahead = new Set(places.map(toBase64));
+    this.ahead = new Map(places.map((key) => [toBase64(key), key]));
     this.predecessor = places.at(-1);
     const [first] = entries;
     this.#freeAt = first && compare(first.keyBytes, lease) === 0 ? expiry(first.ttlMs) : now();
@@ -164,7 +169,11 @@ class View {
   }
 
   get graceMs(): number {
-    return Math.min(GRACE_MS * this.ahead.size, GRACE_MS_MAX);
+    if (this.ahead.size === 0) return 0;
+    const first = [...this.ahead.values()].reduce((one, other) => (compare(one, other) < 0 ? one : other));
+    const namedMs = Number(toText(first.subarray(this.#lease.length))?.split("+")[1]) || 0;
+    const allowanceMs = Math.max(Math.min(namedMs, ALLOWANCE_MS_MAX), this.#allowanceMs);
+    return Math.min(GRACE_MS * this.ahead.size, GRACE_MS_MAX) + allowanceMs;
   }
 
   apply(change: Change): void {
@@ -172,7 +181,7 @@ class View {
       this.#freeAt = change.kind === "put" ? expiry(change.ttlMs) : now();
       if (this.#turnAt > now()) this.#turnAt = this.#freeAt;
     } else if (contains(this.#places, change.keyBytes)) {
-      if (change.kind === "put") this.ahead.add(toBase64(change.keyBytes));
+      if (change.kind === "put") this.ahead.set(toBase64(change.keyBytes), change.keyBytes);
       else this.ahead.delete(toBase64(change.keyBytes));
       this.#turnAt = Math.max(this.#freeAt, now());
     }

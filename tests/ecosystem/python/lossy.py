@@ -1,10 +1,13 @@
 """A proxy for a real gateway, which drops the requests or responses that a test selects."""
 
+import threading
 from concurrent import futures
 
 import grpc
 
 METHODS = {
+    "/grpc.health.v1.Health/Check",
+    "/rangedb.v1.KeyValue/Batch",
     "/rangedb.v1.KeyValue/Get",
     "/rangedb.v1.KeyValue/Put",
     "/rangedb.v1.KeyValue/Delete",
@@ -20,6 +23,8 @@ METHODS = {
     "/rangedb.v1.Transactions/Rollback",
 }
 COMMIT = "/rangedb.v1.Transactions/Commit"
+# Unimplemented, so the waiters for a lock poll.
+RANGE = "/rangedb.v1.KeyValue/Range"
 # Refused, as by a gateway of the release 49b7c6a0.
 BEGIN_AGAIN = "/rangedb.v1.Transactions/BeginAgain"
 
@@ -29,9 +34,11 @@ class LossyGateway(grpc.GenericRpcHandler):
 
     `requests` has all requests received, serialized. `after_loss` is called for each dropped message. Only with
     `passes_metadata` the gateway learns which cluster a call expects, and the client gets the gateway's metadata.
+    Each request waits for `delay` seconds.
     """
 
-    def __init__(self, address, passes_metadata=False):
+    def __init__(self, address, passes_metadata=False, delay=0):
+        self._delay, self._stopped = delay, threading.Event()
         self.after_loss = lambda: None
         self._passes_metadata = passes_metadata
         self.requests_lost, self.responses_lost = {}, {}
@@ -46,6 +53,7 @@ class LossyGateway(grpc.GenericRpcHandler):
         return self
 
     def __exit__(self, *_):
+        self._stopped.set()
         self._server.stop(None).wait()
         self._channel.close()
 
@@ -64,6 +72,8 @@ class LossyGateway(grpc.GenericRpcHandler):
             return grpc.stream_unary_rpc_method_handler(
                 lambda messages, context: self._forward(method, self._channel.stream_unary, list(messages), context)
             )
+        if method == RANGE:
+            return None
         assert method in METHODS or method == BEGIN_AGAIN, method
         return grpc.unary_unary_rpc_method_handler(
             lambda message, context: self._forward(method, self._channel.unary_unary, message, context)
@@ -75,6 +85,7 @@ class LossyGateway(grpc.GenericRpcHandler):
         self.requests += [(method, message) for message in messages]
         if method == BEGIN_AGAIN:
             context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
+        self._stopped.wait(self._delay)
         self._drop(self.requests_lost, name, context)
         metadata = [it for it in context.invocation_metadata() if self._passes_metadata and it.key != "user-agent"]
         try:

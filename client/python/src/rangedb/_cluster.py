@@ -24,7 +24,8 @@ from rangedb.v1.key_value_pb2_grpc import KeyValueStub
 _EXPECTED_METADATA = "rangedb-expected-cluster"
 _ID_METADATA = "rangedb-cluster-id"
 _UNKNOWN = "unknown"
-# How long a new client waits for the other gateways. One that answers later is checked when it gets a call.
+# How much longer than for the first gateway a new client waits for the others. One that answers later is checked when
+# it gets a call.
 _FIRST_WAIT = 0.5
 # The same after the client has met another cluster.
 _LATER_WAIT = 2.0
@@ -36,6 +37,16 @@ def refusing_cluster(failed: grpc.RpcError) -> str | None:
     if call.code() is not grpc.StatusCode.UNAVAILABLE:
         return None
     return next((str(value) for name, value in call.trailing_metadata() or () if name == _ID_METADATA), None)
+
+
+async def cluster_of(runtime: Runtime, channel: Any, seconds: float) -> str | None:
+    """Sends a read of no keys for no cluster, which a gateway refuses before it asks for credentials."""
+    read, metadata = KeyValueStub(channel).BatchGet, ((_EXPECTED_METADATA, _UNKNOWN),)
+    try:
+        await runtime.response(read(BatchGetRequest(), timeout=seconds, metadata=metadata))
+    except grpc.RpcError as error:
+        return refusing_cluster(error)
+    return None
 
 
 class _NamingChannel:
@@ -72,9 +83,9 @@ class Cluster:
         return _NamingChannel(channel, self._wrap)
 
     async def settle(
-        self, channels: Mapping[str, Any], address: str, found: str, seconds: float
+        self, channels: Mapping[str, Any], address: str, found: str, took: float, seconds: float
     ) -> InvalidArgument | None:
-        """Decides after the gateway at `address` has refused a call. Without an error the call may be repeated."""
+        """Decides after a refusal of `address`, which `took` so long. Without an error the call may be repeated."""
         own = self._runtime.event()
         with self._electing:
             if self.metadata[0][1] == found:
@@ -84,7 +95,8 @@ class Cluster:
             await running.wait(seconds)
         else:
             try:
-                await self._compare(channels, address, found, seconds)
+                wait = _LATER_WAIT if self.used or self._conflict else _FIRST_WAIT
+                await self._compare(channels, address, found, min(took + wait, seconds))
             finally:
                 self._running = None
                 own.set()
@@ -92,16 +104,11 @@ class Cluster:
         return InvalidArgument(conflict, "endpoints") if conflict else None
 
     async def _compare(self, channels: Mapping[str, Any], address: str, found: str, seconds: float) -> None:
-        seconds = min(seconds, _LATER_WAIT if self.used or self._conflict else _FIRST_WAIT)
         deadline, others = time.monotonic() + seconds, list[str]()
 
         async def ask(other: str, done: Event) -> None:
-            # A read of no keys for no cluster, which a gateway refuses before it asks for credentials.
-            read, metadata = KeyValueStub(channels[other]).BatchGet, ((_EXPECTED_METADATA, _UNKNOWN),)
             try:
-                await self._runtime.response(read(BatchGetRequest(), timeout=seconds, metadata=metadata))
-            except grpc.RpcError as error:
-                if (cluster := refusing_cluster(error)) not in (None, found):
+                if (cluster := await cluster_of(self._runtime, channels[other], seconds)) not in (None, found):
                     others.append(f"{other} to {cluster}")
             except ValueError:
                 pass  # The client has been closed.

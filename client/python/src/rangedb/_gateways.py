@@ -20,9 +20,10 @@ import grpc
 from rangedb import _process
 from rangedb._cluster import Cluster, channel_of_cluster, refusing_cluster
 from rangedb._credentials import Credentials
+from rangedb._distance import Allowance, Surveys
 from rangedb._login import TokenRenewal
 from rangedb._pipeline import Pipeline
-from rangedb._runtime import Runtime, Stream
+from rangedb._runtime import Event, Runtime, Stream
 from rangedb.errors import Failure, InvalidArgument, NotAuthenticated, Overloaded, RangeDBError, Unavailable, classify
 from rangedb.v1.admin_pb2_grpc import AdminStub
 from rangedb.v1.auth_pb2_grpc import AuthStub
@@ -120,6 +121,8 @@ class Gateways:
         self._creating = threading.Lock()
         # Random, which distributes clients over all gateways.
         self._current = random.randrange(len(self._addresses))
+        self._surveys = Surveys(runtime, len(self._addresses))
+        self.allowance = Allowance()
         self._reached = False
         self.closed = False
 
@@ -179,14 +182,14 @@ class Gateways:
             gateway = (self._gateways or self._create_gateways())[position]
             calls, running = self.runtime.usage.calls, object()
             calls.add(running)
-            token, is_sent, used = "", False, None
+            token, is_sent, used, started = "", False, None, time.monotonic()
             try:
                 if self._renewal:
                     seconds = self._attempt_time(began + timeout, long)
                     token = await self._renewal.token(gateway.auth.Login, seconds, refused_token)
                 is_sent, used, target = True, self.cluster.used, gateway.only_for(cluster) if cluster else gateway
                 response = await attempt(target, self._attempt_time(began + timeout, long), maybe_applied)
-                self._reached = True
+                self._record_success(started)
                 return response
             except grpc.RpcError as error:
                 failure, cause = classify(error), error
@@ -199,8 +202,7 @@ class Gateways:
             if (found := refusing_cluster(cause)) and cluster not in (None, found):
                 failure = _at_other_cluster(cluster, gateway.address, found)
             elif found and (left := last_attempt - time.monotonic()) > 0:
-                channels = {it.address: it.channel for it in self._gateways}
-                conflict = await self.cluster.settle(channels, gateway.address, found, left / 2)
+                conflict = await self._settle(gateway, found, started, left / 2)
                 if conflict is None:
                     continue
                 failure = Failure(conflict, final=True)
@@ -241,6 +243,24 @@ class Gateways:
         """Switches to another gateway after a stream of this one has ended."""
         self._switch_from(self._gateways.index(gateway))
 
+    def _record_success(self, started: float) -> None:
+        self._reached, now = True, time.monotonic()
+        self.allowance.record(started, now)
+        if now >= self._surveys.due and not self.closed:
+            self._survey()
+
+    async def _settle(self, gateway: Gateway, found: str, started: float, seconds: float) -> Optional[InvalidArgument]:
+        """Compares the clusters of the gateways, and meanwhile their distances."""
+        now, surveyed = time.monotonic(), self._survey()
+        channels = {it.address: it.channel for it in self._gateways}
+        conflict = await self.cluster.settle(channels, gateway.address, found, now - started, seconds)
+        if surveyed:
+            await surveyed.wait(max(now + seconds - time.monotonic(), 0))
+        return conflict
+
+    def _survey(self) -> Optional[Event]:
+        return self._surveys.start([it.channel for it in self._gateways], self._current, self._move)
+
     def _create_gateways(self) -> list[Gateway]:
         with self._creating:
             self._check_usable()
@@ -253,16 +273,20 @@ class Gateways:
             return self._gateways
 
     def _switch_from(self, position: int) -> None:
+        self._surveys.record_failure(position)
+        self._move(position, (position + 1) % len(self._gateways))
+
+    def _move(self, position: int, to: int) -> None:
         # Another thread may already have switched.
         if self._current == position:
-            self._current = (position + 1) % len(self._gateways)
+            self._current = to
 
     def _attempt_time(self, deadline: float, long: bool) -> float:
         left = deadline - time.monotonic()
         if len(self._gateways) == 1:
             return left
         share = _LONG_ATTEMPT_SHARE if long else _ATTEMPT_SHARE
-        return min(left, max(left * share, _ATTEMPT_SHORTEST))
+        return min(left, max(left * share, min(self.allowance.seconds, left * _LONG_ATTEMPT_SHARE), _ATTEMPT_SHORTEST))
 
     def _check_usable(self) -> None:
         if self.closed:

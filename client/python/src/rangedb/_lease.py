@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from rangedb._data import KEY_BYTES_MAX, Data, Duration, in_seconds, to_bytes, to_ttl_ms, to_value
 from rangedb._gateways import Gateway
-from rangedb._limit import Limit, to_wait
+from rangedb._limit import CLEAN_UP_SHORTEST, Limit, to_wait
 from rangedb._line import Line, deletions
 from rangedb._misuse import warn
 from rangedb._process import ThreadLife
@@ -127,11 +127,11 @@ class Lease:
         try:
             await self._contend(line, limit, deadline)
         except LockTimeout:
-            await line.leave()
+            await line.leave().wait(CLEAN_UP_SHORTEST)
             raise
         except BaseException as error:
-            if line.place and not self._gateways.closed and not isinstance(error, GeneratorExit):
-                self._runtime.clean_up(line.leave())
+            if not self._gateways.closed and not isinstance(error, GeneratorExit):
+                line.leave()
             raise
 
     async def _contend(self, line: Line, limit: Limit, deadline: float) -> None:
@@ -207,7 +207,9 @@ class Lease:
     ) -> int | None:
         """Returns `None` if the lock is held now, or else the version at which it was not to be had."""
         for _ in range(_LATE_ACQUISITIONS_MAX):
-            if (failed_at := await self._write_keys(limit.step(), yields_to, removals)) is not None:
+            # Also the attempt at the timeout needs its round trips.
+            timeout = max(limit.step(), limit.step(self._gateways.allowance.seconds / 2))
+            if (failed_at := await self._write_keys(timeout, yields_to, removals)) is not None:
                 return failed_at
             if time.monotonic() < self._valid_until:
                 self._leases.renewed.add(self)

@@ -11,9 +11,11 @@ import time
 from collections.abc import Iterable
 
 from rangedb._data import KEY_BYTES_MAX, Span, key_after
+from rangedb._distance import ALLOWANCE_MAX
 from rangedb._gateways import Gateways
 from rangedb._limit import CLEAN_UP_SHORTEST, Limit
 from rangedb._range import EntryList, read_range
+from rangedb._runtime import Event
 from rangedb._watch import AsyncWatch, Change, ChangeKind, watch
 from rangedb.errors import RangeDBError
 from rangedb.v1.key_value_pb2 import BatchRequest
@@ -68,11 +70,21 @@ class Line:
         if view.due <= deadline:
             self._overtaken = view.ahead
 
-    async def leave(self) -> None:
-        """After a failure the place is overtaken, or expires."""
-        if self.place:
+    def leave(self) -> Event:
+        """Deletes the place in the background, and returns the end of that. After a failure it is overtaken."""
+        ended = self._gateways.runtime.event()
+
+        async def delete() -> None:
+            timeout = CLEAN_UP_SHORTEST + self._gateways.allowance.seconds
             with contextlib.suppress(RangeDBError):
-                await self._write(deletions([self.place, self.next]), CLEAN_UP_SHORTEST)
+                await self._write(deletions([self.place, self.next]), timeout)
+            ended.set()
+
+        if self.place:
+            self._gateways.runtime.clean_up(delete())
+        else:
+            ended.set()
+        return ended
 
     async def _wait_while_busy(self, deadline: float) -> _View:
         """Watches only the predecessor, until it is gone or the line is slow. So a busy line wakes one at a time."""
@@ -90,7 +102,10 @@ class Line:
                     return view
 
     def _place_at(self, version: int) -> bytes:
-        return self._lease + _PLACES + b"%020d" % version
+        """It names the caller's allowance, if there is one and the key has room for it."""
+        plain, allowance = self._lease + _PLACES + b"%020d" % version, self._gateways.allowance.seconds
+        slow = plain + b"+%d" % round(allowance * 1000)
+        return slow if allowance and len(slow) <= KEY_BYTES_MAX else plain
 
     async def _write_place(self, failed_at: int) -> None:
         """A caller that has waited in vain keeps its place, deletes the overtaken ones, and makes newcomers yield."""
@@ -106,7 +121,7 @@ class Line:
     async def _read(self) -> _View:
         span = Span(self._lease, self.place)
         entries = await read_range(self._gateways, self._limit.step(), span, _PLACES_READ_MAX, keys_only=True)
-        return _View(self._lease, entries)
+        return _View(self._lease, entries, self._gateways.allowance.seconds)
 
     def _watch(self, span: Span, view: _View, kinds: Iterable[ChangeKind] = ()) -> AsyncWatch:
         timeout = self._limit.step()
@@ -116,7 +131,8 @@ class Line:
 class _View:
     """A waiter's copy of the lease and of the places ahead of it."""
 
-    def __init__(self, lease: bytes, entries: EntryList) -> None:
+    def __init__(self, lease: bytes, entries: EntryList, allowance: float) -> None:
+        self._allowance = allowance
         self._lease = lease
         self.read_at = entries.version
         self.ahead = {entry.key for entry in entries if entry.key.startswith(lease + _PLACES)}
@@ -132,7 +148,11 @@ class _View:
 
     @property
     def grace(self) -> float:
-        return min(_GRACE * len(self.ahead), _GRACE_MAX)
+        if not self.ahead:
+            return 0.0
+        named = min(self.ahead)[len(self._lease) :].partition(b"+")[2]
+        allowance = min(float(named) / 1000, ALLOWANCE_MAX) if named.isdigit() else 0.0
+        return min(_GRACE * len(self.ahead), _GRACE_MAX) + max(allowance, self._allowance)
 
     def apply(self, change: Change) -> None:
         now, is_put = time.monotonic(), change.kind == "put"

@@ -11,6 +11,7 @@ import re
 import sys
 import threading
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 import grpc
@@ -69,6 +70,33 @@ class ThreadLife:
 _channels: weakref.WeakKeyDictionary[Any, Usage] = weakref.WeakKeyDictionary()
 # Inherited channels are never destroyed, because their sockets also belong to the parent.
 _inherited: list[Any] = []
+
+
+# The ends of short calls in the background. The application knows nothing of them, so it cannot wait before a fork.
+_hidden_calls: set[threading.Event] = set()
+_FORK_WAIT_MAX = 3.0
+
+
+def delay_forks(usage: Usage) -> Callable[[], None]:
+    """Makes forks wait until the result is called. They cannot wait for a task of an event loop."""
+    ended = threading.Event()
+    if not usage.is_asyncio:
+        _hidden_calls.add(ended)
+
+    def allow() -> None:
+        _hidden_calls.discard(ended)
+        ended.set()
+
+    return allow
+
+
+def _wait_for_hidden_calls() -> None:
+    for ended in _hidden_calls.copy():
+        ended.wait(_FORK_WAIT_MAX)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_wait_for_hidden_calls, after_in_child=_hidden_calls.clear)
 
 
 def register(channel: Any, usage: Usage) -> None:

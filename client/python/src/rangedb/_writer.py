@@ -251,7 +251,7 @@ class Writer:
     async def _release(self, transaction: AsyncTransaction) -> None:
         """Ends the reservation of an attempt that may have sent no Commit. After a failure it expires."""
         request = transactions.RollbackRequest(token=transaction._token)
-        timeout = min(transaction._limit.step(CLEAN_UP_SHORTEST), _RELEASE_TIMEOUT)
+        timeout = min(transaction._limit.step(CLEAN_UP_SHORTEST), _RELEASE_TIMEOUT + self.gateways.allowance.seconds)
         with contextlib.suppress(RangeDBError):
             await self.gateways.unary(lambda it: it.transactions.Rollback, request, timeout)
 
