@@ -1,16 +1,19 @@
 //! Large values on narrow links change no leader, and hold up no small call to another range.
 
 use super::conclude;
+use super::setup::until;
 use super::trio::{COUNT, Layout, Trio};
-use crate::counters;
+use crate::cluster::{Role, admin};
 use crate::distances::Distances;
 use crate::workloads::keys::plain::CheckedKeys;
-use anyhow::{Context as _, Result, ensure};
+use crate::{counters, leaders};
+use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::try_join_all;
+use rangedb_client::proto::TransferLeaderRequest;
 use rangedb_client::{Client, WatchQuery};
-use rangedb_sim_world::now;
+use rangedb_sim_world::{now, sites};
 use std::cell::Cell;
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -19,7 +22,8 @@ use tokio::time::{sleep, timeout};
 /// At 10 Mbit/s, this takes longer than a promise of support, and than the usual attempt of a gateway.
 const VALUE_BYTES: usize = 3 << 20;
 const LARGE_CALL_LIMIT: Duration = Duration::from_secs(60);
-const SMALL_CALL_LIMIT: Duration = Duration::from_millis(900);
+/// A simulated line queues 0.2 s of each busy connection, and a put may cross it several times.
+const SMALL_CALL_LIMIT: Duration = Duration::from_millis(1500);
 const SMALL_CALL_PAUSE: Duration = Duration::from_millis(200);
 const RAFT_BYTES: &str = "rangedb_raft_sent_bytes_total";
 
@@ -44,12 +48,38 @@ pub async fn run(distances: &Distances) -> Result<()> {
         (copies > large.len() * (COUNT - 1), "a follower is sent a value twice"),
     ];
     let findings: Vec<_> = failures.iter().filter(|it| it.0).map(|it| it.1.to_owned()).collect();
-    trio.check_history().await?;
     let leaders = trio.describe_leaders();
+    release_behind_pieces(&trio).await?;
+    trio.check_history().await?;
     conclude(
         &findings,
         format!("large puts {large:.1?}; slowest small call {slowest:.1?}; {leaders}"),
     )
+}
+
+/// The first range gets another leader while a value is still on its way to the third server, which must then be able
+/// to lead too.
+async fn release_behind_pieces(trio: &Trio) -> Result<()> {
+    sites::join(1, 3, Duration::from_millis(40), NonZeroU64::new(2));
+    let client = trio.clients[0].with_timeout(LARGE_CALL_LIMIT);
+    let (key, value) = (format!("{}/last", CheckedKeys::name(0)), Bytes::from(vec![7; 1 << 20]));
+    let range_id = admin::ranges(&client).await?[0].range_id;
+    client.put(key.clone(), value.clone()).await?;
+    for node in [1, 2].map(|index| trio.server(Role::Node, index)) {
+        let to_node_id = admin::node_id(&client, &node).await?;
+        let transfer = async || {
+            if leaders::latest(trio.groups[1]) != Some(node.machine) {
+                let request = TransferLeaderRequest { range_id, to_node_id, dry_run: false };
+                client.admin().transfer_leader(request).await?;
+                bail!("{node} does not lead");
+            }
+            anyhow::Ok(())
+        };
+        until("the leader has moved", transfer).await?;
+    }
+    let found = trio.clients[2].get(key).await?;
+    ensure!(found.is_some_and(|it| it.value == value), "the third server lacks the last value");
+    Ok(())
 }
 
 /// Puts, gets and watches a value in the first range. Returns the time of the put.
