@@ -218,6 +218,9 @@ impl Backend for Fake {
             let holds = match expected {
                 Expected::Absent => current.is_none(),
                 Expected::Version(version) => current.is_some_and(|it| it.version == version),
+                Expected::SameLease(_) if write.value.is_none() => {
+                    current.is_some_and(|it| KeyHeader::decode(&it.value).unwrap().lease == 0)
+                }
                 Expected::SameLease(revisions) => {
                     let record = write.value.as_mut().unwrap();
                     let own = KeyHeader::decode(record).unwrap();

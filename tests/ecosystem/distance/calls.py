@@ -86,6 +86,8 @@ def native_calls(client: Client, locks: ExitStack) -> Calls:
 
         client.transact(body, **options)
 
+    # The first stale reads of a gateway go to the leader.
+    client.get("a1", max_age=10)
     one_range, two_ranges = ["a1", "a2"], ["a1", "z1"]
     ten_keys = [f"{letter}{number}" for letter in "az" for number in range(5)]
     return {

@@ -548,6 +548,13 @@ pub const BUGS: &[Bug] = &[
         flags: "--scenario=hot-etcd-key",
     },
     Bug {
+        name: "etcd-deletion-is-unchecked",
+        description: "a deletion of one etcd key is written although the key is absent or has a lease",
+        workload: Workload::Etcd,
+        checkers: &["etcd"],
+        flags: "--work=etcd --no-faults --nodes=3 --members=1 --no-administrator --seconds=5 --load=6",
+    },
+    Bug {
         name: "etcd-write-not-aligned",
         description: "a write of one etcd key gets a timestamp that is no revision of its own",
         workload: Workload::Etcd,

@@ -101,7 +101,8 @@ pub enum Expected {
     Absent,
     Version(Timestamp),
     /// A chained put: the key has the lease of the written record, and an absent key has none. The record is that of a
-    /// new key, and the leader continues the `version` and `create_revision` of an existing one.
+    /// new key, and the leader continues the `version` and `create_revision` of an existing one. For a deletion, the key
+    /// exists without a lease.
     SameLease(Revisions),
 }
 

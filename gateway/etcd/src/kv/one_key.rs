@@ -1,4 +1,4 @@
-//! Runs a Txn on one key as a conditional write, for which the gateway needs no timestamp. A put without comparisons
+//! Runs a Txn on one key as a conditional write, for which the gateway needs no timestamp. A write without comparisons
 //! needs no read either: the leader of the range chains it to the put before it.
 //!
 //! Invariant: it answers only after it has written. The condition then proves that the key had the evaluated state just
@@ -13,7 +13,7 @@ use crate::keys::LeaseId;
 use crate::records::{Envelope, LeaseRecord};
 use crate::store::Store;
 use crate::wire::compare::{CompareResult, TargetUnion};
-use crate::wire::{Compare, PutRequest, TxnResponse};
+use crate::wire::{Compare, KeyValue, TxnResponse};
 use bytes::Bytes;
 use rangedb_host::fault_point;
 use rangedb_types::{Timestamp, planted};
@@ -33,8 +33,9 @@ impl Store {
         if !self.backend.has_conditional_writes() {
             return Ok(None);
         }
-        if let Some(put) = unconditional_put(program).filter(|_| self.backend.has_chained_puts()) {
-            return self.try_chained_put(call, program, key, put).await;
+        if let Some(write) = Unconditional::of(program).filter(|_| self.backend.has_chained_puts())
+        {
+            return self.try_chained_write(call, program, key, write).await;
         }
         if !depends_only_on(program, key) {
             return Ok(None);
@@ -63,31 +64,34 @@ impl Store {
         Ok(Some(TxnResponse { header: Some(self.header(revision)), ..response }))
     }
 
-    async fn try_chained_put(
+    async fn try_chained_write(
         &self,
         call: &Call,
         program: &Program,
         key: &Bytes,
-        put: &PutRequest,
+        Unconditional { value, lease, returns_previous }: Unconditional,
     ) -> Result<Option<TxnResponse>, Error> {
         let seen = self.backend.newest_timestamp();
-        let (revisions, lease) = (self.revisions(call).await?, LeaseId(put.lease));
+        let revisions = self.revisions(call).await?;
         if !lease.is_none() && !Box::pin(self.may_keep_lease(call, program, lease)).await? {
             return Ok(None);
         }
         let mut state = State::default();
         let path = Path::choose(program, &state, &call.steps)?;
-        let record =
-            Envelope { version: 1, lease, value: put.value.clone(), ..Envelope::default() };
-        let write = Write::put(key.clone(), record.encode());
+        let encode = |value| Envelope { version: 1, lease, value, ..Envelope::default() }.encode();
+        let is_deletion = value.is_none();
+        let write = Write { key: key.clone(), value: value.map(encode) };
         let write = ConditionalWrite { write, expected: Expected::SameLease(revisions), seen };
         let Some(version) = self.backend.write_if(call, write).await? else { return Ok(None) };
-        if put.prev_kv {
-            let previous = self.record(call, key.clone(), Timestamp(version.0 - 1)).await;
+        if returns_previous {
+            let previous = self.record(call, key.clone(), version.prev()).await;
             // Any other error would tell the client that nothing was written.
             if let Some(record) = previous.map_err(|_| Error::Timeout)? {
                 state.keys.insert(key.clone(), self.key_value(revisions, record)?);
             }
+        } else if is_deletion {
+            // The answer tells only that the key has existed.
+            state.keys.insert(key.clone(), KeyValue::default());
         }
         let revision = revisions.revision(version);
         let response = path.respond(program, &state, Vec::new(), (revision, true), &call.steps)?;
@@ -113,11 +117,28 @@ impl Store {
     }
 }
 
-/// The put of a program that does nothing else, and takes neither its value nor its lease from the key.
-fn unconditional_put(program: &Program) -> Option<&PutRequest> {
-    match (&program.comparisons[..], &program.success[..]) {
-        ([], [Operation::Put(_, put)]) if !put.ignore_lease && !put.ignore_value => Some(put),
-        _ => None,
+/// A put or a deletion that is all of its program, and takes neither its value nor its lease from the key.
+struct Unconditional {
+    /// `None` deletes the key.
+    value: Option<Bytes>,
+    lease: LeaseId,
+    returns_previous: bool,
+}
+
+impl Unconditional {
+    fn of(program: &Program) -> Option<Self> {
+        let ([], [operation]) = (&program.comparisons[..], &program.success[..]) else {
+            return None;
+        };
+        let (value, lease) = match operation {
+            Operation::Put(_, put) if !put.ignore_lease && !put.ignore_value => {
+                (Some(put.value.clone()), put.lease)
+            }
+            Operation::Delete { .. } => (None, 0),
+            _ => return None,
+        };
+        let returns_previous = Part::Operation(operation).returns_previous();
+        Some(Self { value, lease: LeaseId(lease), returns_previous })
     }
 }
 

@@ -137,6 +137,16 @@ async fn a_put_is_chained_unless_it_changes_the_lease_or_the_lease_is_ending() {
         let response = store.put(&call(), PutRequest { lease, prev_kv, ..put("a") }).await.unwrap();
         assert_eq!((response.prev_kv, &fake.take_calls()[..]), (before, calls));
     };
+    for prev_kv in [false, true] {
+        write(&store, put("a")).await;
+        let delete = DeleteRangeRequest { key: "a".into(), prev_kv, ..Default::default() };
+        for deleted in [1, 0] {
+            let mut before = read(&store, range("a", "")).await.kvs;
+            before.retain(|_| prev_kv);
+            let response = store.delete_range(&call(), delete.clone()).await.unwrap();
+            assert_eq!((response.deleted, response.prev_kvs), (deleted, before));
+        }
+    }
     run(0, true, &["write_if", "get"]).await;
     run(0, false, &["write_if"]).await;
     run(7, false, &["get", "write_if", "timestamp", "get", "commit"]).await;

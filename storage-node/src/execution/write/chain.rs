@@ -26,7 +26,7 @@ use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout_at;
 
-/// The gateway then runs the put as a transaction.
+/// The gateway then runs the write as a transaction.
 const CANNOT_FOLLOW: RequestError = RequestError::ConditionFailed { current: None };
 
 /// A put that is the next of its chain. The later ones wait until it is proposed or dropped.
@@ -93,6 +93,20 @@ impl NextPut {
         *end = Some(ChainEnd { header, version, leadership, sequence });
         drop(end);
         committed.await
+    }
+}
+
+/// An unconditional deletion waits for the chain of its key under an exclusive latch, because as a transaction it would lose
+/// against every put. It needs a key that exists without a lease.
+pub(super) async fn check_deletion(
+    reader: &Arc<Reader>,
+    write: &Write,
+    key: &Bytes,
+) -> Result<(), RequestError> {
+    match stored_header(reader, write, key).await? {
+        Some((KeyHeader { lease: 0, .. }, _)) => Ok(()),
+        _ if planted!("etcd-deletion-is-unchecked") => Ok(()),
+        _ => Err(CANNOT_FOLLOW),
     }
 }
 

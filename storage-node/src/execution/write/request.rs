@@ -83,7 +83,7 @@ pub struct WritePolicy {
     pub checks_span: bool,
     /// The check of the condition counts as a read for the version cache, as a get does.
     pub fills_cache: bool,
-    /// Of a chained put: the version of revision 0 of its etcd store.
+    /// Of a chained put, or of a deletion that ends a chain: the version of revision 0 of its etcd store.
     pub chain_base: Option<Timestamp>,
 }
 
@@ -176,7 +176,11 @@ impl Write {
         let latches = &self.target.state().latches;
         match self.operation.scope() {
             scope @ Scope::Key(_) if !self.identity.retry && !self.operation.reads_value() => {
-                let mode = self.identity.policy.chain_base.map_or(Mode::Shared, |_| Mode::Chained);
+                let mode = match (self.identity.policy.chain_base, &self.operation) {
+                    (None, _) => Mode::Shared,
+                    (Some(_), WriteOperation::Put { .. }) => Mode::Chained,
+                    (Some(_), _) => return latches.enqueue(scope, Mode::Exclusive),
+                };
                 latches.enqueue_shared(scope, mode, self.identity.request_id)
             }
             scope => latches.enqueue(scope, Mode::Exclusive),

@@ -1,6 +1,6 @@
 //! Executes single writes and commit status queries.
 
-use super::chain::NextPut;
+use super::chain::{NextPut, check_deletion};
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use crate::execution::error::RequestError;
 use crate::execution::latch::Latch;
@@ -114,14 +114,22 @@ impl Writer {
         mut latched: Latched,
         base: Timestamp,
     ) -> Result<Timestamp, RequestError> {
-        match NextPut::wait(&self.reader, &write, &mut latched, base).await {
-            Ok(next) => next.propose(write, latched).await,
-            // A change of the key's lease is not recorded as a conflict.
-            Err(error @ RequestError::ConditionFailed { .. }) if !write.identity.retry => {
-                Err(error)
+        let error = if let WriteOperation::Delete { key, .. } = &write.operation {
+            match check_deletion(&self.reader, &write, key).await {
+                Ok(()) => return self.timestamp_and_propose(write, latched, None).await,
+                Err(error) => error,
             }
-            Err(error) => self.refuse(write, latched, error).await,
+        } else {
+            match NextPut::wait(&self.reader, &write, &mut latched, base).await {
+                Ok(next) => return next.propose(write, latched).await,
+                Err(error) => error,
+            }
+        };
+        // A write that needs a transaction is not recorded as a conflict.
+        if matches!(error, RequestError::ConditionFailed { .. }) && !write.identity.retry {
+            return Err(error);
         }
+        self.refuse(write, latched, error).await
     }
 
     /// Checks whether an earlier attempt was applied, whether the request is fenced off, and whether the condition

@@ -26,7 +26,7 @@ pub const POINTS: [(&str, u64); 27] = [
     ("request ids are forgotten", 2),
     ("between a timestamp and the guards", 20),
     ("before a write is proposed", 10),
-    ("a chained put is refused", 8),
+    ("a chained put is refused", 4),
     ("before a step is proposed", 20),
     ("a step is refused for overload", 20),
     ("before later keys are unlocked", 2),
