@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::transactions_client::TransactionsClient;
 use rangedb_client::proto::{BeginAgainRequest, CreateEtcdStoreRequest, ReadSpan};
-use rangedb_client::{Client, LockOptions, Version};
+use rangedb_client::{Client, LockOptions, TransactionOptions, Version};
 use rangedb_etcd::wire::{self, kv_client::KvClient, lease_client::LeaseClient};
 use rangedb_sim_world::now;
 use std::time::Duration;
@@ -18,6 +18,7 @@ pub async fn run() -> Result<()> {
     let cluster = setup::start(&setup::plan()).await?;
     renew_a_lock(&cluster.client()).await?;
     renew_a_lease(&cluster).await?;
+    repeat_an_empty_commit(&cluster.client()).await?;
     outlast_a_reservation(&cluster.client()).await
 }
 
@@ -50,6 +51,16 @@ async fn renew_a_lease(cluster: &Cluster) -> Result<()> {
     }
     let lasted = now().saturating_sub(renewed);
     ensure!((2 * SECOND..4 * SECOND).contains(&lasted), "a lease of 2 s has lasted {lasted:?}");
+    Ok(())
+}
+
+/// A transaction without locks has nothing that ends with its timeout, so a late copy of its Commit has the same result.
+async fn repeat_an_empty_commit(client: &Client) -> Result<()> {
+    let options = TransactionOptions { timeout: SECOND, ..Default::default() };
+    let txn = client.begin_pessimistic(options).await?;
+    let (saved, version) = (txn.save(), txn.commit().await?);
+    sleep(2 * SECOND).await;
+    ensure!(client.resume_pessimistic(saved).commit().await? == version, "another version");
     Ok(())
 }
 
