@@ -24,6 +24,10 @@ const BATCH_TIME_MAX: f64 = BATCH_BYTES.1 / BYTES_PER_SECOND;
 const TIME_PER_BATCH: Duration = Duration::from_millis(5);
 /// So many of the largest batches are the 8 MiB that a call may have in flight.
 const ROUND_BATCHES_MAX: usize = 32;
+/// About as many bytes as a transaction may have without being paced.
+const FIRST_BATCHES_MAX: usize = 6;
+/// Of a step that does not queue: to the leader, for its timestamp, and to a follower.
+const STEP_ROUND_TRIPS: u32 = 3;
 
 /// Limits of one batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,8 +46,16 @@ pub(super) struct BatchSize {
 }
 
 impl BatchSize {
-    pub(super) const fn new() -> Self {
-        Self { batch_time: 0.0, fastest: Duration::MAX, batches: 1 }
+    /// Over a long link the first round is large already, because growing would take many round trips.
+    pub(super) fn new(round_trip: Duration) -> Self {
+        match round_trip.div_duration_f64(TIME_PER_BATCH) as usize {
+            0 => Self { batch_time: 0.0, fastest: Duration::MAX, batches: 1 },
+            batches => Self {
+                batch_time: round_trip.as_secs_f64().min(BATCH_TIME_MAX),
+                fastest: round_trip * STEP_ROUND_TRIPS,
+                batches: batches.min(FIRST_BATCHES_MAX),
+            },
+        }
     }
 
     /// Records the time that a round took.
@@ -75,7 +87,7 @@ mod tests {
     use super::*;
 
     fn after(steps: &[u64]) -> BatchLimits {
-        let mut batch_size = BatchSize::new();
+        let mut batch_size = BatchSize::new(Duration::ZERO);
         steps.iter().for_each(|ms| batch_size.record(Duration::from_millis(*ms)));
         batch_size.limits()
     }
@@ -97,7 +109,7 @@ mod tests {
     #[test]
     fn only_distant_nodes_that_keep_up_get_several_batches_at_once() {
         let batches = |rounds: &[u64]| {
-            let mut size = BatchSize::new();
+            let mut size = BatchSize::new(Duration::ZERO);
             rounds.iter().for_each(|ms| size.record(Duration::from_millis(*ms)));
             (0..99).take_while(|count| size.has_room(*count, count * size.limits().bytes)).count()
         };

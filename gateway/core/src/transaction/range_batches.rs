@@ -131,7 +131,11 @@ pub(super) async fn first_batch<T: Keyed>(
     deadline: Instant,
 ) -> Result<usize, Failure> {
     let all: Vec<_> = (0..items.len()).collect();
-    let limits = if is_large(items, &all) { BatchSize::new().limits() } else { SMALL_BATCH };
+    let limits = if is_large(items, &all) {
+        BatchSize::new(dispatcher.nodes.longest_round_trip()).limits()
+    } else {
+        SMALL_BATCH
+    };
     Batcher::new(dispatcher, deadline).next_batch(items, &all, limits).await
 }
 
@@ -261,7 +265,7 @@ impl<T: Keyed> BatchRunner<'_, T> {
 
     /// Executes batches in rounds whose size follows from the time of the earlier ones.
     async fn run_paced(&self, mut left: &[usize], done: &mut Results) -> Result<(), Failure> {
-        let mut batch_size = BatchSize::new();
+        let mut batch_size = BatchSize::new(self.dispatcher.nodes.longest_round_trip());
         while !left.is_empty() {
             let mut batcher = Batcher::new(self.dispatcher, self.deadline);
             let (mut parts, mut keys, mut bytes) = (Vec::new(), 0, 0);

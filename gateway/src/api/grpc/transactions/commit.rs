@@ -240,11 +240,14 @@ impl TransactionsService {
         memory: RequestMemory,
         deadline: Instant,
     ) -> Result<CommitResponse, Failure> {
-// Without locks it commits at any time, as an optimistic one without writes does: a late copy gets the same result.
-if let Some(state) = &token.pessimistic && !state.primary.is_empty() && token.is_expired(now) {
-let id = token.commit_id(input.digest);
-return self.earlier_outcome(id, &state.primary, false, deadline).await;
-}
+        // Without locks it commits at any time, as an optimistic one without writes does: a late copy gets the same result.
+        if let Some(state) = &token.pessimistic
+            && !state.primary.is_empty()
+            && token.is_expired(now)
+        {
+            let id = token.commit_id(input.digest);
+            return self.earlier_outcome(id, &state.primary, false, deadline).await;
+        }
         let dispatcher = Arc::clone(&self.dispatcher);
         let committing = async move {
             let _until_committed = memory;

@@ -68,7 +68,7 @@ pub fn all() -> Vec<Row> {
         etcd("etcd: lease grant", EtcdCall::Grant, [1, 2]),
         etcd("etcd: lease renewal", EtcdCall::Renewal, [1, 2]),
         etcd("etcd: lock", EtcdCall::Lock, [1, 3]),
-        row("batch of 1.2 MB", LargeBatch, 16, [11, 22]),
+        row("batch of 1.2 MB", LargeBatch, 16, [4, 9]),
         row("delete_range over 50 ranges", DeleteRange, 50, [3, 4]),
     ]
 }
