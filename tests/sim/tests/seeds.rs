@@ -176,6 +176,11 @@ fn idle_followers_answer_stale_reads_also_without_a_leader() {
 }
 
 #[test]
+fn gets_and_watches_over_long_links_miss_no_write() {
+    trace_of("1 --scenario=distant-reads");
+}
+
+#[test]
 fn reads_return_all_of_an_unresolved_batch_and_none_of_it_below_its_version() {
     trace_of("1 --scenario=unresolved");
 }

@@ -5,6 +5,7 @@ mod clients;
 mod contention;
 mod disks;
 mod distance;
+mod distant_reads;
 mod elections;
 mod holders;
 mod idle;
@@ -51,6 +52,7 @@ pub enum Scenario {
     Time,
     Idle,
     StaleReads,
+    DistantReads,
     Holders,
     Pessimistic,
     Unresolved,
@@ -140,6 +142,7 @@ impl Scenario {
             Self::Holders => holders::run().await,
             Self::Pessimistic => pessimistic::run().await,
             Self::Unresolved => unresolved::run().await,
+            Self::DistantReads => distant_reads::run().await,
             Self::LostAnswers => lost_answers::run().await,
             Self::Forwarding => distance::forwarding::run().await,
             Self::LockWaiters => waiters::run().await,
