@@ -104,11 +104,11 @@ def test_a_loss_after_the_last_renewal_is_not_reported_as_success(start, client,
 
 
 def test_an_unanswered_acquisition_is_not_reported_as_a_lost_lock(start, lossy):
-    lossy.responses_lost.update(Commit=1_000_000, CommitStatus=1_000_000)
+    lossy.responses_lost.update(Conditional=1_000_000)
     # On a slow machine the time may pass before the request is sent.
     for timeout in (1, 4, 16):
         assert finish(start("echo started", "--wait", "0s", gateway=lossy, timeout=timeout))[:2] == (3, "")
-        if lossy.responses_lost["Commit"] < 1_000_000:
+        if lossy.responses_lost["Conditional"] < 1_000_000:
             return
     pytest.fail("no acquisition has reached the gateway")
 

@@ -78,14 +78,7 @@ async fn acquire(client: &Client, name: Bytes, arguments: &LockArguments) -> Res
     let how = arguments.ttl.into_iter().fold(LockOptions::new(), LockOptions::ttl);
     let how = arguments.wait.iter().fold(how, |how, wait| how.timeout(wait.get()));
     client.lock_with(name, how).await.map_err(|error| match error {
-        LockError::Database(error) => match Failure::from(error) {
-            // That exit code would tell a script that the command has begun. The write in doubt is only the lock's.
-            Failure { exit: Exit::OutcomeUnknown, .. } => Failure::new(
-                Exit::Unavailable,
-                "the cluster did not answer, so the command did not run; the lock may stay taken until it expires",
-            ),
-            failure => failure,
-        },
+        LockError::Database(error) => Failure::from(error),
         other => Failure::not_met(other.to_string()),
     })
 }

@@ -68,7 +68,15 @@ pub async fn conditional(
             }
         }
     });
-    let (response, is_repeated) = Box::pin(sent).await.map_err(|failure| failure.error)?;
+    let (response, is_repeated) = Box::pin(sent).await.map_err(|failure| match failure.error {
+        Error::Unavailable { message } | Error::NoGateway { message, .. }
+            if failure.maybe_applied =>
+        {
+            let message = format!("{message}; the lock may stay taken until it expires");
+            Error::Unavailable { message }
+        }
+        error => error,
+    })?;
     client.record_version(Version(response.version));
     client.record_session_version(Version(response.version));
     Ok((response, is_repeated))
