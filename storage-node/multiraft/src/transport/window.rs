@@ -15,9 +15,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// So that the link has further frames to carry while a receipt returns.
-const FRAMES_PER_WINDOW: usize = 4;
+const FRAMES_PER_WINDOW: usize = 8;
 /// No message up to this size is cut.
-pub(super) const PIECE_BYTES_MIN: usize = SMALL_MESSAGE_BYTES_MAX / FRAMES_PER_WINDOW;
+pub(super) const PIECE_BYTES_MIN: usize = 16 << 10;
 /// On a wide link, the usual appends of about 1 MiB are not cut, which saves two copies.
 const PIECE_BYTES_MAX: usize = 2 << 20;
 /// The horizon is two round trips, in which TCP repairs a loss, and this time for busy processors.
@@ -83,7 +83,11 @@ impl SendWindow {
     }
 
     fn piece_bytes(&self) -> usize {
-        (self.bytes() / FRAMES_PER_WINDOW).min(PIECE_BYTES_MAX)
+        // The time to transmit a large piece would count as round trip, and make the next pieces larger still.
+        if self.measured_since.is_none() && self.awaited.sum == 0 {
+            return PIECE_BYTES_MIN;
+        }
+        (self.bytes() / FRAMES_PER_WINDOW).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
     }
 
     /// Small messages may fill a second window, so that they do not wait for the receipts of large ones.
