@@ -109,7 +109,7 @@ impl Diagnoses<'_> {
             let Some(node) = node else { continue };
             let (name, is_server) = (self.name(process), self.server_of(process).is_some());
             if node.state == "unreachable" {
-                if self.has_slow_link(&process.address) {
+                if self.is_distant(&process.address) {
                     continue;
                 }
                 let flag = if is_server { "--peer-address" } else { "--advertise" };

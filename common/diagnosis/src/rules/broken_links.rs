@@ -27,8 +27,7 @@ impl Diagnoses<'_> {
         let (nodes, mut links) = (|| self.survey.of_kind(ServerKind::Node), BTreeMap::new());
         for node in nodes() {
             let all = node.report.iter().flat_map(|report| &report.round_trips_ms);
-            for (id, ms) in all.filter(|(_, ms)| u128::from(**ms) > ANSWER_TIMEOUT_MIN.as_millis())
-            {
+            for (id, ms) in all.filter(|(_, ms)| is_slow(**ms)) {
                 let other =
                     nodes().find(|it| it.id == *id).and_then(|it| self.name_at(&it.address));
                 let names =
@@ -39,15 +38,27 @@ impl Diagnoses<'_> {
         links
     }
 
-    pub(super) fn has_slow_link(&self, address: &str) -> bool {
-        self.name_at(address)
-            .is_some_and(|name| self.slow_links().keys().any(|it| it.contains(&name)))
+    /// True if all measured links of the address's host are slow. Then so are those that are not measured: of its gateway,
+    /// and between followers.
+    pub(super) fn is_distant(&self, address: &str) -> bool {
+        let nodes = || self.survey.of_kind(ServerKind::Node);
+        let local: Vec<_> =
+            nodes().filter(|it| host(&it.address) == host(address)).map(|it| it.id).collect();
+        let links = nodes().flat_map(|node| {
+            let all = node.report.iter().flat_map(|report| &report.round_trips_ms);
+            all.map(move |(id, ms)| ([node.id, *id], *ms))
+        });
+        let own = links.filter(|(ends, _)| ends.iter().any(|id| local.contains(id)));
+        own.map(|(_, ms)| ms).min().is_some_and(is_slow)
     }
 
     pub(super) fn check_links(&mut self, cluster: &ClusterFacts) {
         let slow = self.slow_links();
         let mut callers_of = BTreeMap::<String, BTreeSet<String>>::new();
         for link in &cluster.status.broken_links {
+            if self.is_distant(&link.from_address) || self.is_distant(&link.to_address) {
+                continue;
+            }
             let names = self.name_at(&link.from_address).zip(self.name_at(&link.to_address));
             if let Some((from, to)) =
                 names.filter(|(from, to)| from != to && !slow.contains_key(&ordered(from, to)))
@@ -81,6 +92,14 @@ impl Diagnoses<'_> {
             _ => Some(format!("the process at {address}")),
         }
     }
+}
+
+fn is_slow(round_trip_ms: u64) -> bool {
+    u128::from(round_trip_ms) > ANSWER_TIMEOUT_MIN.as_millis()
+}
+
+fn host(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 fn ordered(one: &str, other: &str) -> [String; 2] {

@@ -170,9 +170,11 @@ fn a_broken_link_is_reported_with_its_direction() {
 fn a_slow_link_is_not_reported_as_a_closed_one() {
     let mut survey = four_servers();
     let link = |from: &str| BrokenLink { from_address: from.into(), to_address: "a:7001".into() };
-    survey.facts().status.broken_links = vec![link("b:8081")];
+    let unmeasured = BrokenLink { to_address: "c:7001".into(), ..link("b:9000") };
+    survey.facts().status.broken_links = vec![link("b:8081"), unmeasured];
     for (ms, rule) in [(400, "broken_link"), (1_200, "slow_link")] {
-        reports(&mut survey, "a").for_each(|report| report.round_trips_ms = [(1, ms)].into());
+        reports(&mut survey, "a")
+            .for_each(|report| report.round_trips_ms = [(1, ms), (2, 1)].into());
         assert_eq!(survey.rules(), [rule]);
     }
     assert_eq!(
