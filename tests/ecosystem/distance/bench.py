@@ -12,9 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
 from calls import VALUE, Calls, EtcdClient, encode, etcd_calls, native_calls
-from clusters import Cluster, Etcd, RangeDb, address, following
+from clusters import Cluster, Etcd, RangeDb, following
 from harness import ETCD_PROGRAMS
-from rangedb import Client
 from sites import SITES, Link, Sites
 
 ROUND_TRIP_MS = 40
@@ -53,8 +52,8 @@ def measure_calls(sites: Sites) -> None:
     with ours.running():
         leader = ours.gather_leaders()
         for column, site in ("near", leader), ("far", following(leader)):
-            with Client(address(site)) as client, ExitStack() as locks:
-                columns[column] = count_round_trips(native_calls(client, locks))
+            with ExitStack() as resources:
+                columns[column] = count_round_trips(native_calls(site, resources))
             columns[column] |= count_round_trips(etcd_calls(site))
         assert {ours.placement_leader(), *ours.range_leaders()} == {leader}, "a leader has moved"
     with etcd.running():

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from clusters import ETCD_PORT
+from clusters import ETCD_PORT, address
 from rangedb import Client
 from sites import host
 
@@ -75,8 +75,9 @@ def etcd_calls(site: int) -> Calls:
     }
 
 
-def native_calls(client: Client, locks: ExitStack) -> Calls:
-    """`locks` releases the locks."""
+def native_calls(site: int, resources: ExitStack) -> Calls:
+    # A stale read shows its client's own writes, which a follower can serve only after a while.
+    client, reader = (resources.enter_context(Client(address(site))) for _ in range(2))
 
     def transact(reads: Sequence[str], writes: Sequence[str], **options: Any) -> None:
         def body(transaction: Any) -> None:
@@ -86,8 +87,6 @@ def native_calls(client: Client, locks: ExitStack) -> Calls:
 
         client.transact(body, **options)
 
-    # The first stale reads of a gateway go to the leader.
-    client.get("a1", max_age=10)
     one_range, two_ranges = ["a1", "a2"], ["a1", "z1"]
     ten_keys = [f"{letter}{number}" for letter in "az" for number in range(5)]
     return {
@@ -101,6 +100,6 @@ def native_calls(client: Client, locks: ExitStack) -> Calls:
         "pessimistic, two keys": lambda: transact(one_range, one_range, for_update=one_range),
         "pessimistic, two ranges": lambda: transact(two_ranges, two_ranges, for_update=two_ranges),
         "pessimistic, ten keys in two ranges": lambda: transact(ten_keys, ten_keys, for_update=ten_keys),
-        "lock": lambda: locks.callback(client.lock(f"a/{uuid.uuid4()}").release),
-        "get with max_age": lambda: client.get("a1", max_age=10),
+        "lock": lambda: resources.callback(client.lock(f"a/{uuid.uuid4()}").release),
+        "get with max_age": lambda: reader.get("a1", max_age=10),
     }
