@@ -51,10 +51,11 @@ use tokio::time::{Instant, timeout_at};
 /// How often a waiting transaction checks whether the holder of the lock has expired.
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a finished call keeps its place and its wait-for edge for the next call of the same transaction. Between the
-/// two, the gateway checks the status of the lock's holder.
-const HANDOVER_TIME: WaitTime = WaitTime { millis: 300, round_trips: 6 };
+/// two, the gateway checks the status of the lock's holder, which takes two timestamps and may wait for a renewal. It may
+/// then resolve the intent, and its client may have to repeat the call.
+const HANDOVER_TIME: WaitTime = WaitTime { millis: 300, round_trips: 12 };
 /// The same behind the head of the queue, where the place delays no others yet.
-const QUEUED_HANDOVER_TIME: WaitTime = WaitTime { millis: 1000, round_trips: 8 };
+const QUEUED_HANDOVER_TIME: WaitTime = WaitTime { millis: 1000, round_trips: 16 };
 /// A wait for a lock ends this long before its deadline, so that the answer reaches the gateway in time.
 const ANSWER_TIME: WaitTime = WaitTime { millis: 0, round_trips: 1 };
 /// A commit stops waiting this long before its deadline, so that it fails with the intent instead of timing out.
@@ -203,15 +204,7 @@ impl TransactionExecutor {
         let join = |key: &Bytes| {
             state.waiters.join(WaitKind::Lock, id, slice::from_ref(key)).ok_or(TOO_MANY_WAITING)
         };
-        // Transactions that arrived earlier go first, unless this one already holds the key. It takes over its place
-        // before that check, because its previous call may be about to get the lock.
-        let mut waiter: Option<WaitGuard> = None;
-        if state.waiters.first(WaitKind::Lock, slice::from_ref(&key)).is_some() {
-            let joined = join(&key);
-            if !self.has_intent(&target, &key, id, deadline).await? {
-                waiter = Some(joined?);
-            }
-        }
+        let mut waiter = self.join_earlier_locks(&target, &key, id, deadline).await?;
         loop {
             let (awaited, found) = match waiter.as_ref().and_then(WaitGuard::ahead) {
                 Some(head) => (head, None),
@@ -257,19 +250,31 @@ impl TransactionExecutor {
         }
     }
 
-    /// Whether the transaction has an intent on the key.
-    async fn has_intent(
+    /// Joins the queue of a key, if there is one and the transaction does not hold the key already.
+    async fn join_earlier_locks(
         &self,
         target: &Target,
         key: &Bytes,
         id: Timestamp,
         deadline: Instant,
-    ) -> Result<bool, RequestError> {
-        let key = key.clone();
-        let load = move |view: &RangeSnapshot| load_intent(&*view.snapshot, &key);
+    ) -> Result<Option<WaitGuard>, RequestError> {
+        let (waiters, keys) = (&target.state().waiters, [key.clone()]);
+        if waiters.first(WaitKind::Lock, &keys).is_none() {
+            return Ok(None);
+        }
+        // The place is taken over before the check, because the previous call may be about to get the lock.
+        let waiter = waiters.join(WaitKind::Lock, id, &keys);
+        let load = move |view: &RangeSnapshot| load_intent(&*view.snapshot, &keys[0]);
         // The leadership need not be confirmed, because the result only decides whether the call queues first.
-        let intent = self.reader.read_local(target, deadline, load).await?.value?;
-        Ok(intent.is_some_and(|lock| lock.start_ts == id))
+        let intent = match self.reader.read_local(target, deadline, load).await {
+            Ok(read) => read.value?,
+            Err(error) => {
+                hand_over(waiter, None, target.limit(HANDOVER_TIME));
+                return Err(error);
+            }
+        };
+        let must_queue = intent.is_none_or(|lock| lock.start_ts != id);
+        must_queue.then(|| waiter.ok_or(TOO_MANY_WAITING)).transpose()
     }
 
     async fn execute_once(
