@@ -75,7 +75,11 @@ async fn join_during_push(client: &Client) -> Result<()> {
 
 /// While the feed reads the first change by itself, the push of the second is dropped too, and that of the third arrives.
 async fn drop_pushes(client: &Client) -> Result<()> {
-    let changes = client.watch(WatchQuery::prefix("drop/")).await?;
+    let mut changes = client.watch(WatchQuery::prefix("drop/")).await?;
+    sleep(PAUSE).await;
+    // At its next change the feed forgets the keys of ended watches, which outdates the pushes that are on their way.
+    client.put("drop/first", "").await?;
+    expect_changes(&mut changes, &["drop/first"]).await?;
     sleep(PAUSE).await;
     let dropped =
         [(); 2].map(|()| points::stall_next("pushed changes are dropped", Duration::ZERO));
