@@ -15,7 +15,8 @@ use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::forwarding::{CallStep, FORWARDED_BYTES_MAX, Forwarded, Forwarder};
 use rangedb_proto::internal::v1::{ForwardedCall, ForwardedStore};
 
-/// A longer list is read here, so that only one gateway has it in memory.
+/// A longer list is read here, so that only one gateway has it in memory. A write would also lose its outcome if this
+/// gateway lacked the memory for its answer.
 const LISTED_KEYS_MAX: i64 = 1_000;
 
 /// What a call does, which decides whether it is repeated after a lost answer.
@@ -58,7 +59,8 @@ macro_rules! forwardable {
 forwardable! {
     Range(RangeRequest) -> RangeResponse, |it, keys| is_short(it).then(|| (keys.key(&it.key), Effect::Read));
     Put(PutRequest) -> PutResponse, |it, keys| Some((keys.key(&it.key), Effect::Write));
-    DeleteRange(DeleteRangeRequest) -> DeleteRangeResponse, |it, keys| Some((keys.key(&it.key), Effect::Write));
+    DeleteRange(DeleteRangeRequest) -> DeleteRangeResponse,
+        |it, keys| (!lists_deleted(it)).then(|| (keys.key(&it.key), Effect::Write));
     Txn(TxnRequest) -> TxnResponse, target_of_txn;
     LeaseGrant(LeaseGrantRequest) -> LeaseGrantResponse,
         |it, keys| Some((keys.lease(LeaseId(it.id)), Effect::Write));
@@ -74,7 +76,23 @@ fn is_short(range: &wire::RangeRequest) -> bool {
     range.range_end.is_empty() || range.count_only || (1..=LISTED_KEYS_MAX).contains(&range.limit)
 }
 
+fn lists_deleted(delete: &wire::DeleteRangeRequest) -> bool {
+    delete.prev_kv && !delete.range_end.is_empty()
+}
+
+fn has_long_list(txn: &wire::TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
+        Some(Request::RequestRange(range)) => !is_short(range),
+        Some(Request::RequestDeleteRange(delete)) => lists_deleted(delete),
+        Some(Request::RequestTxn(nested)) => has_long_list(nested),
+        Some(Request::RequestPut(_)) | None => false,
+    })
+}
+
 fn target_of_txn(txn: &wire::TxnRequest, keys: &Keys) -> Option<(Bytes, Effect)> {
+    if has_long_list(txn) {
+        return None;
+    }
     let mut operations = txn.success.iter().chain(&txn.failure);
     let key = operations.find_map(|it| match it.request.as_ref()? {
         Request::RequestRange(range) => Some(&range.key),
@@ -169,4 +187,35 @@ fn restored(failure: &Failure) -> Error {
         Error::Timeout,
     ];
     known.into_iter().find(|it| it.to_string() == message).unwrap_or(Error::Other { code, message })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn txn(request: Request) -> wire::TxnRequest {
+        let put = Request::RequestPut(wire::PutRequest { key: "k".into(), ..Default::default() });
+        let [success, failure] =
+            [put, request].map(|it| vec![wire::RequestOp { request: Some(it) }]);
+        wire::TxnRequest { compare: Vec::new(), success, failure }
+    }
+
+    #[test]
+    fn a_call_stays_if_its_answer_may_have_a_long_list() {
+        let keys = Keys::new("etcd/".into());
+        for (limit, is_long) in [(LISTED_KEYS_MAX, false), (LISTED_KEYS_MAX + 1, true), (0, true)] {
+            let range = wire::RangeRequest { range_end: "z".into(), limit, ..Default::default() };
+            let delete = wire::DeleteRangeRequest {
+                key: "a".into(),
+                range_end: "z".into(),
+                prev_kv: is_long,
+            };
+            assert_eq!(range.target(&keys).is_none(), is_long);
+            assert_eq!(delete.target(&keys).is_none(), is_long);
+            for request in [Request::RequestRange(range), Request::RequestDeleteRange(delete)] {
+                let nested = txn(Request::RequestTxn(txn(request)));
+                assert_eq!(nested.target(&keys).is_none(), is_long);
+            }
+        }
+    }
 }
