@@ -128,7 +128,6 @@ impl Failure {
                     ..v1::OutcomeUnknown::default()
                 })
             }
-            Self::AnswerLost => Kind::OutcomeUnknown(v1::OutcomeUnknown::default()),
             Self::WriteConflict { key, version } => {
                 Kind::WriteConflict(v1::WriteConflict { key: key.clone(), version: version.0 })
             }
@@ -151,6 +150,7 @@ impl Failure {
             Self::CommitTooEarly { .. }
             | Self::SeveralRanges
             | Self::ChangeRefused { .. }
+            | Self::AnswerLost
             | Self::Relayed { .. }
             | Self::NotFound(_)
             | Self::Fenced { .. }

@@ -281,6 +281,7 @@ mod tests {
             (Failure::Overloaded, 503, "overloaded", "safe"),
             (unavailable, 503, "range_unavailable", "safe"),
             (unknown, 504, "outcome_unknown", "outcome_unknown"),
+            (Failure::AnswerLost, 504, "outcome_unknown", "outcome_unknown"),
             (Failure::StorageFull { message: String::new() }, 507, "storage_full", "never"),
             (Failure::KeyspaceFull { message: String::new() }, 507, "keyspace_full", "never"),
             (Failure::ReadOnly { message: String::new() }, 409, "read_only", "never"),
@@ -313,6 +314,7 @@ mod tests {
         let transaction =
             Failure::TransactionOutcomeUnknown { id: Timestamp(7), primary: Bytes::new() };
         assert!(document(transaction).get("idempotency_key").is_none());
+        assert_eq!(document(Failure::AnswerLost)["detail"], Failure::AnswerLost.to_string());
     }
 
     #[test]
