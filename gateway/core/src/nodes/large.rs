@@ -15,8 +15,12 @@ impl LargeConnections {
         Self { start: Box::new(start), by_transfer: Default::default() }
     }
 
-    /// `None` while the connection is broken. The node's usual one may be open again sooner.
-    pub(super) fn get(&self, transfer: LargeTransfer) -> Option<&Arc<Connection>> {
+    /// `None` while the connection is broken, because the node's `usual` one may be open again sooner. Also while that
+    /// one is broken: it refuses at once, whereas this one would have to notice the failure first.
+    pub(super) fn get(&self, transfer: LargeTransfer, usual: &Connection) -> Option<&Arc<Connection>> {
+        if !usual.accepts() {
+            return None;
+        }
         Some(self.by_transfer[transfer as usize].get_or_init(&self.start)).filter(|it| it.accepts())
     }
 

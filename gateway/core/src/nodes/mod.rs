@@ -115,7 +115,7 @@ impl Nodes {
             });
             connection.submit(small, now);
             for (transfer, request) in transfers {
-                large.get(transfer).unwrap_or(connection).submit([request], now);
+                large.get(transfer, connection).unwrap_or(connection).submit([request], now);
             }
             return;
         }

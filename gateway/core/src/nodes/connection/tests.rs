@@ -1,4 +1,5 @@
-use super::super::pending::Load;
+use super::super::large::LargeConnections;
+use super::super::pending::{LargeTransfer, Load};
 use super::super::queue::CallerId;
 use super::super::waiter::oneshot_waiter;
 use super::*;
@@ -224,4 +225,14 @@ fn a_silent_node_keeps_requests_for_leaders_until_their_ranges_are_given_up() {
     assert!(matches!(first.try_recv(), Ok(RequestOutcome::TimedOut)), "it may have been applied");
     assert!(matches!(unsent.try_recv(), Ok(RequestOutcome::NotSent)));
     assert!(second.try_recv().is_err());
+}
+
+#[test]
+fn a_large_transfer_does_not_wait_for_a_node_that_is_known_to_have_failed() {
+    let (usual, large) = (Connection::manual(), LargeConnections::new(Connection::manual));
+    assert!(large.get(LargeTransfer::Request, &usual).is_some());
+    usual.close();
+    assert!(large.get(LargeTransfer::Request, &usual).is_none());
+    assert!(large.get(LargeTransfer::Answer, &usual).is_none());
+    assert_eq!(large.started().count(), 1);
 }
