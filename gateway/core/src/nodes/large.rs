@@ -17,7 +17,11 @@ impl LargeConnections {
 
     /// `None` while the connection is broken, because the node's `usual` one may be open again sooner. Also while that
     /// one is broken: it refuses at once, whereas this one would have to notice the failure first.
-    pub(super) fn get(&self, transfer: LargeTransfer, usual: &Connection) -> Option<&Arc<Connection>> {
+    pub(super) fn get(
+        &self,
+        transfer: LargeTransfer,
+        usual: &Connection,
+    ) -> Option<&Arc<Connection>> {
         if !usual.accepts() {
             return None;
         }
