@@ -326,7 +326,10 @@ impl Replica {
                     self.record_binding(from, epoch);
                 }
             }
-            T::MsgRequestPreVote => self.outrun_stale_candidate(from, log_end, now),
+            T::MsgRequestPreVote => {
+self.outrun_stale_candidate(from, log_end, now);
+self.yield_to_distant_candidate(from, term, log_end);
+}
             _ if is_transfer => self.drop_outdated_binding(),
             _ => {}
         }

@@ -4,10 +4,11 @@ use super::{Cluster, member, options};
 use crate::Input;
 use crate::error::ReadError;
 use crate::membership::ReplicaChangeKind;
+use crate::support::{StreamId, SupportTable};
 use parking_lot::Mutex;
 use raft::eraftpb::{Message, MessageType};
 use rangedb_raft_log::RaftLog as _;
-use rangedb_types::{Epoch, ReplicaId, ReplicaRole};
+use rangedb_types::{Epoch, NodeId, ReplicaId, ReplicaRole};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -298,4 +299,29 @@ fn a_silent_follower_is_reported_down() {
     }
     let now = cluster.now;
     assert_eq!(cluster.replica(leader).down(now), [ReplicaId(gone)]);
+}
+
+/// Regression: the survivors of a distant leader split the vote several times in a row.
+#[test]
+fn pre_votes_that_cross_on_a_long_link_elect_a_leader() {
+    let mut cluster = Cluster::voters(3);
+    cluster.crash(3, false);
+    let distant = SupportTable::new(99, options(), cluster.now);
+    for _ in 0..4 {
+        let began = cluster.now;
+        cluster.now = began + 4 * options().tick;
+        for id in [1, 2] {
+            let own = cluster.nodes[&id].support.as_ref().unwrap();
+            own.begin_round(began);
+            distant.receive((NodeId(id), StreamId(1)), &own.header(NodeId(3)), began);
+            own.receive((NodeId(3), StreamId(1)), &distant.header(NodeId(id)), cluster.now);
+        }
+    }
+    for _ in 0..options().election_ticks_range.1 {
+        cluster.tick();
+        cluster.process_all();
+    }
+    assert!([1, 2].iter().all(|id| cluster.network.iter().any(|it| it.from == *id)));
+    cluster.deliver_all();
+    assert_eq!(cluster.leader(), Some(1));
 }
