@@ -84,6 +84,8 @@ pub(super) async fn run(core: Arc<Core>) {
         if Instant::now() < not_before.max(core.no_leader_since() + election_delay) {
             continue;
         }
+        // Before the others count theirs, because the callers of a failed server drop out meanwhile.
+        let callers = Some(core.network.callers.count());
         let answers = ask_voters(&core, &configs, &others).await;
         // A leader may have sent a message while the other voters were asked.
         let still_no_leader = core.no_leader_since() + election_delay <= Instant::now();
@@ -97,7 +99,7 @@ pub(super) async fn run(core: Arc<Core>) {
             && waited < unreached_delay
             && ((waited < tuning.election_timeout_max && is_behind(log, &configs, &answers))
                 || !core.network.is_reached()
-                || !core.better_called(&answers).await.is_empty());
+                || (answers.values().any(|answer| answer.callers > callers) && !core.better_called(&answers).await.is_empty()));
         quorum_since = could_win.then(|| quorum_since.unwrap_or_else(Instant::now));
         let began = Instant::now();
         let pause = if could_win && !defers {
