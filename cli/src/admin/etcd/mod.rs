@@ -26,6 +26,9 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 
+/// Creating or removing an etcd store takes some twenty round trips.
+const STORE_TIMEOUT: Duration = Duration::from_secs(15);
+
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Create a store on an empty prefix, change the retention of one, or open a closed one
@@ -120,7 +123,8 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             }
             // Stores have no logins below level 3, and placement of that release does not tell which have.
             let forgets_login = active_level(&mut admin).await? == FeatureLevel::THIRD;
-            let request = admin.request(RemoveEtcdStoreRequest { prefix });
+            admin.timeout = admin.timeout.max(STORE_TIMEOUT);
+let request = admin.request(RemoveEtcdStoreRequest { prefix });
             written(admin.client.remove_etcd_store(request).await)?;
             if forgets_login {
                 eprintln!(
@@ -145,7 +149,8 @@ async fn active_level(admin: &mut Admin) -> Result<FeatureLevel, Failure> {
 
 /// Warns if the store is closed.
 async fn create(admin: &mut Admin, request: CreateEtcdStoreRequest) -> Result<EtcdStore, Failure> {
-    let request = admin.request(request);
+    admin.timeout = admin.timeout.max(STORE_TIMEOUT);
+let request = admin.request(request);
     let store = written(admin.client.create_etcd_store(request).await)?;
     if store.awaits_users {
         eprintln!(

@@ -27,6 +27,8 @@ use tonic::{Code, Request, Response, Status};
 
 /// Time limit of a VerifyRange without a deadline: reading a large range takes long.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Creating or removing an etcd store takes some twenty round trips.
+const STORE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How many members may refuse a change, because they do not lead or belong to another cluster, before the call
 /// fails.
 const LEADERS_TRIED_MAX: u32 = 8;
@@ -196,7 +198,7 @@ impl Admin for AdminService {
         request: Request<CreateEtcdStoreRequest>,
     ) -> Result<Response<EtcdStore>, Status> {
         let request = Authorized::check(request)?;
-        let deadline = self.deadline(request.metadata())?;
+        let deadline = deadline::for_long_call(request.metadata(), self.request_timeout.max(STORE_TIMEOUT))?;
         let (caller, request) = request.into_parts();
         caller.record_change("CreateEtcdStore", &format!("{request:?}")).await?;
         Ok(Response::new(self.stores.create(request, deadline).await?))
@@ -207,7 +209,7 @@ impl Admin for AdminService {
         request: Request<RemoveEtcdStoreRequest>,
     ) -> Result<Response<RemoveEtcdStoreResponse>, Status> {
         let request = Authorized::check(request)?;
-        let deadline = self.deadline(request.metadata())?;
+        let deadline = deadline::for_long_call(request.metadata(), self.request_timeout.max(STORE_TIMEOUT))?;
         let (caller, RemoveEtcdStoreRequest { prefix }) = request.into_parts();
         caller.record_change("RemoveEtcdStore", &prefix.escape_ascii().to_string()).await?;
         self.stores.remove(&prefix, deadline).await?;
