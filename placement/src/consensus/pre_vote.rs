@@ -99,7 +99,8 @@ pub(super) async fn run(core: Arc<Core>) {
             && waited < unreached_delay
             && ((waited < tuning.election_timeout_max && is_behind(log, &configs, &answers))
                 || !core.network.is_reached()
-                || (answers.values().any(|answer| answer.callers > callers) && !core.better_called(&answers).await.is_empty()));
+                || (answers.values().any(|answer| answer.callers > callers)
+                    && !core.better_called(&answers).await.is_empty()));
         quorum_since = could_win.then(|| quorum_since.unwrap_or_else(Instant::now));
         let began = Instant::now();
         let pause = if could_win && !defers {

@@ -124,7 +124,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             // Stores have no logins below level 3, and placement of that release does not tell which have.
             let forgets_login = active_level(&mut admin).await? == FeatureLevel::THIRD;
             admin.timeout = admin.timeout.max(STORE_TIMEOUT);
-let request = admin.request(RemoveEtcdStoreRequest { prefix });
+            let request = admin.request(RemoveEtcdStoreRequest { prefix });
             written(admin.client.remove_etcd_store(request).await)?;
             if forgets_login {
                 eprintln!(
@@ -150,7 +150,7 @@ async fn active_level(admin: &mut Admin) -> Result<FeatureLevel, Failure> {
 /// Warns if the store is closed.
 async fn create(admin: &mut Admin, request: CreateEtcdStoreRequest) -> Result<EtcdStore, Failure> {
     admin.timeout = admin.timeout.max(STORE_TIMEOUT);
-let request = admin.request(request);
+    let request = admin.request(request);
     let store = written(admin.client.create_etcd_store(request).await)?;
     if store.awaits_users {
         eprintln!(

@@ -198,7 +198,8 @@ impl Admin for AdminService {
         request: Request<CreateEtcdStoreRequest>,
     ) -> Result<Response<EtcdStore>, Status> {
         let request = Authorized::check(request)?;
-        let deadline = deadline::for_long_call(request.metadata(), self.request_timeout.max(STORE_TIMEOUT))?;
+        let deadline =
+            deadline::for_long_call(request.metadata(), self.request_timeout.max(STORE_TIMEOUT))?;
         let (caller, request) = request.into_parts();
         caller.record_change("CreateEtcdStore", &format!("{request:?}")).await?;
         Ok(Response::new(self.stores.create(request, deadline).await?))
@@ -209,7 +210,8 @@ impl Admin for AdminService {
         request: Request<RemoveEtcdStoreRequest>,
     ) -> Result<Response<RemoveEtcdStoreResponse>, Status> {
         let request = Authorized::check(request)?;
-        let deadline = deadline::for_long_call(request.metadata(), self.request_timeout.max(STORE_TIMEOUT))?;
+        let deadline =
+            deadline::for_long_call(request.metadata(), self.request_timeout.max(STORE_TIMEOUT))?;
         let (caller, RemoveEtcdStoreRequest { prefix }) = request.into_parts();
         caller.record_change("RemoveEtcdStore", &prefix.escape_ascii().to_string()).await?;
         self.stores.remove(&prefix, deadline).await?;

@@ -158,16 +158,24 @@ impl Replica {
     /// Postpones this replica's campaign after it has granted a pre-vote, until the request for the vote can have arrived.
     /// Over long links, random timeouts alone would often split the vote. If two pre-votes cross, the longer log goes on,
     /// or else the lower id.
-    pub(super) fn yield_to_distant_candidate(&mut self, candidate: ReplicaId, term: u64, (index, log_term): (u64, u64)) {
+    pub(super) fn yield_to_distant_candidate(
+        &mut self,
+        candidate: ReplicaId,
+        term: u64,
+        (index, log_term): (u64, u64),
+    ) {
         let round_trip = usize::from(self.round_trip_ticks());
         let raft = &mut self.node.raft;
-        let (own_term, own_log) = (raft.term, (raft.raft_log.last_term(), raft.raft_log.last_index()));
-        let has_granted = raft.leader_id == raft::INVALID_ID && term > own_term && (log_term, index) >= own_log;
+        let (own_term, own_log) =
+            (raft.term, (raft.raft_log.last_term(), raft.raft_log.last_index()));
+        let has_granted =
+            raft.leader_id == raft::INVALID_ID && term > own_term && (log_term, index) >= own_log;
         if round_trip == 0 || !has_granted {
             return;
         }
         if raft.state != StateRole::PreCandidate {
-            let latest = raft.randomized_election_timeout().saturating_sub(CAMPAIGN_GAP_TICKS + round_trip);
+            let latest =
+                raft.randomized_election_timeout().saturating_sub(CAMPAIGN_GAP_TICKS + round_trip);
             raft.election_elapsed = raft.election_elapsed.min(latest);
         } else if (log_term, index) > own_log || candidate < self.replica_id {
             raft.become_follower(own_term, raft::INVALID_ID);

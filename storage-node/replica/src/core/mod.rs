@@ -327,9 +327,9 @@ impl Replica {
                 }
             }
             T::MsgRequestPreVote => {
-self.outrun_stale_candidate(from, log_end, now);
-self.yield_to_distant_candidate(from, term, log_end);
-}
+                self.outrun_stale_candidate(from, log_end, now);
+                self.yield_to_distant_candidate(from, term, log_end);
+            }
             _ if is_transfer => self.drop_outdated_binding(),
             _ => {}
         }
