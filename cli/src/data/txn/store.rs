@@ -50,8 +50,6 @@ struct LocksJson {
     primary_key: Option<String>,
     unfinished: Option<String>,
     wait_ms: u64,
-    #[serde(default)]
-    checks: Vec<String>,
 }
 
 impl Store {
@@ -200,7 +198,6 @@ impl FileJson {
                 primary_key: locks.primary_key.as_ref().map(text),
                 unfinished: locks.unfinished.as_ref().map(text),
                 wait_ms: milliseconds(locks.wait),
-                checks: saved.checks.iter().map(text).collect(),
             }),
         }
     }
@@ -228,12 +225,9 @@ impl FileJson {
             isolation: self.isolation.into(),
             writes: writes.collect::<Option<_>>()?,
             ttls: ttls.collect::<Option<_>>()?,
-            checks: self
-                .locks
-                .iter()
-                .flat_map(|it| &it.checks)
-                .map(bytes)
-                .collect::<Option<_>>()?,
+            // Without these a pessimistic transaction sends each write at once. One that only this file held would be
+            // lost if a concurrent invocation replaced the file.
+            checks: Vec::new(),
             keys_read: self.keys_read.iter().map(bytes).collect::<Option<_>>()?,
             spans_read: spans.collect::<Option<_>>()?,
             locks,
@@ -254,7 +248,7 @@ mod tests {
             isolation: Isolation::Serializable,
             writes: vec![("k".into(), Some("v".into())), ("l".into(), None)],
             ttls: vec![("k".into(), Duration::from_secs(30))],
-            checks: if id == 7 { vec![Bytes::new(), "k".into()] } else { Vec::new() },
+            checks: Vec::new(),
             keys_read: vec![Bytes::from_static(b"\xff")],
             spans_read: vec![("a".into(), Bytes::new())],
             locks: (id == 7).then(|| SavedLocks {
@@ -306,6 +300,12 @@ mod tests {
         own.remove(Version(5)).unwrap();
         let none = own.load(None).unwrap_err().message;
         assert!(none.contains("this shell") && none.contains("--id 6"), "{none}");
+    }
+
+    #[test]
+    fn a_stored_pessimistic_transaction_defers_no_writes() {
+        let deferring = SavedTransaction { checks: vec![Bytes::new(), "k".into()], ..saved(7) };
+        assert_eq!(FileJson::new(&deferring).saved(Version(7)), Some(saved(7)));
     }
 
     #[test]
