@@ -149,9 +149,10 @@ def test_keys_are_locked_although_their_values_exceed_a_response(database, clien
     for key in keys:
         client.put(key, bytes(4_000))
     monkeypatch.setattr("rangedb._gateways._OPTIONS", (("grpc.max_receive_message_length", 10_000),))
-    with Client(database.address) as small:
+    with LossyGateway(database.address, passes_metadata=True) as proxy, Client(proxy.address) as small:
         small.transact(lambda txn: txn.put(keys[2], str(len(txn.get(keys[1])))), for_update=keys)
     assert client.get(keys[2]) == b"4000"
+    assert [len(it.writes) for it in proxy.requests_of("Acquire", AcquireRequest)] == [3, 1, 1, 1]
 
 
 def test_locks_precede_the_function_are_renewed_and_end_with_its_failure(lossy, client, prefix):

@@ -11,11 +11,13 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Iterable
 
+import grpc
+
 from rangedb._data import TRANSACTION_BYTES_MAX
-from rangedb._gateways import Gateways
+from rangedb._gateways import Gateway, Gateways
 from rangedb._limit import CLEAN_UP_SHORTEST, Limit
 from rangedb._runtime import Event
-from rangedb.errors import Conflict, RangeDBError
+from rangedb.errors import Conflict, RangeDBError, Unavailable, classify
 from rangedb.v1 import transactions_pb2 as wire
 
 # In seconds. Others may take the locks four seconds after the last renewal.
@@ -25,6 +27,10 @@ _WAIT_MIN = 1.0
 # The number of writes that a Commit may carry. Their size is that of the keys in one Acquire.
 _COMMIT_WRITES_MAX = 256
 _CALL_BYTES_MAX = 1 << 20
+
+
+class _ValuesTooLarge(Unavailable):
+    """An Acquire has locked its keys, but its response exceeds the client's limit. A repetition would too."""
 
 
 class KeyLocks:
@@ -66,10 +72,8 @@ class KeyLocks:
             try:
                 await self._acquire([_check(key) for key in ordered], read=True)
                 return
-            except RangeDBError as failure:
-                if not str(failure).startswith("RESOURCE_EXHAUSTED"):
-                    raise
-                # The values are too large for one response. Single calls find their keys locked.
+            except _ValuesTooLarge:
+                # Single calls find their keys locked.
                 self._unfinished, self._failure = b"", None
         for key in ordered:
             await self.lock(key)
@@ -139,9 +143,20 @@ class KeyLocks:
         request = wire.AcquireRequest(token=self._token, writes=writes, read=read)
         self._unfinished = writes[0].key
         wait = max(self._deadline - time.monotonic(), _WAIT_MIN)
-        acquired: wire.AcquireResponse
+
+        async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> wire.AcquireResponse:
+            response: wire.AcquireResponse
+            try:
+                response = await self._gateways.runtime.response(gateway.transactions.Acquire(request, timeout=seconds))
+            except grpc.RpcError as error:
+                message = str(classify(error).error)
+                if message.startswith("RESOURCE_EXHAUSTED") and "larger than max" in message:
+                    raise _ValuesTooLarge(message) from error
+                raise
+            return response
+
         try:
-            acquired = await self._gateways.unary(lambda it: it.transactions.Acquire, request, wait)
+            acquired = await self._gateways.call(attempt, wait)
         except RangeDBError as failure:
             self._failure = failure
             raise
