@@ -225,8 +225,6 @@ impl FileJson {
             isolation: self.isolation.into(),
             writes: writes.collect::<Option<_>>()?,
             ttls: ttls.collect::<Option<_>>()?,
-            // Without these a pessimistic transaction sends each write at once. One that only this file held would be
-            // lost if a concurrent invocation replaced the file.
             checks: Vec::new(),
             keys_read: self.keys_read.iter().map(bytes).collect::<Option<_>>()?,
             spans_read: spans.collect::<Option<_>>()?,
@@ -300,12 +298,6 @@ mod tests {
         own.remove(Version(5)).unwrap();
         let none = own.load(None).unwrap_err().message;
         assert!(none.contains("this shell") && none.contains("--id 6"), "{none}");
-    }
-
-    #[test]
-    fn a_stored_pessimistic_transaction_defers_no_writes() {
-        let deferring = SavedTransaction { checks: vec![Bytes::new(), "k".into()], ..saved(7) };
-        assert_eq!(FileJson::new(&deferring).saved(Version(7)), Some(saved(7)));
     }
 
     #[test]

@@ -33,19 +33,16 @@ impl LockedKeys {
         Self { commit_takes_writes, ..Self::default() }
     }
 
-    /// Continues with the results of [`Self::writable`] and [`Self::unsent`].
-    pub(super) fn resume(writable: Option<Vec<Bytes>>, unsent: Vec<TransactionWrite>) -> Self {
-        Self {
-            commit_takes_writes: writable.is_some(),
-            writable: writable.into_iter().flatten().collect(),
-            unsent: unsent.into_iter().map(|write| (write.key.clone(), write)).collect(),
-            ..Self::default()
-        }
+    /// Continues with the result of [`Self::unsent`]. Further writes are sent at once.
+    pub(super) fn resume(unsent: Vec<TransactionWrite>) -> Self {
+        let unsent = unsent.into_iter().map(|write| (write.key.clone(), write)).collect();
+        Self { unsent, ..Self::default() }
     }
 
-    /// The keys that the Commit may write; `None` if it takes no writes.
-    pub(super) fn writable(&self) -> Option<Vec<Bytes>> {
-        self.commit_takes_writes.then(|| self.writable.iter().cloned().collect())
+    /// For a transaction that was saved. Another copy may commit it, which would not know of a deferred write.
+    pub(super) fn stop_deferring(&mut self) {
+        self.commit_takes_writes = false;
+        self.writable.clear();
     }
 
     pub(super) fn unsent(&self) -> Vec<TransactionWrite> {

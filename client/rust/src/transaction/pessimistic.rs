@@ -177,10 +177,9 @@ impl Client {
             TransactionWrite::decode(first).into_iter().chain(others).collect()
         });
         let (token, unsent) = unpack_token(saved.token);
-        let writable = saved.checks.strip_prefix(&[Bytes::new()]).map(<[Bytes]>::to_vec);
         let state = State {
             token,
-            locked: LockedKeys::resume(writable, unsent),
+            locked: LockedKeys::resume(unsent),
             has_snapshot,
             primary_key,
             writes: saved.writes.into_iter().collect(),
@@ -438,8 +437,8 @@ impl PessimisticTransaction {
     /// possible after its commit.
     #[must_use]
     pub fn save(&self) -> SavedTransaction {
-        let state = self.shared.lock();
-        let writable = state.locked.writable();
+        let mut state = self.shared.lock();
+        state.locked.stop_deferring();
         SavedTransaction {
             token: pack_token(state.token.clone(), state.locked.unsent()),
             id: self.id,
@@ -447,8 +446,7 @@ impl PessimisticTransaction {
             writes: state.writes.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
             // The locks or the token store the time to live of each write.
             ttls: Vec::new(),
-            // If the Commit takes writes: an empty key, and then the locked ones.
-            checks: writable.map(|keys| [vec![Bytes::new()], keys].concat()).unwrap_or_default(),
+            checks: Vec::new(),
             keys_read: state.keys_read.iter().cloned().collect(),
             spans_read: state.spans_read.clone(),
             locks: Some(SavedLocks {

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::transaction_write::WriteOp;
 use rangedb_client::proto::transactions_client::TransactionsClient;
 use rangedb_client::proto::{CommitRequest, TransactionReads, TransactionWrite};
-use rangedb_client::{Client, Error, PessimisticTransaction, TransactionOptions};
+use rangedb_client::{Client, PessimisticTransaction, TransactionOptions};
 use rangedb_types::limits::LOCKED_WRITES_BYTES_MAX;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -28,6 +28,7 @@ pub async fn run() -> Result<()> {
     refuse_second_set(client, ["a", "z"]).await.context("a second Commit in two ranges")?;
     keep_sets_apart(client).await.context("a Commit after a refused one")?;
     replace_unsent_write(client).await.context("a write that the Commit cannot carry")?;
+    commit_saved_copy(client).await.context("a saved transaction")?;
     wait_in_order(client).await.context("a wait for the second key")?;
     unlock_late(client).await.context("a delayed copy of a call")?;
     conclude(&[], "locks were awaited in order, and one set of writes was committed".to_owned())
@@ -39,20 +40,47 @@ async fn lock(client: &Client, keys: &[&str]) -> Result<PessimisticTransaction> 
     Ok(txn)
 }
 
+/// A Commit with these puts, for a transaction that has made no writes itself.
+async fn commit(
+    client: &Client,
+    txn: &PessimisticTransaction,
+    puts: &[(&str, &'static str)],
+) -> Result<u64, Code> {
+    let writes = puts.iter().map(|&(key, value)| TransactionWrite {
+        key: key.to_owned().into(),
+        write_op: Some(WriteOp::Put(value.into())),
+        ttl_ms: 0,
+    });
+    let (token, reads) = (txn.save().token, Some(TransactionReads::default()));
+    let request = CommitRequest { token, writes: writes.collect(), reads, first_attempt: true };
+    let answer =
+        TransactionsClient::new(client.channel()).commit(futures::stream::iter([request])).await;
+    answer.map(|it| it.into_inner().version).map_err(|it| it.code())
+}
+
+/// The copy commits the writes from before it was saved, and those that the original has made since.
+async fn commit_saved_copy(client: &Client) -> Result<()> {
+    let txn = lock(client, &["d", "e"]).await?;
+    txn.put("d", "before").await?;
+    let saved = txn.save();
+    txn.put("e", "after").await?;
+    client.resume_pessimistic(saved).commit().await?;
+    let found = client.batch_get(["d", "e"]).await?;
+    ensure!(found.iter().all(Option::is_some), "{found:?}");
+    Ok(())
+}
+
 async fn refuse_second_set(client: &Client, keys: [&'static str; 2]) -> Result<()> {
-    let txn = lock(client, &keys).await?;
-    let [empty, other] = [(); 2].map(|()| client.resume_pessimistic(txn.save()));
-    txn.put(keys[1], "first").await?;
-    other.put(keys[1], "second").await?;
-    let same = client.resume_pessimistic(txn.save());
-    let version = txn.commit().await?;
+    let (txn, first) = (lock(client, &keys).await?, [(keys[1], "first")]);
+    let version = commit(client, &txn, &first).await;
     sleep(MOMENT).await;
-    for second in [other.commit().await, empty.commit().await] {
-        ensure!(matches!(second, Err(Error::Invalid { .. })), "other writes got {second:?}");
+    for other in [&[(keys[1], "second")][..], &[]] {
+        let second = commit(client, &txn, other).await;
+        ensure!(second == Err(Code::InvalidArgument), "other writes got {second:?}");
     }
-    ensure!(same.commit().await? == version, "the same writes got another version");
+    ensure!(commit(client, &txn, &first).await == version, "the same writes got another version");
     let found = client.get(keys[1]).await?.context("nothing was written")?;
-    ensure!(found.value == "first" && found.version == version, "{found:?}");
+    ensure!(found.value == "first" && Ok(found.version.0) == version, "{found:?}");
     Ok(())
 }
 
@@ -61,20 +89,11 @@ async fn keep_sets_apart(client: &Client) -> Result<()> {
     // The spans of a token do not tell such long keys apart.
     let [primary, unlocked] = [100, 101].map(|length| "a".repeat(length));
     let txn = lock(client, &[primary.as_str(), "z"]).await?;
-    let writes = [unlocked, "z".to_owned()].map(|key| TransactionWrite {
-        key: key.into(),
-        write_op: Some(WriteOp::Put("refused".into())),
-        ttl_ms: 0,
-    });
-    let (token, reads) = (txn.save().token, Some(TransactionReads::default()));
-    let request = CommitRequest { token, writes: writes.into(), reads, first_attempt: true };
-    let mut rpc = TransactionsClient::new(client.channel());
-    let first = rpc.commit(futures::stream::iter([request])).await;
-    ensure!(first.as_ref().is_err_and(|it| it.code() == Code::InvalidArgument), "{first:?}");
+    let first = commit(client, &txn, &[(&unlocked, "refused"), ("z", "refused")]).await;
+    ensure!(first == Err(Code::InvalidArgument), "{first:?}");
     sleep(MOMENT).await;
-    txn.put("z", "second").await?;
-    let second = txn.commit().await;
-    ensure!(matches!(second, Err(Error::Invalid { .. })), "other writes got {second:?}");
+    let second = commit(client, &txn, &[("z", "second")]).await;
+    ensure!(second == Err(Code::InvalidArgument), "other writes got {second:?}");
     Ok(txn.rollback().await?)
 }
 
