@@ -10,6 +10,7 @@ use super::read_ahead::{EARLY_PAGE_BYTES, EarlyRead, ReadAhead, size_bytes};
 use crate::admission::Requester;
 use crate::dispatch::{Dispatcher, Execution, Operation, OperationAnswer, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
+use crate::nodes::SMALL_ANSWER_BYTES_MAX;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -344,7 +345,8 @@ impl RangeReader {
         let route = self.dispatcher.routes.cached(&self.position())?;
         route.leader().filter(|leader| self.dispatcher.nodes.is_distant(*leader))?;
         let window = RangeWindow::new(Arc::clone(&self.dispatcher));
-        let bytes = (self.remaining.page_bytes / window.count() as u64).max(self.next_page_bytes);
+        let share = self.remaining.page_bytes / window.count() as u64;
+        let bytes = distant_page_bytes(share, self.remaining.limit).max(self.next_page_bytes);
         if self.dispatcher.memory.try_grow(&mut execution.reservation, bytes).is_ok() {
             self.next_page_bytes = bytes;
         }
@@ -432,7 +434,25 @@ impl RangeReader {
     }
 }
 
+/// A read of a few entries stays a small answer, so that it does not queue behind large values on a narrow link.
+fn distant_page_bytes(share: u64, limit: Option<u64>) -> u64 {
+    let is_short = limit.is_some_and(|it| it <= SMALL_LIMIT_MAX);
+    if is_short { share.min(SMALL_ANSWER_BYTES_MAX) } else { share }
+}
+
 fn covers(range: &RangeDescriptor, remaining: &RangeQuery) -> bool {
     range.span.start.as_slice() <= remaining.start.as_ref()
         && reaches(&range.span.end, &remaining.end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_distant_read_of_a_few_entries_is_no_large_transfer() {
+        let is_large = |limit| distant_page_bytes(1 << 20, limit) > SMALL_ANSWER_BYTES_MAX;
+        assert_eq!([Some(1), Some(200), Some(201), None].map(is_large), [false, false, true, true]);
+        assert_eq!(distant_page_bytes(1000, Some(1)), 1000);
+    }
 }
