@@ -7,10 +7,9 @@ use prost::Message as _;
 use rangedb_proto::v1::{CommitRequest, TransactionWrite};
 use std::time::Duration;
 
-/// Begins a saved token that carries increments, or the unsent writes of a pessimistic transaction.
-/// A new field would break programs that construct a
-/// [`SavedTransaction`], and those that store its fields would lose the increments. Gateways refuse such a token, so an
-/// older client cannot commit without them.
+/// Begins a saved token that carries increments, or the unsent writes of a pessimistic transaction. A new field would
+/// break programs that construct a [`SavedTransaction`], and those that store its fields would lose these writes.
+/// Gateways refuse such a token, so an older client cannot commit without them.
 const WITH_INCREMENTS: &[u8] = b"token with increments:";
 
 /// The state of a saved transaction, with which it can be continued in another process.
@@ -24,7 +23,6 @@ pub struct SavedTransaction {
     pub writes: Vec<(Bytes, Option<Bytes>)>,
     /// The times to live of written keys that have one.
     pub ttls: Vec<(Bytes, Duration)>,
-    /// Opaque in a pessimistic transaction.
     pub checks: Vec<Bytes>,
     pub keys_read: Vec<Bytes>,
     /// Start and exclusive end; an empty end is unbounded.
