@@ -26,7 +26,7 @@
 //! | `prewrite_deletion ID START END [id=] [above=] [primary=] [min_commit_ts=]` | deletes a span |
 //! | `acquire ID K… [snapshot=] [sequence=] [min_commit_ts=]` | writes pessimistic intents |
 //! | `prewrite_locks ID START END [WRITE…] [min_commit_ts=] [limit=]` | prewrites the pessimistic intents of a span |
-//! | `unlock ID KEY at=` | removes a pessimistic intent that was placed at this version |
+//! | `unlock_placed ID KEY at=` | removes a pessimistic intent that was placed at this version |
 //! | `commit ID K… at= [unresolved]` · `mark_resolved ID K at=` · `abort ID K…` | single keys |
 //! | `resolve ID START END [at=] [limit=]` · `resolve_keys ID K… [at=]` | without `at=`: rolls back |
 //! | `check_primary ID PRIMARY [now=] [push=] [rollback_if_absent]` | |

@@ -114,7 +114,7 @@ fn run_silent(history: &History, command: &str, words: &Words<'_>) -> Result<Str
         }
         "mark_resolved" => mark_resolved(snapshot, txn.id, words.key(2), commit_ts(words))?,
         "resolve_keys" => resolve_keys(snapshot, txn.id, keys, timestamp(words, "at"))?,
-        "unlock" => unlock(snapshot, txn.id, words.key(2), commit_ts(words))?,
+        "unlock_placed" => unlock(snapshot, txn.id, words.key(2), commit_ts(words))?,
         "renew" => renew(snapshot, txn.id, &txn.primary, txn.lifetime_ms)?,
         other => panic!("no such command: {other}"),
     };
