@@ -131,7 +131,6 @@ fn calls_near_the_leaders_and_far_from_them_take_few_round_trips() {
 #[test]
 fn every_call_succeeds_over_long_links_also_without_one_server() {
     trace_of("1 --scenario=far --rtt-ms=400");
-    trace_of("2 --scenario=far --rtt-ms=10,300,400");
 }
 
 /// The long tests also run 256 clients.

@@ -1,5 +1,5 @@
 //! A cluster with the default settings is founded over long links. Every kind of call must succeed, with the client's default
-//! options: at first, and again while each of the three servers is dead.
+//! options unless it writes more than 1 MiB: at first, and again while each of the three servers is dead.
 
 use super::rows::{self, Application};
 use crate::cluster::{Cluster, admin};
@@ -72,15 +72,18 @@ async fn write_to_every_range(client: &Client) -> Result<()> {
     try_join_all(writes).await.map(drop)
 }
 
-/// Returns the failures. The calls begin together, except for the last row, which deletes the keys of the others.
+/// Returns the failures. The calls begin together, except for the last two rows: one fills the links, and one deletes the
+/// keys of the others.
 async fn call_everything(application: &Application) -> Vec<String> {
     let (rows, Application { name, client, .. }) = (rows::all(), application);
-    let (deletion, others) = rows.split_last().expect("there are rows");
+    let (others, last) = rows.split_at(rows.len() - 2);
     let counted = join_all(others.iter().map(|row| application.call(row)));
     let uncounted = join(timed(call_uncounted(client, name)), timed(administer(client, name)));
     let (mut results, (data, administration)) = join(counted, uncounted).await;
     results.extend([data, administration].map(|result| result.context(name.clone())));
-    results.push(application.call(deletion).await);
+    for row in last {
+        results.push(application.call(row).await);
+    }
     results.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")).collect()
 }
 

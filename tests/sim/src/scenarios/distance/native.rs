@@ -14,6 +14,8 @@ use tokio::time::sleep;
 const VALUE: &str = "value";
 const SCANNED_KEYS: usize = 100;
 const SCANNED_VALUE_BYTES: usize = 5000;
+/// As the manual advises for long links.
+const LARGE_WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_AGE: Duration = Duration::from_secs(10);
 /// Enough for a second client to join the queue of a lock.
 const QUEUEING_TIME: Duration = Duration::from_millis(1200);
@@ -89,6 +91,7 @@ impl NativeCall {
                 timed(client.batch(writes)).await
             }
             Self::LargeBatch => {
+                let client = client.with_timeout(LARGE_WRITE_TIMEOUT);
                 let value = Some(Bytes::from(vec![b'v'; 8000]));
                 timed(client.batch(keys.many(0..150).into_iter().map(|key| (key, value.clone()))))
                     .await

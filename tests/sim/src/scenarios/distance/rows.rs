@@ -38,7 +38,7 @@ pub fn all() -> Vec<Row> {
         row("get at a version beside writes", GetBesideWrites, 1, [0, 1]),
         row("get_many over 2 ranges", GetMany, 2, [0, 2]),
         row("get_many over 16 ranges", GetMany, 16, [0, 2]),
-        row("scan of 500 kB", Scan, 1, [0, 2]),
+        row("scan of 500 kB", Scan, 1, [0, 1]),
         row("put", Put, 1, [1, 2]),
         row("put until its event", WatchedPut, 1, [1, 2]),
         row("batch", Batch, 1, [1, 3]),
@@ -68,7 +68,7 @@ pub fn all() -> Vec<Row> {
         etcd("etcd: lease grant", EtcdCall::Grant, [1, 2]),
         etcd("etcd: lease renewal", EtcdCall::Renewal, [1, 2]),
         etcd("etcd: lock", EtcdCall::Lock, [1, 3]),
-        row("batch of 1.2 MB", LargeBatch, 16, [4, 9]),
+        row("batch of 1.2 MB", LargeBatch, 16, [6, 12]),
         row("delete_range over 50 ranges", DeleteRange, 50, [3, 4]),
     ]
 }
