@@ -86,7 +86,12 @@ pub(super) async fn run(core: Arc<Core>) {
         }
         // Before the others count theirs, because the callers of a failed server drop out meanwhile.
         let callers = Some(core.network.callers.count());
+        let term = core.raft.metrics().borrow().current_term;
         let answers = ask_voters(&core, &configs, &others).await;
+        if core.raft.metrics().borrow().current_term != term {
+            // A candidate has asked for this member's vote meanwhile, and may have won since it answered.
+            continue;
+        }
         // A leader may have sent a message while the other voters were asked.
         let still_no_leader = core.no_leader_since() + election_delay <= Instant::now();
         let unreached_delay = tuning.election_timeout_max * UNREACHED_TIMEOUTS;
