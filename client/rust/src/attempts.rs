@@ -39,6 +39,8 @@ pub enum TimeShare {
     Short,
     /// See [`LONG_ATTEMPT_SHARE`].
     Long,
+    /// As `Short`, for a call of many steps: see [`DISTANT_ATTEMPT_SHARE`].
+    Steps,
 }
 
 impl TimeShare {
@@ -98,7 +100,8 @@ impl Attempts {
         self
     }
 
-    /// An attempt gets at least one and a half times this, as far as [`DISTANT_ATTEMPT_SHARE`] permits.
+    /// Lengthens the attempts of calls other than short ones, as far as [`DISTANT_ATTEMPT_SHARE`] permits. One slow call
+    /// raises the allowance also without distance, and a renewal must then still get past a hung gateway in time.
     #[must_use]
     pub const fn with_allowance(mut self, allowance: Duration) -> Self {
         self.allowance = allowance;
@@ -131,12 +134,12 @@ impl Attempts {
     /// The timeout of the next attempt.
     pub fn attempt_time(&self, gateways: usize) -> Duration {
         let left = self.deadline.saturating_duration_since(Instant::now());
-        let share = match self.time_share {
-            TimeShare::Short => ATTEMPT_SHARE,
-            TimeShare::Long => LONG_ATTEMPT_SHARE,
+        let (share, needed) = match self.time_share {
+            TimeShare::Short => (ATTEMPT_SHARE, Duration::ZERO),
+            TimeShare::Steps => (ATTEMPT_SHARE, self.allowance * 3 / 2),
+            TimeShare::Long => (LONG_ATTEMPT_SHARE, self.allowance * 3 / 2),
         };
-        let shortest =
-            (self.allowance * 3 / 2).min(left.mul_f64(DISTANT_ATTEMPT_SHARE)).max(ATTEMPT_SHORTEST);
+        let shortest = needed.min(left.mul_f64(DISTANT_ATTEMPT_SHARE)).max(ATTEMPT_SHORTEST);
         if gateways < 2 { left } else { left.min(left.mul_f64(share).max(shortest)) }
     }
 
@@ -388,5 +391,14 @@ mod tests {
                 .unwrap_err();
             assert!(end.to_string().contains(named), "{end}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_allowance_leaves_a_short_call_the_time_for_another_gateway() {
+        let seconds = [TimeShare::Short, TimeShare::Steps].map(|share| {
+            let attempts = Attempts::new(Duration::from_secs(10), None).with_time_share(share);
+            attempts.with_allowance(Duration::from_secs(4)).attempt_time(3).as_secs()
+        });
+        assert_eq!(seconds, [5, 6]);
     }
 }

@@ -343,18 +343,22 @@ impl Client {
     }
 
     /// Runs a write with retries. All attempts have the same request id.
-    pub(crate) async fn write<F, A>(&self, value_bytes: usize, attempt: F) -> Result<Version, Error>
+    pub(crate) async fn write<F, A>(
+        &self,
+        time_share: TimeShare,
+        attempt: F,
+    ) -> Result<Version, Error>
     where
         F: Fn(KeyValueRpc, WriteId, bool, Duration) -> A,
         A: Future<Output = Result<u64, Status>>,
     {
-        self.write_returning(value_bytes, attempt, |version| *version).await.map(Version)
+        self.write_returning(time_share, attempt, |version| *version).await.map(Version)
     }
 
     /// As [`Self::write`], for a response with more than the version.
     pub(crate) async fn write_returning<T, F, A>(
         &self,
-        value_bytes: usize,
+        time_share: TimeShare,
         attempt: F,
         version_of: fn(&T) -> u64,
     ) -> Result<T, Error>
@@ -365,7 +369,7 @@ impl Client {
         let endpoints = &self.shared.endpoints;
         let write = self.new_write().await;
         let mut attempts = Attempts::new(self.step_timeout(), Some(write))
-            .with_time_share(TimeShare::of_write(value_bytes))
+            .with_time_share(time_share)
             .with_allowance(self.allowance());
         let _open = self.shared.retry_budget.begin_call();
         loop {

@@ -1,5 +1,6 @@
 //! Counters: keys whose values are decimal numbers, to which the database adds.
 
+use crate::attempts::TimeShare;
 use crate::client::timed;
 use crate::pipeline::MISMATCH;
 use crate::value::ttl_ms;
@@ -88,7 +89,7 @@ impl Client {
         let request = options.request(key.into(), delta);
         limits::key(&request.key)?;
         let sum = self.write_returning(
-            0,
+            TimeShare::Short,
             |mut rpc, write, repeated, time| {
                 let context = Some(write.context(repeated));
                 let call = timed(IncrementRequest { context, ..request.clone() }, time);

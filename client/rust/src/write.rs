@@ -1,5 +1,6 @@
 //! Writes of single keys: their options, conditions and outcomes.
 
+use crate::attempts::TimeShare;
 use crate::client::timed;
 use crate::error::classify_status;
 use crate::value::ttl_ms;
@@ -155,11 +156,14 @@ impl Client {
     pub(crate) async fn send_put(&self, request: PutRequest) -> Result<Version, Error> {
         limits::entry(&request.key, &request.value)?;
         let began = Instant::now();
-        let written = self.write(request.value.len(), |mut rpc, write, repeated, time| {
-            let context = Some(write.context(repeated));
-            let call = timed(PutRequest { context, ..request.clone() }, time);
-            async move { rpc.put(call).await.map(|response| response.into_inner().version) }
-        });
+        let written = self.write(
+            TimeShare::of_write(request.value.len()),
+            |mut rpc, write, repeated, time| {
+                let context = Some(write.context(repeated));
+                let call = timed(PutRequest { context, ..request.clone() }, time);
+                async move { rpc.put(call).await.map(|response| response.into_inner().version) }
+            },
+        );
         self.with_current_value(request.key.clone(), began, written.await).await
     }
 
@@ -191,7 +195,7 @@ impl Client {
         limits::key(&key)?;
         let began = Instant::now();
         let request = DeleteRequest { key, condition: condition.map(Into::into), context: None };
-        let written = self.write(0, |mut rpc, write, repeated, time| {
+        let written = self.write(TimeShare::Short, |mut rpc, write, repeated, time| {
             let context = Some(write.context(repeated));
             let call = timed(DeleteRequest { context, ..request.clone() }, time);
             async move { rpc.delete(call).await.map(|response| response.into_inner().version) }
@@ -212,7 +216,7 @@ impl Client {
         let (start, end) = (start.into(), end.into());
         limits::bounds(&start, &end)?;
         let request = DeleteRangeRequest { start, end, context: None };
-        self.write(0, |mut rpc, write, repeated, time| {
+        self.write(TimeShare::Steps, |mut rpc, write, repeated, time| {
             let context = Some(write.context(repeated));
             let call = timed(DeleteRangeRequest { context, ..request.clone() }, time);
             async move { rpc.delete_range(call).await.map(|response| response.into_inner().version) }

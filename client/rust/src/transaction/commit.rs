@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::stream;
 use rangedb_proto::v1::transaction_write::WriteOp;
 use rangedb_proto::v1::{CommitRequest, CommitStatusRequest, ReadSpan, TransactionWrite};
+use rangedb_types::bandwidth::SMALL_MESSAGE_BYTES_MAX;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::Status;
 
@@ -75,7 +76,11 @@ impl CommitMessages {
 
     const fn time_share(&self) -> TimeShare {
         let long = self.messages.len() > 1 || self.keys > LONG_KEYS;
-        if long { TimeShare::Long } else { TimeShare::of_write(self.bytes) }
+        if long || self.bytes > SMALL_MESSAGE_BYTES_MAX {
+            TimeShare::Long
+        } else {
+            TimeShare::Steps
+        }
     }
 }
 
@@ -205,7 +210,7 @@ mod tests {
         commit.write(&key(1), &WriteOp::Put("v".into()), 9);
         assert!(matches!(commit.messages.as_slice(), [all] if all.reads.is_some()));
         assert_eq!(commit.messages[0].writes[0].ttl_ms, 9);
-        assert_eq!(commit.time_share(), TimeShare::Short);
+        assert_eq!(commit.time_share(), TimeShare::Steps);
         let mut commit = CommitMessages::new("token".into(), true);
         commit.write(&key(1), &WriteOp::Put(vec![7; 2 << 20].into()), 0);
         assert!(matches!(commit.messages.as_slice(), [all] if all.writes.len() == 1));
