@@ -16,7 +16,7 @@ const PENALTY_MAX = 64;
 
 /** The fixed timeouts suffice while calls are faster. */
 const SLOW_CALL_MS = 100;
-/** The longest call takes seven. */
+/** Enough for any call, unless the leaders that it needs are on different servers. */
 const ROUND_TRIPS = 8;
 /** Enough for round trips of 400 ms. */
 export const ALLOWANCE_MS_MAX = 3200;

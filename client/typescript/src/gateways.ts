@@ -58,8 +58,8 @@ const RETRY_AFTER_MS_MAX = 5000;
 const ATTEMPT_SHARE = 0.5;
 /** The same for a large request, which takes long on a narrow link. */
 const LARGE_ATTEMPT_SHARE = 0.75;
-/** The same at most over long links, where the longest call takes ten round trips. */
-const DISTANT_ATTEMPT_SHARE = 0.9;
+/** Over long links an attempt may take all but this time, in which one at another gateway can still start. */
+const FAILOVER_RESERVE_MS = 700;
 const SMALL_BODY_LENGTH_MAX = 64 * 1024;
 const ATTEMPT_MS_MIN = 500;
 /** No attempt starts in this last part of a call's time: a late answer would make a known outcome unknown. */
@@ -205,7 +205,8 @@ export class Gateways {
     const leftMs = limit.deadline - now();
     const shareOfSize = (call.body?.length ?? 0) > SMALL_BODY_LENGTH_MAX ? LARGE_ATTEMPT_SHARE : ATTEMPT_SHARE;
     const share = this.#settings.urls.length > 1 ? shareOfSize : 1;
-    const leastMs = Math.max(Math.min(1.5 * this.allowanceMs, leftMs * DISTANT_ATTEMPT_SHARE), ATTEMPT_MS_MIN);
+    const mostMs = Math.max(leftMs * LARGE_ATTEMPT_SHARE, leftMs - FAILOVER_RESERVE_MS);
+    const leastMs = Math.max(Math.min(1.5 * this.allowanceMs, mostMs), ATTEMPT_MS_MIN);
     const timeoutMs = Math.max(Math.ceil(Math.min(leftMs, Math.max(leftMs * share, leastMs))), 1);
     const headers = call.headers?.() ?? {};
     if (token) headers.Authorization = `Bearer ${token}`;

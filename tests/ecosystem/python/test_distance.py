@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 from launcher import wait_until
 from lossy import LossyGateway
-from rangedb import AsyncClient, Client, LockTimeout
+from rangedb import AsyncClient, Client, LockTimeout, Unavailable
 from rangedb.v1.key_value_pb2 import GetRequest
 
 FAR = 0.4
@@ -71,6 +71,19 @@ def test_equally_near_gateways_share_the_clients(proxy):
         with Client([it.address for it in both], timeout=LIMIT) as db:
             used.update(asyncio.run(serving(db, both)))
     assert used == set(both)
+
+
+def test_a_client_leaves_a_gateway_that_hangs_also_after_a_slow_call(proxy, database):
+    endpoints = [proxy(3600).address, database.address]
+
+    def fails_over():
+        with Client(endpoints, timeout=3) as db, contextlib.suppress(Unavailable):
+            db._gateways._current = 0
+            db._gateways.allowance.record(0, FAR)
+            return db.get("absent") is None
+
+    # A busy machine may miss the time for the second attempt.
+    wait_until("a call succeeds", fails_over, LIMIT)
 
 
 def test_a_lock_and_its_release_are_one_call_each_and_one_endpoint_is_not_probed(proxy, prefix):

@@ -34,7 +34,7 @@ _SERVING = b"\x08\x01"
 
 # The fixed timeouts suffice while calls are faster.
 _SLOW_CALL = 0.1
-# The longest call takes seven.
+# Enough for any call, unless the leaders that it needs are on different servers.
 _ROUND_TRIPS = 8
 # Enough for round trips of 400 ms.
 ALLOWANCE_MAX = 3.2

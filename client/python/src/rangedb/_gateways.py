@@ -46,8 +46,8 @@ _RETRY_AFTER_LONGEST = 5.0
 # time for another one. A large Commit starts from the beginning after an interrupted attempt, so its share is larger.
 _ATTEMPT_SHARE = 0.5
 _LONG_ATTEMPT_SHARE = 0.75
-# The same at most over long links, where the longest call takes ten round trips.
-_DISTANT_ATTEMPT_SHARE = 0.9
+# Over long links an attempt may take all but these seconds, in which one at another gateway can still start.
+_FAILOVER_RESERVE = 0.7
 _ATTEMPT_SHORTEST = 0.5
 # No attempt starts in this last part of a call's time: a late response would make a known outcome unknown.
 _LAST_SHARE = 0.2
@@ -288,7 +288,7 @@ class Gateways:
         if len(self._gateways) == 1:
             return left
         share = _LONG_ATTEMPT_SHARE if long else _ATTEMPT_SHARE
-        distant = min(1.5 * self.allowance.seconds, left * _DISTANT_ATTEMPT_SHARE)
+        distant = min(1.5 * self.allowance.seconds, max(left * _LONG_ATTEMPT_SHARE, left - _FAILOVER_RESERVE))
         return min(left, max(left * share, distant, _ATTEMPT_SHORTEST))
 
     def _check_usable(self) -> None:
