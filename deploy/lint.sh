@@ -42,7 +42,8 @@ cd "$work/built"
 MYPYPATH=$repository/tests/support "$tools/mypy" --strict --follow-imports silent --untyped-calls-exclude launcher \
     "$repository/tests/interface/reference"
 MYPYPATH=$repository/tests/support:$repository/tests/ecosystem/etcd "$tools/mypy" --strict --follow-imports silent \
-    --untyped-calls-exclude launcher "$repository/tests/ecosystem/distance"
+    --config-file "$repository/client/python/pyproject.toml" --untyped-calls-exclude launcher \
+    "$repository/tests/ecosystem/distance"
 "$tools/mypy" --strict "$repository/tests/interface/programs"
 
 cd "$repository"
