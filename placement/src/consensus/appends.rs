@@ -98,6 +98,7 @@ mod tests {
             leader_commit: None,
         };
         let call = |append: Append| async move {
+            // tidy: the delay of a link, on a paused clock.
             sleep(Duration::from_millis(delay_ms)).await;
             append.entries.len()
         };
