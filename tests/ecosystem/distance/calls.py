@@ -25,9 +25,10 @@ class EtcdClient:
 
     def __init__(self, site: int) -> None:
         self.connection = http.client.HTTPConnection(host(site), ETCD_PORT, timeout=30)
+        self.headers: dict[str, str] = {}
 
     def send(self, route: str, **request: object) -> http.client.HTTPResponse:
-        self.connection.request("POST", f"/v3/{route}", json.dumps(request).encode())
+        self.connection.request("POST", f"/v3/{route}", json.dumps(request).encode(), self.headers)
         response = self.connection.getresponse()
         if response.status != 200:
             raise OSError(f"{route}: {response.read().decode()}")

@@ -34,6 +34,7 @@ class Cluster:
         with scratch_folder() as folder:
             self.launcher = Launcher(folder, {"XDG_CONFIG_HOME": str(folder), "XDG_STATE_HOME": str(folder)})
             try:
+                self.prepare()
                 for site in SITES:
                     command = [*self.sites.enter(site), *self.command(site), "--data-dir", folder / f"data-{site}"]
                     self.servers[site] = self.launcher.launch(f"server-{site}", *command)
@@ -43,9 +44,12 @@ class Cluster:
                 self.launcher.kill()
             self.launcher.check_no_panic()
 
+    def prepare(self) -> None:
+        """Creates the files that the servers need."""
+
     def wait_until_ready(self) -> None:
         for site, server in self.servers.items():
-            server.wait_for_url(f"http://{address(site, ETCD_PORT)}/health")
+            server.wait_for_url(f"{self.launcher.url(address(site, ETCD_PORT))}/health", self.launcher.authority)
 
     def command(self, site: int) -> list[str]:
         raise NotImplementedError
@@ -77,12 +81,15 @@ class RangeDb(Cluster):
 
     def command(self, site: int) -> list[str]:
         return [
-            *[str(program("rangedb-cli")), "server", "--insecure"],
+            *[str(program("rangedb-cli")), "server", *self.security_flags(site)],
             *(["--cluster-init", "--peers"] if site == SITES[0] else ["--join"]),
             ",".join(address(it, PEER_PORT) for it in SITES),
             *["--peer-address", address(site, PEER_PORT), "--client-address", address(site)],
             *["--http-listen", address(site, HTTP_PORT), "--etcd-listen", address(site, ETCD_PORT)],
         ]
+
+    def security_flags(self, site: int) -> list[str]:
+        return ["--insecure"]
 
     def wait_until_ready(self) -> None:
         def is_replicated() -> bool:
@@ -95,17 +102,22 @@ class RangeDb(Cluster):
         wait_until("all ranges are replicated", is_replicated, pause=0.5)
 
     def admin(self, *arguments: object) -> Any:
-        """The JSON output of a command of `rangedb-cli admin`, which is repeated until it succeeds."""
-        command = [program("rangedb-cli"), "--endpoints", ",".join(map(address, SITES)), "--output", "json", "admin"]
+        return self.cli("admin", *arguments)
+
+    def cli(self, *arguments: object, stdin: str = "") -> Any:
+        """The JSON output of a command of `rangedb-cli`, which is repeated until it succeeds."""
+        command = [program("rangedb-cli"), "--endpoints", ",".join(map(address, SITES)), "--output", "json"]
         command += map(str, arguments)
 
         def attempt() -> str:
             environment = self.launcher.environment
-            done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=WAIT_SECONDS)
+            done = subprocess.run(
+                command, input=stdin, env=environment, capture_output=True, text=True, timeout=WAIT_SECONDS
+            )
             assert done.returncode == 0, done.stderr
             return done.stdout or "null"
 
-        return json.loads(wait_until(f"admin {arguments}", attempt, retried=AssertionError, pause=0.5))
+        return json.loads(wait_until(f"rangedb-cli {arguments}", attempt, retried=AssertionError, pause=0.5))
 
     def node_ids(self) -> dict[int, int]:
         """By site."""
