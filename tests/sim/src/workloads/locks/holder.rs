@@ -7,26 +7,30 @@ use crate::{clock_errors, journal, pace};
 use anyhow::{Result, bail, ensure};
 use bytes::Bytes;
 use rangedb_checkers::watch_history::Outcome;
-use rangedb_client::{Client, Lock, LockError, LockOptions, Version};
+use rangedb_client::{Client, Error, Lock, LockError, LockOptions, Version};
 use rangedb_sim_world::{Machine, now, random};
 use std::time::Duration;
 use tokio::time::sleep;
 
+/// A renewal takes up to four round trips, and has a third of the time to live.
+pub const TTL_ROUND_TRIPS: u32 = 12;
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 struct Holder<'a> {
     history: &'a History,
     client: Client,
+    round_trip: Duration,
 }
 
 /// Ends after the workload, when it has once more acquired the lock and written through it.
 pub async fn run(context: &RunContext, history: &History) -> Result<()> {
-    let holder = Holder { history, client: any_client(context) };
+    let round_trip = context.plan.distances.longest_round_trip();
+    let holder = Holder { history, round_trip, client: any_client(context) };
     while context.is_working() {
         holder.take_turn(random::number(1..=16)).await?;
         sleep(pace::pause(40..=4000)).await;
     }
-    let holder = Holder { history, client: context.cluster().client() };
+    let holder = Holder { history, round_trip, client: context.cluster().client() };
     while !holder.take_turn(1).await? {
         ensure!(!context.is_overdue(), "the lock cannot be acquired and used");
         sleep(random::millis(10..=500)).await;
@@ -38,8 +42,12 @@ impl Holder<'_> {
     /// Returns true if it has acquired the lock, and a write was committed.
     async fn take_turn(&self, writes: u64) -> Result<bool> {
         let value = Bytes::from(format!("{} at {:?}", Machine::current(), now()));
-        let (ttl, suspensions) = (random::millis(1000..=4000), self.history.own_suspensions());
-        let options = LockOptions::new().ttl(ttl).timeout(random::millis(0..=8000));
+        let (ttl, suspensions) = (
+            random::millis(1000..=4000) + TTL_ROUND_TRIPS * self.round_trip,
+            self.history.own_suspensions(),
+        );
+        let (began, timeout) = (now(), random::millis(0..=8000));
+        let options = LockOptions::new().ttl(ttl).timeout(timeout);
         let earlier = self.history.newest_token();
         let hold = async |lock: &Lock| {
             ensure!(Some(lock.token()) > earlier, "the token {} follows {earlier:?}", lock.token());
@@ -70,6 +78,12 @@ impl Holder<'_> {
         };
         match failure {
             LockError::Timeout { .. } => Ok(false),
+            // The timeout also limits the wait for the cluster, and over a long link it may end during an attempt.
+            LockError::Database(Error::Unavailable { .. })
+                if !self.round_trip.is_zero() && now() >= began + timeout =>
+            {
+                Ok(false)
+            }
             LockError::Database(error) => answer::<()>(Err(error)).map(|_| false),
             failure => Err(failure.into()),
         }

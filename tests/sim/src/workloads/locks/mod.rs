@@ -67,7 +67,8 @@ async fn interrupt(holder: Machine, history: &History) {
 }
 
 async fn outlast_ttl(context: &RunContext) -> Result<()> {
-    let (client, ttl) = (context.cluster().client(), Duration::from_secs(1));
+    let distance = holder::TTL_ROUND_TRIPS * context.plan.distances.longest_round_trip();
+    let (client, ttl) = (context.cluster().client(), Duration::from_secs(1) + distance);
     let lock = client.lock_with(NAME, LockOptions::new().ttl(ttl)).await?;
     sleep(2 * ttl).await;
     ensure!(lock.is_held() && client.try_lock(NAME).await?.is_none(), "the lock is lost");
