@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use rangedb_proto::internal::v1::{SupportGrant, SupportHeader};
 use rangedb_types::slow_disk::STALL_MAX;
 use rangedb_types::{MonotonicTime, NodeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -55,8 +55,8 @@ pub struct Support {
     state: AtomicU64,
 }
 
-/// How much one round adds to the known round trip at most.
-const ROUND_TRIP_STEP: Duration = Duration::from_millis(50);
+/// The round trip is the shortest of so many rounds, so that stalls and busy processors do not count as distance.
+const MEASURED_ROUNDS: usize = 32;
 
 const ENDED: u64 = 1 << 63;
 
@@ -113,7 +113,8 @@ struct Peer {
     support: Option<Arc<Support>>,
     /// The newest round of this node that the peer has acknowledged, and when the acknowledgement arrived.
     granted: Option<(u64, MonotonicTime)>,
-    /// Follows a shorter round at once and longer ones slowly, so that a stall does not count as distance.
+    /// The durations of the latest acknowledged rounds, and their minimum.
+    round_times: VecDeque<Duration>,
     round_trip: Duration,
     /// For how long the peer's Raft threads were blocked according to its last frame, and when that frame arrived.
     blocked: Option<(Duration, MonotonicTime)>,
@@ -280,7 +281,12 @@ impl SupportTable {
         (grant.round > known_round).then(|| {
             peer.granted = Some((grant.round, now));
             let took = now.since(began);
-            peer.round_trip = took.min(peer.round_trip + ROUND_TRIP_STEP);
+            peer.round_times.truncate(MEASURED_ROUNDS - 1);
+            peer.round_times.push_front(took);
+            // The first round may have waited for its connection.
+            if peer.round_times.len() > 1 {
+                peer.round_trip = peer.round_times.iter().copied().fold(took, Duration::min);
+            }
             took
         })
     }

@@ -97,6 +97,8 @@ fn round_trips_leave_out_a_stall_and_a_silent_node() {
         own.round_trips(time(began + took))[&NodeId(2)].as_millis()
     };
     let rounds = [(1_000, 80), (1_200, 80), (1_400, 700), (2_200, 80)];
-    assert_eq!(rounds.map(|(began, took)| measure(began, took)), [50, 80, 130, 80]);
+    assert_eq!(rounds.map(|(began, took)| measure(began, took)), [0, 80, 80, 80]);
     assert!(own.round_trips(time(3_280)).is_empty());
+    let longer: Vec<_> = (0..32).map(|round| measure(4_000 + 200 * round, 150)).collect();
+    assert_eq!(longer[30..], [80, 150]);
 }

@@ -56,8 +56,6 @@ const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const HANDOVER_TIME: WaitTime = WaitTime { millis: 300, round_trips: 12 };
 /// The same behind the head of the queue, where the place delays no others yet.
 const QUEUED_HANDOVER_TIME: WaitTime = WaitTime { millis: 1000, round_trips: 16 };
-/// A wait for a lock ends this long before its deadline, so that the answer reaches the gateway in time.
-const ANSWER_TIME: WaitTime = WaitTime { millis: 0, round_trips: 1 };
 /// A commit stops waiting this long before its deadline, so that it fails with the intent instead of timing out.
 const COMMIT_TIME: WaitTime = WaitTime { millis: 300, round_trips: 2 };
 
@@ -232,14 +230,13 @@ impl TransactionExecutor {
             let is_expired = found.as_ref().is_some_and(|lock| lock.expires_at() < seen);
             let holder = place.holder(&key, found).filter(|lock| lock.start_ts != id);
             let edge = WaitForEdgeGuard::new(&self.edges, id, awaited);
-            let until = deadline - target.limit(ANSWER_TIME);
             if !is_expired {
-                place.wait(until.min(Instant::now() + HOLDER_CHECK_INTERVAL)).await;
+                place.wait(deadline.min(Instant::now() + HOLDER_CHECK_INTERVAL)).await;
             }
             if let Some(cycle) = place.deadlock() {
                 return Err(RequestError::Deadlock { cycle });
             }
-            if is_expired || Instant::now() >= until || !place.is_queued() {
+            if is_expired || Instant::now() >= deadline || !place.is_queued() {
                 // The gateway checks the status of the holder and repeats the step.
                 let time = if is_head { HANDOVER_TIME } else { QUEUED_HANDOVER_TIME };
                 hand_over(waiter, is_head.then_some(edge), target.limit(time));
