@@ -2,7 +2,7 @@
 //!
 //! They have no request id, so they may be applied again after a lost response. The protocol of locks allows that.
 
-use crate::attempts::Attempts;
+use crate::attempts::{Attempts, TimeShare};
 use crate::client::{key_value, timed};
 use crate::error::{AttemptError, classify_status};
 use crate::value::ttl_ms;
@@ -50,7 +50,7 @@ pub async fn conditional(
     request: ConditionalRequest,
 ) -> Result<(ConditionalResponse, bool), Error> {
     let unanswered = &AtomicBool::new(false);
-    let sent = client.repeat_with(attempts, |gateway, time| {
+    let sent = client.repeat_with(attempts.with_time_share(TimeShare::Steps), |gateway, time| {
         let (mut rpc, request) = (key_value(gateway), timed(request.clone(), time));
         async move {
             let is_repeated = unanswered.swap(true, Ordering::Relaxed);
