@@ -307,7 +307,7 @@ fn pre_votes_that_cross_on_a_long_link_elect_a_leader() {
     let mut cluster = Cluster::voters(3);
     cluster.crash(3, false);
     let distant = SupportTable::new(99, options(), cluster.now);
-    for _ in 0..4 {
+    for _ in 0..32 {
         let began = cluster.now;
         cluster.now = began + 4 * options().tick;
         for id in [1, 2] {
