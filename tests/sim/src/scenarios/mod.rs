@@ -41,6 +41,7 @@ pub enum Scenario {
     #[value(alias = "round-trips-at-previous-level")]
     RoundTripsAtSecondLevel,
     Proposals,
+    #[value(alias = "wide-batch")]
     Distance,
     Far,
     FarAtFourthLevel,
