@@ -108,6 +108,10 @@ impl Attempts {
         self
     }
 
+    pub const fn set_allowance(&mut self, allowance: Duration) {
+        self.allowance = allowance;
+    }
+
     /// For calls that end or renew a transaction.
     #[must_use]
     pub const fn without_budget(mut self) -> Self {

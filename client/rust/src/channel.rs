@@ -75,7 +75,7 @@ async fn send_to_any(
         let mut sent = send(&gateway, request()).await;
         let early = sent.as_ref().ok().and_then(|it| Status::from_header_map(it.headers()));
         if let Some(found) = early.as_ref().and_then(refusing_cluster) {
-            let settled = shared.endpoints.settle_cluster(&gateway, found, CONNECT_TIMEOUT).await;
+            let settled = shared.settle_cluster(&gateway, found, CONNECT_TIMEOUT).await;
             settled.map_err(|error| endpoints_refusal(&error))?;
             sent = send(&gateway, request()).await;
         }

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, Timeout, timeout};
+use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status};
 
 /// Metadata of a BatchGet response: a version below that of any write that starts later.
@@ -79,6 +80,21 @@ pub(crate) struct Shared {
     pub(crate) retry_budget: RetryBudget,
     allowance: Allowance,
     uses_tls: bool,
+}
+
+impl Shared {
+    /// As [`Endpoints::settle_cluster`]. The wait for the other gateways shows their distance before any call has.
+    pub(crate) async fn settle_cluster(
+        &self,
+        gateway: &Gateway,
+        found: AsciiMetadataValue,
+        time: Duration,
+    ) -> Result<(), Error> {
+        let began = Instant::now();
+        let settled = self.endpoints.settle_cluster(gateway, found, time).await;
+        self.allowance.record(began, Instant::now());
+        settled
+    }
 }
 
 impl Client {
@@ -428,9 +444,10 @@ impl Client {
                 match refusing_cluster(&status).filter(|_| !left.is_zero()) {
                     // Boxed, because the future of every call would otherwise have room for it.
                     Some(found) => {
-                        let settling =
-                            self.shared.endpoints.settle_cluster(gateway, found, left / 2);
-                        match Box::pin(settling).await {
+                        let settled =
+                            Box::pin(self.shared.settle_cluster(gateway, found, left / 2)).await;
+                        attempts.set_allowance(self.allowance());
+                        match settled {
                             Ok(()) => return attempts.check_cluster(before, replacements()),
                             Err(error) => AttemptError::Final(error),
                         }

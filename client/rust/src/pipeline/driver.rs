@@ -65,7 +65,7 @@ async fn serve(
         state.refuse(status);
     }
     if let Some(found) = opened.as_ref().err().and_then(refusing_cluster) {
-        let settled = shared.endpoints.settle_cluster(gateway, found, OPEN_TIMEOUT).await;
+        let settled = shared.settle_cluster(gateway, found, OPEN_TIMEOUT).await;
         // The gateway has read no operation, so their callers repeat them as new ones.
         state.refuse(&match settled {
             Ok(()) => {

@@ -118,13 +118,13 @@ async fn wait_beside_near_rivals(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// After a call of one round trip, another may take as long as seven, which is more than half of its timeout.
+/// After a call of one round trip, one of many steps may take as long as seven, which is more than half of its timeout.
 async fn finish_slow_calls(cluster: &Cluster) -> Result<()> {
     set_round_trips(cluster, [400; 3]);
     let client = cluster.client();
     client.ping().await?;
     set_round_trips(cluster, [2800; 3]);
-    client.put("k", "v").await.context("a slow put").map(drop)
+    client.delete_range("k", "l").await.context("a slow deletion").map(drop)
 }
 
 /// The first attempt is applied, and its answer is lost.
