@@ -100,8 +100,8 @@ impl Attempts {
         self
     }
 
-    /// Lengthens the attempts of calls other than short ones, as far as [`DISTANT_ATTEMPT_SHARE`] permits. One slow call
-    /// raises the allowance also without distance, and a renewal must then still get past a hung gateway in time.
+    /// Lengthens the attempts. A short call keeps a third of its time, because one slow call raises the allowance also
+    /// without distance, and a renewal must then still get past a hung gateway.
     #[must_use]
     pub const fn with_allowance(mut self, allowance: Duration) -> Self {
         self.allowance = allowance;
@@ -138,12 +138,15 @@ impl Attempts {
     /// The timeout of the next attempt.
     pub fn attempt_time(&self, gateways: usize) -> Duration {
         let left = self.deadline.saturating_duration_since(Instant::now());
+        // Twelve round trips, and five: a conditional write with a time to live takes four if the leaders are apart.
+        let for_steps = (self.allowance * 3 / 2).min(left.mul_f64(DISTANT_ATTEMPT_SHARE));
+        let for_one = (self.allowance * 5 / 8).min(left * 2 / 3);
         let (share, needed) = match self.time_share {
-            TimeShare::Short => (ATTEMPT_SHARE, Duration::ZERO),
-            TimeShare::Steps => (ATTEMPT_SHARE, self.allowance * 3 / 2),
-            TimeShare::Long => (LONG_ATTEMPT_SHARE, self.allowance * 3 / 2),
+            TimeShare::Short => (ATTEMPT_SHARE, for_one),
+            TimeShare::Steps => (ATTEMPT_SHARE, for_steps),
+            TimeShare::Long => (LONG_ATTEMPT_SHARE, for_steps),
         };
-        let shortest = needed.min(left.mul_f64(DISTANT_ATTEMPT_SHARE)).max(ATTEMPT_SHORTEST);
+        let shortest = needed.max(ATTEMPT_SHORTEST);
         if gateways < 2 { left } else { left.min(left.mul_f64(share).max(shortest)) }
     }
 
@@ -401,8 +404,8 @@ mod tests {
     async fn an_allowance_leaves_a_short_call_the_time_for_another_gateway() {
         let seconds = [TimeShare::Short, TimeShare::Steps].map(|share| {
             let attempts = Attempts::new(Duration::from_secs(10), None).with_time_share(share);
-            attempts.with_allowance(Duration::from_secs(4)).attempt_time(3).as_secs()
+            attempts.with_allowance(Duration::from_secs(40)).attempt_time(3).as_secs()
         });
-        assert_eq!(seconds, [5, 6]);
+        assert_eq!(seconds, [6, 9]);
     }
 }
