@@ -6,7 +6,12 @@ use std::cell::Cell;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+/// The timeout that `docs/operate/regions.md` advises for contended keys and moving ranges, above this round trip.
+const DISTANT_TIMEOUT: Duration = Duration::from_secs(15);
+const DISTANT_ABOVE: Duration = Duration::from_millis(200);
+
 thread_local! {
+    static IS_DISTANT: Cell<bool> = const { Cell::new(false) };
     static LOAD: Cell<u64> = const { Cell::new(1) };
     static IS_IMPATIENT: Cell<bool> = const { Cell::new(false) };
 }
@@ -34,7 +39,16 @@ pub fn set_impatient(is_impatient: bool) {
     IS_IMPATIENT.set(is_impatient);
 }
 
-/// The timeout of a new client. Without faults it is the default, with which every call must be answered.
+pub fn set_round_trip(longest: Duration) {
+    IS_DISTANT.set(longest > DISTANT_ABOVE);
+}
+
+/// The timeout within which every call must be answered if there is no fault. Scenarios keep the client's default.
+pub fn patient_timeout() -> Duration {
+    if IS_DISTANT.get() { DISTANT_TIMEOUT } else { Options::default().timeout }
+}
+
+/// The timeout of a new client.
 pub fn timeout(millis: RangeInclusive<u64>) -> Duration {
-    if IS_IMPATIENT.get() { random::millis(millis) } else { Options::default().timeout }
+    if IS_IMPATIENT.get() { random::millis(millis) } else { patient_timeout() }
 }

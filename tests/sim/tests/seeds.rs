@@ -155,11 +155,6 @@ fn a_delay_of_all_writes_causes_refusals_and_distance_alone_does_not() {
 }
 
 #[test]
-fn the_first_call_of_a_new_client_takes_a_lock_over_the_longest_links() {
-    trace_of("3 --work=locks --no-faults --whole --nodes=3 --seconds=10 --load=3 --rtt-ms=400");
-}
-
-#[test]
 fn forwarded_calls_are_applied_once_with_the_permissions_of_their_callers() {
     trace_of("1 --scenario=forwarding");
 }

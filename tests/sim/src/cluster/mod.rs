@@ -200,6 +200,7 @@ async fn until_started(check: impl AsyncFn() -> Result<()>) -> Result<()> {
 }
 
 pub fn connect(endpoints: Vec<String>) -> Client {
-    Client::connect_lazy(endpoints, &Credentials::default(), Options::default())
+    let options = Options { timeout: crate::pace::patient_timeout(), ..Options::default() };
+    Client::connect_lazy(endpoints, &Credentials::default(), options)
         .expect("the endpoints are valid")
 }

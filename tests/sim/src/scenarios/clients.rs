@@ -118,13 +118,20 @@ async fn wait_beside_near_rivals(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// After a call of one round trip, one of many steps may take as long as seven, which is more than half of its timeout.
+/// Calls may take more than half of their timeout once the client has noticed distance, if only to other gateways: seven
+/// round trips for many steps, and four for the renewal of a short lease.
 async fn finish_slow_calls(cluster: &Cluster) -> Result<()> {
-    set_round_trips(cluster, [400; 3]);
-    let client = cluster.client();
-    client.ping().await?;
-    set_round_trips(cluster, [2800; 3]);
-    client.delete_range("k", "l").await.context("a slow deletion").map(drop)
+    for round_trips in [[400; 3], [0, 400, 400]] {
+        set_round_trips(cluster, round_trips);
+        let gateways = cluster.servers_of(Role::Gateway);
+        let clients = [(); 2].map(|()| Cluster::client_in_order(&gateways));
+        tokio::try_join!(clients[0].ping(), clients[1].ping())?;
+        set_round_trips(cluster, [1600; 3]);
+        clients[0].with_timeout(3 * SECOND).put("k", "v").await.context("a slow put")?;
+        set_round_trips(cluster, [2800; 3]);
+        clients[1].delete_range("k", "l").await.context("a slow deletion")?;
+    }
+    Ok(())
 }
 
 /// The first attempt is applied, and its answer is lost.
