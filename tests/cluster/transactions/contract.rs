@@ -130,8 +130,9 @@ async fn a_commit_that_waits_for_a_lock_blocks_no_reader() -> Result<()> {
     let holder = gateway.transactions.clone().acquire(acquire).await?.into_inner().token;
     let commit = gateway.commit(&optimistic, vec![put("a", "new"), put("z", "new")]);
     let read = async {
-        // Repeated until the other range has the intent.
-        for _ in 0..50 {
+        // Repeated until the other range has the intent, but not for its lifetime, after which a read rolls it back.
+        let began = std::time::Instant::now();
+        for _ in (0..50).take_while(move |_| began.elapsed().as_secs() < 1) {
             for transaction in [&Bytes::new(), &holder] {
                 let found = timeout(AT_ONCE, gateway.get("z", transaction)).await;
                 ensure!(found.context("a read waits for the commit")??.value == "old");
