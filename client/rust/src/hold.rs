@@ -1,5 +1,6 @@
 //! Holds, which keep old versions readable.
 
+use crate::attempts::TimeShare;
 use crate::error::{Error, classify_status};
 use crate::{Client, Version};
 use rangedb_host::boxed;
@@ -71,7 +72,9 @@ fn request(hold_id: u64, version: Version) -> HoldVersionRequest {
 }
 
 async fn send_hold(client: &Client, request: HoldVersionRequest) -> Result<VersionHold, Error> {
-    let held = client.repeat(|gateway, time| {
+    // Placement confirms its time before and after it has stored the hold.
+    let attempts = client.attempts().with_time_share(TimeShare::Steps);
+    let held = client.repeat_with(attempts, |gateway, time| {
         let mut rpc = AdminClient::new(gateway.channel.clone());
         let request = crate::client::timed(request.clone(), time);
         async move { rpc.hold_version(request).await.map_err(classify_status) }
