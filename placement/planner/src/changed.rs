@@ -42,6 +42,7 @@ impl NodeConditions {
                 disk_sync: Duration::ZERO,
                 disk: node.disk(),
                 problem: String::new(),
+                load: None,
                 ..node.view.clone()
             };
             (steady, [node.is_slow, node.is_full, node.has_room_for_balancing()])

@@ -18,6 +18,7 @@ mod checks;
 mod cluster;
 mod drain;
 mod explanation;
+mod measures;
 mod membership;
 mod merge;
 mod merge_pairs;
@@ -39,6 +40,7 @@ mod wanted;
 pub use changed::{NodeConditions, plan_changed};
 pub use checks::{DrainRefusal, MoveRefusal, TransferRefusal, can_drain, can_move, can_transfer};
 pub use explanation::{Explanation, Misplaced, PENDING_MAX};
+pub use measures::{NodeLoad, RangeLoad, SplitKey};
 pub use operator::{Operator, SplitAt, Step};
 pub use view::{
     BUSY_REQUESTS_MIN, ClusterView, Liveness, NodeView, PendingMerge, Policy, RangeView,

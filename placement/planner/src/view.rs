@@ -1,5 +1,6 @@
 //! The planner's input: the state of nodes and ranges, and the policy.
 
+use crate::measures::{NodeLoad, RangeLoad};
 use rangedb_types::{DiskState, NodeId, RangeDescriptor, RangeId, ReplicaId, ReplicaRole, Tier};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -54,6 +55,12 @@ pub struct NodeView {
     /// Why the node is not up, and the consequence, as the rest of a sentence that begins with the node; empty if
     /// unknown.
     pub problem: String,
+    /// `None` if it has not measured yet, or its release does not.
+    pub load: Option<NodeLoad>,
+    /// Placement's leader runs in the same process, or on the same host.
+    pub is_beside_placement: bool,
+    /// Placement's leader runs in the same region and zone.
+    pub is_in_placement_zone: bool,
 }
 
 impl NodeView {
@@ -79,6 +86,9 @@ impl NodeView {
             just_slowed: false,
             disk: DiskState::Normal,
             problem: String::new(),
+            load: None,
+            is_beside_placement: false,
+            is_in_placement_zone: false,
         }
     }
 }
@@ -108,6 +118,10 @@ pub struct RangeView {
     pub reads_per_second: u64,
     pub writes_per_second: u64,
     pub bytes_written_per_second: u64,
+    /// Zero until the present leader has measured it, and if its release does not.
+    pub load: RangeLoad,
+    /// A client has written to it in the last minutes, under whichever leader.
+    pub is_recently_written: bool,
     /// How long it has been busy without a break, under its present leader.
     pub busy_for: Duration,
     /// The leader has found a key that splits the load in half.
@@ -147,6 +161,13 @@ impl RangeView {
             reads_per_second: 0,
             writes_per_second: 0,
             bytes_written_per_second: 0,
+            load: RangeLoad {
+                leader_micros: 0,
+                follower_micros: 0,
+                spanning_permille: 0,
+                split_keys: Vec::new(),
+            },
+            is_recently_written: false,
             busy_for: Duration::ZERO,
             load_splittable: false,
             merging: None,
