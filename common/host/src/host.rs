@@ -13,6 +13,25 @@ thread_local! {
     static CURRENT: Cell<Option<&'static dyn Host>> = const { Cell::new(None) };
 }
 
+/// The use of processors in the last seconds. Times and requests are for each second.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProcessorUse {
+    /// The use of the fullest limit, at most 1,000. Waiting for a processor is no use.
+    pub used_permille: u32,
+    /// That limit: `quota`, `processors`, or the name of a pool of threads.
+    pub limit: String,
+    /// The processor time of the whole process at which that limit would be reached.
+    pub capacity_micros: u64,
+    /// The processor time of tokio's workers, if the system reports it.
+    pub async_micros: Option<u64>,
+    /// It waits for processors that other processes exhaust.
+    pub is_contended: bool,
+    /// For how long it has been saturated or contended without a break.
+    pub limited_for: Duration,
+    pub gateway_requests: u64,
+    pub oracle_requests: u64,
+}
+
 /// A simulated machine. Timers and deadlines are not here: they use `tokio::time`, which the server's runtime controls.
 pub trait Host {
     /// The clock of leases: the time since the machine started, including suspensions. It never goes back.
@@ -35,6 +54,8 @@ pub trait Host {
     fn block_until(&self, is_done: &mut dyn FnMut() -> bool, limit: Option<Duration>);
 
     fn disk_space(&self) -> DiskSpace;
+
+    fn processor_use(&self) -> ProcessorUse;
 
     /// The store of type `kind` for a folder, such as a node's engine. With `None` the server opens the one on disk.
     fn store(&self, folder: &Path, kind: TypeId) -> Option<Box<dyn Any>>;

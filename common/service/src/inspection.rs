@@ -3,7 +3,9 @@
 //! Invariants: a report has no keys, values or secrets; making one needs neither the disk nor another process; only one
 //! is made at a time.
 
-pub use rangedb_report::{ERROR_AGE_MAX, ProcessDetails, ProcessReport, RequestCounts};
+pub use rangedb_report::{
+    BusyRange, ERROR_AGE_MAX, LoadReport, ProcessDetails, ProcessReport, RequestCounts,
+};
 
 use crate::encryption::{EncryptionStatus, FolderKeys};
 use crate::http::Health;
@@ -12,7 +14,7 @@ use crate::redaction::{redact_json, redact_text};
 use crate::request_counts::request_counts;
 use prometheus::TextEncoder;
 use prometheus::proto::{MetricFamily, MetricType};
-use rangedb_host::{SystemClock, SystemRandom, blocking, catch_panic};
+use rangedb_host::{ProcessorUse, SystemClock, SystemRandom, blocking, catch_panic};
 use rangedb_types::{Random as _, WallClock as _};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -65,19 +67,21 @@ impl Inspector {
 
     /// A [`ProcessReport`] as JSON.
     pub async fn report_json(self: &Arc<Self>, details: bool) -> Result<String, Status> {
-        self.report_json_with(details, BTreeMap::new()).await
+        self.report_json_with(details, BTreeMap::new(), None).await
     }
 
-    /// As [`Self::report_json`], with [`ProcessReport::round_trips_ms`].
+    /// As [`Self::report_json`], with [`ProcessReport::round_trips_ms`], and a node's load in place of that of the process.
     pub async fn report_json_with(
         self: &Arc<Self>,
         details: bool,
         round_trips_ms: BTreeMap<u64, u64>,
+        load: Option<LoadReport>,
     ) -> Result<String, Status> {
         let (inspector, turn) = (Arc::clone(self), Arc::clone(&self.turn).lock_owned().await);
         let made = blocking(move || {
             let _turn = turn;
-            json!(inspector.report(details, round_trips_ms)).to_string()
+            let report = inspector.report(details, round_trips_ms);
+            json!(ProcessReport { load: load.or(report.load), ..report }).to_string()
         });
         catch_panic(made)
             .await
@@ -100,6 +104,7 @@ impl Inspector {
             counters: metrics.iter().filter_map(total).collect(),
             requests: request_counts(&metrics),
             round_trips_ms,
+            load: rangedb_host::load::processor_use().as_ref().map(load_report),
             encryption: self.keys.as_deref().map(FolderKeys::status).map(|status| {
                 EncryptionStatus {
                     last_error: status.last_error.as_deref().map(redact_text),
@@ -117,6 +122,17 @@ impl Inspector {
                 }
             }),
         }
+    }
+}
+
+/// The load of a process, without ranges.
+pub fn load_report(measured: &ProcessorUse) -> LoadReport {
+    LoadReport {
+        used_permille: measured.used_permille,
+        limit: measured.limit.clone(),
+        is_contended: measured.is_contended,
+        limited_seconds: measured.limited_for.as_secs(),
+        ..LoadReport::default()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::recent_log;
 use crate::stderr::{self, QueuedStderr};
+use rangedb_host::load;
 use std::io::Write as _;
 
 /// Exit code of a server that was asked to stop.
@@ -72,6 +73,8 @@ pub fn runtime(threads: usize) -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .global_queue_interval(GLOBAL_QUEUE_INTERVAL)
+        // Only workers park. The threads for blocking work are no limit, as more of them start.
+        .on_thread_park(|| load::measure_thread(load::ASYNC_POOL))
         .enable_all()
         .build()
 }

@@ -6,11 +6,25 @@
 use parking_lot::Mutex;
 use prometheus::core::{Collector, Desc};
 use prometheus::{Counter, Gauge, IntGauge, proto};
-use rangedb_host::proc_path;
+use rangedb_host::{ProcessorUse, proc_path};
 use std::sync::Once;
 
 /// Clock ticks per second in /proc. Always 100 for user space on the Linux platforms that RangeDB supports.
 const TICKS_PER_SECOND: f64 = 100.0;
+
+mod load {
+    rangedb_types::metrics! {
+        pub static BUSY: Gauge("rangedb_process_busy_ratio"),
+            "Use of the fullest of the process's CPU quota, processors and pools of threads";
+        pub static CONTENDED: IntGauge("rangedb_process_contended"),
+            "1 while the process waits for processors that other processes exhaust";
+    }
+}
+
+pub(crate) fn set_use(measured: &ProcessorUse) {
+    load::BUSY.set(f64::from(measured.used_permille) / 1e3);
+    load::CONTENDED.set(measured.is_contended.into());
+}
 
 struct ProcessCollector {
     cpu: Counter,
@@ -26,6 +40,7 @@ struct ProcessCollector {
 pub fn register() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
+        load::register();
         let registered =
             ProcessCollector::new().and_then(|collector| prometheus::register(Box::new(collector)));
         if let Err(error) = registered {

@@ -154,6 +154,7 @@ impl CallSeries {
 
     /// Counts a call without its duration.
     pub fn count(&self, code: Code) {
+        rangedb_host::load::count_gateway_request();
         match code {
             Code::Ok => self.requests_ok.inc(),
             code => REQUESTS.with_label_values(&[self.method, code_name(code)]).inc(),

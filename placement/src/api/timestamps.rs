@@ -59,6 +59,7 @@ async fn respond(
     TIMESTAMP_SECONDS.observe(started.elapsed().as_secs_f64());
     let first = first?.0;
     TIMESTAMP_REQUESTS.inc();
+    rangedb_host::load::count_oracle_request();
     TIMESTAMPS.inc_by(u64::from(count));
     Ok(wire::TimestampBatch {
         tag,

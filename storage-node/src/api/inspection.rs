@@ -36,7 +36,8 @@ impl Inspection for InspectionService {
         let in_ms = round_trips
             .map(|(id, time)| (id.get(), u64::try_from(time.as_millis()).unwrap_or(u64::MAX)));
         let in_ms = in_ms.collect();
-        let report = self.inspector.report_json_with(request.get_ref().details, in_ms).await?;
+        let report =
+            self.inspector.report_json_with(request.get_ref().details, in_ms, None).await?;
         Ok(Response::new(InspectProcessResponse { report }))
     }
 

@@ -39,11 +39,42 @@ pub struct ProcessReport {
     /// Of a node: the round trip to each node with which it exchanges Raft frames, by its id.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub round_trips_ms: BTreeMap<u64, u64>,
+    /// `None` until it is measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub load: Option<LoadReport>,
     /// `None` if the process has no encrypted folder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<EncryptionStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub details: Option<ProcessDetails>,
+}
+
+/// How busy a process was in the last seconds. Shares are thousandths of its fullest limit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LoadReport {
+    pub used_permille: u32,
+    /// `quota`, `processors`, `disk`, or the name of a pool of threads.
+    pub limit: String,
+    /// It waits for processors that other processes exhaust.
+    pub is_contended: bool,
+    /// For how long it has been saturated or contended without a break.
+    pub limited_seconds: u64,
+    /// Of a node: the shares of the gateway and of the oracle in its process.
+    pub gateway_permille: u32,
+    pub oracle_permille: u32,
+    /// Of a node: the busiest ranges that it leads, in descending order.
+    pub ranges: Vec<BusyRange>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BusyRange {
+    pub range_id: u64,
+    pub used_permille: u32,
+    /// Thousandths of the range's work: for its hottest key, and for requests that cross the middle of its load.
+    pub hottest_key_permille: u32,
+    pub crossing_permille: u32,
 }
 
 /// The large parts of a report.

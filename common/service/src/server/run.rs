@@ -6,7 +6,7 @@
 
 use crate::logging::{self, LogSettings, LoggingError};
 use crate::settings::{self, SettingsError};
-use crate::{process, shutdown};
+use crate::{process, process_metrics, shutdown};
 use rangedb_host::boxed;
 use serde::Serialize;
 use std::error::Error;
@@ -81,6 +81,7 @@ pub fn run<S: ProcessSettings, R: Running, E>(
     start: impl AsyncFnOnce(S) -> Result<R, E>,
 ) -> Result<(), RunError<E>> {
     let runtime = process::runtime(settings.async_threads()).map_err(RunError::Runtime)?;
+    rangedb_host::load::start_measuring(process_metrics::set_use).map_err(RunError::Runtime)?;
     let result = runtime.block_on(serve(settings, start));
     // A thread that blocks in a system call must not keep the process alive.
     runtime.shutdown_background();

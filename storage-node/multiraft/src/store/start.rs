@@ -205,5 +205,8 @@ fn spawn(
             shared.fail(format!("thread {name} panicked: {panic}"));
         }
     };
-    Ok(rangedb_host::spawn_thread(thread_name, body)?)
+    Ok(rangedb_host::spawn_thread(thread_name.clone(), move || {
+        rangedb_host::load::measure_thread(&thread_name);
+        body();
+    })?)
 }

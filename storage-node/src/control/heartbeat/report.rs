@@ -183,6 +183,8 @@ fn report(status: &ReplicaStatus, measured: &Measurements) -> RangeReport {
         writes_per_second: rates.writes,
         bytes_written_per_second: rates.bytes_written,
         load_splittable: rates.splittable_at == Some(status.descriptor.epoch.version),
+        load: None,
+        is_recently_written: false,
         merging: status.frozen.map(|freeze| PendingMerge {
             left_range_id: freeze.merge_id.left_range_id.get(),
             left_version: freeze.merge_id.left_version,

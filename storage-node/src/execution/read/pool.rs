@@ -77,7 +77,11 @@ impl ReadPool {
         Self::start_named("query", threads, metrics)
     }
 
-    fn start_named(name: &str, threads: usize, metrics: QueueMetrics) -> std::io::Result<Self> {
+    fn start_named(
+        name: &'static str,
+        threads: usize,
+        metrics: QueueMetrics,
+    ) -> std::io::Result<Self> {
         let count = threads.max(1);
         let (queue, jobs) = crossbeam_channel::bounded(count * QUEUED_PER_THREAD_MAX);
         let jobs_begun = Arc::new(AtomicU64::new(0));
@@ -85,6 +89,7 @@ impl ReadPool {
             .map(|number| {
                 let (jobs, begun) = (jobs.clone(), Arc::clone(&jobs_begun));
                 rangedb_host::spawn_thread(format!("{name}-{number}"), move || {
+                    rangedb_host::load::measure_thread(name);
                     work(&jobs, &begun, metrics)
                 })
             })

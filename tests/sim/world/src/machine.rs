@@ -5,8 +5,9 @@ use crate::process::Process;
 use crate::random::Generator;
 use crate::{network, random, threads};
 use futures::future::BoxFuture;
-use rangedb_host::Host;
+use rangedb_host::load::SATURATED_PERMILLE;
 use rangedb_host::net::{Listener, Socket};
+use rangedb_host::{Host, ProcessorUse};
 use rangedb_types::DiskSpace;
 use std::any::{Any, TypeId};
 use std::cell::{Cell, RefCell};
@@ -38,6 +39,8 @@ pub(crate) struct MachineState {
     pub has_power: Cell<bool>,
     /// The uptime at which a suspension began.
     suspended_at: Cell<Option<Duration>>,
+    /// The use that its process measures, and the uptime at which that was set.
+    busy_percent: Cell<(u8, Duration)>,
     process: Cell<Option<&'static Process>>,
     disk: RefCell<Option<Rc<dyn Disk>>>,
 }
@@ -72,6 +75,7 @@ impl Machine {
             clock: Clock::default(),
             has_power: Cell::new(true),
             suspended_at: Cell::default(),
+            busy_percent: Cell::default(),
             process: Cell::default(),
             disk: RefCell::default(),
         }));
@@ -181,6 +185,11 @@ impl Machine {
         self.state().clock.set_drift_ppm(drift_ppm);
     }
 
+    /// Its processes measure this use of a quota of one processor. They run no slower for it.
+    pub fn set_busy_percent(self, percent: u8) {
+        self.state().busy_percent.set((percent, self.state().clock.uptime()));
+    }
+
     /// Makes the wall clock jump.
     pub fn set_wall_offset_ms(self, offset_ms: i64) {
         self.state().clock.wall_offset_ms.set(offset_ms);
@@ -249,6 +258,19 @@ impl Host for MachineState {
 
     fn disk_space(&self) -> DiskSpace {
         self.disk.borrow().as_ref().map(|disk| disk.space()).unwrap_or_default()
+    }
+
+    fn processor_use(&self) -> ProcessorUse {
+        let (percent, since) = self.busy_percent.get();
+        let used_permille = u32::from(percent) * 10;
+        let limited_for = (used_permille >= SATURATED_PERMILLE).then(|| self.uptime() - since);
+        ProcessorUse {
+            used_permille,
+            limit: "quota".to_owned(),
+            capacity_micros: 1_000_000,
+            limited_for: limited_for.unwrap_or_default(),
+            ..ProcessorUse::default()
+        }
     }
 
     fn store(&self, folder: &Path, kind: TypeId) -> Option<Box<dyn Any>> {
