@@ -52,7 +52,8 @@ async fn the_benchmark_counts_right_answers_and_only_those() -> Result<()> {
     let reads = ["scan", "update", "ycsb d", "ycsb e", "ycsb f --api stream"];
     let counters = ["increment", "increment --api stream", "increment --by-transactions"];
     let others = ["batch --distribution zipfian", "watch", "transfer", "queue"];
-    for workload in reads.into_iter().chain(counters).chain(others) {
+    let by_client = ["get --api client", "transfer --api client --neighbours"];
+    for workload in reads.into_iter().chain(counters).chain(others).chain(by_client) {
         let (_, errors, stderr) = bench(&cluster, workload).await?;
         ensure!(errors == 0, "{workload}: {stderr}");
     }
@@ -87,7 +88,9 @@ async fn transfers_check_their_total_and_a_queue_keeps_its_backlog() -> Result<(
     ensure!(output.code == Some(0) && output.stderr == build_notice(), "{output:?}");
     ensure!(client.count(RangeQuery::prefix("/bench-queues/")).await? == 7);
 
-    for refused in ["transfer --accounts 1", "transfer --api stream", "queue --no-fill"] {
+    for refused in
+        ["transfer --accounts 1", "transfer --api stream", "queue --no-fill", "ycsb f --api client"]
+    {
         ensure!(run(refused).await?.code == Some(2), "{refused}");
     }
     cluster.finish(&[]).await
@@ -104,6 +107,7 @@ async fn operations_that_time_out_after_the_measured_time_are_errors() -> Result
     let output = child::run("rangedb-cli", &arguments, COMMAND_LIMIT).await?;
     let report: Value = serde_json::from_str(&output.stdout)?;
     ensure!(report["errors"] == 3 && output.code != Some(0), "{output:?}");
+    ensure!(report["ops_in_each_second"] == serde_json::json!([0.0, 0.0]), "{output:?}");
     Ok(())
 }
 

@@ -61,18 +61,30 @@ pub(super) async fn run(
     let cpu_before = cpu::seconds();
     load.workload.conflicts.store(0, Ordering::Relaxed);
     let edge = EDGE_MAX.min(arguments.seconds / 5);
-    let start_rate = follow_until(start + edge, &load, &progress).await;
-    follow_until(end - edge, &load, &progress).await;
-    let end_rate = follow_until(end, &load, &progress).await;
+    let edges = async {
+        let start_rate = follow_until(start + edge, &load, &progress).await;
+        follow_until(end - edge, &load, &progress).await;
+        (start_rate, follow_until(end, &load, &progress).await)
+    };
+    let ((start_rate, end_rate), rates) = tokio::join!(edges, rates_by_second(&load, &progress));
     let conflicts = load.workload.conflicts.load(Ordering::Relaxed);
     let cpu_seconds = cpu_before.zip(cpu::seconds()).map(|(before, after)| after - before);
     while let Some(result) = clients.join_next().await {
         result.map_err(|error| Failure::other(format!("a client task failed: {error}")))?;
     }
     let mut measured =
-        Measured { conflicts, cpu_seconds, start_rate, end_rate, ..load.recorder.take() };
+        Measured { conflicts, cpu_seconds, start_rate, end_rate, rates, ..load.recorder.take() };
     measured.include(load.workload.mixture.main);
     Ok(measured)
+}
+
+async fn rates_by_second(load: &Load, progress: &ProgressBar) -> Vec<f64> {
+    let mut rates = Vec::new();
+    for second in 1..=(load.end - load.start).as_secs() {
+        let until = load.start + Duration::from_secs(second);
+        rates.push(follow_until(until, load, progress).await.round());
+    }
+    rates
 }
 
 /// Shows the progress, and returns the operations a second from now to `until`.

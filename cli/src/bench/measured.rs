@@ -40,6 +40,8 @@ pub struct Measured {
     /// Operations a second at the start and at the end of the measured time.
     pub start_rate: f64,
     pub end_rate: f64,
+    /// The same in each whole second, of which there are at most those of a day.
+    pub rates: Vec<f64>,
 }
 
 impl Measured {

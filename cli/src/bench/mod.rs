@@ -68,7 +68,13 @@ enum BenchCommand {
         mut_arg("prefix", |prefix| prefix.default_value("/bench-accounts/")),
         mut_arg("value_size", |size| size.default_value("8"))
     )]
-    Transfer(LoadArguments),
+    Transfer {
+        /// Choose two consecutive accounts, which mostly lie in one range
+        #[arg(long)]
+        neighbours: bool,
+        #[command(flatten)]
+        load: LoadArguments,
+    },
     /// Put a job at the tail of a new queue, then read and delete its first job in a transaction
     #[command(
         mut_arg("clients", |clients| clients.default_value("1")),
@@ -114,6 +120,8 @@ enum Api {
     Unary,
     /// Many requests per message, over --streams streams
     Stream,
+    /// One Rust client that has all endpoints, with its retries; for puts, gets, scans and transfers
+    Client,
 }
 
 impl Api {
@@ -121,6 +129,7 @@ impl Api {
         match self {
             Self::Unary => "unary",
             Self::Stream => "stream",
+            Self::Client => "client",
         }
     }
 }
@@ -212,15 +221,18 @@ impl LoadArguments {
         match self.api {
             Api::Unary => self.channels as usize,
             Api::Stream => self.streams as usize,
+            Api::Client => 1,
         }
     }
 
-    /// The protocol for an operation, or why the arguments do not suit it.
-    fn protocol(&self, operation: Operation) -> Result<Protocol, &'static str> {
+    /// The protocol for a mixture, or why the arguments do not suit it.
+    fn protocol(&self, mixture: Mixture) -> Result<Protocol, &'static str> {
         use Operation::{
-            Batch, Echo, Increment, IncrementByTransaction, Queue, Scan, ShortScan, Transfer, Watch,
+            Batch, Echo, Get, Increment, IncrementByTransaction, Put, Queue, Scan, ShortScan,
+            Transfer, Update, Watch,
         };
-        match (operation, self.target, self.api) {
+        let has_updates = matches!(mixture.other, Some((Update, _)));
+        match (mixture.main, self.target, self.api) {
             (Batch, ..) if u64::from(self.batch_keys) > self.keys => {
                 Err("--batch-keys must be at most --keys")
             }
@@ -232,6 +244,14 @@ impl LoadArguments {
                 Err("each run fills a new queue in order; leave out --no-fill and --distribution")
             }
             (Watch, ..) if self.rate.is_some() => Err("watch has no open loop; leave out --rate"),
+            (Put | Get | Scan | ShortScan | Transfer, TargetSystem::Rangedb, Api::Client)
+                if !has_updates =>
+            {
+                Ok(Protocol::Client)
+            }
+            (.., Api::Client) => {
+                Err("--api client has only RangeDB's puts, gets, scans and transfers")
+            }
             (Echo, _, Api::Unary) => Ok(Protocol::Echo),
             (Echo, _, Api::Stream) => Ok(Protocol::EchoStream),
             (Increment | IncrementByTransaction, TargetSystem::Etcd, _) => {
@@ -285,7 +305,13 @@ pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Fai
         BenchCommand::Increment { by_transactions: true, load } => {
             (Mixture::only("increment-by-transactions", Operation::IncrementByTransaction), load)
         }
-        BenchCommand::Transfer(load) => (Mixture::only("transfer", Operation::Transfer), load),
+        BenchCommand::Transfer { neighbours, load } => (
+            Mixture {
+                has_neighbours: neighbours,
+                ..Mixture::only("transfer", Operation::Transfer)
+            },
+            load,
+        ),
         BenchCommand::Queue(load) => {
             let prefix = transactions::new_queue_prefix(&load.prefix);
             (Mixture::only("queue", Operation::Queue), LoadArguments { prefix, ..load })
@@ -306,16 +332,17 @@ async fn measure(
     arguments: LoadArguments,
     options: &Options,
 ) -> Result<(), Failure> {
-    let protocol = arguments.protocol(mixture.main).map_err(Failure::usage)?;
+    let protocol = arguments.protocol(mixture).map_err(Failure::usage)?;
     let endpoints = match protocol {
-        Protocol::Unary | Protocol::Stream => options.gateways(),
+        Protocol::Unary | Protocol::Stream | Protocol::Client => options.gateways(),
         Protocol::Etcd => options.endpoints_or(DEFAULT_ETCD_ENDPOINT),
         Protocol::Echo | Protocol::EchoStream => options.endpoints_or(DEFAULT_ECHO_ENDPOINT),
     };
     let (credentials, timeout) = (connect::credentials(options)?, options.timeout());
     let mut targets = Vec::new();
-    for address in endpoints.iter().cycle().take(arguments.connections()) {
-        targets.push(BenchTarget::connect(protocol, address, &credentials, timeout).await?);
+    for number in 0..arguments.connections() {
+        targets
+            .push(BenchTarget::connect(protocol, &endpoints, number, &credentials, timeout).await?);
     }
     let distribution = arguments.distribution.unwrap_or(mixture.distribution);
     let workload = Arc::new(Workload {

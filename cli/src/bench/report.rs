@@ -21,7 +21,7 @@ pub struct Report {
     target: &'static str,
     api: &'static str,
     clients: usize,
-    /// Number of connections or streams that the clients share.
+    /// Number of connections, streams or Rust clients that the clients share.
     connections: usize,
     keys: u64,
     distribution: Distribution,
@@ -31,6 +31,7 @@ pub struct Report {
     conflicts: u64,
     start_ops_per_second: f64,
     end_ops_per_second: f64,
+    ops_in_each_second: Vec<f64>,
     /// Successful operations before and after the measured time, without those that write the keys first.
     unmeasured_operations: u64,
     /// CPU time of this process during the measurement.
@@ -182,6 +183,7 @@ impl Report {
             conflicts: measured.conflicts,
             start_ops_per_second: measured.start_rate.round(),
             end_ops_per_second: measured.end_rate.round(),
+            ops_in_each_second: measured.rates.clone(),
             unmeasured_operations: measured.unmeasured,
             open_loop: arguments.rate.map(|rate| OpenLoopJson {
                 rate,

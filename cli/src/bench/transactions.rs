@@ -6,6 +6,7 @@ use crate::support::exit::{Exit, Failure};
 use bytes::Bytes;
 use rand::Rng as _;
 use rand::rngs::SmallRng;
+use rangedb_client::TransactionScope;
 use std::time::UNIX_EPOCH;
 
 const OPENING_BALANCE: i64 = 1_000;
@@ -19,27 +20,48 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    pub fn choose(keys: &Keys, random: &mut SmallRng) -> Self {
-        let accounts =
-            keys.choose_different(2, random).into_iter().map(|it| keys.name(it)).collect();
+    pub fn choose(keys: &Keys, has_neighbours: bool, random: &mut SmallRng) -> Self {
+        let numbers = if has_neighbours {
+            let first = keys.choose(random).min(keys.existing() - 2);
+            vec![first, first + 1]
+        } else {
+            keys.choose_different(2, random)
+        };
+        let accounts = numbers.into_iter().map(|it| keys.name(it)).collect();
         Self { accounts, amount: random.random_range(1..=AMOUNT_MAX) }
     }
 
     pub async fn attempt(&self, target: &BenchTarget, value_bytes: usize) -> Answer<bool> {
         let attempt = target.begin_with_keys(self.accounts.clone()).await?;
-        let [from, to] = &attempt.found[..] else {
+        let found: Vec<_> = attempt.found.iter().map(|it| it.value.clone()).collect();
+        let balances = self.new_balances(&found, value_bytes)?.map(Some);
+        let writes = attempt.found.iter().map(|it| it.key.clone()).zip(balances).collect();
+        target.commit(attempt, writes).await
+    }
+
+    /// The same in a transaction of the Rust client, which commits it.
+    pub async fn run(&self, txn: TransactionScope, value_bytes: usize) -> Answer<()> {
+        let found = txn.get_many(self.accounts.clone()).await?;
+        let found: Vec<_> = found.into_iter().flatten().collect();
+        for (key, balance) in self.accounts.iter().zip(self.new_balances(&found, value_bytes)?) {
+            txn.put(key.clone(), balance);
+        }
+        Ok(())
+    }
+
+    fn new_balances(&self, found: &[Bytes], value_bytes: usize) -> Answer<[Bytes; 2]> {
+        let [from, to] = found else {
             return Err(OperationError::failed(
                 "an account is missing; with --no-fill, all accounts must exist already",
             ));
         };
-        let mut writes = Vec::new();
-        for (account, change) in [(from, -self.amount), (to, self.amount)] {
-            let balance = decode_balance(&account.value)
+        let add = |value: &Bytes, change: i64| {
+            decode_balance(value)
                 .and_then(|balance| balance.checked_add(change))
-                .ok_or_else(|| OperationError::failed("the value of an account is no balance"))?;
-            writes.push((account.key.clone(), Some(encode_balance(balance, value_bytes))));
-        }
-        target.commit(attempt, writes).await
+                .map(|balance| encode_balance(balance, value_bytes))
+                .ok_or_else(|| OperationError::failed("the value of an account is no balance"))
+        };
+        Ok([add(from, -self.amount)?, add(to, self.amount)?])
     }
 }
 
@@ -86,4 +108,24 @@ pub async fn take_first_job(target: &BenchTarget, keys: &Keys) -> Answer<bool> {
     let job = attempt.found.first().ok_or_else(|| OperationError::failed("the queue is empty"))?;
     let deletion = (job.key.clone(), None);
     target.commit(attempt, vec![deletion]).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bench::keys::Distribution;
+    use rand::SeedableRng as _;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn neighbours_are_consecutive_accounts_that_exist() {
+        let (keys, mut random) =
+            (Keys::new("", 4, Distribution::Uniform), SmallRng::seed_from_u64(1));
+        let chosen: BTreeSet<_> =
+            (0..100).map(|_| Transfer::choose(&keys, true, &mut random).accounts).collect();
+        assert_eq!(
+            chosen,
+            BTreeSet::from([0, 1, 2].map(|it| vec![keys.name(it), keys.name(it + 1)]))
+        );
+    }
 }

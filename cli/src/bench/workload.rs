@@ -65,6 +65,8 @@ pub struct Mixture {
     pub other: Option<(Operation, u8)>,
     /// The default.
     pub distribution: Distribution,
+    /// The accounts of a transfer are consecutive.
+    pub has_neighbours: bool,
 }
 
 /// The core workloads of Cooper et al., "Benchmarking Cloud Serving Systems with YCSB".
@@ -86,7 +88,7 @@ pub enum Ycsb {
 
 impl Mixture {
     pub const fn only(name: &'static str, main: Operation) -> Self {
-        Self { name, main, other: None, distribution: Distribution::Uniform }
+        Self { name, main, other: None, distribution: Distribution::Uniform, has_neighbours: false }
     }
 
     pub const fn ycsb(workload: Ycsb) -> Self {
@@ -100,7 +102,7 @@ impl Mixture {
             Ycsb::E => ("ycsb-e", ShortScan, Some((Insert, 5)), Zipfian),
             Ycsb::F => ("ycsb-f", Get, Some((Update, 50)), Zipfian),
         };
-        Self { name, main, other, distribution }
+        Self { name, main, other, distribution, has_neighbours: false }
     }
 
     /// True if the keys must exist.
@@ -237,7 +239,12 @@ impl Workload {
     }
 
     async fn transfer(&self, target: &BenchTarget, random: &mut SmallRng) -> Answer<()> {
-        let transfer = transactions::Transfer::choose(&self.keys, random);
+        let transfer =
+            transactions::Transfer::choose(&self.keys, self.mixture.has_neighbours, random);
+        if let BenchTarget::Client(client) = target {
+            let run = |txn| transfer.run(txn, self.value_bytes);
+            return Box::pin(client.transact(&self.conflicts, run)).await;
+        }
         self.until_committed(|| transfer.attempt(target, self.value_bytes)).await
     }
 

@@ -1,8 +1,9 @@
 //! Connections to the measured system.
 //!
 //! Invariant: for all systems, unary calls are plain gRPC calls of the same library, with a deadline and without
-//! retries.
+//! retries. Only `--api client` and `--api stream` retry.
 
+mod client;
 pub mod echo;
 mod etcd;
 mod stream;
@@ -94,6 +95,7 @@ pub type Write = (Bytes, Option<Bytes>);
 pub enum Protocol {
     Unary,
     Stream,
+    Client,
     Etcd,
     Echo,
     EchoStream,
@@ -103,18 +105,22 @@ pub enum Protocol {
 pub enum BenchTarget {
     Unary(unary::Unary),
     Stream(stream::PipelineStream),
+    Client(client::ClientCalls),
     Etcd(etcd::Etcd),
     Echo(echo::EchoCalls),
     EchoStream(echo::EchoStream),
 }
 
 impl BenchTarget {
+    /// Opens the connection with this number. Only the Rust client uses more than one of the endpoints.
     pub async fn connect(
         protocol: Protocol,
-        address: &str,
+        endpoints: &[String],
+        number: usize,
         credentials: &Credentials,
         timeout: Duration,
     ) -> Result<Self, Failure> {
+        let address = &endpoints[number % endpoints.len()];
         let plain = Credentials::default();
         Ok(match protocol {
             Protocol::Unary => {
@@ -122,6 +128,9 @@ impl BenchTarget {
             }
             Protocol::Stream => {
                 Self::Stream(stream::PipelineStream::open(address, credentials, timeout).await?)
+            }
+            Protocol::Client => {
+                Self::Client(client::ClientCalls::connect(endpoints, credentials, timeout).await?)
             }
             Protocol::Etcd => Self::Etcd(etcd::Etcd::new(channel(address, &plain).await?, timeout)),
             Protocol::Echo => {
@@ -144,8 +153,9 @@ impl BenchTarget {
         match self {
             Self::Unary(target) => target.put(key, value).await,
             Self::Stream(target) => target.put(key, value).await,
+            Self::Client(target) => Box::pin(target.put(key, value)).await,
             Self::Etcd(target) => target.put(key, value).await,
-            Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+            _ => unsupported(),
         }
     }
 
@@ -154,8 +164,9 @@ impl BenchTarget {
         match self {
             Self::Unary(target) => target.get(key).await,
             Self::Stream(target) => target.get(key).await,
+            Self::Client(target) => Box::pin(target.get(key)).await,
             Self::Etcd(target) => target.get(key).await,
-            Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+            _ => unsupported(),
         }
     }
 
@@ -165,7 +176,7 @@ impl BenchTarget {
             Self::Unary(target) => target.put_if(key, value, version).await,
             Self::Stream(target) => target.put_if(key, value, version).await,
             Self::Etcd(target) => target.put_if(key, value, version).await,
-            Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+            _ => unsupported(),
         }
     }
 
@@ -174,7 +185,7 @@ impl BenchTarget {
         match self {
             Self::Unary(target) => target.increment(key).await,
             Self::Stream(target) => target.increment(key).await,
-            Self::Etcd(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+            _ => unsupported(),
         }
     }
 
@@ -191,7 +202,7 @@ impl BenchTarget {
         match self {
             Self::Unary(target) => target.begin_with_keys(keys).await,
             Self::Etcd(target) => target.begin_with_keys(keys).await,
-            Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+            _ => unsupported(),
         }
     }
 
@@ -200,7 +211,7 @@ impl BenchTarget {
         match self {
             Self::Unary(target) => target.begin_with_first(start, end).await,
             Self::Etcd(target) => target.begin_with_first(start, end).await,
-            Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+            _ => unsupported(),
         }
     }
 
@@ -209,7 +220,7 @@ impl BenchTarget {
         match self {
             Self::Unary(target) => target.commit(attempt, writes).await,
             Self::Etcd(target) => target.commit(attempt, writes).await,
-            Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+            _ => unsupported(),
         }
     }
 
@@ -218,7 +229,7 @@ impl BenchTarget {
         match self {
             Self::Unary(target) => target.batch(writes).await,
             Self::Etcd(target) => target.batch(writes).await,
-            Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+            _ => unsupported(),
         }
     }
 
@@ -226,8 +237,9 @@ impl BenchTarget {
     pub async fn scan(&self, start: Bytes, end: Bytes, visit: impl FnMut(&[u8])) -> Answer<()> {
         match self {
             Self::Unary(target) => target.scan(start, end, visit).await,
+            Self::Client(target) => Box::pin(target.scan(start, end, visit)).await,
             Self::Etcd(target) => target.scan(start, end, visit).await,
-            Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+            _ => unsupported(),
         }
     }
 
@@ -236,7 +248,7 @@ impl BenchTarget {
         match self {
             Self::Unary(target) => target.watch(key).await,
             Self::Etcd(target) => target.watch(key).await,
-            Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+            _ => unsupported(),
         }
     }
 
@@ -245,7 +257,7 @@ impl BenchTarget {
         match self {
             Self::Echo(target) => target.echo().await,
             Self::EchoStream(target) => target.echo().await,
-            Self::Unary(_) | Self::Stream(_) | Self::Etcd(_) => unsupported(),
+            _ => unsupported(),
         }
     }
 }
