@@ -22,6 +22,12 @@ pub mod stubs;
 
 /// Metadata of a response to Begin: the Commit of this pessimistic transaction may write the keys that it has locked.
 pub const COMMIT_WRITES_METADATA: &str = "rangedb-commit-writes";
+/// Metadata of a node's answer to a probe of the round trip: how busy its process is, in percent.
+pub const BUSY_METADATA: &str = "rangedb-busy";
+
+/// The keys of one call of Locate, and the length to which it cuts bounds. With them, an answer stays below 16 KiB.
+pub const LOCATED_KEYS_MAX: usize = 64;
+pub const LOCATED_KEY_BYTES_MAX: usize = 96;
 
 /// The public API.
 pub mod v1 {

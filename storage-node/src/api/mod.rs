@@ -187,7 +187,11 @@ impl Node for NodeService {
         let request = request.into_inner();
         let range_id = RangeId(request.range_id);
         let replica: Arc<ReplicaHandle> = self.store.replica(range_id).ok_or_else(|| {
-            Status::not_found(format!("range {range_id} has no replica on this node"))
+            // Gateways measure their round trips with this answer.
+            let mut status = Status::not_found(format!("range {range_id} has no replica on this node"));
+            let busy = u32::from(rangedb_host::busy_percent());
+            status.metadata_mut().insert(rangedb_proto::BUSY_METADATA, busy.into());
+            status
         })?;
         let limit = Duration::from_millis(request.timeout_ms.into()).min(CHECKSUM_WAIT_MAX);
         let result = self.checksum(&replica, (request.check_id, request.index), limit).await?;

@@ -2,8 +2,10 @@
 //!
 //! A probe is a call that the node answers at once. It does not use the data stream, so it waits behind no request.
 //! Busy processors and links still delay some probes, so the round trip is the minimum of the latest ones.
+//! Between saturated processes, cpu quotas and queues delay every probe, so such a delay does not count as distance.
 
 use super::{Node, NodeChannel, Nodes};
+use rangedb_proto::BUSY_METADATA;
 use rangedb_proto::internal::v1::ReplicaChecksumRequest;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_types::NodeId;
@@ -24,6 +26,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const NOISE: Duration = Duration::from_millis(1);
 /// From this round trip on, saving one is worth more memory or more requests.
 const DISTANT: Duration = Duration::from_millis(2);
+/// From here on a process may be saturated, because the figure lags by some seconds.
+const BUSY_PERCENT: u8 = 50;
+/// The delay that busy processes explain: the usual period of a cpu quota.
+const BUSY_DELAY_MAX: Duration = Duration::from_millis(100);
 
 impl Nodes {
     /// The round trip to the farthest node that answers.
@@ -56,19 +62,21 @@ pub(super) async fn measure(node: Arc<Node>) {
     loop {
         let is_up = node.connections.iter().any(|it| it.is_up());
         let sample = if is_up { probe(node.channel()).await } else { None };
-        let is_steady = sample.is_some_and(|it| samples.record(it));
+        let is_steady = sample.is_some_and(|(took, is_busy)| samples.record(took, is_busy));
         *node.round_trip.lock() = sample.and_then(|_| samples.round_trip());
         sleep(if is_steady { PAUSE_STEADY } else { PAUSE_UNSURE }).await;
     }
 }
 
 /// Asks for the checksum of range 0, which does not exist. Nodes of every release answer that from memory, whereas
-/// they close the connection after a call that they do not know.
-async fn probe(channel: NodeChannel) -> Option<Duration> {
+/// they close the connection after a call that they do not know. Also returns whether either process is busy.
+async fn probe(channel: NodeChannel) -> Option<(Duration, bool)> {
     let (mut client, began) = (NodeClient::new(channel), Instant::now());
     let call = client.replica_checksum(ReplicaChecksumRequest::default());
     let failure = timeout(PROBE_TIMEOUT, call).await.ok()?.err();
-    failure.is_none_or(|it| it.code() == Code::NotFound).then(|| began.elapsed())
+    let reported = failure.as_ref().and_then(|it| it.metadata().get(BUSY_METADATA)?.to_str().ok()?.parse().ok());
+    let is_busy = rangedb_host::busy_percent().max(reported.unwrap_or(0)) >= BUSY_PERCENT;
+    failure.is_none_or(|it| it.code() == Code::NotFound).then(|| (began.elapsed(), is_busy))
 }
 
 /// The durations of the latest probes, oldest first.
@@ -77,13 +85,17 @@ struct Samples(VecDeque<Duration>);
 
 impl Samples {
     /// Returns true if the sample confirms the round trip.
-    fn record(&mut self, sample: Duration) -> bool {
+    fn record(&mut self, took: Duration, is_busy: bool) -> bool {
         let known = self.round_trip();
+        let explained = known.filter(|known| is_busy && took <= *known + BUSY_DELAY_MAX);
+        let sample = explained.map_or(took, |known| known.min(took));
+        // A node that has been busy from the first probe on gets more chances to show that it is near.
+        let is_doubtful = is_busy && sample >= DISTANT && self.0.len() < SAMPLES_MAX;
         if self.0.len() == SAMPLES_MAX {
             self.0.pop_front();
         }
         self.0.push_back(sample);
-        known.is_some_and(|known| is_as_near(sample.max(known), sample.min(known)))
+        !is_doubtful && known.is_some_and(|known| is_as_near(sample.max(known), sample.min(known)))
     }
 
     /// The first probe is not enough, because it also opens the connection.
@@ -100,7 +112,7 @@ mod tests {
     fn the_round_trip_falls_at_once_and_rises_only_if_all_probes_are_slower() {
         let mut samples = Samples::default();
         let mut record = |millis| {
-            let is_steady = samples.record(Duration::from_millis(millis));
+            let is_steady = samples.record(Duration::from_millis(millis), false);
             (samples.round_trip().map(|it| it.as_millis()), is_steady)
         };
         assert_eq!(record(120), (None, false));
@@ -112,5 +124,18 @@ mod tests {
         }
         assert_eq!(record(80), (Some(80), false));
         assert_eq!(record(80), (Some(80), true));
+    }
+
+    #[test]
+    fn the_pauses_of_busy_processes_are_no_distance_and_cause_no_further_probes() {
+        let mut samples = Samples::default();
+        let mut record = |millis, times| {
+            let steady = (0..times).filter(|_| samples.record(Duration::from_millis(millis), true));
+            (steady.count(), samples.round_trip().unwrap().as_millis())
+        };
+        assert_eq!(record(21, 10), (0, 21));
+        assert_eq!(record(0, 1), (0, 0));
+        assert_eq!(record(42, 100), (100, 0));
+        assert_eq!(record(400, SAMPLES_MAX), (0, 400));
     }
 }
