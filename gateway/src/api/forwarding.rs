@@ -16,6 +16,7 @@ use rangedb_proto::v1::{
     ConditionalResponse, DeleteRangeRequest, DeleteRangeResponse, RequestContext,
 };
 use rangedb_service::calls::CallReservation;
+use rangedb_types::planted;
 use std::slice::from_ref;
 use tokio::time::Instant;
 
@@ -147,7 +148,8 @@ impl NativeCall<'_> {
             search_kept_only,
             ..Default::default()
         };
-        let request = DeleteRangeRequest { context: Some(context), ..request.clone() };
+        let context = (!planted!("forwarded-deletion-loses-its-id")).then_some(context);
+let request = DeleteRangeRequest { context, ..request.clone() };
         // The step in all ranges is left out, because their leaders may be anywhere.
         let at_primary = Keys(from_ref(&request.start));
         match self.send(&request, &[Timestamp, at_primary, Timestamp, at_primary], true).await {

@@ -408,6 +408,13 @@ pub const BUGS: &[Bug] = &[
         flags: "--scenario=forwarding",
     },
     Bug {
+        name: "forwarded-deletion-loses-its-id",
+        description: "a gateway forwards a DeleteRange without the id under which it repeats it",
+        workload: Workload::Keys,
+        checkers: &["scenario"],
+        flags: "--scenario=forwarding",
+    },
+    Bug {
         name: "forwarded-call-has-all-grants",
         description: "the receiver of a forwarded call lets its caller write every key",
         workload: Workload::Etcd,

@@ -17,7 +17,7 @@ use rangedb_client::proto::transaction_write::{Increment, WriteOp};
 use rangedb_client::proto::{
     ConditionalOperation, ConditionalRequest, KeyCondition, TransactionWrite,
 };
-use rangedb_client::{Client, TransactionOptions};
+use rangedb_client::{Client, TransactionOptions, Version};
 use rangedb_etcd::wire::{
     self, auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient,
 };
@@ -44,6 +44,7 @@ pub async fn run() -> Result<()> {
     let plan = super::plan(Distances { rtt_ms: vec![ROUND_TRIP_MS], mbit: None });
     let cluster = setup::start(&plan).await?;
     etcd::prepare(&cluster).await?;
+    setup::split(&cluster.client(), "y/2").await?;
     let (far, _) = FarClient::new(&cluster).await?;
     far.lose_answers().await?;
     far.read_large_answer().await?;
@@ -96,7 +97,7 @@ impl FarClient {
     /// Lets the gateway find all leaders.
     async fn warm(&self) -> Result<()> {
         sleep(RECONNECTING_TIME).await;
-        self.native.batch_get(["a/", "etcd/k", "z/"]).await?;
+        self.native.batch_get(["a/", "etcd/k", "y/", "z/"]).await?;
         Ok(())
     }
 
@@ -133,6 +134,23 @@ impl FarClient {
         self.ensure_incremented_once(key).await
     }
 
+    /// Interrupts a DeleteRange over several ranges. Its answer must name the version at which the keys have vanished.
+    async fn interrupt_deletion(&self, fault: impl FnOnce()) -> Result<()> {
+        let keys = ["y/1", "y/3"];
+        for key in keys {
+            self.native.put(key, "v").await?;
+        }
+        let deletion = self.native.delete_range("y/", "y0");
+        let version = self.interrupt(deletion, fault).await.context("a deletion")??;
+        self.warm().await?;
+        for key in keys {
+            let before = self.native.get_at(key, Version(version.0 - 1)).await?;
+            ensure!(before.is_some(), "{key} was deleted twice");
+            ensure!(self.native.get_at(key, version).await?.is_none(), "{key} was not deleted");
+        }
+        Ok(())
+    }
+
     async fn lose_answers(&self) -> Result<()> {
         let reset = || network::reset_connections(self.gateway, self.receiver);
         let code = self.interrupt(self.conditional("a/conditional"), reset).await;
@@ -152,7 +170,8 @@ impl FarClient {
         ensure!(found.iter().all(|it| it.version == 1), "a put was repeated: {found:?}");
         self.warm().await?;
         self.interrupt_commit("a/commit", reset).await?;
-        self.warm().await
+        self.warm().await?;
+self.interrupt_deletion(reset).await
     }
 
     async fn read_large_answer(&self) -> Result<()> {
