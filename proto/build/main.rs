@@ -12,6 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "rangedb/v1/key_value.proto",
         "rangedb/v1/transactions.proto",
         "rangedb/v1/queries.proto",
+        "rangedb/v1/locations.proto",
         "rangedb/v1/admin.proto",
         "rangedb/v1/backup.proto",
         "rangedb/v1/replication.proto",
@@ -56,6 +57,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "rangedb.internal.v1.ChangeAuthRequest",
         "rangedb.internal.v1.TokenKeyResponse",
     ]);
+    for message in ["LocateRequest", "LocateResponse", "SpanLocation"] {
+        config.message_attribute(format!(".rangedb.v1.{message}"), "#[non_exhaustive]");
+    }
     let shared = Rc::default();
     config
         .service_generator(Box::new(services::Generator(Rc::clone(&shared))))

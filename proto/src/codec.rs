@@ -44,7 +44,7 @@ fn list_limits(message: &str) -> Option<ListLimits> {
             ListLimits { path: &[1], nested_max: CALL_FIELDS_MAX, ..flat(CALL_FIELDS_MAX) }
         }
         "PutUserRequest" | "PutRoleRequest" | "CreateApiKeyRequest" => flat(CALL_FIELDS_MAX),
-        "SplitAtKeysRequest" | "BeginAgainRequest" => flat(CALL_FIELDS_MAX),
+        "SplitAtKeysRequest" | "BeginAgainRequest" | "LocateRequest" => flat(CALL_FIELDS_MAX),
         "BatchRequest" | "AcquireRequest" => flat(TRANSACTION_FIELDS_MAX),
         "CommitRequest" => ListLimits {
             fields_max: TRANSACTION_FIELDS_MAX,

@@ -1,6 +1,7 @@
 //! The retry policy of one call: when it is retried, and the error that it ends with.
 
 use crate::error::{AttemptError, Error};
+use crate::locator::Target;
 use crate::retry_budget::RetryBudget;
 use crate::write_id::WriteId;
 use rangedb_host::Backoff;
@@ -58,6 +59,8 @@ pub struct Attempts {
     unapplied_deadline: Instant,
     time_share: TimeShare,
     allowance: Duration,
+    /// Until the first attempt. Retries go to the current gateway.
+    target: Option<Target>,
     /// The id of the write; `None` for reads.
     write: Option<WriteId>,
     maybe_applied: bool,
@@ -83,6 +86,7 @@ impl Attempts {
             unapplied_deadline,
             time_share,
             allowance: Duration::ZERO,
+            target: None,
             write,
             maybe_applied: false,
             replacements: None,
@@ -110,6 +114,18 @@ impl Attempts {
 
     pub const fn set_allowance(&mut self, allowance: Duration) {
         self.allowance = allowance;
+    }
+
+    #[must_use]
+    pub fn with_target(self, target: Option<Target>) -> Self {
+        Self { target, ..self }
+    }
+
+    /// A large request has no target, because it would delay the check of its gateway on a narrow link. Nor has a write
+    /// that cannot be repeated.
+    pub fn take_target(&mut self) -> Option<Target> {
+        let can_repeat = self.write.is_none_or(|write| !write.seen.is_zero());
+        self.target.take().filter(|_| can_repeat && self.time_share != TimeShare::Long)
     }
 
     /// For calls that end or renew a transaction.

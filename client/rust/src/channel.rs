@@ -13,6 +13,7 @@ use http_body_util::{BodyExt as _, Full};
 use rangedb_grpc::CONNECT_TIMEOUT;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
@@ -81,7 +82,7 @@ async fn send_to_any(
         }
         let status = match sent {
             Ok(response) => {
-                gateway.mark_reached();
+                gateway.mark_reached(Instant::now());
                 let status = Status::from_header_map(response.headers());
                 if status.is_some_and(|status| status.code() == Code::Unavailable) {
                     // The gateway may be stopping, or cut off from placement.

@@ -7,15 +7,19 @@ use crate::attempts::{Attempts, TimeShare, deadline_after};
 use crate::credentials::{AuthenticatedChannel, Credentials};
 use crate::endpoints::{Endpoints, Gateway};
 use crate::error::{AttemptError, Error, classify_status, refusing_cluster};
+use crate::locator::Target;
 use crate::retry_budget::RetryBudget;
+use crate::routing::await_attempt;
 use crate::version_tracker::VersionTracker;
 use crate::{Version, WriteId};
+use bytes::Bytes;
 use rangedb_grpc::CONNECT_TIMEOUT;
 use rangedb_host::{SystemRandom, boxed};
 use rangedb_proto::v1::BatchGetRequest;
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::key_value_client::KeyValueClient;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -46,7 +50,7 @@ pub struct Options {
     pub timeout: Duration,
     /// Maximum number of concurrent operations of one [`Pipeline`](crate::Pipeline); further ones wait.
     pub pipeline_operations_max: usize,
-    /// Start with the first gateway of the list instead of a near one, and leave a gateway only when it fails.
+    /// Start with the first gateway of the list instead of a near one, send all calls there, and leave a gateway only when it fails.
     pub prefer_first: bool,
 }
 
@@ -231,7 +235,7 @@ impl Client {
         self.options
     }
 
-    /// The address of the gateway in use.
+    /// The address of the gateway in use. Calls for keys may go to the gateway beside their leader instead.
     #[must_use]
     pub fn endpoint(&self) -> String {
         self.shared.endpoints.current().address
@@ -288,17 +292,18 @@ impl Client {
         &self,
         attempt: F,
         message: &M,
+        target: Option<Target>,
     ) -> Result<Response<T>, Error>
     where
         M: Clone,
         F: Fn(KeyValueRpc, Request<M>) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        self.read(move |rpc, time| {
-            let response = attempt(rpc, timed(message.clone(), time));
+        let read = self.repeat_with(self.attempts().with_target(target), move |gateway, time| {
+            let response = attempt(key_value(gateway), timed(message.clone(), time));
             async move { response.await.map_err(classify_status) }
-        })
-        .await
+        });
+        read.await.map_err(|end| end.error)
     }
 
     /// Runs an idempotent call with retries.
@@ -339,10 +344,13 @@ impl Client {
         let endpoints = &self.shared.endpoints;
         let _open = self.shared.retry_budget.begin_call();
         loop {
-            let (gateway, began) = (endpoints.current(), Instant::now());
+            let began = Instant::now();
+            let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), began);
+            let chosen = is_chosen.then(|| (&gateway, self.allowance()));
             let time = attempts.attempt_time(endpoints.len());
-            let ended = timeout(attempt_limit(time), attempt(&gateway, time)).await;
-            match ended.unwrap_or_else(|_| Err(no_response())) {
+            let ended =
+                await_attempt(pin!(attempt(&gateway, time)), attempt_limit(time), chosen).await;
+            match ended.unwrap_or_else(|| Err(no_response())) {
                 Ok(response) => {
                     self.record_success(&gateway, began);
                     attempts.accepted(&self.shared.retry_budget);
@@ -361,6 +369,7 @@ impl Client {
     /// Runs a write with retries. All attempts have the same request id.
     pub(crate) async fn write<F, A>(
         &self,
+        key: &Bytes,
         time_share: TimeShare,
         attempt: F,
     ) -> Result<Version, Error>
@@ -368,12 +377,13 @@ impl Client {
         F: Fn(KeyValueRpc, WriteId, bool, Duration) -> A,
         A: Future<Output = Result<u64, Status>>,
     {
-        self.write_returning(time_share, attempt, |version| *version).await.map(Version)
+        self.write_returning(key, time_share, attempt, |version| *version).await.map(Version)
     }
 
     /// As [`Self::write`], for a response with more than the version.
     pub(crate) async fn write_returning<T, F, A>(
         &self,
+        key: &Bytes,
         time_share: TimeShare,
         attempt: F,
         version_of: fn(&T) -> u64,
@@ -386,14 +396,17 @@ impl Client {
         let write = self.new_write().await;
         let mut attempts = Attempts::new(self.step_timeout(), Some(write))
             .with_time_share(time_share)
+            .with_target(Some(Target::Leader(key.clone())))
             .with_allowance(self.allowance());
         let _open = self.shared.retry_budget.begin_call();
         loop {
-            let (gateway, began) = (endpoints.current(), Instant::now());
+            let began = Instant::now();
+            let (gateway, is_chosen) = endpoints.gateway_for(attempts.take_target(), began);
+            let chosen = is_chosen.then(|| (&gateway, self.allowance()));
             let time = attempts.attempt_time(endpoints.len());
             let sent = attempt(key_value(&gateway), write, attempts.maybe_applied(), time);
-            let ended = timeout(attempt_limit(time), sent).await;
-            match ended.map_or_else(|_| Err(no_response()), |it| it.map_err(classify_status)) {
+            let ended = await_attempt(pin!(sent), attempt_limit(time), chosen).await;
+            match ended.map_or_else(|| Err(no_response()), |it| it.map_err(classify_status)) {
                 Ok(response) => {
                     let version = version_of(&response);
                     self.record_success(&gateway, began);
@@ -411,7 +424,7 @@ impl Client {
 
     fn record_success(&self, gateway: &Gateway, began: Instant) {
         let now = Instant::now();
-        gateway.mark_reached();
+        gateway.mark_reached(now);
         self.shared.allowance.record(began, now);
         self.shared.endpoints.survey_if(|choice| choice.is_survey_due(now));
     }
@@ -457,9 +470,7 @@ impl Client {
             }
             attempt_error => attempt_error,
         };
-        if !matches!(attempt_error, AttemptError::Final(_)) {
-            self.shared.endpoints.switch_from(gateway);
-        }
+        self.shared.endpoints.record_failure(gateway, &attempt_error);
         attempts.failed(attempt_error, &self.shared.retry_budget).await?;
         attempts.check_cluster(before, replacements())
     }
@@ -478,7 +489,7 @@ impl Client {
     async fn fetch_version(&self) -> Result<(), Error> {
         let request = BatchGetRequest::default();
         let response = self
-            .read_unary(|mut rpc, call| async move { rpc.batch_get(call).await }, &request)
+            .read_unary(|mut rpc, call| async move { rpc.batch_get(call).await }, &request, None)
             .await?;
         if let Some(seen) = version_in(&response, SEEN_VERSION_METADATA) {
             self.record_version(seen);

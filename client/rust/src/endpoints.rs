@@ -2,12 +2,14 @@
 
 use crate::choice::Choice;
 use crate::credentials::{AuthenticatedChannel, ExpectedCluster};
+use crate::locator::{GATEWAYS_MAX, Locator};
 use crate::{Credentials, Error};
 use parking_lot::Mutex;
 use rangedb_grpc as grpc;
 use rangedb_types::Random;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
 
 /// A gateway. The channel connects on first use and reconnects after failures.
@@ -16,30 +18,32 @@ pub struct Gateway {
     pub address: String,
     pub channel: AuthenticatedChannel,
     pub index: usize,
-    health: Arc<GatewayHealth>,
+    pub health: Arc<GatewayHealth>,
 }
 
 /// Connection state of a gateway.
 #[derive(Debug, Default)]
-struct GatewayHealth {
-    /// The gateway has responded before. If it refuses connections now, it is probably restarting.
-    responded: AtomicBool,
+pub struct GatewayHealth {
+    /// Its last response. If it has one and refuses connections now, it is probably restarting.
+    answered_at: Mutex<Option<Instant>>,
+    /// When a check has last found it silent. Locked by the attempt that checks it.
+    pub silent_at: tokio::sync::Mutex<Option<Instant>>,
     /// The last connection attempt was refused.
     refused: AtomicBool,
 }
 
 impl Gateway {
     /// Records that the gateway has responded to a call.
-    pub fn mark_reached(&self) {
-        // Read first: clients share this value, and most calls should not write to a shared cache line.
-        if !self.health.responded.load(Ordering::Relaxed) {
-            self.health.responded.store(true, Ordering::Relaxed);
-        }
+    pub fn mark_reached(&self, now: Instant) {
+        *self.health.answered_at.lock() = Some(now);
+    }
+
+    pub fn answered_at(&self) -> Option<Instant> {
+        *self.health.answered_at.lock()
     }
 
     fn is_absent(&self) -> bool {
-        self.health.refused.load(Ordering::Relaxed)
-            && !self.health.responded.load(Ordering::Relaxed)
+        self.health.refused.load(Ordering::Relaxed) && self.answered_at().is_none()
     }
 }
 
@@ -61,6 +65,8 @@ pub struct Endpoints {
     pub choice: Arc<Mutex<Choice>>,
     /// False with one gateway, and if the application has ordered them.
     pub seeks_nearest: bool,
+    /// Only if the client seeks the nearest gateway.
+    pub locator: Option<Arc<Mutex<Locator>>>,
     pub expected_cluster: Arc<ExpectedCluster>,
     /// How often the client has followed to another cluster.
     pub replacements: AtomicU64,
@@ -101,9 +107,13 @@ impl Endpoints {
         }
         let any = random.below(gateways.len() as u64);
         let first = if prefer_first { 0 } else { usize::try_from(any).unwrap_or_default() };
+        let seeks_nearest = gateways.len() > 1 && !prefer_first;
+        let locator = (seeks_nearest && gateways.len() <= GATEWAYS_MAX)
+            .then(|| Arc::new(Mutex::new(Locator::new(gateways.len(), Instant::now()))));
         Ok(Self {
             choice: Arc::new(Mutex::new(Choice::new(gateways.len(), first))),
-            seeks_nearest: gateways.len() > 1 && !prefer_first,
+            seeks_nearest,
+            locator,
             gateways,
             unchecked,
             expected_cluster,
@@ -206,7 +216,7 @@ mod tests {
         assert!(!absent(&a, true), "the other one was not tried");
         assert!(!absent(&b, false), "the other one may only be slow");
         assert!(absent(&b, true));
-        b.mark_reached();
+        b.mark_reached(Instant::now());
         assert!(!absent(&b, true), "it may be on its way back");
         assert!(!absent(&a, true));
     }

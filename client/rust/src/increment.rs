@@ -89,6 +89,7 @@ impl Client {
         let request = options.request(key.into(), delta);
         limits::key(&request.key)?;
         let sum = self.write_returning(
+            &request.key,
             TimeShare::Short,
             |mut rpc, write, repeated, time| {
                 let context = Some(write.context(repeated));

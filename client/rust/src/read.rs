@@ -1,6 +1,7 @@
 //! Reads of single keys, and the session that keeps stale reads from going back.
 
 use crate::client::{SEEN_VERSION_METADATA, version_in};
+use crate::locator::Target;
 use crate::value::value_of;
 use crate::{Client, Consistency, Error, Value, Version, limits};
 use bytes::Bytes;
@@ -112,9 +113,11 @@ impl Client {
         context: Option<RequestContext>,
     ) -> Result<Option<Value>, Error> {
         limits::key(&key)?;
+        let target = target_of(&key, context.as_ref());
         let request = GetRequest { key, context };
-        let response =
-            self.read_unary(|mut rpc, call| async move { rpc.get(call).await }, &request).await?;
+        let response = self
+            .read_unary(|mut rpc, call| async move { rpc.get(call).await }, &request, target)
+            .await?;
         let read = self.record_read_version(&response);
         Ok(self.record_value(read, response.into_inner()))
     }
@@ -149,9 +152,10 @@ impl Client {
     ) -> Result<Vec<Option<Value>>, Error> {
         limits::keys(&keys)?;
         let count = keys.len();
+        let target = keys.first().and_then(|key| target_of(key, context.as_ref()));
         let request = BatchGetRequest { keys, context };
         let response = self
-            .read_unary(|mut rpc, call| async move { rpc.batch_get(call).await }, &request)
+            .read_unary(|mut rpc, call| async move { rpc.batch_get(call).await }, &request, target)
             .await?;
         if let Some(seen) = version_in(&response, SEEN_VERSION_METADATA) {
             self.record_version(seen);
@@ -215,4 +219,9 @@ impl Client {
         self.record_latest(read.max(value.as_ref().map(|value| value.version)));
         value
     }
+}
+
+/// `None` for stale reads and follower reads, whose replica the gateway chooses.
+fn target_of(key: &Bytes, context: Option<&RequestContext>) -> Option<Target> {
+    context.is_none_or(|it| it.consistency.is_none()).then(|| Target::Leader(key.clone()))
 }

@@ -157,6 +157,7 @@ impl Client {
         limits::entry(&request.key, &request.value)?;
         let began = Instant::now();
         let written = self.write(
+            &request.key,
             TimeShare::of_write(request.value.len()),
             |mut rpc, write, repeated, time| {
                 let context = Some(write.context(repeated));
@@ -195,11 +196,12 @@ impl Client {
         limits::key(&key)?;
         let began = Instant::now();
         let request = DeleteRequest { key, condition: condition.map(Into::into), context: None };
-        let written = self.write(TimeShare::Short, |mut rpc, write, repeated, time| {
-            let context = Some(write.context(repeated));
-            let call = timed(DeleteRequest { context, ..request.clone() }, time);
-            async move { rpc.delete(call).await.map(|response| response.into_inner().version) }
-        });
+        let written =
+            self.write(&request.key, TimeShare::Short, |mut rpc, write, repeated, time| {
+                let context = Some(write.context(repeated));
+                let call = timed(DeleteRequest { context, ..request.clone() }, time);
+                async move { rpc.delete(call).await.map(|response| response.into_inner().version) }
+            });
         self.with_current_value(request.key.clone(), began, written.await).await
     }
 
@@ -216,7 +218,7 @@ impl Client {
         let (start, end) = (start.into(), end.into());
         limits::bounds(&start, &end)?;
         let request = DeleteRangeRequest { start, end, context: None };
-        self.write(TimeShare::Steps, |mut rpc, write, repeated, time| {
+        self.write(&request.start, TimeShare::Steps, |mut rpc, write, repeated, time| {
             let context = Some(write.context(repeated));
             let call = timed(DeleteRangeRequest { context, ..request.clone() }, time);
             async move { rpc.delete_range(call).await.map(|response| response.into_inner().version) }

@@ -149,7 +149,7 @@ impl NativeCall<'_> {
             ..Default::default()
         };
         let context = (!planted!("forwarded-deletion-loses-its-id")).then_some(context);
-let request = DeleteRangeRequest { context, ..request.clone() };
+        let request = DeleteRangeRequest { context, ..request.clone() };
         // The step in all ranges is left out, because their leaders may be anywhere.
         let at_primary = Keys(from_ref(&request.start));
         match self.send(&request, &[Timestamp, at_primary, Timestamp, at_primary], true).await {

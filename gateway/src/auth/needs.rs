@@ -84,6 +84,8 @@ needs! {
         |batch| units_of_writes(&batch.writes);
     // Its answer tells about the write, and it can prevent one.
     CommitStatusRequest => |status, caller| caller.may_even_if_closed(Action::Write, &status.key), |_| 1;
+    // Its answer leaves out the keys that the caller may not read.
+    LocateRequest => |_, _| Ok(()), |_| 0;
 }
 
 impl Protected for QueryRequest {

@@ -6,8 +6,8 @@ use crate::api::console::Surveyor;
 use crate::api::etcd_access::EtcdAccess;
 use crate::api::grpc::{
     AdminService, AuthService, BackupsService, DiagnosticsService, ForwardingService, GrpcRouter,
-    KeyValueService, PipelineLimits, QueryService, ReplicationService, ServiceLimits,
-    TransactionsService,
+    KeyValueService, LocationsService, PipelineLimits, QueryService, ReplicationService,
+    ServiceLimits, TransactionsService,
 };
 use crate::api::inspection::KnownProcesses;
 use crate::api::rest::{self, HttpCalls, Rest};
@@ -281,6 +281,7 @@ async fn start_server(
         ReplicationSourceServer::new(replication).into(),
         health_service.clone().into(),
         diagnostics.into(),
+        LocationsService::server(Arc::clone(&dispatcher), health.clone()).into(),
         reflection()?.build_v1().map_err(StartError::Reflection)?.into(),
         reflection()?.build_v1alpha().map_err(StartError::Reflection)?.into(),
     ];

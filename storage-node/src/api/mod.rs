@@ -188,7 +188,8 @@ impl Node for NodeService {
         let range_id = RangeId(request.range_id);
         let replica: Arc<ReplicaHandle> = self.store.replica(range_id).ok_or_else(|| {
             // Gateways measure their round trips with this answer.
-            let mut status = Status::not_found(format!("range {range_id} has no replica on this node"));
+            let mut status =
+                Status::not_found(format!("range {range_id} has no replica on this node"));
             let busy = u32::from(rangedb_host::busy_percent());
             status.metadata_mut().insert(rangedb_proto::BUSY_METADATA, busy.into());
             status

@@ -35,6 +35,7 @@ const METHODS: &[(&str, Needs)] = &[
     ("KeyValue/Watch", Read),
     ("KeyValue/CommitStatus", Write),
     ("KeyValue/Pipeline", Identity),
+    ("Locations/Locate", Identity),
     ("Queries/Query", Identity),
     ("Queries/Execute", Identity),
     ("Transactions/Begin", Identity),

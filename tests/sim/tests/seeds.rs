@@ -209,6 +209,11 @@ fn clients_choose_near_gateways_and_work_through_distant_ones() {
     trace_of("1 --scenario=distant-clients");
 }
 
+#[test]
+fn clients_call_the_gateway_beside_the_leader() {
+    trace_of("1 --scenario=hop");
+}
+
 /// The long tests run all combinations of broken links.
 #[test]
 fn writes_go_on_while_the_link_between_the_leaders_of_placement_and_of_a_range_is_cut() {

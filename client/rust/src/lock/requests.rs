@@ -84,6 +84,6 @@ pub async fn conditional(
 
 pub async fn batch(client: &Client, writes: Vec<TransactionWrite>) -> Result<(), Error> {
     let request = BatchRequest { writes };
-    client.read_unary(|mut rpc, call| async move { rpc.batch(call).await }, &request).await?;
+    client.read_unary(|mut rpc, call| async move { rpc.batch(call).await }, &request, None).await?;
     Ok(())
 }

@@ -4,6 +4,7 @@ use crate::client::{RESPONSE_BYTES_MAX, timed};
 use crate::credentials::AuthenticatedChannel;
 use crate::endpoints::Gateway;
 use crate::error::{Error, classify_status};
+use crate::locator::Target;
 use crate::{Client, Version};
 use bytes::Bytes;
 use rangedb_proto::v1::transactions_client::TransactionsClient;
@@ -50,7 +51,8 @@ impl Client {
     ) -> Result<Response<BeginResponse>, Error> {
         let request = begin_request(options, pessimistic);
         let client = if options.timeout.is_zero() { self } else { &self.within(options.timeout) };
-        let begun = client.repeat(|gateway, time| {
+        let attempts = client.attempts().with_target(Some(Target::Anywhere));
+        let begun = client.repeat_with(attempts, |gateway, time| {
             let (mut rpc, request) = (transactions(gateway), timed(request, time));
             async move { rpc.begin(request).await.map_err(classify_status) }
         });

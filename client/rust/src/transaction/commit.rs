@@ -4,6 +4,7 @@ use super::begin::transactions;
 use crate::attempts::TimeShare;
 use crate::client::{CallFailure, timed};
 use crate::error::{AttemptError, Error, classify_status};
+use crate::locator::Target;
 use crate::{Client, Version};
 use bytes::Bytes;
 use futures::stream;
@@ -113,6 +114,7 @@ impl Client {
     ) -> Result<Version, Error> {
         let is_first = AtomicBool::new(commit.is_first);
         let attempts = self.attempts().with_time_share(commit.time_share()).without_budget();
+        let attempts = attempts.with_target(Some(Target::Commit(key.clone())));
         let committed = self.repeat_with(attempts, |gateway, time| {
             let mut rpc = transactions(gateway);
             let mut messages = commit.messages.clone();

@@ -133,6 +133,11 @@ impl Nodes {
         self.by_id.read().iter().find(|(_, node)| node.address == address).map(|(id, _)| *id)
     }
 
+    /// The node of this process.
+    pub fn local(&self) -> Option<NodeId> {
+        self.by_id.read().iter().find(|(_, node)| node.large.is_none()).map(|(id, _)| *id)
+    }
+
     /// The ids of all nodes, in no particular order.
     pub fn ids(&self) -> Vec<NodeId> {
         self.by_id.read().keys().copied().collect()

@@ -74,7 +74,9 @@ async fn probe(channel: NodeChannel) -> Option<(Duration, bool)> {
     let (mut client, began) = (NodeClient::new(channel), Instant::now());
     let call = client.replica_checksum(ReplicaChecksumRequest::default());
     let failure = timeout(PROBE_TIMEOUT, call).await.ok()?.err();
-    let reported = failure.as_ref().and_then(|it| it.metadata().get(BUSY_METADATA)?.to_str().ok()?.parse().ok());
+    let reported = failure
+        .as_ref()
+        .and_then(|it| it.metadata().get(BUSY_METADATA)?.to_str().ok()?.parse().ok());
     let is_busy = rangedb_host::busy_percent().max(reported.unwrap_or(0)) >= BUSY_PERCENT;
     failure.is_none_or(|it| it.code() == Code::NotFound).then(|| (began.elapsed(), is_busy))
 }

@@ -171,7 +171,7 @@ impl FarClient {
         self.warm().await?;
         self.interrupt_commit("a/commit", reset).await?;
         self.warm().await?;
-self.interrupt_deletion(reset).await
+        self.interrupt_deletion(reset).await
     }
 
     async fn read_large_answer(&self) -> Result<()> {

@@ -5,6 +5,7 @@ pub mod contention;
 mod etcd;
 pub mod far;
 pub mod forwarding;
+pub mod hop;
 pub mod hot_key;
 mod native;
 mod rows;

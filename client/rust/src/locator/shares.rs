@@ -1,0 +1,54 @@
+//! The share of its calls that a busy gateway leaves to another one.
+//!
+//! A proportional-integral controller moves each share until the two servers are about equally busy. All clients read
+//! the same figures, so their number does not change the gain of the loop.
+
+/// A server that is less busy keeps all its calls.
+pub const BUSY_PERCENT: i32 = 70;
+/// A call that moves costs a hop, so the other server must be less busy by this much. Between two saturated servers the
+/// share therefore falls.
+const GAP_PERCENT: i32 = 10;
+const WHOLE: u64 = 1000;
+/// Two followers can take all calls.
+const PERMILLE_MAX: i32 = 500;
+/// Permille for each percent of excess; the integral adds one in each poll. Three permille move the excess by up to one
+/// percent. With larger gains, clients that poll rarely would oscillate.
+const PROPORTIONAL_GAIN: i32 = 2;
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Share {
+    integral: i32,
+    permille: u32,
+}
+
+impl Share {
+    pub fn permille(&self) -> u64 {
+        self.permille.into()
+    }
+
+    /// The share after a poll that has found the two servers this busy.
+    pub fn next(self, home_percent: i32, other_percent: i32) -> Self {
+        // The threshold counts twice, because a moved call changes the gap at both servers.
+        let excess =
+            (home_percent - other_percent - GAP_PERCENT).min(2 * (home_percent - BUSY_PERCENT));
+        let integral = (self.integral + excess).clamp(0, PERMILLE_MAX);
+        let permille = (integral + PROPORTIONAL_GAIN * excess).clamp(0, PERMILLE_MAX);
+        Self { integral, permille: permille.unsigned_abs() }
+    }
+}
+
+/// Chooses among gateways with their shares in permille, by a uniform number. `None` for the remaining share.
+pub fn draw(
+    shares: impl Iterator<Item = (usize, u64)> + Clone,
+    lot: impl FnOnce() -> u64,
+) -> Option<usize> {
+    let total = shares.clone().map(|(_, share)| share).reduce(|sum, share| sum + share)?;
+    let mut point = lot() % WHOLE * total.max(WHOLE) / WHOLE;
+    for (gateway, share) in shares {
+        if point < share {
+            return Some(gateway);
+        }
+        point -= share;
+    }
+    None
+}

@@ -1,0 +1,146 @@
+use super::*;
+use rangedb_proto::LOCATED_KEYS_MAX;
+use rangedb_proto::v1::SpanLocation;
+use rangedb_types::SeededRandom;
+
+const KEY: Bytes = Bytes::from_static(b"k");
+const CURRENT: usize = 3;
+
+fn span(start: &str, end: &str, leader: u64) -> SpanLocation {
+    let mut span = SpanLocation::default();
+    (span.start, span.end) = (start.to_owned().into(), end.to_owned().into());
+    (span.leader_node_id, span.follower_node_ids) = (leader, vec![2, 3]);
+    span
+}
+
+/// The gateways are beside a leader, its two followers, and a node without a replica.
+fn poll(locator: &mut Locator, busy: [u32; 4], round_trips_ms: [u64; 4], now: Instant) {
+    let answers = (0..4).map(|index| {
+        let mut answer = LocateResponse::default();
+        (answer.node_id, answer.busy_percent) = (index as u64 + 1, busy[index]);
+        answer.spans.push(span("", "", 1));
+        PollAnswer::Located(answer, Duration::from_millis(round_trips_ms[index]))
+    });
+    locator.end_poll(CURRENT, answers.collect(), now);
+}
+
+/// How many of 1,000 calls each gateway gets.
+fn spread(locator: &mut Locator, target: &Target) -> [u32; 4] {
+    let (mut calls, mut random) = ([0; 4], SeededRandom::new(1));
+    for _ in 0..1000 {
+        calls[locator.choose(target, CURRENT, &mut random).unwrap_or(CURRENT)] += 1;
+    }
+    calls
+}
+
+#[test]
+fn calls_go_to_the_leader_unless_it_is_busier_or_farther() {
+    let get = &Target::Leader(KEY);
+    for (target, busy, round_trips, expected) in [
+        (get, [60, 0, 0, 0], [0; 4], &[0][..]),
+        (get, [100, 95, 100, 0], [0; 4], &[0]),
+        (get, [100, 20, 20, 0], [0; 4], &[0, 1, 2]),
+        (get, [100, 20, 20, 0], [21, 0, 21, 0], &[0, 1]),
+        (get, [0; 4], [21, 0, 0, 0], &[CURRENT]),
+        (get, [100, 0, 0, 0], [40, 0, 0, 0], &[CURRENT]),
+        (get, [0; 4], [400; 4], &[0]),
+        (&Target::Anywhere, [0, 0, 0, 60], [0; 4], &[CURRENT]),
+        (&Target::Anywhere, [100, 0, 0, 100], [0, 0, 40, 0], &[1, CURRENT]),
+    ] {
+        let mut locator = Locator::new(4, Instant::now());
+        poll(&mut locator, busy, round_trips, Instant::now());
+        let calls = spread(&mut locator, target);
+        let used: Vec<_> = (0..4).filter(|it| calls[*it] > 0).collect();
+        assert_eq!(used, expected, "{target:?} {busy:?} {round_trips:?}");
+        assert!(spread(&mut locator, &Target::Commit(KEY)).contains(&1000));
+    }
+}
+
+/// Callers saturate the busiest server. A call costs its gateway one unit, and the leader `remote` if it comes from
+/// another gateway. A poll sees the part `seen` of a change: little if polls are frequent, and all if they are rare.
+#[test]
+fn shares_settle_where_the_followers_are_nearly_as_busy_as_the_leader() {
+    for (remote, seen) in [(0.3, 0.3), (0.45, 0.3), (0.3, 1.0), (0.45, 1.0)] {
+        let (mut locator, mut busy) = (Locator::new(4, Instant::now()), [0.0_f64; 4]);
+        for number in 0..60 {
+            poll(&mut locator, busy.map(|it| it.round() as u32), [0; 4], Instant::now());
+            let mut work = spread(&mut locator, &Target::Leader(KEY)).map(f64::from);
+            work[0] += remote * (work[1] + work[2]);
+            let most = work.into_iter().fold(0.0, f64::max);
+            let used = work.map(|it| 100.0 * it / most);
+            let is_settled =
+                used[0] > 95.0 && used[1..3].iter().all(|it| (82.0..98.0).contains(it));
+            assert!(number < 20 || is_settled, "{remote} {seen}: {used:?} in poll {number}");
+            busy = std::array::from_fn(|it| busy[it] + seen * (used[it] - busy[it]));
+        }
+    }
+}
+
+#[test]
+fn a_gateway_that_keeps_failing_is_avoided_ever_longer() {
+    let mut now = Instant::now();
+    let mut locator = Locator::new(4, now);
+    for expected in [1, 4, 16, 64, 256, 256] {
+        let chosen_after = (1..1000).find(|_| {
+            now += POLL_INTERVAL;
+            poll(&mut locator, [0; 4], [0; 4], now);
+            locator.choose(&Target::Leader(KEY), CURRENT, &mut SeededRandom::new(1)) == Some(0)
+        });
+        assert_eq!(chosen_after, Some(expected));
+        (0..3).for_each(|_| locator.record_failure(0, now));
+    }
+}
+
+#[test]
+fn polls_are_rare_with_few_calls_and_with_older_gateways() {
+    for (pause_ms, are_old, expected) in
+        [(1, false, 60), (50, false, 9), (100, false, 0), (1, true, 4)]
+    {
+        let mut now = Instant::now();
+        let (mut locator, mut polls) = (Locator::new(4, now), 0);
+        for _ in 0..60_000 / pause_ms {
+            now += Duration::from_millis(pause_ms);
+            if locator.count_call(now).is_some() {
+                polls += 1;
+                if are_old {
+                    locator.end_poll(CURRENT, (0..4).map(|_| PollAnswer::Failed).collect(), now);
+                }
+            }
+        }
+        assert_eq!(polls, expected, "{pause_ms} {are_old}");
+    }
+}
+
+#[test]
+fn a_span_replaces_those_that_it_overlaps_and_is_asked_for_once() {
+    let mut spans = Spans::default();
+    for new in [
+        span("", "b", 1),
+        span("b", "d", 2),
+        span("d", "f", 3),
+        span("f", "", 4),
+        span("c", "f", 5),
+    ] {
+        spans.insert(new);
+    }
+    let leaders =
+        [b"a", b"b", b"c", b"e", b"f"].map(|key| spans.find(key).map(|it| it.leader_node_id));
+    assert_eq!(leaders, [Some(1), None, Some(5), Some(5), Some(4)]);
+    assert_eq!(spans.begin_poll(), ["a", "b", "c", "f"]);
+}
+
+#[test]
+fn a_full_cache_keeps_the_spans_in_use() {
+    let (mut cache, key) = (Spans::default(), |number: usize| format!("{number:05}"));
+    for number in 0..2 * spans::SPANS_MAX {
+        cache.insert(span(&key(number), &key(number + 1), 1));
+        if number % LOCATED_KEYS_MAX == 0 {
+            assert!(cache.find(key(0).as_bytes()).is_some());
+            cache.begin_poll();
+        }
+    }
+    let kept =
+        (0..2 * spans::SPANS_MAX).filter(|it| cache.find(key(*it).as_bytes()).is_some()).count();
+    assert!((spans::SPANS_MAX - LOCATED_KEYS_MAX..=spans::SPANS_MAX).contains(&kept), "{kept}");
+    assert_eq!(cache.begin_poll().len(), LOCATED_KEYS_MAX);
+}
