@@ -256,16 +256,15 @@ async fn expect_refusal(server: &mut ServerProcess, other: &str) -> Result<()> {
 
 /// Waits until the process has raised its counter twice, and so has called its peers in between.
 async fn wait_for_a_counter_to_spread(server: &ServerProcess) -> Result<()> {
-    let counter = || {
-        let file = std::fs::read(server.data_dir.join("INCARNATIONS"))?;
-        let file: serde_json::Value = serde_json::from_slice(&file)?;
-        let last = file["lineage"].as_array().and_then(|lineage| lineage.last());
-        last.and_then(|last| last["counter"].as_u64()).context("no counter")
-    };
-    let wanted = counter()? + 2;
-    wait::until("the counter grows", LIMIT, async || {
-        ensure!(counter()? >= wanted, "not yet");
-        Ok(())
-    })
-    .await
+    // Only a step of the counter changes this file.
+    let counter = || anyhow::Ok(std::fs::read(server.data_dir.join("INCARNATIONS.counters"))?);
+    for _ in 0..2 {
+        let before = wait::until("the counter is stored", LIMIT, async || counter()).await?;
+        wait::until("the counter grows", LIMIT, async || {
+            ensure!(counter()? != before, "not yet");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
 }

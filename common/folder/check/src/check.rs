@@ -1,5 +1,6 @@
 //! The state of this process: its own lineage, what it has seen of its peers, and whether it may act.
 
+use crate::counters::{self, CounterWriter};
 use crate::file::{self, IncarnationFile};
 use crate::incarnation::{FolderProcess, Lineage, SeenIncarnation, kind_of};
 use crate::refusal::Refusal;
@@ -10,10 +11,9 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_service::DataDir;
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ProcessKind, Security};
-use rangedb_types::Random as _;
+use rangedb_types::{FeatureLevel, Random as _};
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
 use std::sync::{Arc, PoisonError, Weak};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -38,6 +38,9 @@ pub(crate) enum Phase {
     Refused(Refusal),
 }
 
+/// A write to the data folder.
+type FolderWrite = fn(&FolderCheck, &DataDir, &mut CounterWriter) -> io::Result<()>;
+
 /// Decides whether this process may act for its data folder, and whether its peers may act for theirs.
 pub struct FolderCheck {
     pub(crate) options: FolderCheckOptions,
@@ -58,7 +61,7 @@ pub struct FolderCheck {
     /// Also notifies when an incarnation of a peer is superseded.
     pub(crate) phase: watch::Sender<Phase>,
     /// Held while the file is written. It is a lock of std, for which a simulated thread can wait.
-    writing: std::sync::Mutex<()>,
+    writing: std::sync::Mutex<CounterWriter>,
 }
 
 impl FolderCheck {
@@ -77,7 +80,10 @@ impl FolderCheck {
     ) -> Result<Self, DataDirError> {
         let path = data_dir.path();
         let failed = |source| DataDirError::Io { path: path.to_owned(), source };
-        let IncarnationFile { address, mut lineage, seen, .. } = IncarnationFile::load(path)?;
+        let mut stored = IncarnationFile::load(path)?;
+        counters::raise(path, &mut stored).map_err(failed)?;
+        stored.apply_override(path);
+        let IncarnationFile { address, mut lineage, seen, .. } = stored;
         let (number, id) = (lineage.next_number(), SystemRandom.next_u64().max(RANK_FIRST + 1));
         let mut phase = Phase::Admitted;
         if options.is_enabled {
@@ -193,8 +199,10 @@ impl FolderCheck {
             Observed::Known => None,
             Observed::New => {
                 // Counters are stored with the next own one.
-                self.write_or_log(|check, folder| check.store(folder, check.process().lineage))
-                    .await;
+                self.write_or_log(|check, data_dir, writer| {
+                    check.store(data_dir, writer, check.process().lineage)
+                })
+                .await;
                 None
             }
             Observed::Outdated(newest) => {
@@ -220,8 +228,8 @@ impl FolderCheck {
 
     /// Makes this process the next incarnation of its folder, durably.
     pub(crate) async fn begin_incarnation(self: &Arc<Self>) -> io::Result<()> {
-        self.write(|check, folder| {
-            file::commit_prepared(folder)?;
+        self.write(|check, data_dir, _| {
+            file::commit_prepared(data_dir.path())?;
             let mut lineage = check.lineage.lock();
             *lineage = lineage.followed_by(check.id);
             Ok(())
@@ -229,16 +237,23 @@ impl FolderCheck {
         .await
     }
 
-    /// Raises the counter durably, unless this process is still starting. On a full disk the counter stays as it is.
+    /// Raises the counter durably, unless this process is still starting. If the write fails, it stays as it is.
     pub(crate) async fn advance(self: &Arc<Self>) {
-        self.write_or_log(|check, folder| {
+        self.write_or_log(|check, data_dir, writer| {
             let own = check.process();
-            own.incarnation().map_or(Ok(()), |_| check.store(folder, own.lineage.advanced()))
+            own.incarnation()
+                .map_or(Ok(()), |_| check.store(data_dir, writer, own.lineage.advanced()))
         })
         .await;
     }
 
-    fn store(&self, folder: &Path, lineage: Lineage) -> io::Result<()> {
+    fn store(
+        &self,
+        data_dir: &DataDir,
+        writer: &mut CounterWriter,
+        lineage: Lineage,
+    ) -> io::Result<()> {
+        let folder = data_dir.path();
         let has_begun = lineage.last().is_some_and(|last| last.id == self.id);
         if !has_begun && file::has_override(folder) {
             // A start that is refused must not make the folder the newest.
@@ -247,24 +262,28 @@ impl FolderCheck {
         let address = if has_begun { &self.options.address } else { &self.former_address };
         let seen = self.seen.lock().to_stored();
         let content = IncarnationFile::new(address.clone(), lineage, seen);
-        content.store(folder)?;
+        if data_dir.levels().is_active(FeatureLevel::FIFTH) {
+            writer.store(folder, &content)?;
+        } else {
+            content.store(folder)?;
+        }
         *self.lineage.lock() = content.lineage;
         Ok(())
     }
 
-    async fn write_or_log(self: &Arc<Self>, write: fn(&Self, &Path) -> io::Result<()>) {
+    async fn write_or_log(self: &Arc<Self>, write: FolderWrite) {
         if let Err(error) = self.write(write).await {
             tracing::debug!(file = file::FILE, %error, "a file of the data folder was not written");
         }
     }
 
-    async fn write(self: &Arc<Self>, write: fn(&Self, &Path) -> io::Result<()>) -> io::Result<()> {
+    async fn write(self: &Arc<Self>, write: FolderWrite) -> io::Result<()> {
         let check = Arc::clone(self);
         blocking(move || {
-            let _one_at_a_time = check.writing.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut writer = check.writing.lock().unwrap_or_else(PoisonError::into_inner);
             let data_dir = check.data_dir.upgrade();
             let data_dir = data_dir.ok_or_else(|| io::Error::other("the folder is closed"))?;
-            write(&check, data_dir.path())
+            write(&check, &data_dir, &mut writer)
         })
         .await
     }

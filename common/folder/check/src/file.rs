@@ -32,22 +32,36 @@ impl IncarnationFile {
         Self { format: FORMAT, address, lineage, seen }
     }
 
-    /// Reads the file. With the override, its lineage contains whatever peers have seen.
+    /// Reads the file. With the override, one that cannot be read counts as empty.
     pub fn load(folder: &Path) -> Result<Self, DataDirError> {
         let empty = || Self::new(String::new(), Lineage::default(), Vec::new());
         let stored = read(folder).map(|stored| stored.unwrap_or_else(empty));
+        stored.or_else(|error| if has_override(folder) { Ok(empty()) } else { Err(error) })
+    }
+
+    /// With the override, makes the lineage contain whatever peers have seen.
+    pub fn apply_override(&mut self, folder: &Path) {
         if !has_override(folder) {
-            return stored;
+            return;
         }
         tracing::warn!(
             file = OVERRIDE_FILE,
             "the data folder is used even if it is outdated; acknowledged writes may be lost"
         );
-        let mut stored = stored.unwrap_or_else(|_| empty());
         // The time exceeds every count of starts, and the numbers of earlier overrides.
-        let number = stored.lineage.next_number().max(SystemClock::new().now_ms());
-        stored.lineage = Lineage::beginning_at(number);
-        Ok(stored)
+        let number = self.lineage.next_number().max(SystemClock::new().now_ms());
+        self.lineage = Lineage::beginning_at(number);
+    }
+
+    /// That of the folder's last incarnation, then those of `seen`.
+    pub fn counters(&self) -> impl Iterator<Item = u64> {
+        let seen = self.seen.iter().map(|seen| seen.incarnation);
+        self.lineage.last().into_iter().chain(seen).map(|it| it.counter)
+    }
+
+    pub fn counters_mut(&mut self) -> impl Iterator<Item = &mut u64> {
+        let seen = self.seen.iter_mut().map(|seen| &mut seen.incarnation);
+        self.lineage.last_mut().into_iter().chain(seen).map(|it| &mut it.counter)
     }
 
     pub fn store(&self, folder: &Path) -> io::Result<()> {

@@ -38,6 +38,10 @@ impl Lineage {
         self.0.last().copied()
     }
 
+    pub fn last_mut(&mut self) -> Option<&mut Incarnation> {
+        self.0.last_mut()
+    }
+
     pub fn next_number(&self) -> u64 {
         self.last().map_or(1, |last| last.number.saturating_add(1))
     }

@@ -17,6 +17,7 @@
 mod callers;
 mod calls;
 mod check;
+mod counters;
 mod file;
 mod incarnation;
 mod refusal;

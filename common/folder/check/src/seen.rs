@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of folders. The one that was silent for the longest time is forgotten first.
-const FOLDERS_MAX: usize = 1024;
+pub(crate) const FOLDERS_MAX: usize = 1024;
 /// A claim ends if it is not renewed within this time. Longer than a round of a starting process.
 const CLAIM_LIFETIME: Duration = Duration::from_secs(5);
 /// A folder may start at a new address once its last process has been silent for this long.
