@@ -5,6 +5,9 @@
 //! completed before openraft starts again, because openraft may truncate the log first. A log entry that this program
 //! cannot apply stops the member: openraft ends after an error here, and a member that does not apply can neither lead
 //! nor serve. All entries before it are on disk, and the next start continues with it.
+//!
+//! Extensions of the oracle's window are the exception: they are all that an idle cluster logs, and are stored with a later
+//! entry, or before a snapshot. The log has them meanwhile, and a leader applies its whole log before it reads the window.
 
 use super::store::{
     self, APPLIED, Batch, PURGED, STAGED_DATA, STAGED_META, Store, StoreError, Table,
@@ -12,17 +15,21 @@ use super::store::{
 use super::types::{
     Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig,
 };
-use crate::state::{MetaEntry, MetaEvent, Response, SnapshotError, State};
+use crate::state::{Command, CommandBody, MetaEntry, MetaEvent, Response, SnapshotError, State};
 use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
 use parking_lot::{Mutex, RwLock};
 use rangedb_host::blocking;
-use rangedb_types::SupportedLevels;
+use rangedb_types::{SupportedLevels, planted};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::io::Cursor;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
+
+/// About a minute of extensions of the window, which a restarted member applies again.
+const UNSTORED_BATCHES_MAX: usize = 128;
 
 #[derive(Clone, Default)]
 struct Applied {
@@ -31,7 +38,15 @@ struct Applied {
     membership: StoredMembership,
 }
 
-/// The row that changes with every batch of applied entries.
+/// What was applied since the state was last stored.
+#[derive(Default)]
+struct Unstored {
+    /// The last change of each key.
+    rows: BTreeMap<String, MetaEvent>,
+    batches: usize,
+}
+
+/// The row that says up to which entry the state is stored.
 #[derive(Serialize, Deserialize)]
 struct AppliedRow {
     last_applied: Option<LogId>,
@@ -47,6 +62,7 @@ pub(super) struct SharedState {
     /// A copy of [`State::guarded_job_ids`], so that timestamps never wait for `applied`. It is never behind it.
     pub(super) guarded_job_ids: Arc<Mutex<Vec<u64>>>,
     halt_reason: Arc<OnceLock<String>>,
+    unstored: Arc<Mutex<Unstored>>,
 }
 
 impl SharedState {
@@ -106,6 +122,7 @@ impl StateMachine {
             applied: Arc::new(RwLock::new(applied)),
             revision: Arc::new(revision),
             halt_reason: Arc::default(),
+            unstored: Arc::default(),
         };
         let (current, snapshots) = (Arc::default(), Arc::default());
         Ok(Self { store, supported, shared, current, snapshots })
@@ -281,41 +298,72 @@ fn apply(
     supported: SupportedLevels,
     entries: Vec<Entry>,
 ) -> Result<Vec<Response>, StoreError> {
+    let may_wait = entries.iter().all(extends_window);
     let mut events = Vec::new();
-    let (responses, before, row) = {
+    let (responses, revision, has_applied) = {
         let mut applied = shared.applied.write();
         let before = applied.last_applied;
         let execute = |entry| applied.execute(entry, supported, &mut events);
         let responses: Result<Vec<_>, _> = entries.into_iter().map(execute).collect();
         *shared.guarded_job_ids.lock() = applied.state.guarded_job_ids();
-        let row = AppliedRow {
-            last_applied: applied.last_applied,
-            membership: applied.membership.clone(),
-            revision: applied.state.revision(),
-        };
-        (responses, before, row)
+        (responses, applied.state.revision(), applied.last_applied != before)
     };
-    let mut batch = Batch::default();
-    for event in &events {
-        match &event.value {
-            Some(value) => batch.put_metadata(&event.key, value, event.revision),
-            None => batch.delete_metadata(&event.key),
-        }
-    }
-    batch.put(APPLIED, &row);
+    let has_changed = !events.is_empty();
+    let batches = {
+        let mut unstored = shared.unstored.lock();
+        unstored.rows.extend(events.into_iter().map(|event| (event.key.clone(), event)));
+        unstored.batches += usize::from(has_applied);
+        unstored.batches
+    };
     // The entries are committed, so readers may see them before this write. If it fails, the member stops.
-    if row.last_applied != before {
-        store.write(batch)?;
+    if !may_wait || responses.is_err() || batches >= UNSTORED_BATCHES_MAX {
+        store_applied(store, shared)?;
     }
-    if !events.is_empty() {
-        shared.revision.send_replace(row.revision);
+    if has_changed {
+        shared.revision.send_replace(revision);
     }
     responses.inspect_err(|error| {
         shared.halt_reason.get_or_init(|| error.to_string());
     })
 }
 
+const fn extends_window(entry: &Entry) -> bool {
+    let EntryPayload::Normal(logged) = &entry.payload else { return false };
+    matches!(
+        &logged.command,
+        CommandBody::Known(Command::ExtendTimestamps { .. } | Command::ReserveTimestamps { .. })
+    )
+}
+
+/// Brings the state on disk up to the applied one.
+fn store_applied(store: &Store, shared: &SharedState) -> Result<(), StoreError> {
+    let unstored = std::mem::take(&mut *shared.unstored.lock());
+    if unstored.batches == 0 {
+        return Ok(());
+    }
+    let mut batch = Batch::default();
+    for event in unstored.rows.values() {
+        match &event.value {
+            Some(value) => batch.put_metadata(&event.key, value, event.revision),
+            None => batch.delete_metadata(&event.key),
+        }
+    }
+    let row = {
+        let applied = shared.applied.read();
+        AppliedRow {
+            last_applied: applied.last_applied,
+            membership: applied.membership.clone(),
+            revision: applied.state.revision(),
+        }
+    };
+    batch.put(APPLIED, &row);
+    // The rows stay after a failure, so that no later `applied` row is stored without them.
+    store.write(batch).inspect_err(|_| *shared.unstored.lock() = unstored)
+}
+
 pub(super) struct SnapshotBuilder {
+    /// Why `applied` could not be stored.
+    failure: Option<StoreError>,
     applied: Applied,
     current: Arc<Mutex<Option<CurrentSnapshot>>>,
     snapshots: Arc<AtomicU64>,
@@ -323,6 +371,9 @@ pub(super) struct SnapshotBuilder {
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
+        if let Some(error) = self.failure.take() {
+            return Err(error.into());
+        }
         let applied = self.applied.clone();
         let data = blocking(move || applied.state.to_snapshot())
             .catch_panic()
@@ -367,7 +418,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        // openraft cuts the log up to a snapshot.
+        let (shared, mut failure) = (self.shared.clone(), None);
+        if !planted!("placement-cuts-unstored-entries") {
+            failure = self.store.blocking(move |store| store_applied(store, &shared)).await.err();
+        }
         SnapshotBuilder {
+            failure,
             applied: self.shared.applied.read().clone(),
             current: Arc::clone(&self.current),
             snapshots: Arc::clone(&self.snapshots),
@@ -392,6 +449,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let shared = self.shared.clone();
         let installed = self.store.blocking(move |store| {
             store.write(install_batch(&meta, &state))?;
+            *shared.unstored.lock() = Unstored::default();
             let revision = state.revision();
             *shared.guarded_job_ids.lock() = state.guarded_job_ids();
             *shared.applied.write() =

@@ -13,7 +13,7 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::{StoreBuilder, Suite, blank_ent, log_id};
 use openraft::{EntryPayload, Membership, RaftLogReader, RaftSnapshotBuilder};
 use proptest::prelude::*;
-use rangedb_types::{ClusterId, FeatureLevel, PlacementId, SupportedLevels};
+use rangedb_types::{ClusterId, FeatureLevel, PlacementId, SupportedLevels, Timestamp};
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -115,6 +115,26 @@ async fn a_restarted_leader_holds_an_election_first() {
     log.save_vote(&Vote::new_committed(4, PlacementId(2))).await.unwrap();
     let vote = log.read_vote().await.unwrap();
     assert_eq!(vote, Some(Vote::new_committed(4, PlacementId(2))));
+}
+
+#[tokio::test]
+async fn extensions_of_the_window_are_stored_with_the_next_command_or_snapshot() {
+    let folder = tempfile::tempdir().unwrap();
+    let (mut log, mut machine, store) = reopen(folder.path());
+    let extend = |index| entry(1, index, Command::ExtendTimestamps { until: Timestamp(index) });
+    let stored = || {
+        let restarted = StateMachine::open(store.clone(), SupportedLevels::THIS_RELEASE).unwrap();
+        restarted.shared().read(State::timestamps_until).0
+    };
+    for (next, until) in [(blank(1, 0), 0), (extend(1), 0), (allocate(1, 2), 1), (extend(3), 1)] {
+        log.blocking_append([next.clone()]).await.unwrap();
+        machine.apply([next]).await.unwrap();
+        assert_eq!(stored(), until);
+    }
+    let (replayed, _) = state_machine::replay_log(&store, SupportedLevels::THIS_RELEASE).unwrap();
+    assert_eq!(replayed.timestamps_until(), Timestamp(3));
+    machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+    assert_eq!(stored(), 3);
 }
 
 #[tokio::test]
