@@ -12,7 +12,8 @@ use rangedb_proto::internal::v1::{StoredFloors, StoredPoint, StoredPoints};
 use rangedb_service::atomic_file;
 use rangedb_service::data_dir::FolderFiles;
 use rangedb_types::{FeatureLevel, Random as _};
-use std::io;
+use std::fs::OpenOptions;
+use std::io::{self, Write as _};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -21,6 +22,8 @@ const FLOORS_FILE: &str = "RECOVERY_FLOORS";
 const FORMAT: u8 = 1;
 /// Of both files, from feature level 3 on.
 const FORMAT_WITH_FLOORS: u8 = 2;
+/// A disk writes this much completely or not at all.
+const SECTOR_BYTES: usize = 512;
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Loads the file. The returned future writes it regularly, and a last time when `stop` is cancelled.
@@ -65,7 +68,7 @@ fn update(
         let floors = StoredFloors { id, versions: floors.collect() };
         // Read after the floors: a range leaves its list before the floor rises without it.
         if store.closed_timestamp_changes() == snapshot.changes {
-            write(files, FLOORS_FILE, encode(FORMAT_WITH_FLOORS, &floors))?;
+            write_floors(files, encode(FORMAT_WITH_FLOORS, &floors))?;
             return Ok(Some((id, snapshot)));
         }
     }
@@ -91,6 +94,19 @@ fn raise_to_floors(mut stored: StoredPoints, floors: StoredFloors) -> Vec<Stored
 
 fn write(files: &FolderFiles, name: &str, content: Vec<u8>) -> io::Result<()> {
     atomic_file::replace(&files.folder().join(name), &files.seal(name, content))
+}
+
+/// Overwrites the file if that is atomic, which saves a sync and two commits of the file system's journal. If a disk tears
+/// the sector all the same, the checksum fails, and the points count without floors.
+fn write_floors(files: &FolderFiles, content: Vec<u8>) -> io::Result<()> {
+    let (path, content) = (files.folder().join(FLOORS_FILE), files.seal(FLOORS_FILE, content));
+    let has_same_length = path.metadata().is_ok_and(|old| old.len() == content.len() as u64);
+    if !has_same_length || content.len() > SECTOR_BYTES {
+        return atomic_file::replace(&path, &content);
+    }
+    let mut file = OpenOptions::new().write(true).open(path)?;
+    file.write_all(&content)?;
+    file.sync_data()
 }
 
 fn encode(format: u8, content: &impl Message) -> Vec<u8> {
