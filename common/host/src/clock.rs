@@ -18,7 +18,7 @@ pub fn wall_time() -> SystemTime {
     current().map_or_else(SystemTime::now, |host| host.wall_time())
 }
 
-fn uptime() -> Duration {
+pub(crate) fn uptime() -> Duration {
     current().map_or_else(|| reading(MONOTONIC), |host| host.uptime())
 }
 

@@ -1,6 +1,6 @@
 //! Groups of tasks that stop together.
 
-use crate::boxed;
+use crate::{boxed, poll_pause};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::panic::AssertUnwindSafe;
@@ -43,13 +43,13 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// Runs a round now, and another one `pause` after the end of each, as a task of [`Self::run`]. A panic ends only
+    /// Runs a round now, and another one a [`poll_pause`] after each, as a task of [`Self::run`]. A panic ends only
     /// its round; the panic hook logs it.
     pub fn every(&self, pause: Duration, mut work: impl Periodic) -> JoinHandle<()> {
         self.run(async move {
             loop {
                 let _logged = AssertUnwindSafe(async { work.round().await }).catch_unwind().await;
-                tokio::time::sleep(pause).await;
+                poll_pause(pause).await;
             }
         })
     }
@@ -100,7 +100,7 @@ mod tests {
         let (tasks, began) = (Tasks::default(), Instant::now());
         let (sender, mut rounds) = unbounded_channel();
         tasks.every(Duration::from_secs(5), move || {
-            sender.send(began.elapsed().as_secs()).unwrap();
+            sender.send(began.elapsed().as_millis().div_ceil(1_000)).unwrap();
             async { panic!("planted") }
         });
         for second in [0, 5, 10] {

@@ -6,11 +6,12 @@ use super::feed::{Feed, next_change};
 use super::lookup;
 use crate::leader::LeaderState;
 use crate::state::Compacted;
+use rangedb_host::poll_pause;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{RangeId, Span};
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tonic::Status;
 
 /// How long changes are collected for one message, so that many splits at once need only a few messages.
@@ -61,7 +62,7 @@ impl RangeWatch {
             while let Some(message) = changes.next().or_else(|| self.next_page(leader)) {
                 feed.send(message).await?;
             }
-            if next_change(&mut revisions, Some(Instant::now() + LEADERS_INTERVAL)).await {
+            if next_change(&mut revisions, Some(poll_pause(LEADERS_INTERVAL).deadline())).await {
                 sleep(BATCH_DELAY).await;
             }
         }

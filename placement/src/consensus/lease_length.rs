@@ -9,10 +9,10 @@ use super::lease::Lease;
 use super::propose::propose;
 use crate::state::{Command, State};
 use parking_lot::Mutex;
-use rangedb_host::SystemClock;
+use rangedb_host::{SystemClock, poll_pause};
 use rangedb_types::{FeatureLevel, MonotonicClock as _, planted};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -20,7 +20,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Never returns.
 pub(super) async fn run(core: &Core, lease: &Mutex<Lease>, clock: SystemClock) {
     loop {
-        sleep(CHECK_INTERVAL).await;
+        poll_pause(CHECK_INTERVAL).await;
         if core.own.levels().is_active(FeatureLevel::FIFTH)
             && core.leadership().is_leader
             && let Some(length) = adjust(core, lease, clock).await

@@ -15,7 +15,7 @@ use rangedb_types::{PlacementId, Random as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// A member waits this many election timeouts longer if no other one reaches it, or if more nodes and gateways reach
 /// another one. As the leader it would serve fewer of them; but it may be the only one that can win.
@@ -69,6 +69,8 @@ pub(super) async fn run(core: Arc<Core>) {
         tokio::time::sleep(tuning.heartbeat / 4).await;
         let Some(configs) = voters(&core).filter(|_| !core.network.watchdog.is_stalled()) else {
             quorum_since = None;
+            let mut metrics = core.raft.server_metrics();
+            let _stopped = metrics.wait_for(|it| it.state != ServerState::Leader).await.is_err();
             continue;
         };
         let others: BTreeSet<PlacementId> =
@@ -82,6 +84,9 @@ pub(super) async fn run(core: Arc<Core>) {
         let election_delay =
             if others.is_empty() { Duration::ZERO } else { tuning.election_timeout_max + jitter };
         if Instant::now() < not_before.max(core.no_leader_since() + election_delay) {
+            if core.has_live_leader() {
+                sleep_until(core.no_leader_since() + tuning.election_timeout_min).await;
+            }
             continue;
         }
         // Before the others count theirs, because the callers of a failed server drop out meanwhile.

@@ -4,13 +4,13 @@
 use super::core::Core;
 use super::handle::Consensus;
 use super::store::Store;
+use rangedb_host::poll_pause;
 use rangedb_types::PlacementId;
 use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use rangedb_types::slow_disk::{SLOW_SYNC, time_of_fastest, tolerated_stall};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
 
 /// A command waits for the leader's log, a follower's log and the state machine, and may find one write in progress.
 const SYNCS_PER_COMMAND: u32 = 4;
@@ -80,7 +80,7 @@ pub(super) async fn run(core: Arc<Core>) {
 /// Probes the voters while this member waits for a disk. Members that wait for theirs answer nothing else.
 async fn ask_while_waiting(core: &Core) {
     loop {
-        sleep(CHECK_INTERVAL).await;
+        poll_pause(CHECK_INTERVAL).await;
         let since_quorum = core.raft.metrics().borrow().millis_since_quorum_ack;
         let is_quorum_late = since_quorum
             .is_some_and(|ms| Duration::from_millis(ms) >= core.tuning.election_timeout_min);
@@ -97,7 +97,7 @@ async fn ask_while_waiting(core: &Core) {
 async fn measure_without_leader(core: &Core) {
     let mut measured = None;
     loop {
-        sleep(CHECK_INTERVAL).await;
+        poll_pause(CHECK_INTERVAL).await;
         let since = core.no_leader_since();
         let is_due = since.elapsed() >= core.tuning.election_timeout_min
             && measured != Some(since)

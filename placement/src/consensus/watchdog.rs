@@ -7,10 +7,11 @@
 use super::core::Core;
 use super::types::Raft;
 use parking_lot::Mutex;
+use rangedb_host::poll_pause;
 use rangedb_types::slow_disk::STALL_MAX;
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// After this time without progress, the member sends no messages of openraft, so that the others elect a leader. If
@@ -68,7 +69,7 @@ pub(super) async fn run(core: &Core) {
             watchdog.set(Stall { length, is_silent: length >= SILENT_AFTER_MIN.max(tolerated) });
         }
         watchdog.set(Stall::default());
-        sleep(CHECK_INTERVAL).await;
+        poll_pause(CHECK_INTERVAL).await;
     }
 }
 

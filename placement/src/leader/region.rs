@@ -5,10 +5,10 @@ use super::state::LeaderState;
 use super::view::STEADY_AFTER;
 use crate::oracle::TimestampService;
 use crate::state::State;
+use rangedb_host::poll_pause;
 use rangedb_types::PlacementId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio::time::sleep;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -17,7 +17,7 @@ pub(super) async fn run(leader: &LeaderState, timestamps: &TimestampService) {
     // The possible successors, and since when each has been one in every round.
     let mut fit_since = BTreeMap::new();
     loop {
-        sleep(ROUND_INTERVAL).await;
+        poll_pause(ROUND_INTERVAL).await;
         let Some(region) = leader.consensus.read(State::leader_region) else {
             fit_since.clear();
             continue;

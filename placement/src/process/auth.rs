@@ -8,7 +8,7 @@
 use crate::consensus::Consensus;
 use crate::state::{Command, State};
 use rangedb_auth::{ADMIN_ROLE, ApiKey, ApiKeyRecord, Change, Secret};
-use rangedb_host::{SystemRandom, blocking};
+use rangedb_host::{SystemRandom, blocking, poll_pause};
 use rangedb_service::atomic_file;
 use rangedb_types::Random as _;
 use std::io;
@@ -45,7 +45,7 @@ pub(crate) async fn maintain(consensus: Arc<Consensus>, data_dir: PathBuf) {
                 }
             }
         }
-        tokio::time::sleep(ROUND_PAUSE).await;
+        poll_pause(ROUND_PAUSE).await;
         tokio::select! {
             () = tokio::time::sleep(ROUND_INTERVAL) => {}
             changed = revisions.changed() => if changed.is_err() { return },

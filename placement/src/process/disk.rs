@@ -1,7 +1,7 @@
 //! Watches the disk of this member (`docs/internals/disk-states.md`).
 
 use crate::consensus::{DATABASE_DIR, WRITE_BUFFER_BYTES};
-use rangedb_host::blocking;
+use rangedb_host::{blocking, poll_pause};
 use rangedb_service::disk::{self, DiskGuard, Reserve};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,7 +35,7 @@ impl Disk {
             if let Err(error) = checking.await {
                 tracing::error!(%error, "the disk cannot be checked");
             }
-            tokio::time::sleep(self.guard.interval()).await;
+            poll_pause(self.guard.interval()).await;
         }
     }
 }

@@ -13,6 +13,7 @@ use super::metrics;
 use crate::execution::RequestError;
 use futures::Stream;
 use prost::Message as _;
+use rangedb_host::poll_interval;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{DataResponse, DataResponses};
 use rangedb_service::load_limit::REQUEST_OVERHEAD_BYTES;
@@ -24,7 +25,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
+use tokio::time::{Instant, Interval};
 use tonic::Status;
 
 /// Maximum bytes of the requests in flight and the unsent answers of one stream.
@@ -157,8 +158,7 @@ impl ResponseSender {
 pub(super) fn channel(admission: Admission) -> (ResponseSender, ResponseStream) {
     let (queue, answers) = mpsc::unbounded_channel();
     let usage = Arc::new(StreamUsage::default());
-    let mut signs_of_life = interval(SIGN_OF_LIFE_INTERVAL);
-    signs_of_life.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let signs_of_life = poll_interval(SIGN_OF_LIFE_INTERVAL);
     let stream = ResponseStream {
         usage: Arc::clone(&usage),
         admission: admission.clone(),

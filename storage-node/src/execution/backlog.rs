@@ -2,7 +2,7 @@
 //! slows down by that figure (`docs/internals/overload.md`).
 
 use rangedb_engine::Engine;
-use rangedb_host::blocking;
+use rangedb_host::{blocking, poll_pause};
 use rangedb_multiraft::store::Store;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -40,7 +40,7 @@ impl WriteBacklog {
             let engine = Arc::clone(&engine);
             let stats = blocking(move || engine.stats()).await;
             self.record(stats.backlog_percent, store.apply_queue_percent());
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            poll_pause(SAMPLE_INTERVAL).await;
         }
     }
 }

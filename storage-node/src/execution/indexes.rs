@@ -4,7 +4,7 @@ use super::backlog::WriteBacklog;
 use super::walk_pause;
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
-use rangedb_host::blocking;
+use rangedb_host::{blocking, poll_pause};
 use rangedb_index::{Builder, IndexProgress, Indexes, Step};
 use rangedb_multiraft::store::{ReplicaChanges, Store};
 use rangedb_mvcc::MvccError;
@@ -89,7 +89,7 @@ impl IndexUpkeep {
             sleep((step_began.elapsed() / 2).min(STEP_PAUSE_MAX) + for_backlog).await;
         }
         if !has_worked {
-            sleep((review * IDLE_FACTOR).clamp(REVIEW_INTERVAL, IDLE_PAUSE_MAX)).await;
+            poll_pause((review * IDLE_FACTOR).clamp(REVIEW_INTERVAL, IDLE_PAUSE_MAX)).await;
             // Wait until the indexes, the disk state or the replicas change. The wait is limited, because a reclaim may
             // remove an index build without any such change.
             let pause = walk_pause(Duration::ZERO, self.store.replicas_count());
@@ -97,7 +97,7 @@ impl IndexUpkeep {
                 && self.review_inputs() == inputs
                 && changes.take().is_empty()
             {
-                sleep(REVIEW_INTERVAL).await;
+                poll_pause(REVIEW_INTERVAL).await;
             }
         }
         Ok(())

@@ -1,7 +1,7 @@
 //! Monitors the free space on this node's disks: see `docs/internals/disk-states.md`.
 
 use rangedb_engine::{DiskUsage, Engine};
-use rangedb_host::blocking;
+use rangedb_host::{blocking, poll_pause};
 use rangedb_multiraft::store::Store;
 use rangedb_multiraft::transport::Outbox;
 use rangedb_raft_log::RaftLog;
@@ -52,7 +52,7 @@ impl DiskMonitor {
             if let Err(error) = blocking(move || monitor.check()).catch_panic().await {
                 tracing::error!(%error, "could not check the disk");
             }
-            tokio::time::sleep(self.guard.interval()).await;
+            poll_pause(self.guard.interval()).await;
         }
     }
 

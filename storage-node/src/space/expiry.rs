@@ -11,7 +11,7 @@ use crate::execution::{LocalReplicas, RequestError, TimestampSource, resolve_tar
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use rangedb_engine::{Durability, Engine, WriteBatch};
-use rangedb_host::{blocking, catch_panic};
+use rangedb_host::{blocking, catch_panic, poll_interval};
 use rangedb_multiraft::store::Store;
 use rangedb_mvcc::MvccError;
 use rangedb_mvcc::expiry::{ExpiredVersion, expired};
@@ -19,7 +19,7 @@ use rangedb_mvcc::state::{DamageMark, RangeRecord as _, RangeState};
 use rangedb_types::{RangeDescriptor, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 /// How often the index is searched. Without expired keys this reads one entry.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -61,8 +61,7 @@ type RangeVersions = (Option<RangeDescriptor>, Vec<ExpiredVersion>);
 impl ExpirySweeper {
     pub async fn run(self) {
         register();
-        let mut ticks = interval(INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = poll_interval(INTERVAL);
         // Everything up to here was visited since the last search from the start.
         let (mut visited, mut revisit_at) = (None, Instant::now());
         loop {

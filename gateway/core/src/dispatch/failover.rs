@@ -10,7 +10,7 @@ use crate::nodes::Connection;
 use crate::routing::Route;
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
-use rangedb_host::Tasks;
+use rangedb_host::{Tasks, poll_pause};
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::distance::ANSWER_TIMEOUT_MIN;
 use rangedb_types::key::next_key;
@@ -22,6 +22,8 @@ use tokio::time::Instant;
 
 /// The pause between two rounds of probes.
 const INTERVAL: Duration = Duration::from_millis(40);
+/// The further pause while no node can become silent in it. Shorter than the wait after which a node counts as silent.
+const QUIET_PAUSE: Duration = Duration::from_millis(400);
 const PROBE_TIMEOUT: Duration = ANSWER_TIMEOUT_MIN;
 /// Ranges of one connection that are probed at the same time.
 const CONCURRENT_MAX: usize = 256;
@@ -34,6 +36,10 @@ impl Dispatcher {
     async fn fail_over_silent_nodes(self: Arc<Self>) {
         let all = self.nodes.connections();
         join_all(all.iter().map(|(node, connection)| self.fail_over(*node, connection))).await;
+        let next_round = Instant::now() + QUIET_PAUSE + INTERVAL;
+        if self.nodes.connections().iter().all(|(_, it)| it.is_answering(next_round)) {
+            poll_pause(QUIET_PAUSE).await;
+        }
     }
 
     async fn fail_over(&self, node: NodeId, connection: &Connection) {

@@ -20,7 +20,7 @@ use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use peer::{Peer, PeerState};
 use prost::Message;
-use rangedb_host::Tasks;
+use rangedb_host::{Tasks, poll_pause};
 use rangedb_proto::internal::v1::{ForwardedCall, ForwardedStore};
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_service::grpc::Security;
@@ -97,7 +97,7 @@ impl Forwarder {
                 if self.dispatcher.levels.is_active(FeatureLevel::FIFTH) {
                     self.update_peers(&security, &tasks);
                 }
-                sleep(SEARCH_INTERVAL).await;
+                poll_pause(SEARCH_INTERVAL).await;
             }
         });
     }

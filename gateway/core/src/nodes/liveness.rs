@@ -48,6 +48,10 @@ impl Liveness {
         self.has_unanswered = true;
     }
 
+    pub(super) const fn owes_answers(&self) -> bool {
+        self.awaited_since.is_some()
+    }
+
     /// True if the node has been silent for long enough that other replicas should be asked.
     pub(super) fn is_silent(&self, now: Instant) -> bool {
         self.is_open && self.has_waited(SILENT_AFTER, now)

@@ -9,7 +9,7 @@ use crate::backoff::Backoff;
 use crate::nodes::Nodes;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use rangedb_host::{Tasks, boxed};
+use rangedb_host::{Tasks, boxed, poll_pause};
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{ChangedSpans, NotifyChangesRequest, StandingRead};
 use rangedb_types::{NodeId, Span, Timestamp};
@@ -133,7 +133,7 @@ impl Notifier {
             if running.is_empty() && !has_feeds {
                 self.is_used.notified().await;
             } else {
-                tokio::time::sleep(CHECK_INTERVAL).await;
+                poll_pause(CHECK_INTERVAL).await;
             }
         }
     }

@@ -13,10 +13,11 @@ use crate::oracle::TimestampService;
 use crate::state::{Command, NodeRecord, NodeState, Response, Seats, State};
 use parking_lot::Mutex;
 use plan::{MemberFacts, NodeFacts, SeatStep};
+use rangedb_host::poll_pause;
 use rangedb_types::{MonotonicTime, Span};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,7 +104,7 @@ pub(super) async fn run(leader: &LeaderState, timestamps: &TimestampService) {
         if let Some(reason) = refusal.filter(|reason| last.as_ref() != Some(reason)) {
             tracing::info!(reason, "a change of placement's members has to wait");
         }
-        sleep(ROUND_INTERVAL).await;
+        poll_pause(ROUND_INTERVAL).await;
     }
 }
 

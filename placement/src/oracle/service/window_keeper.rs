@@ -4,11 +4,12 @@ use super::TimestampService;
 use crate::consensus::Term;
 use crate::oracle::window::{WINDOW_LEAD_MS_MAX, WINDOW_MS, WindowExtension};
 use crate::state::{Command, Response};
+use rangedb_host::poll_pause;
 use rangedb_types::{FeatureLevel, PlacementId, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 /// How often a window that is in use is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -71,7 +72,8 @@ impl TimestampService {
         loop {
             let is_kept = self.current.lock().kept_until.is_some();
             if is_kept {
-                let _elapsed = timeout(CHECK_INTERVAL, self.extend.notified()).await;
+                let _elapsed =
+                    timeout_at(poll_pause(CHECK_INTERVAL).deadline(), self.extend.notified()).await;
             } else {
                 self.extend.notified().await;
             }

@@ -9,7 +9,7 @@ use super::journal::DamageJournal;
 use super::majority::Agreement;
 use super::{DamageTasks, unix_time};
 use rangedb_engine::{DamagedFile, Durability, WriteBatch};
-use rangedb_host::{SystemRandom, blocking};
+use rangedb_host::{SystemRandom, blocking, poll_pause};
 use rangedb_multiraft::snapshot;
 use rangedb_multiraft::store::ReplicaStatus;
 use rangedb_mvcc::state::{DamageMark, RangeRecord as _};
@@ -85,7 +85,7 @@ impl DamageMonitor {
             self.check().await;
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = tokio::time::sleep(INTERVAL) => {}
+                () = poll_pause(INTERVAL) => {}
                 Some(compared) = compared.recv() => self.handle_comparison(compared).await,
             }
         }

@@ -20,14 +20,14 @@ use futures::future::join_all;
 use live_sizes::{LiveSizes, MeasuredPart};
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
-use rangedb_host::blocking;
+use rangedb_host::{blocking, poll_interval};
 use rangedb_multiraft::store::Store;
 use rangedb_proto::coverage::coverage;
 use rangedb_types::{RangeDescriptor, Timestamp};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 /// How often sizes are measured, and the shortest pause between two measurements while writes wait for them.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -72,8 +72,7 @@ impl OracleTime {
 impl KeyspaceManager {
     pub async fn run(mut self) {
         metrics::register();
-        let mut ticks = interval(INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = poll_interval(INTERVAL);
         let sizes = LiveSizes::new(self.store.clone(), Arc::clone(&self.engine));
         let sizes = Arc::new(Mutex::new(sizes));
         let mut progress: HashMap<Vec<u8>, KeyspaceProgress> = HashMap::new();

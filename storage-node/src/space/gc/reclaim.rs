@@ -7,7 +7,7 @@ use super::pass::{Pass, PassError, Removed};
 use crate::execution::RequestError;
 use crate::execution::state::ExecutionStates;
 use rangedb_engine::Engine;
-use rangedb_host::catch_panic;
+use rangedb_host::{catch_panic, poll_pause};
 use rangedb_multiraft::store::{ProposeError, ReplicaHandle, Store};
 use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, Span, Timestamp};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ const APPLY_LIMIT: Duration = Duration::from_secs(20);
 /// would fail as too old; the notification makes it advance first.
 pub(super) async fn let_watches_pass(store: &Store, handle: &ReplicaHandle, age: Duration) {
     if age < WATCH_LAG_MAX && store.mark_changed(handle.range_id(), handle.largest_commit()) {
-        sleep(WATCH_PAUSE).await;
+        poll_pause(WATCH_PAUSE).await;
     }
 }
 

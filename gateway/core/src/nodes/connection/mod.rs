@@ -30,6 +30,7 @@ use futures::task::AtomicWaker;
 use futures::{Stream, StreamExt as _};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
+use rangedb_host::poll_pause;
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{DataRequest, DataRequests, DataResponses};
@@ -41,6 +42,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
@@ -63,6 +65,9 @@ const PART_BYTES_MIN: usize = 8 << 10;
 const PREWRITE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// How often expired requests are removed.
 const SWEEP_PERIOD: Duration = Duration::from_millis(20);
+/// After this many sweeps without a request they pause until the next one, or for this time, which keeps the gauges current.
+const IDLE_SWEEPS_MAX: u8 = 2;
+const IDLE_PAUSE: Duration = Duration::from_secs(1);
 /// Time limit for connecting and opening the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const RECONNECT_PAUSE_FIRST: Duration = Duration::from_millis(20);
@@ -114,12 +119,14 @@ struct State {
     /// gauges, so an update adds only the difference.
     gauges: [usize; 4],
     liveness: Liveness,
+    idle_sweeps: u8,
 }
 
 /// A connection, shared by its callers and the task that keeps it connected.
 pub struct Connection {
     state: Mutex<State>,
     output: AtomicWaker,
+    resume_sweeps: Notify,
     /// If the node owes answers and sends nothing for this time, the stream is closed.
     stall_timeout: Duration,
 }
@@ -137,9 +144,10 @@ impl Connection {
             is_held_back: false,
             gauges: [0; 4],
             liveness: Liveness::default(),
+            idle_sweeps: 0,
         };
         let (state, output) = (Mutex::new(state), AtomicWaker::new());
-        Arc::new(Self { state, output, stall_timeout })
+        Arc::new(Self { state, output, resume_sweeps: Notify::new(), stall_timeout })
     }
 
     /// False from a failure until the stream is open again.
@@ -152,7 +160,7 @@ impl Connection {
     }
 
     /// True if the stream is open, and the node is not silent.
-    pub(super) fn is_answering(&self, now: Instant) -> bool {
+    pub(crate) fn is_answering(&self, now: Instant) -> bool {
         let state = self.state.lock();
         state.up && !state.liveness.is_silent(now)
     }
@@ -186,6 +194,9 @@ impl Connection {
                 continue;
             };
             refused.push((waiter, outcome));
+        }
+        if std::mem::take(&mut state.idle_sweeps) >= IDLE_SWEEPS_MAX {
+            self.resume_sweeps.notify_one();
         }
         drop(state);
         if has_accepted {
@@ -365,6 +376,12 @@ impl Connection {
             if self.end_expired(ticks.tick().await) {
                 return ConnectionError::Stalled;
             }
+            if self.state.lock().idle_sweeps >= IDLE_SWEEPS_MAX {
+                tokio::select! {
+                    () = self.resume_sweeps.notified() => ticks.reset(),
+                    () = poll_pause(IDLE_PAUSE) => {}
+                }
+            }
         }
     }
 
@@ -372,6 +389,9 @@ impl Connection {
     /// the node seems to have stalled.
     fn end_expired(&self, now: Instant) -> bool {
         let mut state = self.state.lock();
+        if state.table.len() == 0 && !state.liveness.owes_answers() {
+            state.idle_sweeps = state.idle_sweeps.saturating_add(1);
+        }
         remove_ended(&mut state);
         self.update_gauges(&mut state);
         let is_silent = state.liveness.is_silent(now);
