@@ -321,6 +321,7 @@ case $part in
     sim-lasting) fresh_seeds --lasting ;;
     sim-links)
         simulate links --jobs "$(nproc)" --barrier drop,reject,silent
+        simulate run 1 --scenario rest
         for scenario in slow-disks hung-disk; do
             simulate batch --jobs "$(nproc)" --seeds 4 --scenario "$scenario"
             simulate batch --jobs "$(nproc)" --seeds 4 --scenario "$scenario" --separate

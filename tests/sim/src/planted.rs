@@ -78,11 +78,25 @@ pub const BUGS: &[Bug] = &[
         flags: "--scenario=narrow",
     },
     Bug {
+        name: "folder-forgets-counters",
+        description: "a restarted process ignores the counters that it has overwritten in place",
+        workload: Workload::Keys,
+        checkers: &["server"],
+        flags: "--scenario=rest --idle-seconds=10",
+    },
+    Bug {
         name: "notice-overtakes-message",
         description: "a release or a commit notice overtakes an earlier message of its range",
         workload: Workload::Keys,
         checkers: &["scenario"],
         flags: "--scenario=narrow",
+    },
+    Bug {
+        name: "placement-cuts-unstored-entries",
+        description: "a member cuts extensions of the window from its log before its state has them",
+        workload: Workload::Keys,
+        checkers: &["server"],
+        flags: "--faults=crash --no-administrator --load=1 --seconds=40",
     },
     Bug {
         name: "frames-ignore-window",

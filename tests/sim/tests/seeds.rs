@@ -169,6 +169,12 @@ fn idle_ranges_cost_no_messages_and_no_visits() {
     trace_of("1 --scenario=idle");
 }
 
+/// The long tests rest for five minutes.
+#[test]
+fn idle_servers_make_few_syncs_keep_time_and_detect_hung_disks_and_copies() {
+    trace_of("1 --scenario=rest --idle-seconds=10");
+}
+
 #[test]
 fn idle_followers_answer_stale_reads_also_without_a_leader() {
     trace_of("1 --scenario=stale-reads");

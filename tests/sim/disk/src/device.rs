@@ -11,6 +11,7 @@ pub(crate) struct Device {
     /// The exact time of every sync.
     sync_time: Mutex<Option<Duration>>,
     is_hung: Mutex<bool>,
+    syncs: Mutex<u64>,
     /// The longest extra time of a sync.
     slowness: Mutex<Option<Duration>>,
     /// On a full disk: how many more writes fit into the released reserves.
@@ -28,6 +29,10 @@ impl Device {
 
     pub fn sync_time(&self) -> Option<Duration> {
         *self.sync_time.lock()
+    }
+
+    pub fn syncs(&self) -> u64 {
+        *self.syncs.lock()
     }
 
     pub fn set_hung(&self, is_hung: bool) {
@@ -58,6 +63,7 @@ impl Device {
 
     /// Waits for a sync that ends after this time, unless the disk hangs.
     pub fn wait_for_sync_of(&self, time: Duration) {
+        *self.syncs.lock() += 1;
         wait(time);
         while is_on_thread() && *self.is_hung.lock() {
             wait(HUNG_CHECK_INTERVAL);
@@ -68,6 +74,8 @@ impl Device {
     pub fn wait_for_extra_sync(&self) {
         if self.delays_all_syncs() {
             self.wait_for_sync_of(self.sync_time().unwrap_or_default());
+        } else {
+            *self.syncs.lock() += 1;
         }
     }
 

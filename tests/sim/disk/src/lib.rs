@@ -95,6 +95,11 @@ impl SimDisk {
         self.device.set_sync_time(time);
     }
 
+    /// How many syncs were asked for, also of small files.
+    pub fn syncs(&self) -> u64 {
+        self.device.syncs()
+    }
+
     /// No sync ends while the disk hangs. Reads go on, and so do writes that follow no sync.
     pub fn set_hung(&self, is_hung: bool) {
         self.device.set_hung(is_hung);

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 const CALL_LIMIT: Duration = Duration::from_secs(2);
 const MEMBERSHIP_WAIT_MAX: Duration = Duration::from_secs(5);
 /// After this time the peers have seen that the original has advanced beyond its copy.
-const COPY_AGE: Duration = Duration::from_secs(3);
+pub const COPY_AGE: Duration = Duration::from_secs(3);
 const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
 
 /// Claims a node, or a member without which placement keeps its majority. `None` if that is not possible now.
@@ -99,7 +99,7 @@ pub async fn start_copy(fault: &Fault) {
     }
 }
 
-async fn expect_refusal(copy: &Rc<Server>) {
+pub async fn expect_refusal(copy: &Rc<Server>) {
     let is_refusal =
         |reason: &str| reason.contains("is an outdated copy") || reason.contains("is a copy of");
     match timeout(REFUSAL_LIMIT, copy.start_unsupervised()).await {

@@ -1,6 +1,6 @@
 //! Injects the faults of the plan. They overlap, and each one undoes itself.
 
-mod folders;
+pub mod folders;
 pub mod lasting;
 mod machines;
 mod network;

@@ -87,12 +87,15 @@ async fn write(trio: &Trio, number: usize) -> Result<Vec<Written>> {
     Ok(writes)
 }
 
-/// The disk of the first server hangs, or those of the first member and the first node.
 pub async fn hung(layout: Layout) -> Result<()> {
-    let trio = Trio::start(layout).await?;
+    hang(&Trio::start(layout).await?, HUNG_LENGTH).await
+}
+
+/// The disk of the first server hangs, or those of the first member and the first node.
+pub async fn hang(trio: &Trio, length: Duration) -> Result<()> {
     let victims = [Role::Member, Role::Node].map(|role| trio.server(role, 0));
     victims.iter().for_each(|server| server.disk().set_hung(true));
-    let pauses = trio.observe(trio.write_for(HUNG_LENGTH)).await;
+    let pauses = trio.observe(trio.write_for(length)).await;
     let (elections, mut findings, mut takeovers) = (trio.elections(), Vec::new(), Vec::new());
     for (group, victim) in trio.groups.iter().zip(&victims) {
         let next = elections.iter().find(|it| it.group == *group && it.leader != victim.machine);

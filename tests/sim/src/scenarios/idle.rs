@@ -15,7 +15,7 @@ use tokio::time::sleep;
 /// Longer than the period of every round on a node.
 const WINDOW: Duration = Duration::from_secs(6);
 /// The age of a closed timestamp, by `docs/internals/closed-timestamps.md`.
-const CLOSED_AGE_MAX: Duration = Duration::from_secs(3);
+pub const CLOSED_AGE_MAX: Duration = Duration::from_secs(3);
 const FEW_RANGES: u64 = 10;
 const MANY_RANGES: u64 = 300;
 

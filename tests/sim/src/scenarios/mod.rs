@@ -16,6 +16,7 @@ mod oracle_lease;
 mod overload;
 mod pessimistic;
 mod regions;
+mod rest;
 mod setup;
 mod time;
 mod trio;
@@ -52,6 +53,7 @@ pub enum Scenario {
     Overload,
     Time,
     Idle,
+    Rest,
     StaleReads,
     DistantReads,
     Holders,
@@ -89,6 +91,9 @@ pub struct Parameters {
     sweep: elections::Sweep,
     #[command(flatten)]
     selection: distance::table::Selection,
+    /// For rest: the time without calls
+    #[arg(long, default_value = "300", requires = "scenario")]
+    idle_seconds: u64,
     /// For slow-disks and hung-disk: run separate services instead of whole servers
     #[arg(long, requires = "scenario")]
     separate: bool,
@@ -140,6 +145,7 @@ impl Scenario {
             Self::Overload => overload::run().await,
             Self::Time => time::run().await,
             Self::Idle => idle::count_messages().await,
+            Self::Rest => Box::pin(rest::run(Duration::from_secs(parameters.idle_seconds))).await,
             Self::StaleReads => idle::read_from_followers().await,
             Self::Holders => holders::run().await,
             Self::Pessimistic => pessimistic::run().await,
