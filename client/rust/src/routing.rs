@@ -66,6 +66,7 @@ async fn poll(
     current: usize,
     keys: Vec<Bytes>,
 ) {
+    tracing::debug!(keys = keys.len(), "polling the gateways");
     let mut requests = vec![LocateRequest::default(); gateways.len()];
     requests[current].keys = keys;
     let asked = gateways.into_iter().zip(requests).map(|(gateway, request)| ask(gateway, request));
@@ -119,6 +120,7 @@ async fn until_silent(gateway: &Gateway, allowance: Duration) {
             // A broken connection ends the attempt by itself.
             gateway.mark_reached(Instant::now());
         } else if gateway.answered_at() == answered_at {
+            tracing::debug!(address = gateway.address, "leaving a silent gateway");
             *silent_at = Some(Instant::now());
         }
     }

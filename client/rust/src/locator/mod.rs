@@ -33,7 +33,7 @@ const PAUSE_WITHOUT_NODES: Duration = Duration::from_secs(15);
 /// The queues of a busy server and the pauses of its cpu quota add this much even to its quickest answers.
 const BUSY_DELAY: Duration = Duration::from_millis(25);
 /// A round trip rises by at most this in one poll, because noise only adds time.
-const ROUND_TRIP_STEP: Duration = Duration::from_millis(1);
+const ROUND_TRIP_STEP: Duration = Duration::from_micros(200);
 /// A gateway is avoided after a failure, and four times as long after each further one.
 const PENALTY_FIRST: Duration = Duration::from_secs(4);
 const PENALTY_MAX: Duration = Duration::from_secs(256);
@@ -65,7 +65,7 @@ struct Candidate {
     node_id: Option<u64>,
     busy_percent: i32,
     round_trip: Option<Duration>,
-    /// By how much it is farther than the current gateway was in the last poll.
+    /// By how much it is farther than the nearest. Zero for the current gateway, which gets the calls otherwise.
     detour: Duration,
     /// The length and the end of the last one.
     penalty: Option<(Duration, Instant)>,
@@ -167,11 +167,12 @@ impl Locator {
         if !may_have_nodes {
             self.counted_since = now + PAUSE_WITHOUT_NODES;
         }
-        let own = self.gateways[current].round_trip.unwrap_or_default();
+        let usable = self.gateways.iter().filter_map(|it| it.node_id.and(it.round_trip));
+let nearest = usable.chain(self.gateways[current].round_trip).min().unwrap_or_default();
         let busy: Vec<_> =
             self.gateways.iter().map(|it| it.node_id.and(Some(it.busy_percent))).collect();
         for (gateway, home) in self.gateways.iter_mut().zip(&busy) {
-            gateway.detour = gateway.round_trip.unwrap_or_default().saturating_sub(own);
+            gateway.detour = gateway.round_trip.unwrap_or_default().saturating_sub(nearest);
             for (share, other) in gateway.shares.iter_mut().zip(&busy) {
                 *share = home
                     .zip(*other)
@@ -179,6 +180,7 @@ impl Locator {
                     .unwrap_or_default();
             }
         }
+        self.gateways[current].detour = Duration::ZERO;
     }
 
     /// The many failures of one outage count once.

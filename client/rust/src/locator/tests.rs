@@ -43,6 +43,7 @@ fn calls_go_to_the_leader_unless_it_is_busier_or_farther() {
         (get, [100, 20, 20, 0], [21, 0, 21, 0], &[0, 1]),
         (get, [0; 4], [21, 0, 0, 0], &[CURRENT]),
         (get, [100, 0, 0, 0], [40, 0, 0, 0], &[CURRENT]),
+        (get, [0, 0, 0, 100], [40, 0, 0, 200], &[CURRENT]),
         (get, [0; 4], [400; 4], &[0]),
         (&Target::Anywhere, [0, 0, 0, 60], [0; 4], &[CURRENT]),
         (&Target::Anywhere, [100, 0, 0, 100], [0, 0, 40, 0], &[1, CURRENT]),
