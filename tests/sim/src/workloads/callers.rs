@@ -101,7 +101,18 @@ impl Callers {
                 sleep(random::millis(pause)).await;
             }
         };
-        tokio::join!(callers.collect::<FuturesUnordered<_>>().count(), bursts);
+        tokio::join!(callers.collect::<FuturesUnordered<_>>().count(), bursts, self.keep_polling());
+    }
+
+    /// Only a client with many calls seeks the gateways beside the leaders. These calls wake no range.
+    async fn keep_polling(&self) {
+        let is_wanted = self.context.plan.has_whole_servers && random::one_in(2);
+        let Some(roaming) = self.all.last().filter(|_| is_wanted) else { return };
+        let pause = Duration::from_millis(120) / self.context.plan.shape.gateways as u32;
+        while self.context.is_working() {
+            let begin = timeout(pause, roaming.client.begin(Default::default()));
+            let _unused = tokio::join!(begin, sleep(pause));
+        }
     }
 
     /// Sends a write twice under one request id, as after a lost answer. Other writes get between the attempts, and
