@@ -168,7 +168,7 @@ impl Locator {
             self.counted_since = now + PAUSE_WITHOUT_NODES;
         }
         let usable = self.gateways.iter().filter_map(|it| it.node_id.and(it.round_trip));
-let nearest = usable.chain(self.gateways[current].round_trip).min().unwrap_or_default();
+        let nearest = usable.chain(self.gateways[current].round_trip).min().unwrap_or_default();
         let busy: Vec<_> =
             self.gateways.iter().map(|it| it.node_id.and(Some(it.busy_percent))).collect();
         for (gateway, home) in self.gateways.iter_mut().zip(&busy) {
