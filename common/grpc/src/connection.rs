@@ -142,9 +142,6 @@ impl<T: AsyncRead + Unpin> AsyncRead for Connection<T> {
             None => Pin::new(&mut this.io).poll_read(cx, into),
         };
         if read.is_pending() {
-            if let Some(turn) = &this.turn {
-                turn.end_backlog();
-            }
             // An empty read marks the end of the connection.
             return this.poll_end(cx).map(Ok);
         }

@@ -34,6 +34,8 @@ mod turn;
 pub use accept::{ACCEPT_RETRY_INTERVAL, is_connection_error};
 #[cfg(feature = "server")]
 pub use connection::Connection;
+#[cfg(feature = "server")]
+use connector::connector;
 pub use peer::PeerChannel;
 pub use security::{
     CertificateError, CommonName, ConnectionInfo, PeerIdentity, Port, PortFiles, ProcessKind,
@@ -43,10 +45,6 @@ pub use security::{
 pub use server::{serve, serve_port};
 #[cfg(feature = "server")]
 pub use services::{AnyService, PortService, add_services, parse_timeout};
-#[cfg(feature = "server")]
-pub use turn::Behind;
-
-use connector::connector;
 use std::time::Duration;
 use tonic::codegen::http::uri::Scheme;
 use tonic::transport::{Channel, Error, Uri};

@@ -4,7 +4,7 @@
 use crate::accept::{AcceptedConnection, Acceptor};
 use crate::corked::Corked;
 use crate::peer::early_status;
-use crate::turn::{Behind, BusyConnections, Turn};
+use crate::turn::Turn;
 use crate::{
     APPLICATION_KEEPALIVE_TIMEOUT, CONNECTION_AGE_MIN, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL,
     KEEPALIVE_TIMEOUT, Port, PortService, STREAM_WINDOW_BYTES, Security,
@@ -60,13 +60,10 @@ pub fn serve_port(
     Box::pin(async move {
         let mut removals = security.removals();
         let connections = TaskTracker::new();
-        let busy = BusyConnections::default();
         while !stop.is_cancelled() {
             let end = stop.child_token();
             let _ends_connections = end.drop_guard_ref();
-            let serve = |io| {
-                serve_connection(io, port, Arc::clone(&service), busy.clone(), end.child_token())
-            };
+            let serve = |io| serve_connection(io, port, Arc::clone(&service), end.child_token());
             tokio::select! {
                 () = acceptor.run(|io| drop(connections.spawn(boxed(serve(io))))) => {}
                 // After the removal of a certificate authority, all clients must connect again.
@@ -118,10 +115,9 @@ async fn serve_connection(
     (io, info, common_name): AcceptedConnection,
     port: Port,
     service: Arc<dyn PortService>,
-    busy: BusyConnections,
     end: CancellationToken,
 ) {
-    let turn = Arc::new(Turn::new(busy));
+    let turn = Arc::new(Turn::default());
     let io = Corked::new(if port == Port::Internal { io } else { io.with_turn(Arc::clone(&turn)) });
     let accepted_at = Instant::now();
     let builder = builder(port, service.calls_max());
@@ -129,9 +125,6 @@ async fn serve_connection(
         request.extensions_mut().insert(info.clone());
         if let Some(name) = &common_name {
             request.extensions_mut().insert(name.clone());
-        }
-        if turn.is_behind() {
-            request.extensions_mut().insert(Behind);
         }
         let may_end = port == Port::Internal && accepted_at.elapsed() >= CONNECTION_AGE_MIN;
         let end = may_end.then(|| end.clone());
@@ -146,7 +139,7 @@ async fn serve_connection(
     let mut connection = pin!(builder.serve_connection(TokioIo::new(io), calls));
     let mut end = pin!(end.cancelled().fuse());
     let served = poll_fn(|cx| {
-        turn.renew(service.is_overloaded());
+        turn.renew();
         let served = connection.poll_unpin(cx);
         if served.is_pending() && end.poll_unpin(cx).is_ready() {
             connection.as_mut().graceful_shutdown();

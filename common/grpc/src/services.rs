@@ -21,12 +21,6 @@ pub trait PortService: Send + Sync {
     fn calls_max(&self) -> usize {
         0
     }
-
-    /// True while the service refuses calls for their delay. Connections then take shorter turns, and calls may be
-    /// marked as [`Behind`](crate::Behind).
-    fn is_overloaded(&self) -> bool {
-        false
-    }
 }
 
 /// A call that has not begun its response within its `grpc-timeout` is cancelled.

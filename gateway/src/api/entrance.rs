@@ -1,22 +1,20 @@
 //! What every call passes before its service, over gRPC and HTTP: its caller is recognised, it gets a place and
-//! memory, and its trace begins. Under overload it is refused here, before its request is decoded.
+//! memory, and its trace begins. Under overload it waits or is refused here, before its request is decoded.
 
 use super::expected_cluster::OwnCluster;
+use super::waiting_call;
 use crate::auth::{AuditEvent, Auth, Caller, Outcome, StoreAccess};
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::response::Response;
-use futures::StreamExt as _;
 use rangedb_gateway_core::admission::{
-    AdmittedCall, CallGate, CallPlace, CallPlaces, CountedCall, OpenCalls, Priority, Requester,
+    CallPlace, CallPlaces, CallQueue, CountedCall, OpenCalls, Priority, Requester,
 };
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
-use rangedb_gateway_core::metrics::REFUSED;
 use rangedb_service::calls::{ADMINISTRATION, CallAccount, CallLimits, Protocol};
-use rangedb_service::grpc::{Behind, ConnectionInfo};
+use rangedb_service::grpc::ConnectionInfo;
 use rangedb_service::traces;
-use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,10 +81,6 @@ impl Entrance {
         self.limits.memory.calls_max()
     }
 
-    pub fn is_overloaded(&self) -> bool {
-        self.open_calls.is_overloaded()
-    }
-
     /// Passes a request to `service`, with its [`Caller`] in its extensions, or refuses it. `held` is kept until the
     /// response is sent or dropped.
     pub async fn serve<F: Future<Output = Response>>(
@@ -106,45 +100,27 @@ impl Entrance {
         };
         let (requester, place) = admitted?;
         let call = self.limits.begin(&mut request, interface.protocol)?;
-        let counted = self.count_call(&request, requester);
-        let counted = match counted {
-            Ok(counted) => counted,
-            Err(refusal) => {
-                REFUSED[requester.priority as usize].inc();
-                discard(request.into_body()).await;
-                return Err(refusal.into());
-            }
+        let counted = match self.queue(request.uri().path()) {
+            None => CountedCall::default(),
+            Some(queue) => match queue.try_start(requester) {
+                Some(counted) => counted,
+                None => Box::pin(waiting_call::wait(queue, requester, &mut request)).await?,
+            },
         };
-        let of_task = CountedCall::of(counted.as_ref());
+        let of_task = counted.clone();
         // Only known callers can have their calls traced.
         let mut response = CallAccount::default()
             .scope(of_task.scope(requester.scope(traces::serve_call(request, !is_open, service))))
             .await;
-        if let Some(counted) = counted {
-            // Only an error has its status in the head.
-            let status = response.headers().get(Status::GRPC_STATUS);
-            counted.end(status.map_or(Code::Ok, |it| Code::from_bytes(it.as_bytes())));
-        }
+        // Only an error has its status in the head.
+        let status = response.headers().get(Status::GRPC_STATUS);
+        counted.end(status.map_or(Code::Ok, |it| Code::from_bytes(it.as_bytes())));
         call.finish(&mut response, (place, held));
         Ok(response)
     }
 
-    fn count_call(
-        &self,
-        request: &Request,
-        requester: Requester,
-    ) -> Result<Option<AdmittedCall<'_>>, Failure> {
-        match self.gate(request.uri().path()) {
-            None => Ok(None),
-            Some(gate) if request.extensions().get::<Behind>().is_some() => {
-                gate.admit_behind(requester)
-            }
-            Some(gate) => gate.admit(requester),
-        }
-    }
-
     /// `None` for streams, and for calls that end transactions, keep leases or administer.
-    fn gate(&self, path: &str) -> Option<&CallGate> {
+    fn queue(&self, path: &str) -> Option<&Arc<CallQueue>> {
         match path.rsplit_once('/')? {
             (KEY_VALUE, "Get" | "BatchGet") | (ETCD, "Range") => Some(&self.open_calls.reads),
             (KEY_VALUE, "Put" | "Delete" | "Increment" | "Batch" | "Conditional")
@@ -210,15 +186,5 @@ impl Entrance {
         let place = place.map(|place| place.ok_or(Failure::Overloaded)).transpose()?;
         request.extensions_mut().insert(caller);
         Ok((requester, place))
-    }
-}
-
-/// Drops the request of a refused call as it arrives. `h2` closes a connection after too many frames for ended calls.
-async fn discard(body: Body) {
-    let (mut frames, mut bytes) = (body.into_data_stream(), 0);
-    while bytes <= MESSAGE_BYTES_MAX
-        && let Some(Ok(frame)) = frames.next().await
-    {
-        bytes += frame.len();
     }
 }

@@ -16,5 +16,6 @@ pub mod rest;
 pub mod transaction_buffers;
 pub mod validation;
 pub mod values;
+mod waiting_call;
 
 pub use entrance::{Entrance, Interface};

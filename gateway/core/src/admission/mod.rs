@@ -4,20 +4,22 @@
 
 mod bulk_pacer;
 mod call_places;
+mod call_queue;
 pub mod deadline;
-mod open_calls;
+mod fair_queue;
 mod priority;
 mod window;
 
 pub(crate) use bulk_pacer::BulkPacer;
 pub use call_places::{CallPlace, CallPlaces};
-pub use open_calls::{AdmittedCall, CallGate, CountedCall, OpenCalls, QueuedCall};
+pub use call_queue::{CallQueue, CountedCall, OpenCalls};
+pub use fair_queue::CallerId;
+pub(crate) use fair_queue::FairQueue;
 pub use priority::{Priority, Requester};
 pub use window::{InFlight, Window};
 
-/// Load shedding always admits this many concurrent calls, however slow they are. The exception is a client connection
-/// with a backlog of unread calls: see [`CallGate::admit_behind`].
-pub(crate) const CALLS_MIN: usize = 256;
+/// This many concurrent calls are no overload, however slow they are: they may be of clients that wait for answers.
+pub(crate) const CALLS_MIN: usize = 512;
 /// A request costs one unit for each operation, and one for this many bytes.
 const UNIT_BYTES: usize = 4 << 10;
 /// A write costs this many times the units of a read of the same size.

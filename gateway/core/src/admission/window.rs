@@ -3,17 +3,12 @@
 
 use rangedb_proto::internal::v1::DataResponses;
 use rangedb_service::load_limit::{CREDIT_BYTES_MAX, REQUEST_OVERHEAD_BYTES};
-use std::time::Duration;
 
 /// This many requests may be in flight regardless of the credit, so that large requests overlap, and one that hangs
 /// does not block the stream.
 const REQUESTS_MIN: usize = 16;
 /// When a node reports at least this memory pressure, requests of batch priority get no credit.
 const PRESSURE_HIGH_PERCENT: u32 = 50;
-/// Requests wait for a place in the window for about this time at most.
-const WAIT_MAX: Duration = Duration::from_millis(100);
-/// Each caller may have this many requests waiting, however many callers there are.
-const WAITING_MIN: usize = 32;
 
 /// The number and size of the unanswered requests that count against a node's credit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,20 +73,5 @@ impl Window {
     pub const fn has_batch_place(&self, batch: InFlight) -> bool {
         let is_under_pressure = self.pressure_percent >= PRESSURE_HIGH_PERCENT;
         batch.is_within(if is_under_pressure { 0 } else { self.batch_credit })
-    }
-
-    /// True if a new request should be refused because it would wait too long. Its caller already has `waiting`
-    /// requests in the queue, the oldest of which has waited for `wait`.
-    ///
-    /// The waiting callers share a queue of half a window, which takes about half of the accepted delay to drain.
-    pub fn refuses(
-        &self,
-        waiting: usize,
-        callers: usize,
-        wait: Duration,
-        time_left: Duration,
-    ) -> bool {
-        let share = (self.limit() / 2 / callers.max(1)).max(WAITING_MIN);
-        waiting >= share || wait >= WAIT_MAX.min(time_left)
     }
 }

@@ -8,14 +8,13 @@ mod connection;
 mod large;
 mod liveness;
 mod pending;
-mod queue;
 mod round_trip;
 mod waiter;
 
+pub use crate::admission::CallerId;
 pub use bulk_write::BulkWrite;
 pub use connection::Connection;
 pub use pending::{SMALL_ANSWER_BYTES_MAX, Submission};
-pub use queue::CallerId;
 pub use round_trip::is_as_near;
 pub use waiter::{RequestOutcome, RequestWaiter, StreamWaiter, Wakes, oneshot_waiter};
 

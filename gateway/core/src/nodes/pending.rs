@@ -2,9 +2,8 @@
 //!
 //! Invariant: no tag is used twice, so a late answer matches nothing.
 
-use super::queue::CallerId;
 use super::waiter::{RequestOutcome, RequestWaiter};
-use crate::admission::{InFlight, Priority};
+use crate::admission::{CallerId, InFlight, Priority};
 use foldhash::fast::FixedState;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation;
@@ -73,6 +72,11 @@ impl Submission {
 
     pub(super) const fn is_prewrite(&self) -> bool {
         matches!(self.step(), Some(Kind::Prewrite(_)))
+    }
+
+    /// True for the put by which a client renews a lock.
+    pub(super) const fn is_renewal(&self) -> bool {
+        matches!(&self.request.operation, Some(Operation::Put(put)) if put.keep_value && put.condition.is_some())
     }
 
     const fn step(&self) -> Option<&Kind> {

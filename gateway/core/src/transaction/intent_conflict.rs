@@ -12,6 +12,7 @@
 use super::decided_intents::DecidedIntents;
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
 use super::steps::{resolve_intent, resolve_keys, transaction_of};
+use crate::admission::CountedCall;
 use crate::backoff::Backoff;
 use crate::dispatch::{Dispatcher, IntentResolver, Operation};
 use crate::errors::Failure;
@@ -132,7 +133,7 @@ impl IntentConflicts {
         if Instant::now() + pause >= self.deadline {
             return Err(Failure::key_locked(intent));
         }
-        tokio::time::sleep(pause).await;
+        CountedCall::current().wait_for_key(tokio::time::sleep(pause)).await;
         Ok(())
     }
 

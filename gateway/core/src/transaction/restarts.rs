@@ -52,8 +52,8 @@ impl Restarts {
         let resume = Instant::now() + self.pause_for(conflict)?;
         let is_queued = match loser {
             Some(loser) => {
-                let _uncounted = CountedCall::current().enter_queue();
-                loser.wait_for_turn(self.attempt_began.elapsed(), self.deadline).await
+                let turn = loser.wait_for_turn(self.attempt_began.elapsed(), self.deadline);
+                CountedCall::current().wait_for_key(turn).await
             }
             None => false,
         };

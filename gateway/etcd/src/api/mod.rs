@@ -133,10 +133,6 @@ impl PortService for EtcdPort {
     fn calls_max(&self) -> usize {
         self.port.parts.dispatcher.memory.calls_max()
     }
-
-    fn is_overloaded(&self) -> bool {
-        self.port.parts.dispatcher.open_calls.is_overloaded()
-    }
 }
 
 impl Port {

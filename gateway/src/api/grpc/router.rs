@@ -69,8 +69,4 @@ impl PortService for GrpcRouter {
     fn calls_max(&self) -> usize {
         self.entrance.calls_max()
     }
-
-    fn is_overloaded(&self) -> bool {
-        self.entrance.is_overloaded()
-    }
 }

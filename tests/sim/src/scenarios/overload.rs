@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 const WRITERS: usize = 600;
-/// A gateway always admits so many writes (`docs/internals/overload.md`).
+/// A gateway runs so many late writes at a time, and fewer only while that makes them faster.
 const OPEN_WRITES_MIN: f64 = 256.0;
 /// Of the rate of that many writers. Refused callers pause, and the last ones finish alone.
 const SERVED_SHARE_MIN: f64 = 0.75;

@@ -39,7 +39,7 @@ pub async fn run(context: &'static RunContext) -> Result<()> {
 
 async fn burst(context: &RunContext) -> Result<Vec<(String, Outcome)>> {
     let (_fault, nodes) = (Cause::Fault.begin(), context.cluster().servers_of(Role::Node));
-    let (writers, end) = (random::number(300..=500), now() + random::millis(800..=1500));
+    let (writers, end) = (random::number(400..=700), now() + random::millis(800..=1500));
     let client = context.cluster().client_of(0).with_timeout(pace::timeout(400..=2000));
     journal::announce(format_args!("overload: {writers} writers"));
     nodes.iter().for_each(|node| node.disk().set_slow(Some(random::millis(120..=250))));

@@ -21,9 +21,8 @@ mod tests;
 
 use super::liveness::Liveness;
 use super::pending::{PendingRequest, PendingTable, Submission, needs_leader};
-use super::queue::FairQueue;
 use super::waiter::{RequestOutcome, RequestWaiter, complete_all};
-use crate::admission::{BulkPacer, CALLS_MIN, Priority, Window};
+use crate::admission::{BulkPacer, CALLS_MIN, FairQueue, Priority, Window};
 use crate::backoff::Backoff;
 use crate::metrics;
 use futures::task::AtomicWaker;
@@ -60,6 +59,10 @@ const ANSWER_BYTES_MAX: usize = 1 << 30;
 const LARGE_ANSWERS_BYTES: u64 = VALUE_BYTES_MAX as u64;
 /// An HTTP/2 frame of this size is taken for a part of a large message.
 const PART_BYTES_MIN: usize = 8 << 10;
+/// Requests that one caller may send in a row.
+const TURN_REQUESTS: usize = 32;
+/// A caller's further requests are refused while its oldest has waited this long.
+const WAIT_MAX: Duration = Duration::from_millis(200);
 /// Prewrites may queue longer than other requests, because refusing one wastes the transaction's prewrites in other
 /// ranges.
 const PREWRITE_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -110,7 +113,7 @@ struct State {
     stream: u64,
     table: PendingTable,
     /// Two queues for each priority: one for requests with small answers, and one for requests with large answers.
-    queues: [[FairQueue; 2]; Priority::ALL.len()],
+    queues: [[FairQueue<TURN_REQUESTS>; 2]; Priority::ALL.len()],
     window: Window,
     bulk: BulkPacer,
     /// True while queued requests wait for a place in the window.
@@ -466,38 +469,36 @@ impl Connection {
 /// Reads with large answers are never refused here: the memory for their answers already limits their number.
 fn would_wait_too_long(state: &mut State, submission: &Submission, now: Instant) -> bool {
     let Submission { caller, priority, expires, .. } = *submission;
-    if caller.is_stream() || priority == Priority::System || submission.large_answer_bytes() > 0 {
+    if (priority == Priority::Normal && state.table.len() < CALLS_MIN)
+        || priority == Priority::System
+        || caller.is_stream()
+        || submission.is_renewal()
+        || submission.large_answer_bytes() > 0
+    {
         return false;
     }
     let [queue, _] = &state.queues[priority as usize];
-    let (callers, (waiting, first)) = (queue.callers(), queue.of_caller(caller));
-    let requests = state.table.load().in_flight.requests + waiting * callers;
-    if waiting == 0 || (priority == Priority::Normal && requests < CALLS_MIN) {
-        return false;
-    }
+    let (_, Some(first)) = queue.of_caller(caller) else { return false };
     // If the caller's oldest request has already expired in the queue, the wait counts as unbounded.
-    let since = first.and_then(|tag| state.table.get_mut(tag).map(|pending| pending.since));
-    let wait = since.map_or(Duration::MAX, |since| now.saturating_duration_since(since));
-    let time_left = expires.saturating_duration_since(now);
+    let wait = state.table.get_mut(first).map_or(Duration::MAX, |it| now - it.since);
     if submission.is_prewrite() {
-        return wait >= PREWRITE_WAIT_MAX.min(time_left);
+        return wait >= PREWRITE_WAIT_MAX.min(expires - now);
     }
-    state.window.refuses(waiting, callers, wait, time_left)
+    wait >= WAIT_MAX.min(expires - now) || (state.is_held_back && queue.is_full_for(caller))
 }
 
 /// Removes the tags of ended requests from each queue that is more than twice as long as the table of pending requests.
 fn remove_ended(state: &mut State) {
     let State { queues, table, .. } = state;
-    let tags_max = 2 * table.len();
-    for queue in queues.iter_mut().flatten().filter(|queue| queue.len() > tags_max) {
-        queue.retain(|tag| table.get_mut(tag).is_some());
+    for queue in queues.iter_mut().flatten() {
+        queue.compact(table.len(), |tag| table.get_mut(tag).is_some());
     }
 }
 
 /// Removes the next request from the queues; `None` if there is none, or no place for it in the window.
 fn next_tag(state: &mut State) -> Option<u64> {
     let load = state.table.load();
-    let pop = |[small, large]: &mut [FairQueue; 2]| {
+    let pop = |[small, large]: &mut [FairQueue<TURN_REQUESTS>; 2]| {
         let large = if load.large_answer_bytes < LARGE_ANSWERS_BYTES { large.pop() } else { None };
         large.or_else(|| small.pop())
     };

@@ -1,8 +1,8 @@
 use super::super::large::LargeConnections;
 use super::super::pending::{LargeTransfer, Load};
-use super::super::queue::CallerId;
 use super::super::waiter::oneshot_waiter;
 use super::*;
+use crate::admission::CallerId;
 use crate::nodes::{BulkWrite, Nodes};
 use futures::FutureExt as _;
 use rangedb_service::load_limit::REQUEST_OVERHEAD_BYTES;
@@ -76,7 +76,7 @@ fn large_requests_use_more_credit_and_those_of_a_closed_loop_wait_for_it() {
     let (connection, now) = (Connection::manual(), Instant::now());
     grant(&connection, 400);
     let mut answers = Vec::new();
-    for _ in 0..CALLS_MIN + 10 {
+    for number in 0..CALLS_MIN + 10 {
         let (waiter, answer) = oneshot_waiter();
         let submission = Submission {
             caller: CALL,
@@ -86,7 +86,7 @@ fn large_requests_use_more_credit_and_those_of_a_closed_loop_wait_for_it() {
             deadline: now + Duration::from_secs(60),
             cost_bytes: 9 * REQUEST_OVERHEAD_BYTES,
         };
-        connection.submit([(submission, waiter)], now);
+        connection.submit([(submission, waiter)], if number < 50 { now } else { now + WAIT_MAX });
         connection.take_sent();
         answers.push(answer);
     }
@@ -111,8 +111,8 @@ fn batch_requests_get_what_the_others_and_the_memory_of_the_node_leave() {
     assert_eq!(connection.take_sent().len(), 400);
 }
 
-#[test]
-fn a_flood_of_a_pipeline_does_not_get_calls_refused() {
+#[tokio::test(start_paused = true)]
+async fn a_flood_of_a_pipeline_does_not_get_calls_refused() {
     let connection = Connection::manual();
     let (pipelined, _of_stream) = submit(&connection, STREAM, 100_000);
     let (single, _answers) = submit(&connection, CALL, 100);
@@ -128,8 +128,8 @@ fn a_flood_of_a_pipeline_does_not_get_calls_refused() {
     assert_eq!((state.table.len(), state.table.load()), (0, Load::default()));
 }
 
-#[test]
-fn an_overloaded_node_gets_fewer_requests_and_calls_are_refused_early() {
+#[tokio::test(start_paused = true)]
+async fn an_overloaded_node_gets_fewer_requests_and_calls_are_refused_early() {
     let connection = Connection::manual();
     let (_, _answers) = submit(&connection, CALL, 400);
     let sent = connection.take_sent();
@@ -137,8 +137,8 @@ fn an_overloaded_node_gets_fewer_requests_and_calls_are_refused_early() {
     grant(&connection, 300);
     let (first, _first) = submit(&connection, CALL, 1);
     assert!(first == 1 && connection.take_sent().is_empty(), "it waits for a place");
-    let (waiting, _waiting) = submit(&connection, CALL, 400);
-    assert_eq!(waiting, 149, "half a window may wait");
+    let (waiting, _waiting) = submit(&connection, CALL, 2_000);
+    assert_eq!(waiting, 1_023, "the queue is full");
     let (pipelined, _pipelined) = submit(&connection, STREAM, 200);
     assert_eq!(pipelined, 200, "streams wait");
     let (urgent, _urgent) = submit_with(&connection, CALL, (Priority::System, 0), 3);
@@ -149,16 +149,16 @@ fn an_overloaded_node_gets_fewer_requests_and_calls_are_refused_early() {
     assert_eq!(connection.state.lock().table.load().in_flight.requests, 300);
 }
 
-#[test]
-fn a_flooding_caller_does_not_use_the_turns_of_others() {
+#[tokio::test(start_paused = true)]
+async fn a_flooding_caller_does_not_use_the_turns_of_others() {
     let connection = Connection::manual();
     let (_, _answers) = submit(&connection, CALL, 400);
     connection.take_sent();
     grant(&connection, 300);
     let (_, _first) = submit(&connection, CALL, 1);
     connection.take_sent();
-    let (waiting, _waiting) = submit(&connection, CALL, 400);
-    assert!(waiting < 400);
+    let (waiting, _waiting) = submit(&connection, CALL, 2_000);
+    assert!(waiting < 2_000);
     let (other, _other) = submit(&connection, CallerId::Call(2), 1);
     assert_eq!(other, 1);
 }

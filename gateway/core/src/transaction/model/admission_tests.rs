@@ -1,7 +1,7 @@
 //! The admission and the retries of calls together, with a test in the place of the node.
 
 use super::gateway::Gateway;
-use crate::admission::{CountedCall, Priority, Requester};
+use crate::admission::{Priority, Requester};
 use crate::dispatch::{Dispatcher, Execution, Operation, ReadOptions, first_attempt};
 use crate::errors::Failure;
 use crate::nodes::RequestOutcome;
@@ -27,7 +27,7 @@ fn start(dispatcher: &Arc<Dispatcher>, key: &'static str, count: u64) -> Vec<Cal
 }
 
 async fn call(dispatcher: Arc<Dispatcher>, key: &'static str, caller: u64) -> Result<(), Failure> {
-    let (gate, operation) = if caller.is_multiple_of(2) {
+    let (queue, operation) = if caller.is_multiple_of(2) {
         let get = Operation::Get { keys: vec![key.into()], at: ReadOptions::default() };
         (&dispatcher.open_calls.reads, get)
     } else {
@@ -35,11 +35,14 @@ async fn call(dispatcher: Arc<Dispatcher>, key: &'static str, caller: u64) -> Re
         let identity = first_attempt(vec![7_u8; 16].into(), Timestamp(1));
         (&dispatcher.open_calls.writes, Operation::Put(put, identity))
     };
-    let admitted =
-        gate.admit(Requester { caller, priority: Priority::Normal })?.expect("it is counted");
-    let execution =
-        Execution::new(Instant::now(), Instant::now() + Duration::from_secs(600), false);
-    CountedCall::of(Some(&admitted)).scope(dispatcher.execute(&operation, execution)).await?;
+    let requester = Requester { caller, priority: Priority::Normal };
+    let deadline = Instant::now() + Duration::from_secs(600);
+    let admitted = match queue.try_start(requester) {
+        Some(admitted) => admitted,
+        None => queue.wait(requester, deadline).await?,
+    };
+    let execution = Execution::new(Instant::now(), deadline, false);
+    admitted.clone().scope(dispatcher.execute(&operation, execution)).await?;
     admitted.end(Code::Ok);
     Ok(())
 }

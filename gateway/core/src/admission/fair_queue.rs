@@ -1,9 +1,9 @@
-//! The order in which requests are sent to a node: round robin over callers, first in first out for each caller.
+//! The order in which calls start and requests are sent: round robin over callers, first in first out for each caller.
 
 use std::collections::{HashMap, VecDeque};
 
-/// Requests that one caller may send per turn.
-const TURN_REQUESTS: usize = 32;
+/// The waiting callers share this many places, so that a queue leaves memory for other calls.
+const WAITING_MAX: usize = 1_024;
 
 /// The unit of fairness in a [`FairQueue`]: requests with the same id share one turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -26,9 +26,9 @@ impl CallerId {
     }
 }
 
-/// A fair queue of requests, given by their tags.
+/// A fair queue of requests, given by their tags. A caller's turn has up to `TURN_REQUESTS` of them.
 #[derive(Default)]
-pub struct FairQueue {
+pub struct FairQueue<const TURN_REQUESTS: usize> {
     /// The caller that has its turn. Usually it is the only one, and then the queue neither hashes nor allocates.
     current: CallerId,
     /// The requests of the `current` caller. Invariant: empty only if no other caller waits.
@@ -39,10 +39,12 @@ pub struct FairQueue {
     callers: HashMap<CallerId, VecDeque<u64>>,
     /// Each key of `callers` once, in the order of their turns.
     turns: VecDeque<CallerId>,
+    len: usize,
 }
 
-impl FairQueue {
+impl<const TURN_REQUESTS: usize> FairQueue<TURN_REQUESTS> {
     pub fn push(&mut self, caller: CallerId, tag: u64) {
+        self.len += 1;
         if self.requests.is_empty() {
             self.current = caller;
         }
@@ -61,13 +63,13 @@ impl FairQueue {
     }
 
     /// Number of requests.
-    pub fn len(&self) -> usize {
-        self.requests.len() + self.callers.values().map(VecDeque::len).sum::<usize>()
+    pub const fn len(&self) -> usize {
+        self.len
     }
 
-    /// Number of callers with requests in the queue.
-    pub fn callers(&self) -> usize {
-        usize::from(!self.is_empty()) + self.turns.len()
+    /// True if the caller has its share of [`WAITING_MAX`].
+    pub fn is_full_for(&self, caller: CallerId) -> bool {
+        self.of_caller(caller).0 * (1 + self.turns.len()) >= WAITING_MAX
     }
 
     /// The number of requests that a caller has in the queue, and the first of them.
@@ -80,6 +82,7 @@ impl FairQueue {
     /// Removes the next request.
     pub fn pop(&mut self) -> Option<u64> {
         let tag = self.requests.pop_front()?;
+        self.len -= 1;
         self.sent_in_turn += 1;
         if self.requests.is_empty() || self.sent_in_turn == TURN_REQUESTS {
             self.end_turn();
@@ -99,13 +102,17 @@ impl FairQueue {
         }
     }
 
-    /// Keeps only the requests for which `is_wanted` is true.
-    pub fn retain(&mut self, mut is_wanted: impl FnMut(u64) -> bool) {
+    /// Removes the tags of ended requests if the queue is over twice as long as the number of `wanted` ones.
+    pub fn compact(&mut self, wanted: usize, mut is_wanted: impl FnMut(u64) -> bool) {
+        if self.len <= 2 * wanted {
+            return;
+        }
         self.requests.retain(|tag| is_wanted(*tag));
         self.callers.retain(|_, requests| {
             requests.retain(|tag| is_wanted(*tag));
             !requests.is_empty()
         });
+        self.len = self.requests.len() + self.callers.values().map(VecDeque::len).sum::<usize>();
         self.turns.retain(|caller| self.callers.contains_key(caller));
         if self.requests.is_empty() {
             self.end_turn();
@@ -119,28 +126,28 @@ mod tests {
 
     #[test]
     fn a_flood_of_one_caller_does_not_hold_up_another() {
-        let mut queue = FairQueue::default();
+        let mut queue = FairQueue::<32>::default();
         let [first, second, third] = [1, 2, 3].map(CallerId::Call);
         (0..1_000).for_each(|tag| queue.push(first, tag));
         (1_000..1_003).for_each(|tag| queue.push(second, tag));
         assert_eq!(queue.of_caller(second), (3, Some(1_000)));
-        assert_eq!((queue.of_caller(third), queue.callers()), ((0, None), 2));
+        assert_eq!([first, second, third].map(|it| queue.is_full_for(it)), [true, false, false]);
         let order: Vec<_> = std::iter::from_fn(|| queue.pop()).collect();
         assert_eq!(order.len(), 1_003);
         assert!(queue.is_empty());
         let of = |caller: u64| order.iter().filter(move |tag| (**tag >= 1_000) == (caller == 2));
         assert!(of(1).is_sorted() && of(2).is_sorted());
         let last = order.iter().position(|tag| *tag == 1_002).unwrap();
-        assert_eq!(last, TURN_REQUESTS + 2);
+        assert_eq!(last, 32 + 2);
         assert!(queue.turns.is_empty() && queue.callers.is_empty());
     }
 
     #[test]
     fn removed_requests_leave_no_empty_turn() {
-        let mut queue = FairQueue::default();
+        let mut queue = FairQueue::<32>::default();
         (0..10).for_each(|tag| queue.push(CallerId::Call(tag % 2), tag));
-        queue.retain(|tag| tag == 3 || tag == 5);
-        assert_eq!((queue.len(), queue.callers()), (2, 1));
+        queue.compact(2, |tag| tag == 3 || tag == 5);
+        assert_eq!((queue.len(), queue.turns.len()), (2, 0));
         assert_eq!((queue.pop(), queue.pop(), queue.pop()), (Some(3), Some(5), None));
         assert!(queue.is_empty());
     }

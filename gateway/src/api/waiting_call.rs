@@ -1,0 +1,110 @@
+//! The request of a gRPC call that cannot start at once.
+
+use axum::body::{Body, BodyDataStream, Bytes};
+use axum::extract::Request;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
+use rangedb_gateway_core::admission::{CallQueue, CountedCall, Requester};
+use rangedb_gateway_core::metrics::REFUSED;
+use rangedb_proto::v1::PutRequest;
+use rangedb_service::grpc::parse_timeout;
+use rangedb_types::limits::MESSAGE_BYTES_MAX;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::Status;
+
+const PUT: &str = "/rangedb.v1.KeyValue/Put";
+const TIMEOUT_HEADER: &str = "grpc-timeout";
+/// A flag and the length precede a message.
+const PREFIX_BYTES: usize = 5;
+/// A call waits for at most half of its timeout, and at most this long.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// Waits until the call may start, and deducts the wait from its timeout. The renewal of a lock starts at once.
+pub(super) async fn wait(
+    queue: &Arc<CallQueue>,
+    requester: Requester,
+    request: &mut Request,
+) -> Result<CountedCall, Status> {
+    let began = Instant::now();
+    let mut frames = std::mem::take(request.body_mut()).into_data_stream();
+    let message = receive(&mut frames).await.map_err(|it| Status::from_error(it.into()))?;
+    let is_renewal = request.uri().path() == PUT
+        && PutRequest::decode(message.slice(PREFIX_BYTES.min(message.len())..))
+            .is_ok_and(|put| put.keep_value && put.condition.is_some());
+    *request.body_mut() = Body::from_stream(stream::iter([Ok(message)]).chain(frames));
+    if is_renewal {
+        return Ok(CountedCall::default());
+    }
+    let headers = request.headers_mut();
+    let timeout = headers.get(TIMEOUT_HEADER).and_then(|it| parse_timeout(it.to_str().ok()?));
+    let until = began + timeout.map_or(WAIT_MAX, |it| WAIT_MAX.min(it / 2));
+    let counted = queue.wait(requester, until).await;
+    let counted = counted.inspect_err(|_| REFUSED[requester.priority as usize].inc())?;
+    if let Some(timeout) = timeout {
+        // The header has at most eight digits.
+        let millis = timeout.saturating_sub(began.elapsed()).as_millis().min(99_999_999);
+        headers.insert(TIMEOUT_HEADER, format!("{millis}m").parse().expect("it is ASCII"));
+    }
+    Ok(counted)
+}
+
+/// Receives a request, unless it has too long a message or several. Unread requests would fill the window of their
+/// connection, which running calls need too, and `h2` closes a connection after too many frames for refused calls.
+async fn receive(frames: &mut BodyDataStream) -> Result<Bytes, axum::Error> {
+    let mut bytes = Vec::new();
+    while let Some(frame) = frames.try_next().await? {
+        bytes.extend_from_slice(&frame);
+        if let Some(&[_, length @ ..]) = bytes.first_chunk::<PREFIX_BYTES>() {
+            let length = u32::from_be_bytes(length) as usize;
+            if length > MESSAGE_BYTES_MAX || bytes.len() > PREFIX_BYTES + length {
+                break;
+            }
+            bytes.reserve_exact(PREFIX_BYTES + length - bytes.len());
+        }
+    }
+    Ok(bytes.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rangedb_gateway_core::admission::OpenCalls;
+    use tokio::time::advance;
+
+    fn put(keep_value: bool) -> (Request, Vec<u8>) {
+        let condition = Some(Default::default());
+        let put = PutRequest { keep_value, condition, ..PutRequest::default() }.encode_to_vec();
+        let bytes = [vec![0, 0, 0, 0, u8::try_from(put.len()).unwrap()], put].concat();
+        let frames = stream::iter(bytes.clone()).map(|byte| Ok::<_, Status>(vec![byte]));
+        let head = Request::post(PUT).header(TIMEOUT_HEADER, "4S");
+        (head.body(Body::from_stream(frames)).unwrap(), bytes)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_renewal_passes_and_another_put_waits_within_its_timeout() {
+        let (queue, requester) = (OpenCalls::default().writes, Requester::default());
+        let running: Vec<_> = (0..300).map(|_| queue.try_start(requester)).collect();
+        advance(Duration::from_secs(1)).await;
+        let began = Instant::now();
+        assert!(wait(&queue, requester, &mut put(true).0).await.is_ok());
+        assert!(wait(&queue, requester, &mut put(false).0).await.is_err());
+        assert_eq!(began.elapsed().as_secs(), 2);
+        let (mut request, sent) = put(false);
+        let (started, ()) = tokio::join!(wait(&queue, requester, &mut request), async {
+            advance(Duration::from_secs(1)).await;
+            drop(running);
+        });
+        assert!(started.is_ok());
+        assert_eq!(request.headers()[TIMEOUT_HEADER], "3000m");
+        assert_eq!(axum::body::to_bytes(request.into_body(), 100).await.unwrap(), sent);
+    }
+
+    #[tokio::test]
+    async fn a_message_for_which_no_memory_is_reserved_is_not_received() {
+        let frames = stream::iter([[255_u8; 5]; 2]).map(|it| Ok::<_, Status>(it.to_vec()));
+        let received = receive(&mut Body::from_stream(frames).into_data_stream()).await;
+        assert_eq!(received.unwrap().len(), PREFIX_BYTES);
+    }
+}
