@@ -27,6 +27,7 @@ pub mod state;
 mod tombstone;
 mod tree;
 pub mod txn;
+mod work;
 mod write;
 
 pub use checksum::{RangeChecksum, checksum};
@@ -39,11 +40,10 @@ pub use error::MvccError;
 pub use fence::FenceSet;
 pub use key::{FamilySpan, SpanBounds, bounds};
 pub use read::{ReadContext, Value, get, get_cached, get_cached_version, multi_get};
-pub use scan::{
-    COUNT_PER_PAGE, Entry, Page, ScanOptions, check_no_intents, keys_of_visible_intents, scan,
-};
+pub use scan::{Entry, Page, ScanOptions, check_no_intents, keys_of_visible_intents, scan};
 pub use state::replicated_spans;
 pub use tombstone::{TombstoneSet, tombstone_span, tombstones_for_split};
+pub use work::{PAGE_WORK_BYTES_MAX, PageWork};
 pub use write::{Mutation, SHORT_VALUE_BYTES_MAX, delete, delete_range, expire, expiry, put};
 
 /// The result of every fallible call of this crate.

@@ -15,9 +15,9 @@ use std::time::Duration;
 const KEYS: u32 = 400;
 /// Counts in continuous integration.
 const COUNTS: usize = 60;
-/// More than a storage node counts in one page.
-const MANY: u32 = 110_000;
-const BATCH: u32 = 22_000;
+/// With values of 1 KiB, more than a storage node counts in one page.
+const MANY: u32 = 18_000;
+const BATCH: u32 = 2_000;
 /// With a test build on a busy machine, such a batch takes longer than the default timeout.
 const BATCH_LIMIT: Duration = Duration::from_secs(60);
 
@@ -113,7 +113,8 @@ async fn a_large_range_is_counted_in_pages() -> Result<()> {
     let (cluster, client) = InProcessCluster::start_split_at(1, &[]).await?;
     for first in (0..MANY).step_by(BATCH as usize) {
         let keys = first..(first + BATCH).min(MANY);
-        client.with_timeout(BATCH_LIMIT).batch(keys.map(entry)).await?;
+        let large = |number| (Bytes::from(key(number)), Some(Bytes::from_static(&[7; 1024])));
+        client.with_timeout(BATCH_LIMIT).batch(keys.map(large)).await?;
     }
     let (counted, version) = count(&client, "k", "l", None).await?;
     ensure!(counted == u64::from(MANY), "{counted} at {version}");

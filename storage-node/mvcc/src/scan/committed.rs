@@ -1,11 +1,11 @@
 //! Scans of committed versions.
 
-use super::{COUNT_PER_PAGE, Entry, Page, ScanOptions};
+use super::{Entry, Page, ScanOptions};
 use crate::dead_runs::{Deaths, GapSkipper, PartsToRead, RunFinder, Skip};
 use crate::key::{SpanBounds, decode_key, decode_key_into, encode_version, split_version};
 use crate::read::long_value;
 use crate::record::{WriteKind, WriteRecord};
-use crate::{Result, TombstoneSet};
+use crate::{PageWork, Result, TombstoneSet};
 use bytes::{Bytes, BytesMut};
 use rangedb_engine::{Family, Iter, Snapshot};
 use rangedb_types::key::{is_system_key, next_key};
@@ -13,8 +13,6 @@ use rangedb_types::{Span, Timestamp};
 
 /// The number of versions of one key that are stepped over before the iterator seeks instead.
 const STEPS_BEFORE_SEEK: usize = 8;
-/// The number of keys that one page visits, including those that the read does not see. It bounds the time of a page.
-const VISITED_KEYS_MAX: usize = if cfg!(test) { 16 } else { 2 * COUNT_PER_PAGE };
 /// Keys and short values of a page share allocations of at most this size.
 const BLOCK_BYTES_MAX: usize = 32 << 10;
 
@@ -25,6 +23,7 @@ pub(super) fn scan(
     span: &Span,
     read_ts: Timestamp,
     options: &ScanOptions,
+    work: &mut PageWork,
 ) -> Result<Page> {
     let mut builder = PageBuilder {
         snapshot,
@@ -32,7 +31,6 @@ pub(super) fn scan(
         read_ts,
         options,
         bytes: 0,
-        visited: 0,
         key: Vec::new(),
         last: Vec::new(),
         block: BytesMut::new(),
@@ -41,7 +39,7 @@ pub(super) fn scan(
     let skip = Skip::AbsentAt(read_ts);
     let mut parts = PartsToRead::new(snapshot, tombstones.dead_runs(), span, skip)?;
     while let Some(part) = parts.take_part(options.reverse) {
-        if scan_part(span, &part, &mut builder)? == PageState::Full {
+        if scan_part(span, &part, &mut builder, work)? == PageState::Full {
             break;
         }
     }
@@ -58,16 +56,22 @@ enum PageState {
 /// Adds the keys of one part of `span` to the page, and records the dead runs among them.
 ///
 /// Loop invariant: the iterator is on the newest record of the next key to visit, or in reverse on its oldest.
-fn scan_part(span: &Span, part: &SpanBounds, builder: &mut PageBuilder<'_>) -> Result<PageState> {
+fn scan_part(
+    span: &Span,
+    part: &SpanBounds,
+    builder: &mut PageBuilder<'_>,
+    work: &mut PageWork,
+) -> Result<PageState> {
     let PageBuilder { snapshot, tombstones, read_ts, .. } = *builder;
     let (reverse, skipped_before) = (builder.options.reverse, snapshot.skipped_deletions());
-    let mut cursor = Cursor::open(snapshot, tombstones, part, reverse)?;
+    let mut cursor = Cursor::open(snapshot, tombstones, part, reverse, work)?;
     let deletions = snapshot.skipped_deletions() - skipped_before;
     let mut finder = RunFinder::new(snapshot, tombstones.dead_runs(), part, reverse, deletions);
     let (mut valid, mut copy) = (cursor.iter.valid(), Vec::new());
     while valid {
+        let is_spent = cursor.work.is_spent();
         let first = cursor.enter_key()?;
-        if builder.visit(&cursor.encoded)? == PageState::Full {
+        if builder.visit(&cursor.encoded, is_spent)? == PageState::Full {
             finder.pass_live(&cursor.encoded)?;
             return Ok(PageState::Full);
         }
@@ -101,6 +105,7 @@ struct Cursor<'a> {
     iter: Box<dyn Iter + 'a>,
     tombstones: &'a TombstoneSet,
     gaps: GapSkipper<'a>,
+    work: &'a mut PageWork,
     /// The encoded current key.
     encoded: Vec<u8>,
     /// The greatest version that was met among its records. Unless that is above the read's, the key has no greater one.
@@ -116,6 +121,7 @@ impl<'a> Cursor<'a> {
         tombstones: &'a TombstoneSet,
         SpanBounds { lower, upper }: &SpanBounds,
         reverse: bool,
+        work: &'a mut PageWork,
     ) -> Result<Self> {
         let mut iter;
         if reverse {
@@ -127,7 +133,7 @@ impl<'a> Cursor<'a> {
         }
         let newest = Timestamp::ZERO;
         let gaps = GapSkipper::new(snapshot, tombstones.dead_runs());
-        Ok(Self { iter, tombstones, gaps, encoded: Vec::new(), newest, seek: Vec::new() })
+        Ok(Self { iter, tombstones, gaps, work, encoded: Vec::new(), newest, seek: Vec::new() })
     }
 
     /// Makes the key at the iterator's position the current one, and returns the version there.
@@ -136,6 +142,20 @@ impl<'a> Cursor<'a> {
         self.encoded.clear();
         self.encoded.extend_from_slice(encoded);
         self.newest = version;
+        self.count_record();
+        Ok(version)
+    }
+
+    fn count_record(&mut self) {
+        self.work.add_record(self.iter.key().len() + self.iter.value().len());
+    }
+
+    /// As [`Self::version_here`] after a move, which counts as work. The first record of a key counts when it is entered.
+    fn version_reached(&mut self) -> Result<Option<Timestamp>> {
+        let version = self.version_here()?;
+        if version.is_some() {
+            self.count_record();
+        }
         Ok(version)
     }
 
@@ -153,12 +173,12 @@ impl<'a> Cursor<'a> {
         self.seek.extend_from_slice(&self.encoded);
         self.seek.extend_from_slice(&encode_version(version));
         self.iter.seek(&self.seek)?;
-        self.version_here()
+        self.version_reached()
     }
 
     fn next_version(&mut self) -> Result<Option<Timestamp>> {
         self.iter.next()?;
-        self.version_here()
+        self.version_reached()
     }
 
     /// Moves from the version `here`, at which the iterator is, to the one that a read at `read_ts` sees.
@@ -181,7 +201,7 @@ impl<'a> Cursor<'a> {
                     return Ok(None);
                 }
                 self.gaps.advance(&mut *self.iter)?;
-                here = self.version_here()?;
+                here = self.version_reached()?;
             } else if steps < STEPS_BEFORE_SEEK {
                 steps += 1;
                 here = self.next_version()?;
@@ -213,7 +233,7 @@ impl<'a> Cursor<'a> {
                 found = Some(version);
             }
             self.iter.prev()?;
-            here = self.version_here()?;
+            here = self.version_reached()?;
             self.newest = here.unwrap_or(version);
         }
         // The key has many versions: seek the newest one and continue downwards.
@@ -259,7 +279,6 @@ struct PageBuilder<'a> {
     read_ts: Timestamp,
     options: &'a ScanOptions,
     bytes: usize,
-    visited: usize,
     /// A reused buffer for the decoded key.
     key: Vec<u8>,
     /// The last key of the page.
@@ -270,14 +289,13 @@ struct PageBuilder<'a> {
 }
 
 impl PageBuilder<'_> {
-    /// Counts a key, and ends the page before it if the page is full or has visited too many.
-    fn visit(&mut self, encoded: &[u8]) -> Result<PageState> {
+    /// Ends the page before a key if the page is full or its work is spent.
+    fn visit(&mut self, encoded: &[u8], is_spent: bool) -> Result<PageState> {
         if self.is_full() {
             self.resume_after_last();
             return Ok(PageState::Full);
         }
-        self.visited += 1;
-        if self.visited <= VISITED_KEYS_MAX {
+        if !is_spent {
             return Ok(PageState::Open);
         }
         let key = decode_key(Family::Write, encoded)?;
@@ -355,8 +373,7 @@ impl PageBuilder<'_> {
     }
 
     fn is_full(&self) -> bool {
-        let limit = if self.options.count_only { COUNT_PER_PAGE } else { self.options.limit };
-        limit > 0 && self.page.count == limit
+        !self.options.count_only && self.options.limit > 0 && self.page.count == self.options.limit
     }
 
     fn resume_after_last(&mut self) {
@@ -379,41 +396,6 @@ mod tests {
     use crate::{Mutation, ReadContext, put, scan};
     use rangedb_engine::{Durability, EngineKind, EngineSettings, WriteBatch};
     use rangedb_types::{RequestId, TransactionId};
-
-    #[test]
-    fn a_page_ends_after_many_keys_that_the_read_does_not_see() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("data");
-        let engine =
-            rangedb_engine::open(EngineKind::RocksDb, &path, &EngineSettings::default()).unwrap();
-        // The first key of the second page in either direction is visible, and so is that of the last page.
-        let (keys, visible) =
-            (4 * VISITED_KEYS_MAX, [0, VISITED_KEYS_MAX, 3 * VISITED_KEYS_MAX - 1]);
-        let key = |number: usize| Bytes::from(format!("{number:03}"));
-        let mut batch = WriteBatch::new();
-        for number in 0..keys {
-            let version = Timestamp(if visible.contains(&number) { 1 } else { 9 });
-            for mutation in put(&key(number), b"v", 0, version, RequestId(1)) {
-                mutation.add_to(&mut batch);
-            }
-        }
-        engine.write(&batch, Durability::Buffered).unwrap();
-        let (snapshot, tombstones) = (engine.snapshot(), TombstoneSet::empty());
-        for reverse in [false, true] {
-            let options = ScanOptions { reverse, ..ScanOptions::default() };
-            let (mut rest, mut found, mut pages) = (Span::all(), Vec::new(), 0);
-            loop {
-                let read = ReadContext::at(Timestamp(5));
-                let page = scan(&*snapshot, &tombstones, &rest, read, &options).unwrap();
-                found.extend(page.entries.into_iter().map(|entry| entry.key));
-                pages += 1;
-                let Some(resume) = page.resume else { break };
-                *(if reverse { &mut rest.end } else { &mut rest.start }) = resume.to_vec();
-            }
-            found.sort();
-            assert_eq!((found, pages), (visible.map(key).to_vec(), 4));
-        }
-    }
 
     #[test]
     fn a_key_that_many_transactions_only_checked_is_passed_in_both_directions() {

@@ -3,11 +3,14 @@
 use crate::key::{bounds, decode_key};
 use crate::lock_family::find_intent;
 use crate::record::LockRecord;
-use crate::{MvccError, ReadContext, Result, TombstoneSet};
+use crate::{MvccError, PageWork, ReadContext, Result, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp, is_before_end};
 use std::ops::ControlFlow::{self, Break, Continue};
+
+/// Decoding and merging an intent costs about as much as reading so many bytes.
+const INTENT_BYTES: usize = 192;
 
 /// The first part of a span, in the direction of a scan, in which no intent blocks the read.
 pub(super) struct Window {
@@ -16,6 +19,8 @@ pub(super) struct Window {
     /// The intent before which the window ends, with its key or the span that it deletes. It either blocks the read, or
     /// exceeds the limit of the window. `None`: the window is the whole span.
     pub next: Option<(Span, LockRecord)>,
+    /// Of reading its intents.
+    pub work: PageWork,
 }
 
 impl Window {
@@ -30,7 +35,8 @@ impl Window {
     ) -> Result<Self> {
         let deletion = first_deletion(tombstones, span, context, reverse);
         let next = deletion.map(|(part, lock)| (part, lock.clone()));
-        let (mut window, mut count) = (Self { visible: Vec::new(), next }, 0);
+        let (mut window, mut count) =
+            (Self { visible: Vec::new(), next, work: PageWork::default() }, 0);
         let Some(before_deletion) = window.part_of(span, reverse) else { return Ok(window) };
         for_each_intent(snapshot, &before_deletion, reverse, |key, lock| {
             if count == intents_max || context.is_blocked_by(&lock) {
@@ -38,6 +44,8 @@ impl Window {
                 return Break(());
             }
             count += 1;
+            let value_bytes = lock.short_value.as_ref().map_or(0, |value| value.len());
+            window.work.add_record(INTENT_BYTES + key.len() + value_bytes);
             if context.version_of(&lock).is_some() {
                 window.visible.push((key, lock));
             }

@@ -3,7 +3,7 @@
 use super::{Entry, Page, ScanOptions, committed};
 use crate::read::intent_value;
 use crate::record::{LockKind, LockRecord};
-use crate::{ReadContext, Result, TombstoneSet};
+use crate::{PageWork, ReadContext, Result, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::Snapshot;
 use rangedb_types::Span;
@@ -23,18 +23,19 @@ pub(super) fn scan(
     intents: Intents,
     context: ReadContext<'_>,
     options: &ScanOptions,
+    work: &mut PageWork,
 ) -> Result<Page> {
     if options.count_only && !intents.is_empty() {
         let (limit, reverse) = (LISTED_KEYS_MAX, options.reverse);
         let listed = ScanOptions { limit, reverse, keys_only: true, ..ScanOptions::default() };
-        let page = scan(snapshot, tombstones, span, intents, context, &listed)?;
+        let page = scan(snapshot, tombstones, span, intents, context, &listed, work)?;
         return Ok(Page { entries: Vec::new(), ..page });
     }
     // Each deletion may take an entry out of the page, which would otherwise end empty after `limit` deleted keys.
     let deletions = intents.iter().filter(|(_, lock)| lock.kind == LockKind::Delete).count();
     let limit = if options.limit == 0 { 0 } else { options.limit.saturating_add(deletions) };
     let widened = ScanOptions { limit, ..*options };
-    let versions = committed::scan(snapshot, tombstones, span, context.read_ts, &widened)?;
+    let versions = committed::scan(snapshot, tombstones, span, context.read_ts, &widened, work)?;
     if intents.is_empty() {
         Ok(versions)
     } else {

@@ -11,16 +11,15 @@ mod merge;
 pub(crate) use intents::check_unblocked;
 pub use intents::{check_no_intents, keys_of_visible_intents};
 
-use crate::{MvccError, ReadContext, Result, TombstoneSet};
+use crate::{MvccError, PageWork, ReadContext, Result, TombstoneSet};
 use bytes::Bytes;
 use intents::Window;
 use rangedb_engine::Snapshot;
 use rangedb_types::{Span, Timestamp};
 use std::borrow::Cow;
 
-/// These bound the memory and the time that a page spends on intents.
+/// Bounds the memory that a page spends on intents.
 const WINDOW_INTENTS_MAX: usize = 1_024;
-const PAGE_WINDOWS_MAX: usize = 64;
 
 /// The limits and the direction of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,12 +32,9 @@ pub struct ScanOptions {
     pub reverse: bool,
     /// Returns empty values without reading them.
     pub keys_only: bool,
-    /// Returns only the number of entries. A page ends after [`COUNT_PER_PAGE`] of them.
+    /// Returns only the number of entries. `limit` does not apply.
     pub count_only: bool,
 }
-
-/// The number of entries after which a page stops counting. It bounds the time that a page takes.
-pub const COUNT_PER_PAGE: usize = 100_000;
 
 impl Default for ScanOptions {
     fn default() -> Self {
@@ -77,7 +73,7 @@ pub struct Page {
 }
 
 /// Reads one page of `span`, which the caller has cut to the range. An intent that blocks the read ends the page, or
-/// gives `KeyLocked` if the page has no entry yet.
+/// gives `KeyLocked` if the page has no entry yet. The page also ends when its [`PageWork`] is spent.
 pub fn scan(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -87,14 +83,19 @@ pub fn scan(
 ) -> Result<Page> {
     let (mut page, mut rest, mut left) = (Page::default(), Cow::Borrowed(span), *options);
     let reverse = options.reverse;
-    let count_max = if options.count_only { COUNT_PER_PAGE } else { options.limit };
-    for _ in 0..PAGE_WINDOWS_MAX {
+    let count_max = if options.count_only { 0 } else { options.limit };
+    let mut work = PageWork::default();
+    while !work.is_spent() {
         let window =
             Window::read(snapshot, tombstones, &rest, &context, reverse, WINDOW_INTENTS_MAX)?;
         let found = match window.part_of(&rest, reverse) {
-            Some(part) => merge::scan(snapshot, tombstones, &part, window.visible, context, &left)?,
+            Some(part) => {
+                merge::scan(snapshot, tombstones, &part, window.visible, context, &left, &mut work)?
+            }
             None => Page::default(),
         };
+        // Counted after the versions, so that the first window always makes progress.
+        work.add(&window.work);
         let bytes: usize = found.entries.iter().map(|it| it.key.len() + it.value.len()).sum();
         // Only the first entry of a page may exceed its size.
         if page.count > 0 && bytes > left.bytes_max {

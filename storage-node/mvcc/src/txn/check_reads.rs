@@ -2,12 +2,12 @@
 
 use super::key_status::{KeyHistory, load_key_history};
 use super::{ActionError, Result};
-use crate::TombstoneSet;
 use crate::dead_runs::{GapSkipper, PartsToRead, Skip};
 use crate::key::{bounds, decode_key, split_version};
 use crate::lock_family::find_intent;
 use crate::read::expiry_at;
 use crate::record::{LockRecord, WriteRecord};
+use crate::{PageWork, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp, TransactionId, planted};
@@ -44,7 +44,7 @@ impl CheckedReads {
 
 /// Checks that reads of keys and spans (cut to the range) return the same at `commit_ts` as at `snapshot_ts`. The
 /// caller guarantees that the range accepts no more writes at or below `commit_ts`. The check stops after about
-/// `limit` keys of a span.
+/// `limit` keys of a span, or when the [`PageWork`] of all spans is spent.
 ///
 /// Fails with `WriteConflict` if a read differs, and with `KeyLocked` if an intent may become a version at or below
 /// `commit_ts`.
@@ -69,10 +69,18 @@ pub fn check_reads(
         }
         checked.add_expiry(expiry_at(snapshot, tombstones, key, snapshot_ts)?, snapshot_ts, key);
     }
+    let mut work = PageWork::default();
     for span in spans {
         let timestamps = (snapshot_ts, commit_ts);
-        checked.resume =
-            check_versions(snapshot, tombstones, id, snapshot_ts, span, limit, &mut checked)?;
+        checked.resume = check_versions(
+            snapshot,
+            tombstones,
+            id,
+            snapshot_ts,
+            span,
+            (limit, &mut work),
+            &mut checked,
+        )?;
         let part = match &checked.resume {
             Some(resume) => Span { start: span.start.clone(), end: resume.clone() },
             None => span.clone(),
@@ -124,7 +132,7 @@ fn check_versions(
     id: TransactionId,
     snapshot_ts: Timestamp,
     span: &Span,
-    limit: usize,
+    (limit, work): (usize, &mut PageWork),
     checked: &mut CheckedReads,
 ) -> Result<Option<Vec<u8>>> {
     let (mut keys, mut current) = (0, Vec::new());
@@ -137,12 +145,13 @@ fn check_versions(
             let (encoded, version) = split_version(Family::Write, writes.key())?;
             let key = || decode_key(Family::Write, encoded);
             if current != encoded {
-                if keys == limit {
+                if keys == limit || (keys > 0 && work.is_spent()) {
                     return Ok(Some(key()?));
                 }
                 keys += 1;
                 encoded.clone_into(&mut current);
             }
+            work.add_record(writes.key().len() + writes.value().len());
             let record = WriteRecord::decode(writes.value())?;
             let is_hidden =
                 tombstones.any_after(version) && tombstones.hides(&key()?, version, snapshot_ts);

@@ -188,9 +188,10 @@ impl Reader {
         // No acknowledged write is above `version`. Later pages are read at the same version and must show the same
         // state, so the first page must wait for writes in flight, too.
         let mut version = self.latest_version(target);
+        let is_at_limit = |page: &Page| page.count > 0 && page.count == scan.options.limit;
         for attempt in 0..LATEST_ATTEMPTS_MAX {
             match self.scan_latest(target, scan, version, attempt == 0).await? {
-                Ok(page) if page.resume.is_none() || page.count == scan.options.limit => {
+                Ok(page) if page.resume.is_none() || is_at_limit(&page) => {
                     return Ok((page, version));
                 }
                 // More pages follow, whose values may have expired since `version`. So the scan starts again at a fresh

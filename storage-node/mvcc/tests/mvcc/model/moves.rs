@@ -11,7 +11,8 @@ use rangedb_mvcc::txn::{
     prepare_checked_write, prepare_write, roll_back,
 };
 use rangedb_mvcc::{
-    DEAD_RUN_KEYS_MIN, Mutation, ReadContext, ScanOptions, delete, expire, get, multi_get, put,
+    DEAD_RUN_KEYS_MIN, Mutation, PAGE_WORK_BYTES_MAX, ReadContext, SHORT_VALUE_BYTES_MAX,
+    ScanOptions, delete, expire, get, multi_get, put,
 };
 use rangedb_types::key::next_key;
 use rangedb_types::{RequestId, Span, Timestamp, TransactionId};
@@ -160,6 +161,46 @@ fn the_first_key_costs_no_more_behind_100_000_expired_keys_than_behind_1_000() {
         let [few, many] = [1_000, 100_000].map(|dead| moves_behind(dead, true, reverse));
         assert_at_most_twice(&few, &many);
     }
+}
+
+#[test]
+fn a_page_ends_by_the_bytes_that_it_passes_whatever_it_returns() {
+    const PAGE_KEYS_MAX: u64 = (PAGE_WORK_BYTES_MAX / SHORT_VALUE_BYTES_MAX) as u64;
+    const KEYS: u64 = PAGE_KEYS_MAX * 5 / 4;
+    let mut replica = TestReplica::on_rocksdb();
+    replica.put_jobs(KEYS..KEYS + 1, 0);
+    let before = replica.now();
+    replica.write_jobs(0..KEYS, |key, now| put(key, &[7; SHORT_VALUE_BYTES_MAX], 0, now, ID));
+    let (TestView { snapshot, tombstones }, now) = (replica.view(), replica.now());
+    for reverse in [false, true] {
+        let all = ScanOptions { reverse, ..ScanOptions::default() };
+        for (options, at, expected) in [
+            (ScanOptions { count_only: true, ..all }, now, KEYS + 1),
+            (ScanOptions { keys_only: true, ..all }, now, KEYS + 1),
+            (all, before, 1),
+        ] {
+            let (mut rest, mut found) = (Some(queue()), 0);
+            while let Some(span) = rest.take() {
+                let moves = replica.moves_of(|| {
+                    let read = ReadContext::at(at);
+                    let page =
+                        rangedb_mvcc::scan(&*snapshot, &tombstones, &span, read, &options).unwrap();
+                    found += page.count as u64;
+                    rest = page.resume.map(|bound| match reverse {
+                        true => Span { end: bound.to_vec(), ..queue() },
+                        false => Span { start: bound.to_vec(), ..queue() },
+                    });
+                });
+                assert!((1..=PAGE_KEYS_MAX).contains(&moves), "{options:?}: {moves} moves");
+            }
+            assert_eq!(found, expected, "{options:?}");
+        }
+    }
+    let halves = [Span { end: job(KEYS / 2), ..queue() }, Span { start: job(KEYS / 2), ..queue() }];
+    let id = TransactionId::new(now.next());
+    let checked =
+        check_reads(&*snapshot, &tombstones, id, (now, now), &[job(0)], &halves, usize::MAX);
+    assert!(checked.unwrap().resume.is_some_and(|key| key < job(PAGE_KEYS_MAX)));
 }
 
 #[test]
