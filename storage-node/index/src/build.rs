@@ -2,7 +2,7 @@
 
 use rangedb_mvcc::key::encode_key;
 use rangedb_mvcc::state::{BuildId, BuildRecord, IndexDefinition};
-use rangedb_mvcc::{SpanBounds, bounds};
+use rangedb_mvcc::{EntryRunMemory, EntryRuns, SpanBounds, bounds};
 use rangedb_query::{FieldPath, Fields, QueryError, encode_for_index};
 use rangedb_types::Span;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ const WORN_REMOVALS_MIN: u64 = 256;
 const TERMINATOR_BYTES: usize = 2;
 
 /// A definition, prepared for use.
+#[derive(Debug)]
 pub struct Index {
     pub(crate) definition: IndexDefinition,
     /// The encoded keys of the index begin with it.
@@ -42,11 +43,13 @@ pub(crate) fn encode_fields(fields: &Fields, value: &[u8], entry: &mut Vec<u8>) 
 }
 
 /// One index for one span of keys.
+#[derive(Debug)]
 pub(crate) struct Build {
     pub id: BuildId,
     pub index: Arc<Index>,
     pub span: Span,
     pub bounds: SpanBounds,
+    pub runs: EntryRuns,
     /// Its record is written.
     is_ready: AtomicBool,
     /// As in the record.
@@ -59,12 +62,13 @@ pub(crate) struct Build {
 }
 
 impl Build {
-    pub fn new(id: BuildId, index: Arc<Index>, span: Span) -> Self {
+    pub fn new(id: BuildId, index: Arc<Index>, span: Span, memory: &EntryRunMemory) -> Self {
         Self {
             id,
             index,
             bounds: bounds(&span),
             span,
+            runs: EntryRuns::new(memory),
             is_ready: AtomicBool::new(false),
             entries: AtomicU64::new(0),
             removals: AtomicU64::new(0),
@@ -73,14 +77,19 @@ impl Build {
         }
     }
 
-    pub fn of_record(id: BuildId, index: Arc<Index>, record: BuildRecord) -> Self {
+    pub fn of_record(
+        id: BuildId,
+        index: Arc<Index>,
+        record: BuildRecord,
+        memory: &EntryRunMemory,
+    ) -> Self {
         Self {
             is_ready: AtomicBool::new(true),
             entries: AtomicU64::new(record.entries),
             removals: AtomicU64::new(record.removals),
             stored_sum: AtomicU64::new(record.entries + record.removals),
             is_loaded: true,
-            ..Self::new(id, index, record.span)
+            ..Self::new(id, index, record.span, memory)
         }
     }
 

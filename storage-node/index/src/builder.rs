@@ -137,7 +137,7 @@ impl Builder {
         let WantedBuild { index, span, .. } = self.wanted.pop_front()?;
         let mut changes = self.indexes.lock_changes();
         let next_id = changes.next_id.as_mut()?;
-        let build = Arc::new(Build::new(BuildId(*next_id), index, span));
+        let build = Arc::new(Build::new(BuildId(*next_id), index, span, &self.indexes.run_memory));
         *next_id += 1;
         self.indexes.change_table(|table| table.insert(Arc::clone(&build)));
         Some(Backfill { next: build.bounds.lower.clone(), build })

@@ -9,7 +9,7 @@ use crate::build::{Build, Index, encode_fields};
 use crate::table::{IndexBuilds, Table};
 use bytes::Bytes;
 use rangedb_engine::{BatchOp, Engine, Family, VERSION_BYTES, WriteBatch};
-use rangedb_mvcc::key::encode_version;
+use rangedb_mvcc::key::{encode_version, split_version};
 use rangedb_mvcc::record::{WriteKind, WriteRecord, decode_value};
 use rangedb_mvcc::state::BuildId;
 use rangedb_mvcc::{MvccError, Result, SpanBounds};
@@ -173,10 +173,12 @@ impl Extension<'_> {
             }
             return;
         };
+        let commit_ts = split_version(Family::Write, key).map(|it| it.1).unwrap_or_default();
         for own in indexes_of(table, key) {
             let value = version.encode(&own.index, &mut self.entry);
             for build in own.containing(key) {
                 self.entry[..HEAD_BYTES].copy_from_slice(&head(build.id));
+                build.runs.stage(&self.entry, commit_ts);
                 self.extended.get_or_insert_with(|| batch.clone()).put(FAMILY, &self.entry, &value);
                 build.count_entries(u64::from(version.is_final));
             }

@@ -7,7 +7,6 @@ use crate::build::Build;
 use crate::entries::UNPARSED;
 use crate::intervals::intervals;
 use rangedb_mvcc::key::encode_key;
-use rangedb_mvcc::state::BuildId;
 use rangedb_query::{
     Fields, NullPlace, Query, RowOrder, Ties, Value, encode_for_index, index_encoding_len,
     is_exact_in_index,
@@ -15,13 +14,14 @@ use rangedb_query::{
 use rangedb_types::Span;
 use rangedb_types::key::{next_key, prefix_end};
 use std::ops::Range;
+use std::sync::Arc;
 
 /// A build whose entries are in the order of a query.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct IndexOrder {
     /// The name of the index.
     pub name: String,
-    pub(crate) build: BuildId,
+    pub(crate) build: Arc<Build>,
     pub(crate) fields: Fields,
     /// The fields with which the order begins. The filter fixes those before them.
     pub(crate) sorted: Range<usize>,
@@ -33,7 +33,7 @@ pub struct IndexOrder {
 
 impl IndexOrder {
     /// `None` if the index does not have the order.
-    pub(crate) fn new(build: &Build, query: &Query, order: &RowOrder) -> Option<Self> {
+    pub(crate) fn new(build: &Arc<Build>, query: &Query, order: &RowOrder) -> Option<Self> {
         let (index, paths) = (&build.index, build.index.fields.paths());
         let first = paths.iter().position(|path| Some(path) == order.fields.first())?;
         let mut fixed = Vec::new();
@@ -45,7 +45,7 @@ impl IndexOrder {
         let key_follows = order.ties == Ties::ByKey && first + count == paths.len();
         let mut this = Self {
             name: index.definition.name.clone(),
-            build: build.id,
+            build: Arc::clone(build),
             fields: index.fields.clone(),
             sorted: first..first + count,
             decides_ties: count == order.fields.len() && (key_follows || order.ties == Ties::Any),

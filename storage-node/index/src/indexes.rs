@@ -15,7 +15,7 @@ use crate::table::Table;
 use parking_lot::{Mutex, RwLock};
 use rangedb_engine::{Durability, Engine, EngineError, Family, Snapshot, WriteBatch};
 use rangedb_mvcc::state::{BuildId, BuildRecord};
-use rangedb_mvcc::{MvccError, Result, SpanBounds, bounds};
+use rangedb_mvcc::{EntryRunMemory, MvccError, Result, SpanBounds, bounds};
 use rangedb_types::{Span, invariant, planted};
 use std::collections::HashSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -34,6 +34,7 @@ pub struct Indexes {
     /// `None` until placement has sent them.
     defined: Mutex<Option<Vec<Arc<Index>>>>,
     pub(crate) progress: Mutex<Vec<IndexProgress>>,
+    pub(crate) run_memory: EntryRunMemory,
 }
 
 /// What removed builds have left.
@@ -49,15 +50,15 @@ pub(crate) struct Changes {
 impl Indexes {
     /// Loads the builds that were ready. The entries of all others are garbage, which the builder finds.
     pub fn load(snapshot: &dyn Snapshot) -> Result<Self> {
-        let mut table = Table::default();
+        let (mut table, run_memory) = (Table::default(), EntryRunMemory::default());
         for (id, record) in BuildRecord::load_all(snapshot)? {
             let index = Index::new(record.definition.clone()).map_err(|_| MvccError::Damaged {
                 family: Family::Meta,
                 detail: "a field of an index is no path",
             })?;
-            table.insert(Arc::new(Build::of_record(id, Arc::new(index), record)));
+            table.insert(Arc::new(Build::of_record(id, Arc::new(index), record, &run_memory)));
         }
-        Ok(Self { table: RwLock::new(table), ..Self::default() })
+        Ok(Self { table: RwLock::new(table), run_memory, ..Self::default() })
     }
 
     /// Sets the indexes that the node is to have. The builder follows them at its next review.

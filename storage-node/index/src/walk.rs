@@ -9,17 +9,19 @@
 use crate::build::encode_fields;
 use crate::entries::{self, FAMILY, HEAD_BYTES, UNPARSED};
 use crate::index_order::IndexOrder;
-use rangedb_engine::{Iter, Snapshot};
+use crate::outdated::{EntrySkipper, PageSource, UnreadEntries};
+use rangedb_engine::Iter;
 use rangedb_mvcc::key::{KEY_SPACE_END, decode_key};
 use rangedb_mvcc::{Result, SpanBounds, bounds};
 use rangedb_query::RowOrder;
 use rangedb_types::Span;
+use rangedb_types::key::{next_key, prefix_end};
 
 /// The entries of other spans that one backward move passes.
 const SKIPPED_MAX: usize = 256;
 
 /// The plan of a page that walks.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Walk {
     /// The span of the page, up to the end of its first build.
     pub span: Span,
@@ -57,14 +59,14 @@ impl WalkProgress {
 
 /// The entries of a walk. Those with the same fields come in key order, in either direction.
 pub struct WalkEntries<'a> {
-    snapshot: &'a dyn Snapshot,
+    skipper: EntrySkipper<'a>,
     index: &'a IndexOrder,
     order: &'a RowOrder,
     keys: SpanBounds,
     /// Its position is the present entry.
     progress: &'a mut WalkProgress,
-    /// On the present entry, with the lower bound of its interval.
-    iter: Option<(Box<dyn Iter + 'a>, Vec<u8>)>,
+    /// On the present entry, with the bounds of its interval.
+    iter: Option<(Box<dyn Iter + 'a>, SpanBounds)>,
     /// The present entry up to its key.
     fields: Vec<u8>,
     /// The previous entry had the same fields.
@@ -74,13 +76,13 @@ pub struct WalkEntries<'a> {
 impl<'a> WalkEntries<'a> {
     /// `index` is that of the walk.
     pub fn new(
-        snapshot: &'a dyn Snapshot,
+        source: PageSource<'a>,
         walk: &'a Walk,
         index: &'a IndexOrder,
         progress: &'a mut WalkProgress,
     ) -> Self {
         Self {
-            snapshot,
+            skipper: EntrySkipper::new(source),
             index,
             order: &walk.order,
             keys: bounds(&walk.span),
@@ -98,15 +100,17 @@ impl<'a> WalkEntries<'a> {
             return Ok(false);
         }
         while let Some(interval) = self.index.intervals.get(self.progress.interval as usize) {
-            let (iter, lower, is_valid) = if let Some((mut iter, lower)) = self.iter.take() {
-                let is_valid = self.step(&mut *iter, &lower)?;
-                (iter, lower, is_valid)
+            let (iter, within, is_valid) = if let Some((mut iter, within)) = self.iter.take() {
+                let is_valid = self.step(&mut *iter, &within)?;
+                (iter, within, is_valid)
             } else {
                 let (lower, upper) =
                     (self.with_head(&interval.start), self.with_head(&interval.end));
-                let mut iter = self.snapshot.iterator(FAMILY, &lower, &upper)?;
-                let is_valid = self.enter(&mut *iter, &lower)?;
-                (iter, lower, is_valid)
+                let snapshot = self.skipper.source.snapshot;
+                let mut iter = snapshot.iterator(FAMILY, &lower, &upper)?;
+                let within = SpanBounds { lower, upper };
+                let is_valid = self.enter(&mut *iter, &within)?;
+                (iter, within, is_valid)
             };
             self.progress.position.clear();
             if is_valid {
@@ -114,12 +118,17 @@ impl<'a> WalkEntries<'a> {
                 self.repeats_fields = self.fields == fields;
                 fields.clone_into(&mut self.fields);
                 self.progress.position.extend_from_slice(&iter.key()[HEAD_BYTES..]);
-                self.iter = Some((iter, lower));
+                self.iter = Some((iter, within));
                 return Ok(!has_enough || self.progress.position.starts_with(&self.progress.tie));
             }
             self.progress.interval += 1;
         }
         Ok(false)
+    }
+
+    /// True if outdated entries have used up the page. The next one begins with the present entry.
+    pub const fn ends_page(&self) -> bool {
+        self.skipper.ends_page()
     }
 
     /// The key of the entry; `None` if it is outside the span.
@@ -158,56 +167,98 @@ impl<'a> WalkEntries<'a> {
     }
 
     fn with_head(&self, entry: &[u8]) -> Vec<u8> {
-        [&entries::head(self.index.build)[..], entry].concat()
+        [&entries::head(self.index.build.id)[..], entry].concat()
     }
 
     /// Moves a new iterator to the first entry of its interval that has not been read.
-    fn enter(&mut self, iter: &mut dyn Iter, lower: &[u8]) -> Result<bool> {
+    fn enter(&mut self, iter: &mut dyn Iter, within: &SpanBounds) -> Result<bool> {
         if self.progress.position.is_empty() {
             if self.order.is_descending {
-                return Ok(iter.seek_to_last()? && self.rewind(iter, lower)?);
+                iter.seek_to_last()?;
+                return self.rewind(iter, within, within.upper.clone());
             }
-            return Ok(iter.seek_to_first()?);
+            iter.seek_to_first()?;
+            return self.skip_outdated(iter, &within.lower, &within.upper, false);
         }
         // This replica may lack the entry, if it is outdated or of another span.
         self.fields = self.with_head(self.index.fields_of(&self.progress.position));
-        let is_valid = iter.seek(&self.with_head(&self.progress.position))?;
-        self.follow_direction(iter, lower, is_valid)
+        let from = self.with_head(&self.progress.position).max(within.lower.clone());
+        iter.seek(&from)?;
+        self.follow_direction(iter, within, &from)
     }
 
-    fn step(&self, iter: &mut dyn Iter, lower: &[u8]) -> Result<bool> {
-        let key = self.encoded_key();
-        let is_valid = if self.repeats_fields && !self.is_inside(key) {
+    fn step(&mut self, iter: &mut dyn Iter, within: &SpanBounds) -> Result<bool> {
+        let (key, mut from) = (self.encoded_key(), next_key(iter.key()));
+        if self.repeats_fields && !self.is_inside(key) {
             let is_before = key < self.keys.lower.as_slice();
             let target: &[u8] = if is_before { &self.keys.lower } else { &[KEY_SPACE_END] };
-            iter.seek(&[&self.fields[..], target].concat())?
+            from = [&self.fields[..], target].concat();
+            iter.seek(&from)?;
         } else {
-            iter.next()?
-        };
-        self.follow_direction(iter, lower, is_valid)
-    }
-
-    /// After a forward move has left the present fields, a descending walk continues with the fields before them.
-    fn follow_direction(&self, iter: &mut dyn Iter, lower: &[u8], is_valid: bool) -> Result<bool> {
-        if !self.order.is_descending || (is_valid && iter.key().starts_with(&self.fields)) {
-            return Ok(is_valid);
+            iter.next()?;
         }
-        Ok(lower < &self.fields[..]
-            && iter.seek_for_prev(&self.fields)?
-            && self.rewind(iter, lower)?)
+        self.follow_direction(iter, within, &from)
     }
 
-    /// Moves back past entries of other spans, and then to the first entry with the same fields.
-    fn rewind(&self, iter: &mut dyn Iter, lower: &[u8]) -> Result<bool> {
-        for _ in 0..SKIPPED_MAX {
-            if self.is_inside(entries::split(iter.key(), iter.value())?.1) {
+    /// Goes on from the first entry at or after `from`. When the present fields have no more, a descending walk continues
+    /// with the fields before them.
+    fn follow_direction(
+        &mut self,
+        iter: &mut dyn Iter,
+        within: &SpanBounds,
+        from: &[u8],
+    ) -> Result<bool> {
+        if !self.order.is_descending {
+            return self.skip_outdated(iter, from, &within.upper, false);
+        }
+        let end = prefix_end(&self.fields).min(within.upper.clone());
+        Ok(self.skip_outdated(iter, from, &end, false)?
+            || (within.lower < self.fields
+                && iter.seek_for_prev(&self.fields)?
+                && self.rewind(iter, within, self.fields.clone())?))
+    }
+
+    /// Moves back from the last entry before `end`, past outdated entries and those of other spans, and then to the first
+    /// entry with the same fields.
+    fn rewind(
+        &mut self,
+        iter: &mut dyn Iter,
+        within: &SpanBounds,
+        mut end: Vec<u8>,
+    ) -> Result<bool> {
+        while self.skip_outdated(iter, &within.lower, &end, true)? {
+            for _ in 0..SKIPPED_MAX {
+                if self.is_inside(entries::split(iter.key(), iter.value())?.1) {
+                    break;
+                }
+                if !iter.prev()? {
+                    return Ok(false);
+                }
+            }
+            let after_last = next_key(iter.key());
+            let first = entries::split(iter.key(), iter.value())?.0.max(&within.lower[..]).to_vec();
+            iter.seek(&first)?;
+            if self.skip_outdated(iter, &first, &after_last, false)? {
+                return Ok(true);
+            }
+            if first == within.lower {
                 break;
             }
-            if !iter.prev()? {
-                return Ok(false);
-            }
+            iter.seek_for_prev(&first)?;
+            end = first;
         }
-        let first = entries::split(iter.key(), iter.value())?.0.max(lower).to_vec();
-        Ok(iter.seek(&first)?)
+        Ok(false)
+    }
+
+    fn skip_outdated(
+        &mut self,
+        iter: &mut dyn Iter,
+        lower: &[u8],
+        upper: &[u8],
+        reverse: bool,
+    ) -> Result<bool> {
+        let build = &*self.index.build;
+        let may_record = build.bounds == self.keys || rangedb_types::planted!("tmp-part");
+        self.skipper.skip(iter, UnreadEntries { build, lower, upper, reverse, may_record })
     }
 }

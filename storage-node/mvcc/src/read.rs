@@ -143,6 +143,30 @@ pub(crate) fn get_committed(
     visible_value(snapshot, tombstones, key, read_ts, &mut seek, found)
 }
 
+/// The committed value of a key at `read_ts`, and a version since which it has been the same. `None` if the snapshot has a
+/// newer record of the key.
+pub fn get_unchanged(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    key: &[u8],
+    read_ts: Timestamp,
+) -> Result<Option<(Timestamp, Option<Bytes>)>> {
+    let mut seek = versioned_key(key, if planted!("tmp-newer") { read_ts } else { Timestamp::MAX });
+    // An older snapshot may still have the versions of a key that was collected.
+    let Some(newest) = snapshot.first_version(Family::Write, &seek)? else {
+        return Ok(Some((read_ts, None)));
+    };
+    let version = decode_version(newest.version);
+    if version > read_ts {
+        return Ok(None);
+    }
+    if WriteRecord::decode(&newest.value)?.kind.is_removal() {
+        return Ok(Some((version, None)));
+    }
+    let value = visible_value(snapshot, tombstones, key, read_ts, &mut seek, Some(newest))?;
+    Ok(Some(value.map_or((read_ts, None), |value| (value.version, Some(value.bytes)))))
+}
+
 /// [`get`] of many keys, in the order of the keys. It is fastest if they are sorted.
 pub fn multi_get(
     snapshot: &dyn Snapshot,

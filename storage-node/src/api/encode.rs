@@ -110,7 +110,7 @@ pub(super) fn page_checksum(page: Page, read_version: Timestamp) -> Answer {
 pub(super) fn query_page(page: QueryPage) -> Answer {
     let (index, candidates, reason) = match page.plan {
         Plan::Scan { reason } => (String::new(), 0, reason),
-        Plan::Index { name, keys } => (name, keys.len() as u64, ""),
+        Plan::Index { name, keys, .. } => (name, keys.len() as u64, ""),
         Plan::Walk(walk) => (walk.index.map_or_else(|| KEY_INDEX.to_owned(), |it| it.name), 0, ""),
     };
     Answer::Query(Box::new(wire::NodeQueryResult {

@@ -184,6 +184,20 @@ pub const BUGS: &[Bug] = &[
         flags: "",
     },
     Bug {
+        name: "index-run-hides-put",
+        description: "queries still skip a run of outdated entries after one of them was put",
+        workload: Workload::Indexes,
+        checkers: &["indexes"],
+        flags: "--work=indexes --nodes=3 --members=1 --no-administrator --load=6",
+    },
+    Bug {
+        name: "old-query-skips-index-run",
+        description: "a query skips entries that were outdated after its version",
+        workload: Workload::Indexes,
+        checkers: &["indexes"],
+        flags: "--work=indexes --nodes=3 --members=1 --no-administrator --load=6",
+    },
+    Bug {
         name: "index-misses-snapshot",
         description: "an index stays in use after a snapshot has replaced its keys",
         workload: Workload::Indexes,

@@ -5,35 +5,34 @@
 //!
 //! Invariant: the plan depends only on keys inside the span, so it tells its caller nothing about other keys.
 
+mod lookup;
 mod walks;
 
 use crate::build::{Build, Index};
-use crate::entries::{self, FAMILY};
 use crate::indexes::Indexes;
 use crate::intervals::{Interval, intervals};
-use crate::table::{Piece, cover};
+use crate::outdated::{EntrySkipper, PageSource};
+use crate::table::cover;
 use crate::walk::Walk;
 use bytes::Bytes;
+use lookup::{CandidateKeys, Lookup};
 use rangedb_engine::{Family, Iter, Snapshot};
-use rangedb_mvcc::key::{KEY_SPACE_END, decode_key};
 use rangedb_mvcc::state::BuildRecord;
-use rangedb_mvcc::{Result, SpanBounds, bounds};
+use rangedb_mvcc::{PAGE_WORK_BYTES_MAX, Result, SpanBounds, bounds};
 use rangedb_query::Query;
 use rangedb_types::Span;
 use std::sync::Arc;
 
 /// The limits of the candidates, round by round.
 const CANDIDATES_MAX: [usize; 4] = [128, 1_024, 8_192, 50_000];
-/// A lookup of more candidates ends its count, and a scan is chosen.
-const CANDIDATE_BYTES_MAX: usize = 4 << 20;
 /// A scan passes about this many rows in the time in which one candidate is read.
 const ROWS_PER_CANDIDATE: usize = 5;
 /// So few candidates are read whatever a scan would cost.
 const FEW_CANDIDATES: usize = 16;
 /// A part of a build with fewer keys is scanned, unless the lookup can skip the entries of all other keys at once.
 const SMALL_PART_KEYS: usize = 5_000;
-/// A seek costs as much as this many steps of an iterator.
-const STEPS_PER_SEEK: usize = 16;
+/// Counting the keys of a span ends after so many bytes. The rows are then large, and a scan gains little over a lookup.
+const COUNTED_BYTES_MAX: usize = 2 * PAGE_WORK_BYTES_MAX;
 
 const NO_INDEX: &str = "no index covers the keys";
 const NO_FIT: &str = "no index fits the filter";
@@ -42,45 +41,49 @@ const FEW_KEYS: &str = "the span has few keys";
 const TOO_MANY: &str = "the filter matches too many rows";
 
 /// How a page finds its rows.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub enum Plan {
     Scan {
         reason: &'static str,
     },
-    /// No other key of the span has a version in the snapshot that matches the filter.
+    /// No other key of the span before `resume` has a committed version that the read sees and that matches the filter.
     Index {
         name: String,
         /// Ascending and distinct.
         keys: Vec<Bytes>,
+        /// The keys from this one on need another plan. It is the start of the span if planning has used up the page.
+        resume: Option<Vec<u8>>,
     },
     Walk(Box<Walk>),
 }
 
-/// An index that fits the filter and covers the span.
-struct Lookup {
-    index: Arc<Index>,
-    intervals: Vec<Interval>,
-    pieces: Vec<Piece>,
-}
-
 impl Indexes {
     /// Plans the reading of the committed versions of a span in a snapshot. Intents have no entries. Blocks on the engine.
-    pub fn plan(&self, snapshot: &dyn Snapshot, span: &Span, query: &Query) -> Result<Plan> {
-        self.plan_among(snapshot, span, query, |_| true)
+    ///
+    /// With `first`, a lookup whose entries are in key order ends after so many candidates, however many follow.
+    pub fn plan(
+        &self,
+        source: PageSource<'_>,
+        query: &Query,
+        first: Option<usize>,
+    ) -> Result<Plan> {
+        self.plan_among(source, query, first, |_| true)
     }
 
     fn plan_among(
         &self,
-        snapshot: &dyn Snapshot,
-        span: &Span,
+        source: PageSource<'_>,
         query: &Query,
+        first: Option<usize>,
         is_allowed: impl Fn(&Index) -> bool,
     ) -> Result<Plan> {
+        let PageSource { snapshot, span, .. } = source;
         let bounds = bounds(span);
-        let mut keys = KeyCount { snapshot, bounds: &bounds, iter: None, count: 0 };
+        let mut keys = KeyCount::new(snapshot, &bounds);
         let (mut lookups, mut why) = (Vec::new(), NO_INDEX);
         for (index, builds) in self.builds_around(span, &bounds) {
-            let Some(intervals) = intervals(&index, query).filter(|_| is_allowed(&index)) else {
+            let Some(mut intervals) = intervals(&index, query).filter(|_| is_allowed(&index))
+            else {
                 why = if why == NO_INDEX { NO_FIT } else { why };
                 continue;
             };
@@ -96,12 +99,13 @@ impl Indexes {
                 why = FEW_KEYS;
                 continue;
             }
+            intervals.push(Interval::unparsed());
             lookups.push(Lookup { index, intervals, pieces });
         }
         if lookups.is_empty() {
             Ok(Plan::Scan { reason: why })
         } else {
-            choose(snapshot, &lookups, keys)
+            choose(&mut EntrySkipper::new(source), &lookups, first, keys)
         }
     }
 
@@ -136,87 +140,83 @@ fn ready_in(snapshot: &dyn Snapshot, builds: Vec<Arc<Build>>) -> Result<Vec<Arc<
     Ok(ready)
 }
 
-fn choose(snapshot: &dyn Snapshot, lookups: &[Lookup], mut rows: KeyCount<'_>) -> Result<Plan> {
+fn choose(
+    skipper: &mut EntrySkipper<'_>,
+    lookups: &[Lookup],
+    first: Option<usize>,
+    mut rows: KeyCount<'_>,
+) -> Result<Plan> {
+    // A query with a selective index does not pay for the outdated entries of another one.
+    if lookups.len() > 1
+        && let Some((lookup, keys)) = fewest(skipper, lookups, CANDIDATES_MAX[0], false)?
+        && rows.favours_lookup(keys.len())?
+    {
+        return Ok(lookup.plan(keys, None));
+    }
+    let span = skipper.source.span;
+    let repetition = || lookups[0].plan(Vec::new(), Some(span.start.clone()));
+    if let Some(count) = first
+        && let Some(plan) = farthest(skipper, lookups, count)?
+    {
+        return Ok(if skipper.is_worth_repeating() { repetition() } else { plan });
+    }
     let mut exceeded = 0;
     for limit in CANDIDATES_MAX {
         if !rows.reaches(exceeded * ROWS_PER_CANDIDATE)? {
             break;
         }
-        let mut best: Option<(&Lookup, Vec<Vec<u8>>)> = None;
-        for lookup in lookups {
-            let limit = best.as_ref().map_or(limit, |(_, keys)| keys.len().saturating_sub(1));
-            if let Some(keys) = lookup.candidates(snapshot, limit)? {
-                best = Some((lookup, keys));
-            }
+        let best = fewest(skipper, lookups, limit, true)?;
+        if skipper.is_worth_repeating() {
+            return Ok(repetition());
         }
-        if let Some((lookup, keys)) = best {
-            if keys.len() > FEW_CANDIDATES && !rows.reaches(keys.len() * ROWS_PER_CANDIDATE)? {
-                break;
+        match best {
+            Some((lookup, keys)) if rows.favours_lookup(keys.len())? => {
+                return Ok(lookup.plan(keys, None));
             }
-            let keys = keys.into_iter().map(Bytes::from).collect();
-            return Ok(Plan::Index { name: lookup.index.definition.name.clone(), keys });
+            Some(_) => break,
+            None => exceeded = limit,
         }
-        exceeded = limit;
     }
     Ok(Plan::Scan { reason: TOO_MANY })
 }
 
-impl Lookup {
-    /// The keys that may match, sorted; `None` if they have more than `limit` entries.
-    fn candidates(&self, snapshot: &dyn Snapshot, limit: usize) -> Result<Option<Vec<Vec<u8>>>> {
-        let mut found = Candidates { keys: Vec::new(), bytes: 0, limit };
-        for (build, piece) in &self.pieces {
-            let head = entries::head(build.id);
-            for interval in self.intervals.iter().chain([&Interval::unparsed()]) {
-                let [lower, upper] =
-                    [&interval.lower, &interval.upper].map(|it| [&head[..], &it[..]].concat());
-                if !found.add(&mut *snapshot.iterator(FAMILY, &lower, &upper)?, piece)? {
-                    return Ok(None);
-                }
-            }
-        }
-        found.keys.sort_unstable();
-        found.keys.dedup();
-        Ok(Some(found.keys))
-    }
-}
-
-/// The keys of the entries so far.
-struct Candidates {
-    keys: Vec<Vec<u8>>,
-    bytes: usize,
+/// The lookup with the fewest candidates, unless all have more than `limit`.
+fn fewest<'a>(
+    skipper: &mut EntrySkipper<'_>,
+    lookups: &'a [Lookup],
     limit: usize,
+    checks_rows: bool,
+) -> Result<Option<(&'a Lookup, CandidateKeys)>> {
+    let mut best: Option<(&Lookup, CandidateKeys)> = None;
+    for lookup in lookups {
+        let limit = best.as_ref().map_or(limit, |(_, keys)| keys.len().saturating_sub(1));
+        if let Some(keys) = lookup.candidates(skipper, limit, checks_rows)? {
+            best = Some((lookup, keys));
+        }
+    }
+    Ok(best)
 }
 
-impl Candidates {
-    /// Adds the keys of an iterator's entries that are within the bounds. False if they exceed a limit.
-    fn add(&mut self, iter: &mut dyn Iter, bounds: &SpanBounds) -> Result<bool> {
-        let (mut skipped, mut valid) = (0_usize, iter.seek_to_first()?);
-        while valid {
-            let (fields, key) = entries::split(iter.key(), iter.value())?;
-            let is_before = key < bounds.lower.as_slice();
-            if !is_before && key < bounds.upper.as_slice() {
-                self.bytes += key.len();
-                if self.keys.len() == self.limit || self.bytes > CANDIDATE_BYTES_MAX {
-                    return Ok(false);
-                }
-                self.keys.push(decode_key(FAMILY, key)?);
-                skipped = 0;
-            } else {
-                skipped += 1;
-            }
-            valid = if skipped == STEPS_PER_SEEK {
-                // The entries with the same fields are in key order.
-                let key: &[u8] = if is_before { &bounds.lower } else { &[KEY_SPACE_END] };
-                let target = [fields, key].concat();
-                skipped = 0;
-                iter.seek(&target)?
-            } else {
-                iter.next()?
-            };
+/// Of the lookups in key order, the one whose first `count` candidates cover most of the span.
+fn farthest(
+    skipper: &mut EntrySkipper<'_>,
+    lookups: &[Lookup],
+    count: usize,
+) -> Result<Option<Plan>> {
+    let mut best: Option<(&Lookup, CandidateKeys)> = None;
+    for lookup in lookups.iter().filter(|it| it.has_key_order()) {
+        let keys = lookup.first_candidates(skipper, count + 1)?;
+        if keys.len() <= count {
+            return Ok(Some(lookup.plan(keys, None)));
         }
-        Ok(true)
+        if best.as_ref().is_none_or(|(_, best)| best.last() < keys.last()) {
+            best = Some((lookup, keys));
+        }
     }
+    Ok(best.map(|(lookup, mut keys)| {
+        let resume = keys.pop();
+        lookup.plan(keys, resume)
+    }))
 }
 
 /// Counts the keys that a scan would pass, only as far as it is asked.
@@ -226,10 +226,20 @@ struct KeyCount<'a> {
     /// On the first key that is not counted.
     iter: Option<Box<dyn Iter + 'a>>,
     count: usize,
+    bytes: usize,
 }
 
-impl KeyCount<'_> {
-    /// True if the span has at least so many keys.
+impl<'a> KeyCount<'a> {
+    fn new(snapshot: &'a dyn Snapshot, bounds: &'a SpanBounds) -> Self {
+        Self { snapshot, bounds, iter: None, count: 0, bytes: 0 }
+    }
+
+    /// True unless a scan is cheaper than reading so many candidates.
+    fn favours_lookup(&mut self, candidates: usize) -> Result<bool> {
+        Ok(candidates <= FEW_CANDIDATES || self.reaches(candidates * ROWS_PER_CANDIDATE)?)
+    }
+
+    /// True if the span has at least so many keys, or too many bytes to count them.
     fn reaches(&mut self, wanted: usize) -> Result<bool> {
         if self.iter.is_none() && wanted > 0 {
             let mut iter =
@@ -238,7 +248,11 @@ impl KeyCount<'_> {
             self.iter = Some(iter);
         }
         while let Some(iter) = self.iter.as_mut().filter(|it| it.valid() && self.count < wanted) {
+            if self.bytes >= COUNTED_BYTES_MAX {
+                return Ok(true);
+            }
             self.count += 1;
+            self.bytes += iter.key().len() + iter.value().len();
             iter.next_prefix()?;
         }
         Ok(self.count >= wanted)

@@ -4,6 +4,7 @@ use super::{CANDIDATES_MAX, KeyCount, Plan, ROWS_PER_CANDIDATE, SMALL_PART_KEYS,
 use crate::build::Index;
 use crate::index_order::IndexOrder;
 use crate::indexes::Indexes;
+use crate::outdated::PageSource;
 use crate::table::cover;
 use crate::walk::{Walk, WalkProgress};
 use rangedb_engine::Snapshot;
@@ -19,20 +20,19 @@ impl Indexes {
     /// As [`Self::plan`], but the page may also begin or continue a walk.
     pub fn plan_with_walks(
         &self,
-        snapshot: &dyn Snapshot,
-        span: &Span,
+        source: PageSource<'_>,
         query: &Query,
         progress: &WalkProgress,
     ) -> Result<Plan> {
-        let Some(walk) = self.walk(snapshot, span, query, progress)? else {
-            return self.plan(snapshot, span, query);
+        let Some(walk) = self.walk(source.snapshot, source.span, query, progress)? else {
+            return self.plan(source, query, None);
         };
         if walk.progress != *progress {
             // The length of a walk is unknown, so a lookup wins if it uses a condition that the walk cannot use.
             let used = walk.index.as_ref().map_or(&[][..], |it| restricted(&it.fields, query));
             let adds =
                 |it: &Index| restricted(&it.fields, query).iter().any(|it| !used.contains(it));
-            if let lookup @ Plan::Index { .. } = self.plan_among(snapshot, span, query, adds)? {
+            if let lookup @ Plan::Index { .. } = self.plan_among(source, query, None, adds)? {
                 return Ok(lookup);
             }
         }
@@ -80,7 +80,7 @@ impl Indexes {
         order: &RowOrder,
     ) -> Result<Option<Choice>> {
         let (bounds, mut choices) = (bounds(span), Vec::new());
-        let mut keys = KeyCount { snapshot, bounds: &bounds, iter: None, count: 0 };
+        let mut keys = KeyCount::new(snapshot, &bounds);
         for (_, builds) in self.builds_around(span, &bounds) {
             let pieces = cover(&ready_in(snapshot, builds)?, &bounds).unwrap_or_default();
             if let Some((build, piece)) = pieces.first()

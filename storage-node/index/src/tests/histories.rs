@@ -1,11 +1,11 @@
 //! Whatever happens to a node, the candidates of a lookup include every key that has a matching version.
 
-use super::{Node, PREFIX, add_put, key, query, span};
+use super::{Node, PREFIX, add_put, key, query, source, span};
 use crate::Plan;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use rangedb_engine::{BatchOp, Durability, EngineKind, Family, Snapshot, WriteBatch};
-use rangedb_types::Span;
+use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -96,6 +96,10 @@ impl History {
             25..35 => self.write_in_two_phases(),
             35..45 => {
                 if let Some(((number, version), _)) = self.model.pop_first() {
+                    // The key keeps a record, so that no entry becomes outdated for the held snapshot.
+                    let (mut batch, at) = (WriteBatch::new(), Timestamp(u64::from(u32::MAX)));
+                    rangedb_mvcc::expire(key(number).as_bytes(), at).add_to(&mut batch);
+                    self.node.write(&batch);
                     self.node.collect(number..number + 1, version);
                 }
             }
@@ -128,7 +132,8 @@ impl History {
         };
         let now = self.node.engine.snapshot();
         for (snapshot, model) in [(&now, &self.model), (&self.held.0, &self.held.1)] {
-            let plan = self.node.indexes.plan(&**snapshot, &span, &query(&filter)).unwrap();
+            let plan =
+                self.node.indexes.plan(source(&**snapshot, &span), &query(&filter), None).unwrap();
             let Plan::Index { keys, .. } = plan else { continue };
             self.lookups += 1;
             assert!(keys.is_sorted_by(|a, b| a < b) && keys.iter().all(|key| span.contains(key)));

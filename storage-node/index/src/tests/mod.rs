@@ -6,9 +6,12 @@ mod upkeep;
 mod walks;
 
 use crate::entries::{self, FAMILY};
-use crate::{Builder, Index, IndexDefinition, IndexedEngine, Indexes, Plan, Step};
-use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, Family, WriteBatch};
+use crate::{Builder, Index, IndexDefinition, IndexedEngine, Indexes, PageSource, Plan, Step};
+use rangedb_engine::{
+    Durability, Engine, EngineKind, EngineSettings, Family, Snapshot, WriteBatch,
+};
 use rangedb_mvcc::key::versioned_key;
+use rangedb_mvcc::{ReadContext, TombstoneSet};
 use rangedb_query::Query;
 use rangedb_types::{RequestId, Span, Timestamp};
 use std::sync::Arc;
@@ -114,7 +117,7 @@ impl Node {
     }
 
     fn plan(&self, span: &Span, filter: &str) -> Plan {
-        self.indexes.plan(&*self.engine.snapshot(), span, &query(filter)).unwrap()
+        self.indexes.plan(source(&*self.engine.snapshot(), span), &query(filter), None).unwrap()
     }
 
     /// The plan for all keys of the prefix.
@@ -135,6 +138,13 @@ impl Node {
     }
 }
 
+/// A read below all versions, for which only the entries of collected keys are outdated.
+fn source<'a>(snapshot: &'a dyn Snapshot, span: &'a Span) -> PageSource<'a> {
+    static NONE: TombstoneSet = TombstoneSet::empty();
+    let context = ReadContext::at(Timestamp::ZERO);
+    PageSource { snapshot, tombstones: &NONE, span, context, is_late: &|| false }
+}
+
 fn query(filter: &str) -> Query {
     Query::parse(&format!("SELECT _key FROM '{PREFIX}' WHERE {filter}"), &[]).unwrap()
 }
@@ -143,7 +153,7 @@ fn query(filter: &str) -> Query {
 fn describe(plan: &Plan) -> String {
     match plan {
         Plan::Scan { reason } => (*reason).to_owned(),
-        Plan::Index { name, keys } => format!("{name}: {}", keys.len()),
+        Plan::Index { name, keys, .. } => format!("{name}: {}", keys.len()),
         Plan::Walk(walk) => format!("walk {}", walk.index.as_ref().map_or("_key", |it| &it.name)),
     }
 }

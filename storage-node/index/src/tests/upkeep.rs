@@ -1,6 +1,6 @@
 //! Builds follow the replicas, and their entries take bounded space.
 
-use super::{Node, PREFIX, add_put, describe, key, query, span};
+use super::{Node, PREFIX, add_put, describe, key, query, source, span};
 use crate::{Step, entries};
 use rangedb_engine::{EngineKind, Family, WriteBatch};
 use rangedb_types::Span;
@@ -157,7 +157,11 @@ fn a_reclaim_before_the_first_review_frees_no_id_that_a_snapshot_knows() {
     node.replicas = vec![Span::all()];
     node.define(&["a"]);
     node.settle();
-    let plan = node.indexes.plan(&*held, &Span::of_prefix(PREFIX.as_bytes()), &query("a = 400"));
+    let plan = node.indexes.plan(
+        source(&*held, &Span::of_prefix(PREFIX.as_bytes())),
+        &query("a = 400"),
+        None,
+    );
     assert_eq!(describe(&plan.unwrap()), "the index is being built");
     assert_eq!(node.explain("a = 400"), "a: 1");
 }

@@ -1,6 +1,6 @@
 //! Walks give the result of a scan, wherever their pages end, and are chosen where they help.
 
-use super::{Node, PREFIX, describe, key, query, span};
+use super::{Node, PREFIX, describe, key, query, source, span};
 use crate::{Plan, Walk, WalkEntries, WalkProgress};
 use rangedb_engine::EngineKind;
 use rangedb_query::{Cells, Collector, Merger, Query};
@@ -38,7 +38,7 @@ fn indexed(kind: EngineKind, rows: usize, indexes: &[&str]) -> (Node, Table) {
 
 fn plan(node: &Node, query: &Query, progress: &WalkProgress) -> Plan {
     let span = Span::of_prefix(PREFIX.as_bytes());
-    node.indexes.plan_with_walks(&*node.engine.snapshot(), &span, query, progress).unwrap()
+    node.indexes.plan_with_walks(source(&*node.engine.snapshot(), &span), query, progress).unwrap()
 }
 
 fn first_walk(node: &Node, query: &Query) -> Walk {
@@ -51,7 +51,8 @@ fn walked(node: &Node, table: &Table, query: &Query, walk: &Walk, page: usize) -
     let (snapshot, index) = (node.engine.snapshot(), walk.index.as_ref().unwrap());
     let (mut progress, mut keys) = (walk.progress.clone(), Vec::new());
     loop {
-        let mut entries = WalkEntries::new(&*snapshot, walk, index, &mut progress);
+        let mut entries =
+            WalkEntries::new(source(&*snapshot, &walk.span), walk, index, &mut progress);
         for count in 0..=page {
             if !entries.advance().unwrap() {
                 return keys;

@@ -20,13 +20,15 @@
 //!
 //! Runs say nothing about intents, which every read checks separately, nor about system keys.
 //!
-//! A second table of the same kind holds runs within the records of one key: see [`gaps`].
+//! Tables of the same kind hold runs within the records of one key ([`gaps`]), and among the [`entries`] of an index.
 
+mod entries;
 mod finder;
 mod gaps;
 mod parts;
 mod table;
 
+pub use entries::{EntryRunMemory, EntryRuns};
 pub(crate) use finder::RunFinder;
 pub(crate) use gaps::GapSkipper;
 pub(crate) use parts::{PartsToRead, Skip};

@@ -41,6 +41,8 @@ pub(super) struct DeadRun {
     /// No entry after this one has put a key of the run.
     pub(super) index: u64,
     pub(super) is_confirmed: bool,
+    /// The greatest index at which a read has found it dead while it was unconfirmed.
+    pub(super) found_at: u64,
     /// An estimate of the keys that a read saves.
     keys: usize,
     /// The same for all pieces of a run that was cut.
@@ -77,6 +79,14 @@ impl RunTable {
         self.bytes
     }
 
+    pub(super) fn exceeds(&self, runs_max: usize, bytes_max: usize) -> bool {
+        self.runs.len() > runs_max || self.bytes > bytes_max
+    }
+
+    pub(super) fn get(&self, at: usize) -> Option<&DeadRun> {
+        self.runs.get(at)
+    }
+
     pub(super) fn overlapping(&self, bounds: &SpanBounds) -> &[DeadRun] {
         &self.runs[self.positions(bounds)]
     }
@@ -108,8 +118,9 @@ impl RunTable {
         for run in self.runs[positions.clone()].iter_mut().filter(|run| !run.is_confirmed) {
             if run.index <= index || planted!("dead-run-misses-concurrent-put") {
                 (run.is_confirmed, run.index) = (true, index);
-                run.deaths.include(deaths);
             }
+            run.deaths.include(deaths);
+            run.found_at = run.found_at.max(index);
         }
         self.shorten_chains(positions, CHAIN_MAX);
     }
@@ -139,7 +150,7 @@ impl RunTable {
 
     /// Frees a quarter of the runs at a time, so that a full table is rarely sorted.
     pub(super) fn shrink_to(&mut self, runs_max: usize, bytes_max: usize) {
-        while self.runs.len() > runs_max || self.bytes > bytes_max {
+        while self.exceeds(runs_max, bytes_max) {
             let kept = self.runs.len() * 3 / 4;
             self.shorten_chains(0..self.runs.len(), CROWDED_CHAIN_MAX);
             self.runs.sort_by_key(|run| std::cmp::Reverse((run.keys, run.index)));
@@ -167,12 +178,15 @@ impl RunTable {
         for (at, lower, upper) in gaps.into_iter().rev() {
             let (bounds, deaths) = (SpanBounds { lower, upper }, Deaths::default());
             let (index, origin) = (self.staged_index, self.new_origin());
-            self.insert(at, DeadRun { bounds, deaths, index, is_confirmed: false, keys, origin });
+            self.insert(
+                at,
+                DeadRun { bounds, deaths, index, is_confirmed: false, found_at: 0, keys, origin },
+            );
         }
     }
 
     /// Replaces a run by its parts below `left_upper` and from `right_lower` on.
-    fn split(&mut self, at: usize, left_upper: &[u8], right_lower: &[u8]) {
+    pub(super) fn split(&mut self, at: usize, left_upper: &[u8], right_lower: &[u8]) {
         let run = self.remove(at);
         let left = SpanBounds { lower: run.bounds.lower, upper: left_upper.to_vec() };
         let right = SpanBounds { lower: right_lower.to_vec(), upper: run.bounds.upper };

@@ -44,7 +44,7 @@ impl Window {
                 return Break(());
             }
             count += 1;
-            let value_bytes = lock.short_value.as_ref().map_or(0, |value| value.len());
+            let value_bytes = lock.short_value.as_ref().map_or(0, Vec::len);
             window.work.add_record(INTENT_BYTES + key.len() + value_bytes);
             if context.version_of(&lock).is_some() {
                 window.visible.push((key, lock));

@@ -5,6 +5,8 @@
 
 mod page;
 mod rows;
+#[cfg(test)]
+mod tests;
 
 pub use page::{KEY_INDEX, QueryOptions, QueryPage, QueryRead};
 

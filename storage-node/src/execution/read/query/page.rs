@@ -9,10 +9,10 @@
 use super::super::metrics;
 use super::super::reader::ReadAt;
 use super::super::view::RangeSnapshot;
-use super::rows::{Rows, invalid};
+use super::rows::{Rows, invalid, page_source};
 use crate::execution::error::RequestError;
 use bytes::Bytes;
-use rangedb_index::{Indexes, Plan, Walk, WalkProgress};
+use rangedb_index::{Indexes, PageSource, Plan, Walk, WalkProgress};
 use rangedb_mvcc::keys_of_visible_intents;
 use rangedb_query::{Collector, Query};
 use rangedb_types::key::SYSTEM_PREFIX;
@@ -26,6 +26,11 @@ pub const KEY_INDEX: &str = "_key";
 
 /// If its span has more intents of committed transactions than this, a page scans instead of using an index.
 const UNINDEXED_KEYS_MAX: usize = 1_024;
+
+/// A query in key order with a limit first looks up twice as many candidates as it needs rows, and then more by this
+/// factor. Beyond the maximum, its filter drops so many that counting all candidates pays.
+const FIRST_CANDIDATES_GROWTH: usize = 8;
+const FIRST_CANDIDATES_MAX: usize = 2_048;
 
 /// The query that a page executes, and the limits of the page.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,19 +84,38 @@ pub(super) fn execute(
     let QueryRead { span, options, at, .. } = request;
     let query = parse(options)?;
     let began = Instant::now();
-    let plan = plan(view, request, &query)?;
+    let is_late = move || began.elapsed() >= time;
+    let plan_span = |span: &Span, first: Option<usize>| {
+        plan_page(page_source(view, span, at.context(), &is_late), request, &query, first)
+    };
+    let mut first =
+        query.rows_wanted().map(|rows| 2 * rows.clamp(1, FIRST_CANDIDATES_MAX as u64 / 2) as usize);
+    let mut plan = plan_span(span, first)?;
     let collector = Collector::new(&query, options.bytes_max, options.rows_max);
     // Every page is planned anew, so reading gets at least twice the time that planning took.
     let time = time.max(began.elapsed() * 2);
     let bytes = options.sql.len() + options.parameters.iter().map(String::len).sum::<usize>();
     let mut rows = Rows::new(view, at.context(), collector, query.reads_values(), bytes, time);
     let at_start = if let Plan::Walk(walk) = &plan { Some(walk.progress.clone()) } else { None };
-    let (by, (resume, walk)) = match &plan {
-        _ if query.is_explain() => ("scan", (None, at_start.clone())),
-        Plan::Scan { .. } => ("scan", (rows.scan(span.clone(), false, u64::MAX)?, None)),
-        Plan::Index { keys, .. } => ("index", (rows.look_up(span, keys)?, None)),
-        Plan::Walk(walk) => ("index", continue_walk(&mut rows, walk)?),
+    let mut rest = span.clone();
+    let (resume, walk) = loop {
+        match &plan {
+            _ if query.is_explain() => break (None, at_start.clone()),
+            Plan::Scan { .. } => break (rows.scan(rest, false, u64::MAX)?, None),
+            Plan::Walk(walk) => break continue_walk(&mut rows, walk)?,
+            Plan::Index { resume: Some(next), .. } if *next == rest.start => {
+                break (Some(rest.start), options.walk.clone());
+            }
+            Plan::Index { keys, resume, .. } => match (rows.look_up(&rest, keys)?, resume) {
+                (None, Some(next)) if !is_late() => rest.start.clone_from(next),
+                (ended, _) => break (ended.or_else(|| resume.clone()), None),
+            },
+        }
+        first =
+            first.map(|it| it * FIRST_CANDIDATES_GROWTH).filter(|it| *it <= FIRST_CANDIDATES_MAX);
+        plan = plan_span(&rest, first)?;
     };
+    let by = if matches!(plan, Plan::Scan { .. }) { "scan" } else { "index" };
     metrics::QUERY_ROWS.with_label_values(&[by]).inc_by(rows.examined);
     let mut page = QueryPage {
         field_types: rows.collector.field_types(),
@@ -135,25 +159,30 @@ fn continue_walk(
     })
 }
 
-fn plan(view: &RangeSnapshot, request: &QueryRead, query: &Query) -> Result<Plan, RequestError> {
+fn plan_page(
+    source: PageSource<'_>,
+    request: &QueryRead,
+    query: &Query,
+    first: Option<usize>,
+) -> Result<Plan, RequestError> {
     if request.options.no_index {
         return Ok(Plan::Scan { reason: "indexes are turned off for this query" });
     }
-    let (indexes, snapshot) = (&request.indexes, &*view.snapshot);
+    let indexes = &request.indexes;
     let listed = query.listed_keys();
     let is_listed = listed.is_some();
     let mut plan = match (listed, &request.options.walk) {
         (Some(keys), _) => {
-            let keys = keys.into_iter().filter(|key| request.span.contains(key)).map(Bytes::from);
-            Plan::Index { name: KEY_INDEX.to_owned(), keys: keys.collect() }
+            let keys = keys.into_iter().filter(|key| source.span.contains(key)).map(Bytes::from);
+            Plan::Index { name: KEY_INDEX.to_owned(), keys: keys.collect(), resume: None }
         }
-        (None, Some(walk)) => indexes.plan_with_walks(snapshot, &request.span, query, walk)?,
-        (None, None) => indexes.plan(snapshot, &request.span, query)?,
+        (None, Some(walk)) => indexes.plan_with_walks(source, query, walk)?,
+        (None, None) => indexes.plan(source, query, first)?,
     };
     if let Plan::Index { keys, .. } = &mut plan {
         keys.retain(|key| !key.starts_with(SYSTEM_PREFIX));
     }
-    if is_listed { Ok(plan) } else { add_committed_intents(view, request, plan) }
+    if is_listed { Ok(plan) } else { add_committed_intents(source, plan) }
 }
 
 /// Adapts a plan to the intents of committed transactions, which the read must see but no index contains.
@@ -161,8 +190,7 @@ fn plan(view: &RangeSnapshot, request: &QueryRead, query: &Query) -> Result<Plan
 /// A lookup adds their keys to its candidates. A walk fails at such an intent, so that the gateway resolves it. If
 /// there are too many, the page scans.
 fn add_committed_intents(
-    view: &RangeSnapshot,
-    request: &QueryRead,
+    PageSource { snapshot, span, context, .. }: PageSource<'_>,
     mut plan: Plan,
 ) -> Result<Plan, RequestError> {
     let uses_index = match &plan {
@@ -170,16 +198,16 @@ fn add_committed_intents(
         Plan::Index { .. } => true,
         Plan::Walk(walk) => walk.index.is_some(),
     };
-    if !uses_index || request.at.committed.is_empty() || planted!("index-misses-committed-intent") {
+    if !uses_index || context.committed.is_empty() || planted!("index-misses-committed-intent") {
         return Ok(plan);
     }
-    let (span, context) = (&request.span, request.at.context());
-    let unindexed = keys_of_visible_intents(&*view.snapshot, span, &context, UNINDEXED_KEYS_MAX)?;
+    let unindexed = keys_of_visible_intents(snapshot, span, &context, UNINDEXED_KEYS_MAX)?;
     let Some(unindexed) = unindexed else {
         return Ok(Plan::Scan { reason: "a large commit is not in the index yet" });
     };
-    if let Plan::Index { keys, .. } = &mut plan {
-        keys.extend(unindexed.into_iter().map(Bytes::from));
+    if let Plan::Index { keys, resume, .. } = &mut plan {
+        let is_covered = |key: &Vec<u8>| resume.as_ref().is_none_or(|resume| key < resume);
+        keys.extend(unindexed.into_iter().filter(is_covered).map(Bytes::from));
         keys.sort_unstable();
         keys.dedup();
     }

@@ -6,7 +6,7 @@ use super::super::values::page;
 use super::super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
 use bytes::Bytes;
-use rangedb_index::{Walk, WalkEntries, WalkProgress};
+use rangedb_index::{PageSource, Walk, WalkEntries, WalkProgress};
 use rangedb_mvcc::history::check_settled;
 use rangedb_mvcc::{ReadContext, ScanOptions, Value, get};
 use rangedb_query::{Collector, Progress};
@@ -28,6 +28,16 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 pub(super) fn invalid(error: impl ToString) -> RequestError {
     RequestError::Invalid(error.to_string())
+}
+
+pub(super) fn page_source<'a>(
+    view: &'a RangeSnapshot,
+    span: &'a Span,
+    context: ReadContext<'a>,
+    is_late: &'a dyn Fn() -> bool,
+) -> PageSource<'a> {
+    let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
+    PageSource { snapshot, tombstones, span, context, is_late }
 }
 
 /// Where the next page continues; `None` if no keys are left.
@@ -132,8 +142,10 @@ impl<'a> Rows<'a> {
         let has_ended = if let Some(index) = &walk.index {
             // Even the intent of a committed transaction blocks the walk, because it has no place in the index's order.
             self.check_intents(&walk.span, &ReadContext { committed: &[], ..self.context })?;
-            let view = self.view;
-            self.walk_index(WalkEntries::new(&*view.snapshot, walk, index, progress))?
+            let ends_at = self.ends_at;
+            let is_late = || Instant::now() >= ends_at;
+            let source = page_source(self.view, &walk.span, self.context, &is_late);
+            self.walk_index(WalkEntries::new(source, walk, index, progress))?
         } else {
             self.walk_keys(walk, progress)?
         };
@@ -161,7 +173,7 @@ impl<'a> Rows<'a> {
     fn walk_index(&mut self, mut entries: WalkEntries<'_>) -> Result<bool, RequestError> {
         let mut ends = false;
         while entries.advance()? {
-            if ends {
+            if ends || entries.ends_page() {
                 return Ok(false);
             }
             if let Some(key) = entries.key()?.filter(|key| !is_system_key(key))
