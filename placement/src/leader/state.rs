@@ -8,7 +8,7 @@ use super::write_guards::PublishedGuards;
 use crate::consensus::Consensus;
 use crate::leader::operator::OperatorController;
 use crate::leader::range_jobs::RangeJobs;
-use crate::leader::view::{ArrivingCalls, KeyspaceShares, View};
+use crate::leader::view::{LeaderSite, ArrivingCalls, KeyspaceShares, View};
 use crate::metrics::HEARTBEATS;
 use crate::settings::Deployment;
 use crate::state::{Index, NodeRecord, NodeState, State};
@@ -79,6 +79,8 @@ impl LeaderState {
             addresses.nodes.clear();
         }
         let levels = consensus.read(|state| state.levels());
+let address = consensus.own_address().unwrap_or_default();
+let site = LeaderSite { address, has_all_nodes: deployment == Deployment::Dev };
         let write_guards = consensus.read(PublishedGuards::new);
         Self {
             consensus,
@@ -87,7 +89,7 @@ impl LeaderState {
             deployment,
             registered: Mutex::default(),
             gateways: Mutex::default(),
-            view: Mutex::new(View::new(now)),
+            view: Mutex::new(View::new(now).with_site(site)),
             sessions: Mutex::default(),
             operators: Mutex::default(),
             explanation: Mutex::default(),

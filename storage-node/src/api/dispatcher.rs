@@ -369,7 +369,8 @@ impl RequestDispatcher {
             DataOperation::TransactionStep(step) => {
                 let step = steps::restrict_to_range(step, target.span())
                     .map_err(|outside| target.epoch_mismatch(&outside))?;
-                target.state().traffic.record_step(&step.span(), step.written_bytes());
+                target.state().traffic.count_steps();
+step.record_work(&target.state().traffic);
                 routed.steps.push((tag, target, step, deadline));
             }
         }
@@ -563,7 +564,7 @@ fn admit_span(source: &ReadSource, span: Span, is_load: bool) -> Result<Span, Re
     let Some(target) = source.leader() else { return Ok(span) };
     let inside = target.span().intersect(&span).ok_or_else(|| target.epoch_mismatch(&span))?;
     if is_load {
-        target.state().traffic.record_read(&inside.start);
+        target.state().traffic.record_scan(&inside.start);
     }
     Ok(inside)
 }

@@ -1,6 +1,6 @@
 //! The `Inspection` service: the state of this node, for administrators.
 
-use crate::execution::state::ConflictCounts;
+use crate::execution::state::ExecutionStates;
 use rangedb_multiraft::store::Store;
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::inspection_server::{Inspection, InspectionServer};
@@ -12,18 +12,18 @@ use tonic::{Request, Response, Status};
 
 pub(crate) struct InspectionService {
     inspector: Arc<Inspector>,
-    conflicts: Arc<ConflictCounts>,
+    states: Arc<ExecutionStates>,
     store: Store,
     destination: Destination,
 }
 
 pub(crate) fn server(
     inspector: Arc<Inspector>,
-    conflicts: Arc<ConflictCounts>,
+    states: Arc<ExecutionStates>,
     store: Store,
     destination: Destination,
 ) -> InspectionServer<InspectionService> {
-    InspectionServer::new(InspectionService { inspector, conflicts, store, destination })
+    InspectionServer::new(InspectionService { inspector, states, store, destination })
 }
 
 impl Inspection for InspectionService {
@@ -35,9 +35,9 @@ impl Inspection for InspectionService {
         let round_trips = self.store.support().round_trips(self.store.now()).into_iter();
         let in_ms = round_trips
             .map(|(id, time)| (id.get(), u64::try_from(time.as_millis()).unwrap_or(u64::MAX)));
-        let in_ms = in_ms.collect();
+        let (in_ms, load) = (in_ms.collect(), self.states.load.lock().clone());
         let report =
-            self.inspector.report_json_with(request.get_ref().details, in_ms, None).await?;
+            self.inspector.report_json_with(request.get_ref().details, in_ms, load).await?;
         Ok(Response::new(InspectProcessResponse { report }))
     }
 
@@ -46,7 +46,7 @@ impl Inspection for InspectionService {
         request: Request<ListContendedKeysRequest>,
     ) -> Result<Response<NodeContendedKeys>, Status> {
         self.destination.admit(request.metadata())?;
-        let keys = self.conflicts.most_contended().into_iter();
+        let keys = self.states.conflicts.most_contended().into_iter();
         let keys = keys.map(|(key, conflicts)| ContendedKey { key, conflicts }).collect();
         Ok(Response::new(NodeContendedKeys { keys }))
     }

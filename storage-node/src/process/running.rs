@@ -250,10 +250,10 @@ impl SharedParts {
         let (address, keys) = (context.info.address.clone(), opened.data_dir.keys().cloned());
         let inspector =
             Inspector::with_keys(address, &context.settings, context.health.clone(), keys);
-        let conflicts = Arc::clone(&self.states.conflicts);
+        let states = Arc::clone(&self.states);
         let guarded = context.folder_check.guard(Routes::new(node).add_service(raft));
         let inspection =
-            inspection::server(inspector, conflicts, store.clone(), identity.destination());
+            inspection::server(inspector, states, store.clone(), identity.destination());
         grpc::add_services(
             guarded,
             vec![context.folder_check.grpc_service().into(), inspection.into()],

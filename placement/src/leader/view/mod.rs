@@ -11,6 +11,7 @@ mod gateway_reach;
 mod health;
 mod keyspaces;
 mod learners;
+mod load;
 mod new_leaders;
 mod range_changes;
 mod reachability;
@@ -19,6 +20,7 @@ mod usage;
 pub use broken_links::ArrivingCalls;
 pub use cluster_view::{dev_policy, policy};
 pub use keyspaces::{KeyspaceShares, KeyspaceUse};
+pub use load::LeaderSite;
 pub use range_changes::RangeChanges;
 
 use crate::state::State;
@@ -26,7 +28,7 @@ use broken_links::BrokenLinks;
 use gateway_reach::GatewayReach;
 use learners::Learners;
 use new_leaders::NewLeaders;
-use rangedb_planner::{BUSY_REQUESTS_MIN, Liveness, PendingMerge};
+use rangedb_planner::{BUSY_REQUESTS_MIN, Liveness, NodeLoad, PendingMerge, RangeLoad};
 use rangedb_proto::convert::{Malformed, disk_state};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::slow_disk::{MEASURE_INTERVAL, SLOW_SYNC, STALL_MAX};
@@ -75,6 +77,7 @@ pub struct NodeStats {
     /// Empty if the node has not reported it.
     pub engine: &'static str,
     pub is_encrypted: bool,
+pub load: Option<NodeLoad>,
 }
 
 #[derive(Clone, Debug)]
@@ -128,6 +131,8 @@ pub struct ReportedRange {
     pub writes_per_second: u64,
     pub bytes_written_per_second: u64,
     pub load_splittable: bool,
+load: RangeLoad,
+is_recently_written: bool,
     pub merging: Option<PendingMerge>,
     pub reported_at: MonotonicTime,
     /// Since when the range has been frozen for that merge, as far as this placement leader knows.
@@ -155,6 +160,8 @@ impl ReportedRange {
             writes_per_second: 0,
             bytes_written_per_second: 0,
             load_splittable: false,
+load: RangeLoad::default(),
+is_recently_written: false,
             merging: None,
             reported_at: MonotonicTime::default(),
             frozen_since: None,
@@ -182,6 +189,7 @@ pub struct View {
     pub new_leaders: NewLeaders,
     /// By prefix: the last use of each key space in which every range was counted exactly once.
     complete_uses: BTreeMap<Vec<u8>, KeyspaceUse>,
+site: LeaderSite,
     node_changes: u64,
     range_changes: RangeChanges,
     cold_after: Option<Duration>,
@@ -200,11 +208,14 @@ impl View {
             learners: Learners::default(),
             new_leaders: NewLeaders::default(),
             complete_uses: BTreeMap::new(),
+site: LeaderSite::default(),
             node_changes: 0,
             range_changes: RangeChanges::default(),
             cold_after: None,
         }
     }
+
+pub fn with_site(self, site: LeaderSite) -> Self { Self { site, ..self } }
 
     /// Increases with every change of a node that concerns its ranges. Those that follow from time alone are not counted.
     pub const fn node_changes(&self) -> u64 {
@@ -286,6 +297,7 @@ impl View {
             rejoining_replicas: heartbeat.rejoining_replicas,
             engine: ENGINES.into_iter().find(|it| *it == heartbeat.engine).unwrap_or_default(),
             is_encrypted: heartbeat.encrypted,
+load: heartbeat.load.map(|it| load::node_load(it, &self.site)),
         };
         if node.stats.disk_sync >= SLOW_SYNC
             && (sync_before < SLOW_SYNC || node.stats.disk_sync >= sync_before.saturating_mul(2))
@@ -497,8 +509,9 @@ fn halted_replica(halted: &wire::HaltedReplica) -> HaltedReplica {
 fn reported_range(node_id: NodeId, report: &wire::RangeReport) -> Result<ReportedRange, Malformed> {
     let ids = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect();
     let range = report.range.as_ref().ok_or(Malformed("range report without a range"))?;
-    Ok(ReportedRange {
-        descriptor: range.try_into()?,
+let descriptor: RangeDescriptor = range.try_into()?;
+let load = report.load.as_ref().map(|it| load::range_load(it, &descriptor.span));
+Ok(ReportedRange { descriptor,
         leader: Some(node_id),
         term: report.term,
         size_bytes: report.size_bytes,
@@ -508,6 +521,8 @@ fn reported_range(node_id: NodeId, report: &wire::RangeReport) -> Result<Reporte
         writes_per_second: report.writes_per_second,
         bytes_written_per_second: report.bytes_written_per_second,
         load_splittable: report.load_splittable,
+load: load.unwrap_or_default(),
+is_recently_written: report.is_recently_written,
         merging: report.merging.map(|intent| PendingMerge {
             left_range_id: RangeId(intent.left_range_id),
             left_version: intent.left_version,

@@ -22,6 +22,7 @@ mod shared;
 pub(crate) mod sim_store;
 mod start;
 mod task_queue;
+mod work;
 
 pub use disk::quorum_space::QuorumSpace;
 pub use error::StoreError;
@@ -42,6 +43,7 @@ pub use replicas::removal_candidates::{RemovalCandidates, may_await_merge, prove
 pub use replicas::{closed_timestamps, consistency_checks, handle};
 pub use settings::StoreSettings;
 pub use start::StoreOptions;
+pub use work::StoreWork;
 
 use crate::snapshot::{DeliveryDone, SnapshotReceiver, StagedSnapshot};
 use raft_task::{RaftTask, RaftTaskSender};
@@ -184,6 +186,10 @@ impl Store {
             None => Err(ProposeError::NotLeader),
         }
     }
+
+    pub fn work(&self) -> StoreWork {
+self.shared.work.totals()
+}
 
     /// Estimate of the bytes that garbage collection has freed on this node since it started.
     pub fn freed_bytes(&self) -> u64 {

@@ -1,5 +1,6 @@
 //! State that all threads of the store share, and the ways from one thread to another.
 
+use super::work::WorkCounters;
 use super::apply_task::{ApplyTask, MergeRequest};
 use super::faults::damaged::DamagedReplicas;
 use super::faults::halted::HaltedReplicas;
@@ -71,6 +72,7 @@ pub struct Shared {
     pub rejoining: AtomicU64,
     /// Estimate of the bytes that garbage collection has freed on this node.
     pub freed_bytes: AtomicU64,
+pub work: WorkCounters,
     /// The reason why the process must end; `None` while the store works.
     pub failed: watch::Sender<Option<String>>,
     /// A thread panicked. Set before `failed`.

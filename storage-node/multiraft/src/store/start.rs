@@ -1,5 +1,6 @@
 //! Starts the store: loads the replicas, starts the threads and handles their failures.
 
+use super::work::WorkCounters;
 use super::apply_task::ApplyTask;
 use super::apply_thread::ApplyThread;
 use super::disk::load::{self, LoadedReplica};
@@ -117,6 +118,7 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         checksums: broadcast::Sender::new(UNCOMPARED_MAX),
         recovery_points: RecoveryPoints::default(),
         rejoining: AtomicU64::new(0),
+work: WorkCounters::default(),
         freed_bytes: AtomicU64::new(0),
         failed: watch::Sender::new(None),
         panicked: AtomicBool::new(false),

@@ -11,7 +11,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_index::{Index, IndexDefinition, Indexes};
 use rangedb_multiraft::merge::{MergeCommand, Merger};
-use rangedb_multiraft::store::{HaltedReplica, ReplicaChanges, ReplicaStatus, Store, StoreError};
+use rangedb_multiraft::store::{StoreWork, HaltedReplica, ReplicaChanges, ReplicaStatus, Store, StoreError};
 use rangedb_proto::convert::Malformed;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_command::Command;
@@ -90,6 +90,8 @@ impl ReplicaStatuses for ReplicaManager {
     fn sync_interval(&self) -> Duration {
         self.store.sync_interval().unwrap_or_default()
     }
+
+fn store_work(&self) -> StoreWork { self.store.work() }
 
     fn rejoining_count(&self) -> u64 {
         self.store.rejoining_count()

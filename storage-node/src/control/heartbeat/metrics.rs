@@ -14,6 +14,8 @@ rangedb_types::metrics! {
         "Replicas on this node";
     pub static LEADERS: IntGauge("rangedb_node_leaders"),
         "Replicas on this node that lead";
+    pub static BUSY: Gauge("rangedb_node_busy_ratio"),
+        "Use of the fullest of the node's CPU quota, processors, threads and disk";
     pub static DISK: IntGaugeVec("rangedb_node_disk_bytes", &["what"]) for ["used", "available", "capacity"],
         "The disk of the data folder";
 }

@@ -6,6 +6,7 @@
 
 mod commands;
 mod hot_ranges;
+mod load;
 mod measure;
 pub mod metrics;
 mod report;
@@ -173,7 +174,8 @@ impl Heartbeat {
                 _ = measure_ticks.tick(), if measuring.is_terminated() => {
                     let meter = Arc::clone(&self.meter);
                     let ranges = builder.ranges_to_measure(&*self.commands.replicas, measurements);
-                    let measure = blocking(move || meter.measure(&ranges));
+                    let work = self.commands.replicas.store_work();
+                    let measure = blocking(move || meter.measure(&ranges, work));
                     measuring = catch_panic(measure).boxed().fuse();
                     false
                 }

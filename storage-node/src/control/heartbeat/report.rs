@@ -6,7 +6,7 @@ use super::metrics;
 use crate::execution::keyspaces::KeyspaceTable;
 use prost::Message as _;
 use rangedb_index::IndexProgress;
-use rangedb_multiraft::store::{HaltedReplica, ReplicaStatus};
+use rangedb_multiraft::store::{HaltedReplica, ReplicaStatus, StoreWork};
 use rangedb_proto::internal::v1::{self as wire, Heartbeat, PendingMerge, RangeReport};
 use rangedb_types::{DiskState, RangeId, ReplicaId};
 use std::collections::{BTreeSet, HashMap};
@@ -35,6 +35,7 @@ pub trait ReplicaStatuses {
     fn sync_interval(&self) -> Duration {
         Duration::ZERO
     }
+fn store_work(&self) -> StoreWork { StoreWork::default() }
     /// The number of replicas that do not vote after a power failure.
     fn rejoining_count(&self) -> u64 {
         0
@@ -97,6 +98,7 @@ impl HeartbeatBuilder {
             disk: wire::DiskState::from(replicas.disk()).into(),
             sync_interval_ms: micros(replicas.sync_interval()).div_ceil(1_000),
             rejoining_replicas: replicas.rejoining_count(),
+load: measured.load,
             ..Heartbeat::default()
         }
     }
@@ -172,6 +174,10 @@ fn report(status: &ReplicaStatus, measured: &Measurements) -> RangeReport {
     let ids = |ids: &[ReplicaId]| ids.iter().map(|id| id.get()).collect();
     let range_id = status.descriptor.range_id;
     let rates = measured.rates.get(&range_id).copied().unwrap_or_default();
+let load = measured.range_loads.get(&range_id).cloned().map(|(version, mut load)| {
+if version != status.descriptor.epoch.version { load.split_keys.clear(); }
+load
+});
     RangeReport {
         range: Some((&*status.descriptor).into()),
         term: status.term,
@@ -183,8 +189,8 @@ fn report(status: &ReplicaStatus, measured: &Measurements) -> RangeReport {
         writes_per_second: rates.writes,
         bytes_written_per_second: rates.bytes_written,
         load_splittable: rates.splittable_at == Some(status.descriptor.epoch.version),
-        load: None,
-        is_recently_written: false,
+        load,
+is_recently_written: status.is_recently_written,
         merging: status.frozen.map(|freeze| PendingMerge {
             left_range_id: freeze.merge_id.left_range_id.get(),
             left_version: freeze.merge_id.left_version,
@@ -204,9 +210,17 @@ fn must_report(reported: &RangeReport, now: &RangeReport) -> bool {
         reads_per_second: now.reads_per_second,
         writes_per_second: now.writes_per_second,
         bytes_written_per_second: now.bytes_written_per_second,
+load: now.load.clone(),
         ..reported.clone()
     };
+let none = wire::RangeLoad::default();
+let [old, new] = [reported, now].map(|it| it.load.as_ref().unwrap_or(&none));
     comparable != *now
+|| reported.load.is_some() != now.load.is_some()
+|| old.split_keys != new.split_keys
+|| has_changed(old.leader_micros, new.leader_micros, 1_000)
+|| has_changed(old.follower_micros, new.follower_micros, 1_000)
+|| has_changed(old.spanning_permille.into(), new.spanning_permille.into(), 100)
         || is_idle(reported) != is_idle(now)
         || reported.size_bytes.is_some() != now.size_bytes.is_some()
         || has_changed(reported.size_bytes.unwrap_or(0), now.size_bytes.unwrap_or(0), 64 << 10)
@@ -242,6 +256,7 @@ mod tests {
             caught_up: Vec::new(),
             down: Vec::new(),
             size_bytes: Some(0),
+is_recently_written: false,
             frozen: None,
             min_match_index: 0,
         }
@@ -382,6 +397,20 @@ mod tests {
         Arc::make_mut(&mut status.descriptor).epoch.version += 1;
         assert!(!report(&status, &measured).load_splittable);
     }
+
+#[test]
+fn split_keys_end_with_the_bounds_for_which_they_were_measured() {
+let split_keys = vec![wire::LoadSplitKey::default()];
+let load = wire::RangeLoad { leader_micros: 900, split_keys, ..Default::default() };
+let range_loads = [(RangeId(1), (1, load.clone()))].into();
+let measured = Measurements { range_loads, ..Default::default() };
+let mut status = status(1, true, 5);
+assert_eq!(report(&status, &measured).load, Some(load));
+Arc::make_mut(&mut status.descriptor).epoch.version += 1;
+let after_split = report(&status, &measured);
+assert!(must_report(&after_split, &report(&status, &Measurements::default())));
+assert!(after_split.load.unwrap().split_keys.is_empty());
+}
 
     fn leading(count: u64) -> FakeReplicas {
         let replicas = FakeReplicas::default();

@@ -2,7 +2,7 @@
 
 mod split_point;
 
-pub use split_point::{SplitPoint, part_sizes, split_by_size};
+pub use split_point::{SplitPoint, outside_system_keys, part_sizes, split_by_size};
 
 use crate::execution::state::ExecutionStates;
 use parking_lot::Mutex;

@@ -9,6 +9,7 @@ mod recent_requests;
 mod recent_transactions;
 mod timestamp_gate;
 mod traffic;
+pub mod work;
 mod wait_table;
 mod write_floor;
 mod write_guards;
@@ -19,7 +20,7 @@ pub use range_metadata::{RangeMetadata, RangeMetadataCache};
 pub use recent_requests::RecentRequests;
 pub use recent_transactions::RecentTransactions;
 pub use timestamp_gate::{InFlightWrite, TimestampGate, TimestampGateError};
-pub use traffic::{Traffic, TrafficTotals};
+pub use traffic::{KeySpread, StepKind, Traffic, TrafficTotals};
 pub use wait_table::{ReservedSpans, WaitGuard, WaitKind, WaitTable};
 pub use write_floor::WriteFloor;
 pub use write_guards::{WriteGuard, WriteGuards};
@@ -31,6 +32,7 @@ use parking_lot::{Mutex, RwLock};
 use rangedb_index::Indexes;
 use rangedb_mvcc::state::GcState;
 use rangedb_placement_client::GuardedJobs;
+use rangedb_service::inspection::LoadReport;
 use rangedb_types::{RangeId, ReplicaId, Timestamp};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -103,6 +105,8 @@ pub struct ExecutionStates {
     pub write_floor: Arc<WriteFloor>,
     pub write_guards: Arc<WriteGuards>,
     pub conflicts: Arc<ConflictCounts>,
+/// The last measurement, for administrators.
+pub load: Mutex<Option<LoadReport>>,
 }
 
 impl ExecutionStates {
