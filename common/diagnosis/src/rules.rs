@@ -6,6 +6,7 @@ mod availability;
 mod broken_links;
 mod clusters;
 mod holds;
+mod load;
 mod storage;
 
 pub use holds::hold_advice;
@@ -71,6 +72,7 @@ pub fn diagnose(survey: &Survey) -> Vec<Diagnosis> {
             rules.check_links(cluster);
             rules.check_reported_problems(cluster);
             rules.check_storage(cluster);
+rules.check_load();
             rules.check_upgrade(cluster);
             rules.check_settings(cluster);
             rules.check_holds(cluster);

@@ -7,7 +7,7 @@ use rangedb_proto::v1::{
     ConfigEntry, NodeStatus, PendingWork, PlacementMember, ProcessStatus, RangeStatus,
     ReplicaStatus, VersionHold,
 };
-use rangedb_report::{EncryptionStatus, ProcessReport};
+use rangedb_report::{BusyRange, EncryptionStatus, LoadReport, ProcessReport};
 use std::time::{Duration, UNIX_EPOCH};
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -190,6 +190,33 @@ fn each_fault_is_found_by_its_rule_only() {
         let mut survey = healthy();
         fault(&mut survey);
         assert_eq!(survey.rules(), [rule]);
+    }
+}
+
+#[test]
+fn a_saturated_server_is_reported_with_what_would_help() {
+    let found = |others_permille, change: fn(&mut LoadReport)| {
+        let used = |used_permille| LoadReport { used_permille, ..Default::default() };
+        let range = BusyRange { range_id: 7, used_permille: 600, ..Default::default() };
+        let mut load = LoadReport { limited_seconds: 40, ranges: vec![range], ..used(950) };
+        change(&mut load);
+        let mut survey = healthy();
+        survey.report("n1").load = Some(load);
+        survey.report("n2").load = Some(used(others_permille));
+        let texts = diagnose(&survey).into_iter();
+        texts.map(|it| format!("{:?} {}: {}", it.severity, it.rule, it.remedy)).collect::<Vec<_>>()
+    };
+    assert!(found(600, |it| it.limited_seconds = 5).is_empty());
+    for (texts, expected) in [
+        (found(600, |_| {}), "Warning saturated: the cluster is saturated, and more servers would"),
+        (found(50, |_| {}), "other nodes have room"),
+        (found(50, |it| it.ranges[0].hottest_key_permille = 900), "Warning hot_key"),
+        (found(50, |it| it.ranges[0].crossing_permille = 400), "would cross any split"),
+        (found(50, |it| it.gateway_permille = 700), "the gateway is the limit"),
+        (found(50, |it| it.oracle_permille = 700), "placement's leader is the limit"),
+        (found(600, |it| it.is_contended = true), "Note machine_busy"),
+    ] {
+        assert!(texts.len() == 1 && texts[0].contains(expected), "{expected}: {texts:?}");
     }
 }
 

@@ -76,6 +76,8 @@ interface Figures {
   memory_bytes: number | null;
   connections: number | null;
   cpu_seconds: number | null;
+  /** The use of its fullest limit, from 0 to 1. */
+  busy: number | null;
   reads: Durations;
   writes: Durations;
   failures: number;

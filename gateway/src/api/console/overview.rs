@@ -111,6 +111,7 @@ fn figures_json(kind: ServerKind, report: &ProcessReport) -> Value {
         "memory_bytes": report.gauges.get("rangedb_process_resident_memory_bytes"),
         "connections": report.gauges.get("rangedb_grpc_connections"),
         "cpu_seconds": report.counters.get("rangedb_process_cpu_seconds_total"),
+        "busy": report.load.as_ref().map(|load| f64::from(load.used_permille) / 1e3),
         "reads": of_kinds(&READS),
         "writes": of_kinds(&WRITES),
         "failures": failures.map(|(_, count)| *count).sum::<u64>(),

@@ -109,6 +109,7 @@ function processRow({ overview, servers }, { main: process, parts }) {
     rate(served && served.reads + served.writes),
     latency(served && percentile([...served.readDurations, ...served.writeDurations], 0.99)),
     percent(activity?.cpu),
+    percent(figures?.busy),
     size(figures?.memory_bytes),
     count(figures?.connections),
     duration(figures?.uptime_ms),
