@@ -72,7 +72,7 @@ pub fn diagnose(survey: &Survey) -> Vec<Diagnosis> {
             rules.check_links(cluster);
             rules.check_reported_problems(cluster);
             rules.check_storage(cluster);
-rules.check_load();
+            rules.check_load();
             rules.check_upgrade(cluster);
             rules.check_settings(cluster);
             rules.check_holds(cluster);

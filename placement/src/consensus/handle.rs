@@ -251,8 +251,10 @@ impl Consensus {
         self.core.own.id
     }
 
-/// The address of this member in the quorum.
-pub(crate) fn own_address(&self) -> Option<String> { self.core.address_of(self.id()) }
+    /// The address of this member in the quorum.
+    pub(crate) fn own_address(&self) -> Option<String> {
+        self.core.address_of(self.id())
+    }
 
     /// This member's region; empty if it has none.
     pub(crate) fn region(&self) -> &str {

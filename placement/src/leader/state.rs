@@ -8,7 +8,7 @@ use super::write_guards::PublishedGuards;
 use crate::consensus::Consensus;
 use crate::leader::operator::OperatorController;
 use crate::leader::range_jobs::RangeJobs;
-use crate::leader::view::{LeaderSite, ArrivingCalls, KeyspaceShares, View};
+use crate::leader::view::{ArrivingCalls, KeyspaceShares, LeaderSite, View};
 use crate::metrics::HEARTBEATS;
 use crate::settings::Deployment;
 use crate::state::{Index, NodeRecord, NodeState, State};
@@ -79,8 +79,8 @@ impl LeaderState {
             addresses.nodes.clear();
         }
         let levels = consensus.read(|state| state.levels());
-let address = consensus.own_address().unwrap_or_default();
-let site = LeaderSite { address, has_all_nodes: deployment == Deployment::Dev };
+        let address = consensus.own_address().unwrap_or_default();
+        let site = LeaderSite { address, has_all_nodes: deployment == Deployment::Dev };
         let write_guards = consensus.read(PublishedGuards::new);
         Self {
             consensus,

@@ -370,7 +370,7 @@ impl RequestDispatcher {
                 let step = steps::restrict_to_range(step, target.span())
                     .map_err(|outside| target.epoch_mismatch(&outside))?;
                 target.state().traffic.count_steps();
-step.record_work(&target.state().traffic);
+                step.record_work(&target.state().traffic);
                 routed.steps.push((tag, target, step, deadline));
             }
         }

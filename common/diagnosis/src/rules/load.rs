@@ -82,15 +82,17 @@ impl Diagnoses<'_> {
             loads.partition(|(_, load)| load.used_permille < ROOM_PERMILLE);
         let has_room = with_room.iter().any(|(it, load)| it.node().is_some() && !load.is_contended);
         let mut found = BTreeMap::<Bottleneck, Vec<String>>::new();
-        for (server, load) in busy.into_iter().filter(|it| it.1.limited_seconds >= LIMITED_SECONDS_MIN) {
+        for (server, load) in
+            busy.into_iter().filter(|it| it.1.limited_seconds >= LIMITED_SECONDS_MIN)
+        {
             let sentences = found.entry(Bottleneck::of(server, load, has_room)).or_default();
             sentences.push(format!("{server} {}", describe(load)));
         }
-// The followers of a range that no split relieves may be saturated too, and more servers would not help them.
-if found.contains_key(&Bottleneck::Key) || found.contains_key(&Bottleneck::Transactions) {
-found.remove(&Bottleneck::Servers);
-found.remove(&Bottleneck::Balance);
-}
+        // The followers of a range that no split relieves may be saturated too, and more servers would not help them.
+        if found.contains_key(&Bottleneck::Key) || found.contains_key(&Bottleneck::Transactions) {
+            found.remove(&Bottleneck::Servers);
+            found.remove(&Bottleneck::Balance);
+        }
         for (bottleneck, sentences) in found {
             let (severity, rule) = match bottleneck {
                 Bottleneck::Machine => (Note, "machine_busy"),

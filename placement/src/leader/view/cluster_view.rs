@@ -94,8 +94,9 @@ impl View {
     /// All nodes that were not removed.
     pub fn node_views(&self, state: &State, now: MonotonicTime) -> Vec<NodeView> {
         let (dead_after, leader_region) = (state.node_dead_after(), state.leader_region());
-let beside = self.site.node_beside(state.nodes().filter(|it| self.is_connected(it.node_id)));
-let zone = beside.map(|it| &it.locality).filter(|it| !it.zone.is_empty());
+        let beside =
+            self.site.node_beside(state.nodes().filter(|it| self.is_connected(it.node_id)));
+        let zone = beside.map(|it| &it.locality).filter(|it| !it.zone.is_empty());
         state
             .nodes()
             .filter(|node| node.state != NodeState::Removed)
@@ -127,9 +128,11 @@ let zone = beside.map(|it| &it.locality).filter(|it| !it.zone.is_empty());
                     region: node.locality.region.clone(),
                     zone: node.locality.zone.clone(),
                     rack: node.locality.rack.clone(),
-load: stats.load,
-is_beside_placement: beside.is_some_and(|it| it.node_id == node.node_id),
-is_in_placement_zone: zone.is_some_and(|it| (&it.region, &it.zone) == (&node.locality.region, &node.locality.zone)),
+                    load: stats.load,
+                    is_beside_placement: beside.is_some_and(|it| it.node_id == node.node_id),
+                    is_in_placement_zone: zone.is_some_and(|it| {
+                        (&it.region, &it.zone) == (&node.locality.region, &node.locality.zone)
+                    }),
                     ..NodeView::new(node.node_id)
                 }
             })
@@ -173,8 +176,8 @@ is_in_placement_zone: zone.is_some_and(|it| (&it.region, &it.zone) == (&node.loc
             bytes_written_per_second: reported.bytes_written_per_second,
             busy_for: reported.busy_since.map(|since| now.since(since)).unwrap_or_default(),
             load_splittable: reported.load_splittable,
-load: reported.load.clone(),
-is_recently_written: reported.is_recently_written,
+            load: reported.load.clone(),
+            is_recently_written: reported.is_recently_written,
             merging: reported.merging,
             frozen_for: reported.frozen_since.map(|since| now.since(since)).unwrap_or_default(),
             ..RangeView::new(reported.descriptor.clone())

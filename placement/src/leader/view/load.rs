@@ -45,7 +45,8 @@ pub(super) fn node_load(load: wire::NodeLoad, site: &LeaderSite) -> NodeLoad {
 }
 
 pub(super) fn range_load(load: &wire::RangeLoad, span: &Span) -> RangeLoad {
-    let inside = load.split_keys.iter().filter(|it| *it.key > *span.start && span.contains(&it.key));
+    let inside =
+        load.split_keys.iter().filter(|it| *it.key > *span.start && span.contains(&it.key));
     let split_keys = inside.take(SPLIT_KEYS_MAX).map(|it| SplitKey {
         key: it.key.to_vec(),
         left_permille: it.left_permille.min(1_000),

@@ -77,7 +77,7 @@ pub struct NodeStats {
     /// Empty if the node has not reported it.
     pub engine: &'static str,
     pub is_encrypted: bool,
-pub load: Option<NodeLoad>,
+    pub load: Option<NodeLoad>,
 }
 
 #[derive(Clone, Debug)]
@@ -131,8 +131,8 @@ pub struct ReportedRange {
     pub writes_per_second: u64,
     pub bytes_written_per_second: u64,
     pub load_splittable: bool,
-load: RangeLoad,
-is_recently_written: bool,
+    load: RangeLoad,
+    is_recently_written: bool,
     pub merging: Option<PendingMerge>,
     pub reported_at: MonotonicTime,
     /// Since when the range has been frozen for that merge, as far as this placement leader knows.
@@ -160,8 +160,8 @@ impl ReportedRange {
             writes_per_second: 0,
             bytes_written_per_second: 0,
             load_splittable: false,
-load: RangeLoad::default(),
-is_recently_written: false,
+            load: RangeLoad::default(),
+            is_recently_written: false,
             merging: None,
             reported_at: MonotonicTime::default(),
             frozen_since: None,
@@ -189,7 +189,7 @@ pub struct View {
     pub new_leaders: NewLeaders,
     /// By prefix: the last use of each key space in which every range was counted exactly once.
     complete_uses: BTreeMap<Vec<u8>, KeyspaceUse>,
-site: LeaderSite,
+    site: LeaderSite,
     node_changes: u64,
     range_changes: RangeChanges,
     cold_after: Option<Duration>,
@@ -208,14 +208,16 @@ impl View {
             learners: Learners::default(),
             new_leaders: NewLeaders::default(),
             complete_uses: BTreeMap::new(),
-site: LeaderSite::default(),
+            site: LeaderSite::default(),
             node_changes: 0,
             range_changes: RangeChanges::default(),
             cold_after: None,
         }
     }
 
-pub fn with_site(self, site: LeaderSite) -> Self { Self { site, ..self } }
+    pub fn with_site(self, site: LeaderSite) -> Self {
+        Self { site, ..self }
+    }
 
     /// Increases with every change of a node that concerns its ranges. Those that follow from time alone are not counted.
     pub const fn node_changes(&self) -> u64 {
@@ -297,7 +299,7 @@ pub fn with_site(self, site: LeaderSite) -> Self { Self { site, ..self } }
             rejoining_replicas: heartbeat.rejoining_replicas,
             engine: ENGINES.into_iter().find(|it| *it == heartbeat.engine).unwrap_or_default(),
             is_encrypted: heartbeat.encrypted,
-load: heartbeat.load.map(|it| load::node_load(it, &self.site)),
+            load: heartbeat.load.map(|it| load::node_load(it, &self.site)),
         };
         if node.stats.disk_sync >= SLOW_SYNC
             && (sync_before < SLOW_SYNC || node.stats.disk_sync >= sync_before.saturating_mul(2))
@@ -509,9 +511,10 @@ fn halted_replica(halted: &wire::HaltedReplica) -> HaltedReplica {
 fn reported_range(node_id: NodeId, report: &wire::RangeReport) -> Result<ReportedRange, Malformed> {
     let ids = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect();
     let range = report.range.as_ref().ok_or(Malformed("range report without a range"))?;
-let descriptor: RangeDescriptor = range.try_into()?;
-let load = report.load.as_ref().map(|it| load::range_load(it, &descriptor.span));
-Ok(ReportedRange { descriptor,
+    let descriptor: RangeDescriptor = range.try_into()?;
+    let load = report.load.as_ref().map(|it| load::range_load(it, &descriptor.span));
+    Ok(ReportedRange {
+        descriptor,
         leader: Some(node_id),
         term: report.term,
         size_bytes: report.size_bytes,
@@ -521,8 +524,8 @@ Ok(ReportedRange { descriptor,
         writes_per_second: report.writes_per_second,
         bytes_written_per_second: report.bytes_written_per_second,
         load_splittable: report.load_splittable,
-load: load.unwrap_or_default(),
-is_recently_written: report.is_recently_written,
+        load: load.unwrap_or_default(),
+        is_recently_written: report.is_recently_written,
         merging: report.merging.map(|intent| PendingMerge {
             left_range_id: RangeId(intent.left_range_id),
             left_version: intent.left_version,

@@ -188,8 +188,8 @@ impl Store {
     }
 
     pub fn work(&self) -> StoreWork {
-self.shared.work.totals()
-}
+        self.shared.work.totals()
+    }
 
     /// Estimate of the bytes that garbage collection has freed on this node since it started.
     pub fn freed_bytes(&self) -> u64 {

@@ -1,6 +1,5 @@
 //! State that all threads of the store share, and the ways from one thread to another.
 
-use super::work::WorkCounters;
 use super::apply_task::{ApplyTask, MergeRequest};
 use super::faults::damaged::DamagedReplicas;
 use super::faults::halted::HaltedReplicas;
@@ -16,6 +15,7 @@ use super::replicas::registry::Registry;
 use super::replicas::removal_candidates::RemovalCandidates;
 use super::settings::StoreSettings;
 use super::task_queue::TaskSender;
+use super::work::WorkCounters;
 use super::{IdSet, thread_index};
 use crate::snapshot::Snapshots;
 use crate::transport::RaftSender;
@@ -72,7 +72,7 @@ pub struct Shared {
     pub rejoining: AtomicU64,
     /// Estimate of the bytes that garbage collection has freed on this node.
     pub freed_bytes: AtomicU64,
-pub work: WorkCounters,
+    pub work: WorkCounters,
     /// The reason why the process must end; `None` while the store works.
     pub failed: watch::Sender<Option<String>>,
     /// A thread panicked. Set before `failed`.

@@ -1,6 +1,5 @@
 //! Starts the store: loads the replicas, starts the threads and handles their failures.
 
-use super::work::WorkCounters;
 use super::apply_task::ApplyTask;
 use super::apply_thread::ApplyThread;
 use super::disk::load::{self, LoadedReplica};
@@ -19,6 +18,7 @@ use super::replicas::consistency_checks::UNCOMPARED_MAX;
 use super::settings::StoreSettings;
 use super::shared::Shared;
 use super::task_queue::{TaskReceiver, task_queue};
+use super::work::WorkCounters;
 use super::{Store, StoreError, raft_logger, thread_index};
 use crate::snapshot::Snapshots;
 use crate::transport::RaftSender;
@@ -118,7 +118,7 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         checksums: broadcast::Sender::new(UNCOMPARED_MAX),
         recovery_points: RecoveryPoints::default(),
         rejoining: AtomicU64::new(0),
-work: WorkCounters::default(),
+        work: WorkCounters::default(),
         freed_bytes: AtomicU64::new(0),
         failed: watch::Sender::new(None),
         panicked: AtomicBool::new(false),

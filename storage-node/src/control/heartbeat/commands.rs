@@ -11,7 +11,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_index::{Index, IndexDefinition, Indexes};
 use rangedb_multiraft::merge::{MergeCommand, Merger};
-use rangedb_multiraft::store::{StoreWork, HaltedReplica, ReplicaChanges, ReplicaStatus, Store, StoreError};
+use rangedb_multiraft::store::{
+    HaltedReplica, ReplicaChanges, ReplicaStatus, Store, StoreError, StoreWork,
+};
 use rangedb_proto::convert::Malformed;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_command::Command;
@@ -91,7 +93,9 @@ impl ReplicaStatuses for ReplicaManager {
         self.store.sync_interval().unwrap_or_default()
     }
 
-fn store_work(&self) -> StoreWork { self.store.work() }
+    fn store_work(&self) -> StoreWork {
+        self.store.work()
+    }
 
     fn rejoining_count(&self) -> u64 {
         self.store.rejoining_count()

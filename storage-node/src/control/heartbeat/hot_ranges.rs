@@ -27,8 +27,8 @@ pub(super) fn update(rates: &HashMap<RangeId, Rates>, shares: Option<&LoadShares
     ranked.sort_unstable_by_key(|(id, it)| (Reverse(it.reads.saturating_add(it.writes)), *id));
     for (index, rank) in RANKS.into_iter().enumerate() {
         let (id, rates) = ranked.get(index).copied().unwrap_or_default();
-let permille = shares.map_or(0, |shares| shares.permille(rates.work));
-BUSY.with_label_values(&[rank]).set(f64::from(permille) / 1e3);
+        let permille = shares.map_or(0, |shares| shares.permille(rates.work));
+        BUSY.with_label_values(&[rank]).set(f64::from(permille) / 1e3);
         let values = [id, rates.reads, rates.writes, rates.bytes_written];
         for (gauge, value) in [&ID, &READS, &WRITES, &BYTES].into_iter().zip(values) {
             gauge.with_label_values(&[rank]).set(i64::try_from(value).unwrap_or(i64::MAX));

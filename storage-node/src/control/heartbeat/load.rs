@@ -5,14 +5,14 @@
 
 use crate::control::split::outside_system_keys;
 use crate::execution::state::{KeySpread, work};
-use rangedb_types::Span;
-use rangedb_types::limits::KEY_BYTES_MAX;
 use rangedb_engine::EngineStats;
 use rangedb_host::ProcessorUse;
 use rangedb_host::load::SATURATED_PERMILLE;
 use rangedb_multiraft::store::StoreWork;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::inspection::{LoadReport, load_report};
+use rangedb_types::Span;
+use rangedb_types::limits::KEY_BYTES_MAX;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -115,16 +115,16 @@ impl LoadMeter {
 
 /// The keys at which placement may split a range by load.
 pub(super) fn split_keys(spread: &KeySpread, span: &Span) -> Vec<wire::LoadSplitKey> {
-// The bound of a span can be longer than a key.
-let valid = |key: &[u8]| outside_system_keys(key[..key.len().min(KEY_BYTES_MAX)].to_vec());
-let mut keys: Vec<_> = spread.quantiles(PARTS).into_iter().map(valid).collect();
-keys.dedup();
-keys.retain(|key| *key > span.start && span.contains(key));
-let with_shares = keys.into_iter().map(|key| {
-let (left_permille, cut_permille) = spread.shares_at(&key);
-wire::LoadSplitKey { key: key.into(), left_permille, cut_permille }
-});
-with_shares.filter(|it| (1..1_000).contains(&it.left_permille)).collect()
+    // The bound of a span can be longer than a key.
+    let valid = |key: &[u8]| outside_system_keys(key[..key.len().min(KEY_BYTES_MAX)].to_vec());
+    let mut keys: Vec<_> = spread.quantiles(PARTS).into_iter().map(valid).collect();
+    keys.dedup();
+    keys.retain(|key| *key > span.start && span.contains(key));
+    let with_shares = keys.into_iter().map(|key| {
+        let (left_permille, cut_permille) = spread.shares_at(&key);
+        wire::LoadSplitKey { key: key.into(), left_permille, cut_permille }
+    });
+    with_shares.filter(|it| (1..1_000).contains(&it.left_permille)).collect()
 }
 
 #[cfg(test)]
@@ -172,7 +172,9 @@ mod tests {
 
     #[test]
     fn only_a_full_cache_that_requests_miss_is_under_pressure() {
-        let pressed = |work, change: fn(&mut NodeCounters)| measure(&process(100), work, change).node.has_cache_pressure;
+        let pressed = |work, change: fn(&mut NodeCounters)| {
+            measure(&process(100), work, change).node.has_cache_pressure
+        };
         assert!(pressed(50_000, |it| it.engine.block_cache_misses = 900));
         assert!(!pressed(0, |it| it.engine.block_cache_misses = 900));
         assert!(!pressed(50_000, |it| {

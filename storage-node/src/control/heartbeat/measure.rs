@@ -1,17 +1,17 @@
 //! Measures the disk of the node, and size and load of its ranges.
 
 use super::load::{LoadMeter, LoadShares, NodeCounters, split_keys};
-use rangedb_multiraft::store::StoreWork;
-use rangedb_proto::internal::v1 as wire;
-use rangedb_service::inspection::{BusyRange, LoadReport};
-use std::cmp::Reverse;
 use super::{hot_ranges, metrics};
 use crate::execution::state::{ExecutionStates, Traffic, TrafficTotals, work};
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
+use rangedb_multiraft::store::StoreWork;
+use rangedb_proto::internal::v1 as wire;
 use rangedb_raft_log::RaftLog;
+use rangedb_service::inspection::{BusyRange, LoadReport};
 use rangedb_types::slow_disk::{SLOW_SYNC, STALL_MAX};
 use rangedb_types::{RangeId, Span};
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::fs::OpenOptions;
 use std::io::Write as _;
@@ -40,7 +40,7 @@ pub struct Meter {
     path: PathBuf,
     /// The part of the disk that the node may use; 0: all of it.
     disk_capacity: u64,
-load: Mutex<LoadMeter>,
+    load: Mutex<LoadMeter>,
     previous: Mutex<HashMap<RangeId, Reading>>,
     disk_sync: Mutex<SyncDurations>,
     /// When the probe began that has not ended yet.
@@ -81,10 +81,10 @@ pub struct Rates {
     pub reads: u64,
     pub writes: u64,
     pub bytes_written: u64,
-/// As in [`TrafficTotals`].
-pub work: u64,
-pub write_work: u64,
-pub spanning_work: u64,
+    /// As in [`TrafficTotals`].
+    pub work: u64,
+    pub write_work: u64,
+    pub spanning_work: u64,
     /// Set if a key is known that divides the load, and the range had this `epoch.version` for the whole measurement.
     /// With other bounds the rates may include requests for keys that are now in another range.
     pub splittable_at: Option<u64>,
@@ -111,9 +111,9 @@ pub struct Measurements {
     /// The sizes of the ranges for which they were unknown.
     pub range_bytes: HashMap<RangeId, u64>,
     pub rates: HashMap<RangeId, Rates>,
-pub load: Option<wire::NodeLoad>,
-/// Each with the `epoch.version` for which its split keys hold.
-pub range_loads: HashMap<RangeId, (u64, wire::RangeLoad)>,
+    pub load: Option<wire::NodeLoad>,
+    /// Each with the `epoch.version` for which its split keys hold.
+    pub range_loads: HashMap<RangeId, (u64, wire::RangeLoad)>,
 }
 
 /// Used and available space of a disk, including what other programs use.
@@ -149,7 +149,7 @@ impl Meter {
             states,
             path,
             disk_capacity,
-load: Mutex::default(),
+            load: Mutex::default(),
             previous: Mutex::default(),
             disk_sync: Mutex::default(),
             probe_began: Mutex::default(),
@@ -185,12 +185,14 @@ load: Mutex::default(),
             measurements.used_bytes = memory.used_bytes;
         }
         let shares = rangedb_host::load::processor_use().and_then(|process| {
-let counters = NodeCounters { at, store, engine: self.engine.stats() };
-let led_work = measurements.rates.values().map(|rates| rates.work).sum();
-self.load.lock().measure(&process, counters, led_work)
-});
-hot_ranges::update(&measurements.rates, shares.as_ref());
-if let Some(shares) = shares { self.share_load(shares, ranges, &mut measurements); }
+            let counters = NodeCounters { at, store, engine: self.engine.stats() };
+            let led_work = measurements.rates.values().map(|rates| rates.work).sum();
+            self.load.lock().measure(&process, counters, led_work)
+        });
+        hot_ranges::update(&measurements.rates, shares.as_ref());
+        if let Some(shares) = shares {
+            self.share_load(shares, ranges, &mut measurements);
+        }
         let gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         metrics::DISK.with_label_values(&["used"]).set(gauge(measurements.used_bytes));
         metrics::DISK.with_label_values(&["available"]).set(gauge(measurements.available_bytes));
@@ -198,38 +200,43 @@ if let Some(shares) = shares { self.share_load(shares, ranges, &mut measurements
         measurements
     }
 
-/// Adds the load of the node and of its ranges, and publishes it for administrators.
-fn share_load(&self, shares: LoadShares, ranges: &[RangeToMeasure], into: &mut Measurements) {
-let with_rates = ranges.iter().filter_map(|it| Some((it, *into.rates.get(&it.range_id)?)));
-let mut ranked: Vec<_> = with_rates.collect();
-ranked.sort_unstable_by_key(|(range, rates)| (Reverse(rates.work), range.range_id));
-let mut busiest = Vec::new();
-for (range, rates) in ranked {
-let Some(state) = self.states.get(range.range_id) else { continue };
-let used_permille = shares.permille(rates.work);
-let mut load = wire::RangeLoad {
-leader_micros: shares.micros(rates.work),
-follower_micros: shares.micros(rates.write_work / work::FOLLOWER_DIVISOR),
-spanning_permille: work::permille(rates.spanning_work, rates.work),
-split_keys: Vec::new(),
-};
-if busiest.len() < BUSY_RANGES_MAX && used_permille >= BUSY_RANGE_PERMILLE_MIN {
-let range_id = range.range_id.get();
-let mut busy = BusyRange { range_id, used_permille, ..BusyRange::default() };
-if let Some(spread) = state.traffic.spread(&range.span) {
-load.split_keys = split_keys(&spread, &range.span);
-busy.hottest_key_permille = spread.hottest_key_share();
-let middle = load.split_keys.iter().min_by_key(|it| it.left_permille.abs_diff(500));
-busy.crossing_permille = middle.map_or(0, |it| it.cut_permille);
-}
-busiest.push(busy);
-} else { state.traffic.trim_samples(); }
-if rates.work >= REPORTED_WORK_MIN { into.range_loads.insert(range.range_id, (range.version, load)); }
-}
-into.load = Some(shares.node);
-metrics::BUSY.set(f64::from(shares.node.used_permille) / 1e3);
-*self.states.load.lock() = Some(LoadReport { ranges: busiest, ..shares.report });
-}
+    /// Adds the load of the node and of its ranges, and publishes it for administrators.
+    fn share_load(&self, shares: LoadShares, ranges: &[RangeToMeasure], into: &mut Measurements) {
+        let with_rates = ranges.iter().filter_map(|it| Some((it, *into.rates.get(&it.range_id)?)));
+        let mut ranked: Vec<_> = with_rates.collect();
+        ranked.sort_unstable_by_key(|(range, rates)| (Reverse(rates.work), range.range_id));
+        let mut busiest = Vec::new();
+        for (range, rates) in ranked {
+            let Some(state) = self.states.get(range.range_id) else { continue };
+            let used_permille = shares.permille(rates.work);
+            let mut load = wire::RangeLoad {
+                leader_micros: shares.micros(rates.work),
+                follower_micros: shares.micros(rates.write_work / work::FOLLOWER_DIVISOR),
+                spanning_permille: work::permille(rates.spanning_work, rates.work),
+                split_keys: Vec::new(),
+            };
+            if busiest.len() < BUSY_RANGES_MAX && used_permille >= BUSY_RANGE_PERMILLE_MIN {
+                let range_id = range.range_id.get();
+                let mut busy = BusyRange { range_id, used_permille, ..BusyRange::default() };
+                if let Some(spread) = state.traffic.spread(&range.span) {
+                    load.split_keys = split_keys(&spread, &range.span);
+                    busy.hottest_key_permille = spread.hottest_key_share();
+                    let middle =
+                        load.split_keys.iter().min_by_key(|it| it.left_permille.abs_diff(500));
+                    busy.crossing_permille = middle.map_or(0, |it| it.cut_permille);
+                }
+                busiest.push(busy);
+            } else {
+                state.traffic.trim_samples();
+            }
+            if rates.work >= REPORTED_WORK_MIN {
+                into.range_loads.insert(range.range_id, (range.version, load));
+            }
+        }
+        into.load = Some(shares.node);
+        metrics::BUSY.set(f64::from(shares.node.used_permille) / 1e3);
+        *self.states.load.lock() = Some(LoadReport { ranges: busiest, ..shares.report });
+    }
 
     /// File sizes are multiplied by the compression ratio, because sizes that are counted at apply are uncompressed.
     fn range_bytes(&self, ranges: &[RangeToMeasure]) -> HashMap<RangeId, u64> {
@@ -299,9 +306,9 @@ fn rates_between(old: Reading, new: Reading, traffic: &Traffic, span: &Span) -> 
         reads: rate(new.totals.reads, old.totals.reads),
         writes: rate(new.totals.writes, old.totals.writes),
         bytes_written: rate(new.totals.bytes_written, old.totals.bytes_written),
-work: rate(new.totals.work, old.totals.work),
-write_work: rate(new.totals.write_work, old.totals.write_work),
-spanning_work: rate(new.totals.spanning_work, old.totals.spanning_work),
+        work: rate(new.totals.work, old.totals.work),
+        write_work: rate(new.totals.write_work, old.totals.write_work),
+        spanning_work: rate(new.totals.spanning_work, old.totals.spanning_work),
         splittable_at: traffic
             .split_key(span)
             .filter(|_| old.version == new.version)

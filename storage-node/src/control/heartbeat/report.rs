@@ -35,7 +35,9 @@ pub trait ReplicaStatuses {
     fn sync_interval(&self) -> Duration {
         Duration::ZERO
     }
-fn store_work(&self) -> StoreWork { StoreWork::default() }
+    fn store_work(&self) -> StoreWork {
+        StoreWork::default()
+    }
     /// The number of replicas that do not vote after a power failure.
     fn rejoining_count(&self) -> u64 {
         0
@@ -98,7 +100,7 @@ impl HeartbeatBuilder {
             disk: wire::DiskState::from(replicas.disk()).into(),
             sync_interval_ms: micros(replicas.sync_interval()).div_ceil(1_000),
             rejoining_replicas: replicas.rejoining_count(),
-load: measured.load,
+            load: measured.load,
             ..Heartbeat::default()
         }
     }
@@ -174,10 +176,12 @@ fn report(status: &ReplicaStatus, measured: &Measurements) -> RangeReport {
     let ids = |ids: &[ReplicaId]| ids.iter().map(|id| id.get()).collect();
     let range_id = status.descriptor.range_id;
     let rates = measured.rates.get(&range_id).copied().unwrap_or_default();
-let load = measured.range_loads.get(&range_id).cloned().map(|(version, mut load)| {
-if version != status.descriptor.epoch.version { load.split_keys.clear(); }
-load
-});
+    let load = measured.range_loads.get(&range_id).cloned().map(|(version, mut load)| {
+        if version != status.descriptor.epoch.version {
+            load.split_keys.clear();
+        }
+        load
+    });
     RangeReport {
         range: Some((&*status.descriptor).into()),
         term: status.term,
@@ -190,7 +194,7 @@ load
         bytes_written_per_second: rates.bytes_written,
         load_splittable: rates.splittable_at == Some(status.descriptor.epoch.version),
         load,
-is_recently_written: status.is_recently_written,
+        is_recently_written: status.is_recently_written,
         merging: status.frozen.map(|freeze| PendingMerge {
             left_range_id: freeze.merge_id.left_range_id.get(),
             left_version: freeze.merge_id.left_version,
@@ -210,17 +214,17 @@ fn must_report(reported: &RangeReport, now: &RangeReport) -> bool {
         reads_per_second: now.reads_per_second,
         writes_per_second: now.writes_per_second,
         bytes_written_per_second: now.bytes_written_per_second,
-load: now.load.clone(),
+        load: now.load.clone(),
         ..reported.clone()
     };
-let none = wire::RangeLoad::default();
-let [old, new] = [reported, now].map(|it| it.load.as_ref().unwrap_or(&none));
+    let none = wire::RangeLoad::default();
+    let [old, new] = [reported, now].map(|it| it.load.as_ref().unwrap_or(&none));
     comparable != *now
-|| reported.load.is_some() != now.load.is_some()
-|| old.split_keys != new.split_keys
-|| has_changed(old.leader_micros, new.leader_micros, 1_000)
-|| has_changed(old.follower_micros, new.follower_micros, 1_000)
-|| has_changed(old.spanning_permille.into(), new.spanning_permille.into(), 100)
+        || reported.load.is_some() != now.load.is_some()
+        || old.split_keys != new.split_keys
+        || has_changed(old.leader_micros, new.leader_micros, 1_000)
+        || has_changed(old.follower_micros, new.follower_micros, 1_000)
+        || has_changed(old.spanning_permille.into(), new.spanning_permille.into(), 100)
         || is_idle(reported) != is_idle(now)
         || reported.size_bytes.is_some() != now.size_bytes.is_some()
         || has_changed(reported.size_bytes.unwrap_or(0), now.size_bytes.unwrap_or(0), 64 << 10)
@@ -256,7 +260,7 @@ mod tests {
             caught_up: Vec::new(),
             down: Vec::new(),
             size_bytes: Some(0),
-is_recently_written: false,
+            is_recently_written: false,
             frozen: None,
             min_match_index: 0,
         }
@@ -398,19 +402,19 @@ is_recently_written: false,
         assert!(!report(&status, &measured).load_splittable);
     }
 
-#[test]
-fn split_keys_end_with_the_bounds_for_which_they_were_measured() {
-let split_keys = vec![wire::LoadSplitKey::default()];
-let load = wire::RangeLoad { leader_micros: 900, split_keys, ..Default::default() };
-let range_loads = [(RangeId(1), (1, load.clone()))].into();
-let measured = Measurements { range_loads, ..Default::default() };
-let mut status = status(1, true, 5);
-assert_eq!(report(&status, &measured).load, Some(load));
-Arc::make_mut(&mut status.descriptor).epoch.version += 1;
-let after_split = report(&status, &measured);
-assert!(must_report(&after_split, &report(&status, &Measurements::default())));
-assert!(after_split.load.unwrap().split_keys.is_empty());
-}
+    #[test]
+    fn split_keys_end_with_the_bounds_for_which_they_were_measured() {
+        let split_keys = vec![wire::LoadSplitKey::default()];
+        let load = wire::RangeLoad { leader_micros: 900, split_keys, ..Default::default() };
+        let range_loads = [(RangeId(1), (1, load.clone()))].into();
+        let measured = Measurements { range_loads, ..Default::default() };
+        let mut status = status(1, true, 5);
+        assert_eq!(report(&status, &measured).load, Some(load));
+        Arc::make_mut(&mut status.descriptor).epoch.version += 1;
+        let after_split = report(&status, &measured);
+        assert!(must_report(&after_split, &report(&status, &Measurements::default())));
+        assert!(after_split.load.unwrap().split_keys.is_empty());
+    }
 
     fn leading(count: u64) -> FakeReplicas {
         let replicas = FakeReplicas::default();

@@ -180,7 +180,7 @@ impl ReplicaStatuses for FakeStore {
             caught_up: Vec::new(),
             down: Vec::new(),
             size_bytes: None,
-is_recently_written: false,
+            is_recently_written: false,
             frozen: None,
             min_match_index: 0,
         })

@@ -9,8 +9,8 @@ mod recent_requests;
 mod recent_transactions;
 mod timestamp_gate;
 mod traffic;
-pub mod work;
 mod wait_table;
+pub mod work;
 mod write_floor;
 mod write_guards;
 
@@ -105,8 +105,8 @@ pub struct ExecutionStates {
     pub write_floor: Arc<WriteFloor>,
     pub write_guards: Arc<WriteGuards>,
     pub conflicts: Arc<ConflictCounts>,
-/// The last measurement, for administrators.
-pub load: Mutex<Option<LoadReport>>,
+    /// The last measurement, for administrators.
+    pub load: Mutex<Option<LoadReport>>,
 }
 
 impl ExecutionStates {

@@ -1,8 +1,8 @@
 //! The steps of transactions, and the keys that each one latches.
 
 use crate::execution::latch::{Mode, Part, Scope};
-use crate::execution::write::WriteIdentity;
 use crate::execution::state::{StepKind, Traffic};
+use crate::execution::write::WriteIdentity;
 use bytes::Bytes;
 use rangedb_mvcc::Value;
 use rangedb_mvcc::txn::{
@@ -357,20 +357,25 @@ impl TransactionStep {
         Some((transaction.id.start_ts, writes.first()?.0.clone()))
     }
 
-/// Adds the step to the load of its range. Steps of different transactions count singly, as no split cuts them.
-pub fn record_work(&self, traffic: &Traffic) {
-let kind = match self {
-Self::Resolutions(steps) => return steps.iter().for_each(|it| it.record_work(traffic)),
-Self::MarkResolved { primaries } => {
-let spans = primaries.iter().map(|(key, ..)| Span::of_key(key));
-return spans.for_each(|span| traffic.record_step(StepKind::Resolution, &span, 0));
-}
-Self::Commit { .. } | Self::Resolve { .. } | Self::ResolveKeys { .. } => StepKind::Resolution,
-Self::Prewrite { .. } | Self::PrewriteSpan { .. } | Self::CheckReads { .. } | Self::CheckSecondaries { .. } => StepKind::Spanning,
-_ => StepKind::Local,
-};
-traffic.record_step(kind, &self.span(), self.written_bytes());
-}
+    /// Adds the step to the load of its range. Steps of different transactions count singly, as no split cuts them.
+    pub fn record_work(&self, traffic: &Traffic) {
+        let kind = match self {
+            Self::Resolutions(steps) => return steps.iter().for_each(|it| it.record_work(traffic)),
+            Self::MarkResolved { primaries } => {
+                let spans = primaries.iter().map(|(key, ..)| Span::of_key(key));
+                return spans.for_each(|span| traffic.record_step(StepKind::Resolution, &span, 0));
+            }
+            Self::Commit { .. } | Self::Resolve { .. } | Self::ResolveKeys { .. } => {
+                StepKind::Resolution
+            }
+            Self::Prewrite { .. }
+            | Self::PrewriteSpan { .. }
+            | Self::CheckReads { .. }
+            | Self::CheckSecondaries { .. } => StepKind::Spanning,
+            _ => StepKind::Local,
+        };
+        traffic.record_step(kind, &self.span(), self.written_bytes());
+    }
 
     /// The bytes of keys and values that the step writes.
     pub fn written_bytes(&self) -> usize {

@@ -1,6 +1,7 @@
 //! Injects the faults of the plan. They overlap, and each one undoes itself.
 
-pub mod folders;
+pub mod busy;
+mod folders;
 pub mod lasting;
 mod machines;
 mod network;
@@ -26,7 +27,8 @@ pub async fn run(context: &'static RunContext) {
     let mut faults = Vec::new();
     if !context.plan.faults.is_empty() {
         let schedule = Generator::new("faults").scope(schedule(context, &mut faults));
-        context.faults_end.run_until_cancelled(schedule).await;
+        let busy = Generator::new("busy servers").scope(busy::run(context));
+        tokio::join!(context.faults_end.run_until_cancelled(schedule), busy);
     }
     for (_, task) in faults {
         task.await.expect("a panic ends the run");

@@ -1,6 +1,6 @@
 //! The last checker: after the faults and the workloads, every cluster must become healthy and idle without help.
 
-mod doctor;
+pub mod doctor;
 pub mod merges;
 mod replicas;
 

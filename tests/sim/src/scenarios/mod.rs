@@ -10,6 +10,7 @@ mod elections;
 mod holders;
 mod idle;
 pub mod links;
+mod load;
 mod lost_answers;
 mod narrow;
 mod oracle_lease;
@@ -50,6 +51,8 @@ pub enum Scenario {
     Contention,
     FarContention,
     Regions,
+    Packing,
+    Saturation,
     Overload,
     Time,
     Idle,
@@ -141,6 +144,8 @@ impl Scenario {
             Self::FarAtFourthLevel => distance::far::run(distances, 4).await,
             Self::Contention => contention::run(parameters.contenders, sync_time).await,
             Self::FarContention => distance::contention::run(distances).await,
+            Self::Packing => load::packing().await,
+            Self::Saturation => load::saturation().await,
             Self::Regions => regions::run().await,
             Self::Overload => overload::run().await,
             Self::Time => time::run().await,

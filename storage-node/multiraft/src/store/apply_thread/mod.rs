@@ -69,7 +69,9 @@ fn apply_one(
     let (bytes_before, freed) = (batch.data_bytes(), range.applier.freed_bytes);
     let (first, largest_commit) = (batch.len(), range.applier.largest_commit);
     let applied = range.applier.apply(entry, supported, batch);
-    if range.applier.largest_commit > largest_commit { range.handle.mark_written(); }
+    if range.applier.largest_commit > largest_commit {
+        range.handle.mark_written();
+    }
     range.handle.indexes.stage(range.handle.range_id(), entry.index, batch, first);
     range.handle.add_bytes(batch.data_bytes() - bytes_before);
     let freed = range.applier.freed_bytes - freed;
@@ -283,8 +285,10 @@ impl ApplyThread {
             }
         };
         self.shared.freed_bytes.fetch_add(freed, Ordering::Relaxed);
-let is_leader = range.handle.is_leader();
-if !is_leader { self.shared.work.add_followed(self.batch.len() - first, entry.data.len()); }
+        let is_leader = range.handle.is_leader();
+        if !is_leader {
+            self.shared.work.add_followed(self.batch.len() - first, entry.data.len());
+        }
         let keys = &mut self.effects.entry(range_id).or_default().keys;
         if self.shared.change_feeds.has_subscribers() && is_leader {
             keys.add_entry(self.batch.iter_from(first));

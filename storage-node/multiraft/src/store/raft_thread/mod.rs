@@ -368,7 +368,7 @@ impl RaftThread {
         let timer = metrics::LOG_WRITE_SECONDS.start_timer();
         self.steps.set_writing_log(true);
         let write = |log| self.shared.use_log(|| self.shared.log.write(log, sync));
-let written = self.shared.work.time_log_write(&*self.shared.clock, log, write);
+        let written = self.shared.work.time_log_write(&*self.shared.clock, log, write);
         self.steps.set_writing_log(false);
         // A failed write or fsync is never retried: the state on disk is unknown afterwards.
         written?;

@@ -54,7 +54,7 @@ pub struct ReplicaStatus {
     /// Estimate that includes all versions; `None` until the size is measured.
     pub size_bytes: Option<u64>,
     /// It has applied a new version in the last minutes, as leader or as follower.
-pub is_recently_written: bool,
+    pub is_recently_written: bool,
     pub frozen: Option<Freeze>,
     /// The log index up to which every follower has the log; only set while the range is frozen.
     pub min_match_index: u64,
@@ -90,7 +90,7 @@ pub struct ReplicaHandle {
     pub(crate) awaits_applied: AtomicBool,
     largest_commit: Arc<AtomicU64>,
     /// Until this second of `clock` the range counts as recently written.
-written_until: AtomicU64,
+    written_until: AtomicU64,
     metadata_generation: AtomicU64,
     pub(crate) indexes: IndexVersions,
     size: RangeSize,
@@ -138,7 +138,7 @@ impl ReplicaHandle {
             applied_index: AtomicU64::new(0),
             awaits_applied: AtomicBool::new(true),
             largest_commit: Arc::default(),
-written_until: AtomicU64::new(0),
+            written_until: AtomicU64::new(0),
             metadata_generation: AtomicU64::new(0),
             indexes: IndexVersions::default(),
             size: RangeSize::default(),
@@ -365,10 +365,10 @@ written_until: AtomicU64::new(0),
         self.change_marker.mark();
     }
 
-pub(crate) fn mark_written(&self) {
-let until = self.clock.now().0.as_secs() + RECENTLY_WRITTEN_SECONDS;
-self.written_until.store(until, Ordering::Relaxed);
-}
+    pub(crate) fn mark_written(&self) {
+        let until = self.clock.now().0.as_secs() + RECENTLY_WRITTEN_SECONDS;
+        self.written_until.store(until, Ordering::Relaxed);
+    }
 
     /// Adds written bytes.
     pub(crate) fn add_bytes(&self, bytes: usize) {
@@ -486,7 +486,8 @@ self.written_until.store(until, Ordering::Relaxed);
             caught_up: published.caught_up.clone(),
             down: published.down.clone(),
             size_bytes: self.size_bytes(),
-is_recently_written: self.clock.now().0.as_secs() < self.written_until.load(Ordering::Relaxed),
+            is_recently_written: self.clock.now().0.as_secs()
+                < self.written_until.load(Ordering::Relaxed),
             frozen: self.frozen(),
             min_match_index: published.min_match_index,
         }
