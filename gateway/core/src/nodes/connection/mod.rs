@@ -22,7 +22,7 @@ mod tests;
 use super::liveness::Liveness;
 use super::pending::{PendingRequest, PendingTable, Submission, needs_leader};
 use super::waiter::{RequestOutcome, RequestWaiter, complete_all};
-use crate::admission::{BulkPacer, CALLS_MIN, FairQueue, Priority, Window};
+use crate::admission::{BulkPacer, CALLS_MIN, CallerId, FairQueue, Priority, Window};
 use crate::backoff::Backoff;
 use crate::metrics;
 use futures::task::AtomicWaker;
@@ -469,7 +469,9 @@ impl Connection {
 /// Reads with large answers are never refused here: the memory for their answers already limits their number.
 fn would_wait_too_long(state: &mut State, submission: &Submission, now: Instant) -> bool {
     let Submission { caller, priority, expires, .. } = *submission;
-    if (priority == Priority::Normal && state.table.len() < CALLS_MIN)
+    // The gateway's own requests include the renewals of etcd's leases.
+    let is_own = caller == CallerId::default();
+    if (priority == Priority::Normal && (is_own || state.table.len() < CALLS_MIN))
         || priority == Priority::System
         || caller.is_stream()
         || submission.is_renewal()

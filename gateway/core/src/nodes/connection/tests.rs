@@ -2,9 +2,9 @@ use super::super::large::LargeConnections;
 use super::super::pending::{LargeTransfer, Load};
 use super::super::waiter::oneshot_waiter;
 use super::*;
-use crate::admission::CallerId;
 use crate::nodes::{BulkWrite, Nodes};
 use futures::FutureExt as _;
+use rangedb_proto::internal::v1::{NodePut, data_request};
 use rangedb_service::load_limit::REQUEST_OVERHEAD_BYTES;
 use rangedb_types::NodeId;
 use tokio::sync::oneshot::Receiver;
@@ -161,6 +161,22 @@ async fn a_flooding_caller_does_not_use_the_turns_of_others() {
     assert!(waiting < 2_000);
     let (other, _other) = submit(&connection, CallerId::Call(2), 1);
     assert_eq!(other, 1);
+}
+
+#[test]
+fn a_long_wait_refuses_puts_but_no_renewal() {
+    let own = CallerId::default();
+    for (caller, keep_value, is_refused) in [(CALL, false, true), (CALL, true, false), (own, false, false)] {
+        let connection = Connection::manual();
+        let _waiting = submit(&connection, caller, CALLS_MIN);
+        let put = NodePut { keep_value, condition: Some(Default::default()), ..NodePut::default() };
+        let operation = Some(data_request::Operation::Put(put));
+        let request = DataRequest { operation, ..DataRequest::default() };
+        let (priority, later) = (Priority::Normal, Instant::now() + WAIT_MAX);
+        let expires = later + Duration::from_secs(60);
+        let put = Submission { caller, priority, request, expires, deadline: expires, cost_bytes: 1 };
+        assert_eq!(would_wait_too_long(&mut connection.state.lock(), &put, later), is_refused);
+    }
 }
 
 #[test]
