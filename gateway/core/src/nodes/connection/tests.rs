@@ -166,7 +166,9 @@ async fn a_flooding_caller_does_not_use_the_turns_of_others() {
 #[test]
 fn a_long_wait_refuses_puts_but_no_renewal() {
     let own = CallerId::default();
-    for (caller, keep_value, is_refused) in [(CALL, false, true), (CALL, true, false), (own, false, false)] {
+    for (caller, keep_value, is_refused) in
+        [(CALL, false, true), (CALL, true, false), (own, false, false)]
+    {
         let connection = Connection::manual();
         let _waiting = submit(&connection, caller, CALLS_MIN);
         let put = NodePut { keep_value, condition: Some(Default::default()), ..NodePut::default() };
@@ -174,7 +176,8 @@ fn a_long_wait_refuses_puts_but_no_renewal() {
         let request = DataRequest { operation, ..DataRequest::default() };
         let (priority, later) = (Priority::Normal, Instant::now() + WAIT_MAX);
         let expires = later + Duration::from_secs(60);
-        let put = Submission { caller, priority, request, expires, deadline: expires, cost_bytes: 1 };
+        let put =
+            Submission { caller, priority, request, expires, deadline: expires, cost_bytes: 1 };
         assert_eq!(would_wait_too_long(&mut connection.state.lock(), &put, later), is_refused);
     }
 }
